@@ -22,6 +22,7 @@ use super::aside::clear;
 use super::aside::is_aside;
 use super::names::MARK;
 use super::names::NEXT_MARK;
+use super::open::Owner;
 use super::open::read_owner;
 use super::small_file::read_text;
 use super::small_file::remove;
@@ -35,7 +36,11 @@ pub async fn adopt_domain<S: Storage>(storage: &S, order: &AdoptDomain) -> Resul
     let (domain, owner) = Domain::find(storage, &order.domain).await?;
     let driver = domain.driver();
     let dom_md = EntryPath::root().join("dom_md")?;
-    if is_taken(owner.require_pool(&order.domain)?, order)? {
+    let taken = is_taken(owner.require_pool(&order.domain)?, order);
+    if taken.is_err() {
+        withdraw(driver, &owner, order.domain.cluster).await?;
+    }
+    if taken? {
         return Ok(driver.sync_folder(&dom_md).await?);
     }
     let next = dom_md.join(NEXT_MARK)?;
@@ -94,11 +99,10 @@ pub(super) async fn create_next<D: DomainDriver>(
     aside.write(driver, bytes).await?;
     let mut claimed = aside.claim(driver).await;
     if claimed.as_ref().is_err_and(|error| error.is(StorageErrorKind::AlreadyExists)) {
-        if let Err(refusal) = require_way(driver, &next, gives_way).await {
+        if let Err(refusal) = make_way(driver, &next, gives_way).await {
             aside.discard(driver).await;
             return Err(refusal);
         }
-        remove(driver, &next).await?;
         claimed = aside.claim(driver).await;
     }
     match claimed {
@@ -111,20 +115,34 @@ pub(super) async fn create_next<D: DomainDriver>(
     }
 }
 
-/// Refused where a cluster is at it that must not be ignored, or nobody knows which.
-async fn require_way<D: DomainDriver>(
+/// For a cluster that another one came before: takes away the new mark that an attempt of its own died over, which would
+/// keep the owner from ever giving the domain up.
+pub(super) async fn withdraw<D: DomainDriver>(driver: &D, owner: &Owner, loser: Uuid) -> Result<(), DomainError> {
+    if owner.identity.as_ref().is_none_or(|identity| identity.cluster == loser) {
+        return Ok(());
+    }
+    let dom_md = EntryPath::root().join("dom_md")?;
+    match make_way(driver, &dom_md.join(NEXT_MARK)?, |cluster| cluster == loser).await {
+        Ok(()) => Ok(driver.sync_folder(&dom_md).await?),
+        Err(DomainError::BeingAdopted { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Takes a new mark away. Refused where it is of a cluster that must not be ignored, or nobody knows of which.
+async fn make_way<D: DomainDriver>(
     driver: &D,
     next: &EntryPath,
     gives_way: impl Fn(Uuid) -> bool,
 ) -> Result<(), DomainError> {
     let text = match read_text(driver, next).await {
-        // It became the mark just now, which whoever asks reads again.
+        // Whatever gets that name from now on is somebody's who is at work, and must stay.
         Err(error) if error.is_storage(StorageErrorKind::NotFound) => return Ok(()),
         text => text?,
     };
     let taker = serde_json::from_str::<DomainIdentity>(&text).ok().map(|identity| identity.cluster);
     if taker.is_some_and(gives_way) {
-        return Ok(());
+        return Ok(remove(driver, next).await?);
     }
     let taker = taker.map_or("another cluster".to_owned(), |cluster| format!("cluster {cluster}"));
     Err(DomainError::BeingAdopted { entry: next.to_string(), taker })

@@ -10,6 +10,7 @@ use crate::work::DomainRoot;
 use super::Domain;
 use super::DomainError;
 use super::DomainIdentity;
+use super::adopt::withdraw;
 use super::detach::write_mark;
 use super::metadata::value;
 use super::open::Owner;
@@ -31,7 +32,11 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
     let named = owner.identity.as_ref().map(|identity| identity.catalog_blake3.as_str()).unwrap_or_default();
     let ours = is_ours(&owner, root);
     let released = owner.identity.as_ref().is_some_and(|identity| identity.released);
-    if (ours || released) && named != order.catalog_blake3 {
+    let has_changed = (ours || released) && named != order.catalog_blake3;
+    if has_changed || !released {
+        withdraw(domain.driver(), &owner, root.cluster).await?;
+    }
+    if has_changed {
         return Err(DomainError::CatalogChanged { domain: root.domain });
     }
     if !ours {

@@ -6,9 +6,13 @@ use std::path::Path;
 use crate::fixture::POOL;
 use crate::fixture::create_domain;
 use crate::fixture::done;
+use crate::fixture::refusal;
 use crate::fixture::root;
+use sdm_storage_worker::domain::DomainIdentity;
 use sdm_storage_worker::driver::DomainDriver;
+use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
+use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::work::AdoptDomain;
@@ -131,6 +135,43 @@ async fn a_power_cut_at_any_call_of_a_change_of_hands_keeps_nobody_from_finishin
                 require_changed(&storage, &change, &at).await;
                 assert_eq!(names(&storage).await, whole, "{at}");
             }
+        }
+    }
+}
+
+/// What a cluster leaves that dies before it has seen that another one came first.
+async fn leave_claim(storage: &SimulatedStorage, of: &DomainRoot) {
+    let claim = DomainIdentity {
+        pool: of.pool,
+        cluster: of.cluster,
+        epoch: of.epoch,
+        domain: of.domain,
+        token: "2-8-0".to_owned(),
+        released: false,
+        former_pools: Vec::new(),
+        catalog_blake3: String::new(),
+    };
+    let driver = storage.open_root(&of.path).await.expect("the path");
+    let path = EntryPath::parse(&format!("{}/dom_md/.sdm.next", of.domain)).expect("a path");
+    let file = driver.open(&path, OpenHow::create(0o660)).await.expect("made");
+    file.write_at(&serde_json::to_vec(&claim).expect("text"), 0).expect("written");
+}
+
+#[tokio::test]
+async fn who_came_second_and_died_takes_its_claim_back_and_nobody_elses() {
+    let Order::AttachDomain(attach) = attach(9) else { unreachable!() };
+    let attach = Order::AttachDomain(AttachDomain { domain: restored(), ..attach });
+    let adopt = Order::AdoptDomain(AdoptDomain { domain: restored(), from: Vec::new(), attempt: "2-9-0".to_owned() });
+    let third = DomainRoot { cluster: Uuid::from_u128(0x79), ..restored() };
+    for again in [attach, adopt] {
+        for claimant in [restored(), third.clone()] {
+            let storage =
+                stage(&Change { order: detach, detached: false, to: domain(), state: DomainState::Released }).await;
+            leave_claim(&storage, &claimant).await;
+            refusal(execute(&storage, detach(10)).await);
+            refusal(execute(&storage, again.clone()).await);
+            let detached = execute(&storage, detach(11)).await;
+            assert_eq!(matches!(detached, Outcome::Done(_)), claimant == restored(), "{again:?}: {detached:?}");
         }
     }
 }
