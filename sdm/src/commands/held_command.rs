@@ -107,7 +107,11 @@ impl HeldCommand {
     /// # Errors
     /// The kernel does not tell.
     pub async fn ended(&mut self) -> Result<ExitStatus, Failure> {
-        self.child.wait().await.map_err(|error| {
+        let status = tokio::select! {
+            status = self.child.wait() => status,
+            never = orphans::reap_beside(self.pid) => match never {},
+        };
+        status.map_err(|error| {
             Failure::new(Class::Internal, "NO_PROCESS", format!("the command's end is not known: {error}"))
         })
     }
@@ -141,15 +145,16 @@ impl HeldCommand {
         no_time: impl Future<Output = ()>,
     ) -> Result<ExitStatus, Failure> {
         let patience = tokio::time::timeout(grace, async {
+            let mut orphans = Orphans::default();
             let by_itself = if interrupted && !self.leads { grace / 2 } else { Duration::ZERO };
             let status = match tokio::time::timeout(by_itself, self.child.wait()).await {
                 Ok(ended) => ended,
                 Err(_) => {
                     self.send(Signal::TERM);
+                    orphans.asked_group = self.leads.then_some(self.pid);
                     self.child.wait().await
                 }
             };
-            let mut orphans = Orphans::default();
             while self.left_something(&mut orphans) {
                 tokio::time::sleep(LOOK_EVERY).await;
             }

@@ -4,12 +4,16 @@
 use rustix::process::Pid;
 use rustix::process::Signal;
 use rustix::process::WaitOptions;
+use rustix::process::getpgid;
 use rustix::process::getpid;
 use rustix::process::kill_process;
 use rustix::process::set_child_subreaper;
 use rustix::process::waitpid;
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::io;
+use tokio::signal::unix::SignalKind;
+use tokio::signal::unix::signal;
 
 /// From now on orphans among the descendants of this process become its children.
 ///
@@ -19,10 +23,28 @@ pub fn take_in() -> io::Result<()> {
     Ok(set_child_subreaper(Some(getpid()))?)
 }
 
+/// Reaps those that end while the command runs, as init would have: to a script that asks, a zombie is still there.
+pub async fn reap_beside(command: Pid) -> Infallible {
+    match signal(SignalKind::child()) {
+        Ok(mut ended) => loop {
+            for pid in children().into_iter().filter(|pid| *pid != command) {
+                _ = waitpid(Some(pid), WaitOptions::NOHANG);
+            }
+            ended.recv().await;
+        },
+        Err(error) => {
+            tracing::warn!(%error, "what the command leaves behind is reaped only when it ends");
+            std::future::pending().await
+        }
+    }
+}
+
 /// Those that were taken in. Only to be asked once the command itself was waited for: it is a child, too.
 #[derive(Debug, Default)]
 pub struct Orphans {
     asked: BTreeSet<i32>,
+    /// A process group that was asked as a whole: many programs take a second signal for an order to skip their tidying.
+    pub asked_group: Option<Pid>,
 }
 
 impl Orphans {
@@ -30,7 +52,8 @@ impl Orphans {
     pub fn ask(&mut self) -> bool {
         let left = left();
         for pid in &left {
-            if self.asked.insert(pid.as_raw_nonzero().get()) {
+            let has_heard = self.asked_group.is_some_and(|group| getpgid(Some(*pid)) == Ok(group));
+            if self.asked.insert(pid.as_raw_nonzero().get()) && !has_heard {
                 // One that has just ended needs no signal.
                 _ = kill_process(*pid, Signal::TERM);
             }

@@ -263,6 +263,14 @@ fn without_a_terminal_what_the_command_started_ends_with_it_in_whichever_group()
 }
 
 #[test]
+fn what_the_command_left_to_itself_is_gone_when_it_has_ended() {
+    let cluster = Shared::cluster();
+    let script = "job=$(sleep 1000 >/dev/null 2>&1 & echo $!); kill -9 $job; while kill -0 $job; do sleep 0.02; done";
+    let finished = cluster.sdm().run(&["lock", "acquire", "reaped", "--", "sh", "-c", script]);
+    assert_eq!(finished.code, 0, "{finished:?}");
+}
+
+#[test]
 fn at_a_terminal_what_the_command_started_ends_with_it() {
     if !ready("at_a_terminal_what_the_command_started", &[Need::Tool("script")]) {
         return;
