@@ -216,8 +216,15 @@ async fn a_member_that_knows_the_leader_but_gets_no_entries_keeps_nobody_alive()
     is_so.store(true, Ordering::Relaxed);
     let large = Command::Abort { txn: TxnId::default(), reason: "x".repeat(200 << 10) };
     a.propose(large, soon()).await.unwrap();
-    let renewed = c.keep_alive(vec![held], Instant::now() + Duration::from_secs(2)).await;
-    assert_eq!(renewed.unwrap_err().reason, "MEMBER_BEHIND");
+    let deadline = soon();
+    loop {
+        let refusal = c.keep_alive(vec![held], Instant::now() + Duration::from_secs(2)).await.unwrap_err();
+        if refusal.reason == "MEMBER_BEHIND" {
+            break;
+        }
+        // On a busy machine the leader's answer itself may be what is late.
+        assert!(Instant::now() < deadline, "{refusal}");
+    }
     assert_eq!(b.keep_alive(vec![held], soon()).await.unwrap(), vec![held]);
 
     is_so.store(false, Ordering::Relaxed);

@@ -156,7 +156,8 @@ impl Stopped {
         let stopped = Self { pids };
         for pid in &stopped.pids {
             within(super::PATIENCE, "a process stands still", || match stat(*pid) {
-                Some((state, _)) if state != 'T' => Err(format!("{pid} is in state {state}")),
+                // One that has just ended stays a zombie while its parent stands still.
+                Some((state, _)) if !matches!(state, 'T' | 'Z') => Err(format!("{pid} is in state {state}")),
                 _ => Ok(()),
             });
         }

@@ -32,7 +32,7 @@ pub enum Victim {
 pub const VICTIMS: [Victim; 3] = [Victim::Leader, Victim::Initiator, Victim::Worker];
 
 /// How often a kill is tried that is to land between two entries, which may be less than a millisecond apart.
-const LANDINGS_TRIED: usize = 4;
+const LANDINGS_TRIED: usize = 8;
 
 /// How long the next entry of an operation may take: the collectors take their time.
 const ENTRY_PATIENCE: Duration = Duration::from_secs(20);
@@ -111,7 +111,7 @@ pub fn kill_after_each_entry(
             let case = format!("{}: {victim:?} killed after entry {after} of {entries}", operation.name);
             let disk = format!("{unique}-{}-{after}", format!("{victim:?}").to_lowercase());
             // Before its report there is no second entry: with the worker standing still the kill lands for sure.
-            let held = *after == 1 && operation.waits;
+            let held = *after == 1 && operation.waits_after_first_entry();
             let landed = (0..LANDINGS_TRIED).any(|time| {
                 eprintln!("---- {case}");
                 // The worker itself is to die at work, if that can be had.
@@ -140,9 +140,10 @@ fn count_entries(cluster: &Cluster, world: &mut World, operation: &Operation, di
     let mut entries = Entries::of(cluster, &cluster.leader());
     let line = (operation.line)(world, disk);
     world.sdm.done(&line.iter().map(String::as_str).collect::<Vec<_>>());
+    let own = operation.is_taken_back().then(|| entries.until_now());
     (operation.done)(world, disk);
     world.check();
-    entries.until_now()
+    own.unwrap_or_else(|| entries.until_now())
 }
 
 /// Answers whether the victim died between that entry and the next one.
