@@ -1,5 +1,5 @@
 //! Workers that die, hang or come back late in the middle of a transfer: somebody else does their
-//! work from the beginning, and what they still do harms nobody.
+//! work from the beginning, and what they still do harms nobody. Where only an I/O process dies, its worker goes on.
 
 use crate::cluster::Cluster;
 use crate::cluster::Place;
@@ -17,11 +17,15 @@ use crate::cluster::writes_to;
 use crate::host::Scratch;
 use crate::host::Stopped;
 use crate::host::children_of;
+use crate::host::send;
 use crate::host::text;
 use crate::host::until;
 use crate::images::differing_bytes;
 use crate::images::noise;
 use crate::ovirt;
+use rustix::process::Signal;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// Size of the files in MiB.
@@ -127,5 +131,47 @@ fn a_worker_that_comes_back_late_finds_its_work_done_and_harms_nothing() {
     sdm.done(&["gc", "run"]);
     ovirt::nothing_is_left_over(&from);
     ovirt::nothing_is_left_over(&to);
+    nothing_is_open(&sdm);
+}
+
+#[test]
+fn a_move_whose_io_process_is_killed_goes_on_from_its_checkpoint() {
+    let cluster = Cluster::start(&Shape::usual());
+    let (_, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
+    let sdm = cluster.sdm();
+    // A checkpoint is due after each GiB, of holes too.
+    sdm.done(&["disk", "create", "long", "--domain", "shelf-1", "--size", "6GiB", "--format", "raw"]);
+    let volume = || {
+        let disk = sdm.done(&["disk", "show", "long"]);
+        File::options().read(true).write(true).open(text_of(&disk["volumes"][0], "path")).expect("a volume")
+    };
+    let pieces: Vec<_> = (0..12_u8).map(|number| (u64::from(number) << 29, vec![number + 1; 2 << 20])).collect();
+    for (at, bytes) in &pieces {
+        volume().write_all_at(bytes, *at).expect("written");
+    }
+    let (id, held) = hold_move(&cluster, &sdm, "host-1", "long", "shelf-1", Place { domain: "shelf-2", folder: &to });
+    let [copying] = held.stopped.pids()[..] else { panic!("one process copies") };
+    let command = held.go_on();
+    // It runs between two looks only, however long those take.
+    until("a checkpoint is recorded", || {
+        let _stopped = Stopped::new(vec![copying]);
+        let jobs = list(&sdm, "job");
+        if !jobs.iter().any(|job| job["checkpoint_bytes"].as_u64() > Some(0)) {
+            return Err(format!("{jobs:?}"));
+        }
+        send(copying, Signal::KILL);
+        Ok(())
+    });
+    assert_eq!(command.finish().result()["disk"]["domain"], "shelf-2");
+    assert!(cluster.said("host-1").contains("another resumes its copy"), "{}", cluster.said("host-1"));
+    let (_, told) = story(&sdm, &id);
+    assert_eq!(told.iter().filter(|line| line.contains("assigned to worker")).count(), 1, "{told:#?}");
+    // The way back compares what it reads with the hash that the two processes made together.
+    sdm.done(&["disk", "move", "long", "--to", "shelf-1"]);
+    for (at, bytes) in &pieces {
+        let mut found = vec![0; bytes.len()];
+        volume().read_exact_at(&mut found, *at).expect("read");
+        assert!(found == *bytes, "at byte {at}");
+    }
     nothing_is_open(&sdm);
 }

@@ -7,7 +7,9 @@ use crate::work::FileHash;
 
 use super::CopyError;
 use super::CopyPorts;
+use super::Prefix;
 use super::TreeHash;
+use super::UNIT_BYTES;
 use super::buffer::BufferPool;
 use super::checkpoint::Checkpoints;
 use super::is_zero;
@@ -30,13 +32,15 @@ pub struct Copied {
     pub hash: FileHash,
 }
 
-/// Copies `source` to `target`, a new and empty file. Holes stay holes; zeros may become holes.
+/// Copies `source` to `target`, a new and empty file, or the one of which a checkpoint told the prefix `done`. Holes stay
+/// holes; zeros may become holes.
 ///
 /// # Errors
 /// See [`CopyError`]. No thread touches either file after it returned.
 pub async fn copy_file<S: DomainFile, T: DomainFile>(
     source: Arc<S>,
     target: Arc<T>,
+    done: Option<&Prefix>,
     expected: Option<FileHash>,
     threads: usize,
     ports: CopyPorts<'_>,
@@ -44,13 +48,17 @@ pub async fn copy_file<S: DomainFile, T: DomainFile>(
     // The hole map is only right for what is on storage.
     source.sync().map_err(CopyError::Source)?;
     let bytes = source.stat().map_err(CopyError::Source)?.bytes;
+    let done = done.cloned().unwrap_or(Prefix::empty(bytes));
+    if done.file_bytes != bytes {
+        return Err(CopyError::SourceResized { entry: source.entry().to_owned(), before: done.file_bytes, bytes });
+    }
     let data_total = data_bytes(source.as_ref(), || (ports.progress)(0, bytes)).map_err(CopyError::Source)?;
     // Writes that extend a file wait for each other; so the size comes first.
     target.extend_to(bytes).map_err(|error| CopyError::target(error, data_total))?;
-    let mut units = Units::new(source.clone(), bytes).map_err(CopyError::Source)?;
-    let mut tree = TreeHash::new(bytes);
-    let mut checkpoints = Checkpoints::new(ports);
-    let mut data_done = 0_u64;
+    let mut units = Units::after(source.clone(), bytes, done.units).map_err(CopyError::Source)?;
+    let mut tree = TreeHash::resume(bytes, &done.subtrees);
+    let mut checkpoints = Checkpoints::new(ports, done.units.saturating_mul(UNIT_BYTES as u64));
+    let mut data_done = done.data_bytes;
     let mut pipeline = Pipeline::new(threads);
     let pool = BufferPool::default();
     let mut is_fed = false;
@@ -74,9 +82,12 @@ pub async fn copy_file<S: DomainFile, T: DomainFile>(
         let (unit, hash) = result.map_err(|failed| failed.into_error(data_total.saturating_sub(data_done)))?;
         tree.add(unit.index, hash);
         data_done = data_done.saturating_add(unit.data.iter().map(|run| run.len() as u64).sum());
-        let done = unit.start + unit.length as u64;
-        (ports.progress)(done, bytes);
-        checkpoints.note(target.as_ref(), done).map_err(CopyError::Target)?;
+        let end = unit.start + unit.length as u64;
+        (ports.progress)(end, bytes);
+        let prefix = || {
+            Some(Prefix { file_bytes: bytes, units: unit.index + 1, data_bytes: data_done, subtrees: tree.subtrees() })
+        };
+        checkpoints.note(target.as_ref(), end, prefix).map_err(CopyError::Target)?;
     }
     drop(pipeline);
     target.sync().map_err(|error| CopyError::target(error, 0))?;
@@ -119,7 +130,7 @@ fn copy_unit<S: DomainFile, T: DomainFile>(
     let data = buffer.bytes().get(..unit.length).unwrap_or_default();
     for run in &unit.data {
         let run_bytes = data.get(run.clone()).unwrap_or_default();
-        // The target is new: what is not written reads as zeros.
+        // Nothing but the source's bytes was ever written to the target: the rest reads as zeros.
         if !is_zero(run_bytes) {
             target.write_at(run_bytes, unit.start + run.start as u64).map_err(UnitFailed::Write)?;
         }

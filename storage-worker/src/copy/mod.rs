@@ -20,6 +20,7 @@ mod send;
 mod tree_hash;
 mod units;
 
+pub use checkpoint::Prefix;
 pub use error::CopyError;
 pub use local::Copied;
 pub use local::copy_file;
@@ -54,8 +55,8 @@ pub const UNIT_BYTES: usize = 1 << 20;
 pub struct CopyPorts<'p> {
     /// Bytes done and in total, after each unit.
     pub progress: &'p (dyn Fn(u64, u64) + Send + Sync),
-    /// Everything below this offset is durable.
-    pub checkpoint: &'p (dyn Fn(u64) + Send + Sync),
+    /// Everything below this offset is durable; with what it takes to go on from there, where a copy can.
+    pub checkpoint: &'p (dyn Fn(u64, Option<Prefix>) + Send + Sync),
     /// Looked at before each unit.
     pub cancel: &'p CancelFlag,
     /// Milliseconds on a clock that never goes back; when a checkpoint is due depends on it.

@@ -126,7 +126,7 @@ pub async fn receive_file<T: DomainFile>(
         pool: BufferPool::default(),
         stream_tree: TreeHash::new(bytes),
         file_tree: TreeHash::new(file_bytes),
-        checkpoints: Checkpoints::new(ports),
+        checkpoints: Checkpoints::new(ports, 0),
         head: receiving.head.map(|gate| Head::new(gate, bytes)),
     };
     let stated = loop {
@@ -307,7 +307,7 @@ impl<T: DomainFile> Writing<'_, T> {
         self.file_tree.add(written.index, written.file_hash);
         let done = ((written.index + 1) * UNIT_BYTES as u64).min(self.bytes);
         (self.ports.progress)(done, self.bytes);
-        self.checkpoints.note(self.target.as_ref(), done).map_err(CopyError::Target)?;
+        self.checkpoints.note(self.target.as_ref(), done, || None).map_err(CopyError::Target)?;
         Ok(true)
     }
 

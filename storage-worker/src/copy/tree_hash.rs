@@ -3,7 +3,7 @@
 //! The result equals plain BLAKE3 of the bytes. BLAKE3 counts its chunks, so a run of zeros has another value at each
 //! offset and cannot be looked up: holes are hashed from one small block of zeros that stays in the cache.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use blake3::Hasher;
 use blake3::hazmat::ChainingValue;
@@ -23,12 +23,15 @@ static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnitHash(ChainingValue);
 
+/// A complete subtree: its level, its index within the level, and its hash.
+pub(super) type Subtree = ((u32, u64), ChainingValue);
+
 /// Collects the hashes of a file's units. Memory stays small while units come roughly in order.
 #[derive(Debug)]
 pub struct TreeHash {
     units: u64,
     /// Complete subtrees by (level, index within the level), merged as soon as both halves are there.
-    subtrees: HashMap<(u32, u64), ChainingValue>,
+    subtrees: BTreeMap<(u32, u64), ChainingValue>,
 }
 
 /// How many units a file of so many bytes has. An empty file has one, empty, unit.
@@ -59,7 +62,17 @@ pub fn hash_unit(data: &[u8], index: u64, bytes: u64) -> UnitHash {
 impl TreeHash {
     /// For a file of so many bytes.
     pub fn new(bytes: u64) -> Self {
-        Self { units: unit_count(bytes), subtrees: HashMap::new() }
+        Self { units: unit_count(bytes), subtrees: BTreeMap::new() }
+    }
+
+    /// Goes on with what another one had collected of a file of so many bytes.
+    pub(super) fn resume(bytes: u64, subtrees: &[Subtree]) -> Self {
+        Self { units: unit_count(bytes), subtrees: subtrees.iter().copied().collect() }
+    }
+
+    /// All that it has collected: about one subtree a level where units came in order.
+    pub(super) fn subtrees(&self) -> Vec<Subtree> {
+        self.subtrees.iter().map(|(place, value)| (*place, *value)).collect()
     }
 
     /// The size, where it was not known before: the tree was made for a longer file, and no unit of it but those was

@@ -45,8 +45,13 @@ pub(super) fn data_bytes<F: DomainFile>(file: &F, at_each: impl Fn()) -> Result<
 
 impl<F: DomainFile> Units<F> {
     pub fn new(file: Arc<F>, bytes: u64) -> Result<Self, StorageError> {
-        let mut units = Self { file, bytes, next: 0, run: None };
-        units.run = units.run_from(0)?;
+        Self::after(file, bytes, 0)
+    }
+
+    /// Leaves out the first `done` units.
+    pub fn after(file: Arc<F>, bytes: u64, done: u64) -> Result<Self, StorageError> {
+        let mut units = Self { file, bytes, next: done, run: None };
+        units.run = units.run_from(done.saturating_mul(UNIT_BYTES as u64))?;
         Ok(units)
     }
 

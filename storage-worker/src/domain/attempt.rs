@@ -5,6 +5,8 @@
 //! ```
 //! A crash at any point leaves either the dot folder, which belongs to this token alone, or the whole placement.
 
+use std::collections::BTreeSet;
+
 use sdm_proto::failpoint;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::token::Token;
@@ -159,16 +161,51 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
     /// # Errors
     /// When something that is not ours lies in it, or the storage fails.
     pub async fn begin(domain: &'d Domain<D>, order: &'d NewPlacement) -> Result<Self, DomainError> {
-        let dot: DotName = order.dot_name.parse()?;
-        let folder = domain.image(dot.as_str())?;
-        let published = domain.image(&order.placement.to_string())?;
-        match domain.driver().make_folder(&folder, FOLDER_MODE).await {
+        let attempt = Self::of(domain, order)?;
+        match domain.driver().make_folder(&attempt.folder, FOLDER_MODE).await {
             Err(error) if error.is(StorageErrorKind::AlreadyExists) => {
-                remove_contents(domain.driver(), &folder).await?;
+                remove_contents(domain.driver(), &attempt.folder).await?;
             }
             answer => answer?,
         }
+        Ok(attempt)
+    }
+
+    /// Takes the dot folder as a dead process of the same attempt left it. `None` unless it holds the first `begun`
+    /// volumes and nothing else: that process had come further then, and its rename may still be on its way.
+    ///
+    /// # Errors
+    /// What the storage answers.
+    pub async fn resume(
+        domain: &'d Domain<D>,
+        order: &'d NewPlacement,
+        begun: usize,
+    ) -> Result<Option<Self>, DomainError> {
+        let attempt = Self::of(domain, order)?;
+        let wanted: BTreeSet<String> = order.volumes.iter().take(begun).map(|spec| spec.volume.to_string()).collect();
+        let found = domain.driver().list(&attempt.folder).await?.into_iter().map(|entry| entry.name);
+        Ok((wanted == found.collect()).then_some(attempt))
+    }
+
+    fn of(domain: &'d Domain<D>, order: &'d NewPlacement) -> Result<Self, DomainError> {
+        let dot: DotName = order.dot_name.parse()?;
+        let folder = domain.image(dot.as_str())?;
+        let published = domain.image(&order.placement.to_string())?;
         Ok(Self { domain, order, folder, published })
+    }
+
+    /// Opens the volume that a dead process was writing, once nothing of that can reach the storage any more.
+    ///
+    /// # Errors
+    /// What the storage answers; anything but a regular file is refused.
+    pub async fn resume_volume(&self, volume: Uuid) -> Result<D::File, DomainError> {
+        let path = self.folder.join(&volume.to_string())?;
+        let file = self.domain.driver().open(&path, OpenHow::RESUME_VOLUME).await?;
+        // Over NFS direct writes outlive their process; a read through the page cache waits for them (Linux,
+        // `nfs_start_io_read`). The sync waits for all others.
+        file.read_at(&mut [0], 0)?;
+        file.sync()?;
+        Ok(file)
     }
 
     /// Creates a small volume's file under its final name: one that is written through the page cache.

@@ -208,6 +208,9 @@ impl OpenHow {
     /// Change a volume in place by small writes.
     pub const CHANGE_VOLUME: Self = Self { access: Access::Change, caching: Caching::ReadPastCache };
 
+    /// Go on writing a volume that is not published yet.
+    pub const RESUME_VOLUME: Self = Self { access: Access::Change, caching: Caching::DirectIfPossible };
+
     /// Create a small file.
     pub fn create(mode: u32) -> Self {
         Self { access: Access::Create { mode }, caching: Caching::Buffered }

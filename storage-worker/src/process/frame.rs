@@ -9,6 +9,7 @@ use crate::work::Outcome;
 use crate::work::PIECE_BYTES_MAX;
 use crate::work::Piece;
 use crate::work::Progress;
+use crate::work::ResumePoint;
 use bytes::Buf;
 use bytes::Bytes;
 use bytes::BytesMut;
@@ -41,6 +42,8 @@ pub struct OrderState {
     pub total_bytes: u64,
     /// Durable bytes of each volume.
     pub durable: BTreeMap<Uuid, u64>,
+    /// From where another process could go on.
+    pub resume: Option<ResumePoint>,
 }
 
 impl OrderState {
@@ -52,6 +55,10 @@ impl OrderState {
     pub(super) fn record(&mut self, checkpoint: Checkpoint) {
         let durable = self.durable.entry(checkpoint.volume).or_default();
         *durable = (*durable).max(checkpoint.durable_bytes);
+        // An earlier process may have made these: the sum must not fall below what that one told.
+        let finished = checkpoint.resume.iter().flat_map(|point| &point.finished);
+        self.durable.extend(finished.map(|report| (report.volume, report.file_bytes)));
+        self.resume = checkpoint.resume;
     }
 
     /// Durable bytes of all volumes together.

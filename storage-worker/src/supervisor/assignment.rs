@@ -103,7 +103,8 @@ impl Reading<'_> {
                 for spec in &mut placement.volumes {
                     spec.announced_bytes = Some(volume.file_size).filter(|bytes| *bytes > 0);
                 }
-                let order_read = Order::BuildPlacement(BuildPlacement { placement, source: Source::Import });
+                let order_read =
+                    Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None });
                 Way::Receive { order: order_read, ticket: order.ticket.to_vec() }
             }
             WireOrder::Send(order) => self.send_to_command(order, &[])?,

@@ -21,6 +21,7 @@ use crate::transfer::ProgressBoard;
 use crate::transfer::ProgressRow;
 use crate::transfer::PullClient;
 use crate::transfer::Tickets;
+use crate::work::BuildPlacement;
 use crate::work::Order;
 use sdm_proto::seams::Clock;
 use sdm_proto::wire::internal::v1 as wire;
@@ -140,25 +141,44 @@ impl Attempt {
         }
     }
 
-    async fn build(&self, order: Order, row: &ProgressRow) {
+    async fn build(&self, mut order: Order, row: &ProgressRow) {
         let _turn = tokio::select! {
             turn = self.turn(&order) => turn,
             () = self.stop.cancelled() => return,
         };
-        let mut own = match self.start(order.clone()).await {
-            Ok(own) => own,
-            Err(answer) => return self.report(answer).await,
-        };
-        let stalled = self.stalled(own.order.state());
-        let driven = tokio::select! {
-            driven = self.drive(&mut own.order, Some(&own.process), row) => driven,
-            () = stalled => return self.give_up(&own.process).await,
-        };
-        let answer = match driven {
-            Driven::Ended(end) => self.conclude(&own.process, &order, end).await,
-            Driven::Killed => self.bury(own, &order).await,
+        let answer = loop {
+            let mut own = match self.start(order.clone()).await {
+                Ok(own) => own,
+                Err(answer) => break answer,
+            };
+            let stalled = self.stalled(own.order.state());
+            let driven = tokio::select! {
+                driven = self.drive(&mut own.order, Some(&own.process), row) => driven,
+                () = stalled => return self.give_up(&own.process).await,
+            };
+            let Driven::Ended(end) = driven else { break self.bury(own, &order).await };
+            match self.resumed(&order, &own.order, &end) {
+                Some(rest) => order = rest,
+                None => break self.conclude(&own.process, &order, end).await,
+            }
         };
         self.report(answer).await;
+    }
+
+    /// The order for another process, where this one died and was reaped. Only after a checkpoint of its own: what
+    /// kills each process at the same place ends the attempt.
+    fn resumed(&self, order: &Order, running: &RunningOrder, end: &OrderEnd) -> Option<Order> {
+        let (Order::BuildPlacement(order), OrderEnd::ProcessGone(exit)) = (order, end) else { return None };
+        let state = running.state().borrow().clone();
+        let durable_bytes = state.durable_bytes();
+        let point = state.resume.filter(|_| !self.stop.is_cancelled())?;
+        tracing::warn!(
+            token = self.task.token,
+            exit = exit.0,
+            durable_bytes,
+            "an I/O process died: another resumes its copy"
+        );
+        Some(Order::BuildPlacement(BuildPlacement { resume: Some(point), ..order.clone() }))
     }
 
     /// Starts a process and an order in it; waits while too many on the same paths do not end.

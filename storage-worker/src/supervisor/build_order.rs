@@ -31,11 +31,11 @@ impl Reading<'_> {
                 placement: id(&order.source_placement_id, "source placement")?,
                 token: String::new(),
             });
-            return Ok(Way::Build(Order::BuildPlacement(BuildPlacement { placement, source })));
+            return Ok(Way::Build(Order::BuildPlacement(BuildPlacement { placement, source, resume: None })));
         }
         let pull = order.pull.as_ref().ok_or_else(|| missing("the source"))?;
         Ok(Way::Pull {
-            order: Order::BuildPlacement(BuildPlacement { placement, source: Source::Pull }),
+            order: Order::BuildPlacement(BuildPlacement { placement, source: Source::Pull, resume: None }),
             address: pull.address.clone(),
             ticket: pull.ticket.to_vec(),
             volumes: order.volumes.iter().map(|volume| volume.volume_id.clone()).collect(),
@@ -131,7 +131,7 @@ fn pulled(
         spec.expected_hash = hash(from)?;
     }
     Ok(Way::Pull {
-        order: Order::BuildPlacement(BuildPlacement { placement, source: Source::Pull }),
+        order: Order::BuildPlacement(BuildPlacement { placement, source: Source::Pull, resume: None }),
         address: pull.address.clone(),
         ticket: pull.ticket.to_vec(),
         volumes: source.volumes.iter().map(|volume| volume.volume_id.clone()).collect(),

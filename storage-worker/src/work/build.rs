@@ -1,11 +1,10 @@
-//! Builds a placement from bytes that exist elsewhere: a local copy, a pull, an import.
+//! Builds a placement from bytes that exist elsewhere: a pull, an import, or what `local_copy` does.
 
 use std::sync::Arc;
 use std::sync::OnceLock;
 
 use super::BuildPlacement;
 use super::Checkpoint;
-use super::LocalPlacement;
 use super::Ports;
 use super::Progress;
 use super::Qcow2Facts;
@@ -15,21 +14,20 @@ use super::VolumeFormat;
 use super::VolumeReport;
 use super::VolumeSpec;
 use super::chain::Made;
+use super::local_copy::copy_placement;
 use super::run::finish;
-use super::run::open_volume;
 use super::run::require_sound;
 use super::verdict::Unfinished;
 use super::verdict::refused;
 use crate::copy::CopyPorts;
 use crate::copy::HeadGate;
+use crate::copy::Prefix;
 use crate::copy::Receiving;
-use crate::copy::copy_file;
 use crate::copy::receive_file;
 use crate::domain::Attempt;
 use crate::domain::Domain;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
-use crate::driver::EntryStat;
 use crate::driver::Storage;
 use crate::volume::RAW_ALIGNMENT;
 use crate::volume::VOLUME_BYTES_MAX;
@@ -77,70 +75,13 @@ pub(super) async fn build_placement<S: Storage>(
         return Ok(volumes);
     }
     match &order.source {
-        Source::Local(from) => {
-            let sources = Sources::open(storage, from, &placement.volumes).await?;
-            let attempt = Attempt::begin(&domain, placement).await?;
-            let copied = copy_volumes(&domain, &attempt, &sources, &placement.volumes, ports).await;
-            // The sources stay locked until here.
-            finish(attempt, copied.map(Made::durable)).await
-        }
+        Source::Local(from) => copy_placement(storage, &domain, order, from, ports).await,
         Source::Pull | Source::Import => {
             let attempt = Attempt::begin(&domain, placement).await?;
             let received = receive_volumes(&domain, &attempt, order, ports).await;
             finish(attempt, received.map(Made::durable)).await
         }
     }
-}
-
-/// The volumes of a placement that is copied, open and locked.
-struct Sources<F> {
-    files: Vec<(Arc<F>, EntryStat)>,
-    bytes: u64,
-}
-
-impl<F: DomainFile> Sources<F> {
-    async fn open<S, D>(storage: &S, from: &LocalPlacement, specs: &[VolumeSpec]) -> Result<Self, Unfinished>
-    where
-        S: Storage<Driver = D>,
-        D: DomainDriver<File = F>,
-    {
-        let domain = Domain::open(storage, &from.domain).await?;
-        domain.require_placement(from.placement, &from.token).await?;
-        let mut sources = Self { files: Vec::new(), bytes: 0 };
-        for spec in specs {
-            let file = open_volume(&domain, from.placement, spec.volume).await?;
-            let stat = file.stat()?;
-            sources.bytes = sources.bytes.saturating_add(stat.bytes);
-            sources.files.push((file, stat));
-        }
-        Ok(sources)
-    }
-}
-
-async fn copy_volumes<D: DomainDriver>(
-    domain: &Domain<D>,
-    attempt: &Attempt<'_, D>,
-    sources: &Sources<D::File>,
-    specs: &[VolumeSpec],
-    ports: &Ports,
-) -> Result<Vec<VolumeReport>, Unfinished> {
-    let mut advance = Advance::new(ports, sources.bytes);
-    let mut reports = Vec::new();
-    for (spec, (source, _)) in specs.iter().zip(&sources.files) {
-        let (progress, checkpoint) = (advance.progress(), checkpoint_of(spec, ports));
-        let target = new_volume(attempt, spec, ports, &progress).await?;
-        let copy_ports = CopyPorts {
-            progress: &progress,
-            checkpoint: &checkpoint,
-            cancel: &ports.cancel,
-            now_ms: ports.now_ms.as_ref(),
-        };
-        let threads = domain.driver().io_threads();
-        let copied = copy_file(source.clone(), target.clone(), spec.expected_hash, threads, copy_ports).await?;
-        advance.add(copied.bytes);
-        reports.push(report(spec, target.as_ref(), spec.true_bytes, copied.hash, None)?);
-    }
-    Ok(reports)
 }
 
 /// A new file for the volume, before anything is written to it: with all its blocks where it is a preallocated one. What
@@ -159,9 +100,10 @@ pub(super) async fn new_volume<D: DomainDriver>(
     Ok(Arc::new(target))
 }
 
-pub(super) fn checkpoint_of(spec: &VolumeSpec, ports: &Ports) -> impl Fn(u64) + Send + Sync + use<> {
+/// Tells of checkpoints from which nobody goes on.
+pub(super) fn checkpoint_of(spec: &VolumeSpec, ports: &Ports) -> impl Fn(u64, Option<Prefix>) + Send + Sync + use<> {
     let (sink, volume) = (ports.checkpoint.clone(), spec.volume);
-    move |durable_bytes| sink(Checkpoint { volume, durable_bytes })
+    move |durable_bytes, _| sink(Checkpoint { volume, durable_bytes, resume: None })
 }
 
 async fn receive_volumes<D: DomainDriver>(

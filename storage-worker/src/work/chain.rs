@@ -350,7 +350,8 @@ impl<D: DomainDriver> Building<'_, D> {
             now_ms: self.ports.now_ms.as_ref(),
         };
         let threads = self.domain.driver().io_threads();
-        let copied = copy_file(open.file.clone(), target.clone(), known.expected_hash, threads, copy_ports).await?;
+        let copied =
+            copy_file(open.file.clone(), target.clone(), None, known.expected_hash, threads, copy_ports).await?;
         advance.add(copied.bytes);
         report(spec, target.as_ref(), spec.true_bytes, copied.hash, None)
     }

@@ -18,6 +18,7 @@
 mod build;
 mod chain;
 mod hash;
+mod local_copy;
 mod merge;
 mod order;
 mod outcome;
@@ -86,5 +87,6 @@ pub use ports::Checkpoint;
 pub use ports::PIECES_IN_FLIGHT;
 pub use ports::Ports;
 pub use ports::Progress;
+pub use ports::ResumePoint;
 pub use run::run;
 pub use run::run_on;

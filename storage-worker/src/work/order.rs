@@ -8,6 +8,8 @@ use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
+use super::ResumePoint;
+
 use super::FileHash;
 
 /// One order: a step of a transaction, an attempt of a job, or the source side of a pull or an export.
@@ -209,6 +211,8 @@ pub struct BuildPlacement {
     pub placement: NewPlacement,
     /// Where the bytes come from.
     pub source: Source,
+    /// For a local source: the last checkpoint of a process of this attempt that was reaped on this host.
+    pub resume: Option<ResumePoint>,
 }
 
 /// Make a placement of which each volume comes from somewhere else.

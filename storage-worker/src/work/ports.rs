@@ -10,6 +10,8 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::Piece;
+use super::VolumeReport;
+use crate::copy::Prefix;
 
 /// Pieces that a channel between an order and its carrier should hold: a few MiB, enough to keep both sides busy.
 pub const PIECES_IN_FLIGHT: usize = 4;
@@ -24,12 +26,23 @@ pub struct Progress {
 }
 
 /// What of a volume is durable: everything below an offset.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// The volume.
     pub volume: Uuid,
     /// All bytes below this offset were written and fdatasynced on the descriptor that wrote them.
     pub durable_bytes: u64,
+    /// Where the order is one that can be resumed.
+    pub resume: Option<ResumePoint>,
+}
+
+/// All that another process needs to go on with a copy from a checkpoint (docs/adr/0024).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResumePoint {
+    /// The order's first volumes, which are whole and durable.
+    pub finished: Vec<VolumeReport>,
+    /// What is durable of the next one.
+    pub prefix: Prefix,
 }
 
 /// Set from outside to stop an order; seen between two pieces, so within about a MiB of I/O.

@@ -243,7 +243,7 @@ async fn send_placement<S: Storage>(
             expected: sent.expected_hash,
             threads: domain.driver().io_threads(),
         };
-        let (progress, checkpoint) = (advance.progress(), |_| {});
+        let (progress, checkpoint) = (advance.progress(), |_, _| {});
         let copy_ports = CopyPorts {
             progress: &progress,
             checkpoint: &checkpoint,

@@ -43,7 +43,7 @@ fn volume(domain: &DomainRoot, number: u128) -> PathBuf {
 }
 
 fn build(domain: &DomainRoot, number: u128, format: VolumeFormat, source: Source) -> Order {
-    Order::BuildPlacement(BuildPlacement { placement: placement(domain, number, format, None), source })
+    Order::BuildPlacement(BuildPlacement { placement: placement(domain, number, format, None), source, resume: None })
 }
 
 /// Runs an import of the pieces.
@@ -251,7 +251,7 @@ async fn a_stream_of_another_size_than_was_agreed_is_refused_before_any_of_it_is
     for agreed in [1 << 20, 7_000_122, 7_000_124] {
         let mut placement = placement(&domain, 1, VolumeFormat::Raw, None);
         placement.volumes[0].announced_bytes = Some(agreed);
-        let order = Order::BuildPlacement(BuildPlacement { placement, source: Source::Import });
+        let order = Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None });
         let refused = refusal(import_order(order, pieces(&odd_disk())).await);
         assert_eq!(refused.code, RefusalCode::SizeMismatch, "{refused}");
         assert!(refused.message.contains(&agreed.to_string()) && refused.message.contains("7000123"), "{refused}");
@@ -259,7 +259,7 @@ async fn a_stream_of_another_size_than_was_agreed_is_refused_before_any_of_it_is
     }
     let mut placement = placement(&domain, 1, VolumeFormat::Raw, None);
     placement.volumes[0].announced_bytes = Some(7_000_123);
-    let order = Order::BuildPlacement(BuildPlacement { placement, source: Source::Import });
+    let order = Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None });
     placed(import_order(order, pieces(&odd_disk())).await);
 }
 

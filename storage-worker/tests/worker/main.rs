@@ -3,6 +3,7 @@
 
 mod chain_build;
 mod copy_local;
+mod copy_resumed;
 mod copy_stream;
 mod domain_create;
 mod domain_cuts;
