@@ -47,7 +47,7 @@ const MUST_COVER: [&str; 37] = [
 ];
 
 /// What needs workers and disks.
-const DISKS_MUST_COVER: [&str; 38] = [
+const DISKS_MUST_COVER: [&str; 40] = [
     "worker-kill",
     "storage-power-cut",
     "power-cut-of-everything",
@@ -61,6 +61,8 @@ const DISKS_MUST_COVER: [&str; 38] = [
     "attempt-failed",
     "struck-at-a-report",
     "late-reports-refused",
+    "struck-at-a-checkpoint",
+    "copies-resumed",
     "contents-compared",
     "hashes-compared",
     "domains-checked",

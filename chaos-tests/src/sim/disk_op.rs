@@ -10,8 +10,8 @@ use serde_json::json;
 use tonic::Response;
 use tonic::Status;
 
-/// Size of a new disk: small, the bytes are not what is tested.
-pub const DISK_BYTES: u64 = 1 << 20;
+/// Size of a new disk: small, but more than one unit of a copy, so that a checkpoint can lie in its middle.
+pub const DISK_BYTES: u64 = 1280 << 10;
 
 /// By how much disks grow.
 pub const GROWTH_BYTES: u64 = 256 << 10;

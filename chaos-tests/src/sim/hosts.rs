@@ -9,6 +9,7 @@ use super::plan::Planted;
 use super::plan::WORKER_PORT;
 use super::shared::Phase;
 use super::shared::Shared;
+use super::struck_copy;
 use crate::history::Promise;
 use sdm_coordinator::MemberConfig;
 use sdm_coordinator::MemberError;
@@ -17,7 +18,6 @@ use sdm_proto::credentials::ClusterSecret;
 use sdm_proto::seams::BlockingPool;
 use sdm_raft_store::MemberDisk;
 use sdm_storage_worker::WorkerConfig;
-use sdm_storage_worker::process::InProcess;
 use serde_json::json;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -146,7 +146,7 @@ pub async fn worker(name: String, shared: Arc<Shared>) -> Ended {
         secret: ClusterSecret::default(),
         transport: SimTransport::of(&name, &shared.cuts),
         clock: Arc::new(SimClock { fast_ppm: shared.plan.clock_fast_ppm(&name) }),
-        processes: Arc::new(InProcess::new(Arc::new(shared.storage.runner(&name)))),
+        processes: struck_copy::processes(&name, &shared),
         pool: BlockingPool::InPlace,
     };
     shared.history.event("info", &name, "start", "", json!(null));

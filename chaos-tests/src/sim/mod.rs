@@ -40,6 +40,7 @@ mod roster;
 mod run;
 mod shared;
 mod shelf;
+mod struck_copy;
 mod verdict;
 mod watched;
 mod watched_file;

@@ -51,6 +51,8 @@ pub enum Planted {
     CollectRunning,
     /// A disk is shown whose placement was never published
     VisibleEarly,
+    /// A copy is resumed from a checkpoint that was never made durable
+    CheckpointNotSynced,
     /// The next attempt gets the names of the one before
     NamesAgain,
     /// Snapshots leave out locks, and so who holds which token
@@ -88,6 +90,7 @@ impl Planted {
             Planted::ClosedReport => &["plant.closed-report=skip"],
             Planted::CollectRunning => &["plant.collect-running=skip"],
             Planted::VisibleEarly => &["plant.visible-early=skip"],
+            Planted::CheckpointNotSynced => &["plant.checkpoint-sync=skip"],
             Planted::NamesAgain => &["plant.names-again=skip"],
             Planted::SnapshotForgetsTokens => &["plant.snapshot-tokens=skip"],
             Planted::SnapshotForgetsRequests => &["plant.snapshot-requests=skip"],

@@ -33,6 +33,7 @@ use sdm_storage_worker::driver::StorageError;
 use sdm_storage_worker::driver::StorageErrorKind;
 use sdm_storage_worker::process::OrderRunner;
 use sdm_storage_worker::work;
+use sdm_storage_worker::work::CancelFlag;
 use sdm_storage_worker::work::Order;
 use sdm_storage_worker::work::Outcome;
 use sdm_storage_worker::work::Ports;
@@ -195,11 +196,19 @@ pub struct Runner {
 
 impl OrderRunner for Runner {
     fn run(&self, order: Order, ports: Ports) -> BoxFuture<'static, Outcome> {
+        self.run_until(order, ports, None)
+    }
+}
+
+impl Runner {
+    /// With `dead` the order's process is going to die: from when that is set none of its calls reaches the storage, and
+    /// what it has not synced never does.
+    pub fn run_until(&self, order: Order, ports: Ports, dead: Option<CancelFlag>) -> BoxFuture<'static, Outcome> {
         let label = Arc::new(OrderLabel::of(&self.worker, &order));
         if matches!(order, Order::SendPlacement(_)) {
             self.storage.journal.sends();
         }
-        let storage = WatchedStorage { storage: self.storage.clone(), label };
+        let storage = WatchedStorage { storage: self.storage.clone(), label, dead };
         async move { work::run_on(&storage, order, ports).await }.boxed()
     }
 }
@@ -209,6 +218,7 @@ impl OrderRunner for Runner {
 pub(super) struct WatchedStorage {
     storage: Storage,
     label: Arc<OrderLabel>,
+    pub dead: Option<CancelFlag>,
 }
 
 impl WatchedStorage {
@@ -260,6 +270,9 @@ impl WatchedStorage {
 
     /// Fails where that is planned.
     pub(super) fn may_fail(&self, operation: &'static str, path: &str) -> Result<(), StorageError> {
+        if self.dead.as_ref().is_some_and(CancelFlag::is_set) {
+            return Err(StorageError::new(operation, path, Errno::IO.into()));
+        }
         match self.storage.failure(&self.label.worker, operation) {
             Some(errno) => Err(StorageError::new(operation, path, errno.into())),
             None => Ok(()),
@@ -402,7 +415,7 @@ impl DomainDriver for WatchedDriver {
             }
             _ => self.look(path, self.inner.open(path, how)).await?,
         };
-        Ok(WatchedFile { inner, storage: self.storage.clone(), name })
+        Ok(WatchedFile { inner, storage: self.storage.clone(), name, unsent: Mutex::default() })
     }
 
     async fn beneath(&self, path: &EntryPath) -> Result<Self, StorageError> {

@@ -9,6 +9,8 @@ use sdm_storage_worker::driver::EntryStat;
 use sdm_storage_worker::driver::SimulatedFile;
 use sdm_storage_worker::driver::StorageError;
 use std::ops::Range;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
 /// An open file of the shared storage. Its calls cannot wait: they are done at once.
 #[derive(Debug)]
@@ -17,6 +19,9 @@ pub(super) struct WatchedFile {
     pub storage: WatchedStorage,
     /// Its full path.
     pub name: String,
+    /// Writes of a process that is going to die, by offset, until it syncs. The others are lost with it: their write-back
+    /// fails, and the error goes to the descriptor that is being closed.
+    pub unsent: Mutex<Vec<(u64, Vec<u8>)>>,
 }
 
 impl WatchedFile {
@@ -26,6 +31,17 @@ impl WatchedFile {
             return Err(StorageError::new(operation, &self.name, Errno::IO.into()));
         }
         self.storage.may_fail(operation, &self.name)
+    }
+
+    fn send(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
+        if self.storage.is_silent_from_now(&self.name) {
+            self.storage.write_later(&self.inner, &self.name, bytes, offset);
+            return Ok(());
+        }
+        self.storage.may_fail("write", &self.name)?;
+        self.inner.write_at(bytes, offset)?;
+        self.wrote();
+        Ok(())
     }
 
     fn wrote(&self) {
@@ -48,13 +64,10 @@ impl DomainFile for WatchedFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
-        if self.storage.is_silent_from_now(&self.name) {
-            self.storage.write_later(&self.inner, &self.name, bytes, offset);
-            return Ok(());
+        if self.storage.dead.is_none() {
+            return self.send(bytes, offset);
         }
-        self.storage.may_fail("write", &self.name)?;
-        self.inner.write_at(bytes, offset)?;
-        self.wrote();
+        self.unsent.lock().unwrap_or_else(PoisonError::into_inner).push((offset, bytes.to_vec()));
         Ok(())
     }
 
@@ -89,6 +102,9 @@ impl DomainFile for WatchedFile {
     }
 
     fn sync(&self) -> Result<(), StorageError> {
+        for (offset, bytes) in self.unsent.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+            self.send(&bytes, offset)?;
+        }
         self.asks("fsync")?;
         if self.storage.takes_loss(&self.name) {
             return Err(StorageError::new("fsync", &self.name, Errno::IO.into()));
