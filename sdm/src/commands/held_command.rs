@@ -147,12 +147,12 @@ impl HeldCommand {
         let patience = tokio::time::timeout(grace, async {
             let mut orphans = Orphans::default();
             let by_itself = if interrupted && !self.leads { grace / 2 } else { Duration::ZERO };
-            let status = match tokio::time::timeout(by_itself, self.child.wait()).await {
+            let status = match tokio::time::timeout(by_itself, self.ended()).await {
                 Ok(ended) => ended,
                 Err(_) => {
                     self.send(Signal::TERM);
                     orphans.asked_group = self.leads.then_some(self.pid);
-                    self.child.wait().await
+                    self.ended().await
                 }
             };
             while self.left_something(&mut orphans) {

@@ -22,16 +22,6 @@ pub enum CopyError {
         #[source]
         source: StorageError,
     },
-    /// The source is not as long as at the checkpoint from which the copy was to go on.
-    #[error("the source `{entry}` has {bytes} bytes, and had {before} when its copy began")]
-    SourceResized {
-        /// The file.
-        entry: String,
-        /// Its size then.
-        before: u64,
-        /// Its size now.
-        bytes: u64,
-    },
     /// The source ended before its size said so.
     #[error("the source `{entry}` ended at byte {at}: somebody cut it during the copy")]
     SourceCut {

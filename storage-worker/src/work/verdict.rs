@@ -172,9 +172,7 @@ impl From<CopyError> for Unfinished {
                 "the file changed since the command looked at it: start the import again when nobody writes to it",
             ),
             CopyError::HeadRefused => refused(RefusalCode::StreamInvalid, message, ""),
-            CopyError::SourceCut { .. } | CopyError::SourceResized { .. } => {
-                failed(&error, "see who writes to the domain besides sdm")
-            }
+            CopyError::SourceCut { .. } => failed(&error, "see who writes to the domain besides sdm"),
             CopyError::SenderGone { .. } => failed(&error, "start the command again with the same request id"),
             CopyError::ReceiverGone | CopyError::ThreadLost => failed(&error, ""),
         }
