@@ -16,22 +16,13 @@ const CHECKPOINT_BYTES: u64 = 1 << 30;
 const CHECKPOINT_INTERVAL_MS: u64 = 30_000;
 
 /// The beginning of a file that is copied and durable, with its hash: whoever goes on from it need not read it again.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prefix {
-    /// Size of the whole file.
-    pub(super) file_bytes: u64,
     /// How many units are done.
     pub(super) units: u64,
     /// Bytes of data in them; the rest is holes.
     pub(super) data_bytes: u64,
     pub(super) subtrees: Vec<Subtree>,
-}
-
-impl Prefix {
-    /// Nothing of a file of so many bytes.
-    pub(super) fn empty(file_bytes: u64) -> Self {
-        Self { file_bytes, units: 0, data_bytes: 0, subtrees: Vec::new() }
-    }
 }
 
 /// Counts towards the next checkpoint.

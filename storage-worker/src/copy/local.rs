@@ -32,8 +32,8 @@ pub struct Copied {
     pub hash: FileHash,
 }
 
-/// Copies `source` to `target`, a new and empty file, or the one of which a checkpoint told the prefix `done`. Holes stay
-/// holes; zeros may become holes.
+/// Copies `source` to `target`, a new and empty file, or the one of which a checkpoint told the prefix `done`; that the
+/// source is as it was then is the caller's to know. Holes stay holes; zeros may become holes.
 ///
 /// # Errors
 /// See [`CopyError`]. No thread touches either file after it returned.
@@ -48,10 +48,7 @@ pub async fn copy_file<S: DomainFile, T: DomainFile>(
     // The hole map is only right for what is on storage.
     source.sync().map_err(CopyError::Source)?;
     let bytes = source.stat().map_err(CopyError::Source)?.bytes;
-    let done = done.cloned().unwrap_or(Prefix::empty(bytes));
-    if done.file_bytes != bytes {
-        return Err(CopyError::SourceResized { entry: source.entry().to_owned(), before: done.file_bytes, bytes });
-    }
+    let done = done.cloned().unwrap_or_default();
     let data_total = data_bytes(source.as_ref(), || (ports.progress)(0, bytes)).map_err(CopyError::Source)?;
     // Writes that extend a file wait for each other; so the size comes first.
     target.extend_to(bytes).map_err(|error| CopyError::target(error, data_total))?;
@@ -84,9 +81,7 @@ pub async fn copy_file<S: DomainFile, T: DomainFile>(
         data_done = data_done.saturating_add(unit.data.iter().map(|run| run.len() as u64).sum());
         let end = unit.start + unit.length as u64;
         (ports.progress)(end, bytes);
-        let prefix = || {
-            Some(Prefix { file_bytes: bytes, units: unit.index + 1, data_bytes: data_done, subtrees: tree.subtrees() })
-        };
+        let prefix = || Some(Prefix { units: unit.index + 1, data_bytes: data_done, subtrees: tree.subtrees() });
         checkpoints.note(target.as_ref(), end, prefix).map_err(CopyError::Target)?;
     }
     drop(pipeline);

@@ -109,6 +109,7 @@ pub(super) fn entry_stat(stat: &Stat) -> EntryStat {
         // st_blocks counts 512-byte units whatever the file system's block is.
         allocated_bytes: u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512),
         links: stat.st_nlink,
+        modified: (i128::from(stat.st_mtime) * 1_000_000_000 + i128::from(stat.st_mtime_nsec)) as u64,
     }
 }
 

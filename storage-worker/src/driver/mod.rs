@@ -304,6 +304,8 @@ pub struct EntryStat {
     pub allocated_bytes: u64,
     /// How many names it has.
     pub links: u64,
+    /// Another one after a file was written to: its time of modification in nanoseconds, modulo 2^64. Not for ordering.
+    pub modified: u64,
 }
 
 /// Room and traits of a file system.

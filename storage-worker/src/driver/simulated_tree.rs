@@ -26,6 +26,8 @@ pub(super) const ROOT: NodeId = 0;
 pub(super) struct Content {
     pub bytes: u64,
     pub pages: BTreeMap<u64, Page>,
+    /// In place of a time of modification.
+    writes: u64,
 }
 
 impl Content {
@@ -58,6 +60,7 @@ impl Content {
             self.pages.insert(page, new.into());
             done += part;
         }
+        self.writes += 1;
         self.bytes = self.bytes.max(offset + bytes.len() as u64);
     }
 
@@ -327,7 +330,8 @@ impl Tree {
             Node::Folder(names) => names.values().filter(|child| **child == id).count() as u64,
             _ => 0,
         });
-        Ok(EntryStat { kind, bytes, allocated_bytes: (pages * PAGE_BYTES) as u64, links: names.sum() })
+        let modified = self.content(id).map_or(0, |content| content.writes);
+        Ok(EntryStat { kind, bytes, allocated_bytes: (pages * PAGE_BYTES) as u64, links: names.sum(), modified })
     }
 
     /// Bytes that files take.

@@ -41,7 +41,12 @@ pub(super) async fn copy_placement<S: Storage>(
     let sources = Sources::open(storage, from, &placement.volumes).await?;
     let attempt = match &order.resume {
         None => Attempt::begin(domain, placement).await?,
-        Some(point) => Attempt::resume(domain, placement, point.finished.len() + 1).await?.ok_or_else(not_resumed)?,
+        Some(point) if point.sources != sources.stamps => {
+            return Err(not_resumed("somebody has written to its source"));
+        }
+        Some(point) => Attempt::resume(domain, placement, point.finished.len() + 1)
+            .await?
+            .ok_or_else(|| not_resumed("its folder holds other files than at its last checkpoint"))?,
     };
     let is_resumable = AtomicBool::new(false);
     match copy_volumes(domain, &attempt, &sources, order, ports, &is_resumable).await {
@@ -52,9 +57,9 @@ pub(super) async fn copy_placement<S: Storage>(
     }
 }
 
-fn not_resumed() -> Unfinished {
+fn not_resumed(why: &str) -> Unfinished {
     Unfinished::Failed(Failure {
-        message: "the I/O process died, and its folder holds other files than at its last checkpoint".to_owned(),
+        message: format!("the I/O process of the copy died, and {why}"),
         hint: "the next attempt begins anew; the worker's log says how the process ended".to_owned(),
     })
 }
@@ -62,6 +67,8 @@ fn not_resumed() -> Unfinished {
 /// The volumes of a placement that is copied, open and locked.
 struct Sources<F> {
     files: Vec<Arc<F>>,
+    /// Size and time of modification of each.
+    stamps: Vec<(u64, u64)>,
     bytes: u64,
 }
 
@@ -73,10 +80,12 @@ impl<F: DomainFile> Sources<F> {
     {
         let domain = Domain::open(storage, &from.domain).await?;
         domain.require_placement(from.placement, &from.token).await?;
-        let mut sources = Self { files: Vec::new(), bytes: 0 };
+        let mut sources = Self { files: Vec::new(), stamps: Vec::new(), bytes: 0 };
         for spec in specs {
             let file = open_volume(&domain, from.placement, spec.volume).await?;
-            sources.bytes = sources.bytes.saturating_add(file.stat()?.bytes);
+            let stat = file.stat()?;
+            sources.stamps.push((stat.bytes, stat.modified));
+            sources.bytes = sources.bytes.saturating_add(stat.bytes);
             sources.files.push(file);
         }
         Ok(sources)
@@ -99,7 +108,8 @@ async fn copy_volumes<D: DomainDriver>(
         let progress = advance.progress();
         let checkpoint = |durable_bytes, prefix: Option<Prefix>| {
             is_resumable.store(true, Ordering::Relaxed);
-            let resume = prefix.map(|prefix| ResumePoint { finished: reports.clone(), prefix });
+            let resume =
+                prefix.map(|prefix| ResumePoint { finished: reports.clone(), prefix, sources: sources.stamps.clone() });
             (ports.checkpoint)(Checkpoint { volume: spec.volume, durable_bytes, resume });
         };
         let target = match done {

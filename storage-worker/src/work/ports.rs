@@ -43,6 +43,8 @@ pub struct ResumePoint {
     pub finished: Vec<VolumeReport>,
     /// What is durable of the next one.
     pub prefix: Prefix,
+    /// Size and time of modification of each source when the copy began: between two processes nobody holds their locks.
+    pub sources: Vec<(u64, u64)>,
 }
 
 /// Set from outside to stop an order; seen between two pieces, so within about a MiB of I/O.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
+use std::time::UNIX_EPOCH;
 
 use crate::fixture::copy_order;
 use crate::fixture::create_domain;
@@ -58,6 +59,7 @@ impl Stage {
                     .write_all_at(&noise(length, (at + volume + 1) as u64), at as u64)
                     .expect("written");
             }
+            stage.backdate(volume);
         }
         stage
     }
@@ -68,6 +70,11 @@ impl Stage {
 
     fn source(&self, volume: usize) -> std::fs::File {
         std::fs::File::options().write(true).open(self.path(1, volume)).expect("a volume")
+    }
+
+    /// Its time of modification is that of no write.
+    fn backdate(&self, volume: usize) {
+        self.source(volume).set_modified(UNIX_EPOCH).expect("set");
     }
 
     fn order(&self, resume: Option<ResumePoint>) -> Order {
@@ -110,6 +117,7 @@ async fn from_each_checkpoint_come_the_same_bytes_and_hashes_and_what_is_done_is
         let point = stage.interrupted_after(units).await;
         for volume in 0..=point.finished.len() {
             stage.source(volume).write_all_at(b"who reads this begins anew", 0).expect("written");
+            stage.backdate(volume);
         }
         let report = placed(run(stage.order(Some(point)), Ports::silent()).await);
         for (volume, wanted) in wanted.iter().enumerate() {
@@ -121,12 +129,13 @@ async fn from_each_checkpoint_come_the_same_bytes_and_hashes_and_what_is_done_is
 
 #[tokio::test]
 async fn a_copy_is_not_resumed_where_its_folder_or_its_source_is_not_as_at_the_checkpoint() {
-    let changes: [fn(&Stage) -> std::io::Result<()>; 3] = [
+    let changes: [fn(&Stage) -> std::io::Result<()>; 4] = [
         |stage| std::fs::remove_file(stage.dot_folder().join(stage.volumes[0].volume.to_string())),
         |stage| std::fs::write(stage.dot_folder().join(".sdm"), ""),
+        |stage| stage.source(0).write_all_at(b"while nobody held the lock", 0),
         |stage| stage.source(1).set_len(BYTES as u64 + 4096),
     ];
-    for (change, said) in changes.into_iter().zip(["other files", "other files", "when its copy began"]) {
+    for (change, said) in changes.into_iter().zip(["other files", "other files", "its source", "its source"]) {
         let stage = Stage::new().await;
         let point = stage.interrupted_after(UNITS + 2).await;
         change(&stage).expect("changed");
