@@ -111,11 +111,13 @@ pub fn kill_after_each_entry(
             let case = format!("{}: {victim:?} killed after entry {after} of {entries}", operation.name);
             let disk = format!("{unique}-{}-{after}", format!("{victim:?}").to_lowercase());
             // Before its report there is no second entry: with the worker standing still the kill lands for sure.
-            let held = *after == 1 && operation.waits_after_first_entry();
+            let held = *after == 1 && operation.waits;
             let landed = (0..LANDINGS_TRIED).any(|time| {
                 eprintln!("---- {case}");
                 // The worker itself is to die at work, if that can be had.
                 let hold = held && (*victim != Victim::Worker || time + 1 == LANDINGS_TRIED);
+                // The same where the last entry is the report of a deletion, which has been too quick so far.
+                let hold = hold || (after + 1 == entries && time >= LANDINGS_TRIED / 2);
                 kill_once(cluster, world, operation, (*victim, hold), *after, &format!("{disk}-{time}"))
             });
             kills.landed += usize::from(landed);
@@ -146,7 +148,8 @@ fn count_entries(cluster: &Cluster, world: &mut World, operation: &Operation, di
     own.unwrap_or_else(|| entries.until_now())
 }
 
-/// Answers whether the victim died between that entry and the next one.
+/// Answers whether the victim died between that entry and the next one. With `hold` the worker stands still from the entry
+/// before it on.
 fn kill_once(
     cluster: &mut Cluster,
     world: &mut World,
@@ -167,8 +170,13 @@ fn kill_once(
     if after == 0 {
         cluster.kill(&victim);
     }
-    let stopped = hold.then(|| Stopped::new(vec![cluster.pid(world.host)]));
+    let stop_worker = || Stopped::new(vec![cluster.pid(world.host)]);
+    let mut stopped = (hold && after == 1).then(stop_worker);
     let command = operator.start(&words);
+    if hold && after > 1 {
+        entries.await_entry(after - 1);
+        stopped = Some(stop_worker());
+    }
     let mut dead_at = 0;
     if after > 0 {
         entries.await_entry(after);

@@ -29,11 +29,6 @@ impl Operation {
         ["worker drain", "trash hold"].contains(&self.name)
     }
 
-    /// Whether its first entry needs no worker, and its second is a worker's report.
-    pub fn waits_after_first_entry(&self) -> bool {
-        self.waits || self.name == "trash restore"
-    }
-
     /// Whether it changes words of the catalog alone: its plan has no step.
     pub fn is_of_the_catalog(&self) -> bool {
         let domains = ["domain maintenance", "domain activate", "domain set"];
