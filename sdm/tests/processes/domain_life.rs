@@ -137,6 +137,7 @@ fn a_detached_domain_is_attached_again_with_the_bytes_of_its_disks() {
     assert_eq!(text_of(&given_up, "folder"), text(&folder));
     sdm.refused(&["disk", "show", "kept"]).says(3, "DISK_NOT_FOUND", &["kept"]);
     assert!(folder.join("images").exists(), "its bytes stay where they are");
+    sdm.refused(&["domain", "attach", text(&folder)]).says(5, "NOT_A_MOUNT_POINT", &["mount point"]);
     // A clash is refused with the names; nothing was taken over by then.
     cluster.make_domain("shelf-2");
     sdm.done(&create("kept", "shelf-2"));

@@ -14,6 +14,8 @@ use super::adopt::withdraw;
 use super::detach::write_mark;
 use super::metadata::value;
 use super::open::Owner;
+use super::open::open_path;
+use super::open::require_mounting;
 use super::rename::change_metadata;
 use super::small_file::read_text;
 use crate::driver::EntryPath;
@@ -21,7 +23,8 @@ use crate::driver::EntryPath;
 /// Takes the domain; taken already is taken.
 ///
 /// # Errors
-/// When a pool has it, it is of a kind that cannot be taken, or the storage fails.
+/// When a pool has it, it is of a kind that cannot be taken, its path is to be a mount point and is none, or the
+/// storage fails.
 pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Result<(), DomainError> {
     let root = &order.domain;
     let (domain, owner) = Domain::find(storage, root).await?;
@@ -41,6 +44,7 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
     }
     if !ours {
         let former_pools = takeable(&owner, order)?;
+        require_mounting(&open_path(storage, &root.path).await?, &root.path, order.mounting).await?;
         if owner.identity.is_none() {
             let metadata = EntryPath::parse("dom_md/metadata")?;
             require_kind(root, &read_text(domain.driver(), &metadata).await?)?;

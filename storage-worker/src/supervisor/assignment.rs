@@ -150,6 +150,7 @@ impl Reading<'_> {
                 domain: self.required_root(order.domain.as_ref())?,
                 token: assignment.token.clone(),
                 description: order.name.clone(),
+                mounting: mounting(order.domain.as_ref()),
                 foreign: order.foreign,
                 catalog_blake3: order.catalog_blake3.clone(),
             })),

@@ -488,6 +488,8 @@ pub struct AttachDomain {
     pub token: String,
     /// The domain's name from now on.
     pub description: String,
+    /// Whether its path has to be a mount point.
+    pub mounting: Mounting,
     /// Also one that sdm did not make.
     pub foreign: bool,
     /// BLAKE3 of the catalog that the domain's mark must name, in hexadecimal digits; empty: it must name none.

@@ -22,6 +22,7 @@ use sdm_storage_worker::work::DomainRoot;
 use sdm_storage_worker::work::DomainState;
 use sdm_storage_worker::work::Done;
 use sdm_storage_worker::work::InspectDomain;
+use sdm_storage_worker::work::Mounting;
 use sdm_storage_worker::work::Order;
 use sdm_storage_worker::work::Outcome;
 use sdm_storage_worker::work::Ports;
@@ -56,6 +57,7 @@ fn attach(attempt: u64) -> Order {
         domain: domain(),
         token: format!("1-{attempt}-0"),
         description: "again".to_owned(),
+        mounting: Mounting::Local,
         foreign: false,
         catalog_blake3: blake3::hash(CATALOG.as_bytes()).to_hex().to_string(),
     })

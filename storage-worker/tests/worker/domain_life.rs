@@ -96,6 +96,7 @@ fn attach(domain: &DomainRoot, token: &str) -> Order {
         domain: domain.clone(),
         token: token.to_owned(),
         description: "again".to_owned(),
+        mounting: Mounting::Local,
         foreign: false,
         catalog_blake3: blake3::hash(CATALOG.as_bytes()).to_hex().to_string(),
     })
