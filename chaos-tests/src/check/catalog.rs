@@ -17,7 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// How long one question is asked.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(200);

@@ -3,16 +3,17 @@
 
 mod catalog;
 mod locks;
+mod orphans;
 mod serving;
 mod txns;
 
 pub use catalog::SETTLE_TIME;
 pub use catalog::all_disks;
 pub use catalog::await_idle;
-pub use catalog::await_reach;
 pub use catalog::domain_ids;
 pub use catalog::first_page;
 pub use catalog::storage_differs;
+pub use orphans::collect_orphans;
 pub use serving::Agreement;
 pub use serving::await_agreement;
 pub use serving::await_service;

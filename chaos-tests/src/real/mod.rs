@@ -140,7 +140,7 @@ impl Real {
             }
             let at = Instant::now();
             let hit = stage.move_through(trouble, run, &mut random)?;
-            let agreement = stage.settle(&mut [!trouble.restarts_members(); MEMBERS])?;
+            let agreement = stage.settle(trouble)?;
             if hit {
                 *shown.entry(trouble).or_default() += 1;
             }

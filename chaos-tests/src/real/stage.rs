@@ -4,6 +4,7 @@
 use super::moved_disk;
 use super::moved_disk::BYTES;
 use super::moved_disk::MovedDisk;
+use super::trouble::Trouble;
 use crate::check;
 use crate::check::Agreement;
 use crate::client::Answer;
@@ -183,7 +184,8 @@ impl<'a> Stage<'a> {
     ///
     /// # Errors
     /// An address does not read as one.
-    pub fn settle(&mut self, opened: &mut [bool; MEMBERS]) -> Result<Option<Agreement>> {
+    pub fn settle(&mut self, after: Trouble) -> Result<Option<Agreement>> {
+        let opened = &mut [!after.restarts_members(); MEMBERS];
         if !check::await_service(&mut self.cluster, self.runtime, &self.history, opened) {
             return Ok(None);
         }
@@ -195,7 +197,7 @@ impl<'a> Stage<'a> {
         let agreement = check::await_agreement(&mut self.cluster, self.runtime, &self.history, opened);
         if agreement.is_some() {
             self.runtime.block_on(check::compare(&self.load));
-            self.runtime.block_on(self.look_at_storage(&mut members));
+            self.runtime.block_on(self.look_at_storage(&mut members, after));
         }
         for words in self.cluster.nodes.iter_mut().filter_map(|node| node.panicked()) {
             self.history.violated(Promise::Opens, words);
@@ -210,7 +212,7 @@ impl<'a> Stage<'a> {
     }
 
     /// The disk has the bytes that were written, and the domains hold what the catalog knows, and nothing else.
-    async fn look_at_storage(&self, members: &mut Endpoints) {
+    async fn look_at_storage(&self, members: &mut Endpoints, after: Trouble) {
         if let Err(why) = self.disk.compare(members).await {
             self.history.violated(Promise::Kept, why);
         }
@@ -218,6 +220,13 @@ impl<'a> Stage<'a> {
         while let Err(why) = self.storage_is_catalog(members).await {
             if begun.elapsed() >= check::SETTLE_TIME {
                 return self.history.violated(Promise::Kept, why);
+            }
+            // Who stood still before it made its folder makes it when it wakes. No other trouble may need an audit.
+            if after == Trouble::PausedWorker {
+                match check::collect_orphans(members, &self.history, &DOMAINS).await {
+                    Ok(orphans) => println!("{why}; orphans that an audit had collected: {orphans}"),
+                    Err(why) => return self.history.violated(Promise::Serves, why),
+                }
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }

@@ -14,11 +14,9 @@ use super::shelf::Shelf;
 use crate::check;
 use crate::client::Answer;
 use crate::client::Endpoints;
-use crate::client::Link;
 use crate::client::ask_for;
 use crate::client::domains;
 use crate::client::events;
-use crate::client::garbage;
 use crate::client::locks;
 use crate::client::volumes;
 use crate::history::Promise;
@@ -42,8 +40,11 @@ pub async fn judge(shared: &Shared, members: &mut Endpoints, shelf: &Shelf) {
     if let Err(why) = check::await_idle(members, disks).await {
         shared.violated(Promise::Serves, why);
     }
-    if disks && let Err(why) = audit(shared, members).await {
-        shared.violated(Promise::Serves, why);
+    if disks {
+        match check::collect_orphans(members, &shared.history, &DOMAINS.map(|(name, _)| name)).await {
+            Ok(orphans) => shared.coverage().add("orphans-collected", orphans),
+            Err(why) => shared.violated(Promise::Serves, why),
+        }
     }
     if let Err(why) = leases_end(members).await {
         shared.violated(Promise::Serves, why);
@@ -102,38 +103,6 @@ async fn happened(shared: &Shared, members: &mut Endpoints) {
 
 /// Kinds of events that show what a run was worth.
 const EVENTS_COUNTED: [&str; 4] = ["attempt-failed", "garbage-collected", "session-lost", "worker-lost"];
-
-/// What a hung call left on the storage after its garbage had been collected is an orphan: an audit finds it, and
-/// makes garbage of it that is collected.
-async fn audit(shared: &Shared, members: &mut Endpoints) -> Result<(), String> {
-    check::await_reach(members).await?;
-    for (name, _) in DOMAINS {
-        let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string();
-        shared.history.record().request_ids.insert(id.clone());
-        let header = Some(v1::MutationHeader { request_id: id, ..v1::MutationHeader::default() });
-        let request = v1::AuditDomainRequest { header, domain: name.to_owned(), grace_ms: 1_000, apply: true };
-        let call = |channel| audited(channel, request.clone());
-        match members.insist(PATIENCE, call).await.0 {
-            Answer::Done(summary) => {
-                shared.coverage().add("orphans-collected", summary.adopted);
-                shared.history.record().request_ids.extend(summary.transaction_ids);
-            }
-            other => return Err(format!("domain {name} cannot be audited: {other:?}")),
-        }
-    }
-    check::await_idle(members, true).await
-}
-
-async fn audited(channel: Link, request: v1::AuditDomainRequest) -> Result<Response<v1::AuditSummary>, Status> {
-    let mut stream = garbage(channel).audit_domain(request).await?.into_inner();
-    let mut summary = None;
-    while let Some(said) = stream.message().await? {
-        if let Some(v1::audit_domain_response::Message::Summary(last)) = said.message {
-            summary = Some(last);
-        }
-    }
-    summary.map(Response::new).ok_or_else(|| Status::unavailable("an audit without a summary"))
-}
 
 /// Waits until the leases that nobody renews any more are over, and their locks with them.
 async fn leases_end(members: &mut Endpoints) -> Result<(), String> {
