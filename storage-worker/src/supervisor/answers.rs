@@ -141,7 +141,12 @@ fn is_of_host(refusal: &sdm_proto::wire::v1::Refusal) -> bool {
 /// there on another host, or come back.
 pub(super) fn is_hosts_affair(order: &Order, answer: &Answer) -> bool {
     let Answer::Refused(refusal) = answer else { return false };
-    !matches!(order, Order::CreateDomain(_)) && is_of_host(refusal)
+    match order {
+        Order::CreateDomain(_) => false,
+        // It says so of a domain that it has found: no mount is missing, but the operator's `--local`.
+        Order::AttachDomain(_) if refusal.reason == RefusalCode::NotAMountPoint.as_str() => false,
+        _ => is_of_host(refusal),
+    }
 }
 
 /// Says where, in an answer that is about this host: whoever reads it may sit at another.
