@@ -62,7 +62,10 @@ pub async fn host(shared: Arc<Shared>, shelf: Arc<Shelf>) -> Ended {
                 restoration::judge(&shared, &mut members, &shelf).await;
             }
         }
-        Err(_) => shared.violated(Promise::Serves, "the members do not come to agree after everything was healed"),
+        Err(_) => {
+            no_removed_voters(&shared, &members).await;
+            shared.violated(Promise::Serves, "the members do not come to agree after everything was healed");
+        }
     }
     shared.enter(Phase::Over);
     Ok(())
@@ -74,8 +77,24 @@ fn over(shared: &Shared, why: &str) -> Ended {
     Ok(())
 }
 
+fn votes(member: &v1::Member) -> bool {
+    matches!(member.role.as_str(), "leader" | "follower")
+}
+
+/// Names whoever was removed and still has a vote: while there is one, no status is `complete`.
+async fn no_removed_voters(shared: &Shared, members: &Endpoints) {
+    let meant = shared.roster().members.clone();
+    for member in shared.standing(members) {
+        let Ok(status) = status(&member).await else { continue };
+        for voter in status.members.iter().filter(|seated| votes(seated) && !meant.contains(&seated.name)) {
+            let what = format!("{} was removed, and {} counts its vote", voter.name, status.answered_by);
+            shared.violated(Promise::Kept, what);
+        }
+    }
+}
+
 fn complete(shared: &Shared, status: &v1::GetStatusResponse) -> bool {
-    let voter = |member: &&v1::Member| member.reachable && matches!(member.role.as_str(), "leader" | "follower");
+    let voter = |member: &&v1::Member| member.reachable && votes(member);
     let voters: BTreeSet<&str> = status.members.iter().filter(voter).map(|member| member.name.as_str()).collect();
     let roster = shared.roster();
     let all = roster.members.len();

@@ -71,6 +71,8 @@ pub enum Planted {
     LeaseWithoutMargin,
     /// A member that was removed is let in, and told nothing
     RemovedStays,
+    /// A member that was removed is let in and keeps its seat: it votes, and counts for every majority
+    RemovedVotes,
 }
 
 impl Planted {
@@ -100,6 +102,7 @@ impl Planted {
             Planted::LeaseNotRenewed => &["plant.lease-not-renewed=skip"],
             Planted::LeaseWithoutMargin => &["plant.lease-without-margin=skip"],
             Planted::RemovedStays => &["plant.removed-stays=skip"],
+            Planted::RemovedVotes => &["plant.removed-stays=skip", "plant.removed-votes=skip"],
         }
     }
 

@@ -12,6 +12,7 @@ use crate::reachability;
 use crate::reachability::PING_TIME;
 use crate::route::not_leader;
 use openraft::ChangeMembers;
+use sdm_proto::failpoint;
 use sdm_proto::limits;
 use sdm_proto::names::Name;
 use sdm_proto::refusal::Class;
@@ -218,7 +219,9 @@ impl Leading<'_> {
             if id == self.core.node_id() {
                 return Err(self.step_aside().await);
             }
-            self.picture.change(self.core, ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await?;
+            if !failpoint::skips("plant.removed-votes") {
+                self.picture.change(self.core, ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await?;
+            }
         } else if self.picture.nodes.contains_key(&id) {
             self.picture.change(self.core, ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await?;
         }

@@ -6,6 +6,7 @@ use super::Picture;
 use crate::core::Core;
 use crate::propose::write_here;
 use openraft::ChangeMembers;
+use sdm_proto::failpoint;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::LeaderId;
 use sdm_raft_store::MemberNode;
@@ -62,6 +63,7 @@ async fn execute(core: &Core, own: LeaderId, picture: &Picture, repair: Repair) 
             write_here(core, own, Command::RemoveMember { id }.into(), rand::random()).await?;
             Ok(())
         }
+        Repair::DropSeat(_) if failpoint::skips("plant.removed-votes") => Ok(()),
         Repair::DropSeat(id) => {
             tracing::info!(member = id, "it was removed, and its seat goes, too");
             let one = BTreeSet::from([id]);
