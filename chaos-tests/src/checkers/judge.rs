@@ -32,8 +32,17 @@ pub struct Judgement {
     pub ordered: usize,
 }
 
+/// Of so many histories, or fewer, one may be undecided.
+const UNDECIDED_ONE_OF: u64 = 50;
+
+/// Whether enough of these histories (seeds, or pieces of one run) were decided for them to count as passed.
+pub fn is_decided(undecided: u64, histories: u64) -> bool {
+    undecided == 0 || (undecided < histories && undecided <= histories.div_ceil(UNDECIDED_ONE_OF))
+}
+
 /// Judges what happened since the clients stood still last, which they do now, and writes down what it finds.
 pub fn judge_piece(history: &History, steps_max: u64) {
+    history.record().counts.pieces += 1;
     let Some(events) = history.take_piece() else {
         history.record().counts.undecided += 1;
         return;
@@ -47,7 +56,7 @@ pub fn judge_piece(history: &History, steps_max: u64) {
     }
     let counts = &mut history.record().counts;
     counts.ordered += u64::try_from(judgement.ordered).unwrap_or(u64::MAX);
-    counts.undecided += u64::try_from(judgement.unknown.len()).unwrap_or(u64::MAX);
+    counts.undecided += u64::from(!judgement.unknown.is_empty());
 }
 
 /// Judges a history; of each lock or group of disks at most so many operations are tried.
@@ -113,6 +122,12 @@ mod tests {
         history.event("invoke", client, "acquire", "user/a", json!({ "session": session, "sequence": 1 }));
         let told = json!({ "lock": index.to_string(), "token": token.to_string() });
         history.event("ok", client, "acquire", "user/a", told);
+    }
+
+    #[test]
+    fn what_is_undecided_passes_only_as_an_exception() {
+        assert!(is_decided(0, 1) && is_decided(1, 5) && is_decided(2, 100));
+        assert!(!is_decided(1, 1) && !is_decided(2, 50) && !is_decided(3, 100));
     }
 
     #[test]

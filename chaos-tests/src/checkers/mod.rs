@@ -24,6 +24,7 @@ mod literature;
 mod random_histories;
 
 pub use command::check_file;
+pub use judge::is_decided;
 pub use judge::judge;
 pub use judge::judge_piece;
 pub use sample::Sample;

@@ -166,9 +166,11 @@ pub struct Counts {
     pub repeated: u64,
     /// Comparisons of an acknowledged operation with what a member said afterwards.
     pub compared: u64,
-    /// Operations for which there is one order that explains every answer ...
+    /// Operations for which there is one order that explains every answer.
     pub ordered: u64,
-    /// ... and locks or disks of which nobody could say whether there is.
+    /// Pieces of the history in which such an order was looked for ...
+    pub pieces: u64,
+    /// ... and those in which, for some lock or disk, nobody could say whether there is one.
     pub undecided: u64,
 }
 

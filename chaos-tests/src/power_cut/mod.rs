@@ -79,7 +79,10 @@ impl PowerCut {
             }
         }
         println!("{summary}");
-        let expected = summary.is_broken() == self.program.planted.is_some();
+        let expected = match self.program.planted {
+            Some(_) => summary.is_broken(),
+            None => !summary.is_broken() && summary.is_decided(),
+        };
         Ok(if expected { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 

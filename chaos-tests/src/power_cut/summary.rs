@@ -2,6 +2,7 @@
 
 use super::PowerCut;
 use super::campaign::Campaign;
+use crate::checkers;
 use crate::history::Counts;
 use crate::history::Promise;
 use crate::history::Violation;
@@ -63,6 +64,7 @@ impl Summary {
         self.counts.repeated += counts.repeated;
         self.counts.compared += counts.compared;
         self.counts.ordered += counts.ordered;
+        self.counts.pieces += counts.pieces;
         self.counts.undecided += counts.undecided;
         self.violations.extend(campaign.violations());
     }
@@ -70,6 +72,11 @@ impl Summary {
     /// Whether any promise was broken.
     pub fn is_broken(&self) -> bool {
         !self.violations.is_empty()
+    }
+
+    /// Whether the checkers came to a verdict often enough for a pass.
+    pub fn is_decided(&self) -> bool {
+        checkers::is_decided(self.counts.undecided, self.counts.pieces)
     }
 
     fn broken(&self, promises: &[Promise]) -> usize {
@@ -80,6 +87,7 @@ impl Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verdict = match (&self.planted, self.is_broken()) {
+            (None, false) if !self.is_decided() => "UNDECIDED".to_owned(),
             (None, false) => "PASSED".to_owned(),
             (None, true) => "BROKEN".to_owned(),
             (Some(planted), true) => format!("FOUND the planted {planted} at cut {}", self.ext4 + self.xfs),

@@ -9,6 +9,7 @@ mod trouble;
 
 pub use trouble::Trouble;
 
+use crate::checkers;
 use crate::cluster::Lan;
 use crate::evidence;
 use crate::history::Promise;
@@ -86,9 +87,11 @@ impl Real {
         let counts = stage.history.record().counts;
         let violations = stage.history.violations();
         let unseen = self.troubles.iter().find(|trouble| !shown.contains_key(trouble));
+        let is_decided = checkers::is_decided(counts.undecided, counts.pieces);
         let verdict = match (violations.is_empty(), unseen) {
             (false, _) => "BROKEN".to_owned(),
             (true, Some(trouble)) => format!("WORTH NOTHING (each {trouble} came too late for its move)"),
+            (true, None) if !is_decided => "UNDECIDED".to_owned(),
             (true, None) => "PASSED".to_owned(),
         };
         let moves: Vec<String> = shown.iter().map(|(trouble, rounds)| format!("{rounds} {trouble}")).collect();
@@ -104,7 +107,7 @@ impl Real {
             self.seed
         );
         if violations.is_empty() {
-            return Ok(if unseen.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+            return Ok(if unseen.is_none() && is_decided { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
         for violation in &violations {
             eprintln!("BROKEN {violation}");

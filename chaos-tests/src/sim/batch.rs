@@ -6,6 +6,7 @@ use super::demands;
 use super::nemesis::FAULTS;
 use super::plan::Planted;
 use super::plan::Workload;
+use crate::checkers;
 use crate::evidence;
 use anyhow::Context;
 use anyhow::Result;
@@ -51,9 +52,6 @@ pub struct Batch {
     /// Folder for traces.
     pub base: PathBuf,
 }
-
-/// Of so many seeds one may have a lock or disk whose operations nobody could put in order.
-const UNDECIDED_ONE_OF: u64 = 50;
 
 /// How long one seed may take, on a machine with much else to do. One that never ends is a finding.
 const CHILD_TIME: Duration = Duration::from_secs(900);
@@ -224,7 +222,7 @@ impl Batch {
         }
         let passed = match self.planted {
             None => {
-                let is_decided = undecided <= seeds.div_ceil(UNDECIDED_ONE_OF);
+                let is_decided = checkers::is_decided(undecided, seeds);
                 let is_whole = sum.differed.is_empty() && (missing.is_empty() || !is_large);
                 sum.failed.is_empty() && is_decided && is_whole
             }
