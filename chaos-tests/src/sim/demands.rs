@@ -47,7 +47,7 @@ const MUST_COVER: [&str; 37] = [
 ];
 
 /// What needs workers and disks.
-const DISKS_MUST_COVER: [&str; 40] = [
+const DISKS_MUST_COVER: [&str; 41] = [
     "worker-kill",
     "storage-power-cut",
     "power-cut-of-everything",
@@ -70,6 +70,7 @@ const DISKS_MUST_COVER: [&str; 40] = [
     "nfs-lost-replies",
     "nfs-late-calls",
     "garbage-collected",
+    "deletions-judged",
     "pulled-between-workers",
     "storage-torn",
     "nfs-late-writes",

@@ -124,6 +124,7 @@ impl DiskClient {
         self.history.record().request_ids.insert(id.clone());
         self.history.event("invoke", &self.name, op.word(), op.disk(), op.asked(&id));
         let asked = Instant::now();
+        let level = self.shared.seen().feature_level;
         let end = self.carry_out(&id, &op).await;
         self.look_for_emptied_trash(&op, &end);
         let (kind, told) = match &end {
@@ -140,6 +141,9 @@ impl DiskClient {
             self.shared.coverage().count(op.done());
         }
         self.learn(&op, &end, asked);
+        if level < 6 {
+            self.excuse_below_level_6(&op, &end);
+        }
         if let (End::Committed, Op::Create { name, .. }) = (&end, &op) {
             self.run_machine(name).await;
         }
@@ -320,14 +324,22 @@ impl DiskClient {
             (End::Committed, Op::Delete { disk }) if !is_common(disk) => {
                 self.deleted.push((disk.clone(), before, asked));
             }
-            // Below feature level 6 nobody looks whether a growth that was given up had been done.
-            (End::Not(why), Op::Grow { disk }) if why == ABORTED && self.shared.plan.levels_behind > 0 => {
-                self.shelf.disks().insert(disk.clone(), Known::Anything);
-            }
             (End::Committed, Op::Restore { disk }) => {
                 let known = self.restoring.take().map_or(Known::Anything, |(known, _)| known);
                 self.shelf.disks().insert(disk.clone(), known);
             }
+            _ => {}
+        }
+    }
+
+    /// Two defects that members of earlier builds have, and that all others must share until the level has risen.
+    fn excuse_below_level_6(&self, op: &Op, end: &End) {
+        match (end, op) {
+            // Nobody looks whether a growth that was given up had been done.
+            (End::Not(why), Op::Grow { disk }) if why == ABORTED => {
+                self.shelf.disks().insert(disk.clone(), Known::Anything);
+            }
+            (_, Op::Restore { .. }) => self.shared.seen().restored_below_level_6 = true,
             _ => {}
         }
     }

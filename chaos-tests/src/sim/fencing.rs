@@ -18,6 +18,9 @@ use std::sync::atomic::Ordering;
 /// What dot names of attempts begin with.
 const DOT: &str = ".sdm-";
 
+/// The kind of the orders that collect garbage.
+const DELETE: &str = "delete";
+
 /// Changes kept for evidence.
 const CHANGES_MAX: usize = 4_000;
 
@@ -60,7 +63,7 @@ impl OrderLabel {
             Order::BuildPlacement(order) => building("build", &order.placement),
             Order::BuildChain(order) => Self { in_place: rebased(order), ..building("chain", &order.placement) },
             Order::DeletePlacement(order) => Self {
-                kind: "delete",
+                kind: DELETE,
                 dots: vec![order.dot_name.clone(), order.deletion_dot_name.clone()],
                 deletes: order.placement.map(|placement| placement.to_string()),
                 ..base
@@ -134,6 +137,11 @@ struct Entries {
     published: BTreeMap<String, String>,
     taken: BTreeSet<String>,
     linked: BTreeSet<String>,
+    /// Folders that a deletion has begun to look for, and those of them that their maker changed afterwards.
+    doomed: BTreeSet<String>,
+    made_late: BTreeSet<String>,
+    /// Folders that deletions took away, until somebody asks for them.
+    deleted: Vec<String>,
     /// The last attempt that wrote into each volume in place.
     writers: BTreeMap<(String, String), Token>,
     changes: u64,
@@ -156,6 +164,24 @@ impl Journal {
         Self { entries: Arc::default(), now_ns }
     }
 
+    /// A worker begins an order.
+    pub fn begins(&self, order: &OrderLabel) {
+        if order.kind == DELETE {
+            let names = order.dots.iter().chain(&order.deletes).cloned();
+            self.entries.lock().unwrap_or_else(PoisonError::into_inner).doomed.extend(names);
+        }
+    }
+
+    /// The folders that deletions took away since this was asked last.
+    pub fn take_deleted(&self) -> Vec<String> {
+        std::mem::take(&mut self.entries.lock().unwrap_or_else(PoisonError::into_inner).deleted)
+    }
+
+    /// How many folders were made or changed after their deletion had begun: only these may escape the collector.
+    pub fn made_late(&self) -> u64 {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).made_late.len() as u64
+    }
+
     /// A change took effect.
     pub fn note(&self, by: &OrderLabel, change: Change) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
@@ -163,6 +189,7 @@ impl Journal {
         if by.publishes.is_some() {
             entries.builder = Some(by.worker.clone());
         }
+        note_folder(&mut entries, by, &change);
         let line =
             format!("{} ms {} {} {change:?}", self.now_ns.load(Ordering::Relaxed) / 1_000_000, by.worker, by.kind);
         if let Some(why) = judge(&mut entries, by, &change) {
@@ -207,6 +234,19 @@ impl Journal {
     /// The changes, a line each.
     pub fn lines(&self) -> String {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).lines.join("\n")
+    }
+}
+
+fn note_folder(entries: &mut Entries, by: &OrderLabel, change: &Change) {
+    match change {
+        Change::Rename(from, _) if by.kind == DELETE => {
+            entries.deleted.extend(place(from).map(|(folder, _)| folder.to_owned()));
+        }
+        Change::Create(path) | Change::Link(path) | Change::Rename(_, path) if by.publishes.is_some() => {
+            let doomed = place(path).and_then(|(folder, _)| entries.doomed.get(folder));
+            entries.made_late.extend(doomed.cloned());
+        }
+        _ => {}
     }
 }
 
@@ -324,6 +364,19 @@ mod tests {
             Change::Rename(path(".sdm-1"), path("p1")),
         ];
         assert_eq!(broken(&builder(".sdm-1", "p1"), &changes), 0);
+    }
+
+    #[test]
+    fn a_folder_is_made_late_only_after_its_own_deletion_has_begun() {
+        let journal = Journal::new(Arc::default());
+        let deletion = OrderLabel { kind: DELETE, dots: vec![".sdm-1".into(), ".sdm-9".into()], ..Default::default() };
+        journal.note(&builder(".sdm-1", "p1"), Change::Create(path(".sdm-1")));
+        journal.begins(&deletion);
+        journal.note(&deletion, Change::Rename(path(".sdm-1"), path(".sdm-9")));
+        journal.note(&builder(".sdm-2", "p2"), Change::Create(path(".sdm-2")));
+        assert_eq!((journal.take_deleted(), journal.made_late()), (vec![".sdm-1".to_owned()], 0));
+        journal.note(&builder(".sdm-1", "p1"), Change::Create(path(".sdm-1")));
+        assert_eq!(journal.made_late(), 1);
     }
 
     #[test]

@@ -108,10 +108,12 @@ async fn run_member(name: &str, shared: &Shared) -> Result<Result<(), MemberErro
     }
     shared.roster().mended.remove(name);
     shared.history.event("info", name, "start", "", json!(null));
+    let process = shared.applied.process(name);
     let ready = |core| {
         if shared.works() {
             shared.restoration.back_up(&core, name);
         }
+        process.serves(core);
     };
     Ok(sdm_coordinator::run_with(config, std::future::pending(), ready).await)
 }

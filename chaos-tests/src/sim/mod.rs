@@ -4,7 +4,7 @@
 //! ```text
 //!  batch ─ one child process a seed ─▶ run ─ turmoil ─ hosts (members, workers) on network, watched storage
 //!                                       │             clients, observer, operator
-//!                                       └ nemesis (between two steps)       verdict, fencing ──▶ history
+//!                                       └ nemesis (between two steps)       verdict, fencing, deletions ──▶ history
 //! ```
 //!
 //! Phases: the cluster forms; clients work under faults; everything is healed and clients finish; then what was promised
@@ -13,6 +13,7 @@
 mod batch;
 mod child;
 mod clients;
+mod deletions;
 mod demands;
 mod disk_client;
 mod disk_op;

@@ -50,6 +50,7 @@ pub fn note(shared: &Shared, status: &v1::GetStatusResponse) {
     let mut leads = None;
     {
         let mut seen = shared.seen();
+        seen.feature_level = seen.feature_level.max(status.feature_level);
         if !status.leader.is_empty() && seen.leader.as_ref().is_none_or(|(term, _)| *term < status.term) {
             seen.leader = Some((status.term, status.leader.clone()));
             leads = Some((status.term, status.leader.clone()));

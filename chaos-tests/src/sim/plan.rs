@@ -49,6 +49,8 @@ pub enum Planted {
     ClosedReport,
     /// Names of attempts are garbage as soon as the attempt is assigned
     CollectRunning,
+    /// Names of an attempt that did not win never become garbage
+    ForgetGarbage,
     /// A disk is shown whose placement was never published
     VisibleEarly,
     /// A copy is resumed from a checkpoint that was never made durable
@@ -91,6 +93,7 @@ impl Planted {
             Planted::AcknowledgeEarly => &["plant.acknowledge-early=skip"],
             Planted::ClosedReport => &["plant.closed-report=skip"],
             Planted::CollectRunning => &["plant.collect-running=skip"],
+            Planted::ForgetGarbage => &["plant.forget-garbage=skip"],
             Planted::VisibleEarly => &["plant.visible-early=skip"],
             Planted::CheckpointNotSynced => &["plant.checkpoint-sync=skip"],
             Planted::NamesAgain => &["plant.names-again=skip"],

@@ -231,6 +231,19 @@ fn judge(shared: &Shared) {
     coverage.add("undecided", u64::try_from(judgement.unknown.len()).unwrap_or(u64::MAX));
 }
 
+/// Those of the last step. What a restored cluster may touch is for `restoration`.
+fn judge_deletions(shared: &Shared) {
+    if *shared.phase.borrow() >= Phase::Lost {
+        return;
+    }
+    for folder in shared.storage.journal.take_deleted() {
+        shared.coverage().count("deletions-judged");
+        if let Some(why) = shared.applied.why_needed(&folder) {
+            shared.violated(Promise::Fenced, format!("the folder {folder} was deleted, and {why}"));
+        }
+    }
+}
+
 fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
     let mut nemesis = Nemesis::new(shared.clone());
     let mut began = (Phase::Forming, Duration::ZERO);
@@ -266,6 +279,7 @@ fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
         for broken in shared.storage.journal.take_broken() {
             shared.violated(Promise::Fenced, broken);
         }
+        judge_deletions(shared);
         for panic in PANICS.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             shared.violated(Promise::Serves, format!("a panic: {panic}"));
         }

@@ -1,6 +1,7 @@
 //! What the hosts of one simulation and the loop that drives them share: the history, the phase, who leads, what was
 //! covered, what broke.
 
+use super::deletions::AppliedStates;
 use super::network::Cuts;
 use super::plan::MEMBER_PORT;
 use super::plan::Plan;
@@ -66,6 +67,10 @@ pub struct Seen {
     pub leader: Option<(u64, String)>,
     /// The state's hash at an index, and who said so first.
     pub hashes: BTreeMap<u64, (String, String)>,
+    /// The highest feature level that a member has told.
+    pub feature_level: u32,
+    /// A disk was asked back out of the trash while the cluster may have been below feature level 6.
+    pub restored_below_level_6: bool,
 }
 
 /// Shared by all hosts of one simulation.
@@ -91,6 +96,8 @@ pub struct Shared {
     pub storage: Storage,
     /// Backups, and the cluster that is made of one.
     pub restoration: Restoration,
+    /// What the members have applied.
+    pub applied: AppliedStates,
     roster: Mutex<Roster>,
     roster_changes: watch::Sender<u64>,
     seen: Mutex<Seen>,
@@ -117,6 +124,7 @@ impl Shared {
             folders,
             storage,
             restoration: Restoration::default(),
+            applied: AppliedStates::default(),
             roster,
             roster_changes: watch::Sender::new(0),
             seen: Mutex::default(),

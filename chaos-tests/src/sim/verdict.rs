@@ -42,7 +42,7 @@ pub async fn judge(shared: &Shared, members: &mut Endpoints, shelf: &Shelf) {
     }
     if disks {
         match check::collect_orphans(members, &shared.history, &DOMAINS.map(|(name, _)| name)).await {
-            Ok(orphans) => shared.coverage().add("orphans-collected", orphans),
+            Ok(orphans) => only_late_orphans(shared, orphans),
             Err(why) => shared.violated(Promise::Serves, why),
         }
     }
@@ -58,6 +58,16 @@ pub async fn judge(shared: &Shared, members: &mut Endpoints, shelf: &Shelf) {
     no_locks(shared, members).await;
     nobody_stays(shared).await;
     happened(shared, members).await;
+}
+
+/// An audit is there for what was made after its garbage was collected. Anything else the collector has forgotten.
+fn only_late_orphans(shared: &Shared, orphans: u64) {
+    shared.coverage().add("orphans-collected", orphans);
+    let late = shared.storage.journal.made_late();
+    if orphans > late {
+        let what = format!("an audit finds {orphans} orphans, and {late} folders were made after their deletion began");
+        shared.violated(Promise::NoPhantom, what);
+    }
 }
 
 /// A member that was removed ends by itself: it hears of it soon.
@@ -205,6 +215,7 @@ async fn hashes(shared: &Shared, listed: &[v1::Disk]) {
 
 /// The product's own comparison of a domain with the catalog, every byte of known hash read.
 async fn check_domain(shared: &Shared, members: &mut Endpoints, domain: &str) {
+    let restored_below_level_6 = shared.seen().restored_below_level_6;
     let begun = tokio::time::Instant::now();
     loop {
         match findings(members, domain).await {
@@ -215,7 +226,7 @@ async fn check_domain(shared: &Shared, members: &mut Endpoints, domain: &str) {
             }
             // Below feature level 6 nobody is told that a disk that came back shares volumes again. It is mended as the
             // finding itself says.
-            Ok(found) if shared.plan.levels_behind > 0 => {
+            Ok(found) if restored_below_level_6 => {
                 for finding in found.iter().filter(|finding| finding.message.ends_with(": VOLTYPE")) {
                     repair(shared, members, &finding.disk).await;
                 }

@@ -205,6 +205,7 @@ impl Runner {
     /// what it has not synced never does.
     pub fn run_until(&self, order: Order, ports: Ports, dead: Option<CancelFlag>) -> BoxFuture<'static, Outcome> {
         let label = Arc::new(OrderLabel::of(&self.worker, &order));
+        self.storage.journal.begins(&label);
         if matches!(order, Order::SendPlacement(_)) {
             self.storage.journal.sends();
         }

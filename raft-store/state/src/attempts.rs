@@ -218,7 +218,9 @@ impl State {
         work.unassigned_since_ms = self.meta.clock_ms;
         self.put_work(owner, work);
         let Some((place, txn)) = place else { return };
-        self.put_names(turn, place, txn, &attempt, evidence);
+        if !failpoint::skips("plant.forget-garbage") {
+            self.put_names(turn, place, txn, &attempt, evidence);
+        }
     }
 
     /// Every name that the attempt could have made is garbage.

@@ -68,7 +68,7 @@ impl Nemesis {
     }
 
     fn leader_in_minority(&mut self) -> Option<Fault> {
-        let leader = self.shared.leader()?;
+        let leader = self.shared.leader().filter(|leader| !self.away().contains(leader))?;
         let mut others: Vec<String> = self.members().into_iter().filter(|name| *name != leader).collect();
         others.shuffle(&mut self.random);
         let with = (others.len() + 1).div_ceil(2).saturating_sub(2);
