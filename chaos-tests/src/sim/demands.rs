@@ -6,7 +6,7 @@ use super::plan::Workload;
 pub const COVERING_SEEDS: u64 = 50;
 
 /// What every workload can show.
-const MUST_COVER: [&str; 37] = [
+const MUST_COVER: [&str; 38] = [
     "leader-in-minority",
     "partition",
     "one-way",
@@ -44,6 +44,7 @@ const MUST_COVER: [&str; 37] = [
     "leadership-handed-over",
     "unknown-answers",
     "operations-in-order",
+    "states-compared",
 ];
 
 /// What needs workers and disks.

@@ -129,10 +129,11 @@ impl Content {
             return Err(format!("it has {} bytes, and had {largest} when a guest wrote", found.len()));
         }
         let wanted = self.image(found.len());
-        match found.iter().zip(&wanted).position(|(found, wanted)| found != wanted) {
-            Some(at) => Err(format!("byte {at} is not what a guest wrote")),
-            None => Ok(()),
+        if found == wanted {
+            return Ok(());
         }
+        let at = found.iter().zip(&wanted).take_while(|(found, wanted)| found == wanted).count();
+        Err(format!("byte {at} is not what a guest wrote"))
     }
 }
 

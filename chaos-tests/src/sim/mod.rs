@@ -3,13 +3,14 @@
 //!
 //! ```text
 //!  batch ─ one child process a seed ─▶ run ─ turmoil ─ hosts (members, workers) on network, watched storage
-//!                                       │             clients, observer, operator
-//!                                       └ nemesis (between two steps)       verdict, fencing, deletions ──▶ history
+//!                                       │             clients, operator
+//!                                       └ between two steps: nemesis, observer, deletions      verdict, fencing ──▶ history
 //! ```
 //!
 //! Phases: the cluster forms; clients work under faults; everything is healed and clients finish; then what was promised
 //! is compared with what is there; at last all members are lost, and a backup becomes a new cluster. What real disks, kernels and processes do is for the other scenarios.
 
+mod applied;
 mod batch;
 mod child;
 mod clients;

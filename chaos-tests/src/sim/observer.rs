@@ -1,77 +1,47 @@
-//! The observer: asks every member again and again how it is, notes who leads, and compares the hashes that members
-//! have of their states at one index. No fault reaches its links to the members' services.
+//! The observer: looks at every member's applied state between two steps, notes who leads, and compares the hashes that
+//! members have at one index. It sends nothing: each question would make the leader speak to its followers, and hide what
+//! a quiet cluster does. What members answer when they are asked is for the operator.
 
-use super::hosts::Ended;
-use super::network::SimTransport;
 use super::shared::Phase;
 use super::shared::Shared;
-use crate::client::Answer;
-use crate::client::Endpoints;
-use crate::client::cluster;
 use crate::history::Promise;
-use sdm_proto::wire::v1;
+use sdm_raft_store::LeaderId;
+use sdm_raft_store::StateView;
 use serde_json::json;
-use std::sync::Arc;
-use std::time::Duration;
 
-/// The observer's host.
-pub const NAME: &str = "observer";
-
-/// Between two looks at one member.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-
-/// Looks until the run is over.
-pub async fn host(shared: Arc<Shared>) -> Ended {
-    let transport = SimTransport::of(NAME, &shared.cuts);
-    let looking = Endpoints::over(&transport, &shared.plan.addresses(), 0)?.each().into_iter().map(|member| {
-        let shared = shared.clone();
-        tokio::spawn(async move {
-            loop {
-                let call = |channel| async move { cluster(channel).get_status(v1::GetStatusRequest {}).await };
-                if let Answer::Done(status) = member.ask(call).await {
-                    note(&shared, &status);
-                }
-                tokio::time::sleep(LOOK_EVERY).await;
-            }
-        })
-    });
-    let looking: Vec<_> = looking.collect();
+/// Looks at the states that are new since the last step.
+pub fn look(shared: &Shared) {
     // Whoever comes after them is another cluster.
-    shared.wait_for(Phase::Lost).await;
-    for look in looking {
-        look.abort();
+    if *shared.phase.borrow() >= Phase::Lost {
+        return;
     }
-    Ok(())
+    for (member, view) in shared.applied.take_new() {
+        let Some(applied) = view.applied else { continue };
+        note_leader(shared, applied.leader_id, &view);
+        note_hash(shared, &member, applied.index, &blake3::Hash::from_bytes(view.state.hash()).to_hex());
+        let mut seen = shared.seen();
+        seen.feature_level = seen.feature_level.max(view.state.meta.feature_level);
+    }
 }
 
-/// What one member said of itself.
-pub fn note(shared: &Shared, status: &v1::GetStatusResponse) {
-    let mut differs = None;
-    let mut leads = None;
-    {
-        let mut seen = shared.seen();
-        seen.feature_level = seen.feature_level.max(status.feature_level);
-        if !status.leader.is_empty() && seen.leader.as_ref().is_none_or(|(term, _)| *term < status.term) {
-            seen.leader = Some((status.term, status.leader.clone()));
-            leads = Some((status.term, status.leader.clone()));
-        }
-        if !status.state_hash.is_empty() {
-            let said = (status.state_hash.clone(), status.answered_by.clone());
-            let first = seen.hashes.entry(status.revision).or_insert_with(|| said.clone());
-            if first.0 != said.0 {
-                differs = Some(first.clone());
-            }
-        }
+/// Whoever made the newest entry leads: a new leader begins with an entry of its own.
+fn note_leader(shared: &Shared, leader: LeaderId, view: &StateView) {
+    let Some(node) = view.membership.membership().get_node(&leader.node_id) else { return };
+    if shared.seen().leader.as_ref().is_some_and(|(known, _)| *known >= leader) {
+        return;
     }
-    if let Some((term, name)) = leads {
-        shared.coverage().count("leaders");
-        shared.history.event("info", "observer", "leader", &name, json!({ "term": term }));
-    }
-    if let Some((hash, who)) = differs {
-        let what = format!(
-            "at index {} {} has the state {}, and {who} had {hash}",
-            status.revision, status.answered_by, status.state_hash
-        );
+    shared.seen().leader = Some((leader, node.name.clone()));
+    shared.coverage().count("leaders");
+    shared.history.event("info", "observer", "leader", &node.name, json!({ "term": leader.term }));
+}
+
+/// A member has this hash, in hex, of its state at this index.
+pub fn note_hash(shared: &Shared, member: &str, index: u64, hash: &str) {
+    let (first, who) =
+        shared.seen().hashes.entry(index).or_insert_with(|| (hash.to_owned(), member.to_owned())).clone();
+    shared.coverage().add("states-compared", u64::from(who != member));
+    if first != hash {
+        let what = format!("at index {index} {member} has the state {hash}, and {who} had {first}");
         shared.violated(Promise::EqualStates, what);
     }
 }

@@ -42,6 +42,9 @@ const CONVERGE_TIME: Duration = Duration::from_secs(150);
 /// Between two looks.
 pub const LOOK_EVERY: Duration = Duration::from_millis(200);
 
+/// Between two questions while there are faults.
+const ASK_EVERY: Duration = Duration::from_secs(2);
+
 /// How long one question is asked.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -54,7 +57,7 @@ pub async fn host(shared: Arc<Shared>, shelf: Arc<Shelf>) -> Ended {
         Ok(Err(why)) => return over(&shared, &format!("the cluster does not form: {why}")),
         Err(_) => return over(&shared, "the cluster does not form in time"),
     }
-    shared.wait_for(Phase::Checking).await;
+    ask_meanwhile(&shared, &members).await;
     match tokio::time::timeout(CONVERGE_TIME, agreement(&shared, &members)).await {
         Ok(()) => {
             verdict::judge(&shared, &mut members, &shelf).await;
@@ -69,6 +72,18 @@ pub async fn host(shared: Arc<Shared>, shelf: Arc<Shelf>) -> Ended {
     }
     shared.enter(Phase::Over);
     Ok(())
+}
+
+/// Asks one member after the other how it is, until it is time to check.
+async fn ask_meanwhile(shared: &Shared, members: &Endpoints) {
+    for member in members.each().iter().cycle() {
+        if tokio::time::timeout(ASK_EVERY, shared.wait_for(Phase::Checking)).await.is_ok() {
+            return;
+        }
+        if let Ok(status) = status(member).await {
+            observer::note_hash(shared, &status.answered_by, status.revision, &status.state_hash);
+        }
+    }
 }
 
 fn over(shared: &Shared, why: &str) -> Ended {
@@ -167,7 +182,7 @@ pub async fn agreement(shared: &Shared, members: &Endpoints) {
         for member in &standing {
             match status(member).await {
                 Ok(status) if complete(shared, &status) && is_upgraded(&status) => {
-                    observer::note(shared, &status);
+                    observer::note_hash(shared, &status.answered_by, status.revision, &status.state_hash);
                     states.push((status.revision, status.state_hash));
                 }
                 Ok(status) => tracing::info!(?status, "not complete yet"),

@@ -3,6 +3,7 @@
 
 use super::clients;
 use super::clients::Knowledge;
+use super::deletions;
 use super::heard;
 use super::heard::Listening;
 use super::hosts;
@@ -211,8 +212,6 @@ fn register(sim: &mut Sim<'static>, shared: &Arc<Shared>, knowledge: &Knowledge)
     }
     let changing = shared.clone();
     sim.host(membership_client::NAME, move || membership_client::host(changing.clone()));
-    let seeing = shared.clone();
-    sim.host(observer::NAME, move || observer::host(seeing.clone()));
     let (shared, shelf) = (shared.clone(), knowledge.shelf.clone());
     sim.host(operator::NAME, move || operator::host(shared.clone(), shelf.clone()));
 }
@@ -229,19 +228,6 @@ fn judge(shared: &Shared) {
     let mut coverage = shared.coverage();
     coverage.add("operations-in-order", u64::try_from(judgement.ordered).unwrap_or(u64::MAX));
     coverage.add("undecided", u64::try_from(judgement.unknown.len()).unwrap_or(u64::MAX));
-}
-
-/// Those of the last step. What a restored cluster may touch is for `restoration`.
-fn judge_deletions(shared: &Shared) {
-    if *shared.phase.borrow() >= Phase::Lost {
-        return;
-    }
-    for folder in shared.storage.journal.take_deleted() {
-        shared.coverage().count("deletions-judged");
-        if let Some(why) = shared.applied.why_needed(&folder) {
-            shared.violated(Promise::Fenced, format!("the folder {folder} was deleted, and {why}"));
-        }
-    }
 }
 
 fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
@@ -279,7 +265,8 @@ fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
         for broken in shared.storage.journal.take_broken() {
             shared.violated(Promise::Fenced, broken);
         }
-        judge_deletions(shared);
+        observer::look(shared);
+        deletions::judge(shared);
         for panic in PANICS.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             shared.violated(Promise::Serves, format!("a panic: {panic}"));
         }

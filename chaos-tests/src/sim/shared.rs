@@ -1,7 +1,7 @@
 //! What the hosts of one simulation and the loop that drives them share: the history, the phase, who leads, what was
 //! covered, what broke.
 
-use super::deletions::AppliedStates;
+use super::applied::AppliedStates;
 use super::network::Cuts;
 use super::plan::MEMBER_PORT;
 use super::plan::Plan;
@@ -11,6 +11,7 @@ use super::watched::Storage;
 use crate::client::Endpoints;
 use crate::history::History;
 use crate::history::Promise;
+use sdm_raft_store::LeaderId;
 use sdm_raft_store::SimulatedDisk;
 use sdm_storage_worker::folder::SimulatedFolder;
 use serde_json::json;
@@ -63,11 +64,11 @@ impl Coverage {
 /// What the observer saw.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// Who leads, as the newest term says.
-    pub leader: Option<(u64, String)>,
+    /// Who leads, as the newest entry says.
+    pub leader: Option<(LeaderId, String)>,
     /// The state's hash at an index, and who said so first.
     pub hashes: BTreeMap<u64, (String, String)>,
-    /// The highest feature level that a member has told.
+    /// The highest feature level that a member has applied.
     pub feature_level: u32,
     /// A disk was asked back out of the trash while the cluster may have been below feature level 6.
     pub restored_below_level_6: bool,

@@ -77,7 +77,7 @@ impl Nemesis {
         self.shared.roster().members.iter().cloned().collect()
     }
 
-    /// Every host that takes part, the observer and the operator left out.
+    /// Every host that takes part, the operator left out.
     fn all(&self) -> Vec<String> {
         [self.plan().member_names(), self.plan().worker_names(), self.plan().client_names()].concat()
     }
