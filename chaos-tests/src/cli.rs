@@ -371,7 +371,7 @@ impl Scenario {
             Scenario::SimSeed { seed, workload, planted, trace, log } => {
                 sim::SeedRun { seed, workload, planted, trace, log }.run()
             }
-            Scenario::Check { file, steps } => checkers::check_file(&file, steps),
+            Scenario::Check { file, steps } => Ok(checkers::check_file(&file, steps)),
             Scenario::Convert { file, to } => {
                 let from = File::open(&file).with_context(|| format!("opening the history {}", file.display()))?;
                 to.convert(BufReader::new(from), &mut BufWriter::new(std::io::stdout().lock()))?;

@@ -3,7 +3,6 @@
 use super::judge::judge;
 use crate::history::Event;
 use crate::history::Lines;
-use anyhow::Context;
 use anyhow::Result;
 use std::fs::File;
 use std::io::BufReader;
@@ -17,14 +16,22 @@ const SHOWN: usize = 50;
 /// Exit code where nothing was found broken, and something could not be decided.
 const UNDECIDED: u8 = 2;
 
+fn read(path: &Path) -> Result<Vec<Event>> {
+    let events: Vec<Event> = Lines::new(BufReader::new(File::open(path)?)).collect::<Result<_, _>>()?;
+    anyhow::ensure!(!events.is_empty(), "it has no events");
+    Ok(events)
+}
+
 /// Reads, judges, and says what was found. Exit code 0: nothing is broken; 1: something is; 2: nothing that was found,
-/// but not everything could be decided.
-///
-/// # Errors
-/// The file does not read as a history.
-pub fn check_file(path: &Path, steps_max: u64) -> Result<ExitCode> {
-    let file = File::open(path).with_context(|| format!("opening the history {}", path.display()))?;
-    let events: Vec<Event> = Lines::new(BufReader::new(file)).collect::<Result<_, _>>()?;
+/// but not everything could be decided, or the file is no history.
+pub fn check_file(path: &Path, steps_max: u64) -> ExitCode {
+    let events = match read(path) {
+        Ok(events) => events,
+        Err(error) => {
+            eprintln!("chaos-tests: the history {} cannot be judged: {error:#}", path.display());
+            return ExitCode::from(UNDECIDED);
+        }
+    };
     let begun = Instant::now();
     let judgement = judge(&events, steps_max);
     for (promise, what) in judgement.broken.iter().take(SHOWN) {
@@ -48,5 +55,17 @@ pub fn check_file(path: &Path, steps_max: u64) -> Result<ExitCode> {
         judgement.unknown.len(),
         begun.elapsed().as_secs_f64()
     );
-    Ok(code)
+    code
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_empty_or_missing_is_neither_right_nor_broken() {
+        for path in ["/dev/null", "/dev/null/history"] {
+            assert_eq!(check_file(Path::new(path), 1), ExitCode::from(UNDECIDED), "{path}");
+        }
+    }
 }

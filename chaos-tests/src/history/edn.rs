@@ -11,20 +11,9 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-/// What a line's value is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Values {
-    /// `[key value]`, for `independent` and Knossos.
-    Keyed,
-    /// A transaction of one micro-operation, for Elle's rw-register: `[[:w key value]]` or `[[:r key value]]`. What
-    /// neither reads nor writes a register keeps its own `:f`.
-    Transactions,
-}
-
 /// Turns events into lines, one after the other.
 #[derive(Debug)]
 pub struct Edn {
-    values: Values,
     clients: BTreeSet<Process>,
     numbers: BTreeMap<Process, u64>,
     next: u64,
@@ -32,13 +21,22 @@ pub struct Edn {
 
 impl Edn {
     /// For these events: who asks for something is a client.
-    pub fn new(values: Values, events: &[Event]) -> Self {
+    pub fn new(events: &[Event]) -> Self {
         let asking = events.iter().filter(|event| event.kind == Kind::Invoke);
-        Self { values, clients: asking.map(|event| event.process.clone()).collect(), numbers: BTreeMap::new(), next: 0 }
+        Self { clients: asking.map(|event| event.process.clone()).collect(), numbers: BTreeMap::new(), next: 0 }
     }
 
     /// The line of this event.
     pub fn line(&mut self, event: &Event) -> String {
+        let mut value = edn(&event.value);
+        if self.clients.contains(&event.process) && !event.key.is_empty() {
+            value = format!("[{} {value}]", quoted(&event.key));
+        }
+        self.line_as(event, &event.f, &value)
+    }
+
+    /// The same with another function, and another value in EDN.
+    pub fn line_as(&mut self, event: &Event, f: &str, value: &str) -> String {
         let process = self.process(event);
         let kind = match event.kind {
             Kind::Invoke => ":invoke",
@@ -46,7 +44,6 @@ impl Edn {
             Kind::Fail => ":fail",
             Kind::Info => ":info",
         };
-        let (f, value) = self.meaning(event);
         format!(
             "{{:index {}, :time {}, :type {kind}, :process {process}, :f {}, :value {value}}}",
             event.index,
@@ -69,18 +66,6 @@ impl Edn {
         }
         number.to_string()
     }
-
-    fn meaning<'a>(&self, event: &'a Event) -> (&'a str, String) {
-        let (key, value) = (quoted(&event.key), edn(&event.value));
-        let is_client = self.clients.contains(&event.process);
-        match (self.values, event.f.as_str()) {
-            _ if !is_client => (&event.f, value),
-            (Values::Transactions, "read") => ("txn", format!("[[:r {key} {value}]]")),
-            (Values::Transactions, "write" | "acquire" | "create") => ("txn", format!("[[:w {key} {value}]]")),
-            _ if event.key.is_empty() => (&event.f, value),
-            _ => (&event.f, format!("[{key} {value}]")),
-        }
-    }
 }
 
 /// A keyword of whatever text.
@@ -89,7 +74,8 @@ fn keyword(text: &str) -> String {
     format!(":{}", text.chars().map(sound).collect::<String>())
 }
 
-fn quoted(text: &str) -> String {
+/// A string in EDN.
+pub fn quoted(text: &str) -> String {
     let mut to = String::from("\"");
     for c in text.chars() {
         match c {
@@ -106,7 +92,7 @@ fn quoted(text: &str) -> String {
 }
 
 /// A JSON value in EDN; fields become keywords.
-fn edn(value: &Value) -> String {
+pub fn edn(value: &Value) -> String {
     match value {
         Value::Null => "nil".to_owned(),
         Value::Bool(_) | Value::Number(_) => value.to_string(),
@@ -134,8 +120,8 @@ mod tests {
         Event { index: 4, time: 9, kind, process: Process::of(process), f: f.into(), key: "r".into(), value }
     }
 
-    fn lines(values: Values, events: &[Event]) -> Vec<String> {
-        let mut edn = Edn::new(values, events);
+    fn lines(events: &[Event]) -> Vec<String> {
+        let mut edn = Edn::new(events);
         events.iter().map(|event| edn.line(event)).collect()
     }
 
@@ -148,7 +134,7 @@ mod tests {
             event(Kind::Invoke, "a.0", "read", json!(null)),
         ];
         assert_eq!(
-            lines(Values::Keyed, &events),
+            lines(&events),
             [
                 r#"{:index 4, :time 9, :type :invoke, :process 0, :f :write, :value ["r" 3]}"#,
                 r#"{:index 4, :time 9, :type :info, :process :nemesis, :f :partition, :value {:cut ["m1"]}}"#,
@@ -156,13 +142,5 @@ mod tests {
                 r#"{:index 4, :time 9, :type :invoke, :process 1, :f :read, :value ["r" nil]}"#,
             ]
         );
-    }
-
-    #[test]
-    fn elle_gets_transactions_of_one_read_or_write() {
-        let events = [event(Kind::Invoke, "1", "write", json!(3)), event(Kind::Ok, "1", "read", json!(3))];
-        let found = lines(Values::Transactions, &events);
-        assert!(found[0].contains(r#":f :txn, :value [[:w "r" 3]]"#));
-        assert!(found[1].contains(r#":f :txn, :value [[:r "r" 3]]"#));
     }
 }

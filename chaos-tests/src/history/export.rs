@@ -1,7 +1,7 @@
 //! Writes a history down in the form of another checker.
 
 use super::edn::Edn;
-use super::edn::Values;
+use super::elle;
 use super::event::Event;
 use super::lines::Lines;
 use super::operation::pair;
@@ -16,7 +16,7 @@ use std::io::Write;
 pub enum Target {
     /// Knossos: EDN, an operation map a line, values as [key value]
     Knossos,
-    /// Elle's rw-register: EDN, reads and writes as transactions
+    /// Elle's rw-register: EDN, grants as writes of their tokens, lists of locks as reads
     Elle,
     /// porcupine: JSON, a call or a return a line
     Porcupine,
@@ -30,11 +30,18 @@ impl Target {
     pub fn convert(self, from: impl BufRead, to: &mut impl Write) -> Result<()> {
         let events: Vec<Event> = Lines::new(from).collect::<Result<_, _>>()?;
         match self {
-            Target::Knossos | Target::Elle => {
-                let values = if self == Target::Elle { Values::Transactions } else { Values::Keyed };
-                let mut edn = Edn::new(values, &events);
+            Target::Knossos => {
+                let mut edn = Edn::new(&events);
                 for event in &events {
                     writeln!(to, "{}", edn.line(event)).context("writing the converted history")?;
+                }
+            }
+            Target::Elle => {
+                let (mut edn, transactions) = (Edn::new(&events), elle::transactions(&pair(&events)?));
+                for (place, event) in events.iter().enumerate() {
+                    let Some(transaction) = transactions.get(&place) else { continue };
+                    writeln!(to, "{}", edn.line_as(event, "txn", transaction))
+                        .context("writing the converted history")?;
                 }
             }
             Target::Porcupine => {
@@ -52,11 +59,35 @@ mod tests {
     use super::*;
 
     #[test]
+    fn elle_gets_grants_as_writes_and_lists_as_reads_of_what_was_written() {
+        let history = [
+            r#""type":"invoke","process":0,"f":"acquire","key":"a","value":{"session":3}"#,
+            r#""type":"invoke","process":1,"f":"acquire","key":"b","value":{"session":2}"#,
+            r#""type":"ok","process":0,"f":"acquire","key":"a","value":{"token":"1-4-0"}"#,
+            r#""type":"invoke","process":0,"f":"locks","key":"","value":{}"#,
+            r#""type":"ok","process":0,"f":"locks","key":"","value":{"held":{"a":{"token":"1-4-0"},"b":{"token":"1-5-0"}}}"#,
+        ];
+        let lines: Vec<String> =
+            (0..).zip(history).map(|(at, rest)| format!("{{\"index\":{at},\"time\":0,{rest}}}\n")).collect();
+        let mut to = Vec::new();
+        Target::Elle.convert(lines.concat().as_bytes(), &mut to).expect("a sound history");
+        assert_eq!(
+            String::from_utf8(to).expect("text").lines().collect::<Vec<_>>(),
+            [
+                r#"{:index 0, :time 0, :type :invoke, :process 0, :f :txn, :value [[:w "a" "1-4-0"]]}"#,
+                r#"{:index 2, :time 0, :type :ok, :process 0, :f :txn, :value [[:w "a" "1-4-0"]]}"#,
+                r#"{:index 3, :time 0, :type :invoke, :process 0, :f :txn, :value [[:r "a" nil]]}"#,
+                r#"{:index 4, :time 0, :type :ok, :process 0, :f :txn, :value [[:r "a" "1-4-0"]]}"#,
+            ]
+        );
+    }
+
+    #[test]
     fn every_form_has_a_line_for_what_was_asked_and_a_bad_history_is_refused() {
         let history = concat!(
-            r#"{"index":0,"time":0,"type":"invoke","process":0,"f":"write","key":"r","value":1}"#,
+            r#"{"index":0,"time":0,"type":"invoke","process":0,"f":"acquire","key":"r","value":{}}"#,
             "\n",
-            r#"{"index":1,"time":1,"type":"ok","process":0,"f":"write","key":"r","value":1}"#,
+            r#"{"index":1,"time":1,"type":"ok","process":0,"f":"acquire","key":"r","value":{"token":"1-4-0"}}"#,
             "\n"
         );
         for target in [Target::Knossos, Target::Elle, Target::Porcupine] {

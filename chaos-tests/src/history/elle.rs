@@ -1,0 +1,45 @@
+//! A history as transactions on Elle's rw-register. Each lock is a register: a grant writes its token, and a list of locks
+//! reads the tokens of those that are held, all at once. Elle wants every value written once and known when it is asked
+//! for, so releases, free locks and grants whose token nobody was told are left out: those are for `checkers`.
+
+use super::edn;
+use super::operation::Operation;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+/// By their places in the history, the events that are transactions, each with its micro-operations in EDN.
+pub fn transactions(operations: &[Operation]) -> BTreeMap<usize, String> {
+    let grants: BTreeSet<(String, String)> = operations.iter().filter_map(grant).collect();
+    let mut found = BTreeMap::new();
+    for operation in operations {
+        let Some(completed) = operation.completed else { continue };
+        let (mut asked, mut told) = (Vec::new(), Vec::new());
+        if let Some((lock, token)) = grant(operation) {
+            asked.push(format!("[:w {lock} {token}]"));
+            told.clone_from(&asked);
+        }
+        for (lock, token) in held(operation).filter(|seen| grants.contains(seen)) {
+            asked.push(format!("[:r {lock} nil]"));
+            told.push(format!("[:r {lock} {token}]"));
+        }
+        if !asked.is_empty() {
+            found.insert(operation.invoked, format!("[{}]", asked.join(" ")));
+            found.insert(completed, format!("[{}]", told.join(" ")));
+        }
+    }
+    found
+}
+
+/// Lock and token, in EDN.
+fn grant(operation: &Operation) -> Option<(String, String)> {
+    let told = operation.result().filter(|_| operation.f == "acquire" && operation.is_done())?;
+    Some((edn::quoted(&operation.key), edn::edn(told.get("token")?)))
+}
+
+/// The locks and tokens that a list showed, in EDN.
+fn held(operation: &Operation) -> impl Iterator<Item = (String, String)> {
+    let told = operation.result().filter(|_| operation.f == "locks");
+    let rows = told.and_then(|told| told.get("held")).and_then(Value::as_object).into_iter().flatten();
+    rows.filter_map(|(lock, row)| Some((edn::quoted(lock), edn::edn(row.get("token")?))))
+}
