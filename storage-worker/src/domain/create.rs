@@ -67,10 +67,9 @@ async fn publish<D: DomainDriver>(driver: &D, aside: &EntryPath, order: &CreateD
     let Err(rival) = refuse_other_domains(driver, order).await else { return Ok(()) };
     driver.rename(&published, aside).await?;
     driver.sync_folder(&EntryPath::root()).await?;
-    // What stays of it under its dot name is garbage that nobody takes for a domain.
-    if let Err(error) = remove_domain_folder(driver, aside).await {
-        tracing::debug!(error = %error, "a withdrawn domain's folder stays for the collector");
-    }
+    // The cluster takes a refused creation for one that left nothing; only of a failed one the names are collected.
+    remove_domain_folder(driver, aside).await?;
+    driver.sync_folder(&EntryPath::root()).await?;
     Err(rival)
 }
 
@@ -82,7 +81,10 @@ async fn refuse_other_domains<D: DomainDriver>(driver: &D, order: &CreateDomain)
             continue;
         }
         let Ok(folder) = EntryPath::root().join(&entry.name) else { continue };
+        let is_aside = entry.name.parse::<DotName>().is_ok();
         let owner = match read_owner(driver, &folder).await {
+            // Half made or half deleted. Whoever still publishes it looks once more, and withdraws.
+            Ok(Some(Owner { identity: None, .. })) | Err(DomainError::Corrupt { .. }) if is_aside => continue,
             Ok(Some(owner)) => owner,
             Ok(None) => continue,
             // A folder of somebody else's (`lost+found`), or another mount: no domain on this file system.
@@ -173,6 +175,7 @@ async fn build<D: DomainDriver>(driver: &D, aside: &EntryPath, order: &CreateDom
 mod tests {
     use super::*;
     use crate::driver::FileStorage;
+    use crate::driver::SimulatedStorage;
     use crate::work::Mounting;
     use std::path::Path;
     use uuid::Uuid;
@@ -186,6 +189,20 @@ mod tests {
             mounting: Mounting::Local,
             description: "fast".to_owned(),
         }
+    }
+
+    #[tokio::test]
+    async fn a_withdrawal_that_leaves_its_folder_is_a_failure_and_no_refusal() {
+        const EIO: i32 = 5;
+        let (storage, path) = (SimulatedStorage::new(), Path::new("/mnt/a"));
+        storage.mount(path).expect("a mount point");
+        let (driver, late) = (open_path(&storage, path).await.expect("it opens"), order(path, 2));
+        let aside = EntryPath::root().join(&late.dot_name).expect("a name");
+        build(&driver, &aside, &late).await.expect("it is built");
+        create_domain(&storage, &order(path, 1)).await.expect("it comes first");
+        storage.fail("unlink", 1, EIO);
+        let ended = publish(&driver, &aside, &late).await.expect_err("the folder is taken");
+        assert!(ended.is_storage(StorageErrorKind::Io), "{ended}");
     }
 
     /// Two creations that both looked before either published, by two spellings of one folder.

@@ -161,6 +161,31 @@ async fn whatever_fails_a_power_cut_later_the_step_succeeds() {
 }
 
 #[tokio::test]
+async fn what_a_failed_creation_left_half_made_is_not_in_the_way_of_the_next() {
+    const EIO: i32 = 5;
+    let path = Path::new("/mnt/a");
+    let mut interrupted = 0;
+    for operation in ["open", "write", "fsync"] {
+        for calls in 0.. {
+            let storage = SimulatedStorage::new();
+            storage.mount(path).expect("a mount point");
+            storage.fail(operation, calls, EIO);
+            run_on(&storage, Order::CreateDomain(create_domain(root(path, 1))), Ports::silent()).await;
+            storage.heal();
+            if let Outcome::Done(_) = run_on(&storage, Order::ProbeDomain(root(path, 1)), Ports::silent()).await {
+                break;
+            }
+            interrupted += 1;
+            let (token, dot_name) = ("1-8-0".to_owned(), ".sdm-1-8-0".to_owned());
+            let next = CreateDomain { token, dot_name, ..create_domain(root(path, 2)) };
+            let next = run_on(&storage, Order::CreateDomain(next), Ports::silent()).await;
+            assert!(matches!(next, Outcome::Done(_)), "{operation} {calls}: {next:?}");
+        }
+    }
+    assert!(interrupted > 10, "only {interrupted} interruptions were tried");
+}
+
+#[tokio::test]
 async fn a_creation_that_did_not_win_is_taken_away_by_its_token_only() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let domain = root(folder.path(), 1);
