@@ -10,16 +10,21 @@ use crate::client::Link;
 use crate::client::garbage;
 use crate::history::History;
 use sdm_proto::wire::v1;
+use sdm_proto::wire::v1::audit_domain_response::Message;
 use tonic::Response;
 use tonic::Status;
 
-/// Audits these domains, and waits until the orphans that were found are collected; how many they were.
+/// Audits these domains, and waits until the orphans that were found are collected; their names beneath `images/`.
 ///
 /// # Errors
 /// A domain cannot be audited, or garbage stays.
-pub async fn collect_orphans(members: &mut Endpoints, history: &History, domains: &[&str]) -> Result<u64, String> {
+pub async fn collect_orphans(
+    members: &mut Endpoints,
+    history: &History,
+    domains: &[&str],
+) -> Result<Vec<String>, String> {
     await_reach(members).await?;
-    let mut orphans = 0;
+    let mut orphans = Vec::new();
     for &name in domains {
         let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string();
         history.record().request_ids.insert(id.clone());
@@ -27,8 +32,8 @@ pub async fn collect_orphans(members: &mut Endpoints, history: &History, domains
         let request = v1::AuditDomainRequest { header, domain: name.to_owned(), grace_ms: 1_000, apply: true };
         let call = |channel| audited(channel, request.clone());
         match members.insist(PATIENCE, call).await.0 {
-            Answer::Done(summary) => {
-                orphans += summary.adopted;
+            Answer::Done((summary, found)) => {
+                orphans.extend(found);
                 history.record().request_ids.extend(summary.transaction_ids);
             }
             other => return Err(format!("domain {name} cannot be audited: {other:?}")),
@@ -38,13 +43,20 @@ pub async fn collect_orphans(members: &mut Endpoints, history: &History, domains
     Ok(orphans)
 }
 
-async fn audited(channel: Link, request: v1::AuditDomainRequest) -> Result<Response<v1::AuditSummary>, Status> {
+async fn audited(
+    channel: Link,
+    request: v1::AuditDomainRequest,
+) -> Result<Response<(v1::AuditSummary, Vec<String>)>, Status> {
     let mut stream = garbage(channel).audit_domain(request).await?.into_inner();
-    let mut summary = None;
+    let (mut summary, mut orphans) = (None, Vec::new());
     while let Some(said) = stream.message().await? {
-        if let Some(v1::audit_domain_response::Message::Summary(last)) = said.message {
-            summary = Some(last);
+        match said.message {
+            Some(Message::Summary(last)) => summary = Some(last),
+            Some(Message::Finding(finding)) if finding.kind == "orphan" => orphans.push(finding.name),
+            _ => {}
         }
     }
-    summary.map(Response::new).ok_or_else(|| Status::unavailable("an audit without a summary"))
+    summary
+        .map(|summary| Response::new((summary, orphans)))
+        .ok_or_else(|| Status::unavailable("an audit without a summary"))
 }

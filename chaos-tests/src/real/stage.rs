@@ -224,7 +224,7 @@ impl<'a> Stage<'a> {
             // Who stood still before it made its folder makes it when it wakes. No other trouble may need an audit.
             if after == Trouble::PausedWorker {
                 match check::collect_orphans(members, &self.history, &DOMAINS).await {
-                    Ok(orphans) => println!("{why}; orphans that an audit had collected: {orphans}"),
+                    Ok(orphans) => println!("{why}; orphans that an audit had collected: {orphans:?}"),
                     Err(why) => return self.history.violated(Promise::Serves, why),
                 }
             }

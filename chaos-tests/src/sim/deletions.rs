@@ -30,8 +30,10 @@ fn why_needed(view: &StateView, folder: &str) -> Option<String> {
         if garbage.held.is_some() {
             return Some(format!("garbage {} is held", garbage.id));
         }
-        if let Some(trash) = garbage.trash.as_ref().filter(|_| !garbage.is_doomed()) {
-            return Some(format!("disk {} can be restored from it", trash.disk.name));
+        // A deletion that is assigned too early dooms it as well: so the time counts by itself.
+        let is_kept = !garbage.is_doomed() || state.meta.clock_ms < garbage.due_ms;
+        if let Some(trash) = garbage.trash.as_ref().filter(|_| is_kept) {
+            return Some(format!("the trash is to keep disk {} in it", trash.disk.name));
         }
     }
     let cluster = state.cluster_id();

@@ -339,7 +339,7 @@ impl DiskClient {
             (End::Not(why), Op::Grow { disk }) if why == ABORTED => {
                 self.shelf.disks().insert(disk.clone(), Known::Anything);
             }
-            (_, Op::Restore { .. }) => self.shared.seen().restored_below_level_6 = true,
+            (End::Committed | End::Unknown(_), Op::Restore { .. }) => self.shared.seen().restored_below_level_6 = true,
             _ => {}
         }
     }

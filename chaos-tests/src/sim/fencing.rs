@@ -177,9 +177,9 @@ impl Journal {
         std::mem::take(&mut self.entries.lock().unwrap_or_else(PoisonError::into_inner).deleted)
     }
 
-    /// How many folders were made or changed after their deletion had begun: only these may escape the collector.
-    pub fn made_late(&self) -> u64 {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).made_late.len() as u64
+    /// Whether this folder was made or changed after its deletion had begun: only then it may escape the collector.
+    pub fn was_made_late(&self, folder: &str) -> bool {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).made_late.contains(folder)
     }
 
     /// A change took effect.
@@ -239,8 +239,13 @@ impl Journal {
 
 fn note_folder(entries: &mut Entries, by: &OrderLabel, change: &Change) {
     match change {
-        Change::Rename(from, _) if by.kind == DELETE => {
-            entries.deleted.extend(place(from).map(|(folder, _)| folder.to_owned()));
+        Change::Rename(from, to) if by.kind == DELETE => {
+            let Some(((from, _), (to, _))) = place(from).zip(place(to)) else { return };
+            entries.deleted.push(from.to_owned());
+            // A deletion that is late itself may leave it under its own name.
+            if entries.made_late.contains(from) {
+                entries.made_late.insert(to.to_owned());
+            }
         }
         Change::Create(path) | Change::Link(path) | Change::Rename(_, path) if by.publishes.is_some() => {
             let doomed = place(path).and_then(|(folder, _)| entries.doomed.get(folder));
@@ -374,9 +379,10 @@ mod tests {
         journal.begins(&deletion);
         journal.note(&deletion, Change::Rename(path(".sdm-1"), path(".sdm-9")));
         journal.note(&builder(".sdm-2", "p2"), Change::Create(path(".sdm-2")));
-        assert_eq!((journal.take_deleted(), journal.made_late()), (vec![".sdm-1".to_owned()], 0));
+        assert_eq!(journal.take_deleted(), [".sdm-1"]);
+        assert!(!journal.was_made_late(".sdm-1"));
         journal.note(&builder(".sdm-1", "p1"), Change::Create(path(".sdm-1")));
-        assert_eq!(journal.made_late(), 1);
+        assert!(journal.was_made_late(".sdm-1") && !journal.was_made_late(".sdm-2"));
     }
 
     #[test]

@@ -51,6 +51,8 @@ pub enum Planted {
     CollectRunning,
     /// Names of an attempt that did not win never become garbage
     ForgetGarbage,
+    /// The trash is collected before its retention is over
+    TrashEarly,
     /// A disk is shown whose placement was never published
     VisibleEarly,
     /// A copy is resumed from a checkpoint that was never made durable
@@ -94,6 +96,7 @@ impl Planted {
             Planted::ClosedReport => &["plant.closed-report=skip"],
             Planted::CollectRunning => &["plant.collect-running=skip"],
             Planted::ForgetGarbage => &["plant.forget-garbage=skip"],
+            Planted::TrashEarly => &["plant.trash-early=skip"],
             Planted::VisibleEarly => &["plant.visible-early=skip"],
             Planted::CheckpointNotSynced => &["plant.checkpoint-sync=skip"],
             Planted::NamesAgain => &["plant.names-again=skip"],

@@ -42,7 +42,7 @@ pub async fn judge(shared: &Shared, members: &mut Endpoints, shelf: &Shelf) {
     }
     if disks {
         match check::collect_orphans(members, &shared.history, &DOMAINS.map(|(name, _)| name)).await {
-            Ok(orphans) => only_late_orphans(shared, orphans),
+            Ok(orphans) => only_late_orphans(shared, &orphans),
             Err(why) => shared.violated(Promise::Serves, why),
         }
     }
@@ -61,12 +61,13 @@ pub async fn judge(shared: &Shared, members: &mut Endpoints, shelf: &Shelf) {
 }
 
 /// An audit is there for what was made after its garbage was collected. Anything else the collector has forgotten.
-fn only_late_orphans(shared: &Shared, orphans: u64) {
-    shared.coverage().add("orphans-collected", orphans);
-    let late = shared.storage.journal.made_late();
-    if orphans > late {
-        let what = format!("an audit finds {orphans} orphans, and {late} folders were made after their deletion began");
-        shared.violated(Promise::NoPhantom, what);
+fn only_late_orphans(shared: &Shared, orphans: &[String]) {
+    for orphan in orphans {
+        shared.coverage().count("orphans-collected");
+        if !shared.storage.journal.was_made_late(orphan) {
+            let what = format!("an audit finds the orphan {orphan}, which was not made after its deletion began");
+            shared.violated(Promise::NoPhantom, what);
+        }
     }
 }
 

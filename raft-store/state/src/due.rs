@@ -96,7 +96,7 @@ pub struct WaitingGarbage {
 impl WaitingGarbage {
     fn key(garbage: &Garbage) -> (GarbagePlace, u64, Token) {
         let place = (!garbage.place.whole_domain).then_some(garbage.place.domain);
-        (place, garbage.due_ms.max(garbage.work.retry_at_ms), garbage.id)
+        (place, garbage.collectable_from_ms(), garbage.id)
     }
 
     pub(crate) fn insert(&mut self, garbage: &Garbage) {

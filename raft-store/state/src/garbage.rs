@@ -6,6 +6,7 @@ use crate::catalog::Placement;
 use crate::catalog::Volume;
 use crate::state::State;
 use crate::work::Work;
+use sdm_proto::failpoint;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -154,6 +155,12 @@ impl Garbage {
     #[must_use]
     pub fn is_deleted_domain(&self) -> bool {
         self.place.whole_domain && self.kind == Kind::Deleted
+    }
+
+    /// From when a deletion may be assigned, on the cluster's clock: it is due, and the pause after a failure is over.
+    pub(crate) fn collectable_from_ms(&self) -> u64 {
+        let due_ms = if failpoint::skips("plant.trash-early") { self.since_ms } else { self.due_ms };
+        due_ms.max(self.work.retry_at_ms)
     }
 
     /// Whether a deletion was assigned, now or before.

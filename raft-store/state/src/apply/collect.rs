@@ -19,10 +19,8 @@ impl State {
     /// A domain in maintenance is no obstacle: its garbage has to go before it can be detached or deleted.
     #[must_use]
     pub fn is_collectable(&self, garbage: &Garbage) -> bool {
-        let now = self.meta.clock_ms;
-        garbage.due_ms <= now
+        garbage.collectable_from_ms() <= self.meta.clock_ms
             && garbage.work.attempt.is_none()
-            && garbage.work.retry_at_ms <= now
             && garbage.held.is_none()
             && (garbage.place.whole_domain || !self.is_domain_locked(garbage.place.domain))
     }
