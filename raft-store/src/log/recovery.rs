@@ -103,8 +103,6 @@ pub(crate) struct Recovered {
     pub(crate) marks: Marks,
     /// There are no marks: the log is new.
     new: bool,
-    /// The first entry.
-    first: Option<u64>,
     /// The first index found in the database, purged or not.
     lowest: Option<u64>,
     torn_from: Option<u64>,
@@ -124,7 +122,7 @@ impl Recovered {
     pub(crate) fn tail(&self) -> Tail {
         let Marks { vote, committed, purged, last, .. } = self.marks;
         let after_purged = purged.map_or(0, |purged| purged.index + 1);
-        let mut tail = Tail::recovered(self.first.unwrap_or(after_purged), purged, last);
+        let mut tail = Tail::recovered(after_purged, purged, last);
         tail.vote = vote;
         if let Some(committed) = committed {
             tail.hint(committed, 0);
@@ -228,13 +226,8 @@ fn read_entries(database: &dyn LogDatabase, found: &mut Recovered) -> Result<Opt
         // Now, while nothing has been changed.
         frame.check_version()?;
         match newest {
-            None => {
-                found.first = Some(index);
-                // If it does not begin where it must, the end of the check says what is missing.
-                if purged.is_some() && index == from {
-                    frame.follows(purged.as_ref())?;
-                }
-            }
+            None if index != from => return Err(RecordError::Missing(from)),
+            None => frame.follows(purged.as_ref())?,
             Some(newest) if newest.index + 1 != index => {
                 return Err(RecordError::Missing(newest.index + 1));
             }
@@ -251,7 +244,7 @@ fn read_entries(database: &dyn LogDatabase, found: &mut Recovered) -> Result<Opt
     Ok(newest)
 }
 
-/// The entries must begin after the purged one and end at the last.
+/// The entries must end at the last.
 fn check_end(found: &Recovered, newest: Option<LogId>) -> Result<(), RecoveryError> {
     let Marks { purged, last, .. } = found.marks;
     let Some(last) = last else { return Ok(()) };
@@ -259,12 +252,7 @@ fn check_end(found: &Recovered, newest: Option<LogId>) -> Result<(), RecoveryErr
     if last.index < from {
         return Ok(());
     }
-    let begins = match (purged, found.first) {
-        (Some(_), first) => first == Some(from),
-        // openraft begins at 0; its own test suite does not.
-        (None, first) => first.is_some(),
-    };
-    if begins && newest == Some(last) {
+    if newest == Some(last) {
         return Ok(());
     }
     let found = newest.map_or("nothing".to_owned(), |newest| newest.to_string());

@@ -2,8 +2,9 @@
 //! batch, and only then tells those who wait, in the order in which they came. Its first failure
 //! is its last act: it fails everything that waits and everything that comes later.
 //!
-//! Purged entries are deleted behind the mark that says so, a piece with each batch and the rest
-//! when nothing waits, so that a large purge holds up no append for long.
+//! A batch is entries, then the marks, then deletions: wherever it might be torn, all that the marks
+//! count is there. Purged entries are deleted a piece with each batch and the rest when nothing
+//! waits, so that a large purge holds up no append for long.
 
 use super::keys;
 use super::marks::Marks;
@@ -109,7 +110,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Last in a batch, so that a torn one lacks it.
+    /// After the entries that they count, and before the deletion of those that they count no more.
     fn put_marks(&mut self, batch: &mut Batch) {
         self.marks.batch += 1;
         batch.put(keys::MARKS, self.marks.value(keys::MARKS));
@@ -128,7 +129,9 @@ impl Writer {
         };
         let mut writes = Vec::from_iter(first);
         let mut bytes: usize = writes.iter().map(Queued::bytes).sum();
-        while !writes.is_empty() && bytes < BATCH_BYTES_MAX {
+        // A truncation ends its batch: it deletes behind the marks, and would take later entries with it.
+        let goes_on = |last: &Queued| !matches!(last.write, Write::Truncate { .. });
+        while writes.last().is_some_and(goes_on) && bytes < BATCH_BYTES_MAX {
             let Ok(write) = self.queue.try_recv() else { break };
             bytes += write.bytes();
             writes.push(write);
@@ -195,6 +198,7 @@ impl Writer {
         self.marks.committed = self.marks.committed.max(self.hint());
         let mut batch = Batch::default();
         let mut brought = 0;
+        let mut truncated_from = None;
         for queued in writes.iter_mut() {
             match &mut queued.write {
                 Write::Append { frames, .. } => {
@@ -209,7 +213,7 @@ impl Writer {
                 Write::Vote { vote, .. } => self.marks.vote = Some(*vote),
                 Write::Truncate { after, .. } => {
                     let keep = after.map_or(0, |after| after.index + 1);
-                    batch.delete_range(keys::entry(keep), keys::ENTRIES_TO);
+                    truncated_from = Some(keep);
                     if self.marks.last.is_some_and(|last| last.index >= keep) {
                         self.marks.last = *after;
                     }
@@ -223,8 +227,11 @@ impl Writer {
                 }
             }
         }
-        self.purge_some(brought, &mut batch);
         self.put_marks(&mut batch);
+        if let Some(from) = truncated_from {
+            batch.delete_range(keys::entry(from), keys::ENTRIES_TO);
+        }
+        self.purge_some(brought, &mut batch);
         batch
     }
 

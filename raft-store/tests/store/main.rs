@@ -11,3 +11,4 @@ mod lost_log;
 mod newer_versions;
 mod snapshots;
 mod three_members;
+mod torn_deletions;
