@@ -12,8 +12,9 @@ use std::io::ErrorKind;
 use std::time::Duration;
 use turmoil::Sim;
 
-/// How long a process may take to end after its disk refused something: it closes its calls first.
-const TIME_TO_END: Duration = Duration::from_secs(5);
+/// How long a process may take to end after its disk refused something: it waits up to 4 s for its open calls, and as
+/// long again for those that still hold its folder.
+const TIME_TO_END: Duration = Duration::from_secs(9);
 
 impl Nemesis {
     /// The workers are down; their hosts will be started anew. Some of what was not synced may be there all the same.
