@@ -206,7 +206,7 @@ async fn every_damaged_mark_is_found_on_opening() {
 
 #[tokio::test]
 async fn lost_entries_are_found_on_opening_wherever_they_were() {
-    for (lost, expected) in [(0, "4"), (2, "2"), (4, "4")] {
+    for (lost, expected) in [(0, "entry 10 is missing"), (2, "entry 12 is missing"), (4, "entries 10 to 14")] {
         let machine = SimulatedDisk::new();
         let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
         log.purge(id(1, 9)).await.expect("accepted");
