@@ -38,7 +38,7 @@ pub(crate) struct Marks {
     pub(crate) committed: Option<LogId>,
     /// Entries up to it are deleted, or about to be.
     pub(crate) purged: Option<LogId>,
-    /// The last entry. What lies beyond it was never acknowledged.
+    /// The last entry. What lies beyond it was never acknowledged, or was truncated.
     pub(crate) last: Option<LogId>,
 }
 

@@ -82,7 +82,7 @@ pub enum RecordError {
         /// The leader of the one that is.
         found: String,
     },
-    /// A piece of an entry is not there.
+    /// An entry, or a piece of one, is not there.
     #[error("log entry {0} is missing or incomplete")]
     Missing(u64),
 }

@@ -1,6 +1,6 @@
 //! Reading the log when a member starts: every record is checked, and what is there must be exactly
 //! what the marks say: entries after the purged one, each written after the one before it, up to the
-//! last. Entries beyond it were never acknowledged and go; entries that are missing before it were
+//! last. Entries beyond it are of a torn batch and go; entries that are missing before it were
 //! acknowledged, so the member must not start as if they had never been. And the marks must not be
 //! older than the log's witness says.
 

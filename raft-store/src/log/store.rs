@@ -39,7 +39,7 @@ use tokio::sync::oneshot;
 pub(crate) enum FirstEntry {
     /// 0, as every log of openraft begins. Anything else is a gap.
     Zero,
-    /// Any: openraft's test suite begins where it likes.
+    /// Any: openraft's test suite begins where it likes, and never opens such a log again.
     #[cfg(test)]
     Anywhere,
 }

@@ -2,9 +2,10 @@
 //! batch, and only then tells those who wait, in the order in which they came. Its first failure
 //! is its last act: it fails everything that waits and everything that comes later.
 //!
-//! A batch is entries, then the marks, then deletions: wherever it might be torn, all that the marks
-//! count is there. Purged entries are deleted a piece with each batch and the rest when nothing
-//! waits, so that a large purge holds up no append for long.
+//! An entry is written before the marks that count it, and deleted only behind marks that do not.
+//! The database promises whole batches; by this order the log would open after a torn one, too.
+//! Purged entries are deleted a piece with each batch and the rest when nothing waits, so that a
+//! large purge holds up no append for long.
 
 use super::keys;
 use super::marks::Marks;
@@ -53,7 +54,7 @@ pub(crate) struct Start {
     pub(crate) marks: Marks,
     /// Purged entries that may still be in the database.
     pub(crate) purge: std::ops::Range<u64>,
-    /// Entries from here on were never acknowledged and are removed first.
+    /// Entries from here on lie beyond the marks and are removed first.
     pub(crate) torn_from: Option<u64>,
     /// Whose log this becomes, if it is new.
     pub(crate) owner: Option<String>,
@@ -89,7 +90,7 @@ impl Writer {
         drop(guard);
     }
 
-    /// Removes what was never acknowledged, and marks a new log as ours. From then on the marks are always
+    /// Removes what lies beyond the marks, and marks a new log as ours. From then on the marks are always
     /// there, so their absence is damage.
     async fn prepare(&mut self, start: Start) -> io::Result<()> {
         let mut batch = Batch::default();

@@ -63,6 +63,24 @@ async fn a_torn_truncation_is_not_taken_for_a_loss_of_entries() {
 }
 
 #[tokio::test]
+async fn a_torn_batch_of_every_kind_of_write_counts_with_all_of_them_or_none() {
+    // Three entries, the marks, two deletions.
+    for kept in 0..=6 {
+        let machine = SimulatedDisk::new();
+        let mut log = ten_entries(&machine).await;
+        machine.hold_syncs();
+        let _told = submit(&mut log, blanks(1, 10..13)).await;
+        log.save_committed(Some(id(1, 10))).await.expect("noted");
+        log.purge(id(1, 4)).await.expect("queued");
+        assert!(log.truncate_after(Some(id(1, 11))).now_or_never().is_none(), "it waits for its sync");
+        let mut log = after(Crash::Tear(kept), &machine).await;
+        let (entries, committed) = if kept > 3 { (5..12, Some(id(1, 10))) } else { (0..10, None) };
+        assert_eq!(indexes(&mut log).await, Vec::from_iter(entries), "{kept} kept");
+        assert_eq!(log.read_committed().await.expect("known"), committed, "{kept} kept");
+    }
+}
+
+#[tokio::test]
 async fn a_truncation_that_nobody_waits_for_spares_the_entries_queued_behind_it() {
     let machine = SimulatedDisk::new();
     let mut log = ten_entries(&machine).await;
