@@ -3,6 +3,7 @@
 //! is space it is a member again, and nothing acknowledged is gone.
 
 use crate::check;
+use crate::checkers;
 use crate::cluster::Cluster;
 use crate::cluster::Node;
 use crate::cluster::Shape;
@@ -80,12 +81,18 @@ impl DiskFull {
             for violation in &violations {
                 eprintln!("BROKEN {violation}");
             }
-            let verdict = if violations.is_empty() { "PASSED" } else { "BROKEN" };
+            let is_decided = checkers::is_decided(counts.undecided, counts.pieces);
+            let verdict = match (violations.is_empty(), is_decided) {
+                (false, _) => "BROKEN",
+                (true, false) => "UNDECIDED",
+                (true, true) => "PASSED",
+            };
             println!(
-                "disk-full: {verdict}: {kind}: {} operations acknowledged, {} unknown, {} compared, {} violations, seed {}",
+                "disk-full: {verdict}: {kind}: {} operations acknowledged, {} unknown, {} compared, {} undecided, {} violations, seed {}",
                 counts.acknowledged,
                 counts.unknown,
                 counts.compared,
+                counts.undecided,
                 violations.len(),
                 self.seed
             );
@@ -94,6 +101,9 @@ impl DiskFull {
                 drop(load);
                 let folder = evidence::keep(&run, &mut cluster, &history, &format!("{violations:#?}"))?;
                 println!("evidence in {}", folder.display());
+                return Ok(ExitCode::FAILURE);
+            }
+            if !is_decided {
                 return Ok(ExitCode::FAILURE);
             }
         }
