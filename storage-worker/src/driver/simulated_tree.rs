@@ -117,8 +117,25 @@ impl Tree {
 
     /// Forgets what was not synced.
     pub fn crash(&mut self) {
+        self.empty_unreachable_folders();
         self.nodes = self.durable.clone();
         self.lost.clear();
+    }
+
+    /// No file system counts links in a folder that is gone, whatever was in it when it was synced last.
+    fn empty_unreachable_folders(&mut self) {
+        let mut reached = BTreeSet::from([ROOT]);
+        let mut ahead = vec![ROOT];
+        while let Some(id) = ahead.pop() {
+            if let Some(Node::Folder(names)) = self.durable.get(&id) {
+                ahead.extend(names.values().filter(|child| reached.insert(**child)));
+            }
+        }
+        for (id, node) in &mut self.durable {
+            if let (Node::Folder(names), false) = (node, reached.contains(id)) {
+                names.clear();
+            }
+        }
     }
 
     /// A sync of a file fails: what it was to write stays in memory, looks clean, and is never written.
@@ -341,5 +358,29 @@ impl Tree {
             _ => 0,
         });
         pages.sum::<u64>() * PAGE_BYTES as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_comes_back_after_a_power_cut_only_with_its_folder() -> io::Result<()> {
+        for (is_removal_synced, links) in [(false, 2), (true, 1)] {
+            let mut tree = Tree::new();
+            let file = tree.add(ROOT, "file", Node::File(Content::default()))?;
+            let folder = tree.add(ROOT, "folder", Node::Folder(BTreeMap::new()))?;
+            tree.link(file, folder, "link")?;
+            tree.write_out_names();
+            tree.remove(folder, "link", EntryKind::File)?;
+            tree.remove(ROOT, "folder", EntryKind::Folder)?;
+            if is_removal_synced {
+                tree.sync(ROOT)?;
+            }
+            tree.crash();
+            assert_eq!(tree.stat(file)?.links, links);
+        }
+        Ok(())
     }
 }
