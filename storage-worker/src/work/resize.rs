@@ -36,14 +36,19 @@ pub(super) async fn resize_volume<S: Storage>(
     domain.require_placement(order.placement, &order.token).await?;
     let file = open_to_change(&domain, order.placement, order.volume).await?;
     require_size(order.virtual_bytes)?;
-    require_alone(&file, order.volume, "make a snapshot first, which gives the disk a volume of its own")?;
+    // What is large enough is not written. An earlier attempt may have made it so, and the catalog must learn that.
+    if let Err(shared) =
+        require_alone(&file, order.volume, "make a snapshot first, which gives the disk a volume of its own")
+        && !is_large_enough(&file, order)?
+    {
+        return Err(shared);
+    }
     let grown = match order.format {
         VolumeFormat::Raw => grow_raw(&file, order),
         VolumeFormat::Qcow2 => {
             let parent = order.parent.map(|parent| parent.to_string());
             let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
-            let wanted = order.virtual_bytes.next_multiple_of(512);
-            qcow2::grow(&file, backing, wanted, &ports.cancel).map_err(|error| match error {
+            qcow2::grow(&file, backing, wanted_bytes(order), &ports.cancel).map_err(|error| match error {
                 Qcow2Error::Storage(error) if error.operation == "fsync" => not_settled(&error),
                 error => error.into(),
             })
@@ -78,6 +83,26 @@ pub(super) async fn resize_volume<S: Storage>(
             qcow2: None,
         }],
     })
+}
+
+/// The size that was asked for, rounded up as its format stores it.
+fn wanted_bytes(order: &ResizeVolume) -> u64 {
+    order.virtual_bytes.next_multiple_of(match order.format {
+        VolumeFormat::Raw => RAW_ALIGNMENT,
+        VolumeFormat::Qcow2 => 512,
+    })
+}
+
+fn is_large_enough<F: DomainFile>(file: &F, order: &ResizeVolume) -> Result<bool, StorageError> {
+    let present = match order.format {
+        VolumeFormat::Raw => Some(file.stat()?.bytes),
+        VolumeFormat::Qcow2 => {
+            let mut head = [0; 32];
+            let read = file.read_at(&mut head, 0)?;
+            head.get(..read).and_then(qcow2::virtual_bytes_in)
+        }
+    };
+    Ok(present.is_some_and(|bytes| bytes >= wanted_bytes(order)))
 }
 
 fn is_full(kind: StorageErrorKind) -> bool {
@@ -141,7 +166,7 @@ fn longer_all_the_same<F: DomainFile>(file: &F, before: u64, error: StorageError
 /// Makes a raw file longer, by a call that can only lengthen: one that hangs and takes effect when a later resize made
 /// the file longer still must not cut it. For a sparse volume the last block alone is reserved.
 fn grow_raw<F: DomainFile>(file: &F, order: &ResizeVolume) -> Result<u64, Unfinished> {
-    let wanted = order.virtual_bytes.next_multiple_of(RAW_ALIGNMENT);
+    let wanted = wanted_bytes(order);
     let present = file.stat()?.bytes;
     if present < wanted {
         let from = if order.preallocated { present } else { wanted.saturating_sub(RAW_ALIGNMENT).max(present) };

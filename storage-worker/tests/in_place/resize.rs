@@ -134,6 +134,25 @@ async fn a_volume_with_two_names_or_another_mark_or_a_user_is_not_changed() {
     assert_eq!(metadata(&domain).virtual_bytes, MIB);
 }
 
+#[tokio::test]
+async fn a_volume_that_got_a_second_name_after_it_had_grown_still_tells_its_size() {
+    let _alone = ALONE.lock().await;
+    for format in [VolumeFormat::Raw, VolumeFormat::Qcow2] {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let domain = disk(folder.path(), format, MIB).await;
+        let to = |bytes| execute(Order::ResizeVolume(resize(&domain, format, bytes)));
+        resized(to(2 * MIB).await);
+        std::fs::hard_link(file(&domain), folder.path().join("second")).expect("a second name");
+        let before = std::fs::read(file(&domain)).expect("the volume");
+        // The growth once more, and the look at the size before it is given up.
+        for bytes in [2 * MIB, MIB] {
+            assert_eq!(resized(to(bytes).await).volumes[0].virtual_bytes, 2 * MIB);
+        }
+        assert_eq!(refusal(to(2 * MIB + 1).await).code, RefusalCode::VolumeShared);
+        assert!(std::fs::read(file(&domain)).expect("the volume") == before, "a shared volume was written");
+    }
+}
+
 /// Replaces the disk's empty image by one that QEMU made and wrote to.
 fn planted(domain: &DomainRoot, options: &str, bytes: u64) {
     std::fs::remove_file(file(domain)).expect("the empty one");
