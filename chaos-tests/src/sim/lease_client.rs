@@ -15,7 +15,6 @@ use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use serde_json::json;
 use std::collections::BTreeMap;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -72,7 +71,8 @@ pub struct Resources(Mutex<Known>);
 struct Known {
     holders: BTreeMap<String, Holder>,
     newest: BTreeMap<String, Token>,
-    tokens: BTreeSet<Token>,
+    /// When each token was told.
+    told: BTreeMap<Token, Duration>,
 }
 
 impl Resources {
@@ -83,8 +83,13 @@ impl Resources {
     /// A grant was told at this time: nobody else's lease may run.
     fn granted(&self, resource: &str, holder: Holder, now: Duration) -> Option<String> {
         self.with(|known| {
-            if !known.tokens.insert(holder.token) {
+            if known.told.insert(holder.token, now).is_some() {
                 return Some(format!("the token {} was given twice", holder.token));
+            }
+            // An answer may be so long on its way that its lease is over and the next holder knows first.
+            let next = known.holders.get(resource).filter(|next| next.token > holder.token);
+            if next.and_then(|next| known.told.get(&next.token)).is_some_and(|told| holder.until <= *told) {
+                return None;
             }
             let before = known.holders.insert(resource.to_owned(), holder.clone());
             let other = before.filter(|other| other.client != holder.client && other.until > now)?;
@@ -313,6 +318,14 @@ mod tests {
         assert!(resources.granted("r", holder(1, 2, 9), Duration::from_secs(4)).is_some());
         assert_eq!(resources.granted("r", holder(0, 3, 19), Duration::from_secs(9)), None);
         assert!(resources.granted("q", holder(1, 3, 30), Duration::from_secs(20)).is_some(), "a token twice");
+    }
+
+    #[test]
+    fn a_grant_that_is_told_after_the_next_is_wrong_only_if_its_lease_ran_then() {
+        let resources = Resources::default();
+        assert_eq!(resources.granted("r", holder(0, 3, 20), Duration::from_secs(9)), None);
+        assert_eq!(resources.granted("r", holder(1, 1, 8), Duration::from_secs(11)), None);
+        assert!(resources.granted("r", holder(2, 2, 10), Duration::from_secs(11)).is_some());
     }
 
     #[test]
