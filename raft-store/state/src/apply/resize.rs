@@ -24,11 +24,14 @@ use sdm_proto::refusal::Refusal;
 /// The feature level from which on the size is read before a growth is given up.
 const MEASURES_LEVEL: u32 = 6;
 
+/// The feature level from which on a refusal speaks for its own attempt alone: one before it may have taken the last room.
+const OWN_WORD_LEVEL: u32 = 7;
+
 /// Raw files have whole blocks of so many bytes.
 const RAW_ALIGNMENT: u64 = 4096;
 
 impl State {
-    /// Whether the last attempt may have made the disk larger without a word, and somebody is there to look. (Where nobody is,
+    /// Whether an attempt may have made the disk larger without a word, and somebody is there to look. (Where nobody is,
     /// nobody waits: the next growth tells.)
     #[must_use]
     pub fn is_to_be_measured(&self, txn: &Txn) -> bool {
@@ -53,10 +56,11 @@ impl State {
         self.meta.feature_level >= MEASURES_LEVEL && matches!(txn.spec, Spec::ResizeDisk { .. })
     }
 
-    /// An attempt gave its word that the disk has not grown: whatever one before it left open is answered.
+    /// An attempt gave its word that it has not made the disk larger. Earlier levels take that for all before it, too.
     pub(super) fn has_not_grown(&mut self, owner: Owner) {
         let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
-        if txn.is_some_and(|txn| self.is_to_be_measured(txn))
+        if self.meta.feature_level < OWN_WORD_LEVEL
+            && txn.is_some_and(|txn| self.is_to_be_measured(txn))
             && let Some(work) = self.work_of(owner).cloned()
         {
             self.put_work(owner, Work { last_error: None, ..work });
@@ -68,12 +72,12 @@ impl State {
         let owner = Owner::Step(id);
         self.close_attempt(turn, owner, &refusal.message, false);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
-        self.note(
-            &mut txn,
-            format!(
-                "to be aborted: {refusal}; nobody said how its last attempt ended, so the disk's size is read first"
-            ),
-        );
+        let why = if self.meta.feature_level < OWN_WORD_LEVEL {
+            "nobody said how its last attempt ended"
+        } else {
+            "an attempt may have made the file larger"
+        };
+        self.note(&mut txn, format!("to be aborted: {refusal}; {why}, so the disk's size is read first"));
         (txn.ending, txn.measures) = (Some(refusal), true);
         self.put_txn(txn);
         if let Some(work) = self.work_of(owner).cloned() {

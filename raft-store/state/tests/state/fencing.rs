@@ -29,7 +29,10 @@ use world::worker_id;
 
 /// Workers w1 and w2 reach d1, in which disk a lies, and w1 grows it.
 pub(crate) fn growing() -> (World, SessionRef, SessionRef, DiskId, TxnId) {
-    let mut world = World::founded();
+    growing_in(World::founded())
+}
+
+pub(crate) fn growing_in(mut world: World) -> (World, SessionRef, SessionRef, DiskId, TxnId) {
     let (s1, d1) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", s1, "a", d1);
     let id = world.begin(Spec::ResizeDisk { disk, size: 20 << 20 });
@@ -523,6 +526,7 @@ fn a_refusal_at_the_host_itself_ends_what_is_pinned_there() {
     let token = world.assignments("w1")[0].token;
     let refusal = Refusal::new(sdm_proto::refusal::Class::Exhausted, "NO_SPACE", "it is full");
     world.report(s1, token, Report::Refused(refusal));
+    measured(&mut world, id, 1 << 20);
     assert_eq!(world.refusal_of(id).reason, "NO_SPACE");
     assert!(world.state.locks.is_empty());
 }

@@ -54,7 +54,7 @@ use world::name;
 use world::request;
 
 /// Recordings that stand for good: level, BLAKE3 of the log's text, hash of the state it replays to.
-const SETTLED: [(u32, &str, &str); 5] = [
+const SETTLED: [(u32, &str, &str); 6] = [
     (
         1,
         "dbf8f89906df40ecf95d4d41349fbe6da5a2300e3d74dc1208a13fe5383f2012",
@@ -79,6 +79,11 @@ const SETTLED: [(u32, &str, &str); 5] = [
         5,
         "6b5f9f94866ad6d73423a8c99f68268ebf3063650eff3183b29bea96fef26154",
         "60271c86cfaebd6cc3e96d4097735fcbe86a90099c063815ff11645494a714eb",
+    ),
+    (
+        6,
+        "73ba358557f84ea71978ca6f3a328ca68d5c1deef9d9467264f78df8dbaaba71",
+        "a7c74add0a70398e9db9d72cdb5165cd0743c835764304411ccdb1f3f5f01c30",
     ),
 ];
 

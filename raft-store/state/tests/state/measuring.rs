@@ -5,9 +5,13 @@ use crate::fencing::confirm;
 use crate::fencing::died;
 use crate::fencing::failed;
 use crate::fencing::growing;
+use crate::fencing::growing_in;
 use crate::fencing::open_as;
 use crate::world;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::assignments::Order;
@@ -114,4 +118,31 @@ fn a_disk_that_has_grown_by_a_part_has_that_size() {
     assert_eq!(world.refusal_of(id).reason, "ABORTED");
     let leaf = *world.state.disks.get(&disk).unwrap().volumes.last().unwrap();
     assert_eq!(world.state.volumes.get(&leaf).unwrap().virtual_size, 15 << 20);
+}
+
+/// As a worker tells it: the first attempt took what room there was, and the second found none.
+fn out_of_room(world: World) -> (World, DiskId, TxnId) {
+    let (mut world, s1, _, disk, id) = growing_in(world);
+    let longer = Report::Failed { reason: "IO_FAILED".into(), message: "it is longer".into(), hint: String::new() };
+    world.report(s1, world.assignments("w1")[0].token, longer);
+    world.pass(60_000);
+    let full = Refusal::new(Class::Exhausted, "NO_SPACE", "no space left on device");
+    world.report(s1, world.assignments("w1")[0].token, Report::Refused(full));
+    (world, disk, id)
+}
+
+#[test]
+fn a_disk_that_took_the_last_room_has_that_size_though_the_next_attempt_is_refused() {
+    let (mut world, disk, id) = out_of_room(World::founded());
+    measured(&mut world, id, 15 << 20);
+    assert_eq!(world.refusal_of(id).reason, "NO_SPACE");
+    let leaf = *world.state.disks.get(&disk).unwrap().volumes.last().unwrap();
+    assert_eq!(world.state.volumes.get(&leaf).unwrap().virtual_size, 15 << 20);
+    assert!(world.state.locks.is_empty());
+}
+
+#[test]
+fn a_log_of_level_6_ends_such_a_growth_where_it_always_did() {
+    let (world, _, id) = out_of_room(World::founded_at(6));
+    assert_eq!(world.refusal_of(id).reason, "NO_SPACE");
 }
