@@ -71,8 +71,8 @@ pub struct Resources(Mutex<Known>);
 struct Known {
     holders: BTreeMap<String, Holder>,
     newest: BTreeMap<String, Token>,
-    /// When each token was told.
-    told: BTreeMap<Token, Duration>,
+    /// For which resource each token was told, and when.
+    told: BTreeMap<Token, (String, Duration)>,
 }
 
 impl Resources {
@@ -83,12 +83,12 @@ impl Resources {
     /// A grant was told at this time: nobody else's lease may run.
     fn granted(&self, resource: &str, holder: Holder, now: Duration) -> Option<String> {
         self.with(|known| {
-            if known.told.insert(holder.token, now).is_some() {
+            if known.told.insert(holder.token, (resource.to_owned(), now)).is_some() {
                 return Some(format!("the token {} was given twice", holder.token));
             }
             // An answer may be so long on its way that its lease is over and the next holder knows first.
-            let next = known.holders.get(resource).filter(|next| next.token > holder.token);
-            if next.and_then(|next| known.told.get(&next.token)).is_some_and(|told| holder.until <= *told) {
+            let later = known.told.range(holder.token..).skip(1).filter(|(_, (of, _))| of == resource);
+            if later.map(|(_, (_, told))| *told).min().is_some_and(|first| holder.until <= first) {
                 return None;
             }
             let before = known.holders.insert(resource.to_owned(), holder.clone());
@@ -326,6 +326,14 @@ mod tests {
         assert_eq!(resources.granted("r", holder(0, 3, 20), Duration::from_secs(9)), None);
         assert_eq!(resources.granted("r", holder(1, 1, 8), Duration::from_secs(11)), None);
         assert!(resources.granted("r", holder(2, 2, 10), Duration::from_secs(11)).is_some());
+    }
+
+    #[test]
+    fn a_late_grant_is_held_against_the_first_that_came_after_it() {
+        let resources = Resources::default();
+        assert_eq!(resources.granted("r", holder(1, 2, 7), Duration::from_secs(5)), None);
+        assert_eq!(resources.granted("r", holder(2, 3, 20), Duration::from_secs(9)), None);
+        assert!(resources.granted("r", holder(0, 1, 8), Duration::from_secs(11)).is_some());
     }
 
     #[test]
