@@ -19,6 +19,7 @@ use openraft::storage::RaftLogStorage;
 use openraft::storage::RaftLogStorageExt;
 use openraft::storage::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine;
+use sdm_raft_store::IdentityFile;
 use sdm_raft_store::MemberDisk;
 use std::path::Path;
 use std::process::Command;
@@ -135,6 +136,25 @@ async fn nothing_durable_is_lost_wherever_a_write_ends() {
                 check(folder.path(), &output, point).await;
             }
         }
+    }
+}
+
+#[tokio::test]
+async fn a_member_that_dies_while_it_writes_its_identity_has_one_or_may_begin_anew() {
+    for (point, is_written) in [("identity.write.before", false), ("identity.write.after", true)] {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let ended = Command::new(std::env::current_exe().expect("this test"))
+            .args(["--exact", "child_writes_until_its_failpoint"])
+            .env(CHILD, folder.path())
+            .env("SDM_FAILPOINTS", format!("{point}=abort"))
+            .output()
+            .expect("started");
+        assert_eq!(ended.status.code(), None, "{point}: no signal ended it");
+        let disk = MemberDisk::open(folder.path()).await.expect("the folder opens");
+        let file = IdentityFile::of(&disk);
+        assert_eq!(file.read().await.expect("it is not half there").is_some(), is_written, "{point}");
+        file.refuse_remains().await.expect("nothing of a member comes before its identity");
+        append(&mut open(&disk, 1).await.expect("opens").log_store, vec![blank(1, 0)]).await;
     }
 }
 

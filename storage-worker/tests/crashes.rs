@@ -1,0 +1,190 @@
+//! A process dies at each failpoint of a worker, on real files: what is published is whole, and the same order, begun again,
+//! ends where an undisturbed one does. What a power cut takes besides is for `worker/power_cuts.rs`. Only debug builds have
+//! failpoints here. A program of its own: it runs itself again as the process that dies.
+
+#![cfg(debug_assertions)]
+
+#[path = "worker/fixture/mod.rs"]
+mod fixture;
+
+use fixture::VOLUME;
+use fixture::done;
+use fixture::placement_path;
+use sdm_storage_worker::folder::DiskFolder;
+use sdm_storage_worker::folder::Membership;
+use sdm_storage_worker::folder::WorkerFolder;
+use sdm_storage_worker::work::BuildChain;
+use sdm_storage_worker::work::DomainRoot;
+use sdm_storage_worker::work::LayerSource;
+use sdm_storage_worker::work::LocalPlacement;
+use sdm_storage_worker::work::Order;
+use sdm_storage_worker::work::Ports;
+use sdm_storage_worker::work::ResizeVolume;
+use sdm_storage_worker::work::SourceChain;
+use sdm_storage_worker::work::SourceVolume;
+use sdm_storage_worker::work::VolumeFormat;
+use sdm_storage_worker::work::run;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::Command;
+use uuid::Uuid;
+
+/// Set in the process that dies: the folder it works in.
+const CHILD: &str = "SDM_TEST_CHILD_FOLDER";
+const SIGABRT: i32 = 6;
+const BYTES: u64 = 128 << 10;
+
+/// The process dies at each call of these.
+const CHANGING: [&str; 11] =
+    ["chmod", "clone", "fallocate", "fsync", "link", "mkdir", "rename", "rmdir", "truncate", "unlink", "write"];
+/// At calls 1, 2, 4 and so on of these: they are many, and leave what the next one of the others leaves.
+const LOOKING: [&str; 8] = ["list", "lock", "open", "read", "readdir", "seek", "stat", "statvfs"];
+
+/// What a test of this program said before the plan ended it; None where it lived to its end.
+fn last_words(test: &str, folder: &Path, plan: &str) -> Option<String> {
+    let child = Command::new(std::env::current_exe().expect("this program"))
+        .args(["--exact", test, "--nocapture"])
+        .env("SDM_FAILPOINTS", plan)
+        .env(CHILD, folder)
+        .output()
+        .expect("it starts");
+    if child.status.success() {
+        return None;
+    }
+    assert_eq!(child.status.signal(), Some(SIGABRT), "{plan}: {child:?}");
+    Some(String::from_utf8_lossy(&child.stdout).into_owned())
+}
+
+async fn carry_out(orders: impl IntoIterator<Item = Order>) {
+    for order in orders {
+        done(run(order, Ports::silent()).await);
+    }
+}
+
+/// A domain with a raw disk in placement 1, which a guest has filled.
+async fn stage() -> (tempfile::TempDir, DomainRoot) {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let domain = fixture::root(folder.path(), 1);
+    let disk = fixture::create_disk(&domain, 1, VolumeFormat::Raw, BYTES);
+    carry_out([Order::CreateDomain(fixture::create_domain(domain.clone())), disk]).await;
+    let noise = fixture::noise(usize::try_from(BYTES).expect("small"), 7);
+    std::fs::write(placement_path(&domain, 1).join(VOLUME.to_string()), noise).expect("a guest writes");
+    (folder, domain)
+}
+
+/// That disk grows, is copied to placement 2, flattened to 3, linked to 4, and deleted.
+fn life(domain: &DomainRoot) -> [Order; 6] {
+    let format = VolumeFormat::Raw;
+    let at = LocalPlacement { domain: domain.clone(), placement: Uuid::from_u128(0xF000_0001), token: "1-1-0".into() };
+    let build = |to, layer| {
+        let volumes = vec![SourceVolume { volume: VOLUME, format, expected_hash: None }];
+        Order::BuildChain(BuildChain {
+            placement: fixture::placement(domain, to, format, Some(2 * BYTES)),
+            source: Some(SourceChain { at: at.clone(), volumes }),
+            layers: vec![layer],
+            rebase: None,
+        })
+    };
+    [
+        Order::ProbeDomain(domain.clone()),
+        Order::ResizeVolume(ResizeVolume {
+            domain: domain.clone(),
+            placement: at.placement,
+            token: at.token.clone(),
+            volume: VOLUME,
+            format,
+            parent: None,
+            preallocated: false,
+            virtual_bytes: 2 * BYTES,
+            attempt: "1-9-0".to_owned(),
+        }),
+        Order::BuildPlacement(fixture::copy_order(domain, 1, domain, 2)),
+        build(3, LayerSource::Flatten { volumes: vec![VOLUME] }),
+        build(4, LayerSource::Link),
+        Order::DeletePlacement(fixture::delete_order(domain, 1)),
+    ]
+}
+
+/// What `of` says of each entry of a folder.
+fn entries<T>(folder: &Path, of: impl Fn(&Path) -> T) -> BTreeMap<OsString, T> {
+    let entries = std::fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry"));
+    entries.map(|entry| (entry.file_name(), of(&entry.path()))).collect()
+}
+
+/// The hash of each file in each folder of a domain's images.
+fn contents(domain: &DomainRoot) -> BTreeMap<OsString, BTreeMap<OsString, blake3::Hash>> {
+    entries(&fixture::images(domain), |folder| entries(folder, hash))
+}
+
+/// A mark also says how many blocks its volumes take, which is the file system's choice each time and does not count.
+fn hash(file: &Path) -> blake3::Hash {
+    let bytes = std::fs::read(file).expect("a file");
+    let Ok(mut mark) = serde_json::from_slice::<serde_json::Value>(&bytes) else { return blake3::hash(&bytes) };
+    for volume in mark["volumes"].as_array_mut().expect("a mark has volumes") {
+        volume["allocated_bytes"].take();
+    }
+    blake3::hash(mark.to_string().as_bytes())
+}
+
+#[tokio::test]
+async fn child_carries_out_orders_until_its_failpoint() {
+    let Some(path) = std::env::var_os(CHILD) else { return };
+    for order in life(&fixture::root(Path::new(&path), 1)) {
+        carry_out([order]).await;
+        println!("carried out");
+    }
+}
+
+#[tokio::test]
+async fn orders_end_alike_at_whichever_call_of_the_storage_a_process_died() {
+    let (_folder, undisturbed) = stage().await;
+    carry_out(life(&undisturbed)).await;
+    let whole = contents(&undisturbed);
+    assert_eq!(whole.len(), 3);
+    for point in CHANGING.into_iter().chain(LOOKING) {
+        let next = |call: &u32| Some(if CHANGING.contains(&point) { call + 1 } else { call * 2 });
+        for call in std::iter::successors(Some(1), next) {
+            let plan = format!("storage.{point}=abort@{call}");
+            let (folder, domain) = stage().await;
+            let Some(said) = last_words("child_carries_out_orders_until_its_failpoint", folder.path(), &plan) else {
+                assert!(call > 1, "no order comes to {plan}");
+                break;
+            };
+            println!("died at {plan}");
+            for (name, files) in contents(&domain) {
+                assert!(whole.get(&name).is_none_or(|whole| *whole == files), "{plan}: {name:?} is published half");
+            }
+            carry_out(life(&domain).into_iter().skip(said.matches("carried out").count())).await;
+            assert_eq!(contents(&domain), whole, "{plan}");
+        }
+    }
+}
+
+fn membership() -> Membership {
+    Membership { cluster_id: "c1".into(), epoch: 3 }
+}
+
+#[test]
+fn child_joins_until_its_failpoint() {
+    let Some(path) = std::env::var_os(CHILD) else { return };
+    let folder = DiskFolder::open(Path::new(&path)).expect("it opens");
+    println!("I am {}", folder.identity().worker);
+    folder.join(&membership()).expect("it joins");
+}
+
+#[test]
+fn a_worker_stays_who_it_said_it_is_wherever_the_writing_of_its_identity_ended() {
+    for point in ["write", "rename"] {
+        for (call, has_said) in [(1, false), (2, true)] {
+            let plan = format!("worker.folder.{point}=abort@{call}");
+            let folder = tempfile::tempdir().expect("a temporary folder");
+            let said = last_words("child_joins_until_its_failpoint", folder.path(), &plan).expect("it dies");
+            let again = DiskFolder::open(folder.path()).expect("it opens again");
+            assert_eq!(said.contains(&format!("I am {}", again.identity().worker)), has_said, "{plan}");
+            assert_eq!(again.membership(), None, "{plan}");
+            again.join(&membership()).expect("it joins now");
+        }
+    }
+}
