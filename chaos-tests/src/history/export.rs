@@ -3,6 +3,7 @@
 use super::edn::Edn;
 use super::elle;
 use super::event::Event;
+use super::knossos;
 use super::lines::Lines;
 use super::operation::pair;
 use super::porcupine;
@@ -14,7 +15,7 @@ use std::io::Write;
 /// Whose form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Target {
-    /// Knossos: EDN, an operation map a line, values as [key value]
+    /// Knossos: EDN, an operation map a line, values as [key {:asked A, :told T}]
     Knossos,
     /// Elle's rw-register: EDN, grants as writes of their tokens, lists of locks as reads
     Elle,
@@ -31,17 +32,15 @@ impl Target {
         let events: Vec<Event> = Lines::new(from).collect::<Result<_, _>>()?;
         match self {
             Target::Knossos => {
-                let mut edn = Edn::new(&events);
-                for event in &events {
-                    writeln!(to, "{}", edn.line(event)).context("writing the converted history")?;
+                for line in knossos::lines(&events, &pair(&events)?) {
+                    writeln!(to, "{line}").context("writing the converted history")?;
                 }
             }
             Target::Elle => {
-                let (mut edn, transactions) = (Edn::new(&events), elle::transactions(&pair(&events)?));
+                let (mut edn, transactions) = (Edn::default(), elle::transactions(&pair(&events)?));
                 for (place, event) in events.iter().enumerate() {
                     let Some(transaction) = transactions.get(&place) else { continue };
-                    writeln!(to, "{}", edn.line_as(event, "txn", transaction))
-                        .context("writing the converted history")?;
+                    writeln!(to, "{}", edn.line(event, "txn", transaction)).context("writing the converted history")?;
                 }
             }
             Target::Porcupine => {

@@ -1,12 +1,13 @@
 //! What happened in a run: what the clients were told (`record`), and every event in the order in which it was seen
 //! (`event`), whole or piece by piece (`piece`), written down and read again as JSON lines (`lines`) in the form of
 //! Jepsen's operations, paired into operations for the checkers (`operation`), and converted for checkers of others
-//! (`edn`, `elle`, `porcupine`). What must hold of it is for `check` and `checkers`.
+//! (`edn`, `elle`, `knossos`, `porcupine`). What must hold of it is for `check` and `checkers`.
 
 mod edn;
 mod elle;
 mod event;
 mod export;
+mod knossos;
 mod lines;
 mod operation;
 mod piece;
