@@ -61,6 +61,12 @@ fn keyword(text: &str) -> String {
     format!(":{}", text.chars().map(sound).collect::<String>())
 }
 
+/// A keyword where that loses nothing; the name of a lock stays the string that it is as an operation's key.
+fn field(name: &str) -> String {
+    let keyword = keyword(name);
+    if keyword.strip_prefix(':') == Some(name) { keyword } else { quoted(name) }
+}
+
 /// A string in EDN.
 pub fn quoted(text: &str) -> String {
     let mut to = String::from("\"");
@@ -78,7 +84,7 @@ pub fn quoted(text: &str) -> String {
     to
 }
 
-/// A JSON value in EDN; fields become keywords.
+/// A JSON value in EDN.
 pub fn edn(value: &Value) -> String {
     match value {
         Value::Null => "nil".to_owned(),
@@ -90,7 +96,7 @@ pub fn edn(value: &Value) -> String {
             for (number, (name, value)) in fields.iter().enumerate() {
                 let comma = if number == 0 { "" } else { ", " };
                 // Writing to a string does not fail.
-                let _ = write!(to, "{comma}{} {}", keyword(name), edn(value));
+                let _ = write!(to, "{comma}{} {}", field(name), edn(value));
             }
             to.push('}');
             to

@@ -51,7 +51,7 @@ mod tests {
             event(Kind::Fail, "a.0", "write", json!("LOCKED")),
             event(Kind::Info, "a.0", "rests", json!(null)),
             event(Kind::Invoke, "a.0", "read", json!(null)),
-            event(Kind::Ok, "a.0", "read", json!(3)),
+            event(Kind::Ok, "a.0", "read", json!({ "user/a": 3 })),
         ];
         let expected = [
             r#":invoke, :process 0, :f :write, :value ["r" {:asked 3}]"#,
@@ -61,7 +61,7 @@ mod tests {
             r#":fail, :process 1, :f :write, :value ["r" {:asked 4}], :error "LOCKED""#,
             r":info, :process :a.0, :f :rests, :value nil",
             r#":invoke, :process 1, :f :read, :value ["r" {:asked nil}]"#,
-            r#":ok, :process 1, :f :read, :value ["r" {:asked nil, :told 3}]"#,
+            r#":ok, :process 1, :f :read, :value ["r" {:asked nil, :told {"user/a" 3}}]"#,
         ];
         let lines = lines(&events, &pair(&events).expect("they pair"));
         assert_eq!(lines, expected.map(|rest| format!("{{:index 4, :time 9, :type {rest}}}")));
