@@ -13,6 +13,8 @@ mod examples;
 mod hint_lines;
 mod logging;
 mod output;
+#[cfg(test)]
+mod release_tests;
 mod shutdown;
 mod transfer;
 mod values;

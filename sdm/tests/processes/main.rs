@@ -34,6 +34,7 @@ mod operations_each;
 mod operations_killed;
 mod operations_refused;
 mod ovirt;
+mod release;
 mod restart;
 mod rolling_restart;
 mod worker_care;

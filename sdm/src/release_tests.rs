@@ -1,0 +1,15 @@
+//! Checks that the command lines of release ad40abb still parse. See docs/compatibility.md.
+
+use crate::cli::command_line;
+
+#[test]
+fn every_recorded_command_flag_and_value_still_parses() {
+    let recorded = include_str!("../tests/fixtures/ad40abb/command_lines.txt");
+    let mut parser = command_line();
+    let rejection = |line: &str| {
+        let error = parser.try_get_matches_from_mut(line.split(' ')).err()?;
+        Some(format!("{line}: {}", error.kind()))
+    };
+    let rejected: Vec<_> = recorded.lines().filter_map(rejection).collect();
+    assert!(!recorded.is_empty() && rejected.is_empty(), "no longer accepted: {rejected:#?}");
+}

@@ -1,0 +1,85 @@
+//! Unpacks the recorded member, worker and domains into a test cluster.
+
+use crate::cluster::Cluster;
+use crate::cluster::Shape;
+use crate::cluster::program;
+use crate::cluster::text_of;
+use crate::host::run;
+use crate::host::text;
+use crate::host::until;
+use std::fs::File;
+use std::os::unix::fs::symlink;
+
+/// The directory of the fixtures.
+pub const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/ad40abb");
+
+/// The recorded catalog stores absolute paths below this one. Each test links it to its own copy of the archive.
+pub const ROOT: &str = "/tmp/sdm-ad40abb";
+
+/// A private copy of the recorded cluster.
+pub struct Fixture {
+    // Declared first, so that its processes end before another test can take the link.
+    pub cluster: Cluster,
+    _link: RootLink,
+}
+
+/// Exclusive use of `ROOT` among all threads and processes of this machine.
+struct RootLink {
+    _lock: File,
+}
+
+impl RootLink {
+    fn new(target: &std::path::Path) -> Self {
+        let path = format!("{ROOT}.lock");
+        // Another user may own the file. A read-only descriptor is enough to lock it.
+        let lock = File::create_new(&path).or_else(|_| File::open(&path)).expect("the lock file opens");
+        lock.lock().expect("the lock is granted");
+        // A killed test leaves its link behind.
+        _ = std::fs::remove_file(ROOT);
+        symlink(target, ROOT).unwrap_or_else(|error| panic!("cannot create the link {ROOT}; remove it: {error}"));
+        Self { _lock: lock }
+    }
+}
+
+impl Drop for RootLink {
+    fn drop(&mut self) {
+        _ = std::fs::remove_file(ROOT);
+    }
+}
+
+impl Fixture {
+    /// Unpacks the archive and starts no process.
+    pub fn unpack() -> Self {
+        let cluster = Cluster::prepare(&Shape::smallest());
+        let directory = cluster.scratch().path();
+        run("tar", &["-xzf", &format!("{FIXTURES}/state.tar.gz"), "--no-same-owner", "-C", text(directory)]);
+        // Some recorded commands run this path under a lock.
+        let binary = std::path::absolute(program().get_program()).expect("the binary has a path");
+        symlink(binary, cluster.path("sdm")).expect("the link is created");
+        let link = RootLink::new(directory);
+        Self { cluster, _link: link }
+    }
+
+    /// Starts the recorded member and worker, and waits until the cluster has the feature level of this build.
+    pub fn start() -> Self {
+        let mut fixture = Self::unpack();
+        let cluster = &mut fixture.cluster;
+        cluster.start_node("node-a");
+        cluster.await_members(1);
+        until("the feature level is raised", || {
+            let status = cluster.status()?;
+            let raised = status["feature_level"] == status["members"][0]["feature_level_max"];
+            if raised { Ok(()) } else { Err(status.to_string()) }
+        });
+        // The worker has attachments, so it may move to this machine only after the recorded one is confirmed down.
+        let sdm = cluster.sdm();
+        let worker = sdm.done(&["worker", "show", "host-1"]);
+        let session = text_of(&worker, "session_id");
+        sdm.done(&["worker", "confirm-down", "host-1", "--session", session, "--reason", "another machine"]);
+        cluster.start_node("host-1");
+        for domain in ["main", "spare"] {
+            cluster.await_reach(domain, &["host-1"]);
+        }
+        fixture
+    }
+}
