@@ -157,7 +157,7 @@ impl<F: DomainFile> ChainBuilder<F> {
     }
 }
 
-/// Header and all tables of a layer, checked.
+/// Checks the header and all tables of a layer. The layer may be dirty, since it is only read.
 fn checked_header<F: DomainFile>(
     file: &F,
     backing: Option<&str>,
@@ -167,7 +167,7 @@ fn checked_header<F: DomainFile>(
     let backing = backing.map_or(Backing::None, Backing::Named);
     let layer = |error| FlattenError::of_layer(file.entry(), error);
     let image = FileImage::new(file).map_err(CopyError::Source)?;
-    let (header, facts) = qcow2::check_layer(&image, backing, cancel).map_err(layer)?;
+    let (header, facts) = qcow2::check_layer_for_reading(&image, backing, cancel).map_err(layer)?;
     if part == Part::Flattened && facts.bitmaps > 0 {
         return Err(layer(qcow2::Qcow2Error::WouldBeLost {
             what: format!("{} dirty bitmaps", facts.bitmaps),

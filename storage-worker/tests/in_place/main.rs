@@ -4,6 +4,7 @@
 #[path = "../worker/fixture/mod.rs"]
 mod fixture;
 mod merge;
+mod repair;
 mod resize;
 
 /// Held by each test on real files: a tool that another one starts has, from its fork to its exec, every file that is

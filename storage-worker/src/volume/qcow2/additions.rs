@@ -66,8 +66,7 @@ impl<'f, F: DomainFile> Additions<'f, F> {
         let l1 = read_bytes(&image, header.l1_offset, l1_bytes)?;
         let l1: Vec<u64> = l1.chunks_exact(8).filter_map(|entry| u64_at(entry, 0)).collect();
         require_own_tables(&l1, &ledger)?;
-        let in_use = ledger.references().iter().rposition(|references| *references > 0);
-        let next = in_use.map_or(0, |last| last as u64 + 1);
+        let next = ledger.end_of_used();
         let room = Room::of(file, header)?;
         Ok(Self { file, room, l1, asked: None, next, uncounted: next, changes: BTreeMap::new() })
     }

@@ -6,6 +6,7 @@ use super::Qcow2Error;
 use super::bitmaps::claim_bitmaps;
 use super::image::Image;
 use super::ledger::Ledger;
+use super::refcounts::RefcountBlock;
 use super::refcounts::claim_refcounts;
 use super::refcounts::compare;
 use super::snapshots::claim_snapshots;
@@ -37,28 +38,73 @@ pub fn check_layer<I: Image + ?Sized>(
     count_layer(image, backing, cancel).map(|(header, facts, _)| (header, facts))
 }
 
-/// The same, and who refers to which cluster.
+/// Checks a layer that will only be read. Unlike [`check_layer`] it accepts a dirty image, and then ignores the
+/// refcounts and COPIED flags, which only a writer uses.
+///
+/// # Errors
+/// The first rule that the image breaks.
+pub fn check_layer_for_reading<I: Image + ?Sized>(
+    image: &I,
+    backing: Backing<'_>,
+    cancel: &CancelFlag,
+) -> Result<(Header, Qcow2Facts), Qcow2Error> {
+    let header = Header::read_layer(image, backing)?;
+    if !header.dirty {
+        return check_layer(image, backing, cancel);
+    }
+    let facts = facts(&header, 0, count_references(image, &header, cancel)?.data_clusters);
+    Ok((header, facts))
+}
+
+/// Does what [`check_layer`] does, and also returns the references to each cluster.
 pub(super) fn count_layer<I: Image + ?Sized>(
     image: &I,
     backing: Backing<'_>,
     cancel: &CancelFlag,
 ) -> Result<(Header, Qcow2Facts, Ledger), Qcow2Error> {
-    let header = Header::read_layer(image, backing)?;
+    let header = Header::read_layer(image, backing)?.require_clean()?;
+    let References { ledger, blocks, data_clusters, has_shared } = count_references(image, &header, cancel)?;
+    let leaked_clusters = compare(image, &header, &blocks, &ledger, cancel)?;
+    // Only where something is shared can a wrong mark do harm.
+    if has_shared {
+        let active = L1Table { offset: header.l1_offset, entries: header.l1_entries };
+        check_copied(image, &header, active, &ledger, cancel)?;
+    }
+    let facts = facts(&header, leaked_clusters, data_clusters);
+    Ok((header, facts, ledger))
+}
+
+/// What the tables of an image refer to.
+#[derive(Debug)]
+pub(super) struct References {
+    pub ledger: Ledger,
+    pub blocks: Vec<RefcountBlock>,
+    data_clusters: u64,
+    /// Whether a data cluster or an L2 table has more than one reference.
+    has_shared: bool,
+}
+
+/// Checks the structure of all tables and counts their references. Does not read the stored refcounts.
+pub(super) fn count_references<I: Image + ?Sized>(
+    image: &I,
+    header: &Header,
+    cancel: &CancelFlag,
+) -> Result<References, Qcow2Error> {
     let mut ledger = Ledger::new(image.bytes(), header.cluster_bits)?;
     ledger.claim("the header", 0, header.cluster_bytes().min(image.bytes()), 1)?;
-    let blocks = claim_refcounts(image, &header, &mut ledger)?;
+    let blocks = claim_refcounts(image, header, &mut ledger)?;
     let active = L1Table { offset: header.l1_offset, entries: header.l1_entries };
     ledger.claim("the L1 table", active.offset, u64::from(active.entries) * 8, 1)?;
-    let snapshots = claim_snapshots(image, &header, &mut ledger)?;
+    let snapshots = claim_snapshots(image, header, &mut ledger)?;
     if let Some(bitmaps) = &header.bitmaps {
-        claim_bitmaps(image, &header, bitmaps, &mut ledger)?;
+        claim_bitmaps(image, header, bitmaps, &mut ledger)?;
     }
     let mut l2_tables = L2Tables::new();
     for l1 in snapshots.iter().chain([&active]) {
         if cancel.is_set() {
             return Err(Qcow2Error::Cancelled);
         }
-        collect_l2_tables(image, &header, *l1, &mut l2_tables)?;
+        collect_l2_tables(image, header, *l1, &mut l2_tables)?;
     }
     for (offset, times) in &l2_tables {
         ledger.claim("an L2 table", *offset, header.cluster_bytes(), *times)?;
@@ -68,16 +114,11 @@ pub(super) fn count_layer<I: Image + ?Sized>(
         if cancel.is_set() {
             return Err(Qcow2Error::Cancelled);
         }
-        let clusters = refer_l2_table(image, &header, *offset, *times, &mut ledger)?;
+        let clusters = refer_l2_table(image, header, *offset, *times, &mut ledger)?;
         data_clusters = data_clusters.saturating_add(clusters);
     }
-    let leaked_clusters = compare(image, &header, &blocks, &ledger, cancel)?;
-    // Only where something is shared can a wrong mark do harm.
-    if ledger.has_shared() || l2_tables.values().any(|times| *times > 1) {
-        check_copied(image, &header, active, &ledger, cancel)?;
-    }
-    let facts = facts(&header, leaked_clusters, data_clusters);
-    Ok((header, facts, ledger))
+    let has_shared = ledger.has_shared() || l2_tables.values().any(|times| *times > 1);
+    Ok(References { ledger, blocks, data_clusters, has_shared })
 }
 
 fn facts(header: &Header, leaked_clusters: u64, data_clusters: u64) -> Qcow2Facts {

@@ -269,7 +269,7 @@ pub(super) fn write_header<F: DomainFile>(file: &F, old: &Header, new: &Header) 
 /// The header's first sector, if it still says what was read from it. Whoever was paused for long and wrongly taken for
 /// dead notices here that another host has changed the image since; what comes between this look and the write, only
 /// fencing keeps away.
-fn require_unchanged<F: DomainFile>(file: &F, known: &Header) -> Result<Vec<u8>, Qcow2Error> {
+pub(super) fn require_unchanged<F: DomainFile>(file: &F, known: &Header) -> Result<Vec<u8>, Qcow2Error> {
     let sector = read_bytes(&FileImage::new(file)?, 0, SECTOR_BYTES)?;
     let mut expected = sector.clone();
     put_sizes(&mut expected, known);

@@ -13,7 +13,7 @@ use crate::volume::VOLUME_BYTES_MAX;
 /// extensions and, as QEMU writes it, the name of a backing file.
 pub const HEAD_BYTES: usize = 2 << 20;
 
-const MAGIC: u32 = 0x5146_49FB;
+pub(super) const MAGIC: u32 = 0x5146_49FB;
 const HEADER_V2_BYTES: usize = 72;
 const HEADER_V3_BYTES: usize = 104;
 
@@ -23,14 +23,14 @@ pub(super) const REFCOUNT_TABLE_BYTES_MAX: u64 = 8 << 20;
 const SNAPSHOTS_MAX: u32 = 65536;
 const BACKING_NAME_BYTES_MAX: u32 = 1023;
 
-const INCOMPATIBLE_DIRTY: u64 = 1;
+pub(super) const INCOMPATIBLE_DIRTY: u64 = 1;
 const INCOMPATIBLE_CORRUPT: u64 = 1 << 1;
 const INCOMPATIBLE_DATA_FILE: u64 = 1 << 2;
 const INCOMPATIBLE_COMPRESSION: u64 = 1 << 3;
 const INCOMPATIBLE_EXTENDED_L2: u64 = 1 << 4;
 const INCOMPATIBLE_KNOWN: u64 = (1 << 5) - 1;
 const COMPATIBLE_LAZY_REFCOUNTS: u64 = 1;
-const AUTOCLEAR_BITMAPS: u64 = 1;
+pub(super) const AUTOCLEAR_BITMAPS: u64 = 1;
 const AUTOCLEAR_RAW_DATA_FILE: u64 = 1 << 1;
 
 /// How clusters are compressed.
@@ -90,6 +90,8 @@ pub struct Header {
     pub extended_l2: bool,
     /// Lazy refcounts.
     pub lazy_refcounts: bool,
+    /// The image was not closed: its L1 and L2 tables are valid, but its refcounts may be stale.
+    pub dirty: bool,
     /// The name of the backing file, which was the one allowed.
     pub backing: Option<String>,
     /// Where persistent bitmaps are listed.
@@ -118,15 +120,23 @@ impl Header {
         self.cluster_bytes() / self.l2_entry_bytes() * self.cluster_bytes()
     }
 
-    /// Reads and judges the header of an image that must stand alone.
+    /// Returns the header unless the image is dirty.
+    ///
+    /// # Errors
+    /// `Dirty` if the refcounts cannot be trusted.
+    pub fn require_clean(self) -> Result<Self, Qcow2Error> {
+        if self.dirty { Err(Qcow2Error::Dirty) } else { Ok(self) }
+    }
+
+    /// Reads and judges the header of an image that must stand alone and must not be dirty.
     ///
     /// # Errors
     /// The first rule that the header breaks.
     pub fn read<I: Image + ?Sized>(image: &I) -> Result<Self, Qcow2Error> {
-        Self::read_layer(image, Backing::None)
+        Self::read_layer(image, Backing::None)?.require_clean()
     }
 
-    /// Reads and judges an image's header.
+    /// Reads and judges an image's header. A dirty image is accepted; see [`Self::require_clean`].
     ///
     /// # Errors
     /// The first rule that the header breaks.
@@ -165,6 +175,7 @@ impl Header {
             compression: Compression::Zlib,
             extended_l2: false,
             lazy_refcounts: false,
+            dirty: false,
             backing,
             bitmaps: None,
         };
@@ -187,9 +198,7 @@ impl Header {
         if incompatible & INCOMPATIBLE_CORRUPT != 0 {
             return Err(Qcow2Error::MarkedCorrupt);
         }
-        if incompatible & INCOMPATIBLE_DIRTY != 0 {
-            return Err(Qcow2Error::Dirty);
-        }
+        self.dirty = incompatible & INCOMPATIBLE_DIRTY != 0;
         self.extended_l2 = incompatible & INCOMPATIBLE_EXTENDED_L2 != 0;
         self.lazy_refcounts = fields.u64(80) & COMPATIBLE_LAZY_REFCOUNTS != 0;
         if self.extended_l2 && self.cluster_bits < 14 {

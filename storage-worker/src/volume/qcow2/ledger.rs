@@ -41,6 +41,11 @@ impl Ledger {
         &self.references
     }
 
+    /// The number of the first cluster after the last one that is in use.
+    pub fn end_of_used(&self) -> u64 {
+        self.references.iter().rposition(|references| *references > 0).map_or(0, |last| last as u64 + 1)
+    }
+
     /// Is any cluster of guest data referred to more than once?
     pub fn has_shared(&self) -> bool {
         self.has_shared

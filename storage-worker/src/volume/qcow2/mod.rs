@@ -1,5 +1,6 @@
 //! qcow2: a gate for headers, a full check of tables and refcounts, a map of where guest data lies, a writer of empty
-//! images; and what is done to one in place: it is grown, gets clusters of its own, or another layer beneath it.
+//! images; and what is done to one in place: it is grown, gets clusters of its own or another layer beneath it, or
+//! has its refcounts rebuilt.
 //!
 //! ```text
 //!  header gate ─► refcount table, L1, snapshots, bitmaps, L2 tables: claimed as metadata, each cluster once
@@ -26,6 +27,7 @@ mod map;
 mod new_image;
 mod rebase;
 mod refcounts;
+mod repair;
 mod room;
 mod snapshots;
 mod tables;
@@ -33,6 +35,7 @@ mod tables;
 pub use additions::Additions;
 pub use check::check;
 pub use check::check_layer;
+pub use check::check_layer_for_reading;
 pub use create::create_empty;
 pub use decompress::decompress;
 pub use encode::BackingFile;
@@ -53,3 +56,5 @@ pub use new_image::NewRefcounts;
 pub use rebase::check_rebase;
 pub use rebase::names_backing;
 pub use rebase::rebase;
+pub use repair::is_dirty;
+pub use repair::rebuild_refcounts;

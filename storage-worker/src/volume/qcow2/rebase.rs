@@ -70,10 +70,10 @@ fn new_sector<F: DomainFile>(
 ) -> Result<Option<Vec<u8>>, Qcow2Error> {
     let image = FileImage::new(file)?;
     let wanted = to.map_or(Backing::None, |backing| Backing::Named(&backing.name));
-    if Header::read_layer(&image, wanted).is_ok() {
-        return Ok(None);
+    if let Ok(header) = Header::read_layer(&image, wanted) {
+        return header.require_clean().map(|_| None);
     }
-    let header = Header::read_layer(&image, from)?;
+    let header = Header::read_layer(&image, from)?.require_clean()?;
     if header.version != 3 || header.bitmaps.is_some() || header.snapshots > 0 {
         let text = "another backing file of an image of version 2, or with bitmaps or internal snapshots,";
         return Err(Qcow2Error::Unsupported(text.to_owned()));

@@ -20,8 +20,8 @@ const CANCEL_EVERY: usize = 1 << 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RefcountBlock {
     /// Its index in the table.
-    index: u64,
-    offset: u64,
+    pub index: u64,
+    pub offset: u64,
 }
 
 /// Claims the table and its blocks.
@@ -40,7 +40,8 @@ pub(super) fn claim_refcounts<I: Image + ?Sized>(
         }
         header.table("a refcount block", offset, header.cluster_bytes(), image.bytes())?;
         // A block that counts no cluster of the file says nothing, but thousands of them would take hours to read.
-        if index.saturating_mul(per_block as u64) >= ledger.references().len() as u64 {
+        // A dirty image may have one, since QEMU adds the block before it writes the data. It is never read.
+        if !header.dirty && index.saturating_mul(per_block as u64) >= ledger.references().len() as u64 {
             let text = format!("the refcount block at byte {offset} counts clusters beyond the end of the file");
             return Err(Qcow2Error::Invalid(text));
         }
@@ -51,7 +52,7 @@ pub(super) fn claim_refcounts<I: Image + ?Sized>(
     Ok(blocks)
 }
 
-fn refcounts_per_block(header: &Header) -> usize {
+pub(super) fn refcounts_per_block(header: &Header) -> usize {
     (usize::try_from(header.cluster_bytes()).unwrap_or(0) * 8) >> header.refcount_order
 }
 

@@ -71,13 +71,14 @@ impl Room {
     }
 
     /// What has to be added so that `clusters` from `first` on, behind what is added itself, can be counted.
-    fn plan(&self, first: u64, clusters: u64) -> Result<Plan, Qcow2Error> {
+    /// Missing blocks are added from the one that counts cluster `from`.
+    fn plan(&self, from: u64, first: u64, clusters: u64) -> Result<Plan, Qcow2Error> {
         let (cluster_bytes, per_block) = (self.header.cluster_bytes(), self.per_block());
         let mut plan = Plan::default();
         loop {
             let end = first + plan.table_clusters + plan.missing.len() as u64 + clusters;
             let last = end.saturating_sub(1) / per_block;
-            let missing: Vec<u64> = (first / per_block..=last).filter(|index| self.block(*index).is_none()).collect();
+            let missing: Vec<u64> = (from / per_block..=last).filter(|index| self.block(*index).is_none()).collect();
             let has = self.blocks.len() as u64;
             let table_clusters = if missing.len() > 1 || last >= has {
                 ((last + 1).max(has) * 8).div_ceil(cluster_bytes).max(plan.table_clusters)
@@ -97,18 +98,31 @@ impl Room {
 
     /// What so many clusters behind `first` take, with what has to be added to count them.
     pub fn bytes_for(&self, first: u64, clusters: u64) -> u64 {
-        let end = self.plan(first, clusters).map_or(first.saturating_add(clusters), |plan| plan.end);
+        let end = self.plan(first, first, clusters).map_or(first.saturating_add(clusters), |plan| plan.end);
         end.saturating_sub(first).saturating_mul(self.header.cluster_bytes())
     }
 
     /// Makes room for so many clusters behind `first`, the first one that nothing uses; returns the first one after what
     /// was added for that.
     pub fn make<F: DomainFile>(&mut self, file: &F, first: u64, clusters: u64) -> Result<u64, Qcow2Error> {
-        let plan = self.plan(first, clusters)?;
+        self.apply(file, &self.plan(first, first, clusters)?, first)
+    }
+
+    /// Adds the blocks that are missing for the clusters before `first`, the first one that nothing uses. Returns whether
+    /// any was missing. The caller must write the refcounts of those clusters.
+    pub fn add_missing_blocks<F: DomainFile>(&mut self, file: &F, first: u64) -> Result<bool, Qcow2Error> {
+        let plan = self.plan(0, first, 0)?;
+        if plan.missing.is_empty() {
+            return Ok(false);
+        }
+        self.apply(file, &plan, first).map(|_| true)
+    }
+
+    fn apply<F: DomainFile>(&mut self, file: &F, plan: &Plan, first: u64) -> Result<u64, Qcow2Error> {
         lengthen(file, plan.end * self.header.cluster_bytes())?;
         let added = first..first + plan.table_clusters + plan.missing.len() as u64;
         if !added.is_empty() {
-            self.add(file, &plan, &added)?;
+            self.add(file, plan, &added)?;
         }
         self.end = plan.end;
         Ok(added.end)
