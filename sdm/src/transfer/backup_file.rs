@@ -2,6 +2,7 @@
 //! then. On any other end it is removed.
 
 use super::PartFiles;
+use super::image_locks::require_unused;
 use super::target_file::cannot_write;
 use super::target_file::exists;
 use super::target_file::rename_to_free_name;
@@ -40,6 +41,7 @@ impl BackupFile {
         if replaceable(path)? && !force {
             return Err(exists(path, "--force"));
         }
+        require_unused(path)?;
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let created = parts.create(path, folder, PART).map_err(|error| cannot_write(path, &error));
         let (file, part) = created?;
@@ -77,6 +79,7 @@ impl BackupFile {
         if self.force {
             // Once more: a backup takes a while, and a name can be given to something else meanwhile.
             replaceable(&self.path)?;
+            require_unused(&self.path)?;
             std::fs::rename(&self.part, &self.path).map_err(trouble)?;
         } else {
             rename_to_free_name(&self.part, &self.path, "--force")?;

@@ -5,6 +5,7 @@
 mod backup_file;
 mod download;
 mod exchange;
+mod image_locks;
 mod known_image;
 mod logical_hash;
 mod part_files;

@@ -3,6 +3,7 @@
 
 use super::ContentHash;
 use super::LogicalHash;
+use super::image_locks::in_use;
 use super::known_image::HEAD_BYTES;
 use super::known_image::known_image;
 use crate::output::Failure;
@@ -12,9 +13,11 @@ use rustix::io::Errno;
 use sdm_proto::limits;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_storage_worker::driver;
 use std::fs::File;
 use std::fs::Metadata;
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::OpenOptionsExt;
@@ -69,6 +72,29 @@ impl SourceFile {
             allocated_bytes: allocated_bytes(&metadata),
             modified: modified(&metadata),
         })
+    }
+
+    /// Takes QEMU's locks of a reader that allows no writer; they last until this is dropped. Returns the error of a file
+    /// system that does not support locks, which is no reason to refuse the file.
+    ///
+    /// # Errors
+    /// Another process has the image open for writing.
+    pub fn lock_against_writers(&self) -> Result<Option<io::Error>, Failure> {
+        match driver::lock_against_writers(self.file.as_fd()) {
+            Err(error) if driver::is_lock_conflict(&error) => {
+                let hint = "stop the virtual machine or program that writes the file, then import it again; \
+                            --force-share imports it now, but the copy may be inconsistent";
+                Err(in_use(&self.path, self.file.as_fd(), hint))
+            }
+            result => Ok(result.err()),
+        }
+    }
+
+    /// Names the processes that use the image if one of them has it open for writing. Takes no lock.
+    #[must_use]
+    pub fn writer(&self) -> Option<String> {
+        let file = self.file.as_fd();
+        driver::has_writer(file).unwrap_or(false).then(|| driver::holders_text(file))
     }
 
     /// The image format that its first bytes look like, if that is not a raw disk. A file that cannot

@@ -3,6 +3,7 @@
 
 use super::LogicalHash;
 use super::PartFiles;
+use super::image_locks::require_unused;
 use super::part_files::remove_leftovers;
 use super::part_files::somebody_writes;
 use crate::output::Failure;
@@ -37,8 +38,8 @@ impl TargetPath {
     /// are noted among the process's.
     ///
     /// # Errors
-    /// One stands there already and is not to be overwritten, what stands there is no file, or the folder
-    /// is not there or not writable.
+    /// One stands there already and is not to be overwritten or is in use, what stands there is no file, or the
+    /// directory is not there or not writable.
     pub fn new(path: &Path, overwrite: bool, request_id: &str, parts: &Arc<PartFiles>) -> Result<Self, Failure> {
         if path.file_name().is_none() {
             return Err(Failure::new(Class::Invalid, "NOT_A_FILE", format!("{} names no file", path.display())));
@@ -51,7 +52,7 @@ impl TargetPath {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(cannot_write(path, &error)),
             Ok(_) if !overwrite => return Err(exists(path, OVERWRITE)),
-            Ok(metadata) if metadata.is_file() => {}
+            Ok(metadata) if metadata.is_file() => require_unused(path)?,
             Ok(_) => {
                 let message = format!("{} is no regular file, and only those are overwritten", path.display());
                 return Err(Failure::new(Class::Invalid, "NOT_A_FILE", message));
@@ -152,10 +153,12 @@ impl PartFile {
     /// Gives it its name, durably. Blocks.
     ///
     /// # Errors
-    /// Another file has taken the name meanwhile, or the storage failed.
+    /// Another file has taken the name meanwhile, the file to replace is in use, or the storage failed.
     pub fn publish(mut self) -> Result<(), Failure> {
         let trouble = |error: io::Error| cannot_write(&self.target.path, &error);
         let named = if self.target.overwrite {
+            // A guest may have started while the export ran.
+            require_unused(&self.target.path)?;
             std::fs::rename(&self.part, &self.target.path).map_err(trouble)
         } else {
             rename_to_free_name(&self.part, &self.target.path, OVERWRITE)
@@ -225,6 +228,7 @@ pub(super) fn cannot_write(path: &Path, error: &io::Error) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::fd::AsFd;
     use std::os::unix::fs::MetadataExt;
 
     const SIZE: u64 = 8 << 20;
@@ -291,6 +295,19 @@ mod tests {
         let (part, content) = filled(&at(&path, true).unwrap());
         part.publish().unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), content);
+    }
+
+    #[test]
+    fn a_file_that_is_opened_as_an_image_during_the_export_is_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("out.img");
+        std::fs::write(&path, "in use").unwrap();
+        let (part, _) = filled(&at(&path, true).unwrap());
+        let reader = File::open(&path).unwrap();
+        sdm_storage_worker::driver::lock_against_writers(reader.as_fd()).unwrap();
+        assert_eq!(reason(part.publish()), "VOLUME_IN_USE");
+        assert_eq!(names(directory.path()), ["out.img"]);
+        assert_eq!(std::fs::read(&path).unwrap(), b"in use");
     }
 
     #[test]

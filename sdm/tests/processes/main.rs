@@ -10,6 +10,7 @@ mod bad_input_qcow2;
 mod bad_input_storage;
 mod bench;
 mod bytes;
+mod client_files_in_use;
 mod cluster;
 mod command_contract;
 mod command_line;

@@ -1,6 +1,7 @@
 //! What a call to the storage can answer besides success.
 
 use std::error::Error;
+use std::fmt::Display;
 use std::fmt::Write;
 use std::io;
 
@@ -10,7 +11,7 @@ use super::EntryKind;
 
 /// A call to the storage failed: which, on what, and why.
 #[derive(Debug, thiserror::Error)]
-#[error("{operation} of `{entry}` failed: {kind}")]
+#[error("{operation} of `{entry}` failed: {}", self.reason())]
 pub struct StorageError {
     /// The call: `open`, `write`, `fsync`, ...
     pub operation: &'static str,
@@ -91,6 +92,17 @@ impl StorageError {
         Self { operation, entry: entry.into(), kind, source: io::Error::other(kind.to_string()) }
     }
 
+    /// The error of a lock that conflicts with the lock of `holders`.
+    pub(super) fn in_use(entry: impl Into<String>, holders: &str) -> Self {
+        let source = io::Error::other(format!("it is in use by {holders}"));
+        Self { operation: "lock", entry: entry.into(), kind: StorageErrorKind::InUse, source }
+    }
+
+    /// The source of an `InUse` error names the holder, which must be shown even where causes are not.
+    fn reason(&self) -> &dyn Display {
+        if self.is(StorageErrorKind::InUse) { &self.source } else { &self.kind }
+    }
+
     /// Is it this kind?
     pub fn is(&self, kind: StorageErrorKind) -> bool {
         self.kind == kind
@@ -147,5 +159,12 @@ mod tests {
         assert!(error.is(StorageErrorKind::NoSpace));
         let text = chain(&error);
         assert!(text.contains("write of `images/a`") && text.contains("os error 28"), "{text}");
+    }
+
+    #[test]
+    fn a_lock_conflict_names_the_holder_once() {
+        let error = StorageError::in_use("images/a", "qemu-io (pid 7)");
+        assert_eq!(error.to_string(), "lock of `images/a` failed: it is in use by qemu-io (pid 7)");
+        assert_eq!(chain(&error), error.to_string());
     }
 }

@@ -24,6 +24,7 @@ use super::clone_range;
 use super::file::call;
 use super::file::entry_stat;
 use super::image_lock;
+use super::lock_holders::holders_text;
 
 /// An open regular file.
 #[derive(Debug)]
@@ -278,11 +279,10 @@ impl DomainFile for FileHandle {
 
 impl FileHandle {
     fn not_locked(&self, error: io::Error) -> StorageError {
-        let kind = match error.raw_os_error().map(Errno::from_raw_os_error) {
-            Some(Errno::AGAIN | Errno::ACCESS) => StorageErrorKind::InUse,
-            _ => StorageErrorKind::Other,
-        };
-        StorageError { operation: "lock", entry: self.name.clone(), kind, source: error }
+        if image_lock::is_lock_conflict(&error) {
+            return StorageError::in_use(&self.name, &holders_text(self.buffered.as_fd()));
+        }
+        StorageError { operation: "lock", entry: self.name.clone(), kind: StorageErrorKind::Other, source: error }
     }
 
     fn read_buffered(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {

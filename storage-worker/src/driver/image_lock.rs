@@ -25,17 +25,33 @@ const RESIZE: i64 = 3;
 ///
 /// # Errors
 /// EAGAIN when another open file description holds what excludes that.
-pub(super) fn lock_against_writers(file: BorrowedFd<'_>) -> io::Result<()> {
+pub fn lock_against_writers(file: BorrowedFd<'_>) -> io::Result<()> {
     for byte in [HELD_BASE + CONSISTENT_READ, REFUSED_BASE + WRITE, REFUSED_BASE + RESIZE] {
         fcntl_lock(file, libc::F_OFD_SETLK, libc::F_RDLCK, byte)?;
     }
-    for byte in [REFUSED_BASE + CONSISTENT_READ, HELD_BASE + WRITE, HELD_BASE + RESIZE] {
-        let found = fcntl_lock(file, libc::F_OFD_GETLK, libc::F_WRLCK, byte)?;
-        if found != libc::F_UNLCK {
-            return Err(io::Error::from_raw_os_error(libc::EAGAIN));
-        }
-    }
-    Ok(())
+    if has_writer(file)? { Err(io::Error::from_raw_os_error(libc::EAGAIN)) } else { Ok(()) }
+}
+
+/// Returns whether [`lock_against_writers`] would be refused. Takes no lock.
+///
+/// # Errors
+/// The file system does not support locks.
+pub fn has_writer(file: BorrowedFd<'_>) -> io::Result<bool> {
+    is_any_locked(file, [REFUSED_BASE + CONSISTENT_READ, HELD_BASE + WRITE, HELD_BASE + RESIZE])
+}
+
+/// Returns whether another open file description reads or writes the image. Takes no lock.
+///
+/// # Errors
+/// The file system does not support locks.
+pub fn is_open_as_image(file: BorrowedFd<'_>) -> io::Result<bool> {
+    Ok(has_writer(file)? || is_any_locked(file, [HELD_BASE + CONSISTENT_READ, REFUSED_BASE + WRITE])?)
+}
+
+/// Returns whether a lock failed because of another lock, and not because locking does not work.
+#[must_use]
+pub fn is_lock_conflict(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EACCES))
 }
 
 /// Marks the descriptor's owner as a writer that changes the size too and bears no other writer beside it.
@@ -48,13 +64,17 @@ pub(super) fn lock_as_writer(file: BorrowedFd<'_>) -> io::Result<()> {
     for byte in held.iter().map(|bit| HELD_BASE + bit).chain(refused.iter().map(|bit| REFUSED_BASE + bit)) {
         fcntl_lock(file, libc::F_OFD_SETLK, libc::F_RDLCK, byte)?;
     }
-    for byte in held.iter().map(|bit| REFUSED_BASE + bit).chain(refused.iter().map(|bit| HELD_BASE + bit)) {
-        let found = fcntl_lock(file, libc::F_OFD_GETLK, libc::F_WRLCK, byte)?;
-        if found != libc::F_UNLCK {
-            return Err(io::Error::from_raw_os_error(libc::EAGAIN));
+    let conflicting = held.iter().map(|bit| REFUSED_BASE + bit).chain(refused.iter().map(|bit| HELD_BASE + bit));
+    if is_any_locked(file, conflicting)? { Err(io::Error::from_raw_os_error(libc::EAGAIN)) } else { Ok(()) }
+}
+
+fn is_any_locked(file: BorrowedFd<'_>, bytes: impl IntoIterator<Item = i64>) -> io::Result<bool> {
+    for byte in bytes {
+        if fcntl_lock(file, libc::F_OFD_GETLK, libc::F_WRLCK, byte)? != libc::F_UNLCK {
+            return Ok(true);
         }
     }
-    Ok(())
+    Ok(false)
 }
 
 /// One call for one byte; returns the lock type that the kernel left in the structure.

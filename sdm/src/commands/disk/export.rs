@@ -53,7 +53,7 @@ pub struct ExportDisk {
     /// Make one raw image of a disk that has several volumes
     #[arg(long)]
     collapse: bool,
-    /// Replace FILE if it exists
+    /// Replace FILE if it exists, unless a QEMU has it open
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]

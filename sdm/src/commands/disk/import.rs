@@ -51,6 +51,10 @@ pub struct ImportDisk {
     /// What the file is: nothing is guessed
     #[arg(long, value_enum)]
     format: DiskFormat,
+    /// Import FILE even if a QEMU has it open for writing; the copy may be inconsistent. The import still fails if FILE
+    /// changes while it is read
+    #[arg(long, short = 'U')]
+    force_share: bool,
     #[command(flatten)]
     mutation: Mutation,
 }
@@ -59,14 +63,14 @@ impl ImportDisk {
     /// Of a raw file, with nothing special.
     #[must_use]
     pub fn raw(file: PathBuf, name: &str, domain: &str) -> Self {
-        let mutation = Mutation::default();
-        Self { file, name: name.to_owned(), domain: domain.to_owned(), format: DiskFormat::Raw, mutation }
+        let (name, domain, mutation) = (name.to_owned(), domain.to_owned(), Mutation::default());
+        Self { file, name, domain, format: DiskFormat::Raw, force_share: false, mutation }
     }
 
     /// Does it and prints the result.
     ///
     /// # Errors
-    /// The file cannot be read, or the import was refused or aborted.
+    /// The file cannot be read or is in use, or the import was refused or aborted.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let Some(Imported { transaction, content }) = self.import(context).await? else { return Ok(ExitCode::Done) };
         context.printer.print(&DiskResult::of(context, Verb::Import, transaction).await.of_file(content))
@@ -81,9 +85,9 @@ impl ImportDisk {
         let id = header.request_id.clone();
         let name = parse_name("--name", &self.name)?.into();
         let domain = parse_reference("--domain", &self.domain)?;
-        let source = match SourceFile::open(&self.file) {
+        let source = match self.open(context) {
             Ok(source) => Arc::new(source),
-            // After completion the file is needed no more, and may be gone.
+            // After completion the file is needed no more, and may be gone or in use.
             Err(failure) => {
                 let known = self.completed(context, &id).await;
                 if let Some(transaction) = &known {
@@ -107,6 +111,23 @@ impl ImportDisk {
             Some(txn) => self.send(context, txn, source).await.map(Some),
             None => Ok(None),
         }
+    }
+
+    /// Opens FILE and keeps writers out. Every attempt reads this one descriptor, so the locks last for the whole import.
+    fn open(&self, context: &Context) -> Result<SourceFile, Failure> {
+        let (source, file) = (SourceFile::open(&self.file)?, self.file.display());
+        if self.force_share {
+            if let Some(holders) = source.writer() {
+                let what = format!("{file} is in use by {holders}: the copy may be inconsistent or lack recent writes");
+                let hint = "the hash verifies only that the disk equals the bytes that were read; \
+                            for a consistent copy, stop the writer and import the file again";
+                context.printer.warn(&what, hint);
+            }
+        } else if let Some(error) = source.lock_against_writers()? {
+            let what = format!("{file} cannot be locked, so it is unknown whether a QEMU is writing it: {error}");
+            context.printer.warn(&what, "make sure that no virtual machine uses the file");
+        }
+        Ok(source)
     }
 
     /// Warns where the file looks like something else than what it was called.

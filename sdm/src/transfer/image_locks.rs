@@ -1,0 +1,46 @@
+//! Applies QEMU's image locks to the files that a user names, so that no command copies an image that is being written
+//! or replaces one that is open.
+
+use crate::output::Failure;
+use rustix::fs::Mode;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_storage_worker::driver::holders_text;
+use sdm_storage_worker::driver::is_open_as_image;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::fd::BorrowedFd;
+use std::path::Path;
+
+/// The refusal for a file that another process has locked.
+pub(super) fn in_use(path: &Path, file: BorrowedFd<'_>, hint: &str) -> Failure {
+    let message = format!("{} is in use by {}", path.display(), holders_text(file));
+    Refusal::new(Class::Precondition, "VOLUME_IN_USE", message).hint(hint).into()
+}
+
+/// Refuses to replace a file that a QEMU has open: its guest would go on using a file without a name. A file system
+/// without locks counts as not in use.
+pub(super) fn require_unused(path: &Path) -> Result<(), Failure> {
+    // A rename replaces a symbolic link and not its target, and opening a device can act on it.
+    if !std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file()) {
+        return Ok(());
+    }
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    match rustix::fs::open(path, flags, Mode::empty()) {
+        Ok(file) if is_open_as_image(file.as_fd()).unwrap_or(false) => {
+            let hint = "stop the virtual machine or program that has the file open, or give another FILE";
+            Err(in_use(path, file.as_fd(), hint))
+        }
+        Ok(_) | Err(Errno::NOENT) => Ok(()),
+        // libvirt gives the image of a running guest to another user, so an unreadable file may well be in use.
+        Err(errno) => {
+            let class = if errno == Errno::ACCESS { Class::Denied } else { Class::Precondition };
+            let error = io::Error::from(errno);
+            let message = format!("{} cannot be opened to check whether it is in use: {error}", path.display());
+            let hint = "remove the file yourself if no virtual machine uses it, or give another FILE";
+            Err(Refusal::new(class, "FILE_NOT_READABLE", message).hint(hint).into())
+        }
+    }
+}
