@@ -15,7 +15,7 @@ const FOLDERS: [&str; 6] =
     ["proto/src", "raft-store/src", "raft-store/state/src", "coordinator/src", "storage-worker/src", "sdm/src"];
 
 /// Documents whose examples are typed as they stand.
-const DOCUMENTS: [&str; 2] = ["README.md", "docs/operations.md"];
+const DOCUMENTS: [&str; 3] = ["README.md", "docs/operations.md", "docs/guest-data.md"];
 
 /// A command line as it was found.
 #[derive(Debug)]

@@ -85,6 +85,7 @@ fn life(domain: &DomainRoot) -> [Order; 6] {
             source: Some(SourceChain { at: at.clone(), volumes }),
             layers: vec![layer],
             rebase: None,
+            repair: None,
         })
     };
     [

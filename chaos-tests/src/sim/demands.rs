@@ -48,7 +48,7 @@ const MUST_COVER: [&str; 38] = [
 ];
 
 /// What needs workers and disks.
-const DISKS_MUST_COVER: [&str; 41] = [
+const DISKS_MUST_COVER: [&str; 44] = [
     "worker-kill",
     "storage-power-cut",
     "power-cut-of-everything",
@@ -89,6 +89,9 @@ const DISKS_MUST_COVER: [&str; 41] = [
     "did-merge",
     "did-merge-in-place",
     "did-revert",
+    "did-accept",
+    "refcounts-repaired",
+    "adopted-after-restore",
     "aborts-asked-for",
 ];
 

@@ -55,6 +55,12 @@ const DISKS_MAX: usize = 6;
 /// One step of so many a machine runs on one of the disks.
 const MACHINE_ONE_OF: usize = 6;
 
+/// One of so many guests crashes and leaves its image dirty.
+const CRASH_ONE_OF: u32 = 3;
+
+/// After one of so many machines the leaf is accepted, which gives it a hash.
+const ACCEPT_ONE_OF: u32 = 3;
+
 /// Names of disks that are common to all clients, and how many steps are for one of them.
 const COMMON_DISKS: usize = 3;
 const COMMON_ONE_OF: u32 = 5;
@@ -114,12 +120,20 @@ impl DiskClient {
         }
         let own = self.own();
         if let Some((disk, _)) = own.get(self.random.random_range(0..own.len().max(1) * MACHINE_ONE_OF)) {
-            return self.run_machine(disk).await;
+            let leaf = self.run_machine(disk).await.filter(|_| self.random.random_range(0..ACCEPT_ONE_OF) == 0);
+            if let Some(volume) = leaf {
+                self.perform(Op::Accept { disk: disk.clone(), volume }).await;
+            }
+            return;
         }
         let op = match self.random.random_range(0..COMMON_ONE_OF) {
             0 => self.choose_common(),
             _ => self.choose(),
         };
+        self.perform(op).await;
+    }
+
+    async fn perform(&mut self, op: Op) {
         let id = uuid::Builder::from_random_bytes(self.random.random()).into_uuid().to_string();
         self.history.record().request_ids.insert(id.clone());
         self.history.event("invoke", &self.name, op.word(), op.disk(), op.asked(&id));
@@ -166,15 +180,15 @@ impl DiskClient {
         }
     }
 
-    /// A machine runs for a moment, and writes into its disk.
-    async fn run_machine(&mut self, name: &str) {
+    /// A machine runs for a moment, and writes into its disk. Returns the id of the disk's leaf.
+    async fn run_machine(&mut self, name: &str) -> Option<String> {
         let call = |channel| {
             let request = v1::GetDiskRequest { disk: name.to_owned() };
             async move { disks(channel).get_disk(request).await }
         };
         let Answer::Done(v1::GetDiskResponse { disk: Some(disk), .. }) = self.endpoints.insist(PATIENCE, call).await.0
         else {
-            return;
+            return None;
         };
         let worker = self.workers[self.random.random_range(0..self.workers.len())].clone();
         let machine = Machine { disk: disk.id, worker };
@@ -184,11 +198,13 @@ impl DiskClient {
         if !machine.stop(&mut self.endpoints, &self.history).await {
             self.machines.push(machine);
         }
+        disk.volumes.last().map(|leaf| leaf.id.clone())
     }
 
     async fn write_as_guest(&mut self, name: &str, chain: &[v1::Volume]) {
         let Known::There(Disk { content: Some(content), .. }) = self.shelf.known(name) else { return };
-        let content = match content.write(&self.files, chain, self.random.random()).await {
+        let crashes = self.random.random_range(0..CRASH_ONE_OF) == 0;
+        let content = match content.write(&self.files, chain, self.random.random(), crashes).await {
             Ok(written) => Some(written),
             Err(GuestError::NoRoom) => None,
             Err(GuestError::Broken(why)) => {

@@ -4,6 +4,7 @@ use crate::client::Link;
 use crate::client::disks;
 use crate::client::garbage;
 use crate::client::snapshots;
+use crate::client::volumes;
 use sdm_proto::wire::v1;
 use serde_json::Value;
 use serde_json::json;
@@ -69,6 +70,8 @@ pub enum Op {
     DeleteSnapshot { disk: String, name: String, in_place: bool },
     /// Back to a snapshot; newer ones go.
     Revert { disk: String, name: String },
+    /// Records the hash of a volume again.
+    Accept { disk: String, volume: String },
 }
 
 fn format(qcow2: bool) -> i32 {
@@ -92,6 +95,7 @@ impl Op {
             Op::Snapshot { .. } => "snapshot",
             Op::DeleteSnapshot { .. } => "merge",
             Op::Revert { .. } => "revert",
+            Op::Accept { .. } => "accept",
         }
     }
 
@@ -108,6 +112,7 @@ impl Op {
             | Op::Grow { disk }
             | Op::Snapshot { disk, .. }
             | Op::DeleteSnapshot { disk, .. }
+            | Op::Accept { disk, .. }
             | Op::Revert { disk, .. } => disk,
         }
     }
@@ -137,6 +142,7 @@ impl Op {
             Op::Snapshot { .. } => "did-snapshot",
             Op::DeleteSnapshot { .. } => "did-merge",
             Op::Revert { .. } => "did-revert",
+            Op::Accept { .. } => "did-accept",
         }
     }
 
@@ -149,6 +155,7 @@ impl Op {
             }
             Op::Convert { qcow2, .. } => json!({ "id": id, "qcow2": qcow2 }),
             Op::Delete { .. } | Op::Restore { .. } | Op::Grow { .. } | Op::Flatten { .. } => json!({ "id": id }),
+            Op::Accept { volume, .. } => json!({ "id": id, "volume": volume }),
             Op::Move { to, .. } => json!({ "id": id, "to": to }),
             Op::Rename { name, .. } => json!({ "id": id, "to": name }),
             Op::DeleteSnapshot { name, in_place, .. } => json!({ "id": id, "snapshot": name, "in_place": in_place }),
@@ -219,6 +226,14 @@ impl Op {
             Op::Revert { disk, name } => {
                 let request = v1::RevertSnapshotRequest { header, disk, snapshot: name, discard_newer: true };
                 snapshots(channel).revert_snapshot(request).await?.into_inner().transaction
+            }
+            Op::Accept { volume, .. } => {
+                let header = header.map(|header| v1::MutationHeader { reason: "simulated".to_owned(), ..header });
+                volumes(channel)
+                    .accept_volume(v1::AcceptVolumeRequest { header, volume })
+                    .await?
+                    .into_inner()
+                    .transaction
             }
         };
         Ok(Response::new(transaction))

@@ -61,7 +61,9 @@ impl OrderLabel {
         match order {
             Order::CreateDisk(order) => building("create", &order.placement),
             Order::BuildPlacement(order) => building("build", &order.placement),
-            Order::BuildChain(order) => Self { in_place: rebased(order), ..building("chain", &order.placement) },
+            Order::BuildChain(order) => {
+                Self { in_place: written_in_place(order), ..building("chain", &order.placement) }
+            }
             Order::DeletePlacement(order) => Self {
                 kind: DELETE,
                 dots: vec![order.dot_name.clone(), order.deletion_dot_name.clone()],
@@ -85,6 +87,7 @@ impl OrderLabel {
             | Order::SendPlacement(_)
             | Order::InspectDomain(_)
             | Order::CheckPlacements(_)
+            | Order::HashVolume(_)
             | Order::ReadCatalog(_) => Self { kind: "read", ..base },
             // They write the domain's own files, and nothing among its placements.
             Order::RenameDomain(_) | Order::DetachDomain(_) | Order::WriteCatalog(_) | Order::AttachDomain(_) => {
@@ -101,11 +104,10 @@ impl OrderLabel {
     }
 }
 
-/// The volume whose header is made to name another one beneath it: through its link in the attempt's folder,
-/// which is the same file in the source.
-fn rebased(order: &BuildChain) -> Option<(String, String)> {
+/// The volume of the source that is repaired, or whose header is changed through its link in the attempt's directory.
+fn written_in_place(order: &BuildChain) -> Option<(String, String)> {
     let source = order.source.as_ref()?;
-    Some((source.at.placement.to_string(), order.rebase?.to_string()))
+    Some((source.at.placement.to_string(), order.rebase.or(order.repair)?.to_string()))
 }
 
 /// One change, by full paths.
@@ -145,6 +147,7 @@ struct Entries {
     /// The last attempt that wrote into each volume in place.
     writers: BTreeMap<(String, String), Token>,
     changes: u64,
+    repairs: u64,
     sent: u64,
     late: u64,
     /// Who changed something last that is to be published.
@@ -170,6 +173,16 @@ impl Journal {
             let names = order.dots.iter().chain(&order.deletes).cloned();
             self.entries.lock().unwrap_or_else(PoisonError::into_inner).doomed.extend(names);
         }
+    }
+
+    /// A worker begins to repair a dirty leaf.
+    pub fn count_repair(&self) {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).repairs += 1;
+    }
+
+    /// How many repairs were begun.
+    pub fn repairs(&self) -> u64 {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).repairs
     }
 
     /// The folders that deletions took away since this was asked last.

@@ -19,6 +19,9 @@ const PIECES: usize = 3;
 /// Bytes of a piece: no multiple of a block.
 const PIECE: usize = 5_000;
 
+/// The last byte of a qcow2 header's incompatible features. Its lowest bit is the dirty bit.
+const DIRTY_BIT_AT: u64 = 79;
+
 /// What one guest wrote into a disk. It follows from a seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Written {
@@ -85,7 +88,8 @@ impl Content {
         image
     }
 
-    /// Has another guest write into a disk, whose volumes these are, the root first, durably.
+    /// Has another guest write into a disk, whose volumes these are, the root first, durably. A guest that `crashes`
+    /// leaves a qcow2 leaf marked dirty.
     ///
     /// # Errors
     /// The volumes are not there, or have no room: then anything may be there.
@@ -94,6 +98,7 @@ impl Content {
         files: &SimulatedStorage,
         chain: &[v1::Volume],
         seed: u64,
+        crashes: bool,
     ) -> Result<Self, GuestError> {
         let (leaf, beneath) = chain.split_last().ok_or_else(|| "a disk without volumes".to_owned())?;
         let written = Written { seed, bytes: leaf.virtual_size };
@@ -112,6 +117,7 @@ impl Content {
                 let end = seen.len().min((number + 1) * cluster);
                 layer.put(number, &seen[number * cluster..end])?;
             }
+            file.write_at(&[u8::from(crashes)], DIRTY_BIT_AT)?;
         }
         file.sync()?;
         self.written.push(written);
@@ -179,10 +185,11 @@ mod tests {
             ..Default::default()
         };
         let chain = [volume("v", "raw"), volume("w", "qcow2")];
-        let first = Content::default().write(&files, &chain[..1], 7).await.unwrap();
+        let first = Content::default().write(&files, &chain[..1], 7, false).await.unwrap();
         first.compare(&files, &chain).await.unwrap();
         assert!(Content::default().compare(&files, &chain).await.is_err());
-        let second = first.clone().write(&files, &chain, 8).await.unwrap().write(&files, &chain, 9).await.unwrap();
+        let second =
+            first.clone().write(&files, &chain, 8, true).await.unwrap().write(&files, &chain, 9, false).await.unwrap();
         second.compare(&files, &chain).await.unwrap();
         first.compare(&files, &chain[..1]).await.unwrap();
         assert!(first.compare(&files, &chain).await.is_err(), "what was written later is not there");

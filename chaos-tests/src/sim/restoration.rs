@@ -1,5 +1,5 @@
 //! When everything has been judged, all members are lost for good, and one of the backups that were made on the way becomes
-//! a new cluster, as an operator does it. That one must grant greater tokens, take the storage over, serve, and touch nothing
+//! a new cluster, as an operator does it. That one must grant greater tokens, take the storage over, serve, and lose nothing
 //! that was made after the backup.
 
 use super::disk_op::Op;
@@ -28,6 +28,7 @@ use anyhow::Result;
 use sdm_coordinator::Core;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::wire::v1;
+use sdm_proto::wire::v1::reconcile_response::Message;
 use sdm_raft_store::MemberDisk;
 use sdm_raft_store::SimulatedDisk;
 use sdm_raft_store::backup::BackupFacts;
@@ -159,7 +160,7 @@ async fn restore(shared: &Shared, old: &mut Endpoints, shelf: &Shelf) -> Result<
     let transport = SimTransport::of(operator::NAME, &shared.cuts);
     let address = format!("{}:{MEMBER_PORT}", first_machine(shared));
     let mut member = Endpoints::over(&transport, &[address], 0).map_err(|error| error.to_string())?;
-    take_over(&mut member).await?;
+    take_over(shared, &mut member).await?;
     shared.coverage().count("restored-from-backup");
     let newest = shared.history.record().newest_token();
     let token = one_lock(&mut member).await?;
@@ -198,11 +199,12 @@ async fn copy(shared: &Shared, member: &mut Endpoints, disk: &v1::Disk, content:
 }
 
 /// Has the storage taken over, and the cluster released.
-async fn take_over(member: &mut Endpoints) -> Result<(), String> {
+async fn take_over(shared: &Shared, member: &mut Endpoints) -> Result<(), String> {
     let begun = tokio::time::Instant::now();
     loop {
         let told = match member.insist(operator::PATIENCE, reconciled).await.0 {
-            Answer::Done(summary) if summary.failed == 0 => {
+            Answer::Done((summary, adopted)) if summary.failed == 0 => {
+                shared.coverage().add("adopted-after-restore", adopted);
                 let call = |channel| async move {
                     backups(channel).release_suspension(v1::ReleaseSuspensionRequest::default()).await
                 };
@@ -220,11 +222,15 @@ async fn take_over(member: &mut Endpoints) -> Result<(), String> {
     }
 }
 
-async fn reconciled(channel: Link) -> Result<Response<v1::ReconcileSummary>, Status> {
+/// Returns the summary and the number of adopted disks.
+async fn reconciled(channel: Link) -> Result<Response<(v1::ReconcileSummary, u64)>, Status> {
     let mut stream = backups(channel).reconcile(v1::ReconcileRequest::default()).await?.into_inner();
-    while let Some(said) = stream.message().await? {
-        if let Some(v1::reconcile_response::Message::Summary(summary)) = said.message {
-            return Ok(Response::new(summary));
+    let mut adopted = 0;
+    while let Some(response) = stream.message().await? {
+        match response.message {
+            Some(Message::Summary(summary)) => return Ok(Response::new((summary, adopted))),
+            Some(Message::Disk(disk)) => adopted += u64::from(disk.state == "adopted"),
+            _ => {}
         }
     }
     Err(Status::unavailable("a reconciliation without a summary"))

@@ -155,6 +155,7 @@ impl SeedRun {
         coverage.add("placements-published", published);
         coverage.add("placements-deleted", taken);
         coverage.add("pulled-between-workers", shared.storage.journal.sent());
+        coverage.add("refcounts-repaired", shared.storage.journal.repairs());
         coverage.add("late-publications", shared.storage.journal.late());
         let habits = shared.storage.nfs.as_ref().map(Nfs::counts).unwrap_or_default();
         for (what, times) in heard::counts().into_iter().chain(habits) {

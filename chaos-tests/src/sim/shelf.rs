@@ -75,7 +75,7 @@ impl Shelf {
             (source.is_alone, source.qcow2) = (false, None);
         }
         let after = match (end, op) {
-            (End::Not(_), _) => known,
+            (End::Not(_), _) | (_, Op::Accept { .. }) => known,
             (End::Committed, Op::Create { domain, qcow2, .. }) => Known::There(Disk::new(domain, *qcow2)),
             (End::Committed, Op::Copy { disk, domain, .. } | Op::Clone { disk, domain, .. }) => match disks.get(disk) {
                 Some(Known::There(source)) => Known::There(Disk {

@@ -258,6 +258,8 @@ async fn findings(members: &mut Endpoints, domain: &str) -> Result<Vec<v1::Domai
             let mut findings = Vec::new();
             while let Some(said) = stream.message().await? {
                 match said.message {
+                    // Guests crash on purpose, and an image stays dirty until something needs it clean.
+                    Some(v1::check_domain_response::Message::Finding(finding)) if finding.reason == "NOT_CLOSED" => {}
                     Some(v1::check_domain_response::Message::Finding(finding)) => findings.push(finding),
                     Some(v1::check_domain_response::Message::Summary(_)) => return Ok(Response::new(findings)),
                     None => {}

@@ -206,6 +206,9 @@ impl Runner {
     pub fn run_until(&self, order: Order, ports: Ports, dead: Option<CancelFlag>) -> BoxFuture<'static, Outcome> {
         let label = Arc::new(OrderLabel::of(&self.worker, &order));
         self.storage.journal.begins(&label);
+        if matches!(&order, Order::BuildChain(order) if order.repair.is_some()) {
+            self.storage.journal.count_repair();
+        }
         if matches!(order, Order::SendPlacement(_)) {
             self.storage.journal.sends();
         }

@@ -6,6 +6,7 @@ use super::watched::WatchedStorage;
 use rustix::io::Errno;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryStat;
+use sdm_storage_worker::driver::ImageUsers;
 use sdm_storage_worker::driver::SimulatedFile;
 use sdm_storage_worker::driver::StorageError;
 use std::ops::Range;
@@ -126,5 +127,9 @@ impl DomainFile for WatchedFile {
 
     fn lock_as_writer(&self) -> Result<(), StorageError> {
         self.inner.lock_as_writer()
+    }
+
+    fn require_unused(&self, users: ImageUsers) -> Result<(), StorageError> {
+        self.inner.require_unused(users)
     }
 }

@@ -259,7 +259,8 @@ impl Connection {
         match message {
             Some(In::KeepAlive(ping)) => self.on_ping(ping.sequence),
             Some(In::Report(report)) => {
-                let heard = reports::report(report).map_err(|error| self.nonsense(&error))?;
+                let clock_ms = self.core.view().state.meta.clock_ms;
+                let heard = reports::report(report, clock_ms).map_err(|error| self.nonsense(&error))?;
                 if self.reports.push(heard.token, heard.sequence, heard.report) == Taken::Full {
                     tracing::warn!(worker = %self.worker, token = %heard.token, "too many reports wait; it will be repeated");
                 }

@@ -11,6 +11,7 @@
 //! ```
 
 mod admission;
+mod catalog_findings;
 mod connection;
 mod delivery;
 mod hello;
@@ -18,6 +19,7 @@ mod orders;
 mod report_queue;
 mod reports;
 
+pub(crate) use catalog_findings::bar_differing_disks;
 pub(crate) use orders::placed_chain;
 
 use crate::core::Core;

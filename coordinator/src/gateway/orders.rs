@@ -80,21 +80,37 @@ fn order(order: &Order) -> WireOrder {
             volumes: volumes.iter().map(volume).collect(),
             ticket: ticket.clone().into(),
         }),
-        Order::Delete { target, dot_name, placement, made_by, deletion_dot_name, whole_domain } => {
-            WireOrder::Delete(v1::DeleteOrder {
-                domain: Some(domain(target)),
-                dot_name: dot_name.clone(),
-                placement_id: placement.map(|placement| placement.to_string()).unwrap_or_default(),
-                made_by_token: made_by.to_string(),
-                deletion_dot_name: deletion_dot_name.clone(),
-                whole_domain: *whole_domain,
-            })
-        }
-        Order::Build { new, source, layers, shared, rebase } => {
+        Order::Delete {
+            target,
+            dot_name,
+            placement,
+            made_by,
+            deletion_dot_name,
+            whole_domain,
+            volumes,
+            live_volumes,
+        } => WireOrder::Delete(v1::DeleteOrder {
+            domain: Some(domain(target)),
+            dot_name: dot_name.clone(),
+            placement_id: placement.map(|placement| placement.to_string()).unwrap_or_default(),
+            made_by_token: made_by.to_string(),
+            deletion_dot_name: deletion_dot_name.clone(),
+            whole_domain: *whole_domain,
+            volume_ids: volumes.iter().map(ToString::to_string).collect(),
+            live_volume_ids: live_volumes.iter().map(ToString::to_string).collect(),
+        }),
+        Order::Hash { target, placement, made_by, volume: row } => WireOrder::HashVolume(v1::HashVolumeOrder {
+            domain: Some(domain(target)),
+            placement_id: placement.to_string(),
+            made_by_token: made_by.to_string(),
+            volume: Some(volume(row)),
+        }),
+        Order::Build { new, source, layers, shared, rebase, repair } => {
             let build = v1::BuildOrder {
                 target: Some(placement(new)),
                 source: source.as_ref().map(build_source),
                 layers: (0..).zip(layers).map(|(at, row)| layer(new.template, layers.len(), at, row, shared)).collect(),
+                repair_volume_id: repair.map(|volume| volume.to_string()).unwrap_or_default(),
             };
             match rebase {
                 None => WireOrder::Build(build),

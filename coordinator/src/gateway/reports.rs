@@ -2,6 +2,7 @@
 //! reason why not. Texts are cut, since a report that is refused for its length would be repeated
 //! for ever.
 
+use super::catalog_findings::bar_differing_disks;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -65,13 +66,13 @@ pub(super) struct Heard {
     pub report: Report,
 }
 
-/// A report on an attempt.
-pub(super) fn report(message: v1::Report) -> Result<Heard, BadReport> {
+/// A report on an attempt, received at `clock_ms` on the cluster's clock.
+pub(super) fn report(message: v1::Report, clock_ms: u64) -> Result<Heard, BadReport> {
     let token = message.token.parse()?;
     let report = match message.outcome.ok_or(BadReport::Empty(token))? {
         Outcome::Checkpoint(v1::Checkpoint { durable_bytes }) => Report::Checkpoint { durable_bytes },
         Outcome::Sender(v1::SenderState { connected }) => Report::Peer { connected },
-        Outcome::Done(v1::Done { catalog, .. }) if !catalog.is_empty() => piece_of(&catalog),
+        Outcome::Done(done) if !done.catalog.is_empty() => piece_of(&done, clock_ms),
         Outcome::Done(v1::Done { volumes, bytes, .. }) => {
             if volumes.len() > VOLUMES_MAX {
                 return Err(BadReport::TooManyVolumes(volumes.len()));
@@ -88,16 +89,16 @@ pub(super) fn report(message: v1::Report) -> Result<Heard, BadReport> {
 }
 
 /// A piece of a domain's catalog, as others wrote it: what does not read is refused by whoever looked.
-fn piece_of(text: &str) -> Report {
+fn piece_of(done: &v1::Done, clock_ms: u64) -> Report {
     let bad = |why: String| {
         let message = format!("a piece of the domain's catalog does not read: {}", cut(why));
         Report::Refused(
             Refusal::new(Class::Precondition, "BAD_DOMAIN_CATALOG", message).hint("the domain is left as it is"),
         )
     };
-    match serde_json::from_str::<DomainCatalog>(text) {
+    match serde_json::from_str::<DomainCatalog>(&done.catalog) {
         Ok(mut catalog) if catalog.version == DOMAIN_CATALOG_VERSION => {
-            catalog.contents.forget_who_barred();
+            bar_differing_disks(&mut catalog.contents, &done.catalog_findings, clock_ms);
             Report::Catalog {
                 detached_at: catalog.detached_at,
                 piece: catalog.piece,
@@ -190,6 +191,10 @@ mod tests {
     use sdm_proto::ids::DomainId;
     use sdm_proto::ids::VolumeId;
 
+    fn report(message: v1::Report) -> Result<Heard, BadReport> {
+        super::report(message, 0)
+    }
+
     /// The worker's side of the same: what it would send to say this.
     fn said(report: &Report) -> Outcome {
         match report.clone() {
@@ -203,7 +208,7 @@ mod tests {
                     allocated_bytes: volume.allocated_bytes,
                     blake3: volume.blake3.map(|hash| hash.to_vec()).unwrap_or_default().into(),
                 });
-                Outcome::Done(v1::Done { volumes: volumes.collect(), bytes, catalog: String::new() })
+                Outcome::Done(v1::Done { volumes: volumes.collect(), bytes, ..v1::Done::default() })
             }
             Report::Catalog { .. } => unreachable!("no test says it"),
             Report::Refused(refusal) => Outcome::Refused((&refusal).into()),

@@ -57,14 +57,13 @@ impl AttachmentApi {
             Ok::<_, Refusal>(AttachmentChange::Attach { disk, worker, access, session })
         };
         let view = Call::begin(&self.core).read().await?;
-        let known = mutation.id().is_some_and(|id| view.state.txns.contains(&id));
-        if let Ok(change) = meant(&view.state)
-            && let AttachmentChange::Attach { disk, worker, .. } = &change
+        if let Ok(change @ AttachmentChange::Attach { disk, worker, .. }) = meant(&view.state)
+            && !mutation.is_known(&view.state)
+            && let spec = Spec::Attachment(change)
             // What is refused anyway is refused for that reason.
-            && !known
-            && view.state.dry_run(&Spec::Attachment(change.clone()), None).is_ok()
+            && view.state.dry_run(&spec, None).is_ok()
         {
-            volume_check::require_volumes(&self.core, &view.state, *disk, *worker).await?;
+            volume_check::require_attachable(&self.core, &view.state, &spec, disk, worker).await?;
         }
         let begun = mutation.begin(&self.core, |state| Ok(Spec::Attachment(meant(state)?)));
         let Begun { transaction, plan } = begun.await?;
@@ -86,14 +85,22 @@ impl AttachmentApi {
             .text("worker", &request.worker)
             .number("stopped", u64::from(stopped));
         let mutation = Mutation::parse(request.header, hash)?;
-        let begun = mutation.begin(&self.core, |state| {
+        let meant = |state: &State| {
             let disk = resolve::disk(state, &request.disk)?.id;
             let worker = match request.worker.as_str() {
                 "" => None,
                 text => Some(attached_host(state, disk, text)?),
             };
             Ok(Spec::Attachment(AttachmentChange::Detach { disk, worker, stopped }))
-        });
+        };
+        let view = Call::begin(&self.core).read().await?;
+        if let Ok(spec @ Spec::Attachment(AttachmentChange::Detach { disk, .. })) = meant(&view.state)
+            && !mutation.is_known(&view.state)
+            && let Some(writer) = view.state.attachments_of(disk).find(|at| at.access == Access::Write)
+        {
+            volume_check::require_no_writer(&self.core, &view.state, &spec, disk, Some(writer.worker)).await?;
+        }
+        let begun = mutation.begin(&self.core, meant);
         let Begun { transaction, plan } = begun.await?;
         Ok(v1::DetachDiskResponse { transaction, plan })
     }

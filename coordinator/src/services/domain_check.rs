@@ -21,6 +21,7 @@ use sdm_state::attachments::Access;
 use sdm_state::catalog::Disk;
 use sdm_state::catalog::Domain;
 use sdm_state::catalog::Volume;
+use sdm_state::domain_catalog::IMPORT_CHAIN_HINT;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -106,14 +107,8 @@ impl DomainCheck {
         state: &State,
         expected: Vec<wire::ExpectedPlacement>,
     ) -> Result<(Vec<wire::PlacementFinding>, sdm_proto::ids::WorkerId), Refusal> {
-        let request = wire::CheckPlacementsRequest {
-            domain: Some(worker_call::target(&self.domain)),
-            pool_id: state.meta.pool_id.to_string(),
-            cluster_id: state.cluster_id().to_string(),
-            epoch: self.domain.adopted_epoch.unwrap_or(state.meta.epoch),
-            placements: expected,
-            hashes: self.hash,
-        };
+        let request =
+            wire::CheckPlacementsRequest { hashes: self.hash, ..check_request(state, &self.domain, expected) };
         let mut last = None;
         for (worker, address) in worker_call::addresses(state.workers_reaching(self.domain.id)) {
             match self.ask(&(worker, address), request.clone()).await {
@@ -138,6 +133,22 @@ impl DomainCheck {
         let within = if self.hash { worker_call::READ_WITHIN } else { worker_call::ANSWER_WITHIN };
         let check = async |mut client: worker_call::WorkerClient| client.check_placements(request).await;
         worker_call::ask_for(within, &self.core, *worker, address, check).await
+    }
+}
+
+/// A request to compare placements of a domain with the storage, without hashes or lock tests.
+pub(super) fn check_request(
+    state: &State,
+    domain: &Domain,
+    placements: Vec<wire::ExpectedPlacement>,
+) -> wire::CheckPlacementsRequest {
+    wire::CheckPlacementsRequest {
+        domain: Some(worker_call::target(domain)),
+        pool_id: state.meta.pool_id.to_string(),
+        cluster_id: state.cluster_id().to_string(),
+        epoch: domain.adopted_epoch.unwrap_or(state.meta.epoch),
+        placements,
+        ..Default::default()
     }
 }
 
@@ -169,7 +180,9 @@ pub(super) fn judged(before: &State, after: &State, finding: wire::PlacementFind
         return None;
     }
     let written = |state: &State| state.attachments_of(disk.id).any(|at| at.access == Access::Write);
-    if matches!(finding.reason.as_str(), "HASH_WRONG" | "SIZE_WRONG") && (written(before) || written(after)) {
+    if matches!(finding.reason.as_str(), "HASH_WRONG" | "SIZE_WRONG" | "NOT_CLOSED")
+        && (written(before) || written(after))
+    {
         return None;
     }
     let name = disk.name.as_str();
@@ -178,11 +191,17 @@ pub(super) fn judged(before: &State, after: &State, finding: wire::PlacementFind
         "PLACEMENT_MISSING" | "VOLUME_MISSING" => {
             format!("bring the files back from a backup of the storage, or give the disk up: sdm disk delete {name}")
         }
-        "HASH_WRONG" | "FORMAT_WRONG" | "SIZE_WRONG" => {
-            "its bytes are not what was written: look at the storage before anything is copied from it".to_owned()
-        }
-        "NOT_CLOSED" => {
-            "whoever wrote it last was cut off: QEMU repairs it when a guest starts on it, else: qemu-img check -r leaks".to_owned()
+        "HASH_WRONG" => format!(
+            "check the storage and restore the file from a backup; or, if the file was changed on purpose: sdm volume \
+             accept {} --reason TEXT",
+            finding.volume_id
+        ),
+        "FORMAT_WRONG" | "SIZE_WRONG" => "check the storage and restore the file from a backup".to_owned(),
+        "NOT_CLOSED" => "its guest crashed, and nothing needs to be done: QEMU rebuilds the refcounts when a guest \
+                         starts, and sdm does before it freezes or changes the volume; do not repair the file by hand"
+            .to_owned(),
+        _ if finding.foreign_volume => {
+            format!("another program, such as oVirt, may have extended the chain of disk {name}; {IMPORT_CHAIN_HINT}")
         }
         _ => format!("sdm disk show {name}"),
     };

@@ -2,6 +2,7 @@
 //! carries is read by a worker before the transaction begins; the state decides whether it fits.
 
 use crate::core::Core;
+use crate::gateway::bar_differing_disks;
 use crate::services::call::Call;
 use crate::services::domain::check_path;
 use crate::services::mutation::Begun;
@@ -19,6 +20,7 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::domain_catalog::DOMAIN_CATALOG_VERSION;
 use sdm_state::domain_catalog::DomainCatalog;
+use sdm_state::domain_catalog::IMPORT_CHAIN_HINT;
 use sdm_state::domain_change::AttachDomain;
 use sdm_state::domain_change::DomainChange;
 use sdm_state::domain_change::MorePieces;
@@ -125,17 +127,31 @@ pub(super) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Res
     let call = Call::begin(core);
     let view = call.read().await?;
     // A repetition gets its answer although the domain is detached no more.
-    let known = mutation.id().is_some_and(|id| view.state.txns.contains(&id));
-    let catalog = if known { None } else { Some(read_catalog(core, &view.state, &request, id).await?) };
+    let known = mutation.is_known(&view.state);
+    let found = if known { None } else { Some(read_catalog(core, &view.state, &request, id).await?) };
+    let warnings = found.as_ref().map(|found| found.warnings.clone()).unwrap_or_default();
     let begun = mutation.begin(core, |_| {
-        let catalog = catalog.ok_or_else(|| {
+        let FoundCatalog { catalog, blake3, .. } = found.ok_or_else(|| {
             Refusal::new(Class::Unavailable, "TRY_AGAIN", "the request was forgotten while it was asked for")
         })?;
-        let (catalog, blake3) = catalog;
         let attach = AttachDomain { catalog: blake3, ..attached(&request, id, name, catalog)? };
         Ok(Spec::Domain(DomainChange::Attach(Box::new(attach))))
     });
-    begun.await
+    let mut begun = begun.await?;
+    if let Some(plan) = &mut begun.plan {
+        plan.warnings.extend(warnings);
+    }
+    Ok(begun)
+}
+
+/// The head of a detached domain's catalog.
+struct FoundCatalog {
+    /// Disks that differ from the storage are illegal in it.
+    catalog: DomainCatalog,
+    /// The hash of the text as it was read. The worker that takes the domain verifies that the mark still names it.
+    blake3: String,
+    /// One for each disk that differs.
+    warnings: Vec<String>,
 }
 
 fn attached(
@@ -145,7 +161,6 @@ fn attached(
     catalog: DomainCatalog,
 ) -> Result<AttachDomain, Refusal> {
     let DomainCatalog { name: old_name, mut contents, pieces, detached_at, .. } = catalog;
-    contents.forget_who_barred();
     if !request.rename_prefix.is_empty() {
         for disk in &mut contents.disks {
             disk.name = resolve::new_name(&format!("{}{}", request.rename_prefix, disk.name))?;
@@ -163,14 +178,13 @@ fn attached(
     })
 }
 
-/// What the domain says about itself, read by a worker whose paths cover it, and the BLAKE3 of these words, by which the
-/// worker that takes it knows that they are still said.
+/// Has a worker that owns the path read the catalog and compare it with the storage.
 async fn read_catalog(
     core: &Core,
     state: &State,
     request: &v1::AttachDomainRequest,
     id: DomainId,
-) -> Result<(DomainCatalog, String), Refusal> {
+) -> Result<FoundCatalog, Refusal> {
     state.refuse_suspended()?;
     state.refuse_forgotten(id)?;
     if let Some(known) = state.domains.get(&id) {
@@ -196,14 +210,19 @@ async fn read_catalog(
             domain: Some(wire::DomainTarget { domain_id, path, local }),
             pool_id: state.meta.pool_id.to_string(),
             free_too: true,
+            compare_catalog: true,
             ..Default::default()
         };
         let asked = worker_call::ask(core, worker, &address, async |mut client| client.inspect_domain(inspect).await);
         match asked.await {
             Ok(page) => {
                 let blake3 = blake3::hash(page.catalog.as_bytes()).to_hex().to_string();
-                return parse_catalog(state, id, &page).map(|catalog| (catalog, blake3));
+                let mut catalog = parse_catalog(state, id, &page)?;
+                let warnings = bar_differing_disks(&mut catalog.contents, &page.catalog_findings, state.meta.clock_ms);
+                return Ok(FoundCatalog { catalog, blake3, warnings });
             }
+            // Every worker that sees the domain would say the same, and one that does not see it would hide this.
+            Err(refusal) if refusal.reason == "DOMAIN_TAKEN" => return Err(refusal),
             Err(refusal) => last = refusal,
         }
     }
@@ -219,19 +238,19 @@ fn parse_catalog(state: &State, id: DomainId, page: &wire::InspectDomainResponse
         let restored = state.meta.restored.as_ref();
         let before = restored.is_some_and(|at| at.ancestors.iter().any(|id| id.to_string() == page.cluster_id));
         let hint = if before {
-            "this cluster was restored from a backup of that one, which took the domain after it or never gave it up: \
-             where that one is gone, import the files of its disks (sdm disk import FILE --name NAME --domain ANOTHER \
-             --format FORMAT)"
+            format!(
+                "this cluster was restored from a backup of that cluster, which still owns the domain; if that cluster is \
+                 gone, import the disks: {IMPORT_CHAIN_HINT}"
+            )
         } else {
-            "detach it there first: sdm domain maintenance NAME, sdm domain detach NAME"
+            "detach it there first: sdm domain maintenance NAME, sdm domain detach NAME".to_owned()
         };
         return Err(Refusal::new(Class::Precondition, "DOMAIN_NOT_DETACHED", message).hint(hint));
     }
     if page.catalog.is_empty() {
         let message = format!("domain {id} carries no catalog of its disks: it was not detached by sdm");
-        return Err(Refusal::new(Class::Unsupported, "NO_DOMAIN_CATALOG", message).hint(
-            "import its disks' files instead: sdm disk import FILE --name NAME --domain DOMAIN --format FORMAT",
-        ));
+        return Err(Refusal::new(Class::Unsupported, "NO_DOMAIN_CATALOG", message)
+            .hint(format!("import its disks instead: {IMPORT_CHAIN_HINT}")));
     }
     let bad = |why: String| {
         let message = format!("the catalog that domain {id} carries does not read: {why}");

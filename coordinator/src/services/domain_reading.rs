@@ -1,6 +1,6 @@
 //! What a worker read in a domain, held against the catalog: which placements are there, which are
-//! not, and what nobody here knows. Only counts and the first few names stay; a domain may hold a
-//! hundred thousand.
+//! not, and what nobody here knows. The operator gets counts and the first few names, because a
+//! domain may hold a hundred thousand.
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
@@ -19,6 +19,8 @@ use sdm_state::catalog::Format;
 use sdm_state::suspension::GrownVolume;
 use sdm_state::suspension::ReadVolume;
 use sdm_state::suspension::Sight;
+use sdm_state::txns::Phase;
+use sdm_state::txns::Txn;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
@@ -51,6 +53,8 @@ pub(super) struct DomainReading {
     later: BTreeSet<DiskId>,
     /// Volumes that are larger than the catalog knows them.
     pub(super) grown: Vec<GrownVolume>,
+    /// The placements that a disk may have now: those of the catalog, and those that may be newer than the backup.
+    pub(super) placements: Vec<wire::FoundImage>,
     garbage_names: BTreeSet<String>,
     counts: Counts,
     items: Vec<v1::ReadingItem>,
@@ -114,7 +118,10 @@ impl DomainReading {
         match image.kind() {
             Kind::Placement => {
                 self.counts.unknown += 1;
-                self.later.extend(image.disk_id.parse::<DiskId>().ok().filter(|disk| state.disks.contains(disk)));
+                if may_be_newer(state, image) {
+                    self.later.extend(image.disk_id.parse::<DiskId>().ok().filter(|disk| state.disks.contains(disk)));
+                    self.placements.push(image.clone());
+                }
                 self.tell(
                     "unknown",
                     name,
@@ -136,6 +143,7 @@ impl DomainReading {
         let row = state.disks.get(&disk);
         let there: BTreeSet<&str> = image.volume_ids.iter().map(String::as_str).collect();
         if image.kind() == Kind::Placement {
+            self.placements.push(image.clone());
             self.volumes.extend(there.iter().filter_map(|id| id.parse::<VolumeId>().ok()));
         }
         let lacks = row.and_then(|row| row.volumes.iter().find(|id| !there.contains(id.to_string().as_str())));
@@ -237,6 +245,14 @@ impl DomainReading {
             ..Default::default()
         }
     }
+}
+
+/// Whether an unknown placement may have been committed after the backup. It was not if this cluster is building it, or
+/// if the backup knows how its transaction ended.
+fn may_be_newer(state: &State, image: &wire::FoundImage) -> bool {
+    let txn = image.transaction_id.parse::<TxnId>().ok().and_then(|id| state.txns.get(&id));
+    let was_open = |txn: &Txn| matches!(&txn.phase, Phase::Aborted(refusal) if refusal.reason == "RESTORED");
+    image.cluster_id != state.cluster_id().to_string() && txn.is_none_or(was_open)
 }
 
 fn disk_word(state: &State, disk: DiskId) -> String {

@@ -29,6 +29,8 @@ mod page;
 mod present;
 mod progress;
 mod reconcile;
+mod recovery;
+mod recovery_chain;
 mod resolve;
 mod routes;
 mod snapshot;

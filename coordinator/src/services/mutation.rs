@@ -166,6 +166,11 @@ impl Mutation {
         self.id
     }
 
+    /// Whether the state has a transaction under its id, so that it is a repetition.
+    pub(crate) fn is_known(&self, state: &State) -> bool {
+        self.id.is_some_and(|id| state.txns.contains(&id))
+    }
+
     /// Whether nothing is to be done.
     pub(crate) fn is_dry_run(&self) -> bool {
         self.dry_run

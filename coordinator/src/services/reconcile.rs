@@ -1,15 +1,18 @@
 //! Reconciling a restored cluster with its storage: every domain is read by a worker, the epoch is
-//! raised above all that was found, and each domain is taken over. Every step is an entry or a write
-//! that may be repeated, so a reconciliation that was cut off is simply begun again, at any member.
+//! raised above all that was found, and each domain is taken over; then disks that are newer than the
+//! backup are adopted. Every step is an entry or a write that may be repeated,
+//! so a reconciliation that was cut off is simply begun again, at any member.
 
 use crate::core::Core;
 use crate::services::call::Call;
 use crate::services::domain_reading::DomainReading;
+use crate::services::recovery::Recovery;
 use crate::services::worker_call;
 use crate::services::worker_call::WorkerAddress;
 use crate::services::worker_call::target;
 use futures_util::stream::StreamExt;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -42,6 +45,8 @@ pub(super) struct Reconciliation {
     dry_run: bool,
     /// Clusters that domains may be taken from.
     from: Vec<ClusterId>,
+    /// Placements that the operator chose to adopt.
+    chosen: Vec<PlacementId>,
 }
 
 /// A domain that was read, or why not.
@@ -75,7 +80,17 @@ impl Reconciliation {
             })?;
             from.push(id);
         }
-        Ok(Self { core, view, dry_run: request.dry_run, from })
+        let chosen = request.adopt_placement_ids.iter().map(|text| {
+            text.parse().map_err(|_| {
+                Refusal::new(
+                    Class::Invalid,
+                    "BAD_CANDIDATE",
+                    format!("{:?} is not the id of a placement", format!("{text:.64}")),
+                )
+                .hint("`sdm backup reconcile --dry-run` lists the candidates of each disk")
+            })
+        });
+        Ok(Self { core, view, dry_run: request.dry_run, from, chosen: chosen.collect::<Result<_, _>>()? })
     }
 
     /// Does it all, telling each domain as it is done.
@@ -91,7 +106,7 @@ impl Reconciliation {
     async fn all(&self, to: &Outgoing) -> Result<v1::ReconcileSummary, Refusal> {
         let (hidden, domains): (Vec<Domain>, Vec<Domain>) =
             self.view.state.domains.values().cloned().partition(|domain| domain.state.is_hidden());
-        let read: Vec<Read> = futures_util::stream::iter(domains)
+        let mut read: Vec<Read> = futures_util::stream::iter(domains)
             .map(|domain| async {
                 let outcome = self.read(&domain).await;
                 Read { domain, outcome }
@@ -99,6 +114,13 @@ impl Reconciliation {
             .buffer_unordered(AT_ONCE)
             .collect()
             .await;
+        let mut recovery = Recovery::default();
+        for Read { domain, outcome } in &mut read {
+            if let Some((reading, _)) = outcome.as_mut().ok().filter(|(reading, _)| self.may_take(reading.cluster)) {
+                recovery.add(&self.view.state, domain, std::mem::take(&mut reading.placements));
+            }
+        }
+        recovery.check_choices(&self.chosen)?;
         if !self.dry_run {
             self.raise_epoch(&read).await?;
         }
@@ -123,6 +145,9 @@ impl Reconciliation {
         for domain in &hidden {
             let message = v1::ReconcileResponse { message: Some(Message::Domain(left_out(domain))) };
             let _ = to.send(Ok(message)).await;
+        }
+        for disk in recovery.run(&self.core, &self.chosen, self.dry_run).await? {
+            let _ = to.send(Ok(v1::ReconcileResponse { message: Some(Message::Disk(disk)) })).await;
         }
         let view = self.core.view();
         let state = &view.state;

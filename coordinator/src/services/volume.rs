@@ -1,5 +1,5 @@
-//! `VolumeService`: single layers of disks, for experts: looking at one, taking one out of use, and
-//! having what stands on the storage about a disk written anew.
+//! `VolumeService`: shows a single layer of a disk, takes it out of use, accepts a change to its file, and rewrites a
+//! disk's `.meta` files.
 
 use crate::core::Core;
 use crate::services::call::Call;
@@ -48,11 +48,7 @@ impl VolumeApi {
         request: v1::SetVolumeLegalityRequest,
     ) -> Result<v1::SetVolumeLegalityResponse, Refusal> {
         let legal = request.legal;
-        let reason = request.header.as_ref().map(|header| header.reason.trim()).unwrap_or_default();
-        if reason.is_empty() {
-            let message = "whether a volume may be used is not changed without a reason";
-            return Err(Refusal::new(Class::Invalid, "REASON_MISSING", message).hint("say why: --reason TEXT"));
-        }
+        require_reason(request.header.as_ref(), "whether a volume may be used is not changed without a reason")?;
         let hash = RequestHash::of("volume-legality").text("volume", &request.volume).number("legal", u64::from(legal));
         let mutation = Mutation::parse(request.header, hash)?;
         let resolve = |state: &State| {
@@ -60,15 +56,26 @@ impl VolumeApi {
             Ok(Spec::SetVolumeLegality { disk: owner(state, volume)?, volume: volume.id, legal })
         };
         let view = Call::begin(&self.core).read().await?;
-        let known = mutation.id().is_some_and(|id| view.state.txns.contains(&id));
         if legal
-            && !known
+            && !mutation.is_known(&view.state)
             && let Ok(Spec::SetVolumeLegality { disk, volume, .. }) = resolve(&view.state)
         {
             volume_check::require_volume(&self.core, &view.state, disk, volume).await?;
         }
         let Begun { transaction, plan } = mutation.begin(&self.core, resolve).await?;
         Ok(v1::SetVolumeLegalityResponse { transaction, plan })
+    }
+
+    async fn accept(&self, request: v1::AcceptVolumeRequest) -> Result<v1::AcceptVolumeResponse, Refusal> {
+        require_reason(request.header.as_ref(), "a changed volume is not accepted without a reason")?;
+        let mutation =
+            Mutation::parse(request.header, RequestHash::of("volume-accept").text("volume", &request.volume))?;
+        let resolve = |state: &State| {
+            let volume = resolve::volume(state, &request.volume)?;
+            Ok(Spec::AcceptVolume { disk: owner(state, volume)?, volume: volume.id })
+        };
+        let Begun { transaction, plan } = mutation.begin(&self.core, resolve).await?;
+        Ok(v1::AcceptVolumeResponse { transaction, plan })
     }
 
     async fn repair(&self, request: v1::RepairProjectionRequest) -> Result<v1::RepairProjectionResponse, Refusal> {
@@ -78,6 +85,13 @@ impl VolumeApi {
         let Begun { transaction, plan } = mutation.begin(&self.core, resolve).await?;
         Ok(v1::RepairProjectionResponse { transaction, plan })
     }
+}
+
+fn require_reason(header: Option<&v1::MutationHeader>, message: &str) -> Result<(), Refusal> {
+    if header.is_none_or(|header| header.reason.trim().is_empty()) {
+        return Err(Refusal::new(Class::Invalid, "REASON_MISSING", message).hint("say why: --reason TEXT"));
+    }
+    Ok(())
 }
 
 /// The disk through which a volume is locked: the one that made it, or, when that does not use it any
@@ -107,6 +121,13 @@ impl VolumeService for VolumeApi {
         request: Request<v1::SetVolumeLegalityRequest>,
     ) -> Result<Response<v1::SetVolumeLegalityResponse>, Status> {
         answer(self.set_legality(request.into_inner()).await)
+    }
+
+    async fn accept_volume(
+        &self,
+        request: Request<v1::AcceptVolumeRequest>,
+    ) -> Result<Response<v1::AcceptVolumeResponse>, Status> {
+        answer(self.accept(request.into_inner()).await)
     }
 
     async fn repair_projection(

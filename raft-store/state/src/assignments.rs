@@ -1,6 +1,8 @@
 //! What a worker is to do now: derived from the state by any member, so a lost message is never
 //! lost work. The full set each time; what is absent is to stop.
 
+use crate::apply::hashed_volume;
+use crate::apply::repaired_volume;
 use crate::catalog::Volume;
 use crate::domain_catalog::DomainCatalog;
 use crate::domain_change::DomainChange;
@@ -140,6 +142,21 @@ pub enum Order {
         deletion_dot_name: String,
         /// The names are of a domain's own folder.
         whole_domain: bool,
+        /// The volumes that may be deleted; empty when the placement's mark has to list them.
+        volumes: Vec<VolumeId>,
+        /// Those of `volumes` that a disk in this domain still uses, so that a guest may have them open.
+        live_volumes: Vec<VolumeId>,
+    },
+    /// Check and hash one volume. The worker compares the hash if `volume` has one.
+    Hash {
+        /// The domain.
+        target: Target,
+        /// The placement that holds the volume.
+        placement: PlacementId,
+        /// The token that the placement's mark must carry.
+        made_by: Token,
+        /// The volume to read.
+        volume: Volume,
     },
     /// Build a placement whose layers each come from somewhere else.
     Build {
@@ -153,6 +170,8 @@ pub enum Order {
         shared: Vec<VolumeId>,
         /// A linked volume that lies over another one than in the source: first its header is made to say so, in place.
         rebase: Option<VolumeId>,
+        /// A dirty volume of the source whose refcounts are rebuilt first, in place.
+        repair: Option<VolumeId>,
     },
     /// Give the last of these volumes, in place, what the one before it holds.
     Merge {
@@ -414,6 +433,16 @@ impl State {
 
     fn job_order(&self, worker: WorkerId, job: u64, attempt: &Attempt) -> Option<Order> {
         let txn = self.txns.get(&self.jobs.get(&job)?.txn)?;
+        if let Some((disk, volume)) = hashed_volume(self, txn) {
+            let placement = self.placements.get(&self.disks.get(&disk)?.placement)?;
+            let blake3 = volume.blake3.filter(|_| !matches!(txn.spec, Spec::AcceptVolume { .. }));
+            return Some(Order::Hash {
+                target: self.target(placement.domain)?,
+                placement: placement.id,
+                made_by: placement.token,
+                volume: Volume { blake3, ..volume.clone() },
+            });
+        }
         match &txn.spec {
             Spec::ImportDisk { name, domain, format, file_size, allocated_bytes } => {
                 let marker = txn.marker.as_ref()?;
@@ -517,7 +546,8 @@ impl State {
         let linked = blueprint.layers.iter().filter(|layer| matches!(layer.from, From::Link));
         let shared = self.shared_in(blueprint.target, blueprint.disk, linked.map(|layer| layer.volume.id));
         let rebase = self.rebased(txn);
-        Some(Order::Build { new, source, layers: blueprint.layers, shared, rebase })
+        let repair = repaired_volume(self, txn).map(|volume| volume.id);
+        Some(Order::Build { new, source, layers: blueprint.layers, shared, rebase, repair })
     }
 
     fn project_order(&self, id: PlacementId) -> Option<(TxnId, Order)> {
@@ -561,7 +591,14 @@ impl State {
             let (dot_name, emptied) = (garbage.id.dot_name(cluster), garbage.emptied);
             return Some(Order::FormatDomain { target, dot_name, emptied });
         }
+        // All users of a volume are in one domain, so the first user decides.
+        let is_live = |id: &VolumeId| {
+            let user = self.users_of(*id).next().and_then(|disk| self.disks.get(&disk));
+            user.and_then(|disk| self.domain_of(disk)).is_some_and(|found| found.id == domain)
+        };
         Some(Order::Delete {
+            volumes: garbage.volumes.clone(),
+            live_volumes: garbage.volumes.iter().copied().filter(is_live).collect(),
             target: Target { domain, path, local },
             dot_name: garbage.made_by.dot_name(cluster),
             placement: garbage.placement,

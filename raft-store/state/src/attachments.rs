@@ -209,7 +209,7 @@ impl State {
         self.tell(Kind::Detached, self.disk_object(old.disk), None, text);
     }
 
-    fn unindex_attachment(&mut self, token: Token) {
+    pub(crate) fn unindex_attachment(&mut self, token: Token) {
         let Some(old) = self.attachments.get(&token) else { return };
         let domain = self.domain_of_attached(old.disk);
         let index = &mut self.index;

@@ -243,6 +243,7 @@ impl State {
             held: None,
             doomed: None,
             emptied: false,
+            volumes: Vec::new(),
         });
     }
 

@@ -25,7 +25,7 @@ pub(crate) const SECTOR_BYTES: u64 = 512;
 
 /// A raw file is stored rounded up to this, whatever its length was when it was imported; what lies over it, or is
 /// made of it, is as large as the file.
-const RAW_BLOCK_BYTES: u64 = 4096;
+pub(crate) const RAW_BLOCK_BYTES: u64 = 4096;
 
 /// What a qcow2 file holds besides data, at most: a header, an L1 table and refcounts of the largest disk ...
 pub(crate) const QCOW2_FIXED_BYTES: u64 = 1 << 20;
@@ -219,6 +219,7 @@ impl State {
             Spec::ExportChain { disk, snapshot, .. } => {
                 (*disk, self.seen_chain(*disk, *snapshot).last().map(|row| row.id).into_iter().collect())
             }
+            Spec::AcceptVolume { disk, volume } => (*disk, vec![*volume]),
             Spec::FlattenDisk { disk } => (*disk, self.flattened_ids(*disk, &parts)),
             Spec::ResizeDisk { disk, .. } => (*disk, chain(disk).last().copied().into_iter().collect()),
             Spec::CreateSnapshot { disk, .. } => (*disk, with_leaf(chain(disk), None)),

@@ -7,6 +7,7 @@ use crate::catalog::Volume;
 use crate::domain_change::AttachDomain;
 use crate::domain_change::DomainChange;
 use crate::domain_change::DomainContents;
+use crate::feature_level::GUEST_DATA_LEVEL;
 use crate::state::State;
 use crate::txns::Spec;
 use crate::txns::Txn;
@@ -21,6 +22,20 @@ use serde::Serialize;
 
 /// Form of the catalog; another one is refused by whoever reads it.
 pub const DOMAIN_CATALOG_VERSION: u32 = 1;
+
+/// How to import a disk from a domain that cannot be attached. A lower layer imports without an error but lacks all
+/// later writes, so the chain has to be collapsed from its top.
+pub const IMPORT_CHAIN_HINT: &str = "for each disk, find the volume whose .meta file says VOLTYPE=LEAF, collapse its \
+    chain with `qemu-img convert -f FORMAT -O qcow2 VOLUME FILE`, then run: sdm disk import FILE --name NAME --domain \
+    ANOTHER --format qcow2";
+
+/// [`IMPORT_CHAIN_HINT`], or the older text at levels whose members hash that text into the state.
+pub(crate) fn import_hint(state: &State) -> &'static str {
+    if state.meta.feature_level >= GUEST_DATA_LEVEL {
+        return IMPORT_CHAIN_HINT;
+    }
+    "sdm disk import FILE --name NAME --domain ANOTHER --format FORMAT"
+}
 
 /// What a detached domain says about itself.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -129,6 +129,9 @@ impl State {
                 (step("copy and verify the chain; its old place becomes garbage"), placements, 2)
             }
             Spec::DeleteDisk { .. } => (step("nothing on the storage: its place becomes garbage"), Vec::new(), 1),
+            Spec::AcceptVolume { .. } => {
+                (step("check and hash the volume, then record its hash and size"), Vec::new(), 2)
+            }
             Spec::Noop { .. } => (step("a worker receives and reports it"), Vec::new(), 2),
             Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }

@@ -18,6 +18,10 @@ use sdm_proto::refusal::Refusal;
 /// The level of all that the first release knew.
 pub const FEATURE_LEVEL_FIRST: u32 = 1;
 
+/// The level that protects guest data against changes made outside sdm: garbage lists its volumes, dirty images are
+/// repaired, merges in place verify their target, and volumes can be accepted and disks adopted.
+pub(crate) const GUEST_DATA_LEVEL: u32 = 8;
+
 impl Command {
     /// The feature level from which on the cluster takes this command.
     #[must_use]
@@ -36,6 +40,7 @@ impl Command {
             | Self::ReportDomains { .. }
             | Self::Abort { .. }
             | Self::Collect { .. } => FEATURE_LEVEL_FIRST,
+            Self::Reconcile(Reconcile::AdoptDisk(_)) => GUEST_DATA_LEVEL,
             Self::Reconcile(Reconcile::MarkVolumes { .. }) => 6,
             Self::Reconcile(Reconcile::GrownVolumes { .. }) => 5,
             Self::ReportStateHash { .. } | Self::Reconcile(_) => 2,
@@ -98,6 +103,7 @@ impl Spec {
             | Self::Worker(_)
             | Self::Garbage(_)
             | Self::Noop { .. } => 2,
+            Self::AcceptVolume { .. } => GUEST_DATA_LEVEL,
         }
     }
 }

@@ -11,6 +11,7 @@ use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::token::Token;
 use serde::Deserialize;
@@ -100,6 +101,10 @@ pub struct Garbage {
     /// deletion's own name, by which a repetition knew that it was there; the next attempt takes that away.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub emptied: bool,
+    /// The volumes that the collector may delete. Empty for a placement that was never in the catalog, and for rows
+    /// from before feature level 8: the collector then takes the list from the placement's mark.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<VolumeId>,
 }
 
 /// A deleted disk as it was.

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde::Serialize;
 
 /// Highest feature level that this build supports.
-pub const FEATURE_LEVEL_MAX: u32 = 7;
+pub const FEATURE_LEVEL_MAX: u32 = 8;
 
 /// A member.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -1,6 +1,8 @@
 //! What the current stage of a transaction is to whoever places it, assigns it, watches over it or
 //! closes it. Said here once for each operation; everybody else asks.
 
+use crate::apply::hashed_volume;
+use crate::apply::repaired_volume;
 use crate::assignments::From;
 use crate::blueprint::Blueprint;
 use crate::catalog::Volume;
@@ -96,6 +98,13 @@ impl Blueprint {
 impl State {
     /// The kind of work that the transaction's current stage is.
     pub(crate) fn shape(&self, txn: &Txn) -> Shape {
+        if let Some((disk, volume)) = hashed_volume(self, txn) {
+            let source = self.disks.get(&disk).and_then(|disk| self.domain_of(disk)).map(|domain| domain.id);
+            return Shape::Job(JobShape { source, total_bytes: volume.file_size, ..JobShape::default() });
+        }
+        if let Some(blueprint) = repaired_volume(self, txn).and_then(|_| self.blueprint(txn)) {
+            return Shape::InPlace { domain: blueprint.target, more_bytes: 0, builds: true };
+        }
         match &txn.spec {
             Spec::CreateDomain { path, local, .. } => Shape::AtPath { path: path.clone(), local: *local, makes: true },
             Spec::CreateDisk { domain, preallocated: false, .. } => Shape::Step { domain: *domain, builds: true },
@@ -156,6 +165,8 @@ impl State {
             | Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }
             | Spec::SetVolumeLegality { .. }
+            // Only when its volume is gone: otherwise it is the job above.
+            | Spec::AcceptVolume { .. }
             | Spec::RepairProjection { .. } => Shape::Instant,
             Spec::CreateDisk { .. }
             | Spec::CopyDisk { .. }

@@ -75,6 +75,21 @@ pub struct ReadVolume {
     pub sight: Sight,
 }
 
+/// A disk as the storage has it after a restore: changed or created since the backup.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct DiskAdoption {
+    /// The disk's new row.
+    pub disk: Disk,
+    /// The placement that the disk gets. It may be the one that the disk has already.
+    pub placement: Placement,
+    /// The chain, base first. Volumes that other disks use keep their rows.
+    pub volumes: Vec<Volume>,
+    /// The placement that the catalog had for the disk when the storage was read.
+    pub replaces: Option<PlacementId>,
+    /// The disk's other placements on the storage. They become held garbage, so nothing deletes them.
+    pub rejected: Vec<Placement>,
+}
+
 /// A step of the reconciliation of a restored cluster with its storage.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reconcile {
@@ -108,6 +123,8 @@ pub enum Reconcile {
         /// With their sizes on the storage.
         volumes: Vec<GrownVolume>,
     },
+    /// Puts a disk into the catalog as the storage has it.
+    AdoptDisk(Box<DiskAdoption>),
     /// Ends the suspension.
     Release {
         /// Domains that are given up for now: they stay unreachable until they are adopted.

@@ -212,6 +212,13 @@ pub enum Spec {
         /// Whether it may.
         legal: bool,
     },
+    /// Records the current hash and size of a volume whose file was changed on purpose outside sdm.
+    AcceptVolume {
+        /// The disk through which the volume is locked.
+        disk: DiskId,
+        /// The changed volume.
+        volume: VolumeId,
+    },
     /// Writes anew what a disk's placement says to others.
     RepairProjection {
         /// Of which disk.
@@ -235,7 +242,7 @@ pub enum Spec {
 
 impl Spec {
     /// Every kind as users read it.
-    pub const KINDS: [&str; 41] = [
+    pub const KINDS: [&str; 42] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -264,6 +271,7 @@ impl Spec {
         "snapshot-delete",
         "snapshot-revert",
         "volume-legality",
+        "volume-accept",
         "projection-repair",
         "worker-drain",
         "worker-undrain",
@@ -301,6 +309,7 @@ impl Spec {
             Self::DeleteSnapshot { .. } => "snapshot-delete",
             Self::RevertSnapshot { .. } => "snapshot-revert",
             Self::SetVolumeLegality { .. } => "volume-legality",
+            Self::AcceptVolume { .. } => "volume-accept",
             Self::RepairProjection { .. } => "projection-repair",
             Self::Domain(change) => change.kind(),
             Self::Attachment(change) => change.kind(),
@@ -416,6 +425,15 @@ pub struct Fencing {
     pub why: String,
 }
 
+/// Extra work on one volume that the first stage of a transaction needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Preparation {
+    /// A job verifies the volume that a merge in place will write, because the first write invalidates its hash.
+    VerifyHash,
+    /// The step rebuilds the refcounts of the dirty leaf before it freezes that leaf. The step is then work in place.
+    RepairRefcounts,
+}
+
 /// Something that happened to a transaction.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
@@ -499,6 +517,9 @@ pub struct Txn {
     /// How far the catalog of a domain that is detached or attached has been written or read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handover: Option<Handover>,
+    /// Set while the current step or job prepares a volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preparation: Option<Preparation>,
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]

@@ -122,6 +122,12 @@ impl ChangeAnswer for v1::SetVolumeLegalityResponse {
     }
 }
 
+impl ChangeAnswer for v1::AcceptVolumeResponse {
+    fn parts(self) -> (Option<v1::Transaction>, Option<v1::DryRun>) {
+        (self.transaction, self.plan)
+    }
+}
+
 impl ChangeAnswer for v1::RepairProjectionResponse {
     fn parts(self) -> (Option<v1::Transaction>, Option<v1::DryRun>) {
         (self.transaction, self.plan)

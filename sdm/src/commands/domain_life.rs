@@ -2,12 +2,14 @@
 
 use super::begin::Change;
 use super::confirmed::Confirmed;
+use super::disk::disks_in;
 use super::domain::DomainResult;
 use super::domain::domain_of;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
+use crate::output::plural;
 use crate::values::parse_absolute_path;
 use crate::values::parse_name;
 use crate::values::parse_reference;
@@ -302,6 +304,18 @@ impl AttachDomain {
         let (label, ask) = (format!("attach {}", self.folder), context.cluster.call(attach));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         let domain = domain_of(context, &request.domain_id).await.ok();
+        warn_of_illegal_disks(context, &request.domain_id).await;
         context.printer.print(&DomainResult { transaction: txn.into(), domain })
+    }
+}
+
+/// An attach makes every disk illegal that differs from the domain's catalog.
+async fn warn_of_illegal_disks(context: &Context, domain: &str) {
+    let Ok(disks) = disks_in(context, domain).await else { return };
+    let illegal: Vec<_> = disks.items.iter().filter(|disk| !disk.legal).collect();
+    if let Some(first) = illegal.first() {
+        let what = format!("the domain has {} that cannot be used", plural(illegal.len() as u64, "illegal disk"));
+        let hint = format!("`sdm disk list --domain {domain}` lists them, and `sdm explain {}` says why", first.id);
+        context.printer.warn(&what, &hint);
     }
 }

@@ -29,6 +29,8 @@ pub enum VolumeCommand {
     SetIllegal(SetLegality),
     /// Take a volume into use again
     SetLegal(SetLegality),
+    /// Record the current hash and size of a volume whose file you changed on purpose
+    Accept(AcceptVolume),
     /// Write anew what stands on the storage for others (oVirt) to read about a disk's volumes
     Repair(RepairProjection),
 }
@@ -38,6 +40,17 @@ pub enum VolumeCommand {
 #[command(after_help = "Example: sdm volume set-illegal VOLUME --reason \"bad blocks on the array\"")]
 pub struct SetLegality {
     /// Its id (sdm disk tree DISK)
+    volume: String,
+    #[command(flatten)]
+    change: Change,
+}
+
+/// Options of `accept`.
+#[derive(Args, Debug)]
+#[command(after_help = "Needs --reason. The transaction's history keeps the old and the new hash.\n\
+    Example: sdm volume accept VOLUME --reason \"removed a stale bitmap with qemu-img\"")]
+pub struct AcceptVolume {
+    /// The volume's id (sdm disk tree DISK)
     volume: String,
     #[command(flatten)]
     change: Change,
@@ -63,6 +76,7 @@ impl VolumeCommand {
             Self::Show { volume } => show(context, &parse_volume(&volume)?).await,
             Self::SetIllegal(set) => set.run(context, false).await,
             Self::SetLegal(set) => set.run(context, true).await,
+            Self::Accept(accept) => accept.run(context).await,
             Self::Repair(repair) => repair.run(context).await,
         }
     }
@@ -87,6 +101,17 @@ impl SetLegality {
         let request = v1::SetVolumeLegalityRequest { header: Some(header.clone()), volume, legal };
         let set = async |link| VolumeServiceClient::new(link).set_volume_legality(request.clone()).await;
         let (label, ask) = (format!("change volume {}", self.volume), context.cluster.call(set));
+        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+    }
+}
+
+impl AcceptVolume {
+    async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
+        let request = v1::AcceptVolumeRequest { header: Some(header.clone()), volume: parse_volume(&self.volume)? };
+        let accept = async |link| VolumeServiceClient::new(link).accept_volume(request.clone()).await;
+        let (label, ask) = (format!("accept volume {}", self.volume), context.cluster.call(accept));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
     }

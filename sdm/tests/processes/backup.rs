@@ -69,7 +69,7 @@ fn backup_under_load(cluster: &Cluster, file: &str) -> Value {
 }
 
 /// Restores into a new member and starts it; answers with its cluster's id.
-fn restore(cluster: &mut Cluster, file: &str, name: &str) -> String {
+pub fn restore(cluster: &mut Cluster, file: &str, name: &str) -> String {
     cluster.add_member(name);
     let (folder, address) = (cluster.path(name), cluster.address_of(name).to_owned());
     let line = ["backup", "restore", file, "--data-dir", text(&folder), "--name", name, "--advertise", &address];
@@ -85,7 +85,7 @@ fn restore(cluster: &mut Cluster, file: &str, name: &str) -> String {
     text_of(&restored, "cluster_id").to_owned()
 }
 
-fn await_worker(sdm: &Sdm, name: &str) {
+pub fn await_worker(sdm: &Sdm, name: &str) {
     until(&format!("{name} is live"), || {
         let workers = list(sdm, "worker");
         let live = workers.iter().any(|worker| worker["name"] == name && worker["state"] == "live");
@@ -93,7 +93,7 @@ fn await_worker(sdm: &Sdm, name: &str) {
     });
 }
 
-fn await_reach(sdm: &Sdm, domain: &str, reached: bool) {
+pub fn await_reach(sdm: &Sdm, domain: &str, reached: bool) {
     until(&format!("{domain} is reached: {reached}"), || {
         let shown = sdm.done(&["domain", "show", domain]);
         let workers = shown["workers"].as_array().map_or(0, Vec::len);
@@ -174,10 +174,10 @@ fn a_cluster_that_lost_all_its_members_is_restored_and_its_disks_are_what_they_w
     // Not even where an operator lets an audit take what is nobody's.
     sdm.done(&["gc", "audit", "shelf-1", "--apply"]);
     sdm.done(&["gc", "run"]);
-    assert!(late.is_dir(), "what was made after the backup is never touched");
+    assert!(late.is_dir(), "what was made after the backup is never deleted");
     assert!(late.starts_with(&folder));
     let left = names(&list(&sdm, "disk"));
-    assert!(left.contains(&"web".to_owned()) && !left.contains(&"late".to_owned()), "{left:?}");
+    assert!(left.contains(&"web".to_owned()) && left.contains(&"late".to_owned()), "{left:?}");
 
     // Others join as they would any cluster.
     cluster.add_joining("node-s", "node-r");
@@ -235,7 +235,8 @@ fn of_two_clusters_from_one_backup_the_second_does_not_get_the_storage_of_the_fi
     two.done(&["backup", "reconcile", "--release"]);
     await_worker(&two, "host-2");
     await_reach(&two, "shelf-1", true);
-    two.done(&["disk", "create", "mine", "--domain", "shelf-1", "--size", "1M"]);
+    assert_eq!(names(&list(&two, "disk")), ["mine", "web"], "the first cluster's disk is adopted");
+    two.done(&["disk", "create", "ours", "--domain", "shelf-1", "--size", "1M"]);
     await_reach(&one, "shelf-1", false);
 }
 

@@ -12,32 +12,20 @@ use crate::cluster::text_of;
 use crate::host::Need;
 use crate::host::Process;
 use crate::host::Scratch;
+use crate::host::qemu_name;
 use crate::host::ready;
 use crate::host::run;
 use crate::host::text;
 use crate::host::try_run;
-use crate::host::until;
 use crate::images::differing_bytes;
 use crate::images::noise;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::Command;
 
 const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("stdbuf")];
 
-/// Starts a qemu-io that keeps the image open until it is dropped.
 fn open_in_qemu(image: &Path, options: &[&str]) -> Process {
-    let mut command = Command::new("stdbuf");
-    command.args(["-oL", "qemu-io"]).args(options).args(["-c", "read 0 512", "-c", "sleep 300000", text(image)]);
-    let log = image.with_extension("log");
-    _ = std::fs::remove_file(&log);
-    let qemu = Process::start("qemu-io", command, &log);
-    until("qemu-io has opened the image", || if qemu.said().contains("read 512") { Ok(()) } else { Err(qemu.said()) });
-    qemu
-}
-
-fn holder(qemu: &Process) -> String {
-    format!("qemu-io (pid {})", qemu.pid())
+    crate::host::open_in_qemu(image, options, &image.with_extension("log"))
 }
 
 #[test]
@@ -57,12 +45,15 @@ fn an_image_that_qemu_writes_is_imported_only_with_force_share() {
         };
         let qemu = open_in_qemu(&image, &["-f", format]);
         let refused = import(format, &[]).refusal();
-        refused.says(5, "VOLUME_IN_USE", &[text(&image), &holder(&qemu)]);
+        refused.says(5, "VOLUME_IN_USE", &[text(&image), &qemu_name(&qemu)]);
         assert!(refused.hint().contains("--force-share"), "{refused:?}");
         assert!(!names(&list(&sdm, "disk")).contains(&format.to_owned()));
 
         let forced = import(format, &[option]);
-        assert!(forced.stderr.contains("may be inconsistent") && forced.stderr.contains(&holder(&qemu)), "{forced:?}");
+        assert!(
+            forced.stderr.contains("may be inconsistent") && forced.stderr.contains(&qemu_name(&qemu)),
+            "{forced:?}"
+        );
         forced.result();
         drop(qemu);
 
@@ -126,7 +117,7 @@ fn exports_and_backups_do_not_replace_a_file_that_qemu_has_open() {
     for options in [&["-f", "raw"][..], &["-r", "-f", "raw"]] {
         let qemu = open_in_qemu(&target, options);
         for line in [&export[..], &["backup", "create", text(&target), "--force"]] {
-            sdm.refused(line).says(5, "VOLUME_IN_USE", &[text(&target), &holder(&qemu)]);
+            sdm.refused(line).says(5, "VOLUME_IN_USE", &[text(&target), &qemu_name(&qemu)]);
             assert_eq!(inode(), before, "{line:?} replaced the file");
         }
     }
@@ -147,5 +138,9 @@ fn a_worker_names_the_process_that_holds_a_volume() {
     let disk = sdm.done(&["disk", "show", "named"]);
     std::os::unix::fs::symlink(text_of(&disk["volumes"][0], "path"), &link).expect("a link");
     let qemu = open_in_qemu(&link, &["-f", "raw"]);
-    sdm.refused(&["disk", "export", "named", text(&scratch.join("out"))]).says(5, "VOLUME_IN_USE", &[&holder(&qemu)]);
+    sdm.refused(&["disk", "export", "named", text(&scratch.join("out"))]).says(
+        5,
+        "VOLUME_IN_USE",
+        &[&qemu_name(&qemu)],
+    );
 }

@@ -19,6 +19,7 @@ mod end_to_end;
 mod events;
 mod explain;
 mod garbage;
+mod guest_data;
 mod host;
 mod images;
 mod lock_acquire;

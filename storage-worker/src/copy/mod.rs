@@ -13,6 +13,7 @@
 mod buffer;
 mod checkpoint;
 mod error;
+mod hash;
 mod local;
 mod pipeline;
 mod receive;
@@ -22,6 +23,7 @@ mod units;
 
 pub use checkpoint::Prefix;
 pub use error::CopyError;
+pub use hash::hash_file;
 pub use local::Copied;
 pub use local::copy_file;
 pub use receive::HeadGate;

@@ -192,6 +192,7 @@ mod tests {
             after: String::new(),
             free_too: false,
             volumes: false,
+            compare_catalog: false,
         };
         let page = inspect_domain(&FileStorage, &order).await.expect("readable");
         (page.cluster.as_u128(), page.epoch)
@@ -254,7 +255,13 @@ mod tests {
         let order = AdoptDomain { domain, from: vec![Uuid::from_u128(OLD)], attempt: "2-9-0".to_owned() };
         let refused = adopt_domain(&FileStorage, &order).await.expect_err("another pool's");
         assert!(matches!(refused, DomainError::OtherPool { .. }), "{refused}");
-        let order = InspectDomain { domain: order.domain, after: String::new(), free_too: false, volumes: false };
+        let order = InspectDomain {
+            domain: order.domain,
+            after: String::new(),
+            free_too: false,
+            volumes: false,
+            compare_catalog: false,
+        };
         assert!(inspect_domain(&FileStorage, &order).await.is_err());
     }
 }

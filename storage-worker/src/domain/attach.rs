@@ -36,9 +36,11 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
     let ours = is_ours(&owner, root);
     let released = owner.identity.as_ref().is_some_and(|identity| identity.released);
     let has_changed = (ours || released) && named != order.catalog_blake3;
-    if has_changed || !released {
+    let is_free = owner.refuse_other_pool(root);
+    if has_changed || !released || is_free.is_err() {
         withdraw(domain.driver(), &owner, root.cluster).await?;
     }
+    is_free?;
     if has_changed {
         return Err(DomainError::CatalogChanged { domain: root.domain });
     }
@@ -94,11 +96,8 @@ fn takeable(owner: &Owner, order: &AttachDomain) -> Result<Vec<uuid::Uuid>, Doma
             Ok(pools)
         }
         Some(identity) => Err(DomainError::Taken { domain: root.domain, pool: identity.pool.to_string() }),
-        None => match owner.metadata.pool {
-            Some(pool) if !pool.is_nil() => Err(DomainError::Taken { domain: root.domain, pool: pool.to_string() }),
-            _ if order.foreign => Ok(Vec::new()),
-            _ => Err(DomainError::Foreign { path: root.path.clone(), domain: root.domain.to_string() }),
-        },
+        None if order.foreign => Ok(Vec::new()),
+        None => Err(DomainError::Foreign { path: root.path.clone(), domain: root.domain.to_string() }),
     }
 }
 

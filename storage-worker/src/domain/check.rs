@@ -6,6 +6,7 @@ use crate::copy::UNIT_BYTES;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::EntryKind;
+use crate::driver::ImageUsers;
 use crate::driver::StorageErrorKind;
 use crate::volume::RAW_ALIGNMENT;
 use crate::volume::qcow2;
@@ -25,6 +26,7 @@ use super::Domain;
 use super::DomainError;
 use super::Legality;
 use super::names::PlacementFile;
+use super::names::volume_of;
 use super::project::read_metadata;
 
 /// Findings that one answer holds; a domain with more is beyond a list.
@@ -49,8 +51,7 @@ pub async fn check_placements<D: DomainDriver>(
         if findings.len() >= FINDINGS_MAX {
             break;
         }
-        let hashes = order.hashes;
-        let mut check = Check { domain, expected, hashes, ports, hashed: &mut hashed, findings: &mut findings };
+        let mut check = Check { domain, expected, order, ports, hashed: &mut hashed, findings: &mut findings };
         match check.run().await {
             Ok(()) => {}
             Err(DomainError::Storage(error)) if error.is(StorageErrorKind::Stale) => return Err(error.into()),
@@ -63,7 +64,7 @@ pub async fn check_placements<D: DomainDriver>(
 struct Check<'c, D> {
     domain: &'c Domain<D>,
     expected: &'c ExpectedPlacement,
-    hashes: bool,
+    order: &'c CheckPlacements,
     ports: &'c Ports,
     /// Bytes that were read for their hashes, for whoever watches that it gets on.
     hashed: &'c mut u64,
@@ -104,16 +105,20 @@ impl<D: DomainDriver> Check<'_, D> {
     async fn names(&mut self) -> Result<(), DomainError> {
         let folder = self.domain.image(&self.expected.placement.to_string())?;
         for entry in self.domain.driver().list(&folder).await? {
-            let is_expected = match PlacementFile::of(&entry.name) {
-                Some(PlacementFile::Mark | PlacementFile::NextMetadata | PlacementFile::StillOpen) => true,
-                Some(PlacementFile::Volume | PlacementFile::Metadata | PlacementFile::Lease) => {
-                    let stem = entry.name.split('.').next().unwrap_or_default();
-                    self.expected.volumes.iter().any(|spec| spec.volume.to_string() == stem)
-                }
-                None => false,
-            };
-            if entry.kind != EntryKind::File || !is_expected {
-                let words = format!("`{}` is {} that the catalog does not know", entry.name.escape_debug(), entry.kind);
+            let file = PlacementFile::of(&entry.name).filter(|_| entry.kind == EntryKind::File);
+            let is_known = |id| self.expected.volumes.iter().any(|spec| spec.volume == id);
+            if file.is_some() && volume_of(&entry.name).is_none_or(is_known) {
+                continue;
+            }
+            let name = entry.name.escape_debug();
+            if file == Some(PlacementFile::Volume) {
+                self.find(
+                    None,
+                    FindingReason::UnknownVolume,
+                    format!("`{name}` is a volume that the catalog does not know"),
+                );
+            } else {
+                let words = format!("`{name}` is {} that the catalog does not know", entry.kind);
                 self.find(None, FindingReason::UnknownName, words);
             }
         }
@@ -129,18 +134,27 @@ impl<D: DomainDriver> Check<'_, D> {
             }
             Err(error) => return Err(error),
         };
+        if self.order.writers {
+            match file.require_unused(ImageUsers::Writers) {
+                Err(error) if error.is(StorageErrorKind::InUse) => {
+                    self.find(Some(spec.volume), FindingReason::InUse, error.source.to_string());
+                }
+                tested => tested?,
+            }
+        }
         let bytes = file.stat()?.bytes;
         let wanted = spec.virtual_bytes.unwrap_or(0);
         let seen = match spec.format {
             VolumeFormat::Raw => bytes,
             VolumeFormat::Qcow2 => match self.qcow2(&file, beneath) {
-                Ok(virtual_bytes) => virtual_bytes,
+                Ok(header) => {
+                    if header.dirty {
+                        self.find(Some(spec.volume), FindingReason::NotClosed, qcow2::Qcow2Error::Dirty.to_string());
+                    }
+                    header.virtual_bytes
+                }
                 Err(error) => {
-                    let reason = match error {
-                        qcow2::Qcow2Error::Dirty => FindingReason::NotClosed,
-                        _ => FindingReason::FormatWrong,
-                    };
-                    self.find(Some(spec.volume), reason, error.to_string());
+                    self.find(Some(spec.volume), FindingReason::FormatWrong, error.to_string());
                     return Ok(());
                 }
             },
@@ -150,7 +164,7 @@ impl<D: DomainDriver> Check<'_, D> {
             let words = format!("a guest sees {seen} bytes, not {wanted}");
             self.find(Some(spec.volume), FindingReason::SizeWrong, words);
         }
-        let Some(hash) = spec.expected_hash.filter(|_| self.hashes) else { return Ok(()) };
+        let Some(hash) = spec.expected_hash.filter(|_| self.order.hashes) else { return Ok(()) };
         match self.hash_of(&file, bytes)? {
             Some(found) if found != hash => {
                 let words = format!("its hash is {found}, not {hash}");
@@ -162,14 +176,14 @@ impl<D: DomainDriver> Check<'_, D> {
     }
 
     /// All tables where files are read anyway, else the header.
-    fn qcow2<F: DomainFile>(&self, file: &F, beneath: Option<Uuid>) -> Result<u64, qcow2::Qcow2Error> {
+    fn qcow2<F: DomainFile>(&self, file: &F, beneath: Option<Uuid>) -> Result<qcow2::Header, qcow2::Qcow2Error> {
         let name = beneath.map(|beneath| beneath.to_string());
         let backing = name.as_deref().map_or(Backing::None, Backing::Named);
         let image = FileImage::new(file)?;
-        if self.hashes {
-            return qcow2::check_layer(&image, backing, &self.ports.cancel).map(|(header, _)| header.virtual_bytes);
+        if self.order.hashes {
+            return qcow2::check_layer_for_reading(&image, backing, &self.ports.cancel).map(|(header, _)| header);
         }
-        qcow2::Header::read_layer(&image, backing).map(|header| header.virtual_bytes)
+        qcow2::Header::read_layer(&image, backing)
     }
 
     async fn metadata(&mut self, spec: &VolumeSpec) -> Result<(), DomainError> {

@@ -4,10 +4,20 @@
 //! first half looks (then the second half finds the published name) or after (then its rename finds nothing).
 //! Each folder is renamed to a dot name of the deletion's own before anything in it is unlinked, so nobody ever
 //! sees half a placement under a name that means a whole one.
+//!
+//! A directory is deleted whole or not at all. It stays if a process uses one of its volumes, or if it holds a volume
+//! that the order does not account for: that volume may be a newer leaf that needs the other files.
+
+use std::collections::BTreeSet;
+
+use uuid::Uuid;
 
 use crate::driver::DomainDriver;
+use crate::driver::DomainFile;
 use crate::driver::EntryKind;
 use crate::driver::EntryPath;
+use crate::driver::ImageUsers;
+use crate::driver::OpenHow;
 use crate::driver::StorageErrorKind;
 use crate::work::DeletePlacement;
 use crate::work::DeletionReport;
@@ -19,13 +29,17 @@ use super::attempt::read_mark;
 use super::attempt::require_origin;
 use super::names::MARK;
 use super::names::PlacementFile;
+use super::names::volume_of;
 use super::open::images;
+
+/// How many unknown volumes a refusal names.
+const VOLUMES_NAMED_MAX: usize = 4;
 
 /// Deletes; done already is done.
 ///
 /// # Errors
-/// When a folder's mark names another token, something unknown lies in it (neither is touched then), a deleted file
-/// is still open on an NFS client, or the storage fails.
+/// A directory's mark names another token, or the directory holds an unknown file or a volume in use (nothing is
+/// deleted then); a deleted file is still open on an NFS client; or the storage fails.
 pub async fn delete_placement<D: DomainDriver>(
     domain: &Domain<D>,
     order: &DeletePlacement,
@@ -35,11 +49,11 @@ pub async fn delete_placement<D: DomainDriver>(
     let published = order.placement.map(|placement| domain.image(&placement.to_string())).transpose()?;
     let mut report = DeletionReport::default();
     // What an interrupted run of this deletion had renamed already.
-    remove_folder(domain, &aside, &mut report).await?;
+    remove_folder(domain, &aside, order, &mut report).await?;
     let folders = [Some((dot, Evidence::TheName)), published.map(|folder| (folder, Evidence::TheMark))];
     for (folder, evidence) in folders.into_iter().flatten() {
         if take_aside(domain, &folder, evidence, order, &aside).await? {
-            remove_folder(domain, &aside, &mut report).await?;
+            remove_folder(domain, &aside, order, &mut report).await?;
         }
     }
     domain.driver().sync_folder(&images()).await?;
@@ -68,10 +82,12 @@ async fn take_aside<D: DomainDriver>(
     if found.kind != EntryKind::Folder {
         return Err(DomainError::UnexpectedEntry { entry: folder.to_string(), kind: found.kind });
     }
-    refuse_unknown(driver, folder).await?;
+    let names = refuse_unknown(driver, folder).await?;
     match read_mark(domain, folder).await {
         Ok(Some(mark)) => {
             require_origin(folder, &mark, order.placement.unwrap_or(mark.placement), &order.token)?;
+            let marked: Vec<Uuid> = mark.volumes.iter().map(|report| report.volume).collect();
+            refuse_unknown_volumes(folder, &names, if order.volumes.is_empty() { &marked } else { &order.volumes })?;
         }
         // Gone or unfinished since.
         Ok(None) | Err(DomainError::Corrupt { .. }) if evidence == Evidence::TheName => {}
@@ -83,6 +99,8 @@ async fn take_aside<D: DomainDriver>(
         }
         Err(error) => return Err(error),
     }
+    // Before the rename, so that a running guest keeps its paths.
+    refuse_in_use(driver, folder, &names, order).await?;
     match driver.rename(folder, aside).await {
         // Published or removed in the meantime, or done by a retransmission of this very call.
         Err(error) if error.is(StorageErrorKind::NotFound) => {}
@@ -90,6 +108,40 @@ async fn take_aside<D: DomainDriver>(
     }
     driver.sync_folder(&images()).await?;
     Ok(true)
+}
+
+fn refuse_unknown_volumes(folder: &EntryPath, names: &[String], known: &[Uuid]) -> Result<(), DomainError> {
+    let unknown: BTreeSet<Uuid> =
+        names.iter().filter_map(|name| volume_of(name)).filter(|id| !known.contains(id)).collect();
+    if unknown.is_empty() {
+        return Ok(());
+    }
+    let named: Vec<String> = unknown.iter().take(VOLUMES_NAMED_MAX).map(Uuid::to_string).collect();
+    Err(DomainError::UnknownVolumes { entry: folder.to_string(), volumes: named.join(", ") })
+}
+
+/// Refuses if a process holds QEMU's image locks on a volume, unless the file lives on under another name.
+///
+/// Locks belong to the inode, so a guest that uses a template or a frozen layer through another placement holds them
+/// here too. The link count alone does not prove that the file survives, because the other link may be garbage that is
+/// being deleted right now. So the volume must also be live, where the order tells.
+async fn refuse_in_use<D: DomainDriver>(
+    driver: &D,
+    folder: &EntryPath,
+    names: &[String],
+    order: &DeletePlacement,
+) -> Result<(), DomainError> {
+    for name in names.iter().filter(|name| PlacementFile::of(name) == Some(PlacementFile::Volume)) {
+        let file = match driver.open(&folder.join(name)?, OpenHow::READ).await {
+            Err(error) if error.is(StorageErrorKind::NotFound) => continue,
+            opened => opened?,
+        };
+        let is_live = order.volumes.is_empty() || volume_of(name).is_some_and(|id| order.live_volumes.contains(&id));
+        if !is_live || file.stat()?.links < 2 {
+            file.require_unused(ImageUsers::All)?;
+        }
+    }
+    Ok(())
 }
 
 fn mismatch(folder: &EntryPath, token: &str, found: String) -> DomainError {
@@ -100,12 +152,15 @@ fn mismatch(folder: &EntryPath, token: &str, found: String) -> DomainError {
 async fn remove_folder<D: DomainDriver>(
     domain: &Domain<D>,
     folder: &EntryPath,
+    order: &DeletePlacement,
     report: &mut DeletionReport,
 ) -> Result<(), DomainError> {
     let driver = domain.driver();
     if driver.stat(folder).await?.is_none() {
         return Ok(());
     }
+    // Again, because a guest may have started between the first test and the rename. None can start now.
+    refuse_in_use(driver, folder, &refuse_unknown(driver, folder).await?, order).await?;
     let removed = remove_contents(driver, folder).await?;
     report.files = report.files.saturating_add(removed.files);
     report.freed_bytes = report.freed_bytes.saturating_add(removed.freed_bytes);

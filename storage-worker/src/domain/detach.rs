@@ -10,6 +10,7 @@ use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
 use crate::work::DetachDomain;
 use crate::work::DomainRoot;
+use crate::work::Finding;
 use crate::work::ReadCatalog;
 use crate::work::WriteCatalog;
 
@@ -17,6 +18,7 @@ use super::Domain;
 use super::DomainError;
 use super::DomainIdentity;
 use super::adopt::create_next;
+use super::catalog_comparison::compare_catalog;
 use super::names::CATALOG;
 use super::names::MARK;
 use super::names::NEXT_MARK;
@@ -59,11 +61,14 @@ pub async fn write_catalog_piece<S: Storage>(storage: &S, order: &WriteCatalog) 
     write_catalog(domain.driver(), &catalog_piece(order.piece), &order.catalog).await
 }
 
-/// Reads a piece of the catalog of a domain that was taken.
+/// Reads a piece of the catalog of a domain that was taken, and compares the piece with the storage.
 ///
 /// # Errors
 /// When the domain is not ours, has no such piece, or cannot be read.
-pub async fn read_catalog_piece<S: Storage>(storage: &S, order: &ReadCatalog) -> Result<String, DomainError> {
+pub async fn read_catalog_piece<S: Storage>(
+    storage: &S,
+    order: &ReadCatalog,
+) -> Result<(String, Vec<Finding>), DomainError> {
     let domain = Domain::open(storage, &order.domain).await?;
     let path = EntryPath::root().join("dom_md")?.join(&catalog_piece(order.piece))?;
     match read_text_up_to(domain.driver(), &path, PIECE_BYTES_MAX).await {
@@ -71,7 +76,11 @@ pub async fn read_catalog_piece<S: Storage>(storage: &S, order: &ReadCatalog) ->
             entry: path.to_string(),
             reason: "the catalog names it, and it is missing".into(),
         }),
-        text => text,
+        text => {
+            let text = text?;
+            let findings = compare_catalog(&domain, &text).await?;
+            Ok((text, findings))
+        }
     }
 }
 
@@ -85,6 +94,7 @@ fn ours<'a>(owner: &'a Owner, root: &DomainRoot) -> Result<&'a DomainIdentity, D
             && owner.metadata.domain == root.domain
     };
     if let Some(released) = owner.identity.as_ref().filter(was_ours) {
+        owner.refuse_other_pool(root)?;
         return Ok(released);
     }
     owner.require(root)?;

@@ -112,6 +112,14 @@ pub enum DomainError {
         /// What it is.
         kind: EntryKind,
     },
+    /// Garbage holds volumes that its row does not list. Nothing was deleted.
+    #[error("`{entry}` holds files of volumes that sdm did not create ({volumes}); nothing was deleted")]
+    UnknownVolumes {
+        /// The directory.
+        entry: String,
+        /// The first few of those volumes.
+        volumes: String,
+    },
     /// A placement that somebody else made lies under the name. Nothing was touched.
     #[error("the placement `{entry}` was made under the token `{found}`, not `{expected}`; nothing was changed")]
     EvidenceMismatch {

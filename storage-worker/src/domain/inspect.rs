@@ -27,6 +27,7 @@ use super::DomainError;
 use super::DotName;
 use super::Legality;
 use super::attempt::read_mark;
+use super::catalog_comparison::compare_catalog;
 use super::names::CATALOG;
 use super::names::PlacementFile;
 use super::names::is_plain_uuid;
@@ -45,7 +46,7 @@ const IMAGE_BYTES: usize = 192;
 const VOLUME_BYTES: usize = 40;
 
 /// What a volume in detail costs besides its texts.
-const DETAIL_BYTES: usize = 200;
+const DETAIL_BYTES: usize = 224;
 
 /// Longest catalog that is read: what a detach writes at most.
 const CATALOG_BYTES_MAX: u64 = 1 << 20;
@@ -69,8 +70,13 @@ pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> R
         state,
         description: owner.metadata.description.clone(),
         catalog: if order.after.is_empty() { read_catalog(&domain).await? } else { String::new() },
+        catalog_findings: Vec::new(),
     };
-    let mut bytes = page.catalog.len();
+    if order.compare_catalog {
+        page.catalog_findings = compare_catalog(&domain, &page.catalog).await?;
+    }
+    let finding_bytes = page.catalog_findings.iter().map(|finding| IMAGE_BYTES + finding.words.len());
+    let mut bytes = page.catalog.len() + finding_bytes.sum::<usize>();
     for entry in entries.into_iter().filter(|entry| entry.name > order.after) {
         // Each page names something, or the next one could not begin after it: a catalog may fill one alone.
         if bytes >= PAGE_BYTES && !page.images.is_empty() {
@@ -108,7 +114,9 @@ fn detail_cost(volume: &FoundVolume) -> usize {
 fn state_of(owner: &Owner, order: &InspectDomain) -> Result<DomainState, DomainError> {
     let has_pool = owner.metadata.pool.is_some_and(|pool| !pool.is_nil());
     match &owner.identity {
-        Some(identity) if identity.released && order.free_too => Ok(DomainState::Released),
+        Some(identity) if identity.released && order.free_too => {
+            owner.refuse_other_pool(&order.domain).map(|()| DomainState::Released)
+        }
         None if order.free_too && !has_pool => Ok(DomainState::Free),
         _ => owner.require_pool(&order.domain).map(|_| DomainState::Ours),
     }
@@ -127,7 +135,7 @@ async fn read_catalog<D: DomainDriver>(domain: &Domain<D>) -> Result<String, Dom
 
 /// Whether `.meta` files are read too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Details {
+pub(super) enum Details {
     No,
     Yes,
 }
@@ -191,7 +199,7 @@ async fn placement<D: DomainDriver>(
 }
 
 /// The volumes in a folder, and, where asked for, their files and `.meta`, base first.
-async fn volumes_of<D: DomainDriver>(
+pub(super) async fn volumes_of<D: DomainDriver>(
     domain: &Domain<D>,
     folder: &EntryPath,
     details: Details,
@@ -214,6 +222,7 @@ async fn volumes_of<D: DomainDriver>(
                 allocated_bytes: stat.allocated_bytes,
                 links: stat.links,
                 image_bytes,
+                modified_s: stat.modified / 1_000_000_000,
                 metadata,
             });
         }

@@ -14,6 +14,7 @@ mod adopt;
 mod aside;
 mod attach;
 mod attempt;
+mod catalog_comparison;
 mod check;
 mod create;
 mod delete;

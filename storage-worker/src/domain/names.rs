@@ -114,6 +114,13 @@ impl PlacementFile {
     }
 }
 
+/// The volume that a file in a placement belongs to: the volume itself, its `.meta` or its `.lease`.
+pub(crate) fn volume_of(name: &str) -> Option<Uuid> {
+    let is_of_volume =
+        matches!(PlacementFile::of(name)?, PlacementFile::Volume | PlacementFile::Metadata | PlacementFile::Lease);
+    Uuid::parse_str(name.split('.').next()?).ok().filter(|_| is_of_volume)
+}
+
 /// Only the dashed, lower-case form is a name of ours; the parser alone takes others too.
 pub(crate) fn is_plain_uuid(text: &str) -> bool {
     Uuid::parse_str(text).is_ok_and(|id| id.to_string() == text)

@@ -16,6 +16,7 @@ use crate::work::Mounting;
 use super::DomainError;
 use super::DomainIdentity;
 use super::DomainMetadata;
+use super::metadata::value;
 use super::names::MARK;
 use super::small_file::read_text;
 
@@ -140,6 +141,8 @@ pub(super) struct Owner {
     pub metadata: DomainMetadata,
     /// Absent in a domain that this project did not make.
     pub identity: Option<DomainIdentity>,
+    /// POOL_UUID as it is written: a list of pools, separated by commas.
+    pools: String,
 }
 
 /// Reads who a folder belongs to; `None` when it is no domain.
@@ -158,7 +161,7 @@ pub(super) async fn read_owner<D: DomainDriver>(driver: &D, folder: &EntryPath) 
         Err(error) if is_absent(&error) => None,
         Err(error) => return Err(error),
     };
-    Ok(Some(Owner { metadata, identity }))
+    Ok(Some(Owner { metadata, identity, pools: value(&text, "POOL_UUID").to_owned() }))
 }
 
 fn is_absent(error: &DomainError) -> bool {
@@ -166,6 +169,19 @@ fn is_absent(error: &DomainError) -> bool {
 }
 
 impl Owner {
+    /// Refuses a domain that another pool has attached. oVirt sets POOL_UUID and ignores sdm's mark, so the mark alone
+    /// does not tell. A pool that the mark names is left over from an interrupted detach or attach.
+    pub fn refuse_other_pool(&self, root: &DomainRoot) -> Result<(), DomainError> {
+        let is_marked = |pool: Uuid| {
+            self.identity.as_ref().is_some_and(|mark| mark.pool == pool || mark.former_pools.contains(&pool))
+        };
+        let is_other = |text: &&str| !Uuid::parse_str(text).is_ok_and(|pool| pool.is_nil() || is_marked(pool));
+        match self.pools.split(',').map(str::trim).filter(|text| !text.is_empty()).find(is_other) {
+            Some(pool) => Err(DomainError::Taken { domain: root.domain, pool: pool.escape_debug().to_string() }),
+            None => Ok(()),
+        }
+    }
+
     /// Is it the domain meant, in the hands of this cluster and epoch?
     pub fn require(&self, root: &DomainRoot) -> Result<(), DomainError> {
         let identity = self.require_pool(root)?;

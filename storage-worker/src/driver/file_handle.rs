@@ -18,6 +18,7 @@ use super::Caching;
 use super::DIRECT_ALIGNMENT;
 use super::DomainFile;
 use super::EntryStat;
+use super::ImageUsers;
 use super::StorageError;
 use super::StorageErrorKind;
 use super::clone_range;
@@ -274,6 +275,20 @@ impl DomainFile for FileHandle {
 
     fn lock_as_writer(&self) -> Result<(), StorageError> {
         image_lock::lock_as_writer(self.buffered.as_fd()).map_err(|error| self.not_locked(error))
+    }
+
+    fn require_unused(&self, users: ImageUsers) -> Result<(), StorageError> {
+        let is_used = match users {
+            ImageUsers::Writers => image_lock::has_writer(self.buffered.as_fd()),
+            ImageUsers::All => image_lock::is_open_as_image(self.buffered.as_fd()),
+        };
+        match is_used {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(self.not_locked(Errno::AGAIN.into())),
+            // A file system without locks has no lock holders, and its garbage must still be collected.
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(()),
+            Err(error) => Err(self.not_locked(error)),
+        }
     }
 }
 

@@ -195,6 +195,21 @@ pub trait DomainFile: Send + Sync + 'static {
     /// # Errors
     /// `InUse` when another process uses the image.
     fn lock_as_writer(&self) -> Result<(), StorageError>;
+
+    /// Tests QEMU's image locks. Takes no lock, so it never makes a starting guest fail.
+    ///
+    /// # Errors
+    /// `InUse` when one of `users` has the image open.
+    fn require_unused(&self, users: ImageUsers) -> Result<(), StorageError>;
+}
+
+/// The holders of QEMU's image locks that a test looks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum ImageUsers {
+    /// Processes that have the image open for writing.
+    Writers,
+    /// Readers and writers.
+    All,
 }
 
 /// How a file is opened.

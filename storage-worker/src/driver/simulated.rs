@@ -24,6 +24,7 @@ use super::Entry;
 use super::EntryKind;
 use super::EntryPath;
 use super::EntryStat;
+use super::ImageUsers;
 use super::OpenHow;
 use super::Space;
 use super::Storage;
@@ -559,6 +560,10 @@ impl DomainFile for SimulatedFile {
     }
 
     fn lock_as_writer(&self) -> Result<(), StorageError> {
+        self.lock_against_writers()
+    }
+
+    fn require_unused(&self, _: ImageUsers) -> Result<(), StorageError> {
         self.lock_against_writers()
     }
 }

@@ -70,13 +70,17 @@ fn done_of(order: &Order, done: work::Done) -> wire::Done {
         work::Done::Placed(report)
         | work::Done::Sent(report)
         | work::Done::Resized(report)
+        | work::Done::Hashed(report)
         | work::Done::Merged(report) => {
             let bytes = report.volumes.iter().fold(0, |sum: u64, volume| sum.saturating_add(volume.file_bytes));
             let volumes = report.volumes.into_iter().map(|report| volume(order, report)).collect();
             wire::Done { volumes, bytes, ..wire::Done::default() }
         }
         work::Done::Deleted(report) => wire::Done { bytes: report.freed_bytes, ..wire::Done::default() },
-        work::Done::CatalogRead(catalog) => wire::Done { catalog, ..wire::Done::default() },
+        work::Done::CatalogRead(catalog, findings) => {
+            let catalog_findings = findings.into_iter().map(finding).collect();
+            wire::Done { catalog, catalog_findings, ..wire::Done::default() }
+        }
         work::Done::DomainCreated(_)
         | work::Done::DomainProbed(_)
         | work::Done::Inspected(_)
@@ -108,6 +112,18 @@ fn volume(order: &Order, report: work::VolumeReport) -> wire::VolumeResult {
         file_size: report.file_bytes,
         allocated_bytes: report.allocated_bytes,
         blake3: report.hash.map(|hash| hash.0.to_vec().into()).unwrap_or_default(),
+    }
+}
+
+/// A finding as a message.
+pub(crate) fn finding(finding: work::Finding) -> wire::PlacementFinding {
+    wire::PlacementFinding {
+        placement_id: finding.placement.to_string(),
+        volume_id: finding.volume.map(|volume| volume.to_string()).unwrap_or_default(),
+        reason: finding.reason.as_str().to_owned(),
+        words: finding.words,
+        projection_mends: finding.reason == work::FindingReason::MetadataWrong,
+        foreign_volume: finding.reason == work::FindingReason::UnknownVolume,
     }
 }
 

@@ -20,6 +20,8 @@ use crate::work::DeletePlacement;
 use crate::work::DetachDomain;
 use crate::work::DomainRoot;
 use crate::work::FormatDomain;
+use crate::work::HashVolume;
+use crate::work::LocalPlacement;
 use crate::work::Mounting;
 use crate::work::NewPlacement;
 use crate::work::Order;
@@ -126,6 +128,7 @@ impl Reading<'_> {
             WireOrder::Resize(order) => Way::Step(Order::ResizeVolume(self.resize(assignment, order)?)),
             // As long as a copy.
             WireOrder::MergeInPlace(order) => Way::Build(Order::MergeInPlace(self.merge_in_place(assignment, order)?)),
+            WireOrder::HashVolume(order) => Way::Build(Order::HashVolume(self.hash_volume(order)?)),
             WireOrder::Project(order) => Way::Step(Order::ProjectPlacement(self.project(assignment, order)?)),
             WireOrder::RenameDomain(order) => Way::Step(Order::RenameDomain(RenameDomain {
                 domain: self.required_root(order.domain.as_ref())?,
@@ -227,7 +230,19 @@ impl Reading<'_> {
             dot_name: order.dot_name.clone(),
             token: order.made_by_token.clone(),
             deletion_dot_name: order.deletion_dot_name.clone(),
+            volumes: order.volume_ids.iter().map(|text| id(text, "volume")).collect::<Result<_, _>>()?,
+            live_volumes: order.live_volume_ids.iter().map(|text| id(text, "volume")).collect::<Result<_, _>>()?,
         }))
+    }
+
+    fn hash_volume(&self, order: &wire::HashVolumeOrder) -> Result<HashVolume, Unreadable> {
+        let spec = order.volume.as_ref().ok_or_else(|| missing("the volume"))?;
+        let at = LocalPlacement {
+            domain: self.required_root(order.domain.as_ref())?,
+            placement: id(&order.placement_id, "placement")?,
+            token: order.made_by_token.clone(),
+        };
+        Ok(HashVolume { at, volume: source_volume(spec)?, parent: parent(spec)? })
     }
 
     pub(super) fn placement(

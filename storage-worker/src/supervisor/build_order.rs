@@ -81,8 +81,9 @@ impl Reading<'_> {
             LayerSource::Fresh => !spec.preallocated,
             LayerSource::Bytes { .. } | LayerSource::Flatten { .. } => false,
         });
-        let order = Order::BuildChain(BuildChain { placement, source, layers, rebase });
-        Ok(if is_short { Way::Step(order) } else { Way::Build(order) })
+        let repair = (!order.repair_volume_id.is_empty()).then(|| id(&order.repair_volume_id, "volume")).transpose()?;
+        let order = Order::BuildChain(BuildChain { placement, source, layers, rebase, repair });
+        Ok(if is_short && repair.is_none() { Way::Step(order) } else { Way::Build(order) })
     }
 
     /// A layer's content, into the one above it in place.
@@ -131,7 +132,7 @@ fn pulled(
         spec.expected_hash = hash(from)?;
     }
     Ok(Way::Pull {
-        order: Order::BuildPlacement(BuildPlacement { placement, source: Source::Pull, resume: None }),
+        order: Order::BuildPlacement(BuildPlacement { placement, source: Source::PullCopy, resume: None }),
         address: pull.address.clone(),
         ticket: pull.ticket.to_vec(),
         volumes: source.volumes.iter().map(|volume| volume.volume_id.clone()).collect(),
@@ -187,7 +188,7 @@ pub(super) mod tests {
             domain: domain("/a"),
             pull: None,
         };
-        wire::BuildOrder { target: Some(target), source: Some(source), layers }
+        wire::BuildOrder { target: Some(target), source: Some(source), layers, ..Default::default() }
     }
 
     pub(in crate::supervisor) fn bytes() -> WireFrom {

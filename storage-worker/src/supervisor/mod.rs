@@ -25,6 +25,7 @@ mod unreaped;
 mod volume_spec;
 mod worker;
 
+pub(crate) use answers::finding;
 pub(crate) use answers::refusal_by_storage;
 pub(crate) use assignment::Unreadable;
 pub(crate) use reach::Reach;

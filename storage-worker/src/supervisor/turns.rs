@@ -32,8 +32,8 @@ impl Place {
             Order::ResizeVolume(order) => Some(order.placement),
             Order::MergeInPlace(order) => Some(order.placement),
             Order::ProjectPlacement(order) => Some(order.placement),
-            // Its first write goes into a header of the placement that it is built from.
-            Order::BuildChain(order) if order.rebase.is_some() => {
+            // It writes into a volume of the placement that it is built from.
+            Order::BuildChain(order) if order.rebase.is_some() || order.repair.is_some() => {
                 order.source.as_ref().map(|source| source.at.placement)
             }
             Order::RenameDomain(_) | Order::DetachDomain(_) | Order::WriteCatalog(_) | Order::AttachDomain(_) => None,

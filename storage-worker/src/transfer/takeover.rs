@@ -8,14 +8,13 @@ use crate::process::OrderEnd;
 use crate::supervisor::Reach;
 use crate::supervisor::Unreadable;
 use crate::supervisor::expected_placement;
+use crate::supervisor::finding;
 use crate::supervisor::refusal_by_storage;
 use crate::work::AdoptDomain;
 use crate::work::CheckPlacements;
 use crate::work::DomainRoot;
 use crate::work::DomainState;
 use crate::work::Done;
-use crate::work::Finding;
-use crate::work::FindingReason;
 use crate::work::FoundImage;
 use crate::work::FoundKind;
 use crate::work::FoundVolume;
@@ -74,8 +73,11 @@ impl Takeover {
         request: wire::InspectDomainRequest,
     ) -> Result<wire::InspectDomainResponse, Refusal> {
         let domain = self.root(request.domain.as_ref(), &request.pool_id, Uuid::nil(), 0)?;
-        let wire::InspectDomainRequest { after, free_too, volumes, .. } = request;
-        match self.run(Order::InspectDomain(InspectDomain { domain, after, free_too, volumes })).await? {
+        let wire::InspectDomainRequest { after, free_too, volumes, compare_catalog, .. } = request;
+        match self
+            .run(Order::InspectDomain(InspectDomain { domain, after, free_too, volumes, compare_catalog }))
+            .await?
+        {
             Done::Inspected(page) => Ok(wire::InspectDomainResponse {
                 cluster_id: page.cluster.to_string(),
                 epoch: page.epoch,
@@ -88,6 +90,7 @@ impl Takeover {
                 },
                 description: page.description,
                 catalog: page.catalog,
+                catalog_findings: page.catalog_findings.into_iter().map(finding).collect(),
             }),
             other => Err(unexpected(&other)),
         }
@@ -108,7 +111,7 @@ impl Takeover {
         let placements = placements
             .collect::<Result<_, _>>()
             .map_err(|error: Unreadable| Refusal::new(Class::Invalid, "BAD_REQUEST", error.to_string()))?;
-        let order = CheckPlacements { domain, placements, hashes: request.hashes };
+        let order = CheckPlacements { domain, placements, hashes: request.hashes, writers: request.writers };
         match self.run(Order::CheckPlacements(order)).await? {
             Done::Checked(findings) => {
                 Ok(wire::CheckPlacementsResponse { findings: findings.into_iter().map(finding).collect() })
@@ -240,6 +243,7 @@ fn volume(found: FoundVolume) -> wire::FoundVolume {
         allocated_bytes: found.allocated_bytes,
         links: found.links,
         image_size: found.image_bytes,
+        modified_unix_s: found.modified_s,
         ..Default::default()
     };
     let metadata = match found.metadata {
@@ -266,15 +270,5 @@ fn volume(found: FoundVolume) -> wire::FoundVolume {
         disk_name: metadata.disk_name,
         disk_description: metadata.disk_description,
         ..known
-    }
-}
-
-fn finding(finding: Finding) -> wire::PlacementFinding {
-    wire::PlacementFinding {
-        placement_id: finding.placement.to_string(),
-        volume_id: finding.volume.map(|volume| volume.to_string()).unwrap_or_default(),
-        reason: finding.reason.as_str().to_owned(),
-        words: finding.words,
-        projection_mends: finding.reason == FindingReason::MetadataWrong,
     }
 }

@@ -15,6 +15,7 @@ use super::VolumeReport;
 use super::VolumeSpec;
 use super::chain::Made;
 use super::local_copy::copy_placement;
+use super::repair::prepare_template;
 use super::run::finish;
 use super::run::require_sound;
 use super::verdict::Unfinished;
@@ -76,7 +77,7 @@ pub(super) async fn build_placement<S: Storage>(
     }
     match &order.source {
         Source::Local(from) => copy_placement(storage, &domain, order, from, ports).await,
-        Source::Pull | Source::Import => {
+        Source::Pull | Source::PullCopy | Source::Import => {
             let attempt = Attempt::begin(&domain, placement).await?;
             let received = receive_volumes(&domain, &attempt, order, ports).await;
             finish(attempt, received.map(Made::durable)).await
@@ -160,7 +161,12 @@ async fn receive_volumes<D: DomainDriver>(
         } else {
             spec.true_bytes
         };
-        reports.push(report(spec, target.as_ref(), true_bytes, received.hash, facts)?);
+        let mut made = report(spec, target.as_ref(), true_bytes, received.hash, facts)?;
+        if order.source == Source::PullCopy {
+            let heartbeat = || progress(received.bytes, received.bytes);
+            made = prepare_template(attempt, spec, spec.expected_hash.is_some(), made, ports, heartbeat).await?;
+        }
+        reports.push(made);
     }
     Ok(reports)
 }

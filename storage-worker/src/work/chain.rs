@@ -20,12 +20,15 @@ use super::build::report;
 use super::merge::format_name;
 use super::merge::rebase_in_attempt;
 use super::merge::refused_to_rebase;
+use super::repair::prepare_template;
+use super::repair::repair_source;
 use super::run::finish;
 use super::run::open_volume;
 use super::run::require_sound;
 use super::verdict::Unfinished;
 use super::verdict::refused;
 use super::verdict::require_size;
+use super::verify::verify_source;
 use crate::copy::CopyPorts;
 use crate::copy::copy_file;
 use crate::domain::Attempt;
@@ -46,6 +49,7 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::BackingFile;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Header;
+use crate::volume::qcow2::check_layer;
 use crate::volume::qcow2::create_empty;
 
 /// What was made of a placement: its volumes' facts, and files that are not durable yet.
@@ -81,8 +85,11 @@ async fn build<S: Storage>(storage: &S, order: &BuildChain, ports: &Ports) -> Re
     if let Some(volumes) = Attempt::published_already(&domain, &order.placement).await? {
         return Ok(volumes);
     }
+    if let (Some(volume), Some(source)) = (order.repair, &order.source) {
+        repair_source(&domain, source, volume, ports).await?;
+    }
     let sources = match &order.source {
-        Some(source) => Some(Sources::open(storage, source, order).await?),
+        Some(source) => Some(Sources::open(storage, source, order, ports).await?),
         None => None,
     };
     let attempt = Attempt::begin(&domain, &order.placement).await?;
@@ -164,30 +171,58 @@ struct OpenVolume<F> {
 /// The chain that is built from.
 struct Sources<'o, F> {
     chain: &'o SourceChain,
-    /// In the chain's order; what no layer needs is not opened.
+    /// In the chain's order. A volume that no layer needs is opened only if the new placement supersedes it.
     files: Vec<Option<OpenVolume<F>>>,
 }
 
 impl<'o, F: DomainFile> Sources<'o, F> {
-    async fn open<S, D>(storage: &S, chain: &'o SourceChain, order: &BuildChain) -> Result<Self, Unfinished>
+    async fn open<S, D>(
+        storage: &S,
+        chain: &'o SourceChain,
+        order: &BuildChain,
+        ports: &Ports,
+    ) -> Result<Self, Unfinished>
     where
         S: Storage<Driver = D>,
         D: DomainDriver<File = F>,
     {
         let domain = Domain::open(storage, &chain.at.domain).await?;
-        domain.require_placement(chain.at.placement, &chain.at.token).await?;
-        let needed = needed(chain, order)?;
+        let mark = domain.require_placement(chain.at.placement, &chain.at.token).await?;
+        let is_superseded = mark.disk.is_some() && mark.disk == order.placement.disk;
         let mut files = Vec::new();
-        for (volume, is_needed) in chain.volumes.iter().zip(needed) {
-            files.push(if is_needed {
-                let file = open_volume(&domain, chain.at.placement, volume.volume).await?;
-                let stat = file.stat()?;
-                Some(OpenVolume { file, stat })
-            } else {
-                None
-            });
+        for (volume, is_needed) in chain.volumes.iter().zip(needed(chain, order)?) {
+            if !is_needed && !is_superseded {
+                files.push(None);
+                continue;
+            }
+            match open_volume(&domain, chain.at.placement, volume.volume).await {
+                // A revert is how an operator recovers from a lost leaf.
+                Err(Unfinished::Refused(refusal)) if !is_needed && refusal.code == RefusalCode::VolumeMissing => {
+                    files.push(None);
+                }
+                opened => {
+                    let file = opened?;
+                    files.push(Some(OpenVolume { stat: file.stat()?, file }));
+                }
+            }
         }
-        Ok(Self { chain, files })
+        let sources = Self { chain, files };
+        if is_superseded {
+            sources.check_frozen_leaf(order, ports)?;
+        }
+        Ok(sources)
+    }
+
+    /// Refuses to freeze a leaf that is dirty or damaged: no guest opens a frozen volume for writing and repairs it.
+    fn check_frozen_leaf(&self, order: &BuildChain, ports: &Ports) -> Result<(), Unfinished> {
+        let Some((leaf, beneath)) = self.chain.volumes.split_last() else { return Ok(()) };
+        let is_frozen = order.placement.volumes.last().is_some_and(|top| top.parent == Some(leaf.volume));
+        if is_frozen && leaf.format == VolumeFormat::Qcow2 {
+            let parent = beneath.last().map(|known| known.volume.to_string());
+            let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
+            check_layer(&FileImage::new(self.get(leaf.volume)?.1.file.as_ref())?, backing, &ports.cancel)?;
+        }
+        Ok(())
     }
 
     fn position(&self, volume: Uuid) -> Result<usize, Unfinished> {
@@ -353,7 +388,13 @@ impl<D: DomainDriver> Building<'_, D> {
         let copied =
             copy_file(open.file.clone(), target.clone(), None, known.expected_hash, threads, copy_ports).await?;
         advance.add(copied.bytes);
-        report(spec, target.as_ref(), spec.true_bytes, copied.hash, None)
+        let report = report(spec, target.as_ref(), spec.true_bytes, copied.hash, None)?;
+        // A copy under the same id stands in for a hard link and must keep its bytes.
+        if spec.volume == volume {
+            return Ok(report);
+        }
+        let heartbeat = || progress(copied.bytes, copied.bytes);
+        prepare_template(self.attempt, spec, known.expected_hash.is_some(), report, self.ports, heartbeat).await
     }
 
     async fn flatten(
@@ -391,10 +432,13 @@ impl<D: DomainDriver> Building<'_, D> {
             let message = format!("{virtual_bytes} bytes are less than the {} of its source", chain.virtual_bytes());
             return Err(refused(RefusalCode::SizeInvalid, message, "a copy is at least as large as its source"));
         }
-        let progress = advance.progress();
+        let (progress, threads) = (advance.progress(), self.domain.driver().io_threads());
+        for volume in volumes {
+            let (known, open) = sources.get(*volume)?;
+            verify_source(&open.file, known, threads, self.ports, || progress(0, virtual_bytes)).await?;
+        }
         let target = new_volume(self.attempt, spec, self.ports, &progress).await?;
         let ports = FlattenPorts { progress: &progress, cancel: &self.ports.cancel };
-        let threads = self.domain.driver().io_threads();
         let written = match spec.format {
             VolumeFormat::Raw => {
                 flatten_to_raw(chain, target.clone(), virtual_bytes, spec.preallocated, threads, ports).await?

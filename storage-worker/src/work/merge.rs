@@ -14,6 +14,7 @@ use super::VolumeFormat;
 use super::VolumeReport;
 use super::VolumeSpec;
 use super::build::Advance;
+use super::repair::repair_if_dirty;
 use super::resize::not_settled;
 use super::resize::open_to_change;
 use super::resize::require_alone;
@@ -21,6 +22,7 @@ use super::resize::settle;
 use super::run::open_volume;
 use super::verdict::Unfinished;
 use super::verdict::refused;
+use super::verify::verify_source;
 use crate::domain::Attempt;
 use crate::domain::Domain;
 use crate::domain::DomainError;
@@ -67,7 +69,10 @@ pub(super) async fn merge_in_place<S: Storage>(
     }
     let file = open_to_change(&domain, order.placement, child.volume).await?;
     require_alone(&file, child.volume, "delete the snapshot without --in-place")?;
-    if !lies_over(&file, beneath.last())? {
+    let is_merged = lies_over(&file, beneath.last())?;
+    let parent = if is_merged { beneath.last() } else { Some(gone) };
+    repair_if_dirty(&file, parent.map(|known| known.volume), ports)?;
+    if !is_merged {
         // Whatever would refuse the second half, from which there is no way back, does so before a byte is written.
         let below = beneath.last().map(|known| backing_file(known.volume, known.format));
         qcow2::check_rebase(&file, Backing::Named(&gone.volume.to_string()), below.as_ref())?;
@@ -111,7 +116,9 @@ async fn merge_into<D: DomainDriver>(
         if builder.len() < beneath.len() {
             builder.beneath(file, format, &ports.cancel)?;
         } else {
-            builder.flattened(file, format, &ports.cancel)?;
+            builder.flattened(file.clone(), format, &ports.cancel)?;
+            let progress = Advance::new(ports, 0).progress();
+            verify_source(&file, known, domain.driver().io_threads(), ports, || progress(0, 0)).await?;
         }
         below = Some(known.volume.to_string());
     }

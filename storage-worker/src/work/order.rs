@@ -29,6 +29,8 @@ pub enum Order {
     ResizeVolume(ResizeVolume),
     /// Give a layer of a published placement what the one beneath it holds, in place.
     MergeInPlace(MergeInPlace),
+    /// Check and hash one volume of a published placement. Changes nothing.
+    HashVolume(HashVolume),
     /// Write the `.meta` files of a published placement anew.
     ProjectPlacement(ProjectPlacement),
     /// Send the volumes of a published placement through the outgoing port (export, the source of a pull).
@@ -68,6 +70,7 @@ impl Order {
             Self::BuildChain(order) => &order.placement.domain,
             Self::ResizeVolume(order) => &order.domain,
             Self::MergeInPlace(order) => &order.domain,
+            Self::HashVolume(order) => &order.at.domain,
             Self::ProjectPlacement(order) => &order.domain,
             Self::SendPlacement(order) => &order.domain,
             Self::DeletePlacement(order) => &order.domain,
@@ -227,6 +230,19 @@ pub struct BuildChain {
     /// A linked volume that lies over another one than in the source from now on: its header is made to say so, in place,
     /// before anything is built. What a guest sees through it is the same over either.
     pub rebase: Option<Uuid>,
+    /// A volume of the source whose refcounts are rebuilt first, in place, if it is dirty.
+    pub repair: Option<Uuid>,
+}
+
+/// Check and hash one volume of a published placement.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HashVolume {
+    /// The placement that holds the volume.
+    pub at: LocalPlacement,
+    /// The volume. The order is refused if its hash differs from the expected one.
+    pub volume: SourceVolume,
+    /// The backing file that its header must name.
+    pub parent: Option<Uuid>,
 }
 
 /// A published placement in a domain that this host reaches, and the chain in it.
@@ -302,7 +318,8 @@ pub struct MergeInPlace {
     pub placement: Uuid,
     /// The token that its `.sdm` must carry.
     pub token: String,
-    /// The chain from its base to the volume that is written, the last one; at least two. The hashes are not looked at.
+    /// The chain from its base to the volume that is written, the last one; at least two. Only the hash of the
+    /// volume that is merged away is verified.
     pub volumes: Vec<SourceVolume>,
     /// Write nothing; make durable what earlier attempts of this host wrote.
     pub settle_only: bool,
@@ -336,6 +353,8 @@ pub enum Source {
     Local(LocalPlacement),
     /// The incoming port, fed by another worker that reads the source placement.
     Pull,
+    /// Like `Pull`, but the volumes are new ones that start as copies.
+    PullCopy,
     /// The incoming port, fed by a user's command: checked (format, tables) before anything is published.
     Import,
 }
@@ -395,6 +414,10 @@ pub struct DeletePlacement {
     pub token: String,
     /// The dot name of this deletion's own token: what is deleted is renamed to it first.
     pub deletion_dot_name: String,
+    /// The volumes that the published directory may hold. If empty, its mark lists them.
+    pub volumes: Vec<Uuid>,
+    /// Those of `volumes` that a disk still uses through another hard link.
+    pub live_volumes: Vec<Uuid>,
 }
 
 /// Delete the folder of a domain that was made, or half made, by a creation that did not win: first the dot name, then
@@ -424,6 +447,8 @@ pub struct InspectDomain {
     pub free_too: bool,
     /// Read the volumes' `.meta` files too.
     pub volumes: bool,
+    /// Compare the catalog that the last detach wrote with the storage.
+    pub compare_catalog: bool,
 }
 
 /// Write this cluster's id and epoch into a domain.
@@ -520,6 +545,8 @@ pub struct CheckPlacements {
     pub placements: Vec<ExpectedPlacement>,
     /// Hash the files whose hash is known.
     pub hashes: bool,
+    /// Report volumes that a process has open for writing.
+    pub writers: bool,
 }
 
 /// A placement as the catalog has it.

@@ -44,12 +44,14 @@ pub enum Done {
     Resized(PlacementReport),
     /// A volume holds what the one beneath it held.
     Merged(PlacementReport),
+    /// A volume was checked and hashed.
+    Hashed(PlacementReport),
     /// The `.meta` files say what the order said, durably.
     Projected,
     /// The domain says what the order said, durably.
     DomainChanged,
-    /// A piece of a domain's catalog.
-    CatalogRead(String),
+    /// A piece of a domain's catalog, and its placements that differ from the storage.
+    CatalogRead(String, Vec<Finding>),
     /// What is not as the catalog says.
     Checked(Vec<Finding>),
 }
@@ -101,6 +103,10 @@ pub enum FindingReason {
     HashWrong,
     /// Something else lies in the folder.
     UnknownName,
+    /// A volume that the catalog does not know is in the directory. Users see it as `UNKNOWN_NAME`.
+    UnknownVolume,
+    /// A process holds QEMU's image locks on the volume.
+    InUse,
     /// The storage failed.
     Unreadable,
 }
@@ -117,7 +123,8 @@ impl FindingReason {
             Self::FormatWrong => "FORMAT_WRONG",
             Self::NotClosed => "NOT_CLOSED",
             Self::HashWrong => "HASH_WRONG",
-            Self::UnknownName => "UNKNOWN_NAME",
+            Self::UnknownName | Self::UnknownVolume => "UNKNOWN_NAME",
+            Self::InUse => "IN_USE",
             Self::Unreadable => "UNREADABLE",
         }
     }
@@ -153,6 +160,8 @@ pub struct InspectionPage {
     pub description: String,
     /// What the last detach wrote of its disks; on the first page only.
     pub catalog: String,
+    /// If requested: the placements of that catalog that differ from the storage.
+    pub catalog_findings: Vec<Finding>,
 }
 
 /// A name under `images/`.
@@ -208,6 +217,8 @@ pub struct FoundVolume {
     pub links: u64,
     /// What a guest sees, as the header of a qcow2 image says; 0 where the file does not begin with one.
     pub image_bytes: u64,
+    /// The file's modification time in seconds since 1970. For display only.
+    pub modified_s: u64,
     /// What its `.meta` says, or why that cannot be read.
     pub metadata: Result<FoundMetadata, String>,
 }

@@ -10,6 +10,7 @@ use super::RefusalCode;
 use super::ResizeVolume;
 use super::VolumeFormat;
 use super::VolumeReport;
+use super::repair::repair_if_dirty;
 use super::verdict::Unfinished;
 use super::verdict::refused;
 use super::verdict::require_size;
@@ -46,6 +47,10 @@ pub(super) async fn resize_volume<S: Storage>(
     let grown = match order.format {
         VolumeFormat::Raw => grow_raw(&file, order),
         VolumeFormat::Qcow2 => {
+            // An attempt that only reads the size is not fenced, so it must not write.
+            if !is_large_enough(&file, order)? {
+                repair_if_dirty(&file, order.parent, ports)?;
+            }
             let parent = order.parent.map(|parent| parent.to_string());
             let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
             qcow2::grow(&file, backing, wanted_bytes(order), &ports.cancel).map_err(|error| match error {

@@ -26,6 +26,7 @@ use super::resize::resize_volume;
 use super::verdict::Unfinished;
 use super::verdict::refused;
 use super::verdict::require_size;
+use super::verify::hash_volume;
 use crate::copy::CopyPorts;
 use crate::copy::Sending;
 use crate::copy::send_file;
@@ -73,6 +74,7 @@ pub async fn run_on<S: Storage>(storage: &S, order: Order, mut ports: Ports) -> 
         Order::BuildChain(order) => build_chain(storage, order, &ports).await.map(placed),
         Order::ResizeVolume(order) => resize_volume(storage, order, &ports).await.map(Done::Resized),
         Order::MergeInPlace(order) => merge_in_place(storage, order, &ports).await.map(Done::Merged),
+        Order::HashVolume(order) => hash_volume(storage, order, &ports).await.map(Done::Hashed),
         Order::ProjectPlacement(order) => match Domain::open(storage, &order.domain).await {
             Ok(domain) => project_placement(&domain, order).await.map(|()| Done::Projected).map_err(Into::into),
             Err(error) => Err(error.into()),
@@ -89,7 +91,8 @@ pub async fn run_on<S: Storage>(storage: &S, order: Order, mut ports: Ports) -> 
         Order::DetachDomain(order) => changed(detach_domain(storage, order).await),
         Order::WriteCatalog(order) => changed(write_catalog_piece(storage, order).await),
         Order::ReadCatalog(order) => {
-            read_catalog_piece(storage, order).await.map(Done::CatalogRead).map_err(Into::into)
+            let read = read_catalog_piece(storage, order).await;
+            read.map(|(catalog, findings)| Done::CatalogRead(catalog, findings)).map_err(Into::into)
         }
         Order::AttachDomain(order) => changed(attach_domain(storage, order).await),
         Order::FormatDomain(order) => format_domain(storage, order).await.map(Done::Deleted).map_err(Into::into),
@@ -284,7 +287,8 @@ async fn send_chain<D: DomainDriver>(
             VolumeFormat::Raw => LayerFormat::Raw,
             VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing: below.as_deref() },
         };
-        builder.flattened(file, format, &ports.cancel)?;
+        // The source stays, so its bitmaps and internal snapshots are not lost and need no refusal.
+        builder.beneath(file, format, &ports.cancel)?;
         below = Some(known.volume.to_string());
     }
     let chain = builder.finish(0);

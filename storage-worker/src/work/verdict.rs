@@ -62,7 +62,7 @@ fn storage_refusal(error: &StorageError) -> Option<(RefusalCode, &'static str)> 
             (RefusalCode::UnexpectedEntry, "find out who put it there and remove it by hand; sdm does not touch it")
         }
         StorageErrorKind::InUse => {
-            (RefusalCode::VolumeInUse, "stop the virtual machine or program that has the image open")
+            (RefusalCode::VolumeInUse, "stop the virtual machine or program that has the image open, then try again")
         }
         _ => return None,
     })
@@ -120,13 +120,19 @@ impl From<DomainError> for Unfinished {
             DomainError::UnexpectedEntry { .. } => {
                 (RefusalCode::UnexpectedEntry, "find out who put it there and remove it by hand; sdm does not touch it")
             }
+            DomainError::UnknownVolumes { .. } => (
+                RefusalCode::UnexpectedEntry,
+                "another program, such as oVirt, may have extended the chain; save its data with `qemu-img convert` if it \
+                 is needed, then remove those volumes and their .meta files by hand",
+            ),
             DomainError::EvidenceMismatch { .. } => {
                 (RefusalCode::EvidenceMismatch, "somebody else wrote to the domain; nothing was changed")
             }
             DomainError::Released { .. } => (RefusalCode::DomainReleased, "attach it again: `sdm domain attach`"),
-            DomainError::Taken { .. } => {
-                (RefusalCode::DomainTaken, "detach it from its pool first; nothing was changed")
-            }
+            DomainError::Taken { .. } => (
+                RefusalCode::DomainTaken,
+                "detach the domain from that pool first, in oVirt or in sdm; nothing was changed",
+            ),
             DomainError::CatalogChanged { .. } => (
                 RefusalCode::CatalogChanged,
                 "nothing was changed: repeat the attach under a new request id, then its catalog is read again",

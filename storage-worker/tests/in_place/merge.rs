@@ -91,6 +91,7 @@ fn fresh(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Order {
         source: None,
         layers: layers.iter().map(|_| LayerSource::Fresh).collect(),
         rebase: None,
+        repair: None,
     })
 }
 
@@ -116,6 +117,7 @@ fn left_out(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Order {
         source: Some(source_chain(domain, 1, layers)),
         layers: left.iter().map(|_| LayerSource::Link).collect(),
         rebase: layers.last().map(|(number, _)| volume(*number)),
+        repair: None,
     })
 }
 
@@ -370,6 +372,7 @@ async fn flattened(storage: &SimulatedStorage, domain: &DomainRoot, from: u128, 
         source: Some(source_chain(domain, from, layers)),
         layers: vec![LayerSource::Flatten { volumes: layers.iter().map(|(number, _)| volume(*number)).collect() }],
         rebase: None,
+        repair: None,
     });
     placed(run_on(storage, order, Ports::silent()).await);
     file_of(storage, domain, to, 99).await

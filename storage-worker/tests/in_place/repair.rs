@@ -169,6 +169,7 @@ fn edited_images() -> Vec<DirtyImage> {
     ]
 }
 
+#[expect(clippy::ptr_arg, reason = "other edits of this signature change the length")]
 fn map_twice(bytes: &mut Vec<u8>, header: &Header) {
     let offset = written_l2_entry(bytes, header);
     let entry = entry_at(bytes, offset);

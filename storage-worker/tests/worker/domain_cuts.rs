@@ -99,7 +99,13 @@ async fn names(storage: &SimulatedStorage) -> Vec<String> {
 }
 
 async fn require_changed(storage: &SimulatedStorage, change: &Change, at: &str) {
-    let order = InspectDomain { domain: change.to.clone(), after: String::new(), free_too: true, volumes: false };
+    let order = InspectDomain {
+        domain: change.to.clone(),
+        after: String::new(),
+        free_too: true,
+        volumes: false,
+        compare_catalog: false,
+    };
     let Done::Inspected(page) = done(execute(storage, Order::InspectDomain(order)).await) else {
         panic!("{at}: no inspection")
     };

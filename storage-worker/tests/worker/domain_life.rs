@@ -103,7 +103,13 @@ fn attach(domain: &DomainRoot, token: &str) -> Order {
 }
 
 async fn inspect(domain: &DomainRoot) -> InspectionPage {
-    let order = InspectDomain { domain: domain.clone(), after: String::new(), free_too: true, volumes: true };
+    let order = InspectDomain {
+        domain: domain.clone(),
+        after: String::new(),
+        free_too: true,
+        volumes: true,
+        compare_catalog: false,
+    };
     match done(execute(Order::InspectDomain(order)).await) {
         Done::Inspected(page) => page,
         other => panic!("not inspected: {other:?}"),
@@ -281,6 +287,8 @@ async fn what_is_not_found_where_a_domain_should_be_is_not_deleted() {
     let elsewhere = hidden.path().join("there");
     std::fs::rename(&own, &elsewhere).expect("not mounted any more");
     let delete = Order::DeletePlacement(DeletePlacement {
+        volumes: Vec::new(),
+        live_volumes: Vec::new(),
         domain: domain.clone(),
         dot_name: disk.dot_name.clone(),
         placement: Some(disk.placement),
@@ -324,7 +332,8 @@ async fn a_check_finds_what_is_not_as_the_catalog_says() {
         volumes: disk.volumes.clone(),
     };
     let check = async |expected: &ExpectedPlacement, hashes| -> Vec<FindingReason> {
-        let order = CheckPlacements { domain: domain.clone(), placements: vec![expected.clone()], hashes };
+        let order =
+            CheckPlacements { domain: domain.clone(), placements: vec![expected.clone()], hashes, writers: false };
         match done(execute(Order::CheckPlacements(order)).await) {
             Done::Checked(findings) => findings.iter().map(|Finding { reason, .. }| *reason).collect(),
             other => panic!("{other:?}"),

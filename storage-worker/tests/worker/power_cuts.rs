@@ -88,6 +88,7 @@ fn build(domain: &DomainRoot, to: u128, from: [LayerSource; 2], source: Option<u
         source: source.map(|from| source_chain(domain, from)),
         layers: from.to_vec(),
         rebase: None,
+        repair: None,
     })
 }
 
@@ -111,6 +112,7 @@ fn merge(domain: &DomainRoot, to: u128) -> Order {
         source: Some(source_chain(domain, 1)),
         layers: vec![LayerSource::Flatten { volumes: vec![VOLUME, LEAF] }],
         rebase: None,
+        repair: None,
     })
 }
 

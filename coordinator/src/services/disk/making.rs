@@ -7,10 +7,12 @@ use super::checks::description;
 use super::checks::format_of;
 use super::checks::rounded;
 use crate::core::Core;
+use crate::services::call::Call;
 use crate::services::mutation::Begun;
 use crate::services::mutation::Mutation;
 use crate::services::mutation::RequestHash;
 use crate::services::resolve;
+use crate::services::volume_check;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -113,8 +115,14 @@ pub(in crate::services) async fn begin_deletion(
     core: &Core,
     header: Option<v1::MutationHeader>,
     hash: RequestHash,
-    which: impl FnOnce(&State) -> Result<sdm_proto::ids::DiskId, Refusal>,
+    which: impl Fn(&State) -> Result<sdm_proto::ids::DiskId, Refusal>,
 ) -> Result<Begun, Refusal> {
     let mutation = Mutation::parse(header, hash)?;
+    let view = Call::begin(core).read().await?;
+    if let Ok(disk) = which(&view.state)
+        && !mutation.is_known(&view.state)
+    {
+        volume_check::require_no_writer(core, &view.state, &Spec::DeleteDisk { disk }, disk, None).await?;
+    }
     mutation.begin(core, |state| Ok(Spec::DeleteDisk { disk: which(state)? })).await
 }

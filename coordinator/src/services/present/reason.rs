@@ -9,6 +9,7 @@ use sdm_state::State;
 use sdm_state::jobs::Job;
 use sdm_state::locks::LockSet;
 use sdm_state::txns::Phase;
+use sdm_state::txns::Preparation;
 use sdm_state::txns::Spec;
 use sdm_state::txns::Txn;
 use sdm_state::work::Attempt;
@@ -82,6 +83,11 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
             };
             format!("waits {left} s more for {other} worker {worker}")
         }
+        _ if txn.preparation == Some(Preparation::RepairRefcounts) => {
+            format!("rebuilding refcounts at worker {worker}")
+        }
+        _ if txn.preparation == Some(Preparation::VerifyHash) => format!("verifying a hash at worker {worker}"),
+        Spec::AcceptVolume { .. } => format!("hashing the volume at worker {worker}"),
         Spec::CreateDomain { .. } => format!("making the domain at worker {worker}"),
         Spec::CreateDisk { .. } => format!("making the disk at worker {worker}"),
         Spec::ImportDisk { .. } => format!("receiving the file at worker {worker}{durable}"),

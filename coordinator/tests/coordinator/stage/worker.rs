@@ -209,6 +209,7 @@ pub fn success(assignment: &Assignment) -> Outcome {
         Order::CreateDisk(order) => order.volumes.clone(),
         Order::Copy(order) => order.volumes.clone(),
         Order::Receive(order) => order.volume.iter().cloned().collect(),
+        Order::HashVolume(order) => order.volume.iter().cloned().collect(),
         Order::Send(order) => order.volume.iter().cloned().collect(),
         Order::SendChain(order) => order.send.iter().filter_map(|send| send.volume.clone()).collect(),
         Order::MergeInPlace(order) => order.volumes.last().cloned().into_iter().collect(),

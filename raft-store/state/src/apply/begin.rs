@@ -2,6 +2,7 @@
 //! are released and whoever waited for them goes on.
 
 use crate::apply::Turn;
+use crate::apply::preparation::first_preparation;
 use crate::command::Begin;
 use crate::domain_change::DomainChange;
 use crate::jobs::Job;
@@ -119,6 +120,7 @@ impl State {
             ending: None,
             measures: false,
             handover: None,
+            preparation: None,
         }
     }
 
@@ -264,7 +266,10 @@ impl State {
             | Spec::SetVolumeLegality { .. }
             | Spec::RepairProjection { .. } => self.commit_words(turn, txn),
             Spec::FlattenDisk { disk } if self.flattens_nothing(&txn) => self.commit_unchanged(turn, txn, disk),
-            _ => self.start_stage(turn, txn),
+            _ => {
+                txn.preparation = first_preparation(self, &txn);
+                self.start_stage(turn, txn);
+            }
         }
     }
 

@@ -38,6 +38,7 @@ impl State {
             Built { domain: blueprint.target, placement, token: attempt.token, marker, volumes: volumes.to_vec() };
         txn.built.push(built);
         txn.stage += 1;
+        txn.preparation = None;
         self.note(&mut txn, format!("attempt {} ({}) built {placement}{NEXT_STAGE}", attempt.number, attempt.token));
         if let Some(job) = txn.job.take() {
             self.remove_job(job);
@@ -70,6 +71,7 @@ impl State {
                 held: None,
                 doomed: None,
                 emptied: false,
+                volumes: Vec::new(),
             });
         }
     }
@@ -150,6 +152,7 @@ impl State {
         }
         let volumes: Vec<VolumeId> = blueprint.layers.iter().map(|layer| layer.volume.id).collect();
         let before = known.as_ref().map(|disk| disk.volumes.clone()).unwrap_or_default();
+        let old_files = self.garbage_volumes(known.as_ref());
         let (domain, disk) = (blueprint.target, blueprint.disk);
         self.put_placement(Placement { id: placement, domain, disk, token, txn: txn.id, cluster: None });
         let row = match known {
@@ -175,7 +178,10 @@ impl State {
         }
         if let Some(old) = old {
             let id = self.discard(turn, &old, txn.id, Kind::Superseded, superseded_by(&txn.spec), 0);
-            self.set_garbage_bytes(id, freed);
+            // `discard` saw the disk's new chain, but the garbage holds the old one.
+            if let Some(row) = id.and_then(|id| self.garbage.get(&id)).cloned() {
+                self.put_garbage(Garbage { bytes: freed, volumes: old_files, ..row });
+            }
         }
         let dropped: Vec<VolumeId> = before.into_iter().filter(|id| !volumes.contains(id)).collect();
         for placement in self.only_sharers(domain, disk, &dropped) {
@@ -200,20 +206,13 @@ impl State {
     }
 
     /// Volumes that left a disk's chain: those that nobody else uses are gone, the others are no snapshots of it any more.
-    fn drop_volumes(&mut self, disk: DiskId, dropped: &[VolumeId]) {
+    pub(super) fn drop_volumes(&mut self, disk: DiskId, dropped: &[VolumeId]) {
         self.forget_unused(dropped);
         for id in dropped {
             let row = self.volumes.get(id).filter(|row| row.disk == disk && row.snapshot.is_some());
             if let Some(row) = row.cloned() {
                 self.put_volume(Volume { snapshot: None, ..row });
             }
-        }
-    }
-
-    fn set_garbage_bytes(&mut self, id: Option<Token>, bytes: u64) {
-        if let Some(mut row) = id.and_then(|id| self.garbage.get(&id)).filter(|row| row.bytes != bytes).cloned() {
-            row.bytes = bytes;
-            self.put_garbage(row);
         }
     }
 

@@ -115,6 +115,7 @@ impl State {
             held: None,
             doomed: None,
             emptied: false,
+            volumes: Vec::new(),
         });
         self.forget_sights(domain.id);
     }

@@ -14,6 +14,7 @@ use crate::apply::Turn;
 use crate::domain_change::DomainChange;
 use crate::state::State;
 use crate::txns::Fencing;
+use crate::txns::Preparation;
 use crate::txns::Spec;
 use crate::txns::Txn;
 use crate::work::Owner;
@@ -50,7 +51,10 @@ impl State {
         self.txn_of(owner)
             .and_then(|id| self.txns.get(&id))
             // To read a size changes nothing, whoever is lost or hangs at it.
-            .is_some_and(|txn| txn.spec.is_in_place() && !txn.reads_catalog() && !txn.measures)
+            .is_some_and(|txn| match txn.preparation {
+                Some(preparation) => preparation == Preparation::RepairRefcounts,
+                None => txn.spec.is_in_place() && !txn.reads_catalog() && !txn.measures,
+            })
     }
 
     /// Whether an attempt is out that changes in place what lies there.

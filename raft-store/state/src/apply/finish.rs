@@ -2,12 +2,14 @@
 //! release the locks in the same entry.
 
 use crate::apply::Turn;
+use crate::apply::acceptance::check_not_shrunk;
 use crate::catalog::Disk;
 use crate::catalog::Domain;
 use crate::catalog::DomainState;
 use crate::catalog::Format;
 use crate::catalog::Placement;
 use crate::catalog::Volume;
+use crate::feature_level::GUEST_DATA_LEVEL;
 use crate::garbage::Garbage;
 use crate::garbage::Kind;
 use crate::garbage::Place;
@@ -16,6 +18,7 @@ use crate::shape::Shape;
 use crate::state::State;
 use crate::txns::Outcome;
 use crate::txns::Phase;
+use crate::txns::Preparation;
 use crate::txns::Spec;
 use crate::txns::Txn;
 use crate::work::Attempt;
@@ -25,6 +28,7 @@ use crate::work::Work;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -48,6 +52,7 @@ impl State {
         txn.job = None;
         txn.fencing = None;
         txn.ending = None;
+        txn.preparation = None;
         self.put_txn(txn);
     }
 
@@ -151,8 +156,15 @@ impl State {
             self.follow_partly_grown(turn, &txn, volumes);
             return self.abort(turn, id, refusal, false);
         }
+        // A repair changes nothing that a guest sees, so an abort that waited for the worker's report still applies.
+        if let (Some(Preparation::RepairRefcounts), Some(ending)) = (txn.preparation, txn.ending.clone()) {
+            return self.abort(turn, id, ending, true);
+        }
         if let Err(refusal) = self.check_commit(&txn, volumes) {
             return self.abort(turn, id, refusal, true);
+        }
+        if txn.preparation == Some(Preparation::VerifyHash) {
+            return self.finish_verification(turn, txn);
         }
         if txn.is_merge_in_place() && txn.stage == 0 {
             return self.merged_in_place(turn, txn, attempt, volumes);
@@ -170,6 +182,7 @@ impl State {
                 let wanted = Some(size).filter(|_| txn.measures);
                 self.commit_resize(turn, disk, wanted, volumes)
             }
+            Spec::AcceptVolume { disk, .. } => self.commit_acceptance(turn, &mut txn, disk, volumes),
             _ if self.blueprint(&txn).is_some() => self.commit_built(turn, &mut txn, attempt, volumes),
             Spec::ImportDisk { name, domain, format, .. } => {
                 self.commit_new_disk(&txn, attempt, name, domain, format, volumes)
@@ -202,7 +215,7 @@ impl State {
         }
         // What was written into a published file or a domain's own ones stands there: only the catalog can follow.
         let stands = matches!(txn.spec, Spec::Domain(_)) || matches!(self.shape(txn), Shape::InPlace { .. });
-        if !stands {
+        if !stands || txn.preparation.is_some() {
             self.check_vouched(txn)?;
         }
         // The catalog can only have changed under our locks through a defect; what would be wrong
@@ -220,6 +233,9 @@ impl State {
         self.check_sizes(&txn.spec, volumes)?;
         if let Some(blueprint) = self.blueprint(txn).filter(|_| self.meta.feature_level >= 2) {
             return self.check_layers(&blueprint, volumes);
+        }
+        if let Spec::AcceptVolume { .. } = txn.spec {
+            return check_not_shrunk(self, volumes);
         }
         if let Spec::ResizeDisk { size, .. } = txn.spec {
             return self.check_grown(size, volumes);
@@ -411,6 +427,12 @@ impl State {
         self.end(turn, txn, Phase::Committed(outcome));
     }
 
+    /// The value of [`Garbage::volumes`] for the placement of this disk.
+    pub(super) fn garbage_volumes(&self, disk: Option<&Disk>) -> Vec<VolumeId> {
+        let disk = disk.filter(|_| self.meta.feature_level >= GUEST_DATA_LEVEL);
+        disk.map(|disk| disk.volumes.clone()).unwrap_or_default()
+    }
+
     /// Takes a placement out of the catalog and makes garbage of it.
     pub(super) fn discard(
         &mut self,
@@ -445,6 +467,7 @@ impl State {
             held: None,
             doomed: None,
             emptied: false,
+            volumes: self.garbage_volumes(self.disks.get(&placement.disk)),
         });
         Some(id)
     }

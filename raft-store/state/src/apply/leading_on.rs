@@ -1,6 +1,8 @@
-//! What a worker refuses, it refuses without the catalog's names. Here a refusal gets the next command that leads on.
+//! Adds a hint to a worker's refusal. Workers do not know catalog names, so the suggested command is built here.
 
+use crate::domain_catalog::import_hint;
 use crate::domain_change::DomainChange;
+use crate::feature_level::GUEST_DATA_LEVEL;
 use crate::state::State;
 use crate::txns::Spec;
 use crate::txns::Txn;
@@ -32,11 +34,39 @@ fn disk_of(txn: &Txn) -> Option<DiskId> {
         | Spec::FlattenDisk { disk }
         | Spec::CopyDisk { disk, .. }
         | Spec::CloneLinked { disk, .. }
+        | Spec::AcceptVolume { disk, .. }
         | Spec::CreateSnapshot { disk, .. }
         | Spec::DeleteSnapshot { disk, .. }
         | Spec::RevertSnapshot { disk, .. } => Some(*disk),
         _ => None,
     }
+}
+
+/// Adds the next step for a volume whose file was changed, or has to be changed, outside sdm.
+fn with_volume_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {
+    let disk = disk_of(txn).filter(|_| state.meta.feature_level >= GUEST_DATA_LEVEL);
+    let Some((disk, domain)) = disk.and_then(|id| state.known_disk(id).ok()) else { return refusal };
+    let (disk, domain) = (&disk.name, &domain.name);
+    let accept = "sdm volume accept VOLUME --reason TEXT";
+    let find = format!("`sdm domain check {domain} --hash` names the volume");
+    let hint = match refusal.reason.as_str() {
+        "HASH_MISMATCH" => format!(
+            "{find}; if its file was changed on purpose: {accept}; otherwise check the storage and restore the file \
+             from a backup"
+        ),
+        "QCOW2_UNSUPPORTED" => format!(
+            "{}; `sdm disk show {disk}` lists the volumes and their files; after you change a file, record the change: \
+             {accept}",
+            refusal.hint
+        ),
+        // The worker's hints for these codes are written for a file that is being imported.
+        "QCOW2_CORRUPT" | "QCOW2_INVALID" | "QCOW2_TRUNCATED" | "QCOW2_BACKING_FILE" => format!(
+            "{find}; restore its file from a backup, or save a copy and repair the file with `qemu-img check -r all`; \
+             then record the change: {accept}"
+        ),
+        _ => return refusal,
+    };
+    refusal.hint(hint)
 }
 
 impl State {
@@ -49,7 +79,7 @@ impl State {
                 None => refusal,
             },
             PATH_IN_USE => self.name_forgotten(txn, refusal),
-            _ => refusal,
+            _ => with_volume_hint(self, txn, refusal),
         }
     }
 
@@ -72,9 +102,10 @@ impl State {
             return refusal;
         };
         let seconds = self.meta.clock_ms.saturating_sub(row.at_ms) / 1000;
+        let import = import_hint(self);
         let hint = format!(
             "that one ({}) was forgotten {seconds} s ago ({}), and nothing of it is taken for this cluster's again: save \
-             what is still needed (sdm disk import FILE --name NAME --domain ANOTHER --format FORMAT), remove its folder {} \
+             what is still needed ({import}), remove its folder {} \
              by hand, then repeat; or choose another path",
             row.name, row.reason, row.domain
         );

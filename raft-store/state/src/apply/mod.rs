@@ -1,6 +1,8 @@
 //! `apply`: one entry, one command, every decision. Time passes first (waits that end, work that
 //! falls due), then the command is done, then whatever it freed is given on.
 
+mod acceptance;
+mod adoption;
 mod attachments;
 mod begin;
 mod chains;
@@ -19,6 +21,7 @@ mod lock_orders;
 mod merging;
 mod orphans;
 mod passing;
+mod preparation;
 mod projecting;
 mod reports;
 mod resize;
@@ -30,6 +33,8 @@ mod trash;
 mod under;
 mod workers;
 
+pub(crate) use preparation::hashed_volume;
+pub(crate) use preparation::repaired_volume;
 pub use restore::RestoreAs;
 
 use crate::command::Command;

@@ -141,6 +141,7 @@ impl State {
                 held: None,
                 doomed: None,
                 emptied: false,
+                volumes: Vec::new(),
             });
         }
         self.note(txn, format!("{adopted}{ADOPTED}, {left} are left alone"));

@@ -303,6 +303,9 @@ impl State {
         if refusal.reason == NOT_REBASED {
             return self.end_whatever_is_written(turn, txn, refusal.clone());
         }
+        if self.start_repair(turn, txn, refusal) {
+            return;
+        }
         let domain_path = self.txns.get(&txn).is_some_and(|txn| matches!(txn.spec, Spec::CreateDomain { .. }));
         // A domain's path is looked at before anything is made there, so such a refusal leaves no
         // names, unless space ran out later.

@@ -211,6 +211,7 @@ impl State {
             Reconcile::MarkDisks { missing, found } => self.mark_disks(missing, found),
             Reconcile::MarkVolumes { volumes } => self.mark_volumes(volumes),
             Reconcile::GrownVolumes { volumes } => self.take_sizes(volumes),
+            Reconcile::AdoptDisk(adoption) => self.adopt_disk(turn, adoption),
             Reconcile::Release { without } => self.release_suspension(turn, without),
         }
     }

@@ -5,6 +5,7 @@ use crate::catalog::Disk;
 use crate::catalog::Format;
 use crate::catalog::Placement;
 use crate::catalog::Volume;
+use crate::domain_catalog::import_hint;
 use crate::domain_change::DomainContents;
 use crate::garbage_order::RETENTION_MAX_MS;
 use crate::locks::BLOCKERS_SHOWN;
@@ -88,14 +89,14 @@ impl State {
     pub(crate) fn check_contents(&self, domain: DomainId, contents: &DomainContents) -> Result<(), Refusal> {
         self.find_wrong(domain, contents).map_err(|why| {
             let message = format!("what domain {domain} says about its disks cannot be right: {why}");
-            Refusal::new(Class::Precondition, "BAD_DOMAIN_CATALOG", message).hint(
-                "the domain is left as it is; the files of its disks can be imported: sdm disk import FILE --name NAME \
-                 --domain ANOTHER --format FORMAT",
-            )
+            Refusal::new(Class::Precondition, "BAD_DOMAIN_CATALOG", message).hint(format!(
+                "the domain is left as it is; the files of its disks can be imported: {}",
+                import_hint(self)
+            ))
         })
     }
 
-    fn find_wrong(&self, domain: DomainId, contents: &DomainContents) -> Result<(), String> {
+    pub(crate) fn find_wrong(&self, domain: DomainId, contents: &DomainContents) -> Result<(), String> {
         if contents.retention_ms.is_some_and(|ms| ms > RETENTION_MAX_MS) {
             return Err(format!("its retention is longer than {} days", RETENTION_MAX_MS / 86_400_000));
         }

@@ -7,6 +7,7 @@ use super::disk_word;
 use super::plan;
 use super::snapshots::check_description;
 use super::snapshots::own_locks;
+use crate::attachments::Access;
 use crate::blueprint::SECTOR_BYTES;
 use crate::catalog::Disk;
 use crate::garbage::Garbage;
@@ -18,6 +19,17 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+
+pub(super) fn plan_accept(state: &State, disk: DiskId, volume: VolumeId) -> Result<Plan, Refusal> {
+    let (disk, domain) = state.known_disk(disk)?;
+    state.place_in_chain(disk, volume)?;
+    // A guest that writes the leaf would outdate the new hash at once.
+    if disk.volumes.last() == Some(&volume) {
+        state.refuse_attached(disk, Access::Read)?;
+    }
+    let summary = format!("accept the current contents of volume {volume} of disk {} in {}", disk.name, domain.name);
+    Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk), format!("volume/{volume}")]))
+}
 
 impl State {
     pub(super) fn plan_rename(&self, disk: DiskId, name: &Name) -> Result<Plan, Refusal> {
@@ -97,7 +109,7 @@ impl State {
     }
 
     /// Refuses a new disk of this name, and one too many.
-    pub(super) fn check_new_disk(&self, name: &Name) -> Result<(), Refusal> {
+    pub(crate) fn check_new_disk(&self, name: &Name) -> Result<(), Refusal> {
         self.refuse_taken_name(name)?;
         if self.disks.len() as u64 >= self.meta.settings.disks_max {
             let message = format!("there are {} disks, more are not allowed", self.disks.len());

@@ -146,6 +146,7 @@ impl State {
             Spec::DeleteSnapshot { disk, volume, in_place } => self.plan_delete_snapshot(*disk, *volume, *in_place),
             Spec::RevertSnapshot { disk, volume, discard_newer } => self.plan_revert(*disk, *volume, *discard_newer),
             Spec::SetVolumeLegality { disk, volume, legal } => self.plan_legality(*disk, *volume, *legal),
+            Spec::AcceptVolume { disk, volume } => disks::plan_accept(self, *disk, *volume),
             Spec::RepairProjection { disk } => self.plan_repair(*disk),
         }
     }

@@ -54,7 +54,7 @@ use world::name;
 use world::request;
 
 /// Recordings that stand for good: level, BLAKE3 of the log's text, hash of the state it replays to.
-const SETTLED: [(u32, &str, &str); 6] = [
+const SETTLED: [(u32, &str, &str); 7] = [
     (
         1,
         "dbf8f89906df40ecf95d4d41349fbe6da5a2300e3d74dc1208a13fe5383f2012",
@@ -84,6 +84,11 @@ const SETTLED: [(u32, &str, &str); 6] = [
         6,
         "73ba358557f84ea71978ca6f3a328ca68d5c1deef9d9467264f78df8dbaaba71",
         "a7c74add0a70398e9db9d72cdb5165cd0743c835764304411ccdb1f3f5f01c30",
+    ),
+    (
+        7,
+        "2fc8535c2f11a710d658277c400dfae5382dc1bf221708575d401a71318a7001",
+        "b042017d8d1febb51631984b91083fb0644de95320293cad9081468e2e555d46",
     ),
 ];
 
@@ -134,8 +139,8 @@ fn story() -> World {
         Report::Refused(Refusal::new(Class::Invalid, "QCOW2_CORRUPT", "no").hint("x").blocker("a", "b", "c")),
     );
     world.begin(Spec::MoveDisk { disk, to: d2 });
-    world.begin_as(request(90), Spec::DeleteDisk { disk }, 60_000);
-    world.apply(Command::Abort { txn: request(90), reason: "enough".into() });
+    world.begin_as(request(250), Spec::DeleteDisk { disk }, 60_000);
+    world.apply(Command::Abort { txn: request(250), reason: "enough".into() });
     let token = world.assignments("w2")[0].token;
     world.report(s2, token, Report::Failed { reason: "IO".into(), message: "eio".into(), hint: String::new() });
     world.pass(3_000);
@@ -213,7 +218,7 @@ fn locks_and_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
     let spec = Spec::ExportDisk { disk };
     let (request_hash, under) = (*world::blake3_of(&spec), Some(Under { session, token }));
     world.apply(Command::Begin(Begin {
-        id: request(91),
+        id: request(251),
         request_hash,
         not_after_ms: world.now_ms + 600_000,
         looked_up_ms: world.now_ms,
@@ -226,7 +231,7 @@ fn locks_and_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
     }));
     let attempt = world.assignments("w1")[0].token;
     world.report(worker, attempt, Report::Stopped);
-    world.apply(Command::RetryTxn { txn: request(91), by: "op".into() });
+    world.apply(Command::RetryTxn { txn: request(251), by: "op".into() });
     world.work("w1", worker);
     world.apply(Command::ReleaseLockOf { session, lock });
     let (lock, _) = take(world, 2, Resource::User("vm".into()));
@@ -274,6 +279,7 @@ fn chains(world: &mut World, worker: SessionRef, domain: DomainId) {
     done_by_w1(world, worker, Spec::SetVolumeLegality { disk, volume: third, legal: false });
     done_by_w1(world, worker, Spec::SetVolumeLegality { disk, volume: third, legal: true });
     done_by_w1(world, worker, Spec::RepairProjection { disk });
+    done_by_w1(world, worker, Spec::AcceptVolume { disk, volume: third });
     done_by_w1(world, worker, Spec::ExportChain { disk, snapshot: Some(third), collapse: true });
     let copy = |copy, template| Spec::CopyDisk {
         disk,
@@ -456,13 +462,18 @@ fn unfinished(world: &mut World, worker: SessionRef, domain: DomainId) {
     let first = world.add_disk("w1", worker, "first", domain);
     let second = world.add_disk("w1", worker, "second", domain);
     let third = world.add_disk("w1", worker, "third", domain);
+    let crashed = world.add_disk("w1", worker, "crashed", domain);
+    let freeze = world.begin(Spec::CreateSnapshot { disk: crashed, name: name("repaired"), description: words() });
+    let token = world.assignments("w1").into_iter().find(|at| at.txn == freeze).expect("a step").token;
+    world.report(worker, token, Report::Refused(Refusal::new(Class::Invalid, "QCOW2_DIRTY", "not closed")));
+    world.work("w1", worker);
     let snapshot = None;
     world.begin(Spec::CloneLinked { disk: first, snapshot, name: name("half"), description: words() });
     world.work("w1", worker);
     arriving(world, worker);
     world.begin(Spec::RenameDisk { disk: second, name: name("renamed") });
     let bad = world.state.disks.get(&second).expect("the disk").volumes[0];
-    world.begin_as(request(99), Spec::SetVolumeLegality { disk: second, volume: bad, legal: false }, 0);
+    world.begin_as(request(252), Spec::SetVolumeLegality { disk: second, volume: bad, legal: false }, 0);
     let resize = world.begin(Spec::ResizeDisk { disk: third, size: 4 << 20 });
     world.apply(Command::ExpireSessions { sessions: vec![worker] });
     world.apply(Command::Abort { txn: resize, reason: "enough".into() });

@@ -1,6 +1,7 @@
 //! The tests of the pure state, one program: stories by topic, golden scripts and recordings, and random histories
 //! against models. Each module says what it is about; `cargo test -p sdm-state --test state garbage` runs one.
 
+mod adoption;
 mod attachments;
 mod chains;
 mod contents_model;
@@ -14,6 +15,7 @@ mod fencing;
 mod fill;
 mod garbage;
 mod golden;
+mod guest_data;
 mod hashes;
 mod late_writers;
 mod levels;

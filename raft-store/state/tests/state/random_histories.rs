@@ -232,6 +232,7 @@ impl History {
             11 => Spec::RevertSnapshot { disk: id, volume, discard_newer: flag },
             16 => Spec::FlattenDisk { disk: id },
             12 => Spec::SetVolumeLegality { disk: id, volume, legal: flag || which.is_multiple_of(2) },
+            _ if flag => Spec::AcceptVolume { disk: id, volume },
             _ => Spec::RepairProjection { disk: id },
         }
     }
@@ -480,6 +481,7 @@ fn the_histories_get_through_every_operation() {
         "snapshot-delete",
         "snapshot-revert",
         "volume-legality",
+        "volume-accept",
         "projection-repair",
         "disk-attach",
         "disk-detach",

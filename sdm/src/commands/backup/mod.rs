@@ -4,6 +4,7 @@
 mod create;
 mod file;
 mod reconcile;
+mod recovery_view;
 
 use crate::context::Context;
 use crate::output::ExitCode;

@@ -1,6 +1,7 @@
 //! `sdm backup reconcile`: shows what the storage of a restored cluster holds against its catalog,
-//! takes the domains over, and ends the suspension when the operator says so.
+//! takes the domains over, adopts disks that are newer than the backup, and ends the suspension when the operator says so.
 
+use super::recovery_view::RecoveryView;
 use crate::client::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -34,6 +35,9 @@ pub struct ReconcileCluster {
     /// Take domains from this cluster too: it is gone for good
     #[arg(long, value_name = "CLUSTER_ID", conflicts_with = "release", value_delimiter = ',')]
     take_from: Vec<String>,
+    /// Adopt this placement for a disk that has several; the others are kept as held garbage
+    #[arg(long, value_name = "PLACEMENT", conflicts_with = "release", value_delimiter = ',')]
+    adopt: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -101,6 +105,7 @@ struct Reconciled {
     backup_cluster_id: String,
     illegal_disks: u64,
     domains: Vec<DomainView>,
+    disks: Vec<RecoveryView>,
     revision: u64,
 }
 
@@ -134,13 +139,6 @@ impl Report for Reconciled {
             if domain.items_left_out > 0 {
                 text.push_str(&format!("{}: and {} more\n", domain.name, domain.items_left_out));
             }
-            if domain.unknown > 0 {
-                text.push_str(&format!(
-                    "{0}: what is unknown stays as it is, beneath {1}/{2}/images; a volume's file there becomes a disk of its own with \
-                     sdm disk import FILE --name NAME --domain {0} --format FORMAT\n",
-                    domain.name, domain.path, domain.id
-                ));
-            }
             if !domain.reason.is_empty() {
                 text.push_str(&format!(
                     "{}: {}   [{}]\nhint: {}\n",
@@ -148,6 +146,7 @@ impl Report for Reconciled {
                 ));
             }
         }
+        text.extend(self.disks.iter().map(RecoveryView::text));
         let suspended = if self.suspended { "suspended" } else { "released" };
         text.push_str(&format!(
             "restored from cluster {}, epoch {}, {suspended}, {} illegal\n",
@@ -202,7 +201,11 @@ impl ReconcileCluster {
         }
         let take_from = self.take_from.iter().map(|text| parse_cluster_id("--take-from", text));
         let take_from = take_from.map(|id| id.map(|id| id.to_string())).collect::<Result<Vec<String>, Failure>>()?;
-        let request = v1::ReconcileRequest { dry_run: self.dry_run, take_from_cluster_ids: take_from };
+        let request = v1::ReconcileRequest {
+            dry_run: self.dry_run,
+            take_from_cluster_ids: take_from,
+            adopt_placement_ids: self.adopt.clone(),
+        };
         let ask = async |link| {
             let mut client = BackupServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
             client.reconcile(request.clone()).await
@@ -212,10 +215,12 @@ impl ReconcileCluster {
         }
         let mut stream = context.cluster.call(ask).await?;
         let mut domains: Vec<DomainView> = Vec::new();
+        let mut disks: Vec<RecoveryView> = Vec::new();
         let summary = loop {
             match stream.message().await.map_err(|status| Failure::from(from_status(&status)))? {
                 Some(v1::ReconcileResponse { message: Some(Message::Domain(domain)) }) => domains.push(domain.into()),
                 Some(v1::ReconcileResponse { message: Some(Message::Summary(summary)) }) => break summary,
+                Some(v1::ReconcileResponse { message: Some(Message::Disk(disk)) }) => disks.push(disk.into()),
                 Some(v1::ReconcileResponse { message: None }) => {}
                 None => {
                     let message = "the member ended the reconciliation early";
@@ -226,6 +231,7 @@ impl ReconcileCluster {
             }
         };
         domains.sort_by(|a, b| a.name.cmp(&b.name));
+        disks.sort_by(|a, b| a.name.cmp(&b.name));
         let trouble = trouble(&domains, self.dry_run);
         // A dry run that read something tells that, and that it is not all; else what could not be done is
         // the answer.
@@ -245,6 +251,7 @@ impl ReconcileCluster {
             backup_cluster_id: summary.backup_cluster_id,
             illegal_disks: summary.illegal_disks,
             domains,
+            disks,
             revision: summary.revision,
         });
         printed.map(|_| exit)

@@ -23,6 +23,8 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
+use sdm_state::domain_catalog::IMPORT_CHAIN_HINT;
+use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -57,6 +59,14 @@ pub struct ImportDisk {
     force_share: bool,
     #[command(flatten)]
     mutation: Mutation,
+}
+
+/// Whether the file is a volume in a storage domain whose `.meta` file says that another volume is on top of it.
+fn is_lower_layer(file: &Path) -> bool {
+    let metadata = file.with_extension("meta");
+    let is_small_file = std::fs::metadata(&metadata).is_ok_and(|found| found.is_file() && found.len() <= 4096);
+    is_small_file
+        && std::fs::read_to_string(metadata).is_ok_and(|text| text.lines().any(|line| line == "VOLTYPE=INTERNAL"))
 }
 
 impl ImportDisk {
@@ -132,6 +142,10 @@ impl ImportDisk {
 
     /// Warns where the file looks like something else than what it was called.
     fn doubt(&self, context: &Context, source: &SourceFile) {
+        if is_lower_layer(&self.file) {
+            let what = format!("{} is a lower layer of a disk and lacks all later writes", self.file.display());
+            context.printer.warn(&what, &format!("to import the whole disk: {IMPORT_CHAIN_HINT}"));
+        }
         let Some(seen) = source.looks_like().filter(|_| self.format == DiskFormat::Raw) else { return };
         let what =
             format!("{} begins like a {seen} file, and --format raw keeps it as a guest's bytes", self.file.display());

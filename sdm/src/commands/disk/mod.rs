@@ -19,4 +19,5 @@ pub use import::ImportDisk;
 pub use result::DiskResult;
 pub use result::Verb;
 pub use shown::disk_of;
+pub use shown::disks_in;
 pub use verbs::DiskCommand;

@@ -7,6 +7,7 @@ use crate::output::Failure;
 use crate::values::parse_reference;
 use crate::views::DiskTree;
 use crate::views::DiskView;
+use crate::views::List;
 use clap::Args;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
 use sdm_proto::refusal::Class;
@@ -24,16 +25,24 @@ pub struct ListDisks {
 impl ListDisks {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let domain = self.domain.map(|domain| parse_reference("--domain", &domain)).transpose()?.unwrap_or_default();
-        let list = all_pages::<_, DiskView, _>(async |page| {
-            let request = v1::ListDisksRequest { page: Some(page), domain: domain.clone(), templates_only: false };
-            let answer = context.cluster.call(async |link| {
-                let mut client = DiskServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                client.list_disks(request.clone()).await
-            });
-            answer.await.map(|answer| (answer.items, answer.page))
-        });
-        context.printer.print(&list.await?.sorted_by(|disk| &disk.name))
+        context.printer.print(&disks_in(context, &domain).await?)
     }
+}
+
+/// The disks of a domain, or of all domains if `domain` is empty, sorted by name.
+///
+/// # Errors
+/// No member answers, or there is no such domain.
+pub async fn disks_in(context: &Context, domain: &str) -> Result<List<DiskView>, Failure> {
+    let list = all_pages::<_, DiskView, _>(async |page| {
+        let request = v1::ListDisksRequest { page: Some(page), domain: domain.to_owned(), templates_only: false };
+        let answer = context.cluster.call(async |link| {
+            let mut client = DiskServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
+            client.list_disks(request.clone()).await
+        });
+        answer.await.map(|answer| (answer.items, answer.page))
+    });
+    Ok(list.await?.sorted_by(|disk| &disk.name))
 }
 
 pub(super) async fn show(context: &Context, disk: &str) -> Result<ExitCode, Failure> {

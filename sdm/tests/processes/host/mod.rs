@@ -6,6 +6,7 @@
 
 mod mount;
 mod process;
+mod qemu;
 mod scratch;
 mod tools;
 mod wait;
@@ -16,6 +17,8 @@ pub use process::Stopped;
 pub use process::children_of;
 pub use process::send;
 pub use process::spawn;
+pub use qemu::open_in_qemu;
+pub use qemu::qemu_name;
 pub use scratch::Scratch;
 pub use tools::Need;
 pub use tools::ready;

@@ -418,6 +418,7 @@ impl Domain {
             made_by_token: made_by.to_string(),
             deletion_dot_name: token.dot_name(self.cluster.id),
             whole_domain: false,
+            ..Default::default()
         };
         assignment(token, wire::assignment::Order::Delete(order))
     }

@@ -97,6 +97,11 @@ impl Book {
                 self.known(to, *disk);
                 self.disk_works(to, *disk);
             }
+            Spec::AcceptVolume { disk, .. } => {
+                self.known(to, *disk);
+                self.disk_works(to, *disk);
+                to.perhaps(self.has_writer(*disk), "ATTACHED");
+            }
             Spec::ResizeDisk { disk, size } => {
                 let row = self.changed(to, *disk, true);
                 to.when(row.is_some_and(|row| *size <= row.size), "NOT_LARGER");

@@ -241,6 +241,7 @@ impl History {
                 let legal = self.book.illegal.contains(&volume) || self.dice.chance(60);
                 Spec::SetVolumeLegality { disk, volume, legal }
             }
+            _ if self.dice.chance(50) => Spec::AcceptVolume { disk, volume },
             _ => Spec::RepairProjection { disk },
         }
     }

@@ -278,6 +278,9 @@ pub fn done(order: &Order) -> Option<Report> {
         Order::Merge { volumes, .. } => {
             volumes.last().map(|row| VolumeResult { blake3: None, ..result(row) }).into_iter().collect()
         }
+        Order::Hash { volume, .. } => {
+            vec![VolumeResult { blake3: volume.blake3.or(Some([9; 32])), ..result(volume) }]
+        }
         Order::CreateDomain { .. }
         | Order::Delete { .. }
         | Order::Project { .. }

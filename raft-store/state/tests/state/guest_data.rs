@@ -1,0 +1,181 @@
+//! How the state protects guest data against changes made outside sdm: refcount repair, hash checks before a merge in
+//! place, accepted volumes, and the volume lists of garbage.
+
+use crate::world;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_state::Command;
+use sdm_state::assignments::Assignment;
+use sdm_state::assignments::Order;
+use sdm_state::catalog::Volume;
+use sdm_state::command::SessionRef;
+use sdm_state::members::FEATURE_LEVEL_MAX;
+use sdm_state::txns::Phase;
+use sdm_state::txns::Spec;
+use sdm_state::work::Report;
+use sdm_state::work::VolumeResult;
+use world::World;
+use world::name;
+
+/// A worker `w1`, a domain and a disk whose only volume has a hash.
+struct Scene {
+    world: World,
+    worker: SessionRef,
+    disk: DiskId,
+}
+
+impl Scene {
+    fn at_level(level: u32) -> Self {
+        let mut world = World::founded_at(level);
+        let (worker, domain) = world.with_domain("w1", "d1");
+        let disk = world.add_disk("w1", worker, "vm", domain);
+        Self { world, worker, disk }
+    }
+
+    fn new() -> Self {
+        Self::at_level(FEATURE_LEVEL_MAX)
+    }
+
+    fn chain(&self) -> Vec<VolumeId> {
+        self.world.state.disks.get(&self.disk).unwrap().volumes.clone()
+    }
+
+    fn volume(&self, id: VolumeId) -> &Volume {
+        self.world.state.volumes.get(&id).unwrap()
+    }
+
+    fn step(&self, txn: TxnId) -> Assignment {
+        self.world.assignments("w1").into_iter().find(|assignment| assignment.txn == txn).expect("an attempt")
+    }
+
+    fn refuse(&mut self, txn: TxnId, reason: &str) {
+        let refusal = Refusal::new(Class::Precondition, reason, "refused");
+        self.world.report(self.worker, self.step(txn).token, Report::Refused(refusal));
+    }
+
+    fn succeed(&mut self, txn: TxnId) {
+        let step = self.step(txn);
+        self.world.report(self.worker, step.token, world::done(&step.order).unwrap());
+    }
+
+    fn commit(&mut self, spec: Spec) {
+        let txn = self.world.begin(spec);
+        while !self.world.phase(txn).is_final() {
+            self.succeed(txn);
+        }
+        assert!(matches!(self.world.phase(txn), Phase::Committed(_)), "{:?}", self.world.phase(txn));
+    }
+
+    fn snapshot(&self, snapshot: &str) -> Spec {
+        Spec::CreateSnapshot { disk: self.disk, name: name(snapshot), description: String::new() }
+    }
+}
+
+#[test]
+fn a_dirty_leaf_is_repaired_in_place_before_it_is_frozen() {
+    for clones in [false, true] {
+        let mut scene = Scene::new();
+        let leaf = scene.chain()[0];
+        let clone =
+            Spec::CloneLinked { disk: scene.disk, snapshot: None, name: name("clone"), description: String::new() };
+        let txn = scene.world.begin(if clones { clone } else { scene.snapshot("s1") });
+        assert!(matches!(scene.step(txn).order, Order::Build { repair: None, .. }));
+        scene.refuse(txn, "QCOW2_DIRTY");
+        assert!(matches!(scene.step(txn).order, Order::Build { repair, .. } if repair == Some(leaf)));
+        assert_eq!(scene.volume(leaf).blake3, None, "the repair changes the file");
+        scene.succeed(txn);
+        if clones {
+            assert!(matches!(scene.step(txn).order, Order::Build { repair: None, .. }));
+            scene.succeed(txn);
+        }
+        assert!(matches!(scene.world.phase(txn), Phase::Committed(_)));
+    }
+}
+
+#[test]
+fn a_repair_keeps_its_locks_until_the_worker_reports_or_is_fenced() {
+    let mut scene = Scene::new();
+    let txn = scene.world.begin(scene.snapshot("s1"));
+    scene.refuse(txn, "QCOW2_DIRTY");
+    scene.world.apply(Command::Abort { txn, reason: "no".into() });
+    assert_eq!(scene.world.phase(txn), &Phase::Running);
+    scene.succeed(txn);
+    assert_eq!(scene.world.refusal_of(txn).reason, "ABORTED");
+    assert_eq!(scene.chain().len(), 1);
+
+    let txn = scene.world.begin(scene.snapshot("s1"));
+    scene.refuse(txn, "QCOW2_DIRTY");
+    scene.world.apply(Command::ExpireSessions { sessions: vec![scene.worker] });
+    scene.world.pass(3_600_000);
+    assert_eq!(scene.world.state.txns.get(&txn).unwrap().phase_word(), "fencing");
+}
+
+#[test]
+fn a_leaf_that_stays_dirty_is_not_frozen() {
+    for (level, refusals) in [(7, 1), (FEATURE_LEVEL_MAX, 2)] {
+        let mut scene = Scene::at_level(level);
+        let txn = scene.world.begin(scene.snapshot("s1"));
+        (0..refusals).for_each(|_| scene.refuse(txn, "QCOW2_DIRTY"));
+        assert_eq!(scene.world.refusal_of(txn).reason, "QCOW2_DIRTY");
+    }
+}
+
+#[test]
+fn a_merge_in_place_keeps_the_hash_of_its_target_until_that_is_verified() {
+    let mut scene = Scene::new();
+    scene.commit(scene.snapshot("s1"));
+    let [base, leaf] = scene.chain()[..] else { panic!("two volumes") };
+    scene.commit(Spec::AcceptVolume { disk: scene.disk, volume: leaf });
+    let recorded = scene.volume(leaf).blake3;
+    let merge = Spec::DeleteSnapshot { disk: scene.disk, volume: base, in_place: true };
+
+    let txn = scene.world.begin(merge.clone());
+    assert!(
+        matches!(scene.step(txn).order, Order::Hash { volume, .. } if volume.id == leaf && volume.blake3 == recorded)
+    );
+    scene.refuse(txn, "HASH_MISMATCH");
+    assert!(scene.world.refusal_of(txn).hint.contains("sdm volume accept"));
+    assert!(recorded.is_some() && scene.volume(leaf).blake3 == recorded, "the mismatch stays on record");
+
+    let txn = scene.world.begin(merge);
+    scene.succeed(txn);
+    assert!(matches!(scene.step(txn).order, Order::Merge { .. }));
+    assert_eq!(scene.volume(leaf).blake3, None);
+}
+
+#[test]
+fn an_accepted_volume_takes_the_measured_hash_and_only_a_leaf_grows() {
+    let mut scene = Scene::new();
+    scene.commit(scene.snapshot("s1"));
+    let [base, leaf] = scene.chain()[..] else { panic!("two volumes") };
+    let mut accept = |volume: VolumeId, virtual_size: u64| {
+        let txn = scene.world.begin(Spec::AcceptVolume { disk: scene.disk, volume });
+        let step = scene.step(txn);
+        assert!(matches!(step.order, Order::Hash { volume, .. } if volume.blake3.is_none()));
+        let found = VolumeResult { volume, virtual_size, file_size: 5, allocated_bytes: 4, blake3: Some([3; 32]) };
+        scene.world.report(scene.worker, step.token, Report::Done { volumes: vec![found], bytes: 5 });
+        let row = scene.volume(volume);
+        (scene.world.phase(txn).word(), row.blake3 == Some([3; 32]), row.virtual_size)
+    };
+    assert_eq!(accept(base, 4096), ("aborted", false, 1 << 20));
+    assert_eq!(accept(base, 2 << 20), ("committed", true, 1 << 20));
+    assert_eq!(accept(leaf, 2 << 20), ("committed", true, 2 << 20));
+}
+
+#[test]
+fn a_deletion_names_the_volumes_of_its_placement_and_which_of_them_are_live() {
+    let mut scene = Scene::new();
+    scene.commit(scene.snapshot("s1"));
+    let [base, leaf] = scene.chain()[..] else { panic!("two volumes") };
+    scene.commit(Spec::RevertSnapshot { disk: scene.disk, volume: base, discard_newer: false });
+    let garbage = scene.world.state.garbage.values().map(|row| row.id).collect();
+    scene.world.apply(Command::Collect { garbage });
+    let lists = scene.world.assignments("w1").into_iter().filter_map(|assignment| match assignment.order {
+        Order::Delete { volumes, live_volumes, .. } => Some((volumes, live_volumes)),
+        _ => None,
+    });
+    assert_eq!(lists.collect::<Vec<_>>(), [(vec![base], vec![base]), (vec![base, leaf], vec![base])]);
+}

@@ -1,0 +1,111 @@
+//! A guest with lazy refcounts crashes and leaves its image dirty. Every operation still works and keeps its data.
+
+use super::Site;
+use super::path_of;
+use crate::cluster::Shape;
+use crate::cluster::text_of;
+use crate::host::run;
+use crate::host::text;
+use serde_json::Value;
+
+const FLUSHED: &str = "7 8M 2M";
+
+fn is_dirty(volume: &Value) -> bool {
+    let info = run("qemu-img", &["info", "--output=json", text_of(volume, "path")]);
+    serde_json::from_str::<Value>(&info).expect("JSON")["dirty-flag"] == true
+}
+
+fn crash(site: &Site, disk: &str) {
+    // A guest may switch lazy refcounts on for any leaf.
+    let write = format!("write -P {FLUSHED}");
+    site.guest(disk, &["reopen -o lazy-refcounts=on", &write, "flush", "sigraise 9"]);
+    assert!(is_dirty(site.volumes(disk).last().expect("a leaf")));
+}
+
+#[track_caller]
+fn assert_clean(site: &Site, disk: &str) {
+    for volume in site.volumes(disk).iter().filter(|volume| volume["format"] == "qcow2") {
+        assert!(!is_dirty(volume), "{disk}: {volume}");
+        run("qemu-img", &["check", "-q", text(&path_of(volume))]);
+    }
+    site.assert_holds(disk, FLUSHED);
+    site.assert_holds(disk, "1 0 1M");
+}
+
+#[test]
+fn domain_check_advises_no_repair_and_the_next_guest_keeps_the_data() {
+    let Some(site) = Site::start() else { return };
+    site.import("vm", "lazy_refcounts=on");
+    crash(&site, "vm");
+    for options in [&[][..], &["--hash"]] {
+        let checked = site.sdm.run(&[&["domain", "check", "fast"], options].concat());
+        assert!(checked.stdout.contains("NOT_CLOSED") && !checked.stdout.contains("qemu-img"), "{checked:?}");
+    }
+    site.guest("vm", &["write -P 9 32M 1M"]);
+    assert_clean(&site, "vm");
+    site.done("domain check fast --hash");
+}
+
+#[test]
+fn every_operation_that_freezes_or_writes_a_dirty_image_repairs_it() {
+    let Some(site) = Site::start() else { return };
+    for (disk, line, result) in [
+        ("a", "snapshot create a first", "a"),
+        ("b", "disk clone b b2 --linked", "b2"),
+        ("c", "disk resize c +64MiB", "c"),
+        ("d", "disk convert d --format raw", "d"),
+        ("e", "template make e e2", "e2"),
+    ] {
+        site.import(disk, "lazy_refcounts=on");
+        crash(&site, disk);
+        site.done(line);
+        assert_clean(&site, result);
+    }
+    site.done("disk clone e2 e3");
+    assert_clean(&site, "e3");
+    site.done("disk delete e");
+    for (disk, options) in [("f", ""), ("g", " --in-place")] {
+        site.import(disk, "lazy_refcounts=on");
+        site.done(&format!("snapshot create {disk} first"));
+        crash(&site, disk);
+        site.done("gc run");
+        site.done(&format!("snapshot delete {disk} first{options}"));
+        assert_clean(&site, disk);
+    }
+    site.done("domain check fast --hash");
+}
+
+#[test]
+fn a_repair_does_not_leave_the_hash_that_a_move_recorded() {
+    let shape = Shape::smallest().hosts(&[("host-1", &["fast"]), ("host-2", &["bulk"])]);
+    let Some(site) = Site::of_shape(&shape) else { return };
+    site.import("vm", "lazy_refcounts=on");
+    crash(&site, "vm");
+    site.done("disk move vm --to bulk");
+    assert!(site.volumes("vm")[0]["blake3"].is_string());
+    // No worker reaches both domains, so the template's bytes are pulled.
+    site.done("template make vm base --to fast");
+    site.done("snapshot create vm first");
+    site.done("disk move vm --to fast");
+    assert_clean(&site, "base");
+    assert_clean(&site, "vm");
+    site.done("domain check fast --hash");
+}
+
+#[test]
+fn an_image_with_wrong_refcounts_is_neither_frozen_nor_made_a_template() {
+    let Some(site) = Site::start() else { return };
+    site.import("vm", "lazy_refcounts=on");
+    crash(&site, "vm");
+    // This is what `qemu-img check -r leaks` does to a dirty image: it clears the dirty bit and repairs nothing.
+    let file = std::fs::File::options().write(true).open(site.leaf("vm")).expect("the leaf");
+    std::os::unix::fs::FileExt::write_all_at(&file, &[0], 79).expect("written");
+    for line in ["snapshot create vm first", "disk clone vm other --linked", "template make vm base"] {
+        let refused = site.refused(line);
+        refused.says(2, "QCOW2_CORRUPT", &["refcount"]);
+        assert!(refused.hint().contains("qemu-img check -r all"), "{refused:?}");
+    }
+    run("qemu-img", &["check", "-q", "-r", "all", text(&site.leaf("vm"))]);
+    site.done("snapshot create vm first");
+    assert_clean(&site, "vm");
+}

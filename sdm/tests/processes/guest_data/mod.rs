@@ -1,0 +1,101 @@
+//! Guest data survives what other programs do to the files: a running or crashed QEMU, qemu-img, oVirt, and the
+//! cluster that worked on after the last backup.
+
+mod changed_volumes;
+mod crashed_guests;
+mod detached_domains;
+mod restored_clusters;
+mod running_guests;
+
+use crate::cluster::Cluster;
+use crate::cluster::Sdm;
+use crate::cluster::Shape;
+use crate::cluster::text_of;
+use crate::host::Need;
+use crate::host::ready;
+use crate::host::run;
+use crate::host::text;
+use crate::host::try_run;
+use serde_json::Value;
+use std::path::PathBuf;
+
+/// A cluster with one member, the worker `host-1` and the domains `fast` and `bulk`.
+struct Site {
+    cluster: Cluster,
+    sdm: Sdm,
+    /// The directory of `fast`.
+    fast: PathBuf,
+}
+
+impl Site {
+    /// None if QEMU's tools are missing.
+    fn start() -> Option<Self> {
+        Self::of_shape(&Shape::smallest())
+    }
+
+    fn of_shape(shape: &Shape) -> Option<Self> {
+        let test = std::thread::current().name().unwrap_or_default().to_owned();
+        ready(&test, &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("stdbuf")]).then(|| {
+            let cluster = Cluster::start(shape);
+            let fast = cluster.make_domain("fast");
+            cluster.make_domain("bulk");
+            Self { sdm: cluster.sdm(), cluster, fast }
+        })
+    }
+
+    /// Runs a command line whose words are separated by spaces.
+    #[track_caller]
+    fn done(&self, line: &str) -> Value {
+        self.sdm.done(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    #[track_caller]
+    fn refused(&self, line: &str) -> crate::cluster::Refused {
+        self.sdm.refused(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    /// Imports a 64 MiB qcow2 image whose first MiB is filled with ones.
+    #[track_caller]
+    fn import(&self, disk: &str, options: &str) {
+        let file = self.cluster.path(&format!("{disk}.qcow2"));
+        run("qemu-img", &["create", "-q", "-f", "qcow2", "-o", options, text(&file), "64M"]);
+        run("qemu-io", &["-c", "write -P 1 0 1M", text(&file)]);
+        self.done(&format!("disk import {} --name {disk} --domain fast --format qcow2", text(&file)));
+    }
+
+    #[track_caller]
+    fn volumes(&self, disk: &str) -> Vec<Value> {
+        self.done(&format!("disk show {disk}"))["volumes"].as_array().expect("a chain").clone()
+    }
+
+    #[track_caller]
+    fn leaf(&self, disk: &str) -> PathBuf {
+        path_of(self.volumes(disk).last().expect("a leaf"))
+    }
+
+    /// Attaches the disk, runs qemu-io commands on it, and detaches it. The commands may kill qemu-io.
+    #[track_caller]
+    fn guest(&self, disk: &str, commands: &[&str]) {
+        let attached = self.done(&format!("disk attach {disk} --host host-1"));
+        let mut arguments =
+            vec!["-f", text_of(&attached["attachment"], "format"), text_of(&attached["attachment"], "path")];
+        arguments.extend(commands.iter().flat_map(|command| ["-c", command]));
+        let output = try_run("qemu-io", &arguments);
+        assert!(output.status.code().is_none_or(|code| code == 0), "{output:?}");
+        self.done(&format!("disk detach {disk}"));
+    }
+
+    /// Checks that QEMU reads `pattern`, such as `1 0 1M` (byte, offset, length), from the disk.
+    #[track_caller]
+    fn assert_holds(&self, disk: &str, pattern: &str) {
+        let leaf = self.volumes(disk).pop().expect("a leaf");
+        run(
+            "qemu-io",
+            &["-r", "-f", text_of(&leaf, "format"), "-c", &format!("read -P {pattern}"), text_of(&leaf, "path")],
+        );
+    }
+}
+
+fn path_of(volume: &Value) -> PathBuf {
+    PathBuf::from(text_of(volume, "path"))
+}

@@ -1,0 +1,137 @@
+//! Compares the catalog that a detach left in a domain with the storage. Another program, such as oVirt, may have used
+//! the domain since, and it does not update that catalog.
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use uuid::Uuid;
+
+use crate::driver::DomainDriver;
+use crate::driver::StorageErrorKind;
+use crate::volume::RAW_ALIGNMENT;
+use crate::work::Finding;
+use crate::work::FindingReason;
+use crate::work::FoundVolume;
+use crate::work::VolumeFormat;
+
+use super::Domain;
+use super::DomainError;
+use super::inspect::Details;
+use super::inspect::volumes_of;
+
+/// Limits the text of a finding, because the findings travel in one frame with the catalog.
+const WORDS_MAX: usize = 200;
+
+/// The parts of catalog version 1 that describe files.
+#[derive(Deserialize)]
+struct Catalog {
+    contents: Contents,
+}
+
+#[derive(Deserialize)]
+struct Contents {
+    disks: Vec<CatalogDisk>,
+    /// A shared volume is listed in one piece of the catalog only.
+    volumes: Vec<CatalogVolume>,
+}
+
+#[derive(Deserialize)]
+struct CatalogDisk {
+    placement: Uuid,
+    volumes: Vec<Uuid>,
+}
+
+#[derive(Deserialize)]
+struct CatalogVolume {
+    id: Uuid,
+    parent: Option<Uuid>,
+    format: CatalogFormat,
+    virtual_size: u64,
+    file_size: u64,
+    legal: bool,
+    blake3: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+enum CatalogFormat {
+    Raw,
+    Qcow2,
+}
+
+type Difference = (FindingReason, String);
+
+/// Returns the first difference of each placement that has one.
+pub(super) async fn compare_catalog<D: DomainDriver>(
+    domain: &Domain<D>,
+    catalog: &str,
+) -> Result<Vec<Finding>, DomainError> {
+    // The member parses the catalog too, and refuses one that does not parse.
+    let Ok(Catalog { contents }) = serde_json::from_str(catalog) else { return Ok(Vec::new()) };
+    let mut findings = Vec::new();
+    for disk in &contents.disks {
+        let difference = match compare_disk(domain, disk, &contents.volumes).await {
+            Ok(difference) => difference,
+            Err(error) if error.is_storage(StorageErrorKind::Io) || error.is_storage(StorageErrorKind::Stale) => {
+                return Err(error);
+            }
+            Err(error) => Some((FindingReason::Unreadable, error.to_string())),
+        };
+        findings.extend(difference.map(|(reason, words)| Finding {
+            placement: disk.placement,
+            volume: None,
+            reason,
+            words: words.chars().take(WORDS_MAX).collect(),
+        }));
+    }
+    Ok(findings)
+}
+
+async fn compare_disk<D: DomainDriver>(
+    domain: &Domain<D>,
+    disk: &CatalogDisk,
+    rows: &[CatalogVolume],
+) -> Result<Option<Difference>, DomainError> {
+    if domain.placement_mark(disk.placement).await?.is_none_or(|mark| mark.placement != disk.placement) {
+        return Ok(Some((FindingReason::PlacementMissing, "its directory is missing or was replaced".to_owned())));
+    }
+    let (names, files) = volumes_of(domain, &domain.image(&disk.placement.to_string())?, Details::Yes).await?;
+    if let Some(added) = names.iter().find(|id| !disk.volumes.contains(id)) {
+        return Ok(Some((FindingReason::UnknownVolume, format!("volume {added} was added to its directory"))));
+    }
+    if let Some(missing) = disk.volumes.iter().find(|id| !names.contains(id)) {
+        return Ok(Some((FindingReason::VolumeMissing, format!("volume {missing} is missing"))));
+    }
+    Ok(files.iter().find_map(|file| {
+        let row = rows.iter().find(|row| row.id == file.volume)?;
+        let (reason, words) = compare_volume(row, file, disk.volumes.last() == Some(&row.id))?;
+        Some((reason, format!("volume {} {words}", row.id)))
+    }))
+}
+
+fn compare_volume(row: &CatalogVolume, file: &FoundVolume, is_leaf: bool) -> Option<Difference> {
+    let (format, size, recorded) = match row.format {
+        CatalogFormat::Raw => {
+            (VolumeFormat::Raw, file.file_bytes, row.virtual_size.checked_next_multiple_of(RAW_ALIGNMENT)?)
+        }
+        CatalogFormat::Qcow2 => (VolumeFormat::Qcow2, file.image_bytes, row.virtual_size),
+    };
+    // A missing `.meta` file says nothing about the data, and `sdm volume repair` rewrites it.
+    if let Ok(metadata) = &file.metadata {
+        if (metadata.format, metadata.parent) != (format, row.parent) {
+            return Some((FindingReason::MetadataWrong, "has another format or parent in its .meta file".to_owned()));
+        }
+        if metadata.illegal && row.legal {
+            return Some((FindingReason::MetadataWrong, "is ILLEGAL in its .meta file".to_owned()));
+        }
+    }
+    // An interrupted resize can leave a frozen volume larger than its row.
+    if size < recorded || (size > recorded && is_leaf) {
+        return Some((FindingReason::SizeWrong, format!("has a virtual size of {size} bytes, not {recorded}")));
+    }
+    // Only a volume with a recorded hash has an exact file size in the catalog.
+    (row.blake3.is_some() && file.file_bytes != row.file_size).then(|| {
+        (
+            FindingReason::HashWrong,
+            format!("was written: its file has {} bytes, not {}", file.file_bytes, row.file_size),
+        )
+    })
+}
