@@ -15,6 +15,9 @@ use std::path::Path;
 /// "QFI" and 0xfb.
 const MAGIC: u64 = 0x5146_49fb;
 
+/// The incompatible feature that a crashed guest leaves set. It does not affect reads.
+const DIRTY: u64 = 1;
+
 /// In an entry of the L1 or an L2 table: where in the file the next thing lies.
 pub const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
 
@@ -114,7 +117,7 @@ impl<'f> Layer<'f> {
             head.iter().skip(at).take(length).fold(0_u64, |number, byte| number << 8 | u64::from(*byte))
         };
         let (magic, version, encryption, incompatible) = (number(0, 4), number(4, 4), number(32, 4), number(72, 8));
-        if (magic, version, encryption, incompatible) != (MAGIC, 3, 0, 0) {
+        if (magic, version, encryption, incompatible & !DIRTY) != (MAGIC, 3, 0, 0) {
             return Err(format!("no image that sdm makes: {magic:x}, {version}, {encryption}, {incompatible:x}"));
         }
         let mut named = vec![0; usize::try_from(number(16, 4)).unwrap_or_default().min(1024)];
