@@ -228,7 +228,6 @@ pub(super) fn cannot_write(path: &Path, error: &io::Error) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::fd::AsFd;
     use std::os::unix::fs::MetadataExt;
 
     const SIZE: u64 = 8 << 20;
@@ -304,7 +303,8 @@ mod tests {
         std::fs::write(&path, "in use").unwrap();
         let (part, _) = filled(&at(&path, true).unwrap());
         let reader = File::open(&path).unwrap();
-        sdm_storage_worker::driver::lock_against_writers(reader.as_fd()).unwrap();
+        // A lock on the whole file covers the bytes that QEMU locks.
+        rustix::fs::fcntl_lock(&reader, rustix::fs::FlockOperation::NonBlockingLockShared).unwrap();
         assert_eq!(reason(part.publish()), "VOLUME_IN_USE");
         assert_eq!(names(directory.path()), ["out.img"]);
         assert_eq!(std::fs::read(&path).unwrap(), b"in use");

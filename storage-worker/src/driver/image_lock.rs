@@ -21,12 +21,15 @@ const WRITE: i64 = 1;
 /// BLK_PERM_RESIZE.
 const RESIZE: i64 = 3;
 
-/// Marks the descriptor's owner as a reader that bears neither writers nor resizers beside it.
+/// Keeps writers and resizers away from the image while the descriptor is open.
+///
+/// Unlike QEMU, it does not take the byte of a reader. A lost worker may keep a source open for a long time, and
+/// that must not delay the collection of the source.
 ///
 /// # Errors
-/// EAGAIN when another open file description holds what excludes that.
+/// EAGAIN when another open file description holds a conflicting lock.
 pub fn lock_against_writers(file: BorrowedFd<'_>) -> io::Result<()> {
-    for byte in [HELD_BASE + CONSISTENT_READ, REFUSED_BASE + WRITE, REFUSED_BASE + RESIZE] {
+    for byte in [REFUSED_BASE + WRITE, REFUSED_BASE + RESIZE] {
         fcntl_lock(file, libc::F_OFD_SETLK, libc::F_RDLCK, byte)?;
     }
     if has_writer(file)? { Err(io::Error::from_raw_os_error(libc::EAGAIN)) } else { Ok(()) }
@@ -40,12 +43,12 @@ pub fn has_writer(file: BorrowedFd<'_>) -> io::Result<bool> {
     is_any_locked(file, [REFUSED_BASE + CONSISTENT_READ, HELD_BASE + WRITE, HELD_BASE + RESIZE])
 }
 
-/// Returns whether another open file description reads or writes the image. Takes no lock.
+/// Returns whether a QEMU reads the image, or any process writes it. Takes no lock.
 ///
 /// # Errors
 /// The file system does not support locks.
 pub fn is_open_as_image(file: BorrowedFd<'_>) -> io::Result<bool> {
-    Ok(has_writer(file)? || is_any_locked(file, [HELD_BASE + CONSISTENT_READ, REFUSED_BASE + WRITE])?)
+    Ok(has_writer(file)? || is_any_locked(file, [HELD_BASE + CONSISTENT_READ])?)
 }
 
 /// Returns whether a lock failed because of another lock, and not because locking does not work.
@@ -113,6 +116,15 @@ mod tests {
         let (_folder, a, b) = two_descriptors();
         lock_against_writers(a.as_fd()).expect("the first reader");
         lock_against_writers(b.as_fd()).expect("the second reader");
+    }
+
+    #[test]
+    fn a_reader_of_qemu_counts_as_a_user_and_one_of_sdm_does_not() {
+        let (_folder, reader, collector) = two_descriptors();
+        lock_against_writers(reader.as_fd()).expect("sdm's reader");
+        assert!(!is_open_as_image(collector.as_fd()).expect("tested"));
+        fcntl_lock(reader.as_fd(), libc::F_OFD_SETLK, libc::F_RDLCK, HELD_BASE + CONSISTENT_READ).expect("QEMU's byte");
+        assert!(is_open_as_image(collector.as_fd()).expect("tested"));
     }
 
     #[test]
