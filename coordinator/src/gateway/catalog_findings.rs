@@ -3,12 +3,14 @@
 use sdm_proto::wire::internal::v1::PlacementFinding;
 use sdm_state::catalog::Barred;
 use sdm_state::domain_change::DomainContents;
+use sdm_state::remedies::BARRED_BY_ATTACH;
 
 /// Limits the reason, which every member stores.
 const REASON_CHARS_MAX: usize = 200;
 
-/// Makes the leaf of every disk with a finding illegal, and returns one warning for each such disk. The leaf belongs
-/// to that disk alone and is always in the same piece of the catalog.
+/// Makes the leaf of every disk with a finding illegal, and returns one warning for each such disk. A writable leaf
+/// is always in the same piece of the catalog as its disk. A template's volume may have come with a clone in an earlier
+/// piece, and was then compared through that clone's link.
 pub(crate) fn bar_differing_disks(
     contents: &mut DomainContents,
     findings: &[PlacementFinding],
@@ -25,7 +27,7 @@ pub(crate) fn bar_differing_disks(
         let reason = format!("the disk changed while its domain was detached: {what}");
         warnings.push(format!("disk {} would be illegal: {reason}", disk.name));
         leaf.legal = false;
-        leaf.barred = Some(Box::new(Barred { since_ms: clock_ms, by: "sdm domain attach".to_owned(), reason }));
+        leaf.barred = Some(Box::new(Barred { since_ms: clock_ms, by: BARRED_BY_ATTACH.to_owned(), reason }));
     }
     warnings
 }

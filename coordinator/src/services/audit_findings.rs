@@ -122,6 +122,13 @@ impl AuditFindings {
 
     fn judge(&mut self, state: &State, name: &str, seen: &Seen) {
         let (token, txn, what) = match seen {
+            Seen::Placement { cluster, .. }
+                if state.meta.restored.as_ref().is_some_and(|restored| restored.ancestors.contains(cluster)) =>
+            {
+                let words = format!("made by cluster {cluster}, from whose backup this one was restored");
+                let hint = "it may hold a disk's newest data; see: sdm backup reconcile --dry-run".to_owned();
+                return self.tell(v1::AuditFinding { hint, ..unknown(name, words) });
+            }
             Seen::Placement { cluster, .. } if *cluster != state.cluster_id() => {
                 let words = format!("made by cluster {cluster}, which is not this one");
                 return self.tell(unknown(name, words));

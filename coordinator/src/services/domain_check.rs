@@ -188,6 +188,10 @@ pub(super) fn judged(before: &State, after: &State, finding: wire::PlacementFind
     let name = disk.name.as_str();
     let hint = match finding.reason.as_str() {
         _ if finding.projection_mends => format!("sdm volume repair {name}"),
+        "VOLUME_MISSING" if disk.volumes.len() > 1 => format!(
+            "restore the file from a backup of the storage; if another program, such as oVirt, merged it into another \
+             volume, import the disk again before you delete it: {IMPORT_CHAIN_HINT}"
+        ),
         "PLACEMENT_MISSING" | "VOLUME_MISSING" => {
             format!("bring the files back from a backup of the storage, or give the disk up: sdm disk delete {name}")
         }

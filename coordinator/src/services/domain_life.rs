@@ -240,7 +240,7 @@ fn parse_catalog(state: &State, id: DomainId, page: &wire::InspectDomainResponse
         let hint = if before {
             format!(
                 "this cluster was restored from a backup of that cluster, which still owns the domain; if that cluster is \
-                 gone, import the disks: {IMPORT_CHAIN_HINT}"
+                 gone, import each disk: {IMPORT_CHAIN_HINT}"
             )
         } else {
             "detach it there first: sdm domain maintenance NAME, sdm domain detach NAME".to_owned()
@@ -250,7 +250,7 @@ fn parse_catalog(state: &State, id: DomainId, page: &wire::InspectDomainResponse
     if page.catalog.is_empty() {
         let message = format!("domain {id} carries no catalog of its disks: it was not detached by sdm");
         return Err(Refusal::new(Class::Unsupported, "NO_DOMAIN_CATALOG", message)
-            .hint(format!("import its disks instead: {IMPORT_CHAIN_HINT}")));
+            .hint(format!("import each of its disks instead: {IMPORT_CHAIN_HINT}")));
     }
     let bad = |why: String| {
         let message = format!("the catalog that domain {id} carries does not read: {why}");

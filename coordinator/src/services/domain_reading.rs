@@ -16,6 +16,7 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::catalog::Domain;
 use sdm_state::catalog::Format;
+use sdm_state::catalog::RAW_BLOCK_BYTES;
 use sdm_state::suspension::GrownVolume;
 use sdm_state::suspension::ReadVolume;
 use sdm_state::suspension::Sight;
@@ -26,9 +27,6 @@ use std::collections::BTreeSet;
 
 /// Names that are told one by one.
 const ITEMS_MAX: usize = 64;
-
-/// The file of a raw volume is as long as its disk, rounded up to so many bytes.
-const RAW_PADDED_TO: u64 = 4096;
 
 /// Longest text about one name.
 const WORDS_MAX: usize = 256;
@@ -167,7 +165,7 @@ impl DomainReading {
         let Some(found) = image.volumes.iter().find(|found| found.volume_id == id) else { return };
         let (virtual_size, expected) = match known.format {
             // The file is padded.
-            Format::Raw => (found.file_size, known.virtual_size.next_multiple_of(RAW_PADDED_TO)),
+            Format::Raw => (found.file_size, known.virtual_size.next_multiple_of(RAW_BLOCK_BYTES)),
             Format::Qcow2 => (found.image_size, known.virtual_size),
         };
         if virtual_size > expected {
@@ -182,7 +180,11 @@ impl DomainReading {
     pub(super) fn finish(mut self, state: &State) -> Self {
         for (placement, disk) in std::mem::take(&mut self.expected) {
             self.missing.push(disk);
-            self.tell("missing", &placement.to_string(), format!("disk {}: nothing is there", disk_word(state, disk)));
+            self.tell(
+                "missing",
+                &placement.to_string(),
+                format!("disk {}: its directory from the backup is gone", disk_word(state, disk)),
+            );
         }
         self
     }
@@ -264,7 +266,7 @@ fn which(state: &State, image: &wire::FoundImage) -> String {
     match image.disk_id.parse::<DiskId>() {
         Ok(id) => match state.disks.get(&id) {
             Some(disk) => format!("a later placement of disk {}", disk.name),
-            None => format!("disk {id}, which the backup does not know (its .meta files say its name)"),
+            None => format!("disk {id}, which the backup does not know"),
         },
         Err(_) => "a placement".to_owned(),
     }

@@ -7,6 +7,7 @@ use crate::core::Core;
 use crate::services::call::Call;
 use crate::services::recovery_chain;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -19,6 +20,7 @@ use sdm_state::catalog::Placement;
 use sdm_state::suspension::DiskAdoption;
 use sdm_state::suspension::Reconcile;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 /// One placement of a disk on the storage.
 struct Candidate {
@@ -26,6 +28,8 @@ struct Candidate {
     image: wire::FoundImage,
     /// It may be adopted without a request if the disk has no other placement.
     is_automatic: bool,
+    /// The placement that the catalog had for the disk when the storage was read.
+    recorded: Option<Placement>,
     shown: v1::RecoveryCandidate,
 }
 
@@ -33,15 +37,24 @@ struct Candidate {
 #[derive(Default)]
 pub(super) struct Recovery {
     disks: BTreeMap<DiskId, Vec<Candidate>>,
+    /// The domains that were read.
+    domains: BTreeSet<DomainId>,
 }
 
 impl Recovery {
     /// Adds the placements of a domain. `state` is the state against which the domain was read.
     pub(super) fn add(&mut self, state: &State, domain: &Domain, images: Vec<wire::FoundImage>) {
+        self.domains.insert(domain.id);
+        let chains = images.iter().filter(|image| recovery_chain::chain(image).is_ok());
+        let parents = chains.flat_map(|image| image.volumes.iter().map(|volume| (&volume.parent_id, &image.name)));
+        let frozen: BTreeMap<String, String> = parents.map(|(parent, name)| (parent.clone(), name.clone())).collect();
         for image in images {
             let Some(placement) = recovery_chain::placement_row(domain.id, &image) else { continue };
             let chain = recovery_chain::chain(&image);
             let top = chain.as_ref().ok().and_then(|chain| chain.last());
+            // Placements share a volume by hard link, so a guest that wrote this one would corrupt the layers above it.
+            let above = top.filter(|top| top.role == "LEAF").and_then(|top| frozen.get(&top.volume_id));
+            let is_frozen = above.map(|other| format!("its top volume is a lower layer of placement {other}"));
             let shown = v1::RecoveryCandidate {
                 placement_id: image.name.clone(),
                 domain: domain.name.to_string(),
@@ -50,12 +63,15 @@ impl Recovery {
                 volumes: u32::try_from(image.volumes.len()).unwrap_or(u32::MAX),
                 virtual_size: top.map_or(0, |top| recovery_chain::virtual_size(top)),
                 modified_unix_s: image.volumes.iter().map(|volume| volume.modified_unix_s).max().unwrap_or(0),
-                problem: chain.err().unwrap_or_default(),
+                problem: chain.err().or(is_frozen).unwrap_or_default(),
             };
             // Once the cluster works, an unknown placement may be left over from a disk that was deleted since.
             let is_first_reading = state.is_suspended() || domain.adopted_epoch.is_none();
             let is_automatic = is_first_reading && !predates_backup(state, &placement);
-            self.disks.entry(placement.disk).or_default().push(Candidate { placement, image, is_automatic, shown });
+            let recorded =
+                state.disks.get(&placement.disk).and_then(|disk| state.placements.get(&disk.placement)).cloned();
+            let candidates = self.disks.entry(placement.disk).or_default();
+            candidates.push(Candidate { placement, image, is_automatic, recorded, shown });
         }
     }
 
@@ -87,8 +103,9 @@ impl Recovery {
         chosen: &[PlacementId],
         dry_run: bool,
     ) -> Result<Vec<v1::DiskRecovery>, Refusal> {
+        let Self { disks, domains } = self;
         let has_unknown = |candidates: &Vec<Candidate>| candidates.iter().any(|found| !found.shown.in_catalog);
-        let mut pending: Vec<Vec<Candidate>> = self.disks.into_values().filter(has_unknown).collect();
+        let mut pending: Vec<Vec<Candidate>> = disks.into_values().filter(has_unknown).collect();
         for candidates in &mut pending {
             candidates.sort_by_key(|found| found.placement.token);
         }
@@ -103,7 +120,7 @@ impl Recovery {
         loop {
             let (count, mut failed) = (pending.len(), Vec::new());
             for candidates in std::mem::take(&mut pending) {
-                let report = recover(core, &candidates, chosen, dry_run).await?;
+                let report = recover(core, &candidates, &domains, chosen, dry_run).await?;
                 if report.state == "failed" {
                     failed.push(report);
                     pending.push(candidates);
@@ -127,25 +144,31 @@ fn predates_backup(state: &State, placement: &Placement) -> bool {
     is_older && !state.txns.contains(&placement.txn)
 }
 
-/// The candidate that the operator chose, or else the only one.
-fn choice<'c>(candidates: &'c [Candidate], chosen: &[PlacementId]) -> Option<&'c Candidate> {
-    let only = match candidates {
-        [only] if only.is_automatic => Some(only),
-        _ => None,
+/// `unread` is the disk's recorded placement if its domain could not be read.
+fn adoption(
+    state: &State,
+    candidates: &[Candidate],
+    choice: &Candidate,
+    unread: Option<&Placement>,
+) -> Result<DiskAdoption, Refusal> {
+    let Candidate { placement, image, recorded, shown, .. } = choice;
+    let rows = if shown.problem.is_empty() {
+        recovery_chain::disk_rows(state, placement, image)
+    } else {
+        Err(shown.problem.clone())
     };
-    candidates.iter().find(|found| chosen.contains(&found.placement.id)).or(only)
-}
-
-fn adoption(state: &State, candidates: &[Candidate], choice: &Candidate) -> Result<DiskAdoption, Refusal> {
-    let Candidate { placement, image, shown, .. } = choice;
-    let (disk, volumes) = recovery_chain::disk_rows(state, placement, image).map_err(|why| {
-        Refusal::new(Class::Precondition, "NOT_ADOPTABLE", format!("placement {} is incomplete: {why}", placement.id))
-            .hint(format!("restore the files in {} from a backup, then run `sdm backup reconcile` again", shown.path))
+    let (disk, volumes) = rows.map_err(|why| {
+        let message = format!("placement {} cannot be adopted: {why}", placement.id);
+        Refusal::new(Class::Precondition, "NOT_ADOPTABLE", message)
+            .hint("choose another candidate, or restore the missing files and run `sdm backup reconcile` again")
     })?;
-    let others = candidates.iter().filter(|other| other.placement.id != placement.id);
+    let others = candidates.iter().filter(|other| other.placement.id != placement.id).map(|other| {
+        let bytes = other.image.volumes.iter().map(|volume| volume.allocated_bytes).fold(0, u64::saturating_add);
+        (other.placement.clone(), bytes)
+    });
     Ok(DiskAdoption {
-        replaces: state.disks.get(&disk.id).map(|known| known.placement),
-        rejected: others.map(|other| other.placement.clone()).collect(),
+        replaces: recorded.as_ref().map(|recorded| recorded.id),
+        rejected: others.chain(unread.map(|unread| (unread.clone(), 0))).collect(),
         placement: placement.clone(),
         disk,
         volumes,
@@ -155,6 +178,7 @@ fn adoption(state: &State, candidates: &[Candidate], choice: &Candidate) -> Resu
 async fn recover(
     core: &Core,
     candidates: &[Candidate],
+    read_domains: &BTreeSet<DomainId>,
     chosen: &[PlacementId],
     dry_run: bool,
 ) -> Result<v1::DiskRecovery, Refusal> {
@@ -168,18 +192,22 @@ async fn recover(
         candidates: candidates.iter().map(|found| found.shown.clone()).collect(),
         ..Default::default()
     };
-    let Some(choice) = choice(candidates, chosen) else {
+    // The recorded placement is a candidate too, even if its domain could not be read.
+    let unread = newest.recorded.as_ref().filter(|recorded| !read_domains.contains(&recorded.domain));
+    let only = Some(newest).filter(|only| candidates.len() == 1 && only.is_automatic && unread.is_none());
+    let Some(choice) = candidates.iter().find(|found| chosen.contains(&found.placement.id)).or(only) else {
         report.state = "undecided".to_owned();
-        report.message = match candidates.len() {
-            1 => "its only placement may be left over from a deleted disk or a failed attempt".to_owned(),
-            count => format!("it has {count} placements on the storage, and the backup does not know which is current"),
+        report.message = match (unread, candidates.len()) {
+            (Some(unread), _) => format!("its placement {} in the catalog is in a domain that was not read", unread.id),
+            (None, 1) => "its only placement may be left over from a deleted disk or a failed attempt".to_owned(),
+            (None, count) => format!("it has {count} placements, and the backup does not know which is current"),
         };
         report.hint = "choose one: sdm backup reconcile --adopt PLACEMENT".to_owned();
         return Ok(report);
     };
     report.placement_id = choice.placement.id.to_string();
     let adopted = async {
-        let adoption = adoption(&view.state, candidates, choice)?;
+        let adoption = adoption(&view.state, candidates, choice, unread)?;
         let name = adoption.disk.name.to_string();
         if !dry_run {
             Call::begin(core).propose(Command::Reconcile(Reconcile::AdoptDisk(Box::new(adoption)))).await?;

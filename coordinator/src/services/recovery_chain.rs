@@ -10,11 +10,9 @@ use sdm_state::catalog::Barred;
 use sdm_state::catalog::Disk;
 use sdm_state::catalog::Format;
 use sdm_state::catalog::Placement;
+use sdm_state::catalog::RAW_BLOCK_BYTES;
 use sdm_state::catalog::Snapshot;
 use sdm_state::catalog::Volume;
-
-/// A raw file is padded to a multiple of this.
-const RAW_BLOCK_BYTES: u64 = 4096;
 
 /// How much of a name is kept when a suffix makes it unique.
 const STEM_CHARS_MAX: usize = 40;

@@ -60,7 +60,12 @@ impl VolumeApi {
             && !mutation.is_known(&view.state)
             && let Ok(Spec::SetVolumeLegality { disk, volume, .. }) = resolve(&view.state)
         {
-            volume_check::require_volume(&self.core, &view.state, disk, volume).await?;
+            let checked = volume_check::require_volume(&self.core, &view.state, disk, volume).await;
+            // A shared volume is intact if another disk still has its link.
+            match view.state.users_of(volume).find(|other| *other != disk).filter(|_| checked.is_err()) {
+                Some(other) => volume_check::require_volume(&self.core, &view.state, other, volume).await?,
+                None => checked?,
+            }
         }
         let Begun { transaction, plan } = mutation.begin(&self.core, resolve).await?;
         Ok(v1::SetVolumeLegalityResponse { transaction, plan })

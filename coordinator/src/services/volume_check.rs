@@ -100,7 +100,7 @@ pub(super) async fn require_no_writer(
     }
 }
 
-/// Whether `spec` is allowed, and a writer of its disk cannot be one of sdm's own workers.
+/// False if the request is refused anyway, or if one of sdm's transactions may be the writer.
 fn is_testable(state: &State, spec: &Spec) -> bool {
     let Ok(plan) = state.dry_run(spec, None) else { return false };
     let is_of_txn = |lock: &LockSet| matches!(lock.owner, Owner::Txn(_)) || lock.txn.is_some();

@@ -6,6 +6,7 @@ use crate::assignments::From;
 use crate::assignments::Layer;
 use crate::catalog::Disk;
 use crate::catalog::Format;
+use crate::catalog::RAW_BLOCK_BYTES;
 use crate::catalog::Snapshot;
 use crate::catalog::Volume;
 use crate::flattened_chain::flattened;
@@ -22,10 +23,6 @@ use sdm_proto::names::Name;
 
 /// A qcow2 image has whole sectors.
 pub(crate) const SECTOR_BYTES: u64 = 512;
-
-/// A raw file is stored rounded up to this, whatever its length was when it was imported; what lies over it, or is
-/// made of it, is as large as the file.
-pub(crate) const RAW_BLOCK_BYTES: u64 = 4096;
 
 /// What a qcow2 file holds besides data, at most: a header, an L1 table and refcounts of the largest disk ...
 pub(crate) const QCOW2_FIXED_BYTES: u64 = 1 << 20;

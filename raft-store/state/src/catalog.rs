@@ -12,6 +12,9 @@ use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 
+/// A raw file is padded to a multiple of this. A layer on top of it, or a copy of it, is as large as the padded file.
+pub const RAW_BLOCK_BYTES: u64 = 4096;
+
 /// A storage domain of type `file`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Domain {

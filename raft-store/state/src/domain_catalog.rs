@@ -25,9 +25,9 @@ pub const DOMAIN_CATALOG_VERSION: u32 = 1;
 
 /// How to import a disk from a domain that cannot be attached. A lower layer imports without an error but lacks all
 /// later writes, so the chain has to be collapsed from its top.
-pub const IMPORT_CHAIN_HINT: &str = "for each disk, find the volume whose .meta file says VOLTYPE=LEAF, collapse its \
+pub const IMPORT_CHAIN_HINT: &str = "find the disk's volume whose .meta file says VOLTYPE=LEAF, collapse its \
     chain with `qemu-img convert -f FORMAT -O qcow2 VOLUME FILE`, then run: sdm disk import FILE --name NAME --domain \
-    ANOTHER --format qcow2";
+    DOMAIN --format qcow2";
 
 /// [`IMPORT_CHAIN_HINT`], or the older text at levels whose members hash that text into the state.
 pub(crate) fn import_hint(state: &State) -> &'static str {

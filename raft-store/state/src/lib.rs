@@ -40,6 +40,7 @@ pub mod members;
 mod placing;
 mod plan;
 pub mod projections;
+pub mod remedies;
 pub mod reply;
 mod rows;
 pub mod sessions;

@@ -9,6 +9,8 @@
 use crate::catalog::Disk;
 use crate::catalog::Placement;
 use crate::catalog::Volume;
+use crate::feature_level::GUEST_DATA_LEVEL;
+use crate::remedies::remedies;
 use crate::state::State;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
@@ -86,8 +88,9 @@ pub struct DiskAdoption {
     pub volumes: Vec<Volume>,
     /// The placement that the catalog had for the disk when the storage was read.
     pub replaces: Option<PlacementId>,
-    /// The disk's other placements on the storage. They become held garbage, so nothing deletes them.
-    pub rejected: Vec<Placement>,
+    /// The disk's other placements on the storage. They become held garbage, so nothing deletes them. Each comes with
+    /// the bytes that it occupies.
+    pub rejected: Vec<(Placement, u64)>,
 }
 
 /// A step of the reconciliation of a restored cluster with its storage.
@@ -198,9 +201,14 @@ impl State {
             .and_then(|row| self.why_illegal(row))
             .unwrap_or_else(|| "an operator said so, or it was not on the storage when that was read".to_owned());
         let message = format!("disk {} is illegal: its volume {bad} must not be used ({why})", disk.name);
-        // Which is not done without one.
+        let refusal = Refusal::new(Class::Precondition, "DISK_ILLEGAL", message);
+        if let Some(row) = row.filter(|_| self.meta.feature_level >= GUEST_DATA_LEVEL) {
+            let steps = remedies(self, Some(disk), row).into_iter().map(|(when, command)| format!("{when}: {command}"));
+            return Err(refusal.hint(steps.collect::<Vec<_>>().join("; ")));
+        }
+        // Members hash the refusals of aborted transactions, so older levels keep their text.
         let reason = if self.meta.feature_level >= 3 { " --reason TEXT" } else { "" };
-        Err(Refusal::new(Class::Precondition, "DISK_ILLEGAL", message).hint(format!(
+        Err(refusal.hint(format!(
             "sdm volume show {bad}; bring it back and run `sdm backup reconcile` again, say that it is legal (sdm volume \
              set-legal {bad}{reason}), or delete the disk"
         )))

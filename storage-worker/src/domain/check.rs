@@ -27,6 +27,7 @@ use super::DomainError;
 use super::Legality;
 use super::names::PlacementFile;
 use super::names::volume_of;
+use super::project::has_other_chain;
 use super::project::read_metadata;
 
 /// Findings that one answer holds; a domain with more is beyond a list.
@@ -93,10 +94,14 @@ impl<D: DomainDriver> Check<'_, D> {
             Err(error) => return Err(error),
         }
         self.names().await?;
+        let folder = self.domain.image(&expected.placement.to_string())?;
+        let keeps_metadata = has_other_chain(self.domain.driver(), &folder, &expected.volumes).await?;
         let mut beneath = None;
         for spec in &expected.volumes {
             self.volume(spec, beneath).await?;
-            self.metadata(spec).await?;
+            if !keeps_metadata {
+                self.metadata(spec).await?;
+            }
             beneath = Some(spec.volume);
         }
         Ok(())
@@ -161,7 +166,7 @@ impl<D: DomainDriver> Check<'_, D> {
         };
         let granularity = if spec.format == VolumeFormat::Raw { RAW_ALIGNMENT } else { 512 };
         if seen < wanted.next_multiple_of(granularity) {
-            let words = format!("a guest sees {seen} bytes, not {wanted}");
+            let words = format!("its virtual size is {seen} bytes instead of {wanted} bytes");
             self.find(Some(spec.volume), FindingReason::SizeWrong, words);
         }
         let Some(hash) = spec.expected_hash.filter(|_| self.order.hashes) else { return Ok(()) };

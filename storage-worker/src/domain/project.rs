@@ -15,6 +15,7 @@ use super::VolumeMetadata;
 use super::aside::Aside;
 use super::aside::clear;
 use super::names::PlacementFile;
+use super::names::volume_of;
 use super::small_file::read_text;
 
 /// Writes them; written already is written. Each is replaced whole.
@@ -27,6 +28,10 @@ pub async fn project_placement<D: DomainDriver>(
 ) -> Result<(), DomainError> {
     domain.require_placement(order.placement, &order.token).await?;
     let folder = domain.image(&order.placement.to_string())?;
+    if has_other_chain(domain.driver(), &folder, &order.volumes).await? {
+        tracing::warn!(placement = %order.placement, "another program changed the chain; its .meta files are kept");
+        return Ok(());
+    }
     clear(domain.driver(), &folder, |name| PlacementFile::of(name) == Some(PlacementFile::NextMetadata)).await?;
     let placed = Placed { placement: order.placement, made_by: &order.token, attempt: &order.attempt };
     for spec in &order.volumes {
@@ -44,6 +49,19 @@ pub async fn project_placement<D: DomainDriver>(
     }
     // Also when nothing was to be written: what was found may have been renamed by a call that did not live to sync.
     Ok(domain.driver().sync_folder(&folder).await?)
+}
+
+/// Whether another program has added a volume or merged the leaf away. The `.meta` files are then the only record of
+/// the real chain, and must not be rewritten from the catalog.
+pub(super) async fn has_other_chain<D: DomainDriver>(
+    driver: &D,
+    folder: &EntryPath,
+    chain: &[VolumeSpec],
+) -> Result<bool, DomainError> {
+    let entries = driver.list(folder).await?;
+    let found: Vec<Uuid> = entries.iter().filter_map(|entry| volume_of(&entry.name)).collect();
+    let is_foreign = |id: &Uuid| chain.iter().all(|spec| spec.volume != *id);
+    Ok(found.iter().any(is_foreign) || chain.last().is_some_and(|leaf| !found.contains(&leaf.volume)))
 }
 
 fn metadata<D: DomainDriver>(

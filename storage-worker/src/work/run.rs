@@ -27,6 +27,7 @@ use super::verdict::Unfinished;
 use super::verdict::refused;
 use super::verdict::require_size;
 use super::verify::hash_volume;
+use super::verify::verify_source;
 use crate::copy::CopyPorts;
 use crate::copy::Sending;
 use crate::copy::send_file;
@@ -283,6 +284,7 @@ async fn send_chain<D: DomainDriver>(
     let mut below: Option<String> = None;
     for known in &order.flattened {
         let file = open_volume(domain, order.placement, known.volume).await?;
+        verify_source(&file, known, domain.driver().io_threads(), ports, || {}).await?;
         let format = match known.format {
             VolumeFormat::Raw => LayerFormat::Raw,
             VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing: below.as_deref() },

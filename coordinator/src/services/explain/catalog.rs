@@ -26,6 +26,7 @@ use sdm_state::attachments::AttachmentState;
 use sdm_state::catalog::Disk;
 use sdm_state::catalog::Volume;
 use sdm_state::locks::Resource;
+use sdm_state::remedies::remedies;
 
 /// Attachments, of several, that are given a way out each.
 const WAYS_SHOWN: usize = 3;
@@ -86,9 +87,11 @@ fn illegal(state: &State, disk: &Disk, told: &mut v1::Explanation) {
     for volume in volumes.filter(|volume| !volume.legal).take(NAMED_MAX) {
         told.facts
             .push(fact("illegal", format!("volume {} must not be used: {}", volume.id, barred_by(state, volume))));
-        told.ways_out.push(way_to_legality(volume));
+        for remedy in ways_to_legality(state, Some(disk), volume) {
+            told.ways_out.retain(|earlier| *earlier != remedy);
+            told.ways_out.push(remedy);
+        }
     }
-    told.ways_out.push(way("give the disk up", format!("sdm disk delete {}", disk.name)));
 }
 
 fn barred_by(state: &State, volume: &Volume) -> String {
@@ -96,8 +99,8 @@ fn barred_by(state: &State, volume: &Volume) -> String {
     state.why_illegal(volume).unwrap_or_else(unknown)
 }
 
-fn way_to_legality(volume: &Volume) -> v1::WayOut {
-    way("when it is sound again", format!("sdm volume set-legal {} --reason TEXT", volume.id))
+fn ways_to_legality(state: &State, disk: Option<&Disk>, volume: &Volume) -> impl Iterator<Item = v1::WayOut> {
+    remedies(state, disk, volume).into_iter().map(|(when, command)| way(when, command))
 }
 
 fn attachment_link(state: &State, attachment: &Attachment) -> v1::ExplainedLink {
@@ -158,7 +161,7 @@ pub(super) fn of_volume(state: &State, id: VolumeId) -> v1::Explanation {
     }
     if !volume.legal {
         told.facts.push(fact("illegal", barred_by(state, volume)));
-        told.ways_out.push(way_to_legality(volume));
+        told.ways_out.extend(ways_to_legality(state, None, volume));
     }
     told.ways_out.extend(users.first().map(|user| way("who uses it", format!("sdm explain {}", user.name))));
     told.chain.extend(users);

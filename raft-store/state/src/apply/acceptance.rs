@@ -1,8 +1,8 @@
 //! Commits `sdm volume accept`: the catalog takes the hash and the size that a worker measured.
 
 use crate::apply::Turn;
-use crate::blueprint::RAW_BLOCK_BYTES;
 use crate::catalog::Format;
+use crate::catalog::RAW_BLOCK_BYTES;
 use crate::catalog::Volume;
 use crate::state::State;
 use crate::txns::Outcome;

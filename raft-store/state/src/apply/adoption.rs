@@ -81,8 +81,8 @@ fn volume_row(state: &State, adoption: &DiskAdoption, found: &Volume) -> Result<
         let (name, other) = (&adoption.disk.name, &other.name);
         let message = format!("disk {name} uses volume {} in a way that conflicts with disk {other}", found.id);
         let hint = format!(
-            "adopt disk {other} first; or release the cluster, delete disk {other} and purge it from the trash; then \
-             run `sdm backup reconcile` again"
+            "adopt disk {other} first, then run `sdm backup reconcile` again; if {other} was deleted after the backup and \
+             has no placement left, release the cluster and remove {other} from the catalog and the trash instead"
         );
         return Err(refusal(message, hint));
     }
@@ -132,8 +132,8 @@ impl State {
         let old_chain = old.map(|old| old.volumes).unwrap_or_default();
         let dropped: Vec<VolumeId> = old_chain.into_iter().filter(|id| !disk.volumes.contains(id)).collect();
         self.drop_volumes(disk.id, &dropped);
-        for other in rejected {
-            self.hold_rejected(turn, other, disk);
+        for (other, bytes) in rejected {
+            self.hold_rejected(turn, other, *bytes, disk);
         }
         self.want_projection(placement.id);
         for sharer in self.only_sharers(placement.domain, disk.id, &disk.volumes) {
@@ -143,7 +143,7 @@ impl State {
     }
 
     /// Records a placement that was not chosen as held garbage, so that later readings do not offer it again.
-    fn hold_rejected(&mut self, turn: &mut Turn, placement: &Placement, disk: &Disk) {
+    fn hold_rejected(&mut self, turn: &mut Turn, placement: &Placement, bytes: u64, disk: &Disk) {
         if self.domain_of_placement(placement.id).is_some() || self.has_garbage_of(placement.token) {
             return;
         }
@@ -156,7 +156,7 @@ impl State {
             txn: placement.txn,
             since_ms: self.meta.clock_ms,
         });
-        // The catalog does not know this chain, so its size is unknown and its mark lists its volumes.
-        self.put_garbage(Garbage { held, bytes: 0, volumes: Vec::new(), ..row });
+        // The catalog does not know this chain, so its mark lists its volumes.
+        self.put_garbage(Garbage { held, bytes, volumes: Vec::new(), ..row });
     }
 }

@@ -9,7 +9,6 @@ use crate::domain_catalog::Handover;
 use crate::domain_change::AttachDomain;
 use crate::domain_change::DomainChange;
 use crate::domain_change::DomainContents;
-use crate::feature_level::GUEST_DATA_LEVEL;
 use crate::state::State;
 use crate::txns::Outcome;
 use crate::txns::Phase;
@@ -200,10 +199,8 @@ impl State {
         }
         for disk in contents.disks {
             let placement = disk.placement;
-            // The `.meta` files of a disk that differs from its catalog may be the only record of its real chain.
-            let keeps_metadata = self.meta.feature_level >= GUEST_DATA_LEVEL && !self.is_legal(&disk);
             self.put_disk(disk);
-            if attach.renamed && !keeps_metadata {
+            if attach.renamed {
                 self.want_projection(placement);
             }
         }

@@ -4,6 +4,7 @@
 
 use crate::apply::Turn;
 use crate::catalog::Format;
+use crate::catalog::RAW_BLOCK_BYTES;
 use crate::garbage::Kind;
 use crate::locks::BLOCKERS_SHOWN;
 use crate::shape::Shape;
@@ -26,9 +27,6 @@ const MEASURES_LEVEL: u32 = 6;
 
 /// The feature level from which on a refusal speaks for its own attempt alone: one before it may have taken the last room.
 const OWN_WORD_LEVEL: u32 = 7;
-
-/// Raw files have whole blocks of so many bytes.
-const RAW_ALIGNMENT: u64 = 4096;
 
 impl State {
     /// Whether an attempt may have made the disk larger without a word, and somebody is there to look. (Where nobody is,
@@ -98,7 +96,7 @@ impl State {
         let Spec::ResizeDisk { disk, .. } = txn.spec else { return };
         let is_larger = |result: &VolumeResult| {
             let row = self.volumes.get(&result.volume);
-            row.is_some_and(|row| result.virtual_size > row.virtual_size.next_multiple_of(RAW_ALIGNMENT))
+            row.is_some_and(|row| result.virtual_size > row.virtual_size.next_multiple_of(RAW_BLOCK_BYTES))
         };
         if let Some(larger) = volumes.iter().find(|result| is_larger(result)) {
             self.note_txn(txn.id, format!("the disk has {} bytes now, which stays so", larger.virtual_size));
@@ -182,7 +180,7 @@ impl State {
         for result in volumes {
             let Some(mut row) = self.volumes.get(&result.volume).cloned() else { continue };
             // A raw file is stored rounded up, which only who was told the size can tell.
-            let is_rounded = |size: &u64| size.next_multiple_of(RAW_ALIGNMENT) == result.virtual_size;
+            let is_rounded = |size: &u64| size.next_multiple_of(RAW_BLOCK_BYTES) == result.virtual_size;
             let exact = wanted.filter(|size| row.format == Format::Raw && is_rounded(size));
             row.virtual_size = exact.unwrap_or(result.virtual_size);
             row.file_size = result.file_size;

@@ -10,6 +10,7 @@ use crate::catalog::Leaving;
 use crate::catalog::Volume;
 use crate::command::AddMember;
 use crate::garbage::Hold;
+use crate::remedies::SUPERSEDED;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::suspension::GrownVolume;
@@ -35,9 +36,6 @@ const FEATURE_LEVEL: u32 = 2;
 
 /// Why a reading bars a volume.
 const NOT_THERE: &str = "it was not on the storage when that was read";
-
-/// Why it bars one that is there.
-const LATER_FOLDER: &str = "its disk has a folder on the storage that was made after the backup";
 
 /// Who a backup becomes.
 #[derive(Clone, Debug)]
@@ -271,7 +269,7 @@ impl State {
                 Sight::Missing if row.legal => self.put_legality(row, false, "", NOT_THERE),
                 // Once the cluster works, whoever made the folder may be this one, or the operator has decided.
                 Sight::Superseded if row.legal && self.is_suspended() => {
-                    self.put_legality(row, false, "", LATER_FOLDER);
+                    self.put_legality(row, false, "", SUPERSEDED);
                 }
                 Sight::There if was_missing => self.put_legality(row, true, "", ""),
                 _ => {}

@@ -87,7 +87,7 @@ fn a_placement_that_was_not_chosen_is_held_and_a_repetition_changes_nothing() {
     original.run(Spec::MoveDisk { disk: original.disk, to: original.domains[1] });
     let mut restored = original.restore();
     let old = original.placement(&original.backup, original.disk);
-    let adoption = DiskAdoption { rejected: vec![old.clone()], ..original.adoption(&restored, original.disk) };
+    let adoption = DiskAdoption { rejected: vec![(old.clone(), 4096)], ..original.adoption(&restored, original.disk) };
     for _ in 0..2 {
         assert_eq!(restored.apply(adopt(adoption.clone())), Reply::Done);
         let garbage: Vec<_> = restored.state.garbage.values().map(|row| (row.placement, row.held.is_some())).collect();

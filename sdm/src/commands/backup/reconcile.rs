@@ -41,10 +41,10 @@ pub struct ReconcileCluster {
 }
 
 #[derive(Serialize)]
-struct ItemView {
+pub(super) struct ItemView {
     kind: String,
-    name: String,
-    description: String,
+    pub(super) name: String,
+    pub(super) description: String,
 }
 
 #[derive(Serialize)]
@@ -133,7 +133,7 @@ impl Report for Reconciled {
         }
         let mut text = table.render();
         for domain in &self.domains {
-            for item in &domain.items {
+            for item in domain.items.iter().filter(|item| !self.disks.iter().any(|disk| disk.covers(item))) {
                 text.push_str(&format!("{}: {} {}: {}\n", domain.name, item.kind, item.name, item.description));
             }
             if domain.items_left_out > 0 {
@@ -232,12 +232,19 @@ impl ReconcileCluster {
         };
         domains.sort_by(|a, b| a.name.cmp(&b.name));
         disks.sort_by(|a, b| a.name.cmp(&b.name));
-        let trouble = trouble(&domains, self.dry_run);
+        let trouble =
+            trouble(&domains, self.dry_run).or_else(|| disks.iter().find_map(|disk| disk.refusal_of(&self.adopt)));
         // A dry run that read something tells that, and that it is not all; else what could not be done is
         // the answer.
         let told = self.dry_run && domains.iter().any(|domain| domain.state != "failed");
         let exit = match trouble {
-            Some(refusal) if !told => return Err(refusal.into()),
+            Some(refusal) if !told => {
+                // A later run does not list these again.
+                for disk in disks.iter().filter(|disk| disk.is_adopted()) {
+                    context.printer.warn(disk.text().trim_end(), "this stays in effect despite the error below");
+                }
+                return Err(refusal.into());
+            }
             Some(refusal) => {
                 context.printer.warn(&refusal.message, &refusal.hint);
                 ExitCode::from(refusal.class)

@@ -1,9 +1,12 @@
 //! How `sdm backup reconcile` shows a disk that was changed or created after the backup.
 
+use super::reconcile::ItemView;
 use crate::output::bytes_text;
 use crate::output::one_line;
 use crate::output::plural;
 use crate::output::utc_text;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
@@ -57,7 +60,7 @@ impl From<v1::DiskRecovery> for RecoveryView {
 
 impl CandidateView {
     fn text(&self) -> String {
-        let origin = if self.in_catalog { "in the catalog" } else { "made after the backup" };
+        let origin = if self.in_catalog { "in the catalog" } else { "not in the catalog" };
         let problem = if self.problem.is_empty() { String::new() } else { format!("; {}", one_line(&self.problem)) };
         format!(
             "  {} in {} ({origin}): {}, {}, last written {}{problem}\n    {}\n",
@@ -72,6 +75,24 @@ impl CandidateView {
 }
 
 impl RecoveryView {
+    /// Whether this disk's line makes a line about one of its placements redundant.
+    pub(super) fn covers(&self, item: &ItemView) -> bool {
+        let is_replaced = self.message.is_empty() && item.description.starts_with(&format!("disk {}:", self.name));
+        is_replaced
+            || self.candidates.iter().any(|candidate| candidate.placement_id == item.name && !candidate.in_catalog)
+    }
+
+    pub(super) fn is_adopted(&self) -> bool {
+        self.state == "adopted"
+    }
+
+    /// The refusal for a placement that the operator chose and that was not adopted.
+    pub(super) fn refusal_of(&self, chosen: &[String]) -> Option<Refusal> {
+        let is_chosen = chosen.iter().any(|id| id.eq_ignore_ascii_case(&self.placement_id));
+        (is_chosen && self.state == "failed")
+            .then(|| Refusal::new(Class::Precondition, "NOT_ADOPTABLE", &self.message).hint(&self.hint))
+    }
+
     pub(super) fn text(&self) -> String {
         let Self { name, state, placement_id, .. } = self;
         if self.message.is_empty() {

@@ -61,12 +61,16 @@ pub struct ImportDisk {
     mutation: Mutation,
 }
 
-/// Whether the file is a volume in a storage domain whose `.meta` file says that another volume is on top of it.
+/// Whether the file is a volume in a storage domain, and a `.meta` file beside it names it as a parent.
 fn is_lower_layer(file: &Path) -> bool {
-    let metadata = file.with_extension("meta");
-    let is_small_file = std::fs::metadata(&metadata).is_ok_and(|found| found.is_file() && found.len() <= 4096);
-    is_small_file
-        && std::fs::read_to_string(metadata).is_ok_and(|text| text.lines().any(|line| line == "VOLTYPE=INTERNAL"))
+    let Some(name) = file.file_name().filter(|_| file.with_extension("meta").is_file()) else { return false };
+    let key = format!("PUUID={}", name.display());
+    let is_child = |path: PathBuf| {
+        let is_small = std::fs::metadata(&path).is_ok_and(|found| found.is_file() && found.len() <= 4096);
+        is_small && std::fs::read_to_string(path).is_ok_and(|text| text.lines().any(|line| line == key))
+    };
+    let siblings = std::fs::read_dir(file.with_file_name(".")).into_iter().flatten().flatten();
+    siblings.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|end| end == "meta")).any(is_child)
 }
 
 impl ImportDisk {

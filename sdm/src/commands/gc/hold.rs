@@ -82,6 +82,6 @@ impl UnholdGarbage {
         let ask = context.cluster.call(async |link| GcServiceClient::new(link).unhold_garbage(request.clone()).await);
         let label = format!("unhold {}", self.id);
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        print_done(context, txn, format!("garbage {} is not held", self.id))
+        print_done(context, txn, format!("released the hold on garbage {}", self.id))
     }
 }

@@ -195,8 +195,9 @@ fn is_hopeless(item: &GarbageView, patience_is_over: bool) -> bool {
 fn failing(left: &[GarbageView]) -> Failure {
     let message = format!("{} cannot be deleted", plural(left.len() as u64, "item"));
     let refusal = Refusal::new(Class::Aborted, "COLLECTION_FAILED", message).hint(
-        "the collector goes on trying, and `sdm gc list` shows what is left; another domain alone: sdm gc run --domain \
-             NAME; where a storage is lost for good: sdm domain forget NAME",
+        "each error is from the last attempt, and the collector retries after a pause of up to a minute; `sdm gc list` \
+         shows what is left; to collect one domain: sdm gc run --domain NAME; only if a domain's storage is lost for \
+         good: sdm domain forget NAME",
     );
     let blocked = left.iter().fold(refusal, |refusal, item| {
         let description = format!("on {}, tried {} times: {}", item.domain, item.attempts, item.last_error);

@@ -38,6 +38,7 @@ fn no_merge_or_conversion_replaces_a_mismatch_with_a_fresh_hash() {
         "disk flatten linked",
         "disk copy vm other --collapse",
         "template make vm other",
+        &format!("disk export vm {} --collapse", text(&site.cluster.path("exported"))),
     ]);
     let checked = site.sdm.run(&["domain", "check", "fast", "--hash"]);
     assert!(checked.stdout.contains(&format!("sdm volume accept {}", text_of(&recorded, "id"))), "{checked:?}");

@@ -84,9 +84,39 @@ fn attach_makes_every_disk_illegal_that_differs_from_the_catalog() {
     }
     site.assert_holds("written", "3 8M 1M");
 
+    // The `.meta` files are the only record of the real chain.
+    site.done("volume repair snapshot");
+    until("the projection is over", || {
+        let shown = site.done(&format!("volume show {}", id("snapshot"))).to_string();
+        if shown.contains("\"projection_pending\":false") { Ok(()) } else { Err(shown) }
+    });
+    assert!(std::fs::read_to_string(snapshot.with_extension("meta")).expect("a .meta").contains("VOLTYPE=INTERNAL"));
+
     // The frozen layer imports, but not without a warning.
     let line = ["disk", "import", text(&snapshot), "--name", "stale", "--domain", "bulk", "--format", "qcow2"];
     assert!(site.sdm.run(&line).stderr.contains("lacks all later writes"));
+}
+
+#[test]
+fn the_advice_after_a_foreign_merge_is_to_import_and_not_to_delete_or_repair() {
+    let Some(site) = Site::start() else { return };
+    site.import("vm", "compat=1.1");
+    site.done("snapshot create vm first");
+    site.guest("vm", &["write -P 2 0 64k"]);
+    let leaf = site.leaf("vm");
+    let base = leaf.with_file_name(text_of(&site.volumes("vm")[0], "id"));
+    detach(&site);
+    run("qemu-img", &["commit", "-q", text(&leaf)]);
+    [&leaf, &leaf.with_extension("meta")].iter().for_each(|file| std::fs::remove_file(file).expect("removed"));
+    set_key(&base.with_extension("meta"), "VOLTYPE", "LEAF");
+    site.done(&attach_line(&site));
+    site.cluster.await_reach("fast", &["host-1"]);
+
+    let explained = site.done("explain vm").to_string();
+    assert!(explained.contains("sdm domain check fast") && !explained.contains("disk delete"), "{explained}");
+    let checked = site.sdm.run(&["domain", "check", "fast"]).stdout;
+    assert!(checked.contains("VOLTYPE=LEAF"), "{checked}");
+    assert!(!checked.contains("disk delete") && !checked.contains("volume repair"), "{checked}");
 }
 
 #[test]

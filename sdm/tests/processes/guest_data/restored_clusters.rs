@@ -117,9 +117,13 @@ fn the_operator_chooses_between_two_placements_and_the_other_one_is_held() {
     let candidate =
         |disk: usize, which: usize| text_of(&reconciled["disks"][disk]["candidates"][which], "placement_id");
     let shown = site.sdm.run_for_people(&["backup", "reconcile"]).stdout;
-    for part in
-        [candidate(0, 0), "in fast (in the catalog)", candidate(0, 1), "in bulk (made after", "--adopt PLACEMENT"]
-    {
+    for part in [
+        candidate(0, 0),
+        "in fast (in the catalog)",
+        candidate(0, 1),
+        "in bulk (not in the catalog)",
+        "--adopt PLACEMENT",
+    ] {
         assert!(shown.contains(part), "{part}: {shown}");
     }
     let both = format!("backup reconcile --adopt {},{}", candidate(0, 0), candidate(0, 1));
@@ -134,6 +138,11 @@ fn the_operator_chooses_between_two_placements_and_the_other_one_is_held() {
     let chosen = site.done(&format!("backup reconcile --adopt {}", candidate(0, 1)));
     assert_eq!(states(&chosen), ["keep-new adopted", "keep-old undecided"]);
     release(&site);
+    let advice =
+        format!("{} {}", site.refused("disk attach keep-old --host host-1").error, site.done("explain keep-old"));
+    assert!(advice.contains("--adopt") && !advice.contains("set-legal") && !advice.contains("delete"), "{advice}");
+    let audit = site.sdm.run(&["gc", "audit", "bulk", "--grace", "1s"]).stdout;
+    assert!(audit.contains("newest data"), "{audit}");
     let chosen = site.done(&format!("backup reconcile --adopt {}", candidate(1, 0)));
     assert_eq!((states(&chosen), &chosen["illegal_disks"]), (vec!["keep-old adopted".to_owned()], &0.into()));
     site.assert_holds("keep-new", "2 0 1M");
@@ -142,8 +151,47 @@ fn the_operator_chooses_between_two_placements_and_the_other_one_is_held() {
     let held = site.done("gc run")["held"].as_array().expect("held garbage").clone();
     assert!(held.len() == 2 && old[0].is_dir(), "{held:?}");
     for id in held {
+        let row = site.done(&format!("gc show {}", id.as_str().expect("an id")));
+        assert!(row["bytes"].as_u64() >= Some(1 << 20), "{row}");
         site.done(&format!("gc unhold {}", id.as_str().expect("an id")));
     }
     site.done("gc run");
     assert!(!old[0].exists() && old[1].is_dir());
+}
+
+#[test]
+fn a_placement_whose_leaf_was_frozen_cannot_be_chosen() {
+    let Some(mut site) = Site::start() else { return };
+    site.import("vm", "compat=1.1");
+    back_up(&site);
+    let (old, saved) = (site.leaf("vm").parent().expect("a directory").to_owned(), site.cluster.path("saved"));
+    run("cp", &["-al", text(&old), text(&saved)]);
+    site.done("snapshot create vm first");
+    site.done("gc run");
+    std::fs::rename(saved, old).expect("put back");
+    lose_and_restore(&mut site);
+    let reconciled = site.done("backup reconcile");
+    let adopt = |which: usize| {
+        format!("backup reconcile --adopt {}", text_of(&reconciled["disks"][0]["candidates"][which], "placement_id"))
+    };
+    site.refused(&adopt(0)).says(5, "NOT_ADOPTABLE", &["lower layer"]);
+    assert_eq!(states(&site.done(&adopt(1))), ["vm adopted"]);
+}
+
+#[test]
+fn a_copy_is_not_adopted_while_the_recorded_placement_is_in_a_domain_that_was_not_read() {
+    let Some(mut site) = Site::start() else { return };
+    site.import("vm", "compat=1.1");
+    back_up(&site);
+    site.done("disk move vm --to bulk");
+    site.done("disk create new --domain bulk --size 1MiB");
+    site.done("gc run");
+    lose_and_restore(&mut site);
+    let away = site.cluster.path("away");
+    std::fs::rename(&site.fast, &away).expect("unmounted");
+    let failed = site.sdm.run_for_people(&["backup", "reconcile"]);
+    assert!(failed.code == 5 && failed.stderr.contains("disk new: adopted"), "{failed:?}");
+    assert_eq!(site.done("disk show vm")["domain"], "fast");
+    std::fs::rename(&away, &site.fast).expect("mounted");
+    assert_eq!(states(&site.done("backup reconcile")), ["vm adopted"]);
 }
