@@ -1,6 +1,5 @@
-//! What a worker read in a domain, held against the catalog: which placements are there, which are
-//! not, and what nobody here knows. The operator gets counts and the first few names, because a
-//! domain may hold a hundred thousand.
+//! Compares a worker's listing of a domain with the catalog: which placements are present, missing or unknown. The
+//! operator gets counts and the first few names, because a domain may hold a hundred thousand.
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;

@@ -183,7 +183,7 @@ pub trait DomainFile: Send + Sync + 'static {
     /// What the storage answers.
     fn probe_block_bytes(&self) -> Result<Option<u32>, StorageError>;
 
-    /// Takes the locks with which QEMU marks a reader that bears no writer beside it. Held until the file is closed.
+    /// Takes the locks that keep QEMU from writing or resizing the image. They are held until the file is closed.
     ///
     /// # Errors
     /// `InUse` when another process uses the image in a way that excludes this.

@@ -6,7 +6,7 @@
 //!  write refcounts and COPIED flags                                              ──► sync
 //!  clear the dirty bit                                                           ──► sync
 //! ```
-//! No step changes where guest data lies. Nobody trusts the refcounts or COPIED flags of a dirty image, so after a
+//! No step moves guest data. Readers ignore the refcounts and COPIED flags of a dirty image, so after a
 //! crash before the last step either QEMU or another call repairs the image.
 
 use super::Backing;
