@@ -6,7 +6,6 @@ use crate::cluster::hold_import;
 use crate::cluster::import_line;
 use crate::cluster::list;
 use crate::cluster::names;
-use crate::cluster::program;
 use crate::cluster::request_id;
 use crate::cluster::text_of;
 use crate::host::Need;
@@ -21,6 +20,7 @@ use crate::images::differing_bytes;
 use crate::images::noise;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::process::Command;
 
 const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("stdbuf")];
 
@@ -90,7 +90,8 @@ fn a_file_that_cannot_be_locked_is_imported_with_a_warning() {
     let (cluster, scratch) = (Shared::cluster(), Scratch::new("unlockable"));
     cluster.make_domain("unlockable");
     let (sdm, file) = (cluster.sdm(), noise(scratch.path(), "unlockable", 1));
-    let mut command = program();
+    // Not the binary under test, which may be a release build without failpoints.
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sdm"));
     command.env("SDM_FAILPOINTS", "storage.lock=eio").args(["--endpoints", &sdm.endpoints.join(",")]);
     let output = command.args(import_line(&file, "unlockable", "unlockable", &request_id(&sdm))).output();
     let output = output.expect("the command starts");
