@@ -1,23 +1,23 @@
 //! The command line: which scenario, on what, how often.
 
 use crate::checkers;
-use crate::disk_full::DiskFull;
-use crate::flipped_byte::FlippedByte;
+use crate::harness::janitor;
+use crate::harness::loop_fs::FsKind;
+use crate::harness::process::Program;
+use crate::harness::requirements;
+use crate::harness::run_dir::RunFolder;
 use crate::history::Target;
 use crate::history::write_event;
-use crate::janitor;
-use crate::loop_fs::FsKind;
-use crate::power_cut::PowerCut;
-use crate::power_cut::Victims;
-use crate::process::Program;
-use crate::real::Real;
-use crate::real::Trouble;
-use crate::requirements;
-use crate::run_folder::RunFolder;
+use crate::scenarios::disk_full::DiskFull;
+use crate::scenarios::flipped_byte::FlippedByte;
+use crate::scenarios::power_cut::PowerCut;
+use crate::scenarios::power_cut::Victims;
+use crate::scenarios::real::Real;
+use crate::scenarios::real::Trouble;
+use crate::scenarios::stale_writes::Service;
+use crate::scenarios::stale_writes::StaleWrites;
+use crate::scenarios::sync_race::SyncRace;
 use crate::sim;
-use crate::stale_writes::Service;
-use crate::stale_writes::StaleWrites;
-use crate::sync_race::SyncRace;
 use anyhow::Context;
 use anyhow::Result;
 use anyhow::bail;

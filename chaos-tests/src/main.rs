@@ -12,32 +12,19 @@
 //! process of its own. Only the power is not real: a loop-mounted file system is shut down. What must hold of a whole
 //! history, whoever recorded it, is for `checkers`.
 
-mod check;
 mod checkers;
 mod cli;
-mod client;
-mod cluster;
-mod disk_full;
-mod evidence;
-mod flipped_byte;
+mod harness;
 mod history;
-mod janitor;
-mod load;
-mod loop_fs;
-mod member_process;
-mod power_cut;
-mod process;
-mod real;
-mod requirements;
-mod run_folder;
+mod scenarios;
 mod sim;
-mod stale_writes;
-mod sync_race;
+mod verify;
+mod workload;
 
 /// As the product has it. A simulated cluster spends an eighth of its time on memory, too.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    member_process::run_hidden().unwrap_or_else(cli::run)
+    harness::member_process::run_hidden().unwrap_or_else(cli::run)
 }

@@ -1,15 +1,15 @@
 //! What a member is told when it starts.
 
-use sdm_proto::credentials::ClusterSecret;
+use sdm_proto::auth::ClusterSecret;
 use sdm_proto::names::Name;
-use sdm_proto::seams::BootClock;
-use sdm_proto::seams::Clock;
-use sdm_proto::seams::TcpTransport;
-use sdm_proto::seams::Transport;
+use sdm_proto::net::TcpTransport;
+use sdm_proto::net::Transport;
+use sdm_proto::runtime::BootClock;
+use sdm_proto::runtime::Clock;
 use sdm_raft_store::MemberDisk;
 use sdm_raft_store::raft::LogCut;
 use sdm_raft_store::raft::RaftTiming;
-use sdm_state::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use std::path::PathBuf;
 use std::sync::Arc;
 

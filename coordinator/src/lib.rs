@@ -12,46 +12,25 @@
 
 #![forbid(unsafe_code)]
 
-mod admission;
-mod check_in;
-mod collector;
-mod comparing;
+mod background;
 mod config;
-pub mod core;
-mod door;
-mod ending;
+pub mod consensus;
 mod error;
-mod forward;
-mod founding;
 mod gateway;
-mod join;
-mod keepalive;
-mod leadership;
-mod member;
+mod lifecycle;
 mod membership;
-mod peers;
-mod pending;
-mod propose;
+mod present;
 mod raft;
-mod reachability;
-mod read;
-mod report;
-mod rounds;
-mod route;
-mod running;
+mod request;
+mod server;
 mod services;
-mod shown_clock;
-mod starts;
-mod stopwatch;
-mod timekeeper;
-
 #[cfg(test)]
-mod sample;
+mod test_state;
 
 pub use config::MemberConfig;
 pub use config::Start;
-pub use core::Core;
-pub use core::Proposed;
+pub use consensus::core::Core;
+pub use consensus::core::Proposed;
 pub use error::MemberError;
-pub use member::run;
-pub use member::run_with;
+pub use lifecycle::run::run;
+pub use lifecycle::run::run_with;

@@ -6,20 +6,20 @@
 
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "grpc")]
+pub mod auth;
 pub mod failpoint;
 pub mod ids;
 pub mod limits;
 pub mod names;
+#[cfg(feature = "grpc")]
+pub mod net;
 pub mod refusal;
 pub mod request_id;
+#[cfg(feature = "grpc")]
+pub mod runtime;
 pub mod token;
 
-#[cfg(feature = "grpc")]
-pub mod credentials;
-#[cfg(feature = "grpc")]
-pub mod durable;
-#[cfg(feature = "grpc")]
-pub mod seams;
 #[cfg(feature = "grpc")]
 pub mod status;
 #[cfg(feature = "grpc")]

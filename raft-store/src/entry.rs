@@ -3,8 +3,8 @@
 //! passing an entry through openraft's queues moves a pointer.
 
 use sdm_state::Entry;
-use sdm_state::envelope;
-use sdm_state::envelope::EnvelopeError;
+use sdm_state::encoding::envelope;
+use sdm_state::encoding::envelope::EnvelopeError;
 use serde::Deserialize;
 use serde::Deserializer;
 use serde::Serialize;

@@ -29,6 +29,7 @@ pub mod raft;
 pub mod seed;
 pub mod snapshot;
 pub mod types;
+mod view;
 
 #[cfg(test)]
 mod conformance;
@@ -44,10 +45,7 @@ pub use log::LogStore;
 pub use open::OpenError;
 pub use open::Opened;
 pub use open::open;
-pub use raft::RowWatch;
 pub use raft::StateMachine;
-pub use raft::StateView;
-pub use raft::ViewHandle;
 pub use raft::raft_config;
 pub use seed::SeedError;
 pub use seed::SeededFolder;
@@ -57,3 +55,6 @@ pub use snapshot::SnapshotFolder;
 pub use snapshot::SnapshotReceiver;
 pub use snapshot::SnapshotTrigger;
 pub use types::*;
+pub use view::RowWatch;
+pub use view::StateView;
+pub use view::ViewHandle;

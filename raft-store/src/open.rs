@@ -1,5 +1,7 @@
 //! Starting from a member's disk: everything is read and checked before Raft sees any of it.
 
+use crate::StateView;
+use crate::ViewHandle;
 use crate::disk::Closed;
 use crate::disk::MemberDisk;
 use crate::fatal::Fatal;
@@ -15,8 +17,6 @@ use crate::log::RecoveryError;
 use crate::log::Witness;
 use crate::log::recover;
 use crate::raft::StateMachine;
-use crate::raft::StateView;
-use crate::raft::ViewHandle;
 use crate::snapshot::Loaded;
 use crate::snapshot::SnapshotError;
 use crate::snapshot::SnapshotFolder;

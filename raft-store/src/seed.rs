@@ -5,6 +5,7 @@
 //! The identity is written last. Without it the folder is no member's, and the log in it, which
 //! names its owner already, keeps every other member from starting on it.
 
+use crate::StateView;
 use crate::disk::MemberDisk;
 use crate::identity::Identity;
 use crate::identity::IdentityError;
@@ -12,7 +13,6 @@ use crate::identity::IdentityFile;
 use crate::log::RecoveryError;
 use crate::log::empty_log_after;
 use crate::log::recover;
-use crate::raft::StateView;
 use crate::snapshot::SnapshotError;
 use crate::snapshot::SnapshotFolder;
 use crate::types::LeaderId;

@@ -7,10 +7,9 @@ mod cli;
 mod client;
 mod commands;
 mod context;
-mod demo;
 mod examples;
 #[cfg(test)]
-mod hint_lines;
+mod hint_tests;
 mod logging;
 mod output;
 #[cfg(test)]

@@ -2,12 +2,12 @@
 //! repeat it and its last events.
 
 use super::child;
-use super::demands;
+use super::invariants::coverage;
 use super::nemesis::FAULTS;
 use super::plan::Planted;
 use super::plan::Workload;
 use crate::checkers;
-use crate::evidence;
+use crate::verify::evidence;
 use anyhow::Context;
 use anyhow::Result;
 use serde::Deserialize;
@@ -213,9 +213,9 @@ impl Batch {
             .map(|(what, times)| format!("{what} {times} (in {})", sum.covered_in.get(what).copied().unwrap_or(0)))
             .collect();
         println!("covered, times (in so many seeds): {}", covered.join(", "));
-        let demanded = demands::of(self.workload);
+        let demanded = coverage::of(self.workload);
         let missing = self.missing(sum);
-        let is_large = sum.seeds >= demands::COVERING_SEEDS;
+        let is_large = sum.seeds >= coverage::COVERING_SEEDS;
         let undecided = sum.covered_in.get("undecided").copied().unwrap_or_default();
         if !missing.is_empty() {
             println!("not covered{}: {missing:?}", if is_large { ", and so not passed" } else { " by so few seeds" });
@@ -255,8 +255,8 @@ impl Batch {
         if self.planted.is_some() {
             return Vec::new();
         }
-        let is_missing = |what: &&'static str| !sum.covered_in.contains_key(*what) && demands::is_due(what, sum.seeds);
-        demands::of(self.workload).into_iter().filter(is_missing).collect()
+        let is_missing = |what: &&'static str| !sum.covered_in.contains_key(*what) && coverage::is_due(what, sum.seeds);
+        coverage::of(self.workload).into_iter().filter(is_missing).collect()
     }
 }
 

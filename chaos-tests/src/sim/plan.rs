@@ -1,8 +1,8 @@
 //! What a seed draws before anything runs: how large the cluster is, how fast its links and timers are, who works on it,
 //! for how long. The faults are drawn while it runs (`nemesis`).
 
-use super::operator::DOMAINS;
-use super::operator::SHARE;
+use super::clients::operator::DOMAINS;
+use super::clients::operator::SHARE;
 use anyhow::Result;
 use anyhow::bail;
 use clap::ValueEnum;

@@ -3,23 +3,23 @@
 
 use super::clients;
 use super::clients::Knowledge;
-use super::deletions;
-use super::heard;
-use super::heard::Listening;
+use super::clients::membership_client;
+use super::clients::operator;
+use super::clients::restore;
 use super::hosts;
-use super::kernel::Simulated;
-use super::membership_client;
+use super::invariants::deletions;
+use super::invariants::log_probe;
+use super::invariants::log_probe::Listening;
+use super::invariants::observer;
 use super::nemesis::Nemesis;
-use super::nfs::Nfs;
-use super::observer;
-use super::operator;
 use super::plan::Plan;
 use super::plan::Planted;
 use super::plan::Workload;
-use super::restoration;
 use super::shared::Phase;
 use super::shared::Shared;
+use super::storage::nfs::Nfs;
 use crate::checkers;
+use crate::harness::libc_overrides::Simulated;
 use crate::history::Promise;
 use anyhow::Result;
 use serde_json::json;
@@ -106,7 +106,7 @@ impl SeedRun {
 
     /// Has the product's words written down where that was asked for, and listened to.
     fn listen(&self) -> Result<()> {
-        let listening = Listening.with_filter(tracing_subscriber::filter::filter_fn(heard::listens_to));
+        let listening = Listening.with_filter(tracing_subscriber::filter::filter_fn(log_probe::listens_to));
         // The same layers whether or not anything is written: without one of them a seed is another run (seen, not
         // understood), and what failed would not fail again when it is written down.
         let (log, level): (Box<dyn Write + Send>, &str) = match &self.trace {
@@ -158,7 +158,7 @@ impl SeedRun {
         coverage.add("refcounts-repaired", shared.storage.journal.repairs());
         coverage.add("late-publications", shared.storage.journal.late());
         let habits = shared.storage.nfs.as_ref().map(Nfs::counts).unwrap_or_default();
-        for (what, times) in heard::counts().into_iter().chain(habits) {
+        for (what, times) in log_probe::counts().into_iter().chain(habits) {
             coverage.add(what, times);
         }
         let counts = shared.history.record().counts;
@@ -239,7 +239,7 @@ fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
         if phase != began.0 {
             began = (phase, sim.elapsed());
             if phase == Phase::Lost {
-                restoration::lose_members(sim, shared);
+                restore::lose_members(sim, shared);
             }
         }
         let since = sim.elapsed().saturating_sub(began.1);

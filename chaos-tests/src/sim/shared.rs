@@ -1,19 +1,19 @@
 //! What the hosts of one simulation and the loop that drives them share: the history, the phase, who leads, what was
 //! covered, what broke.
 
-use super::applied::AppliedStates;
-use super::network::Cuts;
+use super::clients::restore::Restoration;
+use super::hosts::network::Cuts;
+use super::hosts::roster::Roster;
+use super::invariants::applied::AppliedStates;
 use super::plan::MEMBER_PORT;
 use super::plan::Plan;
-use super::restoration::Restoration;
-use super::roster::Roster;
-use super::watched::Storage;
-use crate::client::Endpoints;
+use super::storage::Storage;
 use crate::history::History;
 use crate::history::Promise;
+use crate::workload::Endpoints;
 use sdm_raft_store::LeaderId;
 use sdm_raft_store::SimulatedDisk;
-use sdm_storage_worker::folder::SimulatedFolder;
+use sdm_storage_worker::data_dir::SimulatedFolder;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;

@@ -3,8 +3,8 @@
 //! told here.
 
 use super::hello::CheckedHello;
-use crate::core::Core;
-use crate::services::call::Call;
+use crate::consensus::core::Core;
+use crate::request::call::Call;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
 use sdm_proto::refusal::Class;
@@ -122,8 +122,8 @@ fn admitted(core: &Core, state: &State, worker: WorkerId, session: SessionRef) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::Sample;
-    use crate::sample::identity;
+    use crate::test_state::Sample;
+    use crate::test_state::identity;
 
     fn hello(nonce: &str) -> CheckedHello {
         let mut identity = identity("a");

@@ -1,9 +1,9 @@
 //! Applies a worker's comparison of a detached domain's catalog with its storage to the rows that are about to be attached.
 
 use sdm_proto::wire::internal::v1::PlacementFinding;
-use sdm_state::catalog::Barred;
-use sdm_state::domain_change::DomainContents;
 use sdm_state::remedies::BARRED_BY_ATTACH;
+use sdm_state::tables::catalog::Barred;
+use sdm_state::tables::txn::domain_spec::DomainContents;
 
 /// Limits the reason, which every member stores.
 const REASON_CHARS_MAX: usize = 200;

@@ -1,8 +1,8 @@
 //! Delivering what a worker says into the log: proposed again and again until `apply` answered or the
 //! connection ends. A repetition is harmless: only the current attempt is believed, once.
 
-use crate::core::Core;
-use crate::core::Proposed;
+use crate::consensus::core::Core;
+use crate::consensus::core::Proposed;
 use sdm_proto::limits;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

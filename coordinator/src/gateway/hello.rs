@@ -1,13 +1,13 @@
 //! A worker's first message: waited for with a limit and checked in full before anything of it
 //! reaches the cluster.
 
-use sdm_proto::credentials::Caller;
+use sdm_proto::auth::Caller;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::worker_message::Message;
 use sdm_state::command::SessionRef;
-use sdm_state::workers::WorkerIdentity;
+use sdm_state::tables::workers::WorkerIdentity;
 use std::time::Duration;
 use tonic::Streaming;
 
@@ -141,7 +141,7 @@ fn wrong(message: impl Into<String>) -> Refusal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::identity;
+    use crate::test_state::identity;
 
     fn hello() -> v1::Hello {
         let identity = identity("a");

@@ -22,10 +22,10 @@ mod reports;
 pub(crate) use catalog_findings::bar_differing_disks;
 pub(crate) use orders::placed_chain;
 
-use crate::core::Core;
+use crate::consensus::core::Core;
 use connection::Connection;
 use connection::Stream as GatewayStream;
-use sdm_proto::credentials::Caller;
+use sdm_proto::auth::Caller;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::internal::v1::WorkerMessage;
 use sdm_proto::wire::internal::v1::worker_gateway_service_server::WorkerGatewayService;

@@ -12,7 +12,7 @@ use sdm_state::assignments::Layer;
 use sdm_state::assignments::NewPlacement;
 use sdm_state::assignments::Order;
 use sdm_state::assignments::Target;
-use sdm_state::catalog::Volume;
+use sdm_state::tables::catalog::Volume;
 
 /// An assignment.
 pub(super) fn assignment(assignment: &Assignment) -> v1::Assignment {
@@ -258,10 +258,10 @@ fn volume(volume: &Volume) -> v1::VolumeSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::Sample;
+    use crate::test_state::Sample;
     use sdm_proto::ids::WorkerId;
     use sdm_state::Command;
-    use sdm_state::txns::Spec;
+    use sdm_state::tables::txn::Spec;
 
     fn orders(sample: &Sample, worker: WorkerId) -> Vec<v1::Assignment> {
         sample.state.assignments(worker, 10).iter().map(assignment).collect()

@@ -3,7 +3,7 @@
 //! and the worker repeats.
 
 use sdm_proto::token::Token;
-use sdm_state::work::Report;
+use sdm_state::tables::work::Report;
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
 

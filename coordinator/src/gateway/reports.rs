@@ -11,12 +11,12 @@ use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::report::Outcome;
 use sdm_state::State;
-use sdm_state::domain_catalog::DOMAIN_CATALOG_VERSION;
-use sdm_state::domain_catalog::DomainCatalog;
-use sdm_state::work::Report;
-use sdm_state::work::VolumeResult;
-use sdm_state::workers::DomainReport;
-use sdm_state::workers::DomainSight;
+use sdm_state::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
+use sdm_state::tables::domain_catalog::DomainCatalog;
+use sdm_state::tables::work::Report;
+use sdm_state::tables::work::VolumeResult;
+use sdm_state::tables::workers::DomainReport;
+use sdm_state::tables::workers::DomainSight;
 
 /// Longest text that is kept of a report, in bytes: it is written to every member's log.
 const TEXT_BYTES_MAX: usize = 2048;
@@ -187,7 +187,7 @@ fn cut_to(most: usize, mut text: String) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::Sample;
+    use crate::test_state::Sample;
     use sdm_proto::ids::DomainId;
     use sdm_proto::ids::VolumeId;
 

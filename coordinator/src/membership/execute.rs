@@ -1,16 +1,16 @@
 //! The leader's side of a change: look, judge, do. One change at a time on this leader, and Raft itself
 //! refuses one that was judged by an older membership.
 
-use super::picture::Picture;
+use super::current::Picture;
 use super::quorum::Reach;
 use super::quorum::keep_majority;
-use super::succession;
-use crate::admission;
-use crate::core::Core;
-use crate::propose::write_here;
-use crate::reachability;
-use crate::reachability::PING_TIME;
-use crate::route::not_leader;
+use super::transfer_leader;
+use crate::consensus::core::Core;
+use crate::consensus::leader_routing::not_leader;
+use crate::consensus::propose::write_here;
+use crate::consensus::reachability;
+use crate::consensus::reachability::PING_TIME;
+use crate::membership::admission;
 use openraft::ChangeMembers;
 use sdm_proto::failpoint;
 use sdm_proto::limits;
@@ -26,8 +26,8 @@ use sdm_raft_store::NodeId;
 use sdm_raft_store::StateView;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::members::AnnouncedMember;
-use sdm_state::members::Member;
+use sdm_state::tables::members::AnnouncedMember;
+use sdm_state::tables::members::Member;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -332,8 +332,8 @@ impl Leading<'_> {
         let until = Instant::now() + SUCCESSOR_TIME;
         let mut changes = self.core.watch();
         loop {
-            if let Some(successor) = succession::successor(self.core) {
-                succession::transfer(self.core, successor).await;
+            if let Some(successor) = transfer_leader::successor(self.core) {
+                transfer_leader::transfer(self.core, successor).await;
                 return not_leader(self.core);
             }
             // Heartbeats are not watched; the log moves when a new voter is.
@@ -356,7 +356,7 @@ impl Leading<'_> {
             if !transfer.from.is_empty() && transfer.from != own {
                 return Ok(leads(&own));
             }
-            succession::successor(self.core).ok_or_else(|| {
+            transfer_leader::successor(self.core).ok_or_else(|| {
                 let message =
                     format!("{own} leads, and no other voter that answered within a second has nearly all of the log");
                 Refusal::new(Class::Precondition, "NO_SUCCESSOR", message).hint("`sdm member list` shows who votes")
@@ -378,8 +378,8 @@ impl Leading<'_> {
             return Err(Refusal::new(Class::Precondition, "MEMBER_UNREACHABLE", message).hint("name another one"));
         }
         // Writes stop until it has the whole log, and a transfer cannot be taken back.
-        self.caught_up(to, succession::LAG_ENTRIES_MAX).await?;
-        if succession::transfer(self.core, to).await {
+        self.caught_up(to, transfer_leader::LAG_ENTRIES_MAX).await?;
+        if transfer_leader::transfer(self.core, to).await {
             return Ok(self.answer(true, format!("{name} leads now")));
         }
         let message = format!("{name} did not take the leadership over in time");

@@ -12,24 +12,25 @@
 //! stopped in between leaves a row without a seat, and a joint configuration at worst; one that nobody
 //! waited for may cross an admission and leave a seat without a row: `keeper` ends them all.
 
+pub(crate) mod admission;
+mod current;
 mod execute;
-pub(crate) mod keeper;
-mod picture;
 mod quorum;
-mod succession;
+pub(crate) mod reconciler;
+mod transfer_leader;
 
+pub(crate) use current::Picture;
+pub(crate) use current::refusal_of;
 pub(crate) use execute::change_here;
-pub(crate) use picture::Picture;
-pub(crate) use picture::refusal_of;
-pub(crate) use succession::successor;
-pub(crate) use succession::transfer;
+pub(crate) use transfer_leader::successor;
+pub(crate) use transfer_leader::transfer;
 
-use crate::core::Core;
-use crate::peers::within;
-use crate::route::Attempt;
-use crate::route::Leader;
-use crate::route::at_leader;
-use crate::route::not_leader;
+use crate::consensus::core::Core;
+use crate::consensus::leader_routing::Attempt;
+use crate::consensus::leader_routing::Leader;
+use crate::consensus::leader_routing::at_leader;
+use crate::consensus::leader_routing::not_leader;
+use crate::consensus::peers::within;
 use sdm_proto::limits;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;

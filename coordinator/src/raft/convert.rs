@@ -20,7 +20,7 @@ use sdm_raft_store::NodeId;
 use sdm_raft_store::Payload;
 use sdm_raft_store::TypeConfig;
 use sdm_raft_store::Vote;
-use sdm_state::envelope::EnvelopeError;
+use sdm_state::encoding::envelope::EnvelopeError;
 use serde::Deserialize;
 use serde::Serialize;
 use std::borrow::Cow;

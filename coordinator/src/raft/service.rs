@@ -4,7 +4,7 @@
 use super::convert;
 use super::convert::WireError;
 use super::snapshot;
-use crate::core::Core;
+use crate::consensus::core::Core;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use openraft::raft::TransferLeaderRequest;

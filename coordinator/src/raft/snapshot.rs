@@ -5,7 +5,7 @@
 use super::convert;
 use super::network::unreachable;
 use super::service::newer;
-use crate::peers::PeerChannel;
+use crate::consensus::peers::PeerChannel;
 use futures_util::Stream;
 use futures_util::StreamExt;
 use openraft::errors::StreamingError;

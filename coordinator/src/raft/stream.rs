@@ -5,7 +5,7 @@
 use super::convert;
 use super::convert::Range;
 use super::network::unreachable;
-use crate::peers::PeerChannel;
+use crate::consensus::peers::PeerChannel;
 use futures_util::Stream;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
@@ -266,14 +266,14 @@ async fn next_request<S: Stream + Unpin>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peers::Peers;
-    use crate::peers::Purpose;
+    use crate::consensus::peers::Peers;
+    use crate::consensus::peers::Purpose;
     use futures_util::future::BoxFuture;
-    use sdm_proto::credentials::ClusterSecret;
-    use sdm_proto::credentials::OwnIdentity;
-    use sdm_proto::seams::Connection;
-    use sdm_proto::seams::Incoming;
-    use sdm_proto::seams::Transport;
+    use sdm_proto::auth::ClusterSecret;
+    use sdm_proto::auth::OwnIdentity;
+    use sdm_proto::net::Connection;
+    use sdm_proto::net::Incoming;
+    use sdm_proto::net::Transport;
     use sdm_raft_store::LeaderId;
     use sdm_raft_store::Vote;
     use std::io;

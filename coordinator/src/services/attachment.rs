@@ -1,15 +1,15 @@
 //! `AttachmentService`: which hosts may use which disks.
 
-use crate::core::Core;
-use crate::services::call::Call;
-use crate::services::call::answer;
-use crate::services::mutation::Begun;
-use crate::services::mutation::Mutation;
-use crate::services::mutation::RequestHash;
-use crate::services::page::Page;
-use crate::services::present;
-use crate::services::resolve;
-use crate::services::volume_check;
+use crate::consensus::core::Core;
+use crate::present;
+use crate::request::call::Call;
+use crate::request::call::answer;
+use crate::request::mutation::Begun;
+use crate::request::mutation::Mutation;
+use crate::request::mutation::RequestHash;
+use crate::request::page::Page;
+use crate::request::resolve;
+use crate::services::volume::check;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Class;
@@ -18,12 +18,12 @@ use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::attachment_service_server::AttachmentService;
 use sdm_state::State;
-use sdm_state::attachments::Access;
-use sdm_state::attachments::Attachment;
-use sdm_state::attachments::AttachmentChange;
 use sdm_state::command::SessionRef;
-use sdm_state::txns::Spec;
-use sdm_state::workers::Worker;
+use sdm_state::tables::attachments::Access;
+use sdm_state::tables::attachments::Attachment;
+use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::workers::Worker;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
@@ -63,7 +63,7 @@ impl AttachmentApi {
             // What is refused anyway is refused for that reason.
             && view.state.dry_run(&spec, None).is_ok()
         {
-            volume_check::require_attachable(&self.core, &view.state, &spec, disk, worker).await?;
+            check::require_attachable(&self.core, &view.state, &spec, disk, worker).await?;
         }
         let begun = mutation.begin(&self.core, |state| Ok(Spec::Attachment(meant(state)?)));
         let Begun { transaction, plan } = begun.await?;
@@ -98,7 +98,7 @@ impl AttachmentApi {
             && !mutation.is_known(&view.state)
             && let Some(writer) = view.state.attachments_of(disk).find(|at| at.access == Access::Write)
         {
-            volume_check::require_no_writer(&self.core, &view.state, &spec, disk, Some(writer.worker)).await?;
+            check::require_no_writer(&self.core, &view.state, &spec, disk, Some(writer.worker)).await?;
         }
         let begun = mutation.begin(&self.core, meant);
         let Begun { transaction, plan } = begun.await?;
@@ -201,7 +201,7 @@ fn current(state: &State, session: SessionRef) -> Result<SessionRef, Refusal> {
     if session.epoch > 0 {
         return Ok(session);
     }
-    let known = state.sessions.get(&session.id).map(sdm_state::sessions::Session::reference);
+    let known = state.sessions.get(&session.id).map(sdm_state::tables::sessions::Session::reference);
     known.ok_or_else(|| {
         Refusal::new(Class::Precondition, "SESSION_EXPIRED", format!("session {} is over", session.id))
             .hint("open a new session, or attach it durably: --durable")

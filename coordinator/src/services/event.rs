@@ -1,9 +1,9 @@
 //! `EventService`: what happened in the cluster, after an index and then as it happens. All of it comes from the
 //! applied state, which is the same on every member, so a watch goes on at another one where it broke off.
 
-use crate::core::Core;
-use crate::services::call::Call;
-use crate::services::resolve;
+use crate::consensus::core::Core;
+use crate::request::call::Call;
+use crate::request::resolve;
 use futures_util::Stream;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -11,8 +11,8 @@ use sdm_proto::status::to_status;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::event_service_server::EventService;
 use sdm_state::State;
-use sdm_state::events::Event;
-use sdm_state::events::Kind;
+use sdm_state::tables::events::Event;
+use sdm_state::tables::events::Kind;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -196,7 +196,7 @@ impl EventService for EventApi {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::Sample;
+    use crate::test_state::Sample;
 
     #[test]
     fn an_index_that_is_too_old_is_refused_with_the_oldest_that_is_not() {

@@ -1,11 +1,11 @@
 //! `JobService`: the data-moving parts of running transactions, with live progress.
 
-use crate::core::Core;
-use crate::services::call::Call;
-use crate::services::page::Page;
-use crate::services::present;
-use crate::services::progress::ProgressReader;
-use crate::services::progress::Question;
+use crate::consensus::core::Core;
+use crate::present;
+use crate::request::call::Call;
+use crate::request::page::Page;
+use crate::request::progress::ProgressReader;
+use crate::request::progress::Question;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::v1;

@@ -1,19 +1,19 @@
 //! MemberService: what members say among themselves besides Raft, and the two questions of a
 //! process that wants to become one.
 
-use crate::admission;
-use crate::check_in;
-use crate::core::Core;
-use crate::forward;
-use crate::keepalive;
+use crate::consensus::core::Core;
+use crate::consensus::forward;
+use crate::consensus::identity_check;
+use crate::consensus::keepalive;
+use crate::consensus::propose;
+use crate::consensus::read;
 use crate::membership;
-use crate::propose;
-use crate::read;
-use crate::services::insiders::node_id_of;
+use crate::membership::admission;
+use crate::server::peer_auth::node_id_of;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
-use sdm_proto::credentials::Caller;
-use sdm_proto::credentials::Guard;
+use sdm_proto::auth::Caller;
+use sdm_proto::auth::Guard;
 use sdm_proto::limits;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -23,7 +23,7 @@ use sdm_proto::wire::internal::v1::member_service_server::MemberService;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::command::AddMember;
-use sdm_state::envelope;
+use sdm_state::encoding::envelope;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Request;
@@ -104,7 +104,7 @@ pub(crate) fn ping(core: &Core) -> wire::PingResponse {
         term: leadership.term,
         leader_id: leadership.leader.unwrap_or_default(),
         role: String::new(),
-        version: crate::join::VERSION.to_owned(),
+        version: crate::lifecycle::join::VERSION.to_owned(),
         feature_level_max: core.inner.feature_level_max,
         state: Some(state_hash(view.state.applied_index(), view.state.hash())),
         hashes: view.state.hashes.values().map(|point| state_hash(point.index, point.own)).collect(),
@@ -155,7 +155,7 @@ impl MemberService for MemberApi {
     async fn ping(&self, request: Request<wire::PingRequest>) -> Result<Response<wire::PingResponse>, Status> {
         self.member(&request)?;
         let leader = request.get_ref().leader;
-        let leader_lost = leader != 0 && forward::lifeline::has_lost(&self.core, leader).await;
+        let leader_lost = leader != 0 && forward::leader_probe::has_lost(&self.core, leader).await;
         let role = role(&self.core).to_owned();
         Ok(Response::new(wire::PingResponse { role, leader_lost, ..ping(&self.core) }))
     }
@@ -200,7 +200,7 @@ impl MemberService for MemberApi {
             let message = format!("{} checks in as member {}", caller.0, request.node_id);
             return Err(refused(Refusal::new(Class::Invalid, "BAD_CHECK_IN", message)));
         }
-        check_in::answer(&self.core, &request).await.map(Response::new).map_err(refused)
+        identity_check::answer(&self.core, &request).await.map(Response::new).map_err(refused)
     }
 }
 

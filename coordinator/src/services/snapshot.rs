@@ -1,19 +1,19 @@
 //! `SnapshotService`: how disks were at a moment, kept as frozen volumes of their chains.
 
-use crate::core::Core;
-use crate::services::call::Call;
-use crate::services::call::answer;
+use crate::consensus::core::Core;
+use crate::present;
+use crate::request::call::Call;
+use crate::request::call::answer;
+use crate::request::mutation::Begun;
+use crate::request::mutation::Mutation;
+use crate::request::mutation::RequestHash;
+use crate::request::page::Page;
+use crate::request::resolve;
 use crate::services::disk::description;
-use crate::services::mutation::Begun;
-use crate::services::mutation::Mutation;
-use crate::services::mutation::RequestHash;
-use crate::services::page::Page;
-use crate::services::present;
-use crate::services::resolve;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::snapshot_service_server::SnapshotService;
-use sdm_state::txns::Spec;
+use sdm_state::tables::txn::Spec;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;

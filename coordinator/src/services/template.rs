@@ -1,24 +1,24 @@
 //! `TemplateService`: read-only disks that linked clones share.
 
-use crate::core::Core;
-use crate::services::call::Call;
-use crate::services::call::answer;
+use crate::consensus::core::Core;
+use crate::present;
+use crate::request::call::Call;
+use crate::request::call::answer;
+use crate::request::mutation::Begun;
+use crate::request::mutation::RequestHash;
+use crate::request::resolve;
 use crate::services::disk::Copying;
 use crate::services::disk::begin_copy;
 use crate::services::disk::begin_deletion;
 use crate::services::disk::description;
 use crate::services::disk::format_if_any;
 use crate::services::disk::list_disks;
-use crate::services::mutation::Begun;
-use crate::services::mutation::RequestHash;
-use crate::services::present;
-use crate::services::resolve;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::template_service_server::TemplateService;
 use sdm_state::State;
-use sdm_state::catalog::Disk;
+use sdm_state::tables::catalog::Disk;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
@@ -116,7 +116,7 @@ impl TemplateService for TemplateApi {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::Sample;
+    use crate::test_state::Sample;
 
     #[test]
     fn a_disk_is_no_template() {

@@ -1,23 +1,23 @@
 //! `WorkerService`: who works, what each reaches, who is lost; and what operators decide about that.
 
-use crate::core::Core;
+use crate::consensus::core::Core;
+use crate::present;
+use crate::request::call::Call;
+use crate::request::call::answer;
+use crate::request::mutation::Begun;
+use crate::request::mutation::Mutation;
+use crate::request::mutation::RequestHash;
+use crate::request::page::Page;
+use crate::request::resolve;
 use crate::services::attachment::require_reason;
-use crate::services::call::Call;
-use crate::services::call::answer;
-use crate::services::mutation::Begun;
-use crate::services::mutation::Mutation;
-use crate::services::mutation::RequestHash;
-use crate::services::page::Page;
-use crate::services::present;
-use crate::services::resolve;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::worker_service_server::WorkerService;
-use sdm_state::txns::Spec;
-use sdm_state::workers::Worker;
-use sdm_state::workers::WorkerChange;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::workers::Worker;
+use sdm_state::tables::workers::WorkerChange;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;

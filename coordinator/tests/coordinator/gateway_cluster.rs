@@ -5,10 +5,10 @@ use crate::stage;
 use cluster::Cluster;
 use cluster::secret;
 use sdm_coordinator::Core;
-use sdm_proto::credentials::CallCredentials;
+use sdm_proto::auth::CallCredentials;
+use sdm_proto::net;
+use sdm_proto::net::Transport;
 use sdm_proto::refusal::Class;
-use sdm_proto::seams;
-use sdm_proto::seams::Transport;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::internal::v1::Hello;
 use sdm_proto::wire::internal::v1::gateway_message::Message as Out;
@@ -33,7 +33,7 @@ async fn worker_at(cluster: &Cluster, member: &str, hello: Hello) -> Scripted {
 
 fn link(cluster: &Cluster, member: &str) -> Link {
     let transport: Arc<dyn Transport> = Arc::new(cluster.network.host("test"));
-    let channel = seams::channel(&transport, &format!("{member}:7400")).unwrap();
+    let channel = net::channel(&transport, &format!("{member}:7400")).unwrap();
     InterceptedService::new(channel, CallCredentials::public(secret("the secret of this test")))
 }
 

@@ -3,7 +3,7 @@
 
 use crate::stage;
 use sdm_proto::refusal::Class;
-use sdm_proto::seams::SimulatedClock;
+use sdm_proto::runtime::SimulatedClock;
 use sdm_proto::wire::internal::v1::Goodbye;
 use sdm_proto::wire::internal::v1::Hello;
 use sdm_proto::wire::internal::v1::Report;

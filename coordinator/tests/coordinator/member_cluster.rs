@@ -8,7 +8,7 @@ use cluster::run;
 use futures_util::StreamExt;
 use sdm_coordinator::Start;
 use sdm_proto::refusal::Class;
-use sdm_proto::seams::SimulatedClock;
+use sdm_proto::runtime::SimulatedClock;
 use sdm_raft_store::SimulatedDisk;
 use sdm_raft_store::raft::RaftTiming;
 use sdm_state::Command;

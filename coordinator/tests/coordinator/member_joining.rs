@@ -192,7 +192,7 @@ async fn a_second_process_on_one_folder_and_a_port_beyond_loopback_without_a_sec
     assert_eq!(refusal.reason, "FOLDER_IN_USE", "{refusal}");
 
     let mut open = cluster.config("o", Start::Bootstrap);
-    open.secret = sdm_proto::credentials::ClusterSecret::default();
+    open.secret = sdm_proto::auth::ClusterSecret::default();
     let refusal = run(open).ended().await.unwrap_err().refusal();
     assert_eq!(refusal.reason, "SECRET_NEEDED", "{refusal}");
 }

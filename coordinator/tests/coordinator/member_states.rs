@@ -8,14 +8,14 @@ use cluster::open_session;
 use sdm_coordinator::Core;
 use sdm_coordinator::Start;
 use sdm_proto::ids::TxnId;
-use sdm_proto::seams::Transport;
-use sdm_proto::seams::channel;
+use sdm_proto::net::Transport;
+use sdm_proto::net::channel;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::raft_service_client::RaftServiceClient;
 use sdm_proto::wire::v1::RemoveMemberRequest;
 use sdm_raft_store::SimulatedDisk;
 use sdm_state::Command;
-use sdm_state::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use std::sync::Arc;
 use tokio::time::Instant;
 

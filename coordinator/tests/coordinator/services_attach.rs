@@ -2,12 +2,12 @@
 //! the worker takes the domain only while its mark says the same.
 
 use crate::stage;
-use sdm_proto::credentials::Guard;
-use sdm_proto::credentials::OwnIdentity;
-use sdm_proto::credentials::PeerIdentity;
+use sdm_proto::auth::Guard;
+use sdm_proto::auth::OwnIdentity;
+use sdm_proto::auth::PeerIdentity;
 use sdm_proto::ids::DomainId;
-use sdm_proto::seams;
-use sdm_proto::seams::Transport;
+use sdm_proto::net;
+use sdm_proto::net::Transport;
 use sdm_proto::wire::internal::v1::AdoptDomainRequest;
 use sdm_proto::wire::internal::v1::AdoptDomainResponse;
 use sdm_proto::wire::internal::v1::Assignment;
@@ -112,7 +112,7 @@ async fn a_domain_is_taken_only_with_the_catalog_that_was_read() {
     let data = Detached(Arc::clone(&text));
     let service = WorkerDataServiceServer::with_interceptor(data, Guard::internal(secret(), identity));
     let (_, incoming) = stage.network.host("a").listen(hello("a").address).await.unwrap();
-    tokio::spawn(seams::server().add_service(service).serve_with_incoming(incoming));
+    tokio::spawn(net::server().add_service(service).serve_with_incoming(incoming));
 
     let first = attach(&stage, domain).await;
     let order = worker.only_assignment().await;

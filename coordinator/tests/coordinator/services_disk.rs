@@ -2,7 +2,7 @@
 
 use crate::stage;
 use sdm_proto::refusal::Class;
-use sdm_proto::seams::SimulatedClock;
+use sdm_proto::runtime::SimulatedClock;
 use sdm_proto::wire::v1;
 use stage::PATIENCE;
 use stage::Stage;

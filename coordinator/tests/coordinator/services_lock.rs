@@ -4,11 +4,11 @@
 use crate::cluster;
 use cluster::Cluster;
 use sdm_coordinator::Core;
-use sdm_proto::credentials::CallCredentials;
+use sdm_proto::auth::CallCredentials;
+use sdm_proto::net::Transport;
+use sdm_proto::net::channel;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::seams::Transport;
-use sdm_proto::seams::channel;
 use sdm_proto::status::from_status;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;

@@ -2,11 +2,11 @@
 //! nobody when the worker does not answer.
 
 use crate::stage;
-use sdm_proto::credentials::Guard;
-use sdm_proto::credentials::OwnIdentity;
-use sdm_proto::credentials::PeerIdentity;
-use sdm_proto::seams;
-use sdm_proto::seams::Transport;
+use sdm_proto::auth::Guard;
+use sdm_proto::auth::OwnIdentity;
+use sdm_proto::auth::PeerIdentity;
+use sdm_proto::net;
+use sdm_proto::net::Transport;
 use sdm_proto::wire::internal::v1::AdoptDomainRequest;
 use sdm_proto::wire::internal::v1::AdoptDomainResponse;
 use sdm_proto::wire::internal::v1::CheckPlacementsRequest;
@@ -93,7 +93,7 @@ async fn moving(serves: bool) -> (Stage, v1::Transaction) {
         });
         let service = WorkerDataServiceServer::with_interceptor(HalfDone, Guard::internal(secret(), identity));
         let (_, incoming) = stage.network.host("a").listen(hello("a").address).await.unwrap();
-        tokio::spawn(seams::server().add_service(service).serve_with_incoming(incoming));
+        tokio::spawn(net::server().add_service(service).serve_with_incoming(incoming));
     }
     tokio::spawn(worker.obey(jobs_end));
     for domain in ["nfs1", "nfs2"] {

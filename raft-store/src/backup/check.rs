@@ -11,7 +11,7 @@ use crate::snapshot::Contents;
 use crate::snapshot::SnapshotError;
 use crate::snapshot::read_contents;
 use sdm_state::State;
-use sdm_state::envelope::EnvelopeError;
+use sdm_state::encoding::envelope::EnvelopeError;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;

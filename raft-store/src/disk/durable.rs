@@ -8,9 +8,9 @@
 //! The shutdown is known to the file system before it lets go of anything, and from then on it refuses: XFS an fstat,
 //! ext4 a write of no bytes. So both are asked for after each sync; together they cost some microseconds, the sync a
 //! hundred. `chaos-tests sync-race` shows all of this (docs/adr/0011). Folders are asked otherwise
-//! (`sdm_proto::durable`).
+//! (`sdm_proto::runtime::sync_check`).
 
-use sdm_proto::durable::file_is_served;
+use sdm_proto::runtime::sync_check::file_is_served;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;

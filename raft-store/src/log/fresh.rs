@@ -2,7 +2,7 @@
 //! that is made, not grown. Only the marks are written, so nothing is left to purge.
 
 use super::keys;
-use super::marks::Marks;
+use super::metadata::Marks;
 use super::record;
 use crate::disk::Batch;
 use crate::types::LogId;

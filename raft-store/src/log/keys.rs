@@ -1,6 +1,6 @@
 //! Keys of the log database. Entries order by index, then by piece; the few others begin with `m`.
 
-/// All that is known besides the entries, see [`super::marks`].
+/// All that is known besides the entries, see [`super::metadata`].
 pub(crate) const MARKS: &[u8] = b"mm";
 /// Whose log this is.
 pub(crate) const OWNER: &[u8] = b"mo";

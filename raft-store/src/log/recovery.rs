@@ -5,7 +5,7 @@
 //! older than the log's witness says.
 
 use super::keys;
-use super::marks::Marks;
+use super::metadata::Marks;
 use super::record;
 use super::record::Assembly;
 use super::record::Frame;

@@ -8,7 +8,7 @@
 //! what stays unnoticed is the loss of batches that became durable within that time before the
 //! process ended without an orderly close.
 
-use super::marks::Marks;
+use super::metadata::Marks;
 use super::record::RecordError;
 use super::recovery::RecoveryError;
 use crate::disk::Files;

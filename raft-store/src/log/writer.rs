@@ -8,7 +8,7 @@
 //! large purge holds up no append for long.
 
 use super::keys;
-use super::marks::Marks;
+use super::metadata::Marks;
 use super::queue::Queued;
 use super::queue::Write;
 use super::record;

@@ -2,8 +2,6 @@
 //! whoever waits is answered, so that a client that has its answer finds it on this member. The
 //! state itself is in memory; log and snapshots make it durable.
 
-use super::view::StateView;
-use super::view::ViewHandle;
 use crate::fatal::Fatal;
 use crate::snapshot::Loaded;
 use crate::snapshot::NotPublished;
@@ -15,6 +13,8 @@ use crate::types::Snapshot;
 use crate::types::SnapshotMeta;
 use crate::types::StoredMembership;
 use crate::types::TypeConfig;
+use crate::view::StateView;
+use crate::view::ViewHandle;
 use futures_util::Stream;
 use futures_util::StreamExt;
 use openraft::OptionalSend;

@@ -7,7 +7,7 @@ use super::format::SnapshotReader;
 use crate::disk::FileReader;
 use sdm_state::DecodedRow;
 use sdm_state::State;
-use sdm_state::envelope::EnvelopeError;
+use sdm_state::encoding::envelope::EnvelopeError;
 use std::sync::mpsc::Receiver;
 use std::sync::mpsc::Sender;
 use std::sync::mpsc::channel;
@@ -110,7 +110,7 @@ impl Iterator for Beside<'_, '_> {
 mod tests {
     use super::*;
     use crate::SimulatedDisk;
-    use crate::raft::StateView;
+    use crate::StateView;
     use crate::snapshot::SnapshotHeader;
     use crate::snapshot::SnapshotWriter;
     use sdm_proto::ids::ClusterId;
@@ -118,7 +118,7 @@ mod tests {
     use sdm_state::command::AddMember;
     use sdm_state::command::Found;
     use sdm_state::fill::Fill;
-    use sdm_state::settings::Settings;
+    use sdm_state::tables::settings::Settings;
     use uuid::Uuid;
 
     /// Volumes of 260 bytes each: more than are on their way at once.

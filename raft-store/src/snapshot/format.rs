@@ -8,6 +8,7 @@
 //! footer := rows u64 · BLAKE3 of all bytes before this block
 //! ```
 
+use crate::StateView;
 use crate::disk::FileReader;
 use crate::disk::FileWriter;
 use crate::disk::read_exact_at;
@@ -15,12 +16,11 @@ use crate::log::decode_membership;
 use crate::log::encode_membership;
 use crate::log::get_log_id;
 use crate::log::put_log_id;
-use crate::raft::StateView;
 use crate::types::LogId;
 use crate::types::SnapshotMeta;
 use crate::types::StoredMembership;
-use sdm_state::envelope::EnvelopeError;
-use sdm_state::members::FEATURE_LEVEL_MAX;
+use sdm_state::encoding::envelope::EnvelopeError;
+use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use serde::Deserialize;
 use serde::Serialize;
 use std::io;

@@ -3,15 +3,15 @@
 
 use crate::apply::hashed_volume;
 use crate::apply::repaired_volume;
-use crate::catalog::Volume;
-use crate::domain_catalog::DomainCatalog;
-use crate::domain_change::DomainChange;
-use crate::garbage::Place;
 use crate::state::State;
-use crate::txns::Spec;
-use crate::txns::Txn;
-use crate::work::Attempt;
-use crate::work::Owner;
+use crate::tables::catalog::Volume;
+use crate::tables::domain_catalog::DomainCatalog;
+use crate::tables::garbage::Place;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::work::Attempt;
+use crate::tables::work::Owner;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;

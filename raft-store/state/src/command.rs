@@ -1,15 +1,15 @@
 //! Log entries and their commands: what members may ask the state to do. A command says what is
 //! wanted; whether it happens is decided in `apply`.
 
-use crate::locks::Mode;
-use crate::locks::Resource;
-use crate::members::AnnouncedMember;
-use crate::settings::Settings;
-use crate::suspension::Reconcile;
-use crate::txns::Spec;
-use crate::work::Report;
-use crate::workers::DomainReport;
-use crate::workers::WorkerIdentity;
+use crate::tables::locks::Mode;
+use crate::tables::locks::Resource;
+use crate::tables::members::AnnouncedMember;
+use crate::tables::restore::Reconcile;
+use crate::tables::settings::Settings;
+use crate::tables::txn::Spec;
+use crate::tables::work::Report;
+use crate::tables::workers::DomainReport;
+use crate::tables::workers::WorkerIdentity;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::ids::TxnId;

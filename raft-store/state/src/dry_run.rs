@@ -3,17 +3,17 @@
 
 use crate::assignments::From;
 use crate::assignments::Layer;
-use crate::blueprint::Blueprint;
 use crate::command::Begin;
 use crate::command::Under;
-use crate::domain_change::DomainChange;
-use crate::locks::LockSet;
-use crate::locks::Mode;
-use crate::locks::Owner;
-use crate::locks::Resource;
+use crate::plan::blueprint::Blueprint;
 use crate::state::State;
-use crate::txns::Spec;
-use crate::txns::Txn;
+use crate::tables::locks::LockSet;
+use crate::tables::locks::Mode;
+use crate::tables::locks::Owner;
+use crate::tables::locks::Resource;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::txn::domain_spec::DomainChange;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::refusal::Refusal;

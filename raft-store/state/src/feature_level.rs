@@ -7,11 +7,11 @@
 //! whose version it is, so that an older build stops with a clear message where it met such bytes.
 
 use crate::command::Command;
-use crate::members::FEATURE_LEVEL_MAX;
 use crate::state::State;
-use crate::suspension::Reconcile;
-use crate::txns::Spec;
-use crate::work::Report;
+use crate::tables::members::FEATURE_LEVEL_MAX;
+use crate::tables::restore::Reconcile;
+use crate::tables::txn::Spec;
+use crate::tables::work::Report;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 

@@ -2,23 +2,23 @@
 //! it holds is well-formed, and what must hold of every state holds of it, but no storage lies
 //! beneath: its domains name folders that nobody made.
 
-use crate::catalog::Disk;
-use crate::catalog::Domain;
-use crate::catalog::DomainState;
-use crate::catalog::Format;
-use crate::catalog::Placement;
-use crate::catalog::Volume;
 use crate::command::Entry;
 use crate::command::Found;
-use crate::locks::Granted;
-use crate::locks::LockSet;
-use crate::locks::Mode;
-use crate::locks::Owner;
-use crate::locks::Resource;
 use crate::reply::Reply;
-use crate::sessions::Holder;
-use crate::sessions::Session;
 use crate::state::State;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Domain;
+use crate::tables::catalog::DomainState;
+use crate::tables::catalog::Format;
+use crate::tables::catalog::Placement;
+use crate::tables::catalog::Volume;
+use crate::tables::locks::Granted;
+use crate::tables::locks::LockSet;
+use crate::tables::locks::Mode;
+use crate::tables::locks::Owner;
+use crate::tables::locks::Resource;
+use crate::tables::sessions::Holder;
+use crate::tables::sessions::Session;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;

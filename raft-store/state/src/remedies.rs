@@ -1,9 +1,9 @@
 //! What an operator can do about an illegal volume. The advice depends on why the volume is illegal: after a restore or
 //! an attach, making it legal or deleting its disk can lose the newest data.
 
-use crate::catalog::Disk;
-use crate::catalog::Volume;
 use crate::state::State;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Volume;
 
 /// Recorded as the author when an attach finds that a disk differs from its domain's catalog.
 pub const BARRED_BY_ATTACH: &str = "sdm domain attach";

@@ -1,34 +1,34 @@
 //! The state: all tables, and what may be read of them. `apply` decides, `changes` changes rows, `index`
 //! is what is derived from them.
 
-use crate::attachments::Attachment;
-use crate::catalog::Disk;
-use crate::catalog::Domain;
-use crate::catalog::Placement;
-use crate::catalog::Volume;
-use crate::due;
-use crate::events::Event;
-use crate::events::EventKey;
-use crate::forgotten::Forgotten;
-use crate::garbage::Garbage;
-use crate::gc_plans::GcPlan;
-use crate::hashes::HashPoint;
 use crate::index::Index;
-use crate::jobs::Job;
-use crate::locks::LockSet;
-use crate::locks::Unsettled;
-use crate::members::AnnouncedMember;
-use crate::members::Member;
-use crate::members::RemovedMember;
-use crate::projections::Projection;
-use crate::sessions::Session;
-use crate::settings::Settings;
-use crate::suspension::Restored;
-use crate::table::Table;
-use crate::txns::Txn;
-use crate::work::Owner;
-use crate::work::Work;
-use crate::workers::Worker;
+use crate::index::deadlines;
+use crate::tables::attachments::Attachment;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Domain;
+use crate::tables::catalog::Placement;
+use crate::tables::catalog::Volume;
+use crate::tables::events::Event;
+use crate::tables::events::EventKey;
+use crate::tables::forgotten_domains::Forgotten;
+use crate::tables::garbage::Garbage;
+use crate::tables::gc_plans::GcPlan;
+use crate::tables::jobs::Job;
+use crate::tables::locks::LockSet;
+use crate::tables::locks::Unsettled;
+use crate::tables::members::AnnouncedMember;
+use crate::tables::members::Member;
+use crate::tables::members::RemovedMember;
+use crate::tables::projections::Projection;
+use crate::tables::restore::Restored;
+use crate::tables::sessions::Session;
+use crate::tables::settings::Settings;
+use crate::tables::state_hashes::HashPoint;
+use crate::tables::table::Table;
+use crate::tables::txn::Txn;
+use crate::tables::work::Owner;
+use crate::tables::work::Work;
+use crate::tables::workers::Worker;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -265,7 +265,7 @@ impl State {
 
     /// Garbage that no attempt is deleting, by where it lies.
     #[must_use]
-    pub fn waiting_garbage(&self) -> &due::WaitingGarbage {
+    pub fn waiting_garbage(&self) -> &deadlines::WaitingGarbage {
         &self.index.waiting_garbage
     }
 
@@ -284,15 +284,15 @@ impl State {
     /// The lock sets that this one waits for, as many as are worth naming.
     #[must_use]
     pub fn lock_blockers(&self, asked: &LockSet) -> Vec<u64> {
-        self.index.lock_queues.blockers(asked, crate::locks::BLOCKERS_SHOWN)
+        self.index.lock_queues.blockers(asked, crate::tables::locks::BLOCKERS_SHOWN)
     }
 
     /// The same without these, which end before it is granted: as many are looked at as there are of them, and more.
     pub(crate) fn lock_blockers_but(&self, asked: &LockSet, but: &[(u64, TxnId)]) -> Vec<u64> {
         let but: BTreeSet<u64> = but.iter().map(|(lock, _)| *lock).collect();
-        let mut found = self.index.lock_queues.blockers(asked, crate::locks::BLOCKERS_SHOWN + but.len());
+        let mut found = self.index.lock_queues.blockers(asked, crate::tables::locks::BLOCKERS_SHOWN + but.len());
         found.retain(|lock| !but.contains(lock));
-        found.truncate(crate::locks::BLOCKERS_SHOWN);
+        found.truncate(crate::tables::locks::BLOCKERS_SHOWN);
         found
     }
 

@@ -26,7 +26,7 @@ use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
-use sdm_state::settings::Settings;
+use sdm_state::tables::settings::Settings;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;

@@ -23,7 +23,7 @@ use sdm_raft_store::Payload;
 use sdm_raft_store::SimulatedDisk;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
-use sdm_state::settings::Settings;
+use sdm_state::tables::settings::Settings;
 use std::fmt::Write;
 use std::path::PathBuf;
 

@@ -16,8 +16,8 @@ use sdm_state::Command;
 use sdm_state::Entry;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
-use sdm_state::members::FEATURE_LEVEL_MAX;
-use sdm_state::settings::Settings;
+use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::settings::Settings;
 use std::collections::BTreeMap;
 
 /// Values of the log, and names of the snapshots.

@@ -2,7 +2,7 @@
 //! that cannot do its own part any more.
 
 use super::Cluster;
-use super::mutation::initiator;
+use crate::commands::common::mutation_args::initiator;
 use crate::output::Failure;
 use sdm_proto::limits;
 use sdm_proto::refusal::Class;

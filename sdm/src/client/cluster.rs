@@ -1,25 +1,25 @@
 //! Calls to whichever member answers. Endpoints are tried in turn, beginning with the one that
 //! answered last; one that is dead, silent, no member yet, or without a quorum is passed over.
 
-use super::cluster_error::Passed;
-use super::cluster_error::Verdict;
-use super::cluster_error::changed_nothing;
-use super::cluster_error::judge;
-use super::cluster_error::nobody_answered;
-use super::cluster_error::silent_for;
-use super::lock_line::LockLine;
+use super::lock_stream::LockLine;
+use super::retry_policy::Passed;
+use super::retry_policy::Verdict;
+use super::retry_policy::changed_nothing;
+use super::retry_policy::judge;
+use super::retry_policy::nobody_answered;
+use super::retry_policy::silent_for;
 use crate::output::Failure;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use sdm_proto::credentials::CallCredentials;
-use sdm_proto::credentials::ClusterSecret;
-use sdm_proto::credentials::MeantCluster;
+use sdm_proto::auth::CallCredentials;
+use sdm_proto::auth::ClusterSecret;
+use sdm_proto::auth::MeantCluster;
 use sdm_proto::limits;
+use sdm_proto::net::Transport;
+use sdm_proto::net::channel;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::seams::Transport;
-use sdm_proto::seams::channel;
 use sdm_proto::wire::v1::lock_answer;
 use sdm_proto::wire::v1::lock_call;
 use std::collections::BTreeMap;
@@ -279,7 +279,7 @@ impl Cluster {
     }
 
     /// Every endpoint, in the order in which the user named them.
-    pub(super) fn links(&self) -> impl Iterator<Item = (&str, Link)> {
+    pub fn links(&self) -> impl Iterator<Item = (&str, Link)> {
         self.endpoints.iter().map(|endpoint| (endpoint.address.as_str(), endpoint.link.clone()))
     }
 

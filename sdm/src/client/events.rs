@@ -3,12 +3,12 @@
 
 use super::Cluster;
 use super::Link;
-use super::cluster_error::Passed;
-use super::cluster_error::Verdict;
-use super::cluster_error::WAITING_PATIENCE;
-use super::cluster_error::WATCH_SILENCE;
-use super::cluster_error::judge;
-use super::cluster_error::nobody_answered;
+use super::retry_policy::Passed;
+use super::retry_policy::Verdict;
+use super::retry_policy::WAITING_PATIENCE;
+use super::retry_policy::WATCH_SILENCE;
+use super::retry_policy::judge;
+use super::retry_policy::nobody_answered;
 use crate::output::Failure;
 use sdm_proto::limits;
 use sdm_proto::wire::v1;

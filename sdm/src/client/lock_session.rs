@@ -4,16 +4,16 @@
 //! the machine or this process sleeps.
 
 use super::Cluster;
-use super::cluster_error::Passed;
-use super::cluster_error::Verdict;
-use super::cluster_error::judge;
-use super::cluster_error::nobody_answered;
-use super::mutation::initiator;
+use super::retry_policy::Passed;
+use super::retry_policy::Verdict;
+use super::retry_policy::judge;
+use super::retry_policy::nobody_answered;
+use crate::commands::common::mutation_args::initiator;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::seams::Clock;
+use sdm_proto::runtime::Clock;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::lock_service_client::LockServiceClient;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! `sdm coordinator`: runs a member in the foreground until it is told to end.
 
-use super::data_folder::folder_class;
-use super::listening::Listening;
+use super::common::data_dir::folder_class;
+use super::common::listening::Listening;
 use crate::cli::GlobalOptions;
 use crate::logging;
 use crate::output::ExitCode;

@@ -1,7 +1,7 @@
 //! `sdm member`: the members of the cluster, and changes of who they are.
 
-use crate::client::Begun;
 use crate::client::all_pages;
+use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

@@ -2,30 +2,20 @@
 //! cluster.
 
 mod backup;
-mod begin;
 mod bench;
-mod confirmed;
+pub(crate) mod common;
 mod coordinator;
-mod data_folder;
-mod demo;
+pub(crate) mod demo;
 mod disk;
 mod domain;
-mod domain_check;
-mod domain_life;
 mod events;
 mod exit_codes;
 mod explain;
 mod gc;
-mod held_command;
 mod job;
-mod listening;
 mod lock;
-mod lock_acquire;
-mod lock_list;
-mod lock_orders;
 mod member;
 mod offline;
-mod orphans;
 mod request_id;
 mod snapshot;
 mod status;
@@ -34,14 +24,13 @@ mod txn;
 mod version;
 mod volume;
 mod worker;
-mod worker_verbs;
 
 pub use disk::ExportDisk;
 pub use disk::ImportDisk;
 pub use disk::disk_of;
 pub use gc::garbage_of;
-pub use held_command::become_command;
 pub use lock::LockCommand;
+pub use lock::child::become_command;
 pub use status::status_of;
 
 use crate::context::Context;
@@ -61,7 +50,7 @@ pub enum Command {
     /// See it at work: a cluster of your own, a disk that moves while the leader dies
     ///
     /// It tells its story to people, line by line, and refuses -o json.
-    Demo(demo::DemoCommand),
+    Demo(demo::args::DemoCommand),
     /// The cluster on one screen
     Status(status::StatusCommand),
     /// The members of the cluster

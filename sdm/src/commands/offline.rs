@@ -1,7 +1,7 @@
 //! `sdm offline`: what a stopped member's folder holds, whether it is whole, and the state after any
 //! of its entries. Nothing in the folder is changed.
 
-use super::data_folder::folder_class;
+use super::common::data_dir::folder_class;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

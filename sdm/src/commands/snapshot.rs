@@ -1,6 +1,6 @@
 //! `sdm snapshot`: how a disk was at one moment, kept.
 
-use super::begin::Change;
+use super::common::submit::Change;
 use super::disk::DiskResult;
 use super::disk::Verb;
 use crate::client::all_pages;

@@ -1,6 +1,6 @@
 //! `sdm template`: read-only disks that many linked clones share.
 
-use super::begin::Change;
+use super::common::submit::Change;
 use super::disk::DiskFormat;
 use super::disk::DiskResult;
 use super::disk::Verb;

@@ -1,10 +1,10 @@
 //! `sdm txn`: operations, open ones and past ones.
 
-use crate::client::Begun;
 use crate::client::abort;
 use crate::client::all_pages;
-use crate::client::initiator;
-use crate::client::wait_for_outcome;
+use crate::commands::common::initiator;
+use crate::commands::common::wait_for_outcome;
+use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

@@ -1,6 +1,6 @@
 //! `sdm volume`: single layers of disks, for experts.
 
-use super::begin::Change;
+use super::common::submit::Change;
 use super::disk::DiskResult;
 use super::disk::Verb;
 use crate::context::Context;

@@ -17,7 +17,7 @@ mod member;
 mod snapshot;
 mod status;
 mod transaction;
-mod transaction_story;
+mod transaction_detail;
 mod volume;
 mod worker;
 
@@ -42,7 +42,7 @@ pub use member::Votes;
 pub use snapshot::SnapshotView;
 pub use status::StatusView;
 pub use transaction::TransactionView;
-pub use transaction_story::TransactionStory;
+pub use transaction_detail::TransactionStory;
 pub use volume::VolumeStory;
 pub use worker::WorkerView;
 

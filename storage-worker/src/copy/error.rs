@@ -2,7 +2,7 @@
 
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
-use crate::work::FileHash;
+use crate::order::FileHash;
 
 /// Why a copy did not come to its end. The target is then worth nothing, unless its checkpoints are.
 #[derive(Debug, thiserror::Error)]

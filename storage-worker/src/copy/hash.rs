@@ -11,8 +11,8 @@ use super::local::read_unit;
 use super::units::Units;
 use super::units::UnitsError;
 use crate::driver::DomainFile;
-use crate::work::CancelFlag;
-use crate::work::FileHash;
+use crate::order::CancelFlag;
+use crate::order::FileHash;
 
 /// Returns the hash of a file. `progress` gets the bytes done and the total after each unit.
 ///

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::driver::DomainFile;
-use crate::work::FileHash;
+use crate::order::FileHash;
 
 use super::CopyError;
 use super::CopyPorts;

@@ -46,7 +46,7 @@ pub(crate) use tree_hash::unit_count;
 
 use std::ops::Range;
 
-use crate::work::CancelFlag;
+use crate::order::CancelFlag;
 
 /// Unit of reading, writing and hashing, aligned in the file: O_DIRECT runs at full speed with it, and it is a
 /// power of two of BLAKE3's chunks, so that units are whole subtrees of the hash.

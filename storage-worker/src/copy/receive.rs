@@ -7,9 +7,9 @@ use tokio::sync::mpsc;
 
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
-use crate::work::FileHash;
-use crate::work::PIECE_BYTES_MAX;
-use crate::work::Piece;
+use crate::order::FileHash;
+use crate::order::PIECE_BYTES_MAX;
+use crate::order::Piece;
 
 use super::CopyError;
 use super::CopyPorts;

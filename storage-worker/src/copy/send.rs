@@ -7,9 +7,9 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::driver::DomainFile;
-use crate::work::CancelFlag;
-use crate::work::FileHash;
-use crate::work::Piece;
+use crate::order::CancelFlag;
+use crate::order::FileHash;
+use crate::order::Piece;
 
 use super::CopyError;
 use super::CopyPorts;

@@ -12,7 +12,7 @@ use blake3::hazmat::Mode;
 use blake3::hazmat::merge_subtrees_non_root;
 use blake3::hazmat::merge_subtrees_root;
 
-use crate::work::FileHash;
+use crate::order::FileHash;
 
 use super::UNIT_BYTES;
 

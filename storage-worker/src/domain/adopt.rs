@@ -12,14 +12,14 @@ use crate::driver::DomainDriver;
 use crate::driver::EntryPath;
 use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
-use crate::work::AdoptDomain;
+use crate::order::AdoptDomain;
 
 use super::Domain;
 use super::DomainError;
 use super::DomainIdentity;
-use super::aside::Aside;
-use super::aside::clear;
-use super::aside::is_aside;
+use super::atomic_replace::Aside;
+use super::atomic_replace::clear;
+use super::atomic_replace::is_aside;
 use super::names::MARK;
 use super::names::NEXT_MARK;
 use super::open::Owner;
@@ -154,10 +154,10 @@ mod tests {
     use crate::domain::create_domain;
     use crate::domain::inspect_domain;
     use crate::driver::FileStorage;
-    use crate::work::CreateDomain;
-    use crate::work::DomainRoot;
-    use crate::work::InspectDomain;
-    use crate::work::Mounting;
+    use crate::order::CreateDomain;
+    use crate::order::DomainRoot;
+    use crate::order::InspectDomain;
+    use crate::order::Mounting;
     use std::path::Path;
 
     const OLD: u128 = 0xB;

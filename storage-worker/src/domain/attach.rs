@@ -4,8 +4,8 @@
 //! clusters that attach one domain at the same moment, one gets it.
 
 use crate::driver::Storage;
-use crate::work::AttachDomain;
-use crate::work::DomainRoot;
+use crate::order::AttachDomain;
+use crate::order::DomainRoot;
 
 use super::Domain;
 use super::DomainError;

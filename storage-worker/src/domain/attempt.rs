@@ -18,9 +18,9 @@ use crate::driver::EntryKind;
 use crate::driver::EntryPath;
 use crate::driver::OpenHow;
 use crate::driver::StorageErrorKind;
-use crate::work::NewPlacement;
-use crate::work::VolumeReport;
-use crate::work::VolumeSpec;
+use crate::order::NewPlacement;
+use crate::order::VolumeReport;
+use crate::order::VolumeSpec;
 
 use super::Domain;
 use super::DomainError;

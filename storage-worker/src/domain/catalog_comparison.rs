@@ -7,11 +7,11 @@ use uuid::Uuid;
 
 use crate::driver::DomainDriver;
 use crate::driver::StorageErrorKind;
+use crate::order::Finding;
+use crate::order::FindingReason;
+use crate::order::FoundVolume;
+use crate::order::VolumeFormat;
 use crate::volume::RAW_ALIGNMENT;
-use crate::work::Finding;
-use crate::work::FindingReason;
-use crate::work::FoundVolume;
-use crate::work::VolumeFormat;
 
 use super::Domain;
 use super::DomainError;

@@ -8,27 +8,27 @@ use crate::driver::DomainFile;
 use crate::driver::EntryKind;
 use crate::driver::ImageUsers;
 use crate::driver::StorageErrorKind;
+use crate::order::CheckPlacements;
+use crate::order::ExpectedPlacement;
+use crate::order::FileHash;
+use crate::order::Finding;
+use crate::order::FindingReason;
+use crate::order::Ports;
+use crate::order::Progress;
+use crate::order::VolumeFormat;
+use crate::order::VolumeSpec;
 use crate::volume::RAW_ALIGNMENT;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::FileImage;
-use crate::work::CheckPlacements;
-use crate::work::ExpectedPlacement;
-use crate::work::FileHash;
-use crate::work::Finding;
-use crate::work::FindingReason;
-use crate::work::Ports;
-use crate::work::Progress;
-use crate::work::VolumeFormat;
-use crate::work::VolumeSpec;
 
 use super::Domain;
 use super::DomainError;
 use super::Legality;
 use super::names::PlacementFile;
 use super::names::volume_of;
-use super::project::has_other_chain;
-use super::project::read_metadata;
+use super::write_meta::has_other_chain;
+use super::write_meta::read_metadata;
 
 /// Findings that one answer holds; a domain with more is beyond a list.
 const FINDINGS_MAX: usize = 1000;

@@ -7,9 +7,9 @@ use crate::driver::EntryPath;
 use crate::driver::OpenHow;
 use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
-use crate::work::CreateDomain;
-use crate::work::DomainReport;
-use crate::work::DomainRoot;
+use crate::order::CreateDomain;
+use crate::order::DomainReport;
+use crate::order::DomainRoot;
 
 use super::DomainError;
 use super::DomainIdentity;
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
     use crate::driver::FileStorage;
     use crate::driver::SimulatedStorage;
-    use crate::work::Mounting;
+    use crate::order::Mounting;
     use std::path::Path;
     use uuid::Uuid;
 

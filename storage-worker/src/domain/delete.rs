@@ -19,8 +19,8 @@ use crate::driver::EntryPath;
 use crate::driver::ImageUsers;
 use crate::driver::OpenHow;
 use crate::driver::StorageErrorKind;
-use crate::work::DeletePlacement;
-use crate::work::DeletionReport;
+use crate::order::DeletePlacement;
+use crate::order::DeletionReport;
 
 use super::Domain;
 use super::DomainError;

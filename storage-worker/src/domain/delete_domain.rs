@@ -5,13 +5,13 @@ use crate::driver::EntryKind;
 use crate::driver::EntryPath;
 use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
-use crate::work::DeleteDomain;
-use crate::work::DeletionReport;
+use crate::order::DeleteDomain;
+use crate::order::DeletionReport;
 
 use super::DomainError;
 use super::DomainIdentity;
 use super::DotName;
-use super::aside::is_aside;
+use super::atomic_replace::is_aside;
 use super::create::EMPTY_FILES;
 use super::names::CATALOG;
 use super::names::DOMAIN_METADATA;

@@ -8,11 +8,11 @@ use crate::driver::DomainDriver;
 use crate::driver::EntryPath;
 use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
-use crate::work::DetachDomain;
-use crate::work::DomainRoot;
-use crate::work::Finding;
-use crate::work::ReadCatalog;
-use crate::work::WriteCatalog;
+use crate::order::DetachDomain;
+use crate::order::DomainRoot;
+use crate::order::Finding;
+use crate::order::ReadCatalog;
+use crate::order::WriteCatalog;
 
 use super::Domain;
 use super::DomainError;
@@ -155,8 +155,8 @@ mod tests {
     use super::*;
     use crate::domain::create_domain;
     use crate::driver::FileStorage;
-    use crate::work::CreateDomain;
-    use crate::work::Mounting;
+    use crate::order::CreateDomain;
+    use crate::order::Mounting;
     use uuid::Uuid;
 
     #[tokio::test]

@@ -11,8 +11,8 @@ use crate::driver::EntryKind;
 use crate::driver::EntryPath;
 use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
-use crate::work::DeletionReport;
-use crate::work::FormatDomain;
+use crate::order::DeletionReport;
+use crate::order::FormatDomain;
 
 use super::Domain;
 use super::DomainError;

@@ -13,14 +13,14 @@ use crate::driver::EntryPath;
 use crate::driver::OpenHow;
 use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
+use crate::order::DomainState;
+use crate::order::FoundImage;
+use crate::order::FoundKind;
+use crate::order::FoundMetadata;
+use crate::order::FoundVolume;
+use crate::order::InspectDomain;
+use crate::order::InspectionPage;
 use crate::volume::qcow2;
-use crate::work::DomainState;
-use crate::work::FoundImage;
-use crate::work::FoundKind;
-use crate::work::FoundMetadata;
-use crate::work::FoundVolume;
-use crate::work::InspectDomain;
-use crate::work::InspectionPage;
 
 use super::Domain;
 use super::DomainError;
@@ -33,8 +33,8 @@ use super::names::PlacementFile;
 use super::names::is_plain_uuid;
 use super::open::Owner;
 use super::open::images;
-use super::project::read_metadata;
 use super::small_file::read_text_up_to;
+use super::write_meta::read_metadata;
 
 /// Bytes that one page takes at most, roughly: it travels in one frame.
 const PAGE_BYTES: usize = 96 << 10;

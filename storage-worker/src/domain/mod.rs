@@ -11,7 +11,7 @@
 //! an error that names it.
 
 mod adopt;
-mod aside;
+mod atomic_replace;
 mod attach;
 mod attempt;
 mod catalog_comparison;
@@ -28,10 +28,10 @@ mod metadata;
 mod names;
 mod open;
 mod placement_mark;
-mod project;
 mod rename;
 mod small_file;
 mod volume_metadata;
+mod write_meta;
 
 pub use adopt::adopt_domain;
 pub use attach::attach_domain;
@@ -53,12 +53,12 @@ pub use names::DotName;
 pub use names::InvalidDotName;
 pub use open::Domain;
 pub use placement_mark::PlacementMark;
-pub use project::Placed;
-pub use project::project_placement;
 pub use rename::rename_domain;
 pub use volume_metadata::InvalidVolumeMetadata;
 pub use volume_metadata::Legality;
 pub use volume_metadata::VolumeMetadata;
+pub use write_meta::Placed;
+pub use write_meta::project_placement;
 
 /// Mode of files, as vdsm makes them.
 pub const FILE_MODE: u32 = 0o660;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use uuid::Uuid;
 
-use super::aside::is_aside;
+use super::atomic_replace::is_aside;
 
 /// What every name of a folder that is being built or deleted begins with. oVirt's globs skip it.
 const DOT_PREFIX: &str = ".sdm-";

@@ -9,9 +9,9 @@ use crate::driver::EntryPath;
 use crate::driver::Storage;
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
-use crate::work::DomainReport;
-use crate::work::DomainRoot;
-use crate::work::Mounting;
+use crate::order::DomainReport;
+use crate::order::DomainRoot;
+use crate::order::Mounting;
 
 use super::DomainError;
 use super::DomainIdentity;

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::work::VolumeReport;
+use crate::order::VolumeReport;
 
 /// The mark of a placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

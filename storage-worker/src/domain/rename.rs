@@ -3,13 +3,13 @@
 use crate::driver::DomainDriver;
 use crate::driver::EntryPath;
 use crate::driver::Storage;
-use crate::work::RenameDomain;
+use crate::order::RenameDomain;
 
 use super::Domain;
 use super::DomainError;
-use super::aside::Aside;
-use super::aside::clear;
-use super::aside::is_aside;
+use super::atomic_replace::Aside;
+use super::atomic_replace::clear;
+use super::atomic_replace::is_aside;
 use super::metadata::edited;
 use super::names::DOMAIN_METADATA;
 use super::small_file::read_text;

@@ -7,8 +7,8 @@ use std::fmt::Write;
 
 use uuid::Uuid;
 
-use crate::work::VolumeFormat;
-use crate::work::VolumeRole;
+use crate::order::VolumeFormat;
+use crate::order::VolumeRole;
 
 /// vdsm's limit for the whole file.
 const RECORD_BYTES_MAX: usize = 512;

@@ -18,8 +18,8 @@ use rustix::fs::Stat;
 use rustix::fs::StatxAttributes;
 use rustix::fs::StatxFlags;
 use rustix::io::Errno;
-use sdm_proto::durable::folder_is_served;
 use sdm_proto::failpoint;
+use sdm_proto::runtime::sync_check::folder_is_served;
 
 use super::Access;
 use super::Caching;

@@ -12,7 +12,7 @@ use rustix::fs::Advice;
 use rustix::fs::FallocateFlags;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
-use sdm_proto::durable::file_is_served;
+use sdm_proto::runtime::sync_check::file_is_served;
 
 use super::Caching;
 use super::DIRECT_ALIGNMENT;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use crate::copy::CopyError;
 use crate::driver::DomainFile;
+use crate::order::CancelFlag;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::Compression;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Map;
 use crate::volume::qcow2::Mapped;
-use crate::work::CancelFlag;
 
 use super::FlattenError;
 

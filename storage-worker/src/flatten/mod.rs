@@ -29,8 +29,8 @@ pub use qcow2_target::flatten_to_qcow2;
 pub use raw_target::flatten_to_raw;
 pub use sender::send_flattened;
 
-use crate::work::CancelFlag;
-use crate::work::FileHash;
+use crate::order::CancelFlag;
+use crate::order::FileHash;
 
 /// What a flatten speaks through.
 #[derive(Clone, Copy)]

@@ -15,7 +15,7 @@ use crate::copy::UNIT_BYTES;
 use crate::copy::hash_unit;
 use crate::copy::unit_count;
 use crate::driver::DomainFile;
-use crate::work::Piece;
+use crate::order::Piece;
 
 use super::Chain;
 use super::FlattenError;

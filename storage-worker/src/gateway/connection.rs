@@ -3,26 +3,26 @@
 //! A set counts only while the lease holds. Where the cluster says something that was overtaken (a
 //! set older than the last one, or than the entry that opened the session), it is ignored.
 
+use super::desired_state::Mandate;
+use super::desired_state::SessionFacts;
 use super::endpoints::Endpoints;
 use super::lease::Lease;
 use super::link::Link;
 use super::link::LinkEvent;
-use super::mandate::Mandate;
-use super::mandate::SessionFacts;
 use super::outbox::Outbox;
-use crate::folder::FolderError;
-use crate::folder::Membership;
-use crate::folder::WorkerFolder;
-use sdm_proto::credentials::CallCredentials;
-use sdm_proto::credentials::ClusterSecret;
-use sdm_proto::credentials::OwnIdentity;
-use sdm_proto::credentials::PeerIdentity;
+use crate::data_dir::FolderError;
+use crate::data_dir::Membership;
+use crate::data_dir::WorkerFolder;
+use sdm_proto::auth::CallCredentials;
+use sdm_proto::auth::ClusterSecret;
+use sdm_proto::auth::OwnIdentity;
+use sdm_proto::auth::PeerIdentity;
 use sdm_proto::limits;
+use sdm_proto::net::Transport;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::seams::BlockingPool;
-use sdm_proto::seams::Clock;
-use sdm_proto::seams::Transport;
+use sdm_proto::runtime::BlockingPool;
+use sdm_proto::runtime::Clock;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::internal::v1::Assignments;
 use sdm_proto::wire::internal::v1::Goodbye;

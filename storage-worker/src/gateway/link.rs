@@ -2,10 +2,10 @@
 //! mean is the gateway's affair.
 
 use futures_util::future::BoxFuture;
-use sdm_proto::credentials::CallCredentials;
+use sdm_proto::auth::CallCredentials;
 use sdm_proto::limits;
-use sdm_proto::seams;
-use sdm_proto::seams::Transport;
+use sdm_proto::net;
+use sdm_proto::net::Transport;
 use sdm_proto::wire::internal::v1::GatewayMessage;
 use sdm_proto::wire::internal::v1::WorkerMessage;
 use sdm_proto::wire::internal::v1::worker_gateway_service_client::WorkerGatewayServiceClient;
@@ -59,7 +59,7 @@ impl Link {
         let (to_member, outgoing) = mpsc::channel(TO_MEMBER_MAX);
         // An empty channel has room for one.
         let _ = to_member.try_send(hello);
-        let channel = seams::channel(transport, &endpoint);
+        let channel = net::channel(transport, &endpoint);
         let opening = async move {
             let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
             let mut client = WorkerGatewayServiceClient::with_interceptor(channel, credentials)

@@ -12,15 +12,15 @@
 //! mandate, and the supervisor makes what runs equal to it.
 
 mod connection;
+mod desired_state;
 mod endpoints;
 mod lease;
 mod link;
-mod mandate;
 mod outbox;
 
 pub(crate) use connection::Gateway;
 pub(crate) use connection::GatewayError;
 pub(crate) use connection::GatewaySettings;
-pub(crate) use mandate::Mandate;
-pub(crate) use mandate::SessionFacts;
+pub(crate) use desired_state::Mandate;
+pub(crate) use desired_state::SessionFacts;
 pub(crate) use outbox::Outbox;

@@ -7,10 +7,10 @@ use crate::driver::DomainFile;
 use crate::flatten::Chain;
 use crate::flatten::FlattenError;
 use crate::flatten::Grain;
+use crate::order::CancelFlag;
 use crate::volume::qcow2::Additions;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::Qcow2Error;
-use crate::work::CancelFlag;
 
 /// Data that is written before it is synced and entered: what a power cut leaves unused at most.
 const BATCH_BYTES: u64 = 32 << 20;

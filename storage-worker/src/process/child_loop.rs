@@ -7,18 +7,18 @@ use super::frame::FromChild;
 use super::frame::OrderId;
 use super::frame::OrderState;
 use super::frame::ToChild;
-use crate::work;
-use crate::work::CancelFlag;
-use crate::work::Failure;
-use crate::work::Order;
-use crate::work::Outcome;
-use crate::work::PIECES_IN_FLIGHT;
-use crate::work::Piece;
-use crate::work::Ports;
+use crate::execute;
+use crate::order::CancelFlag;
+use crate::order::Failure;
+use crate::order::Order;
+use crate::order::Outcome;
+use crate::order::PIECES_IN_FLIGHT;
+use crate::order::Piece;
+use crate::order::Ports;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use sdm_proto::seams::BootClock;
-use sdm_proto::seams::Clock;
+use sdm_proto::runtime::BootClock;
+use sdm_proto::runtime::Clock;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -85,7 +85,7 @@ impl Threads {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
             for Job { order, ports, end, hand } in jobs {
                 let outcome = match &runtime {
-                    Ok(runtime) => runtime.block_on(work::run(order, ports)),
+                    Ok(runtime) => runtime.block_on(execute::run(order, ports)),
                     Err(error) => failure(format!("the order's runtime cannot start: {error}")),
                 };
                 if let Some(idle) = idle.upgrade() {

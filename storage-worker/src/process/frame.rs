@@ -2,14 +2,14 @@
 //! bytes of a piece, which are never copied into or out of the header. Both ends are one program, so
 //! the form needs no versions; lengths are checked all the same.
 
-use crate::work::Checkpoint;
-use crate::work::FileHash;
-use crate::work::Order;
-use crate::work::Outcome;
-use crate::work::PIECE_BYTES_MAX;
-use crate::work::Piece;
-use crate::work::Progress;
-use crate::work::ResumePoint;
+use crate::order::Checkpoint;
+use crate::order::FileHash;
+use crate::order::Order;
+use crate::order::Outcome;
+use crate::order::PIECE_BYTES_MAX;
+use crate::order::Piece;
+use crate::order::Progress;
+use crate::order::ResumePoint;
 use bytes::Buf;
 use bytes::Bytes;
 use bytes::BytesMut;

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!  supervisor                         I/O process
-//!  IoProcess::submit ── Order ──────► serve ──► one thread per order: work::run
+//!  IoProcess::submit ── Order ──────► serve ──► one thread per order: execute::run
 //!  PieceSender       ── Piece ──────►   │
 //!  RunningOrder      ◄─ State, Piece, Ended
 //!  kill + exit       ── SIGKILL, reaped by a waiter
@@ -34,7 +34,7 @@ pub use io_process::PieceSender;
 pub use io_process::RunningOrder;
 pub use spawned::SpawnedProcesses;
 
-use crate::folder::ChildrenLock;
+use crate::data_dir::ChildrenLock;
 use futures_util::future::BoxFuture;
 use std::io;
 use std::sync::Arc;

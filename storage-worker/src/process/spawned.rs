@@ -6,7 +6,7 @@
 use super::Child;
 use super::Exit;
 use super::IoProcesses;
-use crate::folder::ChildrenLock;
+use crate::data_dir::ChildrenLock;
 use futures_util::future::BoxFuture;
 use rustix::process::PidfdFlags;
 use rustix::process::Signal;

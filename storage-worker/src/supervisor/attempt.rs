@@ -1,17 +1,19 @@
 //! One attempt, from its task to its answer, as a task of its own. It ends its process and waits
 //! until that was reaped before it says anything that could let another attempt begin (`stall` has the one exception).
 
-use super::answers;
-use super::answers::Stopped;
 use super::domain_process::DomainProcess;
 use super::streams;
-use super::task::Task;
-use super::task::Way;
-use super::turns::Place;
-use super::turns::Turn;
-use super::turns::Turns;
 use super::unreaped::Unreaped;
-use crate::folder::ChildrenLock;
+use super::write_queue::Place;
+use super::write_queue::Turn;
+use super::write_queue::Turns;
+use crate::convert::report;
+use crate::convert::report::Stopped;
+use crate::convert::task::Task;
+use crate::convert::task::Way;
+use crate::data_dir::ChildrenLock;
+use crate::order::BuildPlacement;
+use crate::order::Order;
 use crate::process::IoProcess;
 use crate::process::IoProcesses;
 use crate::process::OrderEnd;
@@ -21,9 +23,7 @@ use crate::transfer::ProgressBoard;
 use crate::transfer::ProgressRow;
 use crate::transfer::PullClient;
 use crate::transfer::Tickets;
-use crate::work::BuildPlacement;
-use crate::work::Order;
-use sdm_proto::seams::Clock;
+use sdm_proto::runtime::Clock;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 use std::sync::Arc;
@@ -129,7 +129,7 @@ impl Attempt {
                 };
                 self.answer_of(&order, end)
             }
-            Err(error) => answers::failed("DOMAIN_UNREACHABLE", error.to_string(), "the domain is probed meanwhile"),
+            Err(error) => report::failed("DOMAIN_UNREACHABLE", error.to_string(), "the domain is probed meanwhile"),
         };
         self.report(answer).await;
     }
@@ -189,12 +189,12 @@ impl Attempt {
             () = self.stop.cancelled() => return Err(Answer::Stopped(wire::Stopped {})),
             () = self.is_kept_waiting() => {
                 let message = "too many processes on these paths were killed and do not end";
-                return Err(answers::failed("STALLED", message, "their storage hangs: see its log and the kernel's"));
+                return Err(report::failed("STALLED", message, "their storage hangs: see its log and the kernel's"));
             }
         }
         let child = self.workshop.processes.start(self.workshop.lock.serving(&paths)).await.map_err(|error| {
             let message = format!("no I/O process can be started: {error}");
-            answers::failed("NO_PROCESS", message, "see the limits on processes and memory of the worker's host")
+            report::failed("NO_PROCESS", message, "see the limits on processes and memory of the worker's host")
         })?;
         let process = IoProcess::new(child);
         tracing::debug!(token = self.task.token, pid = process.pid(), "an I/O process runs the attempt");
@@ -242,8 +242,8 @@ impl Attempt {
     /// The answer to an order's end.
     pub(super) fn answer_of(&self, order: &Order, end: OrderEnd) -> Answer {
         let stopped = if self.stop.is_cancelled() { Stopped::Yes } else { Stopped::No };
-        let answer = answers::at_worker(answers::answer(order, end, stopped), &self.workshop.name);
-        if answers::is_hosts_affair(order, &answer) { answers::as_failure(answer) } else { answer }
+        let answer = report::at_worker(report::answer(order, end, stopped), &self.workshop.name);
+        if report::is_hosts_affair(order, &answer) { report::as_failure(answer) } else { answer }
     }
 
     /// Waits for the end of a killed process, however long the kernel takes, and answers for its

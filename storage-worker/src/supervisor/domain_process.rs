@@ -4,18 +4,18 @@
 
 use super::reachability::Probe;
 use super::reachability::Reachability;
-use crate::folder::ChildrenLock;
+use crate::data_dir::ChildrenLock;
 use crate::gateway::Outbox;
+use crate::order;
+use crate::order::DomainRoot;
+use crate::order::Order;
+use crate::order::Outcome;
 use crate::process::IoProcess;
 use crate::process::IoProcesses;
 use crate::process::ORDERS_MAX;
 use crate::process::OrderEnd;
 use crate::process::RunningOrder;
-use crate::work;
-use crate::work::DomainRoot;
-use crate::work::Order;
-use crate::work::Outcome;
-use sdm_proto::seams::Clock;
+use sdm_proto::runtime::Clock;
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::sync::OwnedSemaphorePermit;
@@ -293,7 +293,7 @@ impl WatchedDomain {
 fn found(end: OrderEnd) -> Probe {
     let bad = |reason: &str, message: String| Probe::Bad { reason: reason.to_owned(), message };
     match end {
-        OrderEnd::Outcome(Outcome::Done(work::Done::DomainProbed(report))) => Probe::Good(report),
+        OrderEnd::Outcome(Outcome::Done(order::Done::DomainProbed(report))) => Probe::Good(report),
         OrderEnd::Outcome(Outcome::Refused(refusal)) => bad(refusal.code.as_str(), refusal.message),
         OrderEnd::Outcome(Outcome::Failed(failure)) => bad("IO_ERROR", failure.message),
         OrderEnd::Outcome(outcome) => bad("INTERNAL", format!("a probe ended as {outcome:?}")),

@@ -9,27 +9,16 @@
 //!                                        └──► Outbox ──► gateway
 //! ```
 
-mod answers;
-mod assignment;
 mod attempt;
-mod build_order;
 mod domain_process;
-mod reach;
 mod reachability;
-mod running_set;
+mod reconciler;
 mod stall;
 mod streams;
-mod task;
-mod turns;
 mod unreaped;
-mod volume_spec;
 mod worker;
+mod write_queue;
 
-pub(crate) use answers::finding;
-pub(crate) use answers::refusal_by_storage;
-pub(crate) use assignment::Unreadable;
-pub(crate) use reach::Reach;
-pub(crate) use volume_spec::expected_placement;
 pub use worker::WorkerConfig;
 pub use worker::WorkerError;
 pub use worker::run;

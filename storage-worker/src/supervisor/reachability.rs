@@ -2,7 +2,7 @@
 //! hang or two bad ones in a row make it unreachable, and figures are told again when they changed
 //! enough. Probing itself is the domain process's affair.
 
-use crate::work;
+use crate::order;
 use sdm_proto::wire::internal::v1::DomainReport;
 
 /// Bad probes in a row that make a reachable domain unreachable: one may be an accident (`soft`
@@ -22,7 +22,7 @@ const FIGURES_INTERVAL_MS: u64 = 10_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Probe {
     /// The domain is there and ours.
-    Good(work::DomainReport),
+    Good(order::DomainReport),
     /// It is not, or could not be read.
     Bad { reason: String, message: String },
     /// Nobody knows: the call did not come back.
@@ -110,7 +110,7 @@ mod tests {
 
     fn good(free_bytes: u64) -> Probe {
         let file_system = "fs".to_owned();
-        Probe::Good(work::DomainReport { total_bytes: 100 * GIB, free_bytes, file_system, block_bytes: 4096 })
+        Probe::Good(order::DomainReport { total_bytes: 100 * GIB, free_bytes, file_system, block_bytes: 4096 })
     }
 
     fn bad() -> Probe {

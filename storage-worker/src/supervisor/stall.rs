@@ -1,11 +1,11 @@
 //! Attempts whose bytes stand still. Probes of a domain do not see that one file, or the server of one file, hangs; so
 //! an attempt that reads or writes nothing for long is given up, and the cluster tries again, elsewhere if it can.
 
-use super::answers;
 use super::attempt::Attempt;
-use super::task::Task;
-use super::task::Way;
-use super::turns::Place;
+use super::write_queue::Place;
+use crate::convert::report;
+use crate::convert::task::Task;
+use crate::convert::task::Way;
 use crate::process::IoProcess;
 use crate::process::OrderState;
 use tokio::sync::watch;
@@ -68,7 +68,7 @@ impl Attempt {
         };
         let message = format!("nothing was read or written for {minutes} min");
         let hint = "a file may hang, or the network on the way to it: see the storage's log and the kernel's";
-        self.report(answers::failed("STALLED", message, hint)).await;
+        self.report(report::failed("STALLED", message, hint)).await;
         if !has_ended {
             ending.await;
         }

@@ -2,10 +2,15 @@
 //! A ticket's door is open as long as the attempt is assigned; a process runs only while somebody is
 //! connected.
 
-use super::answers;
 use super::attempt::Attempt;
 use super::attempt::Driven;
 use super::attempt::Own;
+use crate::convert::report;
+use crate::order;
+use crate::order::FileHash;
+use crate::order::Order;
+use crate::order::Outcome;
+use crate::order::Piece;
 use crate::process::IoProcess;
 use crate::process::NotTaken;
 use crate::process::OrderEnd;
@@ -17,11 +22,6 @@ use crate::transfer::Reader;
 use crate::transfer::Sender;
 use crate::transfer::Visit;
 use crate::transfer::split;
-use crate::work;
-use crate::work::FileHash;
-use crate::work::Order;
-use crate::work::Outcome;
-use crate::work::Piece;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
@@ -45,7 +45,7 @@ pub(super) async fn pull(attempt: &Attempt, order: Order, source: &PullSource, r
     };
     let stream = match stream {
         Ok(stream) => stream,
-        Err(refusal) => return attempt.report(answers::refused(refusal)).await,
+        Err(refusal) => return attempt.report(report::refused(refusal)).await,
     };
     row.phase("pull");
     let mut own = match attempt.start(order.clone()).await {
@@ -70,7 +70,7 @@ pub(super) async fn pull(attempt: &Attempt, order: Order, source: &PullSource, r
         Ok(Driven::Killed) => attempt.bury(own, &order).await,
         Err(refusal) => {
             attempt.end(&own.process).await;
-            answers::refused(refusal)
+            report::refused(refusal)
         }
     };
     attempt.report(answer).await;
@@ -152,7 +152,7 @@ fn told(answer: &Answer, sent: Option<FileHash>) -> Result<FileHash, Refusal> {
             let volume = || done.volumes.last().and_then(|volume| <[u8; 32]>::try_from(volume.blake3.as_ref()).ok());
             Ok(sent.unwrap_or_else(|| FileHash(volume().unwrap_or_default())))
         }
-        answer => Err(answers::as_refusal(answer)),
+        answer => Err(report::as_refusal(answer)),
     }
 }
 
@@ -253,7 +253,7 @@ pub(super) async fn serve(attempt: &Attempt, order: Order, ticket: &[u8], volume
         match give_to(attempt, &order, reader, row).await {
             Visited::Over(Answer::Done(_)) => tracing::info!(token = attempt.task.token, "the source was read"),
             Visited::Over(answer) => {
-                let refusal = answers::as_refusal(&answer);
+                let refusal = report::as_refusal(&answer);
                 tracing::warn!(token = attempt.task.token, %refusal, "the source could not be read");
             }
             Visited::Left(process) => {
@@ -277,7 +277,7 @@ async fn give_to(attempt: &Attempt, order: &Order, reader: Reader, row: &Progres
     let Own { process, order: mut running } = match attempt.start(order.clone()).await {
         Ok(own) => own,
         Err(answer) => {
-            let _ = to.send(Err(answers::as_refusal(&answer))).await;
+            let _ = to.send(Err(report::as_refusal(&answer))).await;
             return Visited::Over(answer);
         }
     };
@@ -293,11 +293,11 @@ async fn give_to(attempt: &Attempt, order: &Order, reader: Reader, row: &Progres
             return Visited::Stopping(Own { process, order: running });
         }
     };
-    let complete = matches!(end, OrderEnd::Outcome(Outcome::Done(work::Done::Sent(_))));
+    let complete = matches!(end, OrderEnd::Outcome(Outcome::Done(order::Done::Sent(_))));
     let answer = attempt.conclude(&process, order, end).await;
     if !complete {
         let told = tokio::select! {
-            told = to.send(Err(answers::as_refusal(&answer))) => told,
+            told = to.send(Err(report::as_refusal(&answer))) => told,
             () = attempt.stop.cancelled() => Ok(()),
         };
         return if told.is_err() && matches!(answer, Answer::Failed(_)) {

@@ -1,17 +1,17 @@
 //! The internal service: another worker pulls a placement; a member asks how far attempts are, and, after a restore
 //! from a backup, has domains read and taken over.
 
+use super::inspection::Takeover;
 use super::pieces;
 use super::pieces::OnWire;
 use super::progress::ProgressBoard;
 use super::reader_stream::ReaderStream;
-use super::takeover::Takeover;
 use super::tickets::Purpose;
 use super::tickets::Reader;
 use super::tickets::Tickets;
 use super::tickets::Visit;
-use crate::work::PIECES_IN_FLIGHT;
-use crate::work::Piece;
+use crate::order::PIECES_IN_FLIGHT;
+use crate::order::Piece;
 use sdm_proto::limits;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::internal::v1::AdoptDomainRequest;

@@ -3,21 +3,21 @@
 //! attempt. What is done with the pieces is decided by the attempt and its I/O process.
 
 mod data_service;
+mod inspection;
 mod pieces;
 mod progress;
 mod pull;
 mod reader_stream;
 mod server;
-mod takeover;
 mod tickets;
 mod transfer_service;
 
+pub(crate) use inspection::Takeover;
 pub(crate) use pieces::split;
 pub(crate) use progress::ProgressBoard;
 pub(crate) use progress::ProgressRow;
 pub(crate) use pull::PullClient;
 pub(crate) use server::TransferServer;
-pub(crate) use takeover::Takeover;
 pub(crate) use tickets::Purpose;
 pub(crate) use tickets::Reader;
 pub(crate) use tickets::Sender;

@@ -1,9 +1,9 @@
 //! Pieces on the wire and pieces between processes. Bytes are shared, never copied. The rules of a
 //! whole stream are checked by whoever builds from it; here each message is looked at alone.
 
-use crate::work::FileHash;
-use crate::work::PIECE_BYTES_MAX;
-use crate::work::Piece;
+use crate::order::FileHash;
+use crate::order::PIECE_BYTES_MAX;
+use crate::order::Piece;
 use sdm_proto::limits;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

@@ -2,17 +2,17 @@
 //! start over in the middle: a stream that breaks ends the attempt, and the cluster decides.
 
 use super::pieces;
+use crate::order::Piece;
 use crate::process::PieceSender;
-use crate::work::Piece;
-use sdm_proto::credentials::CallCredentials;
-use sdm_proto::credentials::ClusterSecret;
-use sdm_proto::credentials::OwnIdentity;
+use sdm_proto::auth::CallCredentials;
+use sdm_proto::auth::ClusterSecret;
+use sdm_proto::auth::OwnIdentity;
 use sdm_proto::limits;
+use sdm_proto::net;
+use sdm_proto::net::Transport;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::seams;
-use sdm_proto::seams::Clock;
-use sdm_proto::seams::Transport;
+use sdm_proto::runtime::Clock;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::internal::v1::PullRequest;
 use sdm_proto::wire::internal::v1::PullResponse;
@@ -67,7 +67,7 @@ impl PullClient {
         token: &str,
         ticket: &[u8],
     ) -> Result<Streaming<PullResponse>, Refusal> {
-        let channel = seams::channel(&self.transport, address)
+        let channel = net::channel(&self.transport, address)
             .map_err(|error| Refusal::new(Class::Unavailable, SOURCE_UNREACHABLE, error.to_string()))?;
         let credentials = CallCredentials::internal(self.secret.clone(), self.identity.clone(), String::new());
         let mut client = WorkerDataServiceClient::with_interceptor(channel, credentials)

@@ -1,7 +1,7 @@
 //! The stream that a reader gets: messages made of pieces. It tells the attempt when the reader took
 //! everything to the end; dropped before, it tells that the reader went away.
 
-use crate::work::Piece;
+use crate::order::Piece;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
 use std::pin::Pin;

@@ -1,16 +1,16 @@
 //! The worker's one port: transfers for commands, data for workers and members, health, reflection.
 
 use super::data_service::WorkerData;
+use super::inspection::Takeover;
 use super::progress::ProgressBoard;
-use super::takeover::Takeover;
 use super::tickets::Tickets;
 use super::transfer_service::Transfers;
-use sdm_proto::credentials::ClusterSecret;
-use sdm_proto::credentials::Guard;
-use sdm_proto::credentials::OwnIdentity;
+use sdm_proto::auth::ClusterSecret;
+use sdm_proto::auth::Guard;
+use sdm_proto::auth::OwnIdentity;
 use sdm_proto::limits;
-use sdm_proto::seams;
-use sdm_proto::seams::Incoming;
+use sdm_proto::net;
+use sdm_proto::net::Incoming;
 use sdm_proto::wire;
 use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataServiceServer;
 use sdm_proto::wire::v1::transfer_service_server::TransferServiceServer;
@@ -50,7 +50,7 @@ impl TransferServer {
             .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .build_v1()?;
-        seams::server()
+        net::server()
             .add_service(InterceptedService::new(transfers, Guard::public(self.secret.clone())))
             .add_service(InterceptedService::new(data, Guard::internal(self.secret, self.identity)))
             .add_service(health_service)

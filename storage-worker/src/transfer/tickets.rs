@@ -2,8 +2,8 @@
 //! for visits; the services find the door by the ticket. Tickets are secrets: they are compared in
 //! constant time and never logged.
 
-use crate::work::FileHash;
-use crate::work::Piece;
+use crate::order::FileHash;
+use crate::order::Piece;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeMap;

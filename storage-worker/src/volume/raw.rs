@@ -2,7 +2,7 @@
 
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
-use crate::work::CancelFlag;
+use crate::order::CancelFlag;
 
 use super::RAW_ALIGNMENT;
 

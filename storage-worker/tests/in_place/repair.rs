@@ -23,14 +23,14 @@ use sdm_storage_worker::flatten::ChainBuilder;
 use sdm_storage_worker::flatten::FlattenPorts;
 use sdm_storage_worker::flatten::LayerFormat;
 use sdm_storage_worker::flatten::flatten_to_raw;
+use sdm_storage_worker::order::CancelFlag;
+use sdm_storage_worker::order::RefusalCode;
 use sdm_storage_worker::volume::qcow2;
 use sdm_storage_worker::volume::qcow2::Backing;
 use sdm_storage_worker::volume::qcow2::Header;
 use sdm_storage_worker::volume::qcow2::Qcow2Error;
 use sdm_storage_worker::volume::qcow2::is_dirty;
 use sdm_storage_worker::volume::qcow2::rebuild_refcounts;
-use sdm_storage_worker::work::CancelFlag;
-use sdm_storage_worker::work::RefusalCode;
 
 const VIRTUAL_BYTES: u64 = 8 << 20;
 const FEATURES_BYTE: usize = 79;

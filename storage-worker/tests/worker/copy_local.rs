@@ -28,15 +28,15 @@ use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::driver::Storage;
-use sdm_storage_worker::work::DomainRoot;
-use sdm_storage_worker::work::FileHash;
-use sdm_storage_worker::work::Order;
-use sdm_storage_worker::work::Outcome;
-use sdm_storage_worker::work::Ports;
-use sdm_storage_worker::work::RefusalCode;
-use sdm_storage_worker::work::VolumeFormat;
-use sdm_storage_worker::work::run;
-use sdm_storage_worker::work::run_on;
+use sdm_storage_worker::execute::run;
+use sdm_storage_worker::execute::run_on;
+use sdm_storage_worker::order::DomainRoot;
+use sdm_storage_worker::order::FileHash;
+use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::Outcome;
+use sdm_storage_worker::order::Ports;
+use sdm_storage_worker::order::RefusalCode;
+use sdm_storage_worker::order::VolumeFormat;
 
 const MIB: u64 = 1 << 20;
 
@@ -226,13 +226,13 @@ async fn simulated(data: usize) -> (SimulatedStorage, DomainRoot, DomainRoot) {
     send_pieces(&sender, &bytes).await;
     drop(sender);
     let mut order = copy_order(&source, 0, &source, 1);
-    order.source = sdm_storage_worker::work::Source::Import;
+    order.source = sdm_storage_worker::order::Source::Import;
     placed(run_on(&storage, Order::BuildPlacement(order), ports).await);
     (storage, source, target)
 }
 
-async fn send_pieces(sender: &tokio::sync::mpsc::Sender<sdm_storage_worker::work::Piece>, bytes: &[u8]) {
-    use sdm_storage_worker::work::Piece;
+async fn send_pieces(sender: &tokio::sync::mpsc::Sender<sdm_storage_worker::order::Piece>, bytes: &[u8]) {
+    use sdm_storage_worker::order::Piece;
     let total = bytes.len() as u64;
     sender.send(Piece::Open { ordinal: 0, bytes: total }).await.expect("room");
     for (index, part) in bytes.chunks(MIB as usize).enumerate() {
@@ -311,8 +311,8 @@ async fn a_real_file_system_that_fills_up_refuses_the_copy_and_has_its_room_back
     }
     let _mounted = Mounted(path.clone());
     let target = root(&path, 3);
-    let order = sdm_storage_worker::work::CreateDomain {
-        mounting: sdm_storage_worker::work::Mounting::Required,
+    let order = sdm_storage_worker::order::CreateDomain {
+        mounting: sdm_storage_worker::order::Mounting::Required,
         ..create_domain(target.clone())
     };
     done(run(Order::CreateDomain(order), Ports::silent()).await);

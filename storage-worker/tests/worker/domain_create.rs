@@ -10,17 +10,17 @@ use crate::fixture::refusal;
 use crate::fixture::root;
 use sdm_storage_worker::domain::DomainMetadata;
 use sdm_storage_worker::driver::SimulatedStorage;
-use sdm_storage_worker::work::CreateDomain;
-use sdm_storage_worker::work::DeleteDomain;
-use sdm_storage_worker::work::DomainRoot;
-use sdm_storage_worker::work::Done;
-use sdm_storage_worker::work::Mounting;
-use sdm_storage_worker::work::Order;
-use sdm_storage_worker::work::Outcome;
-use sdm_storage_worker::work::Ports;
-use sdm_storage_worker::work::RefusalCode;
-use sdm_storage_worker::work::run;
-use sdm_storage_worker::work::run_on;
+use sdm_storage_worker::execute::run;
+use sdm_storage_worker::execute::run_on;
+use sdm_storage_worker::order::CreateDomain;
+use sdm_storage_worker::order::DeleteDomain;
+use sdm_storage_worker::order::DomainRoot;
+use sdm_storage_worker::order::Done;
+use sdm_storage_worker::order::Mounting;
+use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::Outcome;
+use sdm_storage_worker::order::Ports;
+use sdm_storage_worker::order::RefusalCode;
 use uuid::Uuid;
 
 async fn create(order: &CreateDomain) -> Outcome {

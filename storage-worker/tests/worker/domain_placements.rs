@@ -19,19 +19,19 @@ use sdm_proto::ids::ClusterId;
 use sdm_proto::token::Token;
 use sdm_storage_worker::domain::VolumeMetadata;
 use sdm_storage_worker::driver::SimulatedStorage;
-use sdm_storage_worker::work::CreateDisk;
-use sdm_storage_worker::work::DeletePlacement;
-use sdm_storage_worker::work::DomainRoot;
-use sdm_storage_worker::work::Done;
-use sdm_storage_worker::work::LocalPlacement;
-use sdm_storage_worker::work::Order;
-use sdm_storage_worker::work::Outcome;
-use sdm_storage_worker::work::Ports;
-use sdm_storage_worker::work::RefusalCode;
-use sdm_storage_worker::work::Source;
-use sdm_storage_worker::work::VolumeFormat;
-use sdm_storage_worker::work::run;
-use sdm_storage_worker::work::run_on;
+use sdm_storage_worker::execute::run;
+use sdm_storage_worker::execute::run_on;
+use sdm_storage_worker::order::CreateDisk;
+use sdm_storage_worker::order::DeletePlacement;
+use sdm_storage_worker::order::DomainRoot;
+use sdm_storage_worker::order::Done;
+use sdm_storage_worker::order::LocalPlacement;
+use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::Outcome;
+use sdm_storage_worker::order::Ports;
+use sdm_storage_worker::order::RefusalCode;
+use sdm_storage_worker::order::Source;
+use sdm_storage_worker::order::VolumeFormat;
 use uuid::Uuid;
 
 const SIZE: u64 = 1 << 20;
@@ -99,7 +99,7 @@ async fn impossible_disks_are_refused_before_anything_is_made() {
     }
     let mut twice = placement(&domain, 1, VolumeFormat::Raw, Some(SIZE));
     twice.volumes.push(twice.volumes[0].clone());
-    let order = Order::CreateDisk(sdm_storage_worker::work::CreateDisk { placement: twice });
+    let order = Order::CreateDisk(sdm_storage_worker::order::CreateDisk { placement: twice });
     assert_eq!(refusal(execute(order).await).code, RefusalCode::InvalidOrder);
     assert!(names(&images(&domain)).is_empty());
 }

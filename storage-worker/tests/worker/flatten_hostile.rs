@@ -25,7 +25,7 @@ use sdm_storage_worker::flatten::Flattened;
 use sdm_storage_worker::flatten::LayerFormat;
 use sdm_storage_worker::flatten::flatten_to_qcow2;
 use sdm_storage_worker::flatten::flatten_to_raw;
-use sdm_storage_worker::work::CancelFlag;
+use sdm_storage_worker::order::CancelFlag;
 
 const MODE: u32 = 0o660;
 

@@ -3,7 +3,7 @@
 use crate::worker_cluster::Cluster;
 use crate::worker_cluster::Setup;
 use crate::worker_cluster::assignment;
-use sdm_proto::seams::BootClock;
+use sdm_proto::runtime::BootClock;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::assignment::Order;
 use sdm_storage_worker::process::InProcess;

@@ -8,11 +8,11 @@ use crate::fixture::noise;
 use crate::fixture::qemu_img;
 use crate::fixture::text;
 use crate::fixture::tool;
+use sdm_storage_worker::order::CancelFlag;
+use sdm_storage_worker::order::Qcow2Facts;
+use sdm_storage_worker::order::RefusalCode;
 use sdm_storage_worker::volume::qcow2::Qcow2Error;
 use sdm_storage_worker::volume::qcow2::check;
-use sdm_storage_worker::work::CancelFlag;
-use sdm_storage_worker::work::Qcow2Facts;
-use sdm_storage_worker::work::RefusalCode;
 
 fn check_bytes(bytes: &[u8]) -> Result<Qcow2Facts, Qcow2Error> {
     check(bytes, &CancelFlag::new())

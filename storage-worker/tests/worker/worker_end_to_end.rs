@@ -8,7 +8,7 @@ use crate::worker_cluster::Worker;
 use crate::worker_cluster::assignment;
 use crate::worker_cluster::raw;
 use bytes::Bytes;
-use sdm_proto::seams::BootClock;
+use sdm_proto::runtime::BootClock;
 use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::assignment::Order;

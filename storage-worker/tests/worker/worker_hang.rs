@@ -8,7 +8,7 @@ use crate::worker_cluster::Worker;
 use crate::worker_cluster::assignment;
 use crate::worker_cluster::raw;
 use sdm_proto::ids::DomainId;
-use sdm_proto::seams::SimulatedClock;
+use sdm_proto::runtime::SimulatedClock;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::assignment::Order;
 use sdm_proto::wire::internal::v1::report::Outcome;

@@ -10,7 +10,7 @@ use crate::worker_cluster::seen;
 use bytes::Bytes;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::seams::SimulatedClock;
+use sdm_proto::runtime::SimulatedClock;
 use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::assignment::Order;
@@ -18,11 +18,11 @@ use sdm_proto::wire::internal::v1::report::Outcome;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::upload_request;
 use sdm_storage_worker::WorkerError;
-use sdm_storage_worker::folder::SimulatedFolder;
+use sdm_storage_worker::data_dir::SimulatedFolder;
+use sdm_storage_worker::order;
+use sdm_storage_worker::order::Order as WorkOrder;
 use sdm_storage_worker::process::InProcess;
 use sdm_storage_worker::process::OrderRunner;
-use sdm_storage_worker::work;
-use sdm_storage_worker::work::Order as WorkOrder;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -37,17 +37,17 @@ struct Stuck {
 }
 
 impl OrderRunner for Stuck {
-    fn run(&self, order: WorkOrder, ports: work::Ports) -> futures_util::future::BoxFuture<'static, work::Outcome> {
+    fn run(&self, order: WorkOrder, ports: order::Ports) -> futures_util::future::BoxFuture<'static, order::Outcome> {
         let Self { running, released } = self.clone();
         Box::pin(async move {
             if let WorkOrder::ProbeDomain(_) = order {
-                let report = work::DomainReport {
+                let report = order::DomainReport {
                     total_bytes: 1 << 30,
                     free_bytes: 1 << 29,
                     file_system: "fs".into(),
                     block_bytes: 4096,
                 };
-                return work::Outcome::Done(work::Done::DomainProbed(report));
+                return order::Outcome::Done(order::Done::DomainProbed(report));
             }
             running.send_modify(|running| *running += 1);
             let mut released = released.subscribe();
@@ -58,9 +58,9 @@ impl OrderRunner for Stuck {
             };
             let outcome = tokio::select! {
                 _ = released.wait_for(|released| *released) => {
-                    work::Outcome::Done(work::Done::Placed(work::PlacementReport { volumes: vec![] }))
+                    order::Outcome::Done(order::Done::Placed(order::PlacementReport { volumes: vec![] }))
                 }
-                () = stopped => work::Outcome::Stopped,
+                () = stopped => order::Outcome::Stopped,
             };
             running.send_modify(|running| *running -= 1);
             outcome
@@ -472,8 +472,8 @@ async fn a_source_is_served_only_under_a_living_session() {
         ticket: ticket.clone(),
     };
     bench.cluster().assign("w1", vec![assignment(token, Order::ServeSource(order))], vec![]);
-    let transport: Arc<dyn sdm_proto::seams::Transport> = Arc::new(bench.cluster().network.host("w2"));
-    let channel = sdm_proto::seams::channel(&transport, &worker.address).unwrap();
+    let transport: Arc<dyn sdm_proto::net::Transport> = Arc::new(bench.cluster().network.host("w2"));
+    let channel = sdm_proto::net::channel(&transport, &worker.address).unwrap();
     let credentials = bench.cluster().internal_credentials("worker/other");
     let mut client = wire::worker_data_service_client::WorkerDataServiceClient::with_interceptor(channel, credentials);
     let pull = || wire::PullRequest { token: token.to_string(), ticket: ticket.clone() };

@@ -6,8 +6,8 @@ use super::Nemesis;
 use super::between;
 use super::millis;
 use crate::sim::fault::Fault;
-use crate::sim::heard;
-use crate::sim::nfs::Nfs;
+use crate::sim::invariants::log_probe;
+use crate::sim::storage::nfs::Nfs;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use sdm_proto::limits::SESSION_TTL;
@@ -48,7 +48,7 @@ pub(super) enum Ambush {
 }
 
 fn late_reports() -> u64 {
-    heard::counts().get("late-reports-refused").copied().unwrap_or_default()
+    log_probe::counts().get("late-reports-refused").copied().unwrap_or_default()
 }
 
 impl Nemesis {
@@ -71,7 +71,7 @@ impl Nemesis {
         let halves = [members, second];
         self.start(sim, Fault::Cut("bridge", between(&halves[0], &halves[1])), now, PATIENCE + SHORTLY * 4);
         self.start(sim, Fault::Down("power-cut", vec![voter.clone()]), now, SHORTLY);
-        heard::take_votes();
+        log_probe::take_votes();
         self.ambush = Some(Ambush::Votes { voter, halves, until: now + PATIENCE });
     }
 
@@ -96,7 +96,7 @@ impl Nemesis {
                 None
             }
             Some(Ambush::Votes { voter, halves, until }) => {
-                let given = heard::take_votes().into_iter().find(|vote| vote.voter == voter);
+                let given = log_probe::take_votes().into_iter().find(|vote| vote.voter == voter);
                 let got_it = |half: &[String]| given.as_ref().is_some_and(|vote| half.contains(&vote.candidate));
                 let at = now + self.plan().latency.1;
                 Some(match halves {

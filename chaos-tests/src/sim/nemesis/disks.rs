@@ -7,7 +7,7 @@ use crate::sim::fault::SickDisk;
 use crate::sim::plan::Planted;
 use rand::RngExt;
 use sdm_raft_store::disk::Crash;
-use sdm_storage_worker::folder::SimulatedFolder;
+use sdm_storage_worker::data_dir::SimulatedFolder;
 use std::io::ErrorKind;
 use std::time::Duration;
 use turmoil::Sim;

@@ -3,13 +3,13 @@
 use super::Nemesis;
 use super::between;
 use super::millis;
+use crate::sim::clients::operator::DOMAINS;
 use crate::sim::fault::Fault;
 use crate::sim::fault::KILL_OF_ALL;
 use crate::sim::fault::KILL_OF_MAJORITY;
 use crate::sim::fault::POWER_CUT_OF_EVERYTHING;
 use crate::sim::fault::STORAGE_POWER_CUT;
 use crate::sim::fault::SickDisk;
-use crate::sim::operator::DOMAINS;
 use crate::sim::plan::pick;
 use rand::RngExt;
 use rand::seq::SliceRandom;

@@ -6,9 +6,9 @@ mod disks;
 mod draw;
 
 use self::ambush::Ambush;
+use crate::harness::libc_overrides;
 use crate::sim::fault::Fault;
-use crate::sim::heard;
-use crate::sim::kernel;
+use crate::sim::invariants::log_probe;
 use crate::sim::plan::Plan;
 use crate::sim::shared::Shared;
 use rand::RngExt;
@@ -149,7 +149,7 @@ impl Nemesis {
 
     /// Now and then a snapshot that is on its way is cut short: its receiver dies, or its sender, or the way is cut.
     fn strike_at_snapshots(&mut self, sim: &mut Sim<'_>, now: Duration) {
-        let Some(peer) = heard::take_receiver() else { return };
+        let Some(peer) = log_probe::take_receiver() else { return };
         let members = self.plan().member_names();
         let Some(receiver) = members.iter().find(|name| peer.contains(&format!("at {name}:"))).cloned() else { return };
         let sender = self.shared.leader().filter(|name| *name != receiver);
@@ -227,7 +227,7 @@ impl Nemesis {
             }
             Fault::FailingStorage(worker, of, errno) => self.shared.storage.fail(worker, Some((*of, *errno))),
             Fault::FullStorage => self.shared.storage.files.set_capacity(0),
-            Fault::WallClock(by_ms) => kernel::jump_wall_clock(*by_ms),
+            Fault::WallClock(by_ms) => libc_overrides::jump_wall_clock(*by_ms),
             Fault::SickDisk(how, host) => self.sicken(*how, host),
             // It goes on by turns.
             Fault::RollingRestart(..) => {}
@@ -272,7 +272,7 @@ impl Nemesis {
             }
             Fault::FailingStorage(worker, ..) => self.shared.storage.fail(worker, None),
             Fault::FullStorage => self.shared.storage.files.set_capacity(CAPACITY_BYTES),
-            Fault::WallClock(by_ms) => kernel::jump_wall_clock(-by_ms),
+            Fault::WallClock(by_ms) => libc_overrides::jump_wall_clock(-by_ms),
             Fault::SickDisk(how, host) => self.mend(sim, *how, host),
             Fault::RollingRestart(down, _) => {
                 if let Some(host) = down {

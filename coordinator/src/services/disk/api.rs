@@ -1,7 +1,7 @@
 //! The service's calls. What each does is next door.
 
-use crate::core::Core;
-use crate::services::call::answer;
+use crate::consensus::core::Core;
+use crate::request::call::answer;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_server::DiskService;
 use tonic::Request;

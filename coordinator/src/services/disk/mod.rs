@@ -2,16 +2,16 @@
 //! member: an import and an export name the worker to which the command connects.
 
 mod api;
-mod changing;
-mod checks;
-mod copying;
-mod making;
-mod showing;
+mod copy;
+mod lifecycle;
+mod query;
+mod update;
+mod validate;
 
 pub(crate) use api::DiskApi;
-pub(super) use checks::description;
-pub(super) use checks::format_if_any;
-pub(super) use copying::Copying;
-pub(super) use copying::begin_copy;
-pub(super) use making::begin_deletion;
-pub(super) use showing::list_disks;
+pub(super) use copy::Copying;
+pub(super) use copy::begin_copy;
+pub(super) use lifecycle::begin_deletion;
+pub(super) use query::list_disks;
+pub(super) use validate::description;
+pub(super) use validate::format_if_any;

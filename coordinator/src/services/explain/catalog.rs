@@ -12,8 +12,8 @@ use super::parts::lock_link;
 use super::parts::seconds;
 use super::parts::txn_link;
 use super::parts::way;
-use crate::services::care_checks::quoted;
-use crate::services::present;
+use crate::present;
+use crate::services::cluster::status_checks::quoted;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
@@ -21,12 +21,12 @@ use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::VolumeUser;
-use sdm_state::attachments::Attachment;
-use sdm_state::attachments::AttachmentState;
-use sdm_state::catalog::Disk;
-use sdm_state::catalog::Volume;
-use sdm_state::locks::Resource;
 use sdm_state::remedies::remedies;
+use sdm_state::tables::attachments::Attachment;
+use sdm_state::tables::attachments::AttachmentState;
+use sdm_state::tables::catalog::Disk;
+use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::locks::Resource;
 
 /// Attachments, of several, that are given a way out each.
 const WAYS_SHOWN: usize = 3;
@@ -224,12 +224,12 @@ pub(super) fn of_attachment(state: &State, id: Token) -> v1::Explanation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::Sample;
-    use sdm_state::attachments::Access;
-    use sdm_state::attachments::AttachmentChange;
+    use crate::test_state::Sample;
     use sdm_state::command::SessionRef;
-    use sdm_state::members::FEATURE_LEVEL_MAX;
-    use sdm_state::txns::Spec;
+    use sdm_state::tables::attachments::Access;
+    use sdm_state::tables::attachments::AttachmentChange;
+    use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+    use sdm_state::tables::txn::Spec;
 
     fn attach(sample: &mut Sample, session: Option<SessionRef>) {
         let (disk, worker) = (sample.disk("web-01").id, sample.worker("a").identity.id);

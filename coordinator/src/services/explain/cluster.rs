@@ -11,7 +11,7 @@ use super::parts::way;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::work::Owner;
+use sdm_state::tables::work::Owner;
 
 pub(super) fn of_member(state: &State, id: u64) -> v1::Explanation {
     let Some(member) = state.members.get(&id) else { return v1::Explanation::default() };

@@ -8,15 +8,15 @@ use super::parts::lock_link;
 use super::parts::order_link;
 use super::parts::txn_link;
 use super::parts::way;
-use crate::services::care_checks::quoted;
-use crate::services::present;
+use crate::present;
+use crate::services::cluster::status_checks::quoted;
 use sdm_proto::ids::DomainId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::catalog::Domain;
-use sdm_state::catalog::DomainState;
-use sdm_state::catalog::Leaving;
-use sdm_state::locks::Resource;
+use sdm_state::tables::catalog::Domain;
+use sdm_state::tables::catalog::DomainState;
+use sdm_state::tables::catalog::Leaving;
+use sdm_state::tables::locks::Resource;
 
 /// A domain as the place of something else: its state may be what stands in that one's way.
 pub(super) fn domain_link(state: &State, role: &str, id: DomainId) -> v1::ExplainedLink {
@@ -119,9 +119,9 @@ fn of_forgotten(state: &State, id: DomainId) -> v1::Explanation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::Sample;
-    use sdm_state::domain_change::DomainChange;
-    use sdm_state::txns::Spec;
+    use crate::test_state::Sample;
+    use sdm_state::tables::txn::Spec;
+    use sdm_state::tables::txn::domain_spec::DomainChange;
 
     #[test]
     fn a_domain_in_maintenance_says_since_when_by_whom_and_how_that_ends() {

@@ -7,12 +7,12 @@ use super::parts::order_link;
 use super::parts::txn_link;
 use super::parts::way;
 use super::parts::worker_links;
-use crate::services::care_checks::quoted;
-use crate::services::present;
+use crate::present;
+use crate::services::cluster::status_checks::quoted;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::garbage::Garbage;
+use sdm_state::tables::garbage::Garbage;
 
 pub(super) fn of_garbage(state: &State, id: Token) -> v1::Explanation {
     let Some(garbage) = state.garbage.get(&id) else { return v1::Explanation::default() };
@@ -117,9 +117,9 @@ pub(super) fn of_plan(state: &State, id: u64) -> v1::Explanation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::Sample;
-    use sdm_state::garbage_order::GarbageOrder;
-    use sdm_state::txns::Spec;
+    use crate::test_state::Sample;
+    use sdm_state::tables::txn::Spec;
+    use sdm_state::tables::txn::gc_spec::GarbageOrder;
 
     fn commands(told: &v1::Explanation) -> Vec<&str> {
         told.ways_out.iter().map(|way| way.command.as_str()).collect()

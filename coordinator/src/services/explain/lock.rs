@@ -10,16 +10,16 @@ use super::parts::seconds;
 use super::parts::txn_link;
 use super::parts::way;
 use super::parts::worker_links;
-use crate::services::present;
+use crate::present;
 use sdm_proto::limits::lease_kept_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::locks::LockSet;
-use sdm_state::locks::Owner;
-use sdm_state::locks::Resource;
-use sdm_state::sessions::Holder;
-use sdm_state::txns::Phase;
-use sdm_state::txns::Txn;
+use sdm_state::tables::locks::LockSet;
+use sdm_state::tables::locks::Owner;
+use sdm_state::tables::locks::Resource;
+use sdm_state::tables::sessions::Holder;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Txn;
 
 pub(super) fn of_lock(state: &State, id: u64, now_ms: u64) -> v1::Explanation {
     let Some(lock) = state.locks.get(&id) else { return v1::Explanation::default() };
@@ -277,9 +277,9 @@ pub(super) fn of_resource(state: &State, resource: &Resource, now_ms: u64) -> v1
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::Sample;
-    use sdm_state::members::FEATURE_LEVEL_MAX;
-    use sdm_state::txns::Spec;
+    use crate::test_state::Sample;
+    use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+    use sdm_state::tables::txn::Spec;
 
     #[test]
     fn a_lock_is_told_from_its_transaction_to_the_session_and_on_to_what_it_blocks() {

@@ -17,9 +17,9 @@ use sdm_proto::request_id::issued_at_ms;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::catalog::Disk;
-use sdm_state::garbage::Garbage;
-use sdm_state::locks::Resource;
+use sdm_state::tables::catalog::Disk;
+use sdm_state::tables::garbage::Garbage;
+use sdm_state::tables::locks::Resource;
 use uuid::Uuid;
 
 /// What words can mean.
@@ -187,7 +187,7 @@ fn snapshots(state: &State, text: &str) -> Vec<Thing> {
     if name.parse::<Name>().is_err() {
         return Vec::new();
     }
-    let of_disk = |volume: &&sdm_state::catalog::Volume| {
+    let of_disk = |volume: &&sdm_state::tables::catalog::Volume| {
         disk.is_none_or(|disk| state.disks.get(&volume.disk).is_some_and(|row| row.name.as_str() == disk))
     };
     let named = state
@@ -267,7 +267,7 @@ fn unknown(state: &State, text: &str) -> Refusal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::Sample;
+    use crate::test_state::Sample;
 
     #[test]
     fn everything_is_found_by_its_id_and_by_its_name() {
@@ -347,8 +347,9 @@ mod tests {
         sample.state.meta.feature_level = 2;
         let domain = sample.domain("nfs1").id;
         sample.see("a", "nfs1", Some("it is gone"));
-        let txn =
-            sample.begin(sdm_state::txns::Spec::Domain(sdm_state::domain_change::DomainChange::Forget { domain }));
+        let txn = sample.begin(sdm_state::tables::txn::Spec::Domain(
+            sdm_state::tables::txn::domain_spec::DomainChange::Forget { domain },
+        ));
         assert!(!sample.state.domains.contains(&domain), "{:?}", sample.state.txns.get(&txn));
         for text in [domain.to_string(), "nfs1".into(), "domain/nfs1".into()] {
             assert_eq!(find(&sample.state, &text), Ok(vec![Thing::Domain(domain)]), "{text}");

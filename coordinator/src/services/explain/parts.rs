@@ -1,12 +1,12 @@
 //! What explanations are put together from.
 
+use crate::present;
 use crate::services::event;
-use crate::services::present;
 use sdm_proto::ids::TxnId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::locks::LockSet;
-use sdm_state::work::Attempt;
+use sdm_state::tables::locks::LockSet;
+use sdm_state::tables::work::Attempt;
 
 /// Events that an explanation ends with.
 const EVENTS_SHOWN: usize = 8;
@@ -100,8 +100,9 @@ pub(super) fn worker_links(state: &State, attempt: &Attempt) -> Vec<v1::Explaine
 
 /// The last things that happened to one of these objects, or by this transaction.
 pub(super) fn events(state: &State, objects: &[String], txn: Option<TxnId>) -> Vec<v1::ClusterEvent> {
-    let concerns =
-        |event: &&sdm_state::events::Event| objects.contains(&event.object) || (txn.is_some() && event.txn == txn);
+    let concerns = |event: &&sdm_state::tables::events::Event| {
+        objects.contains(&event.object) || (txn.is_some() && event.txn == txn)
+    };
     let mut last: Vec<v1::ClusterEvent> =
         state.events.values().rev().filter(concerns).take(EVENTS_SHOWN).map(event::shown).collect();
     last.reverse();

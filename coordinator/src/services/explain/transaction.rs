@@ -9,13 +9,13 @@ use super::parts::lock_link;
 use super::parts::txn_link;
 use super::parts::way;
 use super::parts::worker_links;
+use crate::present;
 use crate::services::event;
-use crate::services::present;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::work::Owner;
+use sdm_state::tables::work::Owner;
 
 pub(super) fn of_txn(state: &State, id: TxnId) -> v1::Explanation {
     let Some(txn) = state.txns.get(&id) else { return v1::Explanation::default() };

@@ -5,8 +5,8 @@
 use super::catalog;
 use super::request;
 use super::session::unexpected;
-use crate::core::Core;
-use crate::services::call::Call;
+use crate::consensus::core::Core;
+use crate::request::call::Call;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -17,9 +17,9 @@ use sdm_state::State;
 use sdm_state::Touched;
 use sdm_state::command::AcquireLocks;
 use sdm_state::command::SessionRef;
-use sdm_state::locks::LockSet;
-use sdm_state::locks::Owner;
-use sdm_state::locks::joined;
+use sdm_state::tables::locks::LockSet;
+use sdm_state::tables::locks::Owner;
+use sdm_state::tables::locks::joined;
 use std::time::Duration;
 
 /// Longest silence while it waits. Then a linearizable read proves that this member still belongs to

@@ -2,14 +2,14 @@
 //! door.
 
 use super::acquire;
-use super::orders;
+use super::admin;
 use super::session;
 use super::stream;
 use super::watch;
-use crate::core::Core;
-use crate::services::call::Call;
-use crate::services::page::Page;
-use crate::services::present;
+use crate::consensus::core::Core;
+use crate::present;
+use crate::request::call::Call;
+use crate::request::page::Page;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::v1;
@@ -95,21 +95,21 @@ impl LockService for LockApi {
     }
 
     async fn get_lock(&self, request: Request<v1::GetLockRequest>) -> Result<Response<v1::GetLockResponse>, Status> {
-        answer(orders::get(&self.core, request.into_inner()).await)
+        answer(admin::get(&self.core, request.into_inner()).await)
     }
 
     async fn release_lock_of(
         &self,
         request: Request<v1::ReleaseLockOfRequest>,
     ) -> Result<Response<v1::ReleaseLockOfResponse>, Status> {
-        answer(orders::release_of(&self.core, request.into_inner()).await)
+        answer(admin::release_of(&self.core, request.into_inner()).await)
     }
 
     async fn break_lock(
         &self,
         request: Request<v1::BreakLockRequest>,
     ) -> Result<Response<v1::BreakLockResponse>, Status> {
-        answer(orders::break_lock(&self.core, request.into_inner()).await)
+        answer(admin::break_lock(&self.core, request.into_inner()).await)
     }
 
     async fn list_locks(

@@ -2,17 +2,17 @@
 //! names need no look at the state.
 
 use super::request;
-use crate::core::Core;
-use crate::services::call::Call;
-use crate::services::resolve;
+use crate::consensus::core::Core;
+use crate::request::call::Call;
+use crate::request::resolve;
 use sdm_proto::names::Name;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::command::SessionRef;
-use sdm_state::locks::Mode;
-use sdm_state::locks::Resource;
+use sdm_state::tables::locks::Mode;
+use sdm_state::tables::locks::Resource;
 
 /// Prefixes of what the catalog knows.
 const PREFIXES: [&str; 3] = ["disk/", "domain/", "name/"];

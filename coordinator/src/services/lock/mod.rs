@@ -2,9 +2,9 @@
 //! own names that clients take under them.
 
 mod acquire;
+mod admin;
 mod api;
 mod catalog;
-mod orders;
 mod request;
 mod session;
 mod stream;

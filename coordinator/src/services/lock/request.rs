@@ -6,8 +6,8 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::command::SessionRef;
-use sdm_state::locks::Mode;
-use sdm_state::locks::Resource;
+use sdm_state::tables::locks::Mode;
+use sdm_state::tables::locks::Resource;
 
 /// Longest reason, in bytes: every member keeps it in memory as long as the lock.
 const WHY_BYTES_MAX: usize = 256;

@@ -1,8 +1,8 @@
 //! Sessions of clients: opened under a nonce, renewed at the leader, closed.
 
 use super::request;
-use crate::core::Core;
-use crate::services::call::Call;
+use crate::consensus::core::Core;
+use crate::request::call::Call;
 use sdm_proto::limits::SESSION_TTL;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -12,7 +12,7 @@ use sdm_state::Reply;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
-use sdm_state::sessions::Holder;
+use sdm_state::tables::sessions::Holder;
 
 /// A session's key on the wire.
 fn key(session: SessionRef) -> v1::SessionKey {

@@ -6,8 +6,8 @@
 //! given up as broken calls are, and it repeats them under their sequence, here or elsewhere.
 
 use super::acquire;
-use crate::core::Core;
-use crate::route::stopping;
+use crate::consensus::core::Core;
+use crate::consensus::leader_routing::stopping;
 use futures_util::FutureExt;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;

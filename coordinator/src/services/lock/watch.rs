@@ -2,9 +2,9 @@
 //! A grant is pushed by the row of the lock itself; who else stands in front may be told a few seconds late.
 
 use super::request;
-use crate::core::Core;
-use crate::services::call::Call;
-use crate::services::present;
+use crate::consensus::core::Core;
+use crate::present;
+use crate::request::call::Call;
 use futures_util::Stream;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

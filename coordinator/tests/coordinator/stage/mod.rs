@@ -6,13 +6,13 @@ pub mod worker;
 use sdm_coordinator::MemberConfig;
 use sdm_coordinator::MemberError;
 use sdm_coordinator::Start;
-use sdm_proto::credentials::CallCredentials;
-use sdm_proto::credentials::ClusterSecret;
+use sdm_proto::auth::CallCredentials;
+use sdm_proto::auth::ClusterSecret;
+use sdm_proto::net;
+use sdm_proto::net::SimulatedNetwork;
+use sdm_proto::net::Transport;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::seams;
-use sdm_proto::seams::SimulatedClock;
-use sdm_proto::seams::SimulatedNetwork;
-use sdm_proto::seams::Transport;
+use sdm_proto::runtime::SimulatedClock;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
@@ -83,7 +83,7 @@ impl Stage {
             let _ = ended.send(outcome);
         });
         let transport: Arc<dyn Transport> = Arc::new(network.host("client"));
-        let channel = seams::channel(&transport, MEMBER).unwrap();
+        let channel = net::channel(&transport, MEMBER).unwrap();
         let link = InterceptedService::new(channel, CallCredentials::public(secret()));
         let stage = Self { network, link, stop, member, _disk: disk };
         until("the member answers", async || {

@@ -5,14 +5,14 @@ use super::MEMBER;
 use super::PATIENCE;
 use super::Stage;
 use super::secret;
-use sdm_proto::credentials::CallCredentials;
-use sdm_proto::credentials::ClusterSecret;
-use sdm_proto::credentials::OwnIdentity;
+use sdm_proto::auth::CallCredentials;
+use sdm_proto::auth::ClusterSecret;
+use sdm_proto::auth::OwnIdentity;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::net;
+use sdm_proto::net::SimulatedNetwork;
+use sdm_proto::net::Transport;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::seams;
-use sdm_proto::seams::SimulatedNetwork;
-use sdm_proto::seams::Transport;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::internal::v1::Assignment;
 use sdm_proto::wire::internal::v1::Assignments;
@@ -80,7 +80,7 @@ impl Scripted {
         hello: Hello,
     ) -> Result<Self, Refusal> {
         let transport: Arc<dyn Transport> = Arc::new(network.host(&hello.name));
-        let channel = seams::channel(&transport, address).unwrap();
+        let channel = net::channel(&transport, address).unwrap();
         let credentials = CallCredentials::internal(secret, OwnIdentity::default(), "");
         let (outgoing, messages) = mpsc::channel(1024);
         outgoing.send(WorkerMessage { message: Some(In::Hello(hello)) }).await.unwrap();

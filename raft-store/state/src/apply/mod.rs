@@ -1,41 +1,19 @@
 //! `apply`: one entry, one command, every decision. Time passes first (waits that end, work that
 //! falls due), then the command is done, then whatever it freed is given on.
 
-mod acceptance;
-mod adoption;
-mod attachments;
-mod begin;
-mod chains;
-mod cluster;
-mod collect;
-mod domains;
-mod fencing;
-mod finish;
-mod garbage_orders;
-mod handover;
-mod hashes;
-mod late_writing;
-mod leading_on;
-mod leaving;
-mod lock_orders;
-mod merging;
-mod orphans;
-mod passing;
-mod preparation;
-mod projecting;
-mod reports;
-mod resize;
-mod restore;
-mod retry;
-mod sessions;
-mod settling;
-mod trash;
-mod under;
-mod workers;
+pub(crate) mod cluster;
+pub(crate) mod disk;
+pub(crate) mod domain;
+pub(crate) mod gc;
+pub(crate) mod locks;
+mod timers;
+pub(crate) mod txn;
+pub(crate) mod work;
+pub(crate) mod writes;
 
-pub(crate) use preparation::hashed_volume;
-pub(crate) use preparation::repaired_volume;
-pub use restore::RestoreAs;
+pub use cluster::restore::RestoreAs;
+pub(crate) use work::preparation::hashed_volume;
+pub(crate) use work::preparation::repaired_volume;
 
 use crate::command::Command;
 use crate::command::Entry;
@@ -52,7 +30,7 @@ pub(crate) struct Turn {
     pub entropy: [u8; 16],
     ordinal: u32,
     /// Locks that were released; whoever waits for them is looked at before the entry ends.
-    pub released: Vec<crate::locks::LockSet>,
+    pub released: Vec<crate::tables::locks::LockSet>,
     /// Something about workers changed: pending work may find one now.
     pub workers_changed: bool,
 }

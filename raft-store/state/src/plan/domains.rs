@@ -4,24 +4,24 @@
 use super::Plan;
 use super::domain_word;
 use super::plan;
-use crate::attachments::Attachment;
-use crate::catalog::Domain;
-use crate::catalog::DomainState;
-use crate::domain_change::AttachDomain;
-use crate::domain_change::DomainChange;
-use crate::forgotten::FORGOTTEN_MAX;
-use crate::garbage::Garbage;
-use crate::locks::BLOCKERS_SHOWN;
-use crate::locks::LockSet;
-use crate::locks::Mode;
-use crate::locks::Owner as LockOwner;
-use crate::locks::Resource;
+use crate::index::volume_users::VolumeUser;
 use crate::plan::SAYS_SINCE_WHEN_LEVEL;
 use crate::state::State;
-use crate::txns::Spec;
-use crate::txns::Txn;
-use crate::volume_users::VolumeUser;
-use crate::work::Owner;
+use crate::tables::attachments::Attachment;
+use crate::tables::catalog::Domain;
+use crate::tables::catalog::DomainState;
+use crate::tables::forgotten_domains::FORGOTTEN_MAX;
+use crate::tables::garbage::Garbage;
+use crate::tables::locks::BLOCKERS_SHOWN;
+use crate::tables::locks::LockSet;
+use crate::tables::locks::Mode;
+use crate::tables::locks::Owner as LockOwner;
+use crate::tables::locks::Resource;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::txn::domain_spec::AttachDomain;
+use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::work::Owner;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -183,7 +183,7 @@ impl State {
     /// Refuses to forget a domain while a transaction works in it, or a live host has a disk of it.
     fn refuse_forget(&self, id: DomainId, own_lock: Option<u64>) -> Result<(), Refusal> {
         let mut found = self.domain_locks(id, own_lock, &self.ending_with_domain(id));
-        let live = |at: &&Attachment| self.workers.get(&at.worker).is_some_and(crate::workers::Worker::is_live);
+        let live = |at: &&Attachment| self.workers.get(&at.worker).is_some_and(crate::tables::workers::Worker::is_live);
         let attached = self.attachments_in(id).filter(live).take(BLOCKERS_SHOWN);
         found.extend(attached.map(|attachment| self.attachment_blocker(attachment)));
         if found.is_empty() {

@@ -1,16 +1,16 @@
 //! Planning of orders about garbage: what each locks, and whether it is allowed as things are now.
 
 use super::Plan;
-use crate::garbage::Garbage;
-use crate::garbage::Trashed;
-use crate::garbage_order::GarbageOrder;
-use crate::garbage_order::NAMED_MAX;
-use crate::garbage_order::RETENTION_MAX_MS;
-use crate::gc_plans::GcPlan;
-use crate::locks::Mode;
-use crate::locks::Resource;
-use crate::locks::joined;
 use crate::state::State;
+use crate::tables::garbage::Garbage;
+use crate::tables::garbage::Trashed;
+use crate::tables::gc_plans::GcPlan;
+use crate::tables::locks::Mode;
+use crate::tables::locks::Resource;
+use crate::tables::locks::joined;
+use crate::tables::txn::gc_spec::GarbageOrder;
+use crate::tables::txn::gc_spec::NAMED_MAX;
+use crate::tables::txn::gc_spec::RETENTION_MAX_MS;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::Name;
 use sdm_proto::refusal::Class;

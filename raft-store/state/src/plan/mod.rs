@@ -1,24 +1,28 @@
 //! Planning: which locks a transaction needs, and whether it is allowed, given the catalog as it is
 //! now. Asked when a request arrives and again just before its locks are granted.
 
-mod arriving;
+mod attached_catalog;
 mod attachments;
+pub(crate) mod blueprint;
 mod clones;
 mod disks;
 mod domains;
+pub(crate) mod flatten;
 mod garbage;
+pub(crate) mod scheduler;
 mod sharing;
 mod snapshots;
+pub(crate) mod work_kind;
 mod workers;
 
-use crate::attachments::Access;
-use crate::catalog::Disk;
-use crate::catalog::Domain;
-use crate::locks::Mode;
-use crate::locks::Resource;
-use crate::locks::joined;
 use crate::state::State;
-use crate::txns::Spec;
+use crate::tables::attachments::Access;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Domain;
+use crate::tables::locks::Mode;
+use crate::tables::locks::Resource;
+use crate::tables::locks::joined;
+use crate::tables::txn::Spec;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;

@@ -2,13 +2,13 @@
 
 use super::Plan;
 use super::plan;
-use crate::locks::BLOCKERS_SHOWN;
-use crate::locks::Mode;
-use crate::locks::Resource;
 use crate::state::State;
-use crate::work::Owner;
-use crate::workers::Worker;
-use crate::workers::WorkerChange;
+use crate::tables::locks::BLOCKERS_SHOWN;
+use crate::tables::locks::Mode;
+use crate::tables::locks::Resource;
+use crate::tables::work::Owner;
+use crate::tables::workers::Worker;
+use crate::tables::workers::WorkerChange;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 

@@ -8,12 +8,12 @@ use sdm_proto::ids::DomainId;
 use sdm_state::Command;
 use sdm_state::RestoreAs;
 use sdm_state::State;
-use sdm_state::catalog::Placement;
 use sdm_state::command::SessionRef;
 use sdm_state::reply::Reply;
-use sdm_state::suspension::DiskAdoption;
-use sdm_state::suspension::Reconcile;
-use sdm_state::txns::Spec;
+use sdm_state::tables::catalog::Placement;
+use sdm_state::tables::restore::DiskAdoption;
+use sdm_state::tables::restore::Reconcile;
+use sdm_state::tables::txn::Spec;
 use world::World;
 use world::name;
 

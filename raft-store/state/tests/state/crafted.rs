@@ -1,11 +1,11 @@
 //! States that no history of this build leads to, made of rows as a snapshot has them.
 
 use sdm_state::State;
-use sdm_state::catalog::Placement;
-use sdm_state::catalog::Volume;
-use sdm_state::envelope::encode_row;
-use sdm_state::forgotten::Forgotten;
-use sdm_state::hashes::HashPoint;
+use sdm_state::encoding::envelope::encode_row;
+use sdm_state::tables::catalog::Placement;
+use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::forgotten_domains::Forgotten;
+use sdm_state::tables::state_hashes::HashPoint;
 use serde::Serialize;
 
 /// A row under the name that it has in a snapshot.

@@ -10,18 +10,18 @@ use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::assignments::Order;
-use sdm_state::attachments::Access;
-use sdm_state::attachments::AttachmentChange;
-use sdm_state::catalog::Format;
-use sdm_state::domain_change::AttachDomain;
-use sdm_state::domain_change::DomainChange;
-use sdm_state::domain_change::DomainContents;
-use sdm_state::forgotten::Forgotten;
-use sdm_state::garbage_order::GarbageOrder;
-use sdm_state::settings::Settings;
-use sdm_state::txns::Phase;
-use sdm_state::txns::Spec;
-use sdm_state::work::Report;
+use sdm_state::tables::attachments::Access;
+use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::forgotten_domains::Forgotten;
+use sdm_state::tables::settings::Settings;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::AttachDomain;
+use sdm_state::tables::txn::domain_spec::DomainChange;
+use sdm_state::tables::txn::domain_spec::DomainContents;
+use sdm_state::tables::txn::gc_spec::GarbageOrder;
+use sdm_state::tables::work::Report;
 use world::World;
 use world::name;
 use world::worker_id;
@@ -212,7 +212,7 @@ fn the_folder_of_a_deleted_domain_goes_in_two_attempts_the_first_of_which_leaves
     committed(&mut world, Spec::Domain(DomainChange::Maintenance { domain }));
     committed(&mut world, Spec::Domain(DomainChange::Delete { domain }));
     let id = world.state.garbage.values().next().expect("its folder").id;
-    let hash = world.state.garbage.values().next().map(sdm_state::garbage::Garbage::content_hash);
+    let hash = world.state.garbage.values().next().map(sdm_state::tables::garbage::Garbage::content_hash);
     world.apply(Command::Collect { garbage: vec![id] });
     let emptied = |world: &World| match &world.assignments("w1")[..] {
         [only] => matches!(&only.order, Order::FormatDomain { emptied: true, .. }),
@@ -221,7 +221,7 @@ fn the_folder_of_a_deleted_domain_goes_in_two_attempts_the_first_of_which_leaves
     assert!(!emptied(&world));
     world.work("w1", session);
     assert!(emptied(&world), "the rest follows in the same entry");
-    assert_eq!(world.state.garbage.values().next().map(sdm_state::garbage::Garbage::content_hash), hash);
+    assert_eq!(world.state.garbage.values().next().map(sdm_state::tables::garbage::Garbage::content_hash), hash);
     // The worker dies before it says so: the next one knows what was there.
     world.apply(Command::ExpireSessions { sessions: vec![session] });
     let session = world.open_worker("w1", "p2");

@@ -12,19 +12,19 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::assignments::Order;
-use sdm_state::catalog::Format;
 use sdm_state::command::SessionRef;
-use sdm_state::domain_catalog::DomainCatalog;
-use sdm_state::domain_change::AttachDomain;
-use sdm_state::domain_change::DomainChange;
-use sdm_state::domain_change::DomainContents;
-use sdm_state::domain_change::MorePieces;
-use sdm_state::envelope::encode_entry;
-use sdm_state::garbage_order::GarbageOrder;
-use sdm_state::settings::Settings;
-use sdm_state::txns::Phase;
-use sdm_state::txns::Spec;
-use sdm_state::work::Report;
+use sdm_state::encoding::envelope::encode_entry;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::domain_catalog::DomainCatalog;
+use sdm_state::tables::settings::Settings;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::AttachDomain;
+use sdm_state::tables::txn::domain_spec::DomainChange;
+use sdm_state::tables::txn::domain_spec::DomainContents;
+use sdm_state::tables::txn::domain_spec::MorePieces;
+use sdm_state::tables::txn::gc_spec::GarbageOrder;
+use sdm_state::tables::work::Report;
 use world::World;
 use world::done;
 use world::name;
@@ -419,12 +419,12 @@ fn hostile_to(wanted: &str, spoil: impl FnOnce(&mut DomainContents, DiskId)) {
     assert!(world.state.disks.is_empty(), "nothing of it is believed");
 }
 
-fn leaf(contents: &mut DomainContents) -> &mut sdm_state::catalog::Volume {
+fn leaf(contents: &mut DomainContents) -> &mut sdm_state::tables::catalog::Volume {
     let id = *contents.disks[0].volumes.last().expect("a leaf");
     contents.volumes.iter_mut().find(|row| row.id == id).expect("its row")
 }
 
-fn base(contents: &mut DomainContents) -> &mut sdm_state::catalog::Volume {
+fn base(contents: &mut DomainContents) -> &mut sdm_state::tables::catalog::Volume {
     let id = contents.disks[0].volumes[0];
     contents.volumes.iter_mut().find(|row| row.id == id).expect("its row")
 }

@@ -2,12 +2,12 @@
 
 use sdm_state::Command;
 use sdm_state::Entry;
-use sdm_state::envelope::EnvelopeError;
-use sdm_state::envelope::VERSION;
-use sdm_state::envelope::check_entry_version;
-use sdm_state::envelope::decode_command;
-use sdm_state::envelope::decode_entry;
-use sdm_state::envelope::encode_entry;
+use sdm_state::encoding::envelope::EnvelopeError;
+use sdm_state::encoding::envelope::VERSION;
+use sdm_state::encoding::envelope::check_entry_version;
+use sdm_state::encoding::envelope::decode_command;
+use sdm_state::encoding::envelope::decode_entry;
+use sdm_state::encoding::envelope::encode_entry;
 
 #[test]
 fn a_newer_version_another_kind_and_damage_are_told_apart() {
@@ -47,7 +47,7 @@ fn a_command_or_a_part_of_one_that_this_build_does_not_know_is_named() {
         initiator: String::new(),
         reason: String::new(),
         lock_wait_ms: 0,
-        spec: sdm_state::txns::Spec::DeleteDisk { disk: sdm_proto::ids::DiskId::default() },
+        spec: sdm_state::tables::txn::Spec::DeleteDisk { disk: sdm_proto::ids::DiskId::default() },
         under: None,
     };
     let newer = patched(&entry(Command::Begin(begin)), "DeleteDisk", "PolishDisk");

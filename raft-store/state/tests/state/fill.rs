@@ -7,7 +7,7 @@ use sdm_state::command::Found;
 use sdm_state::fill::Fill;
 use sdm_state::fill::FillError;
 use sdm_state::fill::disk_name;
-use sdm_state::settings::Settings;
+use sdm_state::tables::settings::Settings;
 
 fn found() -> Found {
     Found {

@@ -13,18 +13,18 @@ use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::RestoreAs;
-use sdm_state::catalog::Format;
-use sdm_state::catalog::Volume;
 use sdm_state::command::SessionRef;
-use sdm_state::garbage::Garbage;
-use sdm_state::garbage::Kind;
-use sdm_state::garbage_order::GarbageOrder;
-use sdm_state::garbage_order::Orphan;
-use sdm_state::garbage_order::RETENTION_MAX_MS;
-use sdm_state::settings::Settings;
-use sdm_state::txns::Phase;
-use sdm_state::txns::Spec;
-use sdm_state::work::Report;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::garbage::Garbage;
+use sdm_state::tables::garbage::Kind;
+use sdm_state::tables::settings::Settings;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::gc_spec::GarbageOrder;
+use sdm_state::tables::txn::gc_spec::Orphan;
+use sdm_state::tables::txn::gc_spec::RETENTION_MAX_MS;
+use sdm_state::tables::work::Report;
 use world::World;
 use world::name;
 
@@ -498,7 +498,7 @@ fn heap(disks: usize, retention_ms: u64) -> Kept {
     kept
 }
 
-fn plan_of(kept: &mut Kept, kind: Option<Kind>) -> sdm_state::gc_plans::GcPlan {
+fn plan_of(kept: &mut Kept, kind: Option<Kind>) -> sdm_state::tables::gc_plans::GcPlan {
     kept.done(GarbageOrder::PlanCollection { domain: None, kind, trash: false });
     let id = kept.world.index;
     kept.world.state.gc_plans.get(&id).expect("the plan").clone()

@@ -13,9 +13,6 @@ use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::assignments::Order;
-use sdm_state::attachments::Access;
-use sdm_state::attachments::AttachmentChange;
-use sdm_state::catalog::Format;
 use sdm_state::command::AcquireLocks;
 use sdm_state::command::AddMember;
 use sdm_state::command::Begin;
@@ -24,27 +21,30 @@ use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 use sdm_state::command::Under;
-use sdm_state::domain_change::AttachDomain;
-use sdm_state::domain_change::DomainChange;
-use sdm_state::domain_change::DomainContents;
-use sdm_state::domain_change::MorePieces;
-use sdm_state::envelope::decode_entry;
-use sdm_state::envelope::encode_entry;
-use sdm_state::garbage::Garbage;
-use sdm_state::garbage::Kind;
-use sdm_state::garbage_order::GarbageOrder;
-use sdm_state::garbage_order::Orphan;
-use sdm_state::locks::Mode;
-use sdm_state::locks::Resource;
-use sdm_state::members::AnnouncedMember;
-use sdm_state::members::FEATURE_LEVEL_MAX;
+use sdm_state::encoding::envelope::decode_entry;
+use sdm_state::encoding::envelope::encode_entry;
 use sdm_state::reply::Reply;
-use sdm_state::settings::Settings;
-use sdm_state::suspension::Reconcile;
-use sdm_state::txns::Phase;
-use sdm_state::txns::Spec;
-use sdm_state::work::Report;
-use sdm_state::workers::WorkerChange;
+use sdm_state::tables::attachments::Access;
+use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::garbage::Garbage;
+use sdm_state::tables::garbage::Kind;
+use sdm_state::tables::locks::Mode;
+use sdm_state::tables::locks::Resource;
+use sdm_state::tables::members::AnnouncedMember;
+use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::restore::Reconcile;
+use sdm_state::tables::settings::Settings;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::AttachDomain;
+use sdm_state::tables::txn::domain_spec::DomainChange;
+use sdm_state::tables::txn::domain_spec::DomainContents;
+use sdm_state::tables::txn::domain_spec::MorePieces;
+use sdm_state::tables::txn::gc_spec::GarbageOrder;
+use sdm_state::tables::txn::gc_spec::Orphan;
+use sdm_state::tables::work::Report;
+use sdm_state::tables::workers::WorkerChange;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -424,7 +424,7 @@ fn arriving(world: &mut World, worker: SessionRef) {
     let contents = Box::default();
     world.report(worker, token, Report::Catalog { detached_at: 7, piece: 1, contents });
     world.apply(Command::Abort { txn: id, reason: "another time".into() });
-    assert!(world.state.txns.get(&id).is_some_and(sdm_state::txns::Txn::gives_back));
+    assert!(world.state.txns.get(&id).is_some_and(sdm_state::tables::txn::Txn::gives_back));
 }
 
 /// Work that several workers could do. Who gets it follows from their load, their failures and their order: a build that
@@ -603,8 +603,8 @@ fn settled_recordings_are_those_of_their_release() {
 
 #[test]
 fn every_kind_of_event_is_listed() {
-    let listed: Vec<String> = sdm_state::events::Kind::ALL.iter().map(variant).collect();
-    assert_eq!(listed, variants::<sdm_state::events::Kind>());
+    let listed: Vec<String> = sdm_state::tables::events::Kind::ALL.iter().map(variant).collect();
+    assert_eq!(listed, variants::<sdm_state::tables::events::Kind>());
 }
 
 #[test]

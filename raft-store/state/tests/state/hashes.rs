@@ -3,10 +3,10 @@
 use crate::crafted::Row;
 use crate::crafted::with_rows;
 use sdm_state::State;
-use sdm_state::hashes::Hash;
-use sdm_state::hashes::HashPoint;
-use sdm_state::hashes::Parted;
-use sdm_state::hashes::Verdict;
+use sdm_state::tables::state_hashes::Hash;
+use sdm_state::tables::state_hashes::HashPoint;
+use sdm_state::tables::state_hashes::Parted;
+use sdm_state::tables::state_hashes::Verdict;
 use std::collections::BTreeMap;
 
 const A: Hash = [1; 32];

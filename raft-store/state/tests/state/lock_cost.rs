@@ -14,10 +14,10 @@ use sdm_state::command::Found;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
-use sdm_state::locks::Mode;
-use sdm_state::locks::Resource;
-use sdm_state::members::FEATURE_LEVEL_MAX;
-use sdm_state::settings::Settings;
+use sdm_state::tables::locks::Mode;
+use sdm_state::tables::locks::Resource;
+use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::settings::Settings;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -137,7 +137,7 @@ fn passing_a_lock_on_costs_the_same_with_a_long_queue_as_with_a_short_one() {
     let run = |bare: &mut Bare| {
         for _ in 0..HANDED_ON {
             let held = bare.state.locks.values().next().expect("somebody holds it").clone();
-            let sdm_state::locks::Owner::Session(id) = held.owner else { panic!() };
+            let sdm_state::tables::locks::Owner::Session(id) = held.owner else { panic!() };
             assert!(held.granted.is_some());
             bare.release(SessionRef { id, epoch: id }, 2, held.id);
         }

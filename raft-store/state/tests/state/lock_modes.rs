@@ -1,9 +1,9 @@
 //! Which modes of a lock go together, and what two of one owner make.
 
-use sdm_state::locks::Mode::Exclusive as X;
-use sdm_state::locks::Mode::IntentExclusive as IX;
-use sdm_state::locks::Mode::IntentShared as IS;
-use sdm_state::locks::Mode::Shared as S;
+use sdm_state::tables::locks::Mode::Exclusive as X;
+use sdm_state::tables::locks::Mode::IntentExclusive as IX;
+use sdm_state::tables::locks::Mode::IntentShared as IS;
+use sdm_state::tables::locks::Mode::Shared as S;
 
 #[test]
 fn modes_agree_as_in_the_textbook_and_symmetrically() {

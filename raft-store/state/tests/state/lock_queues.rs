@@ -2,13 +2,13 @@
 
 use proptest::prelude::*;
 use sdm_proto::token::Token;
-use sdm_state::lock_queues::LockQueues;
-use sdm_state::lock_queues::Modes;
-use sdm_state::locks::Granted;
-use sdm_state::locks::LockSet;
-use sdm_state::locks::Mode;
-use sdm_state::locks::Owner;
-use sdm_state::locks::Resource;
+use sdm_state::index::lock_queues::LockQueues;
+use sdm_state::index::lock_queues::Modes;
+use sdm_state::tables::locks::Granted;
+use sdm_state::tables::locks::LockSet;
+use sdm_state::tables::locks::Mode;
+use sdm_state::tables::locks::Owner;
+use sdm_state::tables::locks::Resource;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 

@@ -14,10 +14,10 @@ use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 use sdm_state::invariants;
-use sdm_state::locks::Mode;
-use sdm_state::locks::Resource;
-use sdm_state::members::FEATURE_LEVEL_MAX;
-use sdm_state::settings::Settings;
+use sdm_state::tables::locks::Mode;
+use sdm_state::tables::locks::Resource;
+use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::settings::Settings;
 
 /// How many one entry lets through here.
 const SHARE: usize = 10;

@@ -8,7 +8,6 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::catalog::Format;
 use sdm_state::command::AcquireLocks;
 use sdm_state::command::Begin;
 use sdm_state::command::BreakLock;
@@ -16,14 +15,15 @@ use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 use sdm_state::command::Under;
-use sdm_state::domain_change::DomainChange;
-use sdm_state::events::Kind;
-use sdm_state::locks::Mode;
-use sdm_state::locks::Owner;
-use sdm_state::locks::Resource;
-use sdm_state::txns::Phase;
-use sdm_state::txns::Spec;
-use sdm_state::work::Report;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::events::Kind;
+use sdm_state::tables::locks::Mode;
+use sdm_state::tables::locks::Owner;
+use sdm_state::tables::locks::Resource;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::DomainChange;
+use sdm_state::tables::work::Report;
 use world::World;
 use world::name;
 use world::request;
@@ -437,7 +437,7 @@ fn events_tell_what_happened_in_order_and_give_way_to_younger_ones() {
 
 #[test]
 fn the_ring_is_bounded_and_says_from_where_on_it_is_complete() {
-    let settings = sdm_state::settings::Settings { events_max: 10, ..Default::default() };
+    let settings = sdm_state::tables::settings::Settings { events_max: 10, ..Default::default() };
     let mut world = World::founded_with(settings);
     let (worker, domain) = world.with_domain("w1", "d1");
     for n in 0..6 {

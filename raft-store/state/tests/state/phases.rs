@@ -10,12 +10,12 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::request_id;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::catalog::Format;
 use sdm_state::command::Begin;
 use sdm_state::command::SessionRef;
-use sdm_state::txns::Phase;
-use sdm_state::txns::Spec;
-use sdm_state::work::Report;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::work::Report;
 use world::World;
 use world::name;
 
@@ -43,7 +43,7 @@ impl Scene {
     #[track_caller]
     fn is_over(&self, txn: TxnId, reason: &str) {
         assert_eq!(self.world.refusal_of(txn).reason, reason);
-        let own = self.world.state.locks.values().any(|lock| lock.owner == sdm_state::locks::Owner::Txn(txn));
+        let own = self.world.state.locks.values().any(|lock| lock.owner == sdm_state::tables::locks::Owner::Txn(txn));
         assert!(!own, "it holds nothing any more");
     }
 

@@ -7,11 +7,11 @@ use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::assignments::CopySource;
 use sdm_state::assignments::Order;
-use sdm_state::catalog::Format;
-use sdm_state::garbage::Kind;
-use sdm_state::txns::Phase;
-use sdm_state::txns::Spec;
-use sdm_state::work::Report;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::garbage::Kind;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::work::Report;
 use world::World;
 use world::done;
 use world::name;
@@ -423,8 +423,9 @@ fn a_report_on_a_domain_that_was_held_up_does_not_undo_a_newer_one() {
     let (session, domain) = world.with_domain("w1", "d1");
     let sight = world.state.workers.get(&world::worker_id("w1")).unwrap().domains[&domain].clone();
     let report = |sequence, error: Option<&str>| {
-        let sight = sdm_state::workers::DomainSight { sequence, error: error.map(str::to_owned), ..sight.clone() };
-        Command::ReportDomains { session, items: vec![sdm_state::workers::DomainReport { domain, sight }] }
+        let sight =
+            sdm_state::tables::workers::DomainSight { sequence, error: error.map(str::to_owned), ..sight.clone() };
+        Command::ReportDomains { session, items: vec![sdm_state::tables::workers::DomainReport { domain, sight }] }
     };
     world.apply(report(50, None));
     world.apply(report(49, Some("the domain's I/O hangs")));
@@ -537,7 +538,7 @@ fn a_refusal_names_a_few_of_many_blockers() {
 #[test]
 fn the_limits_are_those_of_the_first_entry_and_not_of_the_build() {
     let mut world = World::empty();
-    let settings = sdm_state::settings::Settings { attempts_max: 2, ..Default::default() };
+    let settings = sdm_state::tables::settings::Settings { attempts_max: 2, ..Default::default() };
     world.apply(Command::Found(sdm_state::command::Found {
         cluster_id: sdm_proto::ids::ClusterId::derive("test cluster", &[]),
         pool_id: sdm_proto::ids::PoolId::derive("test pool", &[]),

@@ -1,7 +1,7 @@
 //! `sdm backup verify` and `sdm backup restore`: what can be done with a backup's file alone.
 
-use super::super::data_folder::folder_class;
-use crate::client::Begun;
+use crate::commands::common::data_dir::folder_class;
+use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

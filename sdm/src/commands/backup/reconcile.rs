@@ -2,7 +2,7 @@
 //! takes the domains over, adopts disks that are newer than the backup, and ends the suspension when the operator says so.
 
 use super::recovery_view::RecoveryView;
-use crate::client::Begun;
+use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

@@ -2,8 +2,8 @@
 //! large as asked for, to see what a member of that size costs. It works on the folder alone: no
 //! member runs meanwhile, and none is asked.
 
-use crate::client::Begun;
-use crate::commands::data_folder::folder_class;
+use crate::commands::common::data_dir::folder_class;
+use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -22,8 +22,8 @@ use sdm_raft_store::seed_folder;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::fill::Fill;
-use sdm_state::members::FEATURE_LEVEL_MAX;
-use sdm_state::settings::Settings;
+use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::settings::Settings;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! `sdm disk attach`, `detach` and `attachments`: which hosts may use which disks.
 
 use crate::client::all_pages;
-use crate::commands::begin::Change;
+use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

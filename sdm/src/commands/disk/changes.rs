@@ -2,7 +2,7 @@
 
 use super::result::DiskResult;
 use super::result::Verb;
-use crate::commands::begin::Change;
+use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

@@ -5,7 +5,7 @@ use super::format::DiskFormat;
 use super::format::format_on_the_wire;
 use super::result::DiskResult;
 use super::result::Verb;
-use crate::commands::begin::Change;
+use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

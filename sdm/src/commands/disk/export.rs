@@ -2,11 +2,11 @@
 //! the disk; the file appears when it is whole, checked and durable.
 
 use super::copies::reference_or_none;
-use crate::client::Begun;
-use crate::client::Mutation;
-use crate::commands::begin::begin;
-use crate::commands::begin::require_level;
+use crate::commands::common::Mutation;
+use crate::commands::common::submit::begin;
+use crate::commands::common::submit::require_level;
 use crate::commands::txn::transaction_of;
+use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

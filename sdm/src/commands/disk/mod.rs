@@ -10,7 +10,7 @@ mod format;
 mod import;
 mod moves;
 mod result;
-mod shown;
+mod show;
 mod verbs;
 
 pub use export::ExportDisk;
@@ -18,6 +18,6 @@ pub use format::DiskFormat;
 pub use import::ImportDisk;
 pub use result::DiskResult;
 pub use result::Verb;
-pub use shown::disk_of;
-pub use shown::disks_in;
+pub use show::disk_of;
+pub use show::disks_in;
 pub use verbs::DiskCommand;

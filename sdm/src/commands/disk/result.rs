@@ -1,6 +1,6 @@
 //! What the commands on disks print: the transaction, and the disk as it is afterwards.
 
-use super::shown::disk_of;
+use super::show::disk_of;
 use crate::context::Context;
 use crate::output::Report;
 use crate::output::age_text;

@@ -1,7 +1,7 @@
 //! `sdm gc audit`: a domain's storage compared with the catalog.
 
-use crate::client::Begun;
-use crate::client::Mutation;
+use crate::commands::common::Mutation;
+use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

@@ -1,6 +1,6 @@
 //! `sdm gc hold`, `sdm gc unhold`: what shall not be deleted for now.
 
-use crate::commands::begin::Change;
+use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

@@ -1,8 +1,8 @@
 //! `sdm gc plan`, `sdm gc apply`: what would be deleted, written down row by row, and then exactly that.
 
 use super::hold::print_done;
-use crate::commands::begin;
-use crate::commands::begin::Change;
+use crate::commands::common::submit;
+use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -156,8 +156,8 @@ impl MakePlan {
             let answer = context.cluster.call(ask).await?;
             Ok(answer)
         };
-        let begun = crate::client::Begun::Transaction(header.request_id.clone());
-        let Some(txn) = begin::begin(context, &header, begun, asked).await? else { return Ok(ExitCode::Done) };
+        let begun = crate::context::Begun::Transaction(header.request_id.clone());
+        let Some(txn) = submit::begin(context, &header, begun, asked).await? else { return Ok(ExitCode::Done) };
         let made = plans_entry(context, &txn).await?;
         context.printer.print(&PlanView::from(made))
     }

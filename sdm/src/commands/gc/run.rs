@@ -1,7 +1,7 @@
 //! `sdm gc run`: all that is due is deleted now, and waited for.
 
 use super::show::listed;
-use crate::client::Begun;
+use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

@@ -2,7 +2,7 @@
 
 use super::hold::print_done;
 use super::show;
-use crate::commands::begin::Change;
+use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

@@ -4,8 +4,8 @@ use super::Backing;
 use super::Header;
 use super::Qcow2Error;
 use super::bitmaps::claim_bitmaps;
+use super::cluster_usage::Ledger;
 use super::image::Image;
-use super::ledger::Ledger;
 use super::refcounts::RefcountBlock;
 use super::refcounts::claim_refcounts;
 use super::refcounts::compare;
@@ -15,8 +15,8 @@ use super::tables::L2Tables;
 use super::tables::check_copied;
 use super::tables::collect_l2_tables;
 use super::tables::refer_l2_table;
-use crate::work::CancelFlag;
-use crate::work::Qcow2Facts;
+use crate::order::CancelFlag;
+use crate::order::Qcow2Facts;
 
 /// Checks an image that must stand alone, from its header to its last refcount.
 ///

@@ -1,7 +1,7 @@
 //! Why a qcow2 file is not taken.
 
 use crate::driver::StorageError;
-use crate::work::RefusalCode;
+use crate::order::RefusalCode;
 
 /// Why a qcow2 file is not taken.
 #[derive(Debug, thiserror::Error)]

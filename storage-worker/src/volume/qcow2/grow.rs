@@ -21,8 +21,8 @@ use super::image::read_bytes;
 use super::refcounts::set_refcount;
 use crate::driver::DomainFile;
 use crate::driver::chain;
+use crate::order::CancelFlag;
 use crate::volume::VOLUME_BYTES_MAX;
-use crate::work::CancelFlag;
 
 /// The header's first sector: what a disk writes whole or not at all.
 pub(super) const SECTOR_BYTES: usize = 512;

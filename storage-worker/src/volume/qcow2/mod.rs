@@ -10,10 +10,11 @@
 //! The bytes are a stranger's. Nothing is allocated by a size that they state without a limit, every offset is
 //! checked before it is read, and no table is walked twice for the same question. Guest data is read by `flatten/`.
 
-mod additions;
+mod allocate;
 mod be;
 mod bitmaps;
 mod check;
+mod cluster_usage;
 mod create;
 mod decompress;
 mod encode;
@@ -22,17 +23,16 @@ mod extensions;
 mod grow;
 mod header;
 mod image;
-mod ledger;
 mod map;
 mod new_image;
 mod rebase;
+mod refcount_growth;
 mod refcounts;
 mod repair;
-mod room;
 mod snapshots;
 mod tables;
 
-pub use additions::Additions;
+pub use allocate::Additions;
 pub use check::check;
 pub use check::check_layer;
 pub use check::check_layer_for_reading;

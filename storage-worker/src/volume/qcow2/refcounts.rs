@@ -5,11 +5,11 @@ use super::Qcow2Error;
 use super::be::u16_at;
 use super::be::u32_at;
 use super::be::u64_at;
+use super::cluster_usage::Ledger;
 use super::image::Image;
 use super::image::each_entry;
 use super::image::read_bytes;
-use super::ledger::Ledger;
-use crate::work::CancelFlag;
+use crate::order::CancelFlag;
 
 const RESERVED: u64 = 0x1FF;
 

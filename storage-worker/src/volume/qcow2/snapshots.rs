@@ -5,10 +5,10 @@ use super::Qcow2Error;
 use super::be::u16_at;
 use super::be::u32_at;
 use super::be::u64_at;
+use super::cluster_usage::Ledger;
 use super::header::outside;
 use super::image::Image;
 use super::image::read_bytes;
-use super::ledger::Ledger;
 use super::tables::L1Table;
 
 const ENTRY_BYTES: usize = 40;

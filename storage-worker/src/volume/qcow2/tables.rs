@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use super::Header;
 use super::Qcow2Error;
 use super::be::u64_at;
+use super::cluster_usage::Ledger;
 use super::image::Image;
 use super::image::each_entry;
-use super::ledger::Ledger;
-use crate::work::CancelFlag;
+use crate::order::CancelFlag;
 
 pub(super) const OFFSET_MASK: u64 = 0x00FF_FFFF_FFFF_FE00;
 pub(super) const COPIED: u64 = 1 << 63;

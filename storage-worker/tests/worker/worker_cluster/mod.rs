@@ -1,18 +1,18 @@
 //! A cluster as workers see it: members that speak the real gateway service over a simulated
 //! network and do what a test says; and workers that run against it. The members decide nothing.
 
-use sdm_proto::credentials::CallCredentials;
-use sdm_proto::credentials::ClusterSecret;
-use sdm_proto::credentials::Guard;
-use sdm_proto::credentials::OwnIdentity;
-use sdm_proto::credentials::PeerIdentity;
+use sdm_proto::auth::CallCredentials;
+use sdm_proto::auth::ClusterSecret;
+use sdm_proto::auth::Guard;
+use sdm_proto::auth::OwnIdentity;
+use sdm_proto::auth::PeerIdentity;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::net::SimulatedNetwork;
+use sdm_proto::net::Transport;
+use sdm_proto::net::channel;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::seams::BlockingPool;
-use sdm_proto::seams::Clock;
-use sdm_proto::seams::SimulatedNetwork;
-use sdm_proto::seams::Transport;
-use sdm_proto::seams::channel;
+use sdm_proto::runtime::BlockingPool;
+use sdm_proto::runtime::Clock;
 use sdm_proto::status::to_status;
 use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1 as wire;
@@ -24,7 +24,7 @@ use sdm_proto::wire::internal::v1::worker_message;
 use sdm_proto::wire::v1::transfer_service_client::TransferServiceClient;
 use sdm_storage_worker::WorkerConfig;
 use sdm_storage_worker::WorkerError;
-use sdm_storage_worker::folder::SimulatedFolder;
+use sdm_storage_worker::data_dir::SimulatedFolder;
 use sdm_storage_worker::process::IoProcesses;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -125,7 +125,7 @@ impl Cluster {
         identity.set(PeerIdentity { cluster_id: self.id.to_string(), epoch: 1, name: format!("member/{name}") });
         let service = WorkerGatewayServiceServer::new(Member { name: name.to_owned(), cluster: Arc::clone(self) });
         let guard = Guard::with_newcomers(ClusterSecret::default(), identity);
-        let server = sdm_proto::seams::server().add_service(InterceptedService::new(service, guard));
+        let server = sdm_proto::net::server().add_service(InterceptedService::new(service, guard));
         tokio::spawn(server.serve_with_incoming(incoming));
         address
     }

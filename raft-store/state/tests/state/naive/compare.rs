@@ -8,10 +8,10 @@ use super::Work;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
 use sdm_state::State;
-use sdm_state::locks::Owner as LockOwner;
-use sdm_state::txns;
-use sdm_state::work;
-use sdm_state::work::Owner;
+use sdm_state::tables::locks::Owner as LockOwner;
+use sdm_state::tables::txn;
+use sdm_state::tables::work;
+use sdm_state::tables::work::Owner;
 use std::collections::BTreeSet;
 
 impl Naive {
@@ -168,13 +168,13 @@ fn same_work(what: &str, mine: Option<&Work>, shown: Option<&work::Work>, state:
     same(what, &mine, &shown.as_ref())
 }
 
-pub fn phase_of(phase: &txns::Phase) -> Phase {
+pub fn phase_of(phase: &txn::Phase) -> Phase {
     match phase {
-        txns::Phase::Waiting { .. } => Phase::Waiting,
-        txns::Phase::Running => Phase::Running,
-        txns::Phase::Committed(_) => Phase::Committed,
-        txns::Phase::Aborted(refusal) => Phase::Aborted(refusal.reason.clone()),
-        txns::Phase::Refused(refusal) => Phase::Refused(refusal.reason.clone()),
+        txn::Phase::Waiting { .. } => Phase::Waiting,
+        txn::Phase::Running => Phase::Running,
+        txn::Phase::Committed(_) => Phase::Committed,
+        txn::Phase::Aborted(refusal) => Phase::Aborted(refusal.reason.clone()),
+        txn::Phase::Refused(refusal) => Phase::Refused(refusal.reason.clone()),
     }
 }
 

@@ -7,11 +7,11 @@ use super::Plan;
 use super::Work;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
-use sdm_state::garbage::Kind;
-use sdm_state::garbage_order::GarbageOrder;
-use sdm_state::locks::Mode;
-use sdm_state::locks::Resource;
-use sdm_state::work::Report;
+use sdm_state::tables::garbage::Kind;
+use sdm_state::tables::locks::Mode;
+use sdm_state::tables::locks::Resource;
+use sdm_state::tables::txn::gc_spec::GarbageOrder;
+use sdm_state::tables::work::Report;
 
 impl Naive {
     /// A deleted disk: kept for as long as its domain says.

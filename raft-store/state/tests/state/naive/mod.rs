@@ -16,11 +16,11 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::token::Token;
 use sdm_state::State;
 use sdm_state::command::SessionRef;
-use sdm_state::garbage::Kind;
-use sdm_state::locks::Mode;
-use sdm_state::locks::Resource;
-use sdm_state::settings::Settings;
-use sdm_state::txns::Spec;
+use sdm_state::tables::garbage::Kind;
+use sdm_state::tables::locks::Mode;
+use sdm_state::tables::locks::Resource;
+use sdm_state::tables::settings::Settings;
+use sdm_state::tables::txn::Spec;
 use std::collections::BTreeSet;
 
 /// All of it.

@@ -6,7 +6,7 @@ use super::Work;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
-use sdm_state::txns::Spec;
+use sdm_state::tables::txn::Spec;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum What {

@@ -15,11 +15,11 @@ use sdm_proto::token::Token;
 use sdm_state::State;
 use sdm_state::command::Begin;
 use sdm_state::command::SessionRef;
-use sdm_state::garbage::Kind;
-use sdm_state::locks::Mode;
-use sdm_state::locks::Resource;
-use sdm_state::txns::Spec;
-use sdm_state::work::Report;
+use sdm_state::tables::garbage::Kind;
+use sdm_state::tables::locks::Mode;
+use sdm_state::tables::locks::Resource;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::work::Report;
 
 pub type Answer = Result<(), String>;
 
@@ -425,7 +425,7 @@ impl Work {
     }
 
     /// The next try comes after a pause that grows.
-    pub fn pause(&mut self, now: u64, settings: &sdm_state::settings::Settings) {
+    pub fn pause(&mut self, now: u64, settings: &sdm_state::tables::settings::Settings) {
         self.idle_since = now;
         let pause = settings.retry_first_ms << (self.tries.max(1) - 1).min(30);
         self.retry_at = now + pause.min(settings.retry_max_ms);

@@ -9,7 +9,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::token::Token;
 use sdm_state::command::Begin;
-use sdm_state::domain_catalog::DomainCatalog;
+use sdm_state::tables::domain_catalog::DomainCatalog;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 

@@ -11,11 +11,11 @@ use crate::world;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_state::State;
-use sdm_state::attachments::Access;
-use sdm_state::catalog::Disk;
-use sdm_state::catalog::Placement;
-use sdm_state::catalog::Volume;
-use sdm_state::txns::Spec;
+use sdm_state::tables::attachments::Access;
+use sdm_state::tables::catalog::Disk;
+use sdm_state::tables::catalog::Placement;
+use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::txn::Spec;
 use std::collections::BTreeSet;
 
 type Told = Result<(), String>;
@@ -108,8 +108,10 @@ impl Book {
                 host: super::effects::host_of(at.worker),
                 write: at.access == Access::Write,
                 session: match &at.owner {
-                    sdm_state::attachments::AttachmentOwner::Session { id, nonce } => Some((*id, nonce.clone())),
-                    sdm_state::attachments::AttachmentOwner::Durable => None,
+                    sdm_state::tables::attachments::AttachmentOwner::Session { id, nonce } => {
+                        Some((*id, nonce.clone()))
+                    }
+                    sdm_state::tables::attachments::AttachmentOwner::Durable => None,
                 },
                 unfenced: at.is_unfenced(),
             })

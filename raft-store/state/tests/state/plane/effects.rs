@@ -16,14 +16,14 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_state::State;
-use sdm_state::attachments::Access;
-use sdm_state::attachments::AttachmentChange;
-use sdm_state::domain_change::AttachDomain;
-use sdm_state::domain_change::DomainChange;
-use sdm_state::garbage_order::GarbageOrder;
-use sdm_state::txns::Outcome;
-use sdm_state::txns::Spec;
-use sdm_state::workers::WorkerChange;
+use sdm_state::tables::attachments::Access;
+use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::txn::Outcome;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::AttachDomain;
+use sdm_state::tables::txn::domain_spec::DomainChange;
+use sdm_state::tables::txn::gc_spec::GarbageOrder;
+use sdm_state::tables::workers::WorkerChange;
 
 /// What the book needs to know besides: the ids that a commit gave, and what lay on the storage before it.
 pub struct Moment<'a> {

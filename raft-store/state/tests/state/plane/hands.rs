@@ -20,10 +20,10 @@ use sdm_state::assignments::From;
 use sdm_state::assignments::Layer;
 use sdm_state::assignments::NewPlacement;
 use sdm_state::assignments::Order;
-use sdm_state::catalog::Volume;
-use sdm_state::domain_catalog::DomainCatalog;
-use sdm_state::work::Report;
-use sdm_state::work::VolumeResult;
+use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::domain_catalog::DomainCatalog;
+use sdm_state::tables::work::Report;
+use sdm_state::tables::work::VolumeResult;
 use std::collections::BTreeMap;
 
 /// How far an attempt comes before it stops.

@@ -7,12 +7,12 @@ use super::book::BookDisk;
 use super::effects::host_of;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
-use sdm_state::attachments::Access;
-use sdm_state::attachments::AttachmentChange;
-use sdm_state::domain_change::DomainChange;
-use sdm_state::garbage_order::GarbageOrder;
-use sdm_state::txns::Spec;
-use sdm_state::workers::WorkerChange;
+use sdm_state::tables::attachments::Access;
+use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::DomainChange;
+use sdm_state::tables::txn::gc_spec::GarbageOrder;
+use sdm_state::tables::workers::WorkerChange;
 use std::collections::BTreeSet;
 
 /// Reasons that the book decides: none of them is given without being true.

@@ -6,8 +6,8 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::token::Token;
-use sdm_state::catalog::Format;
-use sdm_state::domain_catalog::DomainCatalog;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::domain_catalog::DomainCatalog;
 use std::collections::BTreeMap;
 
 /// Bytes of a block; all sizes are whole numbers of them.

@@ -21,12 +21,12 @@ use sdm_state::assignments::Assignment;
 use sdm_state::assignments::From;
 use sdm_state::assignments::Layer;
 use sdm_state::assignments::Order;
-use sdm_state::catalog::Disk;
-use sdm_state::catalog::Format;
-use sdm_state::catalog::Volume;
-use sdm_state::settings::Settings;
-use sdm_state::txns::Phase;
-use sdm_state::txns::Spec;
+use sdm_state::tables::catalog::Disk;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::settings::Settings;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Spec;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 

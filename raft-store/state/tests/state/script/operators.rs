@@ -8,8 +8,6 @@ use crate::world::name;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::attachments::Access;
-use sdm_state::attachments::AttachmentChange;
 use sdm_state::command::AcquireLocks;
 use sdm_state::command::Begin;
 use sdm_state::command::BreakLock;
@@ -17,17 +15,19 @@ use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 use sdm_state::command::Under;
-use sdm_state::domain_catalog::DomainCatalog;
-use sdm_state::domain_change::AttachDomain;
-use sdm_state::domain_change::DomainChange;
-use sdm_state::garbage_order::GarbageOrder;
-use sdm_state::garbage_order::Orphan;
-use sdm_state::locks::Mode;
-use sdm_state::locks::Owner;
-use sdm_state::locks::Resource;
-use sdm_state::txns::Spec;
-use sdm_state::workers::WorkerChange;
-use sdm_state::workers::WorkerIdentity;
+use sdm_state::tables::attachments::Access;
+use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::domain_catalog::DomainCatalog;
+use sdm_state::tables::locks::Mode;
+use sdm_state::tables::locks::Owner;
+use sdm_state::tables::locks::Resource;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::AttachDomain;
+use sdm_state::tables::txn::domain_spec::DomainChange;
+use sdm_state::tables::txn::gc_spec::GarbageOrder;
+use sdm_state::tables::txn::gc_spec::Orphan;
+use sdm_state::tables::workers::WorkerChange;
+use sdm_state::tables::workers::WorkerIdentity;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -290,7 +290,7 @@ impl Script {
     }
 
     fn garbage_of(&self, label: &str) -> Token {
-        let is_it = |row: &&sdm_state::garbage::Garbage| {
+        let is_it = |row: &&sdm_state::tables::garbage::Garbage| {
             self.operators.labels.iter().any(|(id, known)| known == label && *id == row.id.to_string())
         };
         self.world.state.garbage.values().find(is_it).map_or(Token { epoch: 9, index: 9, ordinal: 9 }, |row| row.id)

@@ -18,7 +18,6 @@ use sdm_state::assignments::BuildSource;
 use sdm_state::assignments::From;
 use sdm_state::assignments::Layer;
 use sdm_state::assignments::Order;
-use sdm_state::catalog::Format;
 use sdm_state::command::AddMember;
 use sdm_state::command::Begin;
 use sdm_state::command::Found;
@@ -26,15 +25,16 @@ use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 use sdm_state::invariants;
-use sdm_state::members::FEATURE_LEVEL_MAX;
-use sdm_state::settings::Settings;
-use sdm_state::txns::Phase;
-use sdm_state::txns::Spec;
-use sdm_state::work::Report;
-use sdm_state::work::VolumeResult;
-use sdm_state::workers::DomainReport;
-use sdm_state::workers::DomainSight;
-use sdm_state::workers::WorkerIdentity;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::settings::Settings;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::work::Report;
+use sdm_state::tables::work::VolumeResult;
+use sdm_state::tables::workers::DomainReport;
+use sdm_state::tables::workers::DomainSight;
+use sdm_state::tables::workers::WorkerIdentity;
 
 pub struct World {
     pub state: State,
@@ -261,7 +261,7 @@ impl World {
 
 /// The report of an order that succeeded; None for the source of a pull, which reports nothing.
 pub fn done(order: &Order) -> Option<Report> {
-    let result = |volume: &sdm_state::catalog::Volume| VolumeResult {
+    let result = |volume: &sdm_state::tables::catalog::Volume| VolumeResult {
         volume: volume.id,
         virtual_size: volume.virtual_size.max(1 << 20),
         file_size: 1 << 20,

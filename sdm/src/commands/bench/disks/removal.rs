@@ -7,7 +7,7 @@ use super::no_transaction;
 use super::outcome;
 use crate::client::abort;
 use crate::client::all_pages;
-use crate::client::initiator;
+use crate::commands::common::initiator;
 use crate::context::Context;
 use crate::output::Failure;
 use crate::output::Progress;

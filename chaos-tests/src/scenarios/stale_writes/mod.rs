@@ -1,0 +1,216 @@
+//! Clients that stand still for longer than their lease while they hold a lock, and then go on as if nothing had been: a
+//! page that had to be read, a stopped process, a machine that was moved. No lock service can keep them from writing; the
+//! resource can, where the lock comes with a token. Runs against any sdm, or any etcd, that somebody started.
+
+mod etcd;
+mod resource;
+
+use self::etcd::Etcd;
+use self::resource::Resource;
+use self::resource::Writes;
+use crate::workload::Answer;
+use crate::workload::Endpoints;
+use crate::workload::locks;
+use anyhow::Result;
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use sdm_proto::net::TcpTransport;
+use sdm_proto::net::Transport;
+use sdm_proto::token::Token;
+use sdm_proto::wire::v1;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
+
+/// The lease: the shortest that sdm gives.
+const TTL: Duration = Duration::from_secs(3);
+
+/// Things that the clients want to change.
+const NAMES: u32 = 2;
+
+/// One client of so many stands still while it holds the lock.
+const STANDS_STILL_ONE_OF: u32 = 4;
+
+/// How long one request may take, the wait for the lock included.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// Whose locks.
+#[derive(Clone, Debug)]
+pub enum Service {
+    /// Those of members of sdm, at these addresses, which demand no secret.
+    Sdm(Vec<String>),
+    /// Those of an etcd at this address.
+    Etcd(String),
+}
+
+/// The scenario.
+#[derive(Clone, Debug)]
+pub struct StaleWrites {
+    /// Whose locks.
+    pub service: Service,
+    /// Clients show no tokens.
+    pub without_tokens: bool,
+    /// How many clients.
+    pub clients: usize,
+    /// How long.
+    pub time: Duration,
+    /// What all random choices follow from.
+    pub seed: u64,
+}
+
+impl StaleWrites {
+    /// Runs it. Exit code 0: no write was let through that came after the lock had gone to another client.
+    ///
+    /// # Errors
+    /// An address does not read as one, or nobody got a lock.
+    pub fn run(self) -> Result<ExitCode> {
+        let writes = tokio::runtime::Runtime::new()?.block_on(self.race())?;
+        if writes.in_time == 0 {
+            anyhow::bail!("no client ever got a lock from {:?}: is it running?", self.service);
+        }
+        let Writes { in_time, refused, let_through } = writes;
+        if refused + let_through == 0 {
+            anyhow::bail!(
+                "{in_time} writes, and no client stood still until another one had its lock: give more --seconds or --clients"
+            );
+        }
+        let said = if let_through == 0 { "PASSED" } else { "FAILED" };
+        println!(
+            "{said}: {in_time} writes under the lock; after it had gone to another client {} more, of which tokens refused {refused} and {let_through} were let through",
+            refused + let_through
+        );
+        Ok(if let_through == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+
+    async fn race(&self) -> Result<Writes> {
+        let resource = Arc::new(Resource::new());
+        let end = Instant::now() + self.time;
+        let mut working = tokio::task::JoinSet::new();
+        for number in 0..self.clients {
+            let random = StdRng::seed_from_u64(self.seed.wrapping_add(number as u64));
+            let locks = Locks::of(&self.service, number)?;
+            let client = Client { locks, random, resource: resource.clone(), shows_tokens: !self.without_tokens };
+            working.spawn(client.work_until(end));
+        }
+        while working.join_next().await.is_some() {}
+        Ok(resource.writes())
+    }
+}
+
+/// One client's way to the locks.
+enum Locks {
+    Sdm(Endpoints),
+    Etcd(Etcd),
+}
+
+/// A lock that was granted.
+struct Held {
+    lease: Lease,
+    /// How long it runs unless it is renewed.
+    ttl: Duration,
+    token: Option<Token>,
+}
+
+/// What ends it.
+enum Lease {
+    Sdm(v1::SessionKey),
+    Etcd(i64),
+}
+
+impl Locks {
+    fn of(service: &Service, number: usize) -> Result<Self> {
+        let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
+        Ok(match service {
+            Service::Sdm(addresses) => Locks::Sdm(Endpoints::over(&transport, addresses, number)?),
+            Service::Etcd(address) => Locks::Etcd(Etcd::new(address)?),
+        })
+    }
+
+    async fn take(&mut self, name: &str) -> Result<Held, String> {
+        match self {
+            Locks::Sdm(members) => take_from_sdm(members, name).await,
+            Locks::Etcd(etcd) => match tokio::time::timeout(PATIENCE, etcd.lock(name, TTL)).await {
+                Ok(Ok((lease, ttl))) => Ok(Held { lease: Lease::Etcd(lease), ttl, token: None }),
+                Ok(Err(status)) => Err(status.to_string()),
+                Err(_) => Err("not granted in time".to_owned()),
+            },
+        }
+    }
+
+    async fn give_back(&mut self, held: Held) {
+        match (self, held.lease) {
+            (Locks::Sdm(members), Lease::Sdm(session)) => {
+                let request = v1::CloseSessionRequest { session: Some(session) };
+                // A session that ran out is closed.
+                let _ = members
+                    .insist(PATIENCE, |channel| async move { locks(channel).close_session(request).await })
+                    .await;
+            }
+            (Locks::Etcd(etcd), Lease::Etcd(lease)) => etcd.revoke(lease).await,
+            _ => {}
+        }
+    }
+}
+
+async fn take_from_sdm(members: &mut Endpoints, name: &str) -> Result<Held, String> {
+    let nonce = uuid::Uuid::from_bytes(rand::random()).to_string();
+    let call = |channel| {
+        let ttl_ms = u64::try_from(TTL.as_millis()).unwrap_or(u64::MAX);
+        let request = v1::OpenSessionRequest { label: "stale writes".to_owned(), ttl_ms, nonce: nonce.clone() };
+        async move { locks(channel).open_session(request).await }
+    };
+    let (session, ttl) = match members.insist(PATIENCE, call).await.0 {
+        Answer::Done(v1::OpenSessionResponse { session: Some(session), ttl_ms, .. }) => {
+            (session, Duration::from_millis(ttl_ms))
+        }
+        other => return Err(format!("no session: {other:?}")),
+    };
+    let call = |channel| {
+        let locked = v1::LockedResource { resource: format!("user/stale/{name}"), mode: "X".to_owned() };
+        let (session, resources) = (Some(session), vec![locked]);
+        let wait_ms = u64::try_from(TTL.as_millis()).unwrap_or(u64::MAX);
+        let request = v1::AcquireRequest { session, sequence: 1, resources, wait_ms, why: String::new() };
+        async move { locks(channel).acquire(request).await }
+    };
+    match members.insist(PATIENCE, call).await.0 {
+        Answer::Done(granted) => {
+            let token = granted.token.parse().map_err(|_| format!("no token: {:?}", granted.token))?;
+            Ok(Held { lease: Lease::Sdm(session), ttl, token: Some(token) })
+        }
+        other => Err(format!("{other:?}")),
+    }
+}
+
+struct Client {
+    locks: Locks,
+    random: StdRng,
+    resource: Arc<Resource<Token>>,
+    shows_tokens: bool,
+}
+
+impl Client {
+    async fn work_until(mut self, end: Instant) {
+        while Instant::now() < end {
+            let name = format!("thing-{}", self.random.random_range(0..NAMES));
+            let held = match self.locks.take(&name).await {
+                Ok(held) => held,
+                Err(why) => {
+                    tracing::debug!(why, "no lock");
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    continue;
+                }
+            };
+            let read = self.resource.read(&name, held.token.filter(|_| self.shows_tokens));
+            // It renews nothing and looks at no clock: whoever stands still cannot.
+            let still = match self.random.random_range(0..STANDS_STILL_ONE_OF) {
+                0 => held.ttl * 2,
+                _ => Duration::from_millis(self.random.random_range(0..50)),
+            };
+            tokio::time::sleep(still).await;
+            self.resource.write(&name, read);
+            self.locks.give_back(held).await;
+        }
+    }
+}

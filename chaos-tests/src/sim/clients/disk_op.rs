@@ -1,0 +1,241 @@
+//! What clients ask for of disks: in words for the history, and as a request; and how it ended.
+
+use crate::workload::Link;
+use crate::workload::disks;
+use crate::workload::garbage;
+use crate::workload::snapshots;
+use crate::workload::volumes;
+use sdm_proto::wire::v1;
+use serde_json::Value;
+use serde_json::json;
+use tonic::Response;
+use tonic::Status;
+
+/// Size of a new disk: small, but more than one unit of a copy, so that a checkpoint can lie in its middle.
+pub const DISK_BYTES: u64 = 1280 << 10;
+
+/// By how much disks grow.
+pub const GROWTH_BYTES: u64 = 256 << 10;
+
+/// What the names of disks begin with that all clients change, whoever made them.
+const COMMON: &str = "common-";
+
+/// The common disk of this number.
+pub fn common(number: usize) -> String {
+    format!("{COMMON}{number}")
+}
+
+/// Whether all clients change this disk.
+pub fn is_common(disk: &str) -> bool {
+    disk.starts_with(COMMON)
+}
+
+/// How a request ended, as far as it was told.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum End {
+    /// It is done.
+    Committed,
+    /// Refused or aborted: nothing changed.
+    Not(String),
+    /// Nobody says.
+    Unknown(String),
+}
+
+/// A change.
+#[derive(Clone, Debug)]
+pub enum Op {
+    /// A new disk.
+    Create { name: String, domain: String, qcow2: bool },
+    /// Another disk with the content of this one.
+    Copy { disk: String, name: String, domain: String },
+    /// Another disk in the same domain, which shares what this one holds now.
+    Clone { disk: String, name: String, domain: String },
+    /// It shares nothing any more.
+    Flatten { disk: String },
+    /// Another format.
+    Convert { disk: String, qcow2: bool },
+    /// Away with it, into the trash where its domain has one.
+    Delete { disk: String },
+    /// Back out of the trash.
+    Restore { disk: String },
+    /// Into another domain.
+    Move { disk: String, to: String },
+    /// Another name.
+    Rename { disk: String, name: String },
+    /// Larger, in place.
+    Grow { disk: String },
+    /// A new snapshot.
+    Snapshot { disk: String, name: String },
+    /// A merge; in place, the file above is written into.
+    DeleteSnapshot { disk: String, name: String, in_place: bool },
+    /// Back to a snapshot; newer ones go.
+    Revert { disk: String, name: String },
+    /// Records the hash of a volume again.
+    Accept { disk: String, volume: String },
+}
+
+fn format(qcow2: bool) -> i32 {
+    if qcow2 { v1::DiskFormat::Qcow2.into() } else { v1::DiskFormat::Raw.into() }
+}
+
+impl Op {
+    /// As histories have it.
+    pub fn word(&self) -> &'static str {
+        match self {
+            Op::Create { .. } => "create",
+            Op::Copy { .. } => "copy",
+            Op::Clone { .. } => "clone",
+            Op::Flatten { .. } => "flatten",
+            Op::Convert { .. } => "convert",
+            Op::Delete { .. } => "delete",
+            Op::Restore { .. } => "restore",
+            Op::Move { .. } => "move",
+            Op::Rename { .. } => "rename",
+            Op::Grow { .. } => "grow",
+            Op::Snapshot { .. } => "snapshot",
+            Op::DeleteSnapshot { .. } => "merge",
+            Op::Revert { .. } => "revert",
+            Op::Accept { .. } => "accept",
+        }
+    }
+
+    /// The disk whose place in the catalog it changes.
+    pub fn disk(&self) -> &str {
+        match self {
+            Op::Create { name, .. } | Op::Copy { name, .. } | Op::Clone { name, .. } => name,
+            Op::Delete { disk }
+            | Op::Flatten { disk }
+            | Op::Convert { disk, .. }
+            | Op::Restore { disk }
+            | Op::Move { disk, .. }
+            | Op::Rename { disk, .. }
+            | Op::Grow { disk }
+            | Op::Snapshot { disk, .. }
+            | Op::DeleteSnapshot { disk, .. }
+            | Op::Accept { disk, .. }
+            | Op::Revert { disk, .. } => disk,
+        }
+    }
+
+    /// Names that may name another disk afterwards, or none.
+    pub fn names(&self) -> Vec<&str> {
+        match self {
+            Op::Rename { disk, name } => vec![disk, name],
+            _ => vec![self.disk()],
+        }
+    }
+
+    /// As the coverage has it, once it was done.
+    pub fn done(&self) -> &'static str {
+        match self {
+            Op::DeleteSnapshot { in_place: true, .. } => "did-merge-in-place",
+            Op::Create { .. } => "did-create",
+            Op::Copy { .. } => "did-copy",
+            Op::Clone { .. } => "did-clone",
+            Op::Flatten { .. } => "did-flatten",
+            Op::Convert { .. } => "did-convert",
+            Op::Delete { .. } => "did-delete",
+            Op::Restore { .. } => "did-restore",
+            Op::Move { .. } => "did-move",
+            Op::Rename { .. } => "did-rename",
+            Op::Grow { .. } => "did-grow",
+            Op::Snapshot { .. } => "did-snapshot",
+            Op::DeleteSnapshot { .. } => "did-merge",
+            Op::Revert { .. } => "did-revert",
+            Op::Accept { .. } => "did-accept",
+        }
+    }
+
+    /// What is asked for, for the history.
+    pub fn asked(&self, id: &str) -> Value {
+        match self {
+            Op::Create { domain, .. } => json!({ "id": id, "domain": domain }),
+            Op::Copy { disk, domain, .. } | Op::Clone { disk, domain, .. } => {
+                json!({ "id": id, "of": disk, "domain": domain })
+            }
+            Op::Convert { qcow2, .. } => json!({ "id": id, "qcow2": qcow2 }),
+            Op::Delete { .. } | Op::Restore { .. } | Op::Grow { .. } | Op::Flatten { .. } => json!({ "id": id }),
+            Op::Accept { volume, .. } => json!({ "id": id, "volume": volume }),
+            Op::Move { to, .. } => json!({ "id": id, "to": to }),
+            Op::Rename { name, .. } => json!({ "id": id, "to": name }),
+            Op::DeleteSnapshot { name, in_place, .. } => json!({ "id": id, "snapshot": name, "in_place": in_place }),
+            Op::Snapshot { name, .. } | Op::Revert { name, .. } => json!({ "id": id, "snapshot": name }),
+        }
+    }
+
+    /// Asks for it.
+    ///
+    /// # Errors
+    /// The member's refusal, or that of the network.
+    pub async fn ask(
+        self,
+        channel: Link,
+        header: Option<v1::MutationHeader>,
+    ) -> Result<Response<Option<v1::Transaction>>, Status> {
+        let transaction = match self {
+            Op::Create { name, domain, qcow2 } => {
+                let (size, format) = (DISK_BYTES, format(qcow2));
+                let request = v1::CreateDiskRequest { header, name, domain, size, format, ..Default::default() };
+                disks(channel).create_disk(request).await?.into_inner().transaction
+            }
+            Op::Copy { disk, name, domain } => {
+                let to_domain = domain;
+                let request =
+                    v1::CopyDiskRequest { header, disk, name, to_domain, collapse: true, ..Default::default() };
+                disks(channel).copy_disk(request).await?.into_inner().transaction
+            }
+            Op::Clone { disk, name, .. } => {
+                let kind = v1::CloneKind::Linked.into();
+                let request = v1::CloneDiskRequest { header, disk, name, kind, ..Default::default() };
+                disks(channel).clone_disk(request).await?.into_inner().transaction
+            }
+            Op::Flatten { disk } => {
+                disks(channel).flatten_disk(v1::FlattenDiskRequest { header, disk }).await?.into_inner().transaction
+            }
+            Op::Convert { disk, qcow2 } => {
+                let request = v1::ConvertDiskRequest { header, disk, format: format(qcow2), preallocate: false };
+                disks(channel).convert_disk(request).await?.into_inner().transaction
+            }
+            Op::Delete { disk } => {
+                disks(channel).delete_disk(v1::DeleteDiskRequest { header, disk }).await?.into_inner().transaction
+            }
+            Op::Restore { disk } => {
+                let request = v1::RestoreTrashRequest { header, id: disk, name: String::new() };
+                garbage(channel).restore_trash(request).await?.into_inner().transaction
+            }
+            Op::Move { disk, to } => {
+                let request = v1::MoveDiskRequest { header, disk, to_domain: to };
+                disks(channel).move_disk(request).await?.into_inner().transaction
+            }
+            Op::Rename { disk, name } => {
+                let request = v1::RenameDiskRequest { header, disk, name };
+                disks(channel).rename_disk(request).await?.into_inner().transaction
+            }
+            Op::Grow { disk } => {
+                let request = v1::ResizeDiskRequest { header, disk, size: 0, grow_by: GROWTH_BYTES };
+                disks(channel).resize_disk(request).await?.into_inner().transaction
+            }
+            Op::Snapshot { disk, name } => {
+                let request = v1::CreateSnapshotRequest { header, disk, name, ..Default::default() };
+                snapshots(channel).create_snapshot(request).await?.into_inner().transaction
+            }
+            Op::DeleteSnapshot { disk, name, in_place } => {
+                let request = v1::DeleteSnapshotRequest { header, disk, snapshot: name, in_place };
+                snapshots(channel).delete_snapshot(request).await?.into_inner().transaction
+            }
+            Op::Revert { disk, name } => {
+                let request = v1::RevertSnapshotRequest { header, disk, snapshot: name, discard_newer: true };
+                snapshots(channel).revert_snapshot(request).await?.into_inner().transaction
+            }
+            Op::Accept { volume, .. } => {
+                let header = header.map(|header| v1::MutationHeader { reason: "simulated".to_owned(), ..header });
+                volumes(channel)
+                    .accept_volume(v1::AcceptVolumeRequest { header, volume })
+                    .await?
+                    .into_inner()
+                    .transaction
+            }
+        };
+        Ok(Response::new(transaction))
+    }
+}

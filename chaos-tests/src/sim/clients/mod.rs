@@ -1,0 +1,157 @@
+//! Hosts with clients: each works until the clients are to pause, and then says that it has finished.
+
+pub(crate) mod disk_client;
+pub(crate) mod disk_op;
+pub(crate) mod expected_disks;
+pub(crate) mod guest;
+pub(crate) mod image;
+pub(crate) mod lease_client;
+pub(crate) mod machine;
+pub(crate) mod membership_client;
+pub(crate) mod operator;
+pub(crate) mod overlay;
+pub(crate) mod restore;
+
+use super::clients::disk_client::DiskClient;
+use super::clients::expected_disks::Known;
+use super::clients::expected_disks::Shelf;
+use super::clients::lease_client::LeaseClient;
+use super::clients::lease_client::Resources;
+use super::clients::lease_client::lease_resources;
+use super::hosts::Ended;
+use super::hosts::network::SimTransport;
+use super::plan::Workload;
+use super::shared::Phase;
+use super::shared::Shared;
+use crate::workload::ChooseDisk;
+use crate::workload::Endpoints;
+use crate::workload::LockClient;
+use crate::workload::NoopClient;
+use crate::workload::ReadClient;
+use crate::workload::TxnClient;
+use crate::workload::shared_resources;
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// Clients of locks on one host.
+pub const LOCK_CLIENTS: usize = 2;
+
+/// Clients of disks on one host.
+const DISK_CLIENTS: usize = 2;
+
+/// A client's longest pause between two things, so that a run is not filled by one of them.
+const PAUSE_MS: u64 = 240;
+
+enum Client {
+    Lock(Box<LockClient>),
+    Txn(Box<TxnClient>),
+    Noop(Box<NoopClient>),
+    Lease(Box<LeaseClient>),
+    Disk(Box<DiskClient>),
+    Read(Box<ReadClient>),
+}
+
+impl Client {
+    async fn step(&mut self) {
+        match self {
+            Client::Lock(client) => client.step().await,
+            Client::Txn(client) => client.step().await,
+            Client::Noop(client) => client.step().await,
+            Client::Lease(client) => client.step().await,
+            Client::Disk(client) => client.step().await,
+            Client::Read(client) => client.step().await,
+        }
+    }
+
+    /// When nothing new is begun any more.
+    async fn finish(&mut self, members: Vec<Endpoints>) {
+        match self {
+            Client::Read(client) => client.last_look(members).await,
+            Client::Disk(client) => client.end_machines().await,
+            _ => {}
+        }
+    }
+}
+
+/// What the clients of one kind know together.
+#[derive(Clone, Debug, Default)]
+pub struct Knowledge {
+    /// Of disks.
+    pub shelf: Arc<Shelf>,
+    /// Of locks under short leases.
+    pub resources: Arc<Resources>,
+}
+
+/// The clients of the host with this number, counted from 0.
+pub async fn host(name: String, number: usize, shared: Arc<Shared>, knowledge: Knowledge) -> Ended {
+    shared.wait_for(Phase::Working).await;
+    let transport = SimTransport::of(&name, &shared.cuts);
+    let mut seeds = StdRng::seed_from_u64(shared.plan.seed.wrapping_mul(31).wrapping_add(number as u64));
+    let addresses = shared.plan.addresses();
+    let mut clients = Vec::new();
+    for local in 0..LOCK_CLIENTS {
+        let of_all = number * LOCK_CLIENTS + local;
+        let endpoints = Endpoints::over(&transport, &addresses, of_all)?;
+        let random = StdRng::seed_from_u64(seeds.random());
+        clients.push(Client::Lock(Box::new(LockClient::new(of_all, endpoints, shared.history.clone(), random))));
+    }
+    let endpoints = Endpoints::over(&transport, &addresses, number)?;
+    let random = StdRng::seed_from_u64(seeds.random());
+    clients.push(Client::Txn(Box::new(TxnClient::new(100 + number, endpoints, shared.history.clone(), random))));
+    let endpoints = Endpoints::over(&transport, &addresses, number)?;
+    let random = StdRng::seed_from_u64(seeds.random());
+    let resources = knowledge.resources.clone();
+    clients.push(Client::Lease(Box::new(LeaseClient::new(number, endpoints, shared.clone(), resources, random))));
+    if shared.plan.workload == Workload::Disks {
+        let endpoints = Endpoints::over(&transport, &addresses, number)?;
+        let random = StdRng::seed_from_u64(seeds.random());
+        clients.push(Client::Noop(Box::new(NoopClient::new(200 + number, endpoints, shared.history.clone(), random))));
+        for local in 0..DISK_CLIENTS {
+            let endpoints = Endpoints::over(&transport, &addresses, number + local)?;
+            let random = StdRng::seed_from_u64(seeds.random());
+            let name = format!("{name}.{local}");
+            let client = DiskClient::new(name, endpoints, shared.clone(), knowledge.shelf.clone(), random);
+            clients.push(Client::Disk(Box::new(client)));
+        }
+    }
+    let endpoints = Endpoints::over(&transport, &addresses, number)?;
+    let random = StdRng::seed_from_u64(seeds.random());
+    let (resources, disk) = (lease_resources().chain(shared_resources()).collect(), some_disk(&shared, &knowledge));
+    let client = ReadClient::new(number, endpoints, shared.history.clone(), random, resources, disk);
+    clients.push(Client::Read(Box::new(client)));
+    let mut tasks = JoinSet::new();
+    for mut client in clients {
+        let (shared, endpoints) = (shared.clone(), Endpoints::over(&transport, &addresses, 0)?);
+        let mut random = StdRng::seed_from_u64(seeds.random());
+        tasks.spawn(async move {
+            while shared.works() {
+                client.step().await;
+                tokio::time::sleep(Duration::from_millis(random.random_range(0..PAUSE_MS))).await;
+            }
+            client.finish(shared.standing(&endpoints)).await;
+        });
+    }
+    while tasks.join_next().await.is_some() {}
+    shared.finished.send_modify(|finished| *finished += 1);
+    shared.wait_for(Phase::Over).await;
+    Ok(())
+}
+
+/// A disk that somebody made, more often one that should be there.
+fn some_disk(shared: &Shared, knowledge: &Knowledge) -> ChooseDisk {
+    let (has_disks, shelf) = (shared.plan.workload == Workload::Disks, knowledge.shelf.clone());
+    Box::new(move |random| {
+        if !has_disks {
+            return None;
+        }
+        let there_alone = random.random_range(0..4) > 0;
+        let disks = shelf.disks();
+        let names: Vec<&String> =
+            disks.iter().filter(|(_, known)| !there_alone || **known != Known::Gone).map(|(name, _)| name).collect();
+        names.get(random.random_range(0..names.len().max(1))).map(|name| (*name).clone())
+    })
+}

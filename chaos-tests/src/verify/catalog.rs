@@ -1,0 +1,193 @@
+//! The catalog's lists, waiting until nothing is open and nothing is garbage, and the storage held against the catalog.
+
+use crate::workload::Answer;
+use crate::workload::Endpoints;
+use crate::workload::disks;
+use crate::workload::domains;
+use crate::workload::garbage;
+use crate::workload::transactions;
+use sdm_proto::limits::PAGE_SIZE_MAX;
+use sdm_proto::wire::v1;
+use sdm_storage_worker::driver::DomainDriver;
+use sdm_storage_worker::driver::EntryPath;
+use sdm_storage_worker::driver::Storage;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+/// How long one question is asked.
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Between two looks.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// How long open transactions may take to end, and garbage to be collected, once nothing disturbs them.
+pub const SETTLE_TIME: Duration = Duration::from_secs(240);
+
+/// The first page of a list, as long as pages get.
+pub fn first_page() -> Option<v1::PageRequest> {
+    page(String::new())
+}
+
+fn page(page_token: String) -> Option<v1::PageRequest> {
+    Some(v1::PageRequest { page_size: u32::try_from(PAGE_SIZE_MAX).unwrap_or(1), page_token })
+}
+
+async fn open_transactions(members: &mut Endpoints) -> Result<Vec<v1::Transaction>, String> {
+    let call = |channel| async move {
+        let request = v1::ListTransactionsRequest { page: page(String::new()), open_only: true, ..Default::default() };
+        transactions(channel).list_transactions(request).await
+    };
+    match members.insist(PATIENCE, call).await.0 {
+        Answer::Done(list) => Ok(list.items),
+        other => Err(format!("the transactions are not listed: {other:?}")),
+    }
+}
+
+async fn garbage_rows(members: &mut Endpoints) -> Result<Vec<v1::Garbage>, String> {
+    let call = |channel| async move {
+        let request = v1::ListGarbageRequest { page: page(String::new()), ..Default::default() };
+        garbage(channel).list_garbage(request).await
+    };
+    match members.insist(PATIENCE, call).await.0 {
+        Answer::Done(list) => Ok(list.items),
+        other => Err(format!("the garbage is not listed: {other:?}")),
+    }
+}
+
+/// Waits until nothing is open and nothing is garbage. With `collect` a collection is asked for.
+///
+/// # Errors
+/// What is left after a time in which all of it should have ended.
+pub async fn await_idle(members: &mut Endpoints, collect: bool) -> Result<(), String> {
+    let begun = tokio::time::Instant::now();
+    loop {
+        let open = open_transactions(members).await?;
+        let rows = garbage_rows(members).await?;
+        if open.is_empty() && rows.is_empty() {
+            return Ok(());
+        }
+        if begun.elapsed() >= SETTLE_TIME {
+            let txns: Vec<String> = open
+                .iter()
+                .map(|txn| format!("{} {} {} ({}; {})", txn.id, txn.kind, txn.phase, txn.phase_reason, txn.last_error))
+                .collect();
+            let rows: Vec<String> =
+                rows.iter().map(|row| format!("{} {} {} ({})", row.id, row.kind, row.state, row.last_error)).collect();
+            return Err(format!("open after {} s: {txns:?}; garbage: {rows:?}", SETTLE_TIME.as_secs()));
+        }
+        if open.is_empty() && collect {
+            let call =
+                |channel| async move { garbage(channel).run_collection(v1::RunCollectionRequest::default()).await };
+            // Refused or not: the list tells.
+            let _ = members.insist(PATIENCE, call).await;
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// All disks, as one member lists them.
+///
+/// # Errors
+/// It does not.
+pub async fn all_disks(member: &mut Endpoints) -> Result<Vec<v1::Disk>, String> {
+    let mut found = Vec::new();
+    let mut token = String::new();
+    loop {
+        let call = |channel| {
+            let request = v1::ListDisksRequest { page: page(token.clone()), ..Default::default() };
+            async move { disks(channel).list_disks(request).await }
+        };
+        match member.insist(PATIENCE, call).await.0 {
+            Answer::Done(list) => {
+                found.extend(list.items);
+                token = list.page.unwrap_or_default().next_page_token;
+            }
+            other => return Err(format!("{} does not list the disks: {other:?}", member.address())),
+        }
+        if token.is_empty() {
+            return Ok(found);
+        }
+    }
+}
+
+async fn all_domains(members: &mut Endpoints) -> Result<Vec<v1::Domain>, String> {
+    let call = |channel| async move {
+        domains(channel).list_domains(v1::ListDomainsRequest { page: page(String::new()) }).await
+    };
+    match members.insist(PATIENCE, call).await.0 {
+        Answer::Done(list) => Ok(list.items),
+        other => Err(format!("the domains are not listed: {other:?}")),
+    }
+}
+
+/// Id of each domain, by name.
+///
+/// # Errors
+/// The domains are not listed.
+pub async fn domain_ids(members: &mut Endpoints) -> Result<BTreeMap<String, String>, String> {
+    Ok(all_domains(members).await?.into_iter().map(|domain| (domain.name, domain.id)).collect())
+}
+
+/// Waits until some worker reaches each domain: one that was cut off comes back by itself.
+///
+/// # Errors
+/// The domains that none reaches after a time in which it should have.
+pub async fn await_reach(members: &mut Endpoints) -> Result<(), String> {
+    let begun = tokio::time::Instant::now();
+    loop {
+        let mut unreached = all_domains(members).await?;
+        unreached.retain(|domain| domain.workers.is_empty());
+        if unreached.is_empty() {
+            return Ok(());
+        }
+        if begun.elapsed() >= SETTLE_TIME {
+            let named: Vec<String> = unreached.iter().map(|at| format!("{} ({})", at.name, at.state_reason)).collect();
+            return Err(format!("no worker reaches these domains after {} s: {named:?}", SETTLE_TIME.as_secs()));
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// How the folder of the domain with this id, beneath `path`, differs from its disks in the catalog.
+pub async fn storage_differs<S: Storage>(files: &S, path: &Path, domain: &str, disks: &[&v1::Disk]) -> Vec<String> {
+    let folder = path.join(domain).join("images");
+    let root = match files.open_root(&folder).await {
+        Ok(root) => root,
+        Err(error) => return vec![format!("{} does not open: {error}", folder.display())],
+    };
+    let names = |path: EntryPath| {
+        let root = &root;
+        async move {
+            match root.list(&path).await {
+                Ok(entries) => Ok(entries.into_iter().map(|entry| entry.name).collect::<BTreeSet<String>>()),
+                Err(error) => Err(format!("{path} is not listed: {error}")),
+            }
+        }
+    };
+    let found = match names(EntryPath::root()).await {
+        Ok(found) => found,
+        Err(why) => return vec![why],
+    };
+    let expected: BTreeSet<String> = disks.iter().map(|disk| disk.placement_id.clone()).collect();
+    let mut differs: Vec<String> =
+        found.difference(&expected).map(|name| format!("{name} lies there and the catalog does not know it")).collect();
+    for disk in disks {
+        let Ok(placement) = EntryPath::root().join(&disk.placement_id) else { continue };
+        match names(placement).await {
+            Err(why) => differs.push(format!("disk {}: {why}", disk.name)),
+            Ok(files) => {
+                let mut wanted: BTreeSet<String> = BTreeSet::from([".sdm".to_owned()]);
+                for volume in &disk.volumes {
+                    wanted.insert(volume.id.clone());
+                    wanted.insert(format!("{}.meta", volume.id));
+                }
+                if files != wanted {
+                    differs.push(format!("disk {}: there is {files:?} instead of {wanted:?}", disk.name));
+                }
+            }
+        }
+    }
+    differs
+}

@@ -1,0 +1,186 @@
+//! What to collect now, and when to look again: a pure function of the state and the time.
+
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::limits;
+use sdm_proto::token::Token;
+use sdm_state::State;
+use sdm_state::tables::garbage::Garbage;
+use sdm_state::tables::work::Owner;
+use sdm_state::tables::workers::Worker;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Deletions in one command at most; the rest come with the next. `apply` takes no more at once
+/// either, and one entry stays small.
+const BATCH_MAX: usize = 256;
+
+/// Garbage looked at in one place, so that a heap of it costs no more than a little: a batch, and as many
+/// again of which it is told that they are left.
+const LOOKED_AT_MAX: usize = 2 * BATCH_MAX;
+
+/// What to do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// To be deleted now, by rising id.
+    pub collect: Vec<Token>,
+    /// Due as well, for a later command; of a heap at least so many.
+    pub postponed: usize,
+    /// Due, but no live worker reaches it: only a change of the state helps. Of a heap at least so many.
+    pub unreached: usize,
+    /// When the next of the others falls due, on the cluster's clock.
+    pub next_due_ms: Option<u64>,
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} to collect, {} postponed, {} out of reach", self.collect.len(), self.postponed, self.unreached)
+    }
+}
+
+/// Deletions that a worker is given at once. It hears of its oldest `ASSIGNMENTS_MAX` attempts, and the other half is for
+/// what somebody waits for.
+const DELETIONS_AT_ONCE: usize = limits::ASSIGNMENTS_MAX / 2;
+
+/// How many deletions more each worker may be given.
+struct Room(BTreeMap<WorkerId, usize>);
+
+impl Room {
+    fn of(state: &State) -> Self {
+        let left = |worker: &Worker| {
+            let attempts = state.attempts_of(worker.identity.id);
+            let deletions = attempts.filter(|(_, owner)| matches!(owner, Owner::Deletion(_))).count();
+            (worker.identity.id, DELETIONS_AT_ONCE.saturating_sub(deletions))
+        };
+        Self(state.workers.values().filter(|worker| worker.takes_work()).map(left).collect())
+    }
+
+    /// Takes a place at whichever of these has the most.
+    fn take(&mut self, among: impl Fn(&WorkerId) -> bool) -> bool {
+        let most = self.0.iter_mut().filter(|(id, left)| **left > 0 && among(id)).max_by_key(|(_, left)| **left);
+        most.map(|(_, left)| *left -= 1).is_some()
+    }
+}
+
+/// The plan for this moment of the cluster's clock. The clock is given, because the state's own moves
+/// only with entries; what is due by it, `apply` finds due by the stamp of the entry that asks.
+#[must_use]
+pub fn plan(state: &State, clock_ms: u64) -> Plan {
+    let most = usize::try_from(state.meta.settings.work_per_entry).unwrap_or(usize::MAX).clamp(1, BATCH_MAX);
+    let mut plan = Plan::default();
+    if state.is_suspended() {
+        return plan;
+    }
+    let (waiting, mut room) = (state.waiting_garbage(), None);
+    for place in waiting.places() {
+        // All of a domain's garbage has the same deleters; each folder of no domain has its own.
+        let reached = place
+            .map(|domain| !state.is_domain_locked(domain) && state.workers_reaching(domain).any(Worker::takes_work));
+        let most_looked_at = place.map_or(usize::MAX, |_| LOOKED_AT_MAX);
+        let due = waiting.at(place).take_while(|(from_ms, _)| *from_ms <= clock_ms);
+        for (_, id) in due.take(most_looked_at) {
+            let deleted = || state.garbage.get(&id).is_some_and(|garbage| deleter_exists(state, garbage));
+            if !reached.unwrap_or_else(deleted) {
+                plan.unreached += 1;
+            } else if plan.collect.len() < most
+                && room.get_or_insert_with(|| Room::of(state)).take(|worker| reaches(state, place, *worker))
+            {
+                plan.collect.push(id);
+            } else {
+                plan.postponed += 1;
+            }
+        }
+        let next = waiting.from(place, clock_ms.saturating_add(1)).next();
+        plan.next_due_ms = [plan.next_due_ms, next.map(|(from_ms, _)| from_ms)].into_iter().flatten().min();
+    }
+    plan.collect.sort_unstable();
+    plan
+}
+
+/// Whether a worker reaches this place; a folder of no domain has a path alone, which is looked at when it is given.
+fn reaches(state: &State, place: Option<DomainId>, worker: WorkerId) -> bool {
+    place.is_none_or(|domain| state.workers.get(&worker).is_some_and(|worker| worker.reaches(domain)))
+}
+
+/// Whether some live worker could delete it.
+pub(crate) fn deleter_exists(state: &State, garbage: &Garbage) -> bool {
+    let place = &garbage.place;
+    state.workers.values().any(|worker| {
+        worker.takes_work()
+            && if place.whole_domain { worker.owns_path(&place.path) } else { worker.reaches(place.domain) }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_state::Sample;
+    use sdm_state::tables::work::Report;
+
+    #[test]
+    fn a_worker_is_given_so_many_deletions_and_no_more() {
+        let ids = [1, 2].map(|n| WorkerId::from_uuid(uuid::Uuid::from_u128(n)));
+        let mut room = Room(BTreeMap::from([(ids[0], 1), (ids[1], 3)]));
+        assert!((0..3).all(|_| room.take(|id| *id == ids[1])));
+        assert!(!room.take(|id| *id == ids[1]) && room.take(|_| true) && !room.take(|_| true));
+    }
+
+    fn now(sample: &Sample) -> Plan {
+        plan(&sample.state, sample.state.meta.clock_ms)
+    }
+
+    #[test]
+    fn what_is_due_is_collected_once() {
+        let mut sample = Sample::with_disk();
+        assert_eq!(now(&sample), Plan::default());
+        sample.delete("web-01");
+        let id = sample.only_garbage().id;
+        assert_eq!(now(&sample).collect, [id]);
+        sample.collect();
+        assert_eq!(now(&sample), Plan::default());
+    }
+
+    #[test]
+    fn a_failed_deletion_is_tried_again_after_its_pause_and_not_before() {
+        let mut sample = Sample::with_disk();
+        sample.delete("web-01");
+        sample.collect();
+        sample.report(Report::Failed { reason: "EBUSY".into(), message: "in use".into(), hint: String::new() });
+        let retry_at_ms = sample.only_garbage().work.retry_at_ms;
+        let plan_then = plan(&sample.state, retry_at_ms - 1);
+        assert_eq!((plan_then.collect.len(), plan_then.next_due_ms), (0, Some(retry_at_ms)));
+        assert_eq!(plan(&sample.state, retry_at_ms).collect.len(), 1);
+    }
+
+    #[test]
+    fn what_nobody_reaches_is_left_alone_until_somebody_does() {
+        let mut sample = Sample::with_disk();
+        sample.delete("web-01");
+        sample.see("a", "nfs1", Some("gone"));
+        assert_eq!(now(&sample), Plan { unreached: 1, ..Plan::default() });
+        sample.see("a", "nfs1", None);
+        assert_eq!(now(&sample).collect.len(), 1);
+    }
+
+    #[test]
+    fn the_names_of_a_domain_that_never_came_to_be_need_a_worker_for_its_path() {
+        let mut sample = Sample::new();
+        sample.begin_domain("nfs3");
+        sample.report(Report::Stopped);
+        assert!(sample.only_garbage().place.whole_domain);
+        assert_eq!(now(&sample).collect.len(), 1);
+        sample.lose("a");
+        assert!(now(&sample).collect.is_empty());
+    }
+
+    #[test]
+    fn one_command_asks_for_no_more_than_one_entry_may_do() {
+        let mut sample = Sample::with_disk();
+        sample.begin_disk("web-02");
+        sample.report(Report::Stopped);
+        sample.delete("web-01");
+        sample.state.meta.settings.work_per_entry = 1;
+        let plan = now(&sample);
+        assert_eq!((plan.collect.len(), plan.postponed), (1, 1));
+    }
+}

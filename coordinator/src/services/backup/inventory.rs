@@ -1,0 +1,370 @@
+//! Compares a worker's listing of a domain with the catalog: which placements are present, missing or unknown. The
+//! operator gets counts and the first few names, because a domain may hold a hundred thousand.
+
+use sdm_proto::ids::ClusterId;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::internal::v1 as wire;
+use sdm_proto::wire::internal::v1::found_image::Kind;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::tables::catalog::Domain;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::catalog::RAW_BLOCK_BYTES;
+use sdm_state::tables::restore::GrownVolume;
+use sdm_state::tables::restore::ReadVolume;
+use sdm_state::tables::restore::Sight;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Txn;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+/// Names that are told one by one.
+const ITEMS_MAX: usize = 64;
+
+/// Longest text about one name.
+const WORDS_MAX: usize = 256;
+
+/// A domain, read.
+#[derive(Debug, Default)]
+pub(crate) struct DomainReading {
+    /// Whose it is.
+    pub(crate) cluster: ClusterId,
+    /// In which epoch that took it.
+    pub(crate) epoch: u64,
+    worker: String,
+    /// Placements of the catalog that were not seen yet, with their disks.
+    expected: BTreeMap<PlacementId, DiskId>,
+    found: Vec<DiskId>,
+    missing: Vec<DiskId>,
+    /// Folders of the catalog, seen or not.
+    looked_for: Vec<(PlacementId, DiskId)>,
+    /// Volumes whose files were seen, in whichever folder.
+    volumes: BTreeSet<VolumeId>,
+    /// Disks that have a folder here that the catalog does not know.
+    later: BTreeSet<DiskId>,
+    /// Volumes that are larger than the catalog knows them.
+    pub(crate) grown: Vec<GrownVolume>,
+    /// The placements that a disk may have now: those of the catalog, and those that may be newer than the backup.
+    pub(crate) placements: Vec<wire::FoundImage>,
+    garbage_names: BTreeSet<String>,
+    counts: Counts,
+    items: Vec<v1::ReadingItem>,
+    items_left_out: u64,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    unknown: u64,
+    garbage: u64,
+    dot_names: u64,
+    others: u64,
+}
+
+impl DomainReading {
+    /// Before its first page.
+    pub(crate) fn begin(state: &State, domain: DomainId, worker: String) -> Self {
+        let placements = state.placements.values().filter(|placement| placement.domain == domain);
+        let garbage = state.garbage.values().filter(|garbage| garbage.place.domain == domain);
+        let names = garbage.flat_map(|garbage| {
+            let cluster = garbage.cluster.unwrap_or_else(|| state.cluster_id());
+            let dots = [garbage.made_by.dot_name(cluster), garbage.id.dot_name(cluster)];
+            dots.into_iter().chain(garbage.placement.map(|placement| placement.to_string()))
+        });
+        let expected: BTreeMap<_, _> = placements.map(|placement| (placement.id, placement.disk)).collect();
+        Self {
+            worker,
+            looked_for: expected.iter().map(|(placement, disk)| (*placement, *disk)).collect(),
+            expected,
+            garbage_names: names.collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Takes a page in.
+    ///
+    /// # Errors
+    /// It makes no sense.
+    pub(crate) fn take(&mut self, state: &State, page: wire::InspectDomainResponse) -> Result<(), Refusal> {
+        self.cluster = page.cluster_id.parse().map_err(|_| {
+            let message = format!("worker {} answered with no cluster", self.worker);
+            Refusal::new(Class::Internal, "BAD_MESSAGE", message).hint("use the same version of sdm everywhere")
+        })?;
+        self.epoch = page.epoch;
+        for image in page.images {
+            self.see(state, &image);
+        }
+        Ok(())
+    }
+
+    fn see(&mut self, state: &State, image: &wire::FoundImage) {
+        let name = image.name.as_str();
+        let expected = name.parse::<PlacementId>().ok().and_then(|id| self.expected.remove(&id));
+        if let Some(disk) = expected {
+            return self.see_expected(state, image, disk);
+        }
+        if self.garbage_names.contains(name) {
+            self.counts.garbage += 1;
+            return;
+        }
+        match image.kind() {
+            Kind::Placement => {
+                self.counts.unknown += 1;
+                if may_be_newer(state, image) {
+                    self.later.extend(image.disk_id.parse::<DiskId>().ok().filter(|disk| state.disks.contains(disk)));
+                    self.placements.push(image.clone());
+                }
+                self.tell(
+                    "unknown",
+                    name,
+                    format!("{}, made after the backup by {}", which(state, image), whose(state, image)),
+                );
+            }
+            Kind::DotName => {
+                self.counts.dot_names += 1;
+                self.tell("dot-name", name, "being built or deleted when it was left".to_owned());
+            }
+            Kind::Other => {
+                self.counts.others += 1;
+                self.tell("other", name, image.words.clone());
+            }
+        }
+    }
+
+    fn see_expected(&mut self, state: &State, image: &wire::FoundImage, disk: DiskId) {
+        let row = state.disks.get(&disk);
+        let there: BTreeSet<&str> = image.volume_ids.iter().map(String::as_str).collect();
+        if image.kind() == Kind::Placement {
+            self.placements.push(image.clone());
+            self.volumes.extend(there.iter().filter_map(|id| id.parse::<VolumeId>().ok()));
+        }
+        let lacks = row.and_then(|row| row.volumes.iter().find(|id| !there.contains(id.to_string().as_str())));
+        let what = match (image.kind(), lacks) {
+            (Kind::Placement, None) => {
+                self.see_size(state, image, disk);
+                return self.found.push(disk);
+            }
+            (Kind::Placement, Some(volume)) => format!("volume {volume} is not there"),
+            _ => image.words.clone(),
+        };
+        self.missing.push(disk);
+        self.tell("missing", &image.name, format!("disk {}: {what}", disk_word(state, disk)));
+    }
+
+    /// A disk that was grown after the backup has bytes beyond what the catalog knows. Its file says so, never its `.meta`.
+    fn see_size(&mut self, state: &State, image: &wire::FoundImage, disk: DiskId) {
+        let leaf = state.disks.get(&disk).and_then(|row| row.volumes.last()).and_then(|id| state.volumes.get(id));
+        let Some(known) = leaf else { return };
+        let id = known.id.to_string();
+        let Some(found) = image.volumes.iter().find(|found| found.volume_id == id) else { return };
+        let (virtual_size, expected) = match known.format {
+            // The file is padded.
+            Format::Raw => (found.file_size, known.virtual_size.next_multiple_of(RAW_BLOCK_BYTES)),
+            Format::Qcow2 => (found.image_size, known.virtual_size),
+        };
+        if virtual_size > expected {
+            let (file_size, allocated_bytes) = (found.file_size, found.allocated_bytes);
+            self.grown.push(GrownVolume { volume: known.id, virtual_size, file_size, allocated_bytes });
+            let words = format!("disk {}: grown to {virtual_size} bytes after the backup", disk_word(state, disk));
+            self.tell("grown", &image.name, words);
+        }
+    }
+
+    /// After the last page: what was not seen is missing.
+    pub(crate) fn finish(mut self, state: &State) -> Self {
+        for (placement, disk) in std::mem::take(&mut self.expected) {
+            self.missing.push(disk);
+            self.tell(
+                "missing",
+                &placement.to_string(),
+                format!("disk {}: its directory from the backup is gone", disk_word(state, disk)),
+            );
+        }
+        self
+    }
+
+    fn tell(&mut self, kind: &str, name: &str, words: String) {
+        if self.items.len() >= ITEMS_MAX {
+            self.items_left_out += 1;
+            return;
+        }
+        let description = words.chars().take(WORDS_MAX).collect();
+        self.items.push(v1::ReadingItem { kind: kind.to_owned(), name: name.to_owned(), description });
+    }
+
+    /// Disks that become illegal, and those that become legal again.
+    pub(crate) fn changed_disks(&self, state: &State) -> (Vec<DiskId>, Vec<DiskId>) {
+        let changed = |disks: &[DiskId], legal: bool| {
+            let differs = |id: &&DiskId| state.disks.get(id).is_some_and(|disk| state.is_legal(disk) != legal);
+            disks.iter().filter(differs).copied().collect()
+        };
+        (changed(&self.missing, false), changed(&self.found, true))
+    }
+
+    /// The same by volume: those of which the catalog says otherwise.
+    pub(crate) fn changed_volumes(&self, state: &State) -> Vec<ReadVolume> {
+        let chains = self.looked_for.iter().filter_map(|(at, disk)| Some((*at, state.disks.get(disk)?)));
+        let read = chains.flat_map(|(placement, disk)| {
+            disk.volumes.iter().map(move |volume| {
+                let sight = if self.volumes.contains(volume) { Sight::There } else { Sight::Missing };
+                ReadVolume { placement, volume: *volume, sight }
+            })
+        });
+        let later = self.later.iter().filter_map(|disk| {
+            let disk = state.disks.get(disk)?;
+            Some(ReadVolume { placement: disk.placement, volume: *disk.volumes.last()?, sight: Sight::Superseded })
+        });
+        let differs = |read: &ReadVolume| {
+            state.volumes.get(&read.volume).is_some_and(|row| row.legal != (read.sight == Sight::There))
+        };
+        read.chain(later).filter(differs).collect()
+    }
+
+    /// For the operator.
+    pub(crate) fn told(&self, domain: &Domain, state: &str) -> v1::DomainReading {
+        v1::DomainReading {
+            domain_id: domain.id.to_string(),
+            name: domain.name.to_string(),
+            path: domain.path.clone(),
+            state: state.to_owned(),
+            worker: self.worker.clone(),
+            found_cluster_id: self.cluster.to_string(),
+            found_epoch: self.epoch,
+            known: self.found.len() as u64,
+            missing: self.missing.len() as u64,
+            unknown: self.counts.unknown,
+            garbage: self.counts.garbage,
+            dot_names: self.counts.dot_names,
+            others: self.counts.others,
+            items: self.items.clone(),
+            items_left_out: self.items_left_out,
+            ..Default::default()
+        }
+    }
+}
+
+/// Whether an unknown placement may have been committed after the backup. It was not if this cluster is building it, or
+/// if the backup knows how its transaction ended.
+fn may_be_newer(state: &State, image: &wire::FoundImage) -> bool {
+    let txn = image.transaction_id.parse::<TxnId>().ok().and_then(|id| state.txns.get(&id));
+    let was_open = |txn: &Txn| matches!(&txn.phase, Phase::Aborted(refusal) if refusal.reason == "RESTORED");
+    image.cluster_id != state.cluster_id().to_string() && txn.is_none_or(was_open)
+}
+
+fn disk_word(state: &State, disk: DiskId) -> String {
+    state.disks.get(&disk).map_or_else(|| disk.to_string(), |row| row.name.to_string())
+}
+
+/// What a placement that the catalog does not know is one of.
+fn which(state: &State, image: &wire::FoundImage) -> String {
+    match image.disk_id.parse::<DiskId>() {
+        Ok(id) => match state.disks.get(&id) {
+            Some(disk) => format!("a later placement of disk {}", disk.name),
+            None => format!("disk {id}, which the backup does not know"),
+        },
+        Err(_) => "a placement".to_owned(),
+    }
+}
+
+fn whose(state: &State, image: &wire::FoundImage) -> String {
+    let txn = image.transaction_id.parse::<TxnId>().ok().and_then(|id| state.txns.get(&id));
+    match txn {
+        Some(txn) => format!("transaction {} ({})", txn.id, txn.summary),
+        None => format!("transaction {} of cluster {}", image.transaction_id, image.cluster_id),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_state::Sample;
+
+    fn placement(sample: &Sample, volumes: bool) -> wire::FoundImage {
+        let disk = sample.disk("web-01");
+        wire::FoundImage {
+            name: disk.placement.to_string(),
+            kind: Kind::Placement.into(),
+            volume_ids: disk.volumes.iter().filter(|_| volumes).map(ToString::to_string).collect(),
+            ..Default::default()
+        }
+    }
+
+    fn read(sample: &Sample, images: Vec<wire::FoundImage>) -> v1::DomainReading {
+        let domain = sample.domain("nfs1").clone();
+        let mut reading = DomainReading::begin(&sample.state, domain.id, "a".to_owned());
+        let cluster_id = sample.state.cluster_id().to_string();
+        let page = wire::InspectDomainResponse { cluster_id, epoch: 1, images, ..Default::default() };
+        reading.take(&sample.state, page).unwrap();
+        reading.finish(&sample.state).told(&domain, "read")
+    }
+
+    #[test]
+    fn a_placement_is_known_when_its_volumes_are_there_and_missing_otherwise() {
+        let sample = Sample::with_disk();
+        let told = read(&sample, vec![placement(&sample, true)]);
+        assert_eq!((told.known, told.missing, told.items.len()), (1, 0, 0));
+        let told = read(&sample, vec![placement(&sample, false)]);
+        assert_eq!((told.known, told.missing), (0, 1));
+        assert!(told.items[0].description.contains("web-01"), "{:?}", told.items);
+        let told = read(&sample, Vec::new());
+        assert_eq!((told.known, told.missing), (0, 1));
+    }
+
+    #[test]
+    fn volumes_are_marked_by_what_was_seen_of_them_in_any_folder() {
+        let sample = Sample::with_disk();
+        let disk = sample.disk("web-01");
+        let changed = |images: Vec<wire::FoundImage>| {
+            let mut reading = DomainReading::begin(&sample.state, sample.domain("nfs1").id, "a".to_owned());
+            let cluster_id = sample.state.cluster_id().to_string();
+            let page = wire::InspectDomainResponse { cluster_id, epoch: 1, images, ..Default::default() };
+            reading.take(&sample.state, page).unwrap();
+            let changed = reading.finish(&sample.state).changed_volumes(&sample.state);
+            changed.into_iter().map(|read| (read.placement, read.sight)).collect::<Vec<_>>()
+        };
+        assert_eq!(changed(vec![placement(&sample, true)]), []);
+        assert_eq!(changed(Vec::new()), [(disk.placement, Sight::Missing)]);
+        let later =
+            wire::FoundImage { name: "later".to_owned(), disk_id: disk.id.to_string(), ..placement(&sample, true) };
+        assert_eq!(changed(vec![placement(&sample, true), later]), [(disk.placement, Sight::Superseded)]);
+    }
+
+    #[test]
+    fn a_volume_that_is_larger_than_the_catalog_knows_it_was_grown() {
+        let sample = Sample::with_disk();
+        let disk = sample.disk("web-01");
+        let known = sample.state.volumes.get(&disk.volumes[0]).unwrap();
+        let grown = |more: u64| {
+            let (image_size, file_size) = (known.virtual_size + more, known.virtual_size + more);
+            let volume_id = known.id.to_string();
+            let volume = wire::FoundVolume { volume_id, image_size, file_size, ..Default::default() };
+            read(&sample, vec![wire::FoundImage { volumes: vec![volume], ..placement(&sample, true) }])
+        };
+        assert_eq!((grown(0).known, grown(0).items.len()), (1, 0));
+        let told = grown(4096);
+        assert_eq!((told.known, told.items[0].kind.as_str()), (1, "grown"));
+        assert!(told.items[0].description.contains("web-01: grown to"), "{:?}", told.items);
+    }
+
+    #[test]
+    fn what_the_catalog_does_not_know_is_told_apart_and_bounded() {
+        let mut sample = Sample::with_disk();
+        let known = placement(&sample, true);
+        sample.delete("web-01");
+        let strange = |kind: Kind, name: String| wire::FoundImage { name, kind: kind.into(), ..Default::default() };
+        let mut images = vec![known, strange(Kind::DotName, ".sdm-9-9-9-0".to_owned())];
+        images.push(strange(Kind::Other, "notes.txt".to_owned()));
+        let disk_id = "7c1e0b52-6a5f-4d0e-9a51-3b1f0a5d2c11".to_owned();
+        images.push(wire::FoundImage { disk_id, ..strange(Kind::Placement, "new".to_owned()) });
+        images.extend((0..100).map(|n| strange(Kind::Placement, format!("{n}"))));
+        let told = read(&sample, images);
+        assert_eq!((told.garbage, told.dot_names, told.others, told.unknown), (1, 1, 1, 101));
+        assert_eq!((told.items.len(), told.items_left_out), (ITEMS_MAX, 103 - ITEMS_MAX as u64));
+        assert!(told.items[2].description.starts_with("disk 7c1e0b52"), "{:?}", told.items[2]);
+    }
+}

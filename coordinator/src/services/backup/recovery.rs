@@ -1,0 +1,225 @@
+//! Recovers the disks that were changed or created after the backup from which the cluster was restored.
+//!
+//! A mark proves which disk a placement belongs to, but not that its transaction committed. So a disk is adopted
+//! automatically only if it has one placement on the storage. Otherwise the operator chooses.
+
+use crate::consensus::core::Core;
+use crate::request::call::Call;
+use crate::services::backup::recovery_chain;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::internal::v1 as wire;
+use sdm_proto::wire::v1;
+use sdm_state::Command;
+use sdm_state::State;
+use sdm_state::tables::catalog::Domain;
+use sdm_state::tables::catalog::Placement;
+use sdm_state::tables::restore::DiskAdoption;
+use sdm_state::tables::restore::Reconcile;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+/// One placement of a disk on the storage.
+struct Candidate {
+    placement: Placement,
+    image: wire::FoundImage,
+    /// It may be adopted without a request if the disk has no other placement.
+    is_automatic: bool,
+    /// The placement that the catalog had for the disk when the storage was read.
+    recorded: Option<Placement>,
+    shown: v1::RecoveryCandidate,
+}
+
+/// The placements that the readings found, by disk.
+#[derive(Default)]
+pub(crate) struct Recovery {
+    disks: BTreeMap<DiskId, Vec<Candidate>>,
+    /// The domains that were read.
+    domains: BTreeSet<DomainId>,
+}
+
+impl Recovery {
+    /// Adds the placements of a domain. `state` is the state against which the domain was read.
+    pub(crate) fn add(&mut self, state: &State, domain: &Domain, images: Vec<wire::FoundImage>) {
+        self.domains.insert(domain.id);
+        let chains = images.iter().filter(|image| recovery_chain::chain(image).is_ok());
+        let parents = chains.flat_map(|image| image.volumes.iter().map(|volume| (&volume.parent_id, &image.name)));
+        let frozen: BTreeMap<String, String> = parents.map(|(parent, name)| (parent.clone(), name.clone())).collect();
+        for image in images {
+            let Some(placement) = recovery_chain::placement_row(domain.id, &image) else { continue };
+            let chain = recovery_chain::chain(&image);
+            let top = chain.as_ref().ok().and_then(|chain| chain.last());
+            // Placements share a volume by hard link, so a guest that wrote this one would corrupt the layers above it.
+            let above = top.filter(|top| top.role == "LEAF").and_then(|top| frozen.get(&top.volume_id));
+            let is_frozen = above.map(|other| format!("its top volume is a lower layer of placement {other}"));
+            let shown = v1::RecoveryCandidate {
+                placement_id: image.name.clone(),
+                domain: domain.name.to_string(),
+                path: format!("{}/{}/images/{}", domain.path, domain.id, image.name),
+                in_catalog: state.placements.contains(&placement.id),
+                volumes: u32::try_from(image.volumes.len()).unwrap_or(u32::MAX),
+                virtual_size: top.map_or(0, |top| recovery_chain::virtual_size(top)),
+                modified_unix_s: image.volumes.iter().map(|volume| volume.modified_unix_s).max().unwrap_or(0),
+                problem: chain.err().or(is_frozen).unwrap_or_default(),
+            };
+            // Once the cluster works, an unknown placement may be left over from a disk that was deleted since.
+            let is_first_reading = state.is_suspended() || domain.adopted_epoch.is_none();
+            let is_automatic = is_first_reading && !predates_backup(state, &placement);
+            let recorded =
+                state.disks.get(&placement.disk).and_then(|disk| state.placements.get(&disk.placement)).cloned();
+            let candidates = self.disks.entry(placement.disk).or_default();
+            candidates.push(Candidate { placement, image, is_automatic, recorded, shown });
+        }
+    }
+
+    /// Refuses a choice that names no candidate, or two candidates of one disk.
+    pub(crate) fn check_choices(&self, chosen: &[PlacementId]) -> Result<(), Refusal> {
+        let bad = |message: String| {
+            Refusal::new(Class::Invalid, "BAD_CANDIDATE", message)
+                .hint("`sdm backup reconcile --dry-run` lists the candidates of each disk")
+        };
+        let mut disks = BTreeMap::new();
+        for id in chosen {
+            let found = self.disks.values().flatten().find(|candidate| candidate.placement.id == *id);
+            let found =
+                found.ok_or_else(|| bad(format!("placement {id} is not a candidate in any domain that was read")))?;
+            if let Some(other) = disks.insert(found.placement.disk, id).filter(|other| *other != id) {
+                return Err(bad(format!("placements {other} and {id} belong to the same disk: choose one")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adopts what can be adopted, unless it is a dry run, and reports every disk that has an unknown placement.
+    ///
+    /// # Errors
+    /// The cluster does not answer.
+    pub(crate) async fn run(
+        self,
+        core: &Core,
+        chosen: &[PlacementId],
+        dry_run: bool,
+    ) -> Result<Vec<v1::DiskRecovery>, Refusal> {
+        let Self { disks, domains } = self;
+        let has_unknown = |candidates: &Vec<Candidate>| candidates.iter().any(|found| !found.shown.in_catalog);
+        let mut pending: Vec<Vec<Candidate>> = disks.into_values().filter(has_unknown).collect();
+        for candidates in &mut pending {
+            candidates.sort_by_key(|found| found.placement.token);
+        }
+        // The first disk that brings a shared volume becomes its owner: templates first, then known and older disks.
+        let view = core.view();
+        pending.sort_by_key(|candidates| {
+            let is_template = |found: &Candidate| found.image.volumes.iter().all(|volume| volume.role == "SHARED");
+            let is_known = |found: &Candidate| view.state.disks.contains(&found.placement.disk);
+            candidates.first().map(|first| (!is_template(first), !is_known(first), first.placement.token))
+        });
+        let mut reports = Vec::new();
+        loop {
+            let (count, mut failed) = (pending.len(), Vec::new());
+            for candidates in std::mem::take(&mut pending) {
+                let report = recover(core, &candidates, &domains, chosen, dry_run).await?;
+                if report.state == "failed" {
+                    failed.push(report);
+                    pending.push(candidates);
+                } else {
+                    reports.push(report);
+                }
+            }
+            // One adoption can resolve another one's conflict over a shared volume.
+            if failed.is_empty() || failed.len() == count {
+                reports.extend(failed);
+                return Ok(reports);
+            }
+        }
+    }
+}
+
+/// Whether the placement's transaction ended before the backup. The backup has every transaction that was open.
+fn predates_backup(state: &State, placement: &Placement) -> bool {
+    let Some(restored) = &state.meta.restored else { return true };
+    let is_older = (placement.token.epoch, placement.token.index) <= (restored.epoch, restored.index);
+    is_older && !state.txns.contains(&placement.txn)
+}
+
+/// `unread` is the disk's recorded placement if its domain could not be read.
+fn adoption(
+    state: &State,
+    candidates: &[Candidate],
+    choice: &Candidate,
+    unread: Option<&Placement>,
+) -> Result<DiskAdoption, Refusal> {
+    let Candidate { placement, image, recorded, shown, .. } = choice;
+    let rows = if shown.problem.is_empty() {
+        recovery_chain::disk_rows(state, placement, image)
+    } else {
+        Err(shown.problem.clone())
+    };
+    let (disk, volumes) = rows.map_err(|why| {
+        let message = format!("placement {} cannot be adopted: {why}", placement.id);
+        Refusal::new(Class::Precondition, "NOT_ADOPTABLE", message)
+            .hint("choose another candidate, or restore the missing files and run `sdm backup reconcile` again")
+    })?;
+    let others = candidates.iter().filter(|other| other.placement.id != placement.id).map(|other| {
+        let bytes = other.image.volumes.iter().map(|volume| volume.allocated_bytes).fold(0, u64::saturating_add);
+        (other.placement.clone(), bytes)
+    });
+    Ok(DiskAdoption {
+        replaces: recorded.as_ref().map(|recorded| recorded.id),
+        rejected: others.chain(unread.map(|unread| (unread.clone(), 0))).collect(),
+        placement: placement.clone(),
+        disk,
+        volumes,
+    })
+}
+
+async fn recover(
+    core: &Core,
+    candidates: &[Candidate],
+    read_domains: &BTreeSet<DomainId>,
+    chosen: &[PlacementId],
+    dry_run: bool,
+) -> Result<v1::DiskRecovery, Refusal> {
+    let view = core.view();
+    let Some(newest) = candidates.last() else { return Ok(v1::DiskRecovery::default()) };
+    let known = view.state.disks.get(&newest.placement.disk);
+    let recorded_name = newest.image.volumes.last().map(|top| top.disk_name.escape_debug().to_string());
+    let mut report = v1::DiskRecovery {
+        disk_id: newest.placement.disk.to_string(),
+        name: known.map(|disk| disk.name.to_string()).or(recorded_name).unwrap_or_default(),
+        candidates: candidates.iter().map(|found| found.shown.clone()).collect(),
+        ..Default::default()
+    };
+    // The recorded placement is a candidate too, even if its domain could not be read.
+    let unread = newest.recorded.as_ref().filter(|recorded| !read_domains.contains(&recorded.domain));
+    let only = Some(newest).filter(|only| candidates.len() == 1 && only.is_automatic && unread.is_none());
+    let Some(choice) = candidates.iter().find(|found| chosen.contains(&found.placement.id)).or(only) else {
+        report.state = "undecided".to_owned();
+        report.message = match (unread, candidates.len()) {
+            (Some(unread), _) => format!("its placement {} in the catalog is in a domain that was not read", unread.id),
+            (None, 1) => "its only placement may be left over from a deleted disk or a failed attempt".to_owned(),
+            (None, count) => format!("it has {count} placements, and the backup does not know which is current"),
+        };
+        report.hint = "choose one: sdm backup reconcile --adopt PLACEMENT".to_owned();
+        return Ok(report);
+    };
+    report.placement_id = choice.placement.id.to_string();
+    let adopted = async {
+        let adoption = adoption(&view.state, candidates, choice, unread)?;
+        let name = adoption.disk.name.to_string();
+        if !dry_run {
+            Call::begin(core).propose(Command::Reconcile(Reconcile::AdoptDisk(Box::new(adoption)))).await?;
+        }
+        Ok::<_, Refusal>(name)
+    };
+    match adopted.await {
+        Ok(name) => (report.state, report.name) = (if dry_run { "adoptable" } else { "adopted" }.to_owned(), name),
+        Err(refusal) if matches!(refusal.class, Class::Unavailable | Class::Timeout) => return Err(refusal),
+        Err(refusal) => {
+            (report.state, report.message, report.hint) = ("failed".to_owned(), refusal.message, refusal.hint)
+        }
+    }
+    Ok(report)
+}

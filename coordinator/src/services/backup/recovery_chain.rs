@@ -1,0 +1,146 @@
+//! Builds the catalog rows of a disk from one of its placements on the storage.
+
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::names::Name;
+use sdm_proto::wire::internal::v1 as wire;
+use sdm_state::State;
+use sdm_state::tables::catalog::Barred;
+use sdm_state::tables::catalog::Disk;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::catalog::Placement;
+use sdm_state::tables::catalog::RAW_BLOCK_BYTES;
+use sdm_state::tables::catalog::Snapshot;
+use sdm_state::tables::catalog::Volume;
+
+/// How much of a name is kept when a suffix makes it unique.
+const STEM_CHARS_MAX: usize = 40;
+
+/// The row of a placement, from its mark. None if the mark does not name a disk.
+pub(crate) fn placement_row(domain: DomainId, image: &wire::FoundImage) -> Option<Placement> {
+    Some(Placement {
+        id: image.name.parse().ok()?,
+        domain,
+        disk: image.disk_id.parse().ok()?,
+        token: image.token.parse().ok()?,
+        txn: image.transaction_id.parse().ok()?,
+        cluster: Some(image.cluster_id.parse().ok()?),
+    })
+}
+
+/// The volumes of a placement, base first.
+///
+/// # Errors
+/// Why the `.meta` files do not describe one complete chain.
+pub(crate) fn chain(image: &wire::FoundImage) -> Result<Vec<&wire::FoundVolume>, String> {
+    if let Some(bad) = image.volumes.iter().find(|volume| volume.format.is_empty()) {
+        return Err(format!("the metadata of volume {} cannot be read: {}", bad.volume_id, bad.words));
+    }
+    let mut chain: Vec<&wire::FoundVolume> = Vec::new();
+    for _ in &image.volumes {
+        let parent = chain.last().map_or("", |volume| volume.volume_id.as_str());
+        let child = image.volumes.iter().find(|volume| volume.parent_id == parent);
+        chain.push(child.ok_or("its volumes do not form one chain")?);
+    }
+    match chain.last() {
+        Some(top) if top.role != "INTERNAL" && (top.role == "LEAF" || chain.len() == 1) => Ok(chain),
+        _ => Err("its top volume is missing".to_owned()),
+    }
+}
+
+/// What a guest sees of a volume. The file tells, because a guest may have grown it.
+pub(crate) fn virtual_size(volume: &wire::FoundVolume) -> u64 {
+    if volume.format == "raw" { volume.file_size } else { volume.image_size }
+}
+
+/// The rows of the disk as this placement has it. What the storage does not record comes from the catalog, if the
+/// catalog knows the disk.
+///
+/// # Errors
+/// Why the placement is not a complete disk.
+pub(crate) fn disk_rows(
+    state: &State,
+    placement: &Placement,
+    image: &wire::FoundImage,
+) -> Result<(Disk, Vec<Volume>), String> {
+    let chain = chain(image)?;
+    let top = chain.last().ok_or("it has no volumes")?;
+    let mut volumes = Vec::new();
+    for found in &chain {
+        let mut row = volume_row(state, placement.disk, found)?;
+        if found.volume_id == top.volume_id {
+            row.snapshot = None;
+        } else if row.disk == placement.disk && row.snapshot.is_none() && was_writable(state, row.id) {
+            // The storage does not record snapshot names.
+            let name = with_suffix("recovered", row.id.to_string())?;
+            let (description, created_ms) = ("made after the backup".to_owned(), state.meta.clock_ms);
+            row.snapshot = Some(Snapshot { name, description, created_ms, txn: placement.txn });
+        }
+        volumes.push(row);
+    }
+    if let Some(leaf) = volumes.last_mut().filter(|_| top.illegal) {
+        let reason = "its .meta file says ILLEGAL: the disk was in the trash or out of use".to_owned();
+        let barred = Barred { since_ms: state.meta.clock_ms, by: String::new(), reason };
+        (leaf.legal, leaf.barred) = (false, Some(Box::new(barred)));
+    }
+    let ids = volumes.iter().map(|row| row.id).collect();
+    let disk = match state.disks.get(&placement.disk) {
+        Some(known) => Disk { placement: placement.id, volumes: ids, ..known.clone() },
+        None => Disk {
+            id: placement.disk,
+            name: free_name(state, placement.disk, &top.disk_name)?,
+            placement: placement.id,
+            volumes: ids,
+            created_by: placement.txn,
+            created_ms: state.meta.clock_ms,
+            description: top.disk_description.clone(),
+            template: top.role == "SHARED",
+        },
+    };
+    Ok((disk, volumes))
+}
+
+/// Whether the catalog has a volume as a leaf, or does not have it, so that it was frozen after the backup.
+fn was_writable(state: &State, volume: VolumeId) -> bool {
+    let user = state.users_of(volume).next().and_then(|id| state.disks.get(&id));
+    user.is_none_or(|disk| !disk.template && disk.volumes.last() == Some(&volume))
+}
+
+fn volume_row(state: &State, disk: DiskId, found: &wire::FoundVolume) -> Result<Volume, String> {
+    let parse = |text: &str| text.parse::<VolumeId>().map_err(|error| error.to_string());
+    let id = parse(&found.volume_id)?;
+    let known = state.volumes.get(&id);
+    let format = if found.format == "raw" { Format::Raw } else { Format::Qcow2 };
+    // Only the catalog knows the size of a raw volume before it was padded.
+    let unpadded = known.map(|row| row.virtual_size).filter(|size| {
+        format == Format::Raw && size.checked_next_multiple_of(RAW_BLOCK_BYTES) == Some(found.file_size)
+    });
+    Ok(Volume {
+        id,
+        disk: known.map_or(disk, |row| row.disk),
+        parent: (!found.parent_id.is_empty()).then(|| parse(&found.parent_id)).transpose()?,
+        format,
+        virtual_size: unpadded.unwrap_or_else(|| virtual_size(found)),
+        file_size: found.file_size,
+        allocated_bytes: found.allocated_bytes,
+        legal: true,
+        blake3: None,
+        preallocated: found.preallocated,
+        snapshot: known.and_then(|row| row.snapshot.clone()),
+        barred: None,
+    })
+}
+
+/// The name from the `.meta` file, with the start of the disk's id appended if another disk has that name.
+fn free_name(state: &State, disk: DiskId, recorded: &str) -> Result<Name, String> {
+    match recorded.parse::<Name>() {
+        Ok(name) if state.disk_named(&name).is_none() => Ok(name),
+        Ok(name) => with_suffix(name.as_str(), disk.to_string()),
+        Err(_) => with_suffix("recovered", disk.to_string()),
+    }
+}
+
+fn with_suffix(stem: &str, id: String) -> Result<Name, String> {
+    format!("{stem:.STEM_CHARS_MAX$}-{id:.8}").parse::<Name>().map_err(|error| error.to_string())
+}

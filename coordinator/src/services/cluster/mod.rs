@@ -1,0 +1,4 @@
+//! The cluster modules.
+
+pub(crate) mod api;
+pub(crate) mod status_checks;

@@ -1,0 +1,5 @@
+//! The domain modules.
+
+pub(crate) mod api;
+pub(crate) mod check;
+pub(crate) mod lifecycle;

@@ -1,0 +1,176 @@
+//! Asks a worker about a disk's files before a request begins: whether they are intact, and whether a guest is writing
+//! them. The catalog cannot know either.
+
+use crate::consensus::core::Core;
+use crate::request::call::Call;
+use crate::request::worker_call;
+use crate::services::domain::check::check_request;
+use crate::services::domain::check::expected;
+use crate::services::domain::check::judged;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::internal::v1 as wire;
+use sdm_state::State;
+use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::locks::LockSet;
+use sdm_state::tables::locks::Owner;
+use sdm_state::tables::txn::Spec;
+use std::time::Duration;
+
+/// Findings that do not keep a guest from using the disk. QEMU repairs an image that was not closed.
+const HARMLESS: [&str; 4] = ["METADATA_WRONG", "UNKNOWN_NAME", "NOT_CLOSED", IN_USE];
+
+/// The finding for a volume that a process has open for writing.
+const IN_USE: &str = "IN_USE";
+
+/// The reason code for a disk that is not intact.
+const MISSING: &str = "VOLUME_MISSING";
+
+/// How many findings a refusal names.
+const NAMED_MAX: usize = 8;
+
+/// How long a detach or a deletion waits for the lock test. Both must work while the storage hangs.
+const LOCK_TEST_WITHIN: Duration = Duration::from_secs(4);
+
+/// Has a live worker check one volume before it is made legal. If no worker can, the operator's word stands.
+///
+/// # Errors
+/// The volume is not intact (VOLUME_MISSING).
+pub(crate) async fn require_volume(core: &Core, before: &State, disk: DiskId, volume: VolumeId) -> Result<(), Refusal> {
+    let Some(domain) = before.disks.get(&disk).and_then(|row| before.domain_of(row)) else { return Ok(()) };
+    for worker in before.workers_reaching(domain.id) {
+        match findings(core, before, disk, worker.identity.id, worker_call::ANSWER_WITHIN).await {
+            Ok(mut found) => {
+                found.retain(|finding| finding.volume_id.is_empty() || finding.volume_id == volume.to_string());
+                return refuse_damaged(core, before, found, "the volume stays illegal").await;
+            }
+            Err(refusal) => {
+                tracing::warn!(%volume, worker = %worker.identity.id, %refusal, "a worker could not check it")
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Has the host check that the files of the disk that `attach` gives it are intact and have no writer.
+///
+/// # Errors
+/// VOLUME_MISSING, VOLUME_IN_USE, or the host's worker cannot tell.
+pub(crate) async fn require_attachable(
+    core: &Core,
+    before: &State,
+    attach: &Spec,
+    disk: DiskId,
+    host: WorkerId,
+) -> Result<(), Refusal> {
+    let found = findings(core, before, disk, host, worker_call::ANSWER_WITHIN).await?;
+    refuse_writer(core, before, attach, disk, host, &found).await?;
+    refuse_damaged(core, before, found, "it was not attached").await
+}
+
+/// Refuses `spec` while a process writes the disk, as seen from `host` or else from any worker that reaches the disk.
+///
+/// If that worker cannot answer, the request goes ahead. That is safe, because the collector and every later operation
+/// on the files test the locks again.
+///
+/// # Errors
+/// VOLUME_IN_USE.
+pub(crate) async fn require_no_writer(
+    core: &Core,
+    before: &State,
+    spec: &Spec,
+    disk: DiskId,
+    host: Option<WorkerId>,
+) -> Result<(), Refusal> {
+    let Some(domain) = before.disks.get(&disk).and_then(|row| before.domain_of(row)) else { return Ok(()) };
+    let mut reaching = before.workers_reaching(domain.id).map(|worker| worker.identity.id);
+    let Some(worker) = reaching.find(|id| host.is_none_or(|host| host == *id)) else { return Ok(()) };
+    if !is_testable(before, spec) {
+        return Ok(());
+    }
+    match findings(core, before, disk, worker, LOCK_TEST_WITHIN).await {
+        Ok(found) => refuse_writer(core, before, spec, disk, worker, &found).await,
+        Err(refusal) => {
+            tracing::warn!(%disk, %worker, %refusal, "the image locks could not be tested; the request goes ahead");
+            Ok(())
+        }
+    }
+}
+
+/// False if the request is refused anyway, or if one of sdm's transactions may be the writer.
+fn is_testable(state: &State, spec: &Spec) -> bool {
+    let Ok(plan) = state.dry_run(spec, None) else { return false };
+    let is_of_txn = |lock: &LockSet| matches!(lock.owner, Owner::Txn(_)) || lock.txn.is_some();
+    let is_busy = plan.waits_for.iter().filter_map(|id| state.locks.get(id)).any(is_of_txn);
+    // No transaction writes a disk that is attached.
+    !is_busy || matches!(spec, Spec::Attachment(AttachmentChange::Detach { .. }))
+}
+
+async fn findings(
+    core: &Core,
+    state: &State,
+    disk: DiskId,
+    host: WorkerId,
+    within: Duration,
+) -> Result<Vec<wire::PlacementFinding>, Refusal> {
+    let domain = state.disks.get(&disk).and_then(|row| state.domain_of(row));
+    let (Some(domain), Some(worker)) = (domain, state.workers.get(&host)) else { return Ok(Vec::new()) };
+    let placements = expected(state, domain, disk).into_iter().collect();
+    let request = wire::CheckPlacementsRequest { writers: true, ..check_request(state, domain, placements) };
+    let check = async |mut client: worker_call::WorkerClient| client.check_placements(request).await;
+    Ok(worker_call::ask_for(within, core, host, &worker.identity.address, check).await?.findings)
+}
+
+async fn refuse_writer(
+    core: &Core,
+    before: &State,
+    spec: &Spec,
+    disk: DiskId,
+    worker: WorkerId,
+    findings: &[wire::PlacementFinding],
+) -> Result<(), Refusal> {
+    let Some(found) = findings.iter().find(|finding| finding.reason == IN_USE) else { return Ok(()) };
+    // A transaction that started during the test may be the writer.
+    let after = Call::begin(core).read().await?;
+    let Some(disk) = before.disks.get(&disk).filter(|_| is_testable(before, spec) && is_testable(&after.state, spec))
+    else {
+        return Ok(());
+    };
+    let seen = format!("{}, as seen from host {}", found.words, before.worker_word(worker));
+    let message = format!("volume {} of disk {} is open for writing: {seen}", found.volume_id, disk.name);
+    Err(Refusal::new(Class::Precondition, "VOLUME_IN_USE", message)
+        .hint("stop that virtual machine or program, or unplug the disk from it, then try again")
+        .blocker("volume", found.volume_id.as_str(), seen))
+}
+
+/// `consequence` says what the refusal means for the request.
+async fn refuse_damaged(
+    core: &Core,
+    before: &State,
+    mut findings: Vec<wire::PlacementFinding>,
+    consequence: &str,
+) -> Result<(), Refusal> {
+    // With a foreign volume on top, the catalog's leaf is a frozen layer that must not be written.
+    findings.retain(|finding| finding.foreign_volume || !HARMLESS.contains(&finding.reason.as_str()));
+    if findings.is_empty() {
+        return Ok(());
+    }
+    // A finding about a disk that changed during the check is void.
+    let after = Call::begin(core).read().await?;
+    let grave: Vec<_> = findings.into_iter().filter_map(|finding| judged(before, &after.state, finding)).collect();
+    let Some(first) = grave.first() else { return Ok(()) };
+    let name = &first.disk;
+    let disk = name.parse().ok().and_then(|name| after.state.disk_named(&name));
+    let domain = disk.and_then(|disk| after.state.domain_of(disk)).map_or("DOMAIN", |domain| domain.name.as_str());
+    let message =
+        format!("disk {name} is not whole on the storage: {} [{}]; {consequence}", first.message, first.reason);
+    let hint = format!("{}; to list all differences: sdm domain check {domain}", first.hint);
+    let refusal = Refusal::new(Class::Precondition, MISSING, message).hint(hint);
+    Err(grave.iter().take(NAMED_MAX).fold(refusal, |refusal, finding| {
+        let which = if finding.volume_id.is_empty() { &finding.placement_id } else { &finding.volume_id };
+        refusal.blocker("volume", which.as_str(), format!("{} [{}]", finding.message, finding.reason))
+    }))
+}

@@ -1,0 +1,4 @@
+//! The volume modules.
+
+pub(crate) mod api;
+pub(crate) mod check;

@@ -1,0 +1,162 @@
+//! Adopts a disk that was changed or created after the backup from which the cluster was restored.
+
+use crate::apply::Turn;
+use crate::index::volume_users::VolumeUser;
+use crate::reply::Reply;
+use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::attachments::Attachment;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Placement;
+use crate::tables::catalog::Volume;
+use crate::tables::garbage::Garbage;
+use crate::tables::garbage::Hold;
+use crate::tables::garbage::Kind;
+use crate::tables::locks::Resource;
+use crate::tables::restore::DiskAdoption;
+use crate::tables::txn::domain_spec::DomainContents;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+
+fn refusal(message: String, hint: impl Into<String>) -> Refusal {
+    Refusal::new(Class::Precondition, "NOT_ADOPTABLE", message).hint(hint)
+}
+
+/// Refuses unless the catalog still is as the adoption expects, and nothing is working on the disk.
+fn check_catalog(state: &State, adoption: &DiskAdoption) -> Result<(), Refusal> {
+    let DiskAdoption { disk, placement, .. } = adoption;
+    let known = state.disks.get(&disk.id);
+    let again = "run `sdm backup reconcile` again";
+    let domain = state.known_domain(placement.domain)?;
+    // Until the takeover, another cluster may still change the domain.
+    if domain.adopted_epoch.is_none() {
+        return Err(refusal(format!("domain {} is not taken over yet", domain.name), again));
+    }
+    if let Some(trash) = state.index.trashed_disks.get(&disk.id) {
+        let hint = format!("release the cluster, restore the disk (sdm gc trash restore {trash}), then {again}");
+        return Err(refusal(format!("disk {} is in the trash", disk.name), hint));
+    }
+    let is_kept = adoption.replaces == Some(placement.id);
+    let is_taken = state.domain_of_placement(placement.id).is_some() || state.has_garbage_of(placement.token);
+    let has_namesake = state.disk_named(&disk.name).is_some_and(|other| other.id != disk.id);
+    if known.map(|known| known.placement) != adoption.replaces || (is_taken && !is_kept) || has_namesake {
+        return Err(refusal(format!("the catalog changed after the storage of disk {} was read", disk.name), again));
+    }
+    if state.is_domain_locked(placement.domain) || !state.index.lock_queues.at(&Resource::Disk(disk.id)).is_empty() {
+        let hint = format!("see `sdm lock list`, wait for the lock, then {again}");
+        return Err(refusal(format!("disk {} or its domain is locked", disk.name), hint));
+    }
+    match known {
+        // An attachment that the backup recorded says nothing about which placement the host uses now.
+        Some(known) if !is_kept && !state.is_suspended() => state.refuse_attached(known, Access::Write),
+        Some(_) => Ok(()),
+        None => state.check_new_disk(&disk.name),
+    }
+}
+
+/// The disk or the trashed disk that uses a volume, and its domain.
+fn disk_of(state: &State, user: VolumeUser) -> Option<(&Disk, DomainId)> {
+    match user {
+        VolumeUser::Disk(id) => state.disks.get(&id).and_then(|disk| Some((disk, state.domain_of(disk)?.id))),
+        VolumeUser::Trash(id) => state.garbage.get(&id)?.trash.as_ref().map(|at| (&at.disk, at.placement.domain)),
+    }
+}
+
+/// The row that a volume of the adopted chain gets. A volume that another disk uses must fit that disk's chain.
+fn volume_row(state: &State, adoption: &DiskAdoption, found: &Volume) -> Result<Volume, Refusal> {
+    let Some(known) = state.volumes.get(&found.id) else { return Ok(found.clone()) };
+    // An operator's `set-illegal` stays. A bar that an earlier reading of the storage set does not.
+    let operator_bar = known.barred.clone().filter(|bar| !bar.by.is_empty());
+    let (legal, barred) = (found.legal && operator_bar.is_none(), operator_bar.or_else(|| found.barred.clone()));
+    // All users of a volume are in one domain, and a leaf has one user, so the first other user decides.
+    let user = state.volume_users(found.id).find(|user| *user != VolumeUser::Disk(adoption.disk.id));
+    let Some((other, domain)) = user.and_then(|user| disk_of(state, user)) else {
+        return Ok(Volume { legal, barred, ..found.clone() });
+    };
+    let is_written_by = |disk: &Disk| !disk.template && disk.volumes.last() == Some(&found.id);
+    let fits = domain == adoption.placement.domain && (known.parent, known.format) == (found.parent, found.format);
+    if !fits || is_written_by(other) || is_written_by(&adoption.disk) {
+        let (name, other) = (&adoption.disk.name, &other.name);
+        let message = format!("disk {name} uses volume {} in a way that conflicts with disk {other}", found.id);
+        let hint = format!(
+            "adopt disk {other} first, then run `sdm backup reconcile` again; if {other} was deleted after the backup and \
+             has no placement left, release the cluster and remove {other} from the catalog and the trash instead"
+        );
+        return Err(refusal(message, hint));
+    }
+    let snapshot = if known.disk == adoption.disk.id { &found.snapshot } else { &known.snapshot };
+    Ok(Volume { legal, barred, snapshot: snapshot.clone(), ..known.clone() })
+}
+
+/// The volume rows of an adoption that keeps every rule of the catalog.
+fn checked_volumes(state: &State, adoption: &DiskAdoption) -> Result<Vec<Volume>, Refusal> {
+    check_catalog(state, adoption)?;
+    let volumes = adoption.volumes.iter().map(|found| volume_row(state, adoption, found));
+    let contents = DomainContents {
+        disks: vec![adoption.disk.clone()],
+        volumes: volumes.collect::<Result<_, _>>()?,
+        placements: vec![adoption.placement.clone()],
+        retention_ms: None,
+    };
+    // Conflicts with other rows are ruled out above, so the chain is checked alone, by the rules of `domain attach`.
+    let empty = State { meta: state.meta.clone(), ..State::default() };
+    empty.find_wrong(adoption.placement.domain, &contents).map_err(|why| {
+        let message = format!("placement {} is not a valid disk: {why}", adoption.placement.id);
+        refusal(message, "its files are left as they are")
+    })?;
+    Ok(contents.volumes)
+}
+
+impl State {
+    pub(in crate::apply) fn adopt_disk(&mut self, turn: &mut Turn, adoption: &DiskAdoption) -> Result<Reply, Refusal> {
+        let DiskAdoption { disk, placement, replaces, rejected, .. } = adoption;
+        let old = self.disks.get(&disk.id).cloned();
+        if old.as_ref().is_some_and(|old| old.placement == placement.id) && *replaces != Some(placement.id) {
+            // The command was repeated.
+            return Ok(Reply::Done);
+        }
+        let volumes = checked_volumes(self, adoption)?;
+        // Attachments are indexed by domain, which may change.
+        let attachments: Vec<Attachment> = self.attachments_of(disk.id).cloned().collect();
+        attachments.iter().for_each(|attachment| self.unindex_attachment(attachment.token));
+        if let Some(replaced) = replaces.filter(|id| *id != placement.id) {
+            self.remove_projection(replaced);
+            self.remove_placement(replaced);
+        }
+        volumes.into_iter().for_each(|volume| self.put_volume(volume));
+        self.put_placement(placement.clone());
+        self.put_disk(disk.clone());
+        attachments.into_iter().for_each(|attachment| self.put_attachment(attachment));
+        let old_chain = old.map(|old| old.volumes).unwrap_or_default();
+        let dropped: Vec<VolumeId> = old_chain.into_iter().filter(|id| !disk.volumes.contains(id)).collect();
+        self.drop_volumes(disk.id, &dropped);
+        for (other, bytes) in rejected {
+            self.hold_rejected(turn, other, *bytes, disk);
+        }
+        self.want_projection(placement.id);
+        for sharer in self.only_sharers(placement.domain, disk.id, &disk.volumes) {
+            self.want_projection(sharer);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Records a placement that was not chosen as held garbage, so that later readings do not offer it again.
+    fn hold_rejected(&mut self, turn: &mut Turn, placement: &Placement, bytes: u64, disk: &Disk) {
+        if self.domain_of_placement(placement.id).is_some() || self.has_garbage_of(placement.token) {
+            return;
+        }
+        let why = format!("another placement of disk {} was adopted after a restore", disk.name);
+        let id = self.discard(turn, placement, placement.txn, Kind::Superseded, &why, 0);
+        let Some(row) = id.and_then(|id| self.garbage.get(&id)).cloned() else { return };
+        let held = Some(Hold {
+            reason: "it was not chosen, and may hold data that the adopted placement lacks".to_owned(),
+            by: "sdm backup reconcile".to_owned(),
+            txn: placement.txn,
+            since_ms: self.meta.clock_ms,
+        });
+        // The catalog does not know this chain, so its mark lists its volumes.
+        self.put_garbage(Garbage { held, bytes, volumes: Vec::new(), ..row });
+    }
+}

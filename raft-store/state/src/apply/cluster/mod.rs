@@ -1,0 +1,6 @@
+//! The cluster modules.
+
+pub(crate) mod adoption;
+pub(crate) mod members;
+pub(crate) mod restore;
+pub(crate) mod state_hashes;

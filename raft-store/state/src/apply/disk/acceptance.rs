@@ -1,0 +1,63 @@
+//! Commits `sdm volume accept`: the catalog takes the hash and the size that a worker measured.
+
+use crate::apply::Turn;
+use crate::state::State;
+use crate::tables::catalog::Format;
+use crate::tables::catalog::RAW_BLOCK_BYTES;
+use crate::tables::catalog::Volume;
+use crate::tables::txn::Outcome;
+use crate::tables::txn::Txn;
+use crate::tables::work::VolumeResult;
+use sdm_proto::ids::DiskId;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+
+fn hash_text(hash: Option<[u8; 32]>) -> String {
+    hash.map_or_else(|| "none".to_owned(), |hash| blake3::Hash::from_bytes(hash).to_hex().to_string())
+}
+
+/// Refuses a volume that has shrunk: the guest would lose the end of its disk.
+pub(in crate::apply) fn check_not_shrunk(state: &State, results: &[VolumeResult]) -> Result<(), Refusal> {
+    for result in results {
+        let Some(row) = state.volumes.get(&result.volume) else { continue };
+        if result.virtual_size < row.virtual_size {
+            let (found, recorded) = (result.virtual_size, row.virtual_size);
+            let message = format!("volume {} has shrunk from {recorded} to {found} bytes", row.id);
+            return Err(Refusal::new(Class::Precondition, "SIZE_MISMATCH", message)
+                .hint("restore the file from a backup, or grow it to its recorded size and accept it again"));
+        }
+    }
+    Ok(())
+}
+
+impl State {
+    pub(in crate::apply) fn commit_acceptance(
+        &mut self,
+        turn: &mut Turn,
+        txn: &mut Txn,
+        id: DiskId,
+        results: &[VolumeResult],
+    ) -> Outcome {
+        let Some(disk) = self.disks.get(&id).cloned() else { return Outcome::default() };
+        for result in results {
+            let Some(row) = self.volumes.get(&result.volume).cloned() else { continue };
+            let (old, new) = (hash_text(row.blake3), hash_text(result.blake3));
+            self.note(txn, format!("volume {}: replaced the recorded hash {old} with {new}", row.id));
+            let VolumeResult { virtual_size: found, file_size, allocated_bytes, blake3, .. } = *result;
+            // A raw file is padded to whole blocks, and the padding is not growth.
+            let block = if row.format == Format::Raw { RAW_BLOCK_BYTES } else { 1 };
+            let found = found - found % block;
+            // Only a leaf may grow: a layer must not be larger than the layer above it.
+            let is_leaf = !disk.template && disk.volumes.last() == Some(&row.id);
+            let has_grown = is_leaf && found > row.virtual_size.next_multiple_of(block);
+            let virtual_size = if has_grown { found } else { row.virtual_size };
+            self.put_volume(Volume { virtual_size, file_size, allocated_bytes, blake3, ..row });
+            if has_grown {
+                self.note(txn, format!("the disk has grown to {virtual_size} bytes"));
+                self.project(turn, disk.placement);
+            }
+        }
+        let domain = self.domain_of(&disk).map(|domain| domain.id);
+        Outcome { domain, disk: Some(id), placement: Some(disk.placement), volumes: disk.volumes, ..Outcome::default() }
+    }
+}

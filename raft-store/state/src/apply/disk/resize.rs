@@ -1,0 +1,197 @@
+//! Resizing: the one change of a disk that is made in its published files, because a guest's bytes must
+//! not be copied for it. It can only grow, so doing it twice changes nothing. Where it is given up after an attempt of
+//! which nobody said how it ended, the size is read first: what has grown stays so, and then it is done.
+
+use crate::apply::Turn;
+use crate::plan::work_kind::Shape;
+use crate::state::State;
+use crate::tables::catalog::Format;
+use crate::tables::catalog::RAW_BLOCK_BYTES;
+use crate::tables::garbage::Kind;
+use crate::tables::locks::BLOCKERS_SHOWN;
+use crate::tables::txn::Outcome;
+use crate::tables::txn::Phase;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::work::Owner;
+use crate::tables::work::VolumeResult;
+use crate::tables::work::Work;
+use crate::tables::workers::Worker;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::TxnId;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+
+/// The feature level from which on the size is read before a growth is given up.
+const MEASURES_LEVEL: u32 = 6;
+
+/// The feature level from which on a refusal speaks for its own attempt alone: one before it may have taken the last room.
+const OWN_WORD_LEVEL: u32 = 7;
+
+impl State {
+    /// Whether an attempt may have made the disk larger without a word, and somebody is there to look. (Where nobody is,
+    /// nobody waits: the next growth tells.)
+    #[must_use]
+    pub fn is_to_be_measured(&self, txn: &Txn) -> bool {
+        if self.meta.feature_level < MEASURES_LEVEL || txn.measures || txn.phase != Phase::Running {
+            return false;
+        }
+        let Spec::ResizeDisk { disk, .. } = txn.spec else { return false };
+        let Some(domain) = self.disks.get(&disk).and_then(|row| self.domain_of(row)).map(|domain| domain.id) else {
+            return false;
+        };
+        let Some(work) = txn.step.as_ref().filter(|work| work.attempts > 0 && work.last_error.is_some()) else {
+            return false;
+        };
+        let is_reached = self.workers_reaching(domain).any(Worker::takes_work);
+        // A host that has just come back will say in a moment what it reaches.
+        let will_say = |worker: &Worker| worker.takes_work() && !worker.domains.contains_key(&domain);
+        is_reached || work.failed_at.last().and_then(|id| self.workers.get(id)).is_some_and(will_say)
+    }
+
+    /// What has grown stands: that its chain may not be used any more, say, takes nothing back.
+    pub(in crate::apply) fn stands_grown(&self, txn: &Txn) -> bool {
+        self.meta.feature_level >= MEASURES_LEVEL && matches!(txn.spec, Spec::ResizeDisk { .. })
+    }
+
+    /// An attempt gave its word that it has not made the disk larger. Earlier levels take that for all before it, too.
+    pub(in crate::apply) fn has_not_grown(&mut self, owner: Owner) {
+        let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
+        if self.meta.feature_level < OWN_WORD_LEVEL
+            && txn.is_some_and(|txn| self.is_to_be_measured(txn))
+            && let Some(work) = self.work_of(owner).cloned()
+        {
+            self.put_work(owner, Work { last_error: None, ..work });
+        }
+    }
+
+    /// One attempt more, which changes nothing and tells how large the disk is; then it is aborted, or done after all.
+    pub(in crate::apply) fn measure_first(&mut self, turn: &mut Turn, id: TxnId, refusal: Refusal) {
+        let owner = Owner::Step(id);
+        self.close_attempt(turn, owner, &refusal.message, false);
+        let Some(mut txn) = self.txns.get(&id).cloned() else { return };
+        let why = if self.meta.feature_level < OWN_WORD_LEVEL {
+            "nobody said how its last attempt ended"
+        } else {
+            "an attempt may have made the file larger"
+        };
+        self.note(&mut txn, format!("to be aborted: {refusal}; {why}, so the disk's size is read first"));
+        (txn.ending, txn.measures) = (Some(refusal), true);
+        self.put_txn(txn);
+        if let Some(work) = self.work_of(owner).cloned() {
+            self.put_work(owner, Work { retry_at_ms: 0, unassigned_since_ms: self.meta.clock_ms, ..work });
+        }
+        self.assign(turn, owner);
+    }
+
+    /// What a growth that was measured ends with; None where it grew, which is what was wanted at first.
+    pub(in crate::apply) fn ends_ungrown(&self, txn: &Txn, volumes: &[VolumeResult]) -> Option<Refusal> {
+        let Spec::ResizeDisk { size, .. } = txn.spec else { return None };
+        txn.ending.clone().filter(|_| txn.measures && volumes.iter().any(|volume| volume.virtual_size < size))
+    }
+
+    /// Where there was no room for all of it, some file systems make a file longer by as much as there was. That stays, and the
+    /// catalog must say so: the next snapshot gets the size that it knows.
+    pub(in crate::apply) fn follow_partly_grown(&mut self, turn: &mut Turn, txn: &Txn, volumes: &[VolumeResult]) {
+        let Spec::ResizeDisk { disk, .. } = txn.spec else { return };
+        let is_larger = |result: &VolumeResult| {
+            let row = self.volumes.get(&result.volume);
+            row.is_some_and(|row| result.virtual_size > row.virtual_size.next_multiple_of(RAW_BLOCK_BYTES))
+        };
+        if let Some(larger) = volumes.iter().find(|result| is_larger(result)) {
+            self.note_txn(txn.id, format!("the disk has {} bytes now, which stays so", larger.virtual_size));
+            self.commit_resize(turn, disk, None, volumes);
+        }
+    }
+
+    pub(crate) fn shape_of_resize(&self, disk: DiskId, size: u64) -> Shape {
+        let row = self.disks.get(&disk);
+        let Some(domain) = row.and_then(|row| self.domain_of(row)) else { return Shape::Instant };
+        let leaf = self.chain(disk).last();
+        // All that is not preallocated takes space only when a guest writes it.
+        let preallocated = leaf.filter(|leaf| leaf.preallocated && leaf.format == Format::Raw);
+        let more_bytes = preallocated.map_or(0, |leaf| size.saturating_sub(leaf.virtual_size));
+        Shape::InPlace { domain: domain.id, more_bytes, builds: false }
+    }
+
+    /// From the first attempt on the file is another than the one whose hash is known.
+    pub(in crate::apply) fn forget_hash_of_written(&mut self, txn: &Txn) {
+        let written = match txn.spec {
+            Spec::ResizeDisk { disk, .. } => self.chain(disk).last(),
+            Spec::DeleteSnapshot { disk, volume, in_place: true } => self.child_in_chain(disk, volume),
+            _ => None,
+        };
+        if let Some(mut row) = written.filter(|row| row.blake3.is_some()).cloned() {
+            row.blake3 = None;
+            self.put_volume(row);
+        }
+    }
+
+    /// What is written was linked to the end: an older folder of the disk that somebody holds is not deleted by itself.
+    pub(in crate::apply) fn name_held(&self, txn: TxnId, refusal: Refusal) -> Refusal {
+        let disk = match self.txns.get(&txn).map(|txn| &txn.spec) {
+            Some(Spec::ResizeDisk { disk, .. } | Spec::DeleteSnapshot { disk, in_place: true, .. }) => disk,
+            _ => return refusal,
+        };
+        let Some(domain) = self.disks.get(disk).and_then(|row| self.domain_of(row)) else { return refusal };
+        let held: Vec<_> = self
+            .garbage_in(domain.id)
+            .filter(|row| row.held.is_some() && row.kind == Kind::Superseded && self.was_of(row.txn, *disk))
+            .take(BLOCKERS_SHOWN)
+            .collect();
+        let Some(first) = held.first() else { return refusal };
+        let hint = format!(
+            "a superseded folder that is held keeps the volume linked: sdm gc unhold {}; then repeat under a new request id",
+            first.id
+        );
+        held.iter().fold(refusal.hint(hint), |refusal, row| {
+            let words = format!("held; {}; sdm gc unhold {}", row.evidence, row.id);
+            refusal.blocker("garbage", row.id.to_string(), words)
+        })
+    }
+
+    /// Whether a transaction gave this disk the placement after the one that it superseded; of one that is forgotten
+    /// nobody can say that it did not.
+    fn was_of(&self, txn: TxnId, disk: DiskId) -> bool {
+        let Some(txn) = self.txns.get(&txn) else { return true };
+        let made = matches!(&txn.phase, Phase::Committed(outcome) if outcome.disk == Some(disk));
+        made || matches!(txn.spec, Spec::CloneLinked { disk: source, .. } if source == disk)
+    }
+
+    /// What the worker reported must be at least what was wanted.
+    pub(in crate::apply) fn check_grown(&self, size: u64, volumes: &[VolumeResult]) -> Result<(), Refusal> {
+        match volumes.iter().find(|volume| volume.virtual_size < size) {
+            None => Ok(()),
+            Some(short) => {
+                let message = format!("the leaf has {} bytes where {size} were wanted", short.virtual_size);
+                Err(Refusal::new(Class::Internal, "WRONG_SIZE", message))
+            }
+        }
+    }
+
+    /// `wanted`: the size that was asked for, where the worker was told another one.
+    pub(in crate::apply) fn commit_resize(
+        &mut self,
+        turn: &mut Turn,
+        id: DiskId,
+        wanted: Option<u64>,
+        volumes: &[VolumeResult],
+    ) -> Outcome {
+        for result in volumes {
+            let Some(mut row) = self.volumes.get(&result.volume).cloned() else { continue };
+            // A raw file is stored rounded up, which only who was told the size can tell.
+            let is_rounded = |size: &u64| size.next_multiple_of(RAW_BLOCK_BYTES) == result.virtual_size;
+            let exact = wanted.filter(|size| row.format == Format::Raw && is_rounded(size));
+            row.virtual_size = exact.unwrap_or(result.virtual_size);
+            row.file_size = result.file_size;
+            row.allocated_bytes = result.allocated_bytes;
+            row.blake3 = None;
+            self.put_volume(row);
+        }
+        let Some(disk) = self.disks.get(&id) else { return Outcome::default() };
+        let (placement, chain) = (disk.placement, disk.volumes.clone());
+        let domain = self.domain_of(disk).map(|domain| domain.id);
+        self.project(turn, placement);
+        Outcome { domain, disk: Some(id), placement: Some(placement), volumes: chain, ..Outcome::default() }
+    }
+}

@@ -1,0 +1,78 @@
+//! Starts and ends the [`Preparation`] of a transaction: the hash check before a merge in place, and the refcount
+//! repair before a dirty leaf is frozen.
+
+use crate::apply::Turn;
+use crate::feature_level::GUEST_DATA_LEVEL;
+use crate::state::State;
+use crate::tables::catalog::Volume;
+use crate::tables::txn::Preparation;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::work::Owner;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::TxnId;
+use sdm_proto::refusal::Refusal;
+
+/// The reason code with which a worker refuses a qcow2 image that was not closed.
+const QCOW2_DIRTY: &str = "QCOW2_DIRTY";
+
+/// The preparation with which a transaction starts.
+pub(in crate::apply) fn first_preparation(state: &State, txn: &Txn) -> Option<Preparation> {
+    let Spec::DeleteSnapshot { disk, volume, in_place: true } = txn.spec else { return None };
+    let has_hash = state.child_in_chain(disk, volume)?.blake3.is_some();
+    (has_hash && state.meta.feature_level >= GUEST_DATA_LEVEL).then_some(Preparation::VerifyHash)
+}
+
+/// The volume that the transaction's current job hashes, and its disk.
+pub(crate) fn hashed_volume<'s>(state: &'s State, txn: &Txn) -> Option<(DiskId, &'s Volume)> {
+    match txn.spec {
+        Spec::AcceptVolume { disk, volume } => Some((disk, state.volumes.get(&volume)?)),
+        Spec::DeleteSnapshot { disk, volume, .. } if txn.preparation == Some(Preparation::VerifyHash) => {
+            Some((disk, state.child_in_chain(disk, volume)?))
+        }
+        _ => None,
+    }
+}
+
+/// The leaf that the transaction's current stage freezes.
+fn frozen_leaf<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume> {
+    match txn.spec {
+        Spec::CreateSnapshot { disk, .. } => state.chain(disk).last(),
+        Spec::CloneLinked { disk, .. } if txn.stage + 1 < state.stages(&txn.spec) => state.chain(disk).last(),
+        _ => None,
+    }
+}
+
+/// The leaf whose refcounts the transaction's current step rebuilds.
+pub(crate) fn repaired_volume<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume> {
+    frozen_leaf(state, txn).filter(|_| txn.preparation == Some(Preparation::RepairRefcounts))
+}
+
+impl State {
+    /// Repeats the step as work in place if the worker refused to freeze a dirty leaf. Returns whether it did.
+    pub(in crate::apply) fn start_repair(&mut self, turn: &mut Turn, id: TxnId, refusal: &Refusal) -> bool {
+        if refusal.reason != QCOW2_DIRTY || self.meta.feature_level < GUEST_DATA_LEVEL {
+            return false;
+        }
+        let txn = self.txns.get(&id).filter(|txn| txn.preparation.is_none());
+        let Some(leaf) = txn.and_then(|txn| frozen_leaf(self, txn)).cloned() else { return false };
+        self.close_attempt(turn, Owner::Step(id), &refusal.message, true);
+        let Some(mut txn) = self.txns.get(&id).cloned() else { return false };
+        txn.preparation = Some(Preparation::RepairRefcounts);
+        self.note(&mut txn, format!("volume {} was not closed properly; rebuilding its refcounts first", leaf.id));
+        self.put_volume(Volume { blake3: None, ..leaf });
+        self.put_txn(txn);
+        self.assign(turn, Owner::Step(id));
+        true
+    }
+
+    /// The hash is verified: the merge itself starts.
+    pub(in crate::apply) fn finish_verification(&mut self, turn: &mut Turn, mut txn: Txn) {
+        if let Some(job) = txn.job.take() {
+            self.remove_job(job);
+        }
+        txn.preparation = None;
+        self.note(&mut txn, "the volume to merge into matches its recorded hash");
+        self.start_stage(turn, txn);
+    }
+}

@@ -1,0 +1,4 @@
+//! The encoding modules.
+
+pub mod envelope;
+pub(crate) mod snapshot_rows;

@@ -1,0 +1,272 @@
+//! Who stands at each resource, by mode: holders, and waiters in the order of their requests. Derived
+//! from the lock table, never stored. It answers what a request meets, and whom a release could let
+//! through, by looking at the front of a queue only: neither costs more when more requests wait, or
+//! when many share what the request shares with them.
+
+use crate::tables::locks::LockSet;
+use crate::tables::locks::Mode;
+use crate::tables::locks::Resource;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+const MODES: [Mode; 4] = [Mode::IntentShared, Mode::IntentExclusive, Mode::Shared, Mode::Exclusive];
+
+/// Ids of lock sets, in their order. Most resources have one holder and nobody waits: that costs no
+/// allocation of its own.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) enum Ids {
+    /// None.
+    #[default]
+    Empty,
+    /// One.
+    One(u64),
+    /// At least two.
+    Many(imbl::OrdSet<u64>),
+}
+
+impl Ids {
+    pub(crate) fn insert(&mut self, id: u64) {
+        *self = match std::mem::take(self) {
+            Self::Empty => Self::One(id),
+            Self::One(known) if known == id => Self::One(id),
+            Self::One(known) => Self::Many(imbl::OrdSet::from_iter([known, id])),
+            Self::Many(mut ids) => {
+                ids.insert(id);
+                Self::Many(ids)
+            }
+        };
+    }
+
+    pub(crate) fn remove(&mut self, id: u64) {
+        *self = match std::mem::take(self) {
+            Self::Empty => Self::Empty,
+            Self::One(known) if known == id => Self::Empty,
+            Self::One(known) => Self::One(known),
+            Self::Many(mut ids) => {
+                ids.remove(&id);
+                match (ids.len(), ids.get_min()) {
+                    (1, Some(last)) => Self::One(*last),
+                    _ => Self::Many(ids),
+                }
+            }
+        };
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!(self, Self::Empty)
+    }
+
+    fn first(&self) -> Option<u64> {
+        self.iter().next()
+    }
+
+    /// Those that are not less than this, rising.
+    fn from(&self, from: u64) -> impl Iterator<Item = u64> + '_ {
+        let (one, many) = match self {
+            Self::Empty => (None, None),
+            Self::One(id) => (Some(*id).filter(|id| *id >= from), None),
+            Self::Many(ids) => (None, Some(ids.range(from..))),
+        };
+        one.into_iter().chain(many.into_iter().flatten().copied())
+    }
+
+    /// All of them, rising.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = u64> + '_ {
+        let (one, many) = match self {
+            Self::Empty => (None, None),
+            Self::One(id) => (Some(*id), None),
+            Self::Many(ids) => (None, Some(ids)),
+        };
+        one.into_iter().chain(many.into_iter().flatten().copied())
+    }
+}
+
+/// Some of the four modes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Modes(u8);
+
+impl Modes {
+    /// One more.
+    pub fn add(&mut self, mode: Mode) {
+        self.0 |= 1 << mode as u8;
+    }
+
+    /// All of them.
+    pub const ALL: Self = Self(0b1111);
+
+    /// Whether one of them conflicts with this mode.
+    fn conflict_with(self, mode: Mode) -> bool {
+        MODES.into_iter().any(|own| self.0 & (1 << own as u8) != 0 && !own.agrees_with(mode))
+    }
+}
+
+/// Who stands at one resource.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Queue {
+    held: [Ids; 4],
+    waiting: [Ids; 4],
+}
+
+impl Queue {
+    fn ids_mut(&mut self, lock: &LockSet, mode: Mode) -> &mut Ids {
+        let side = if lock.granted.is_some() { &mut self.held } else { &mut self.waiting };
+        &mut side[mode as usize]
+    }
+
+    fn is_empty(&self) -> bool {
+        self.held.iter().chain(&self.waiting).all(Ids::is_empty)
+    }
+
+    /// Those of one side whose mode conflicts with this one.
+    fn in_conflict(side: &[Ids; 4], mode: Mode) -> impl Iterator<Item = &Ids> {
+        MODES.into_iter().zip(side).filter(move |(other, _)| !other.agrees_with(mode)).map(|(_, ids)| ids)
+    }
+
+    /// Whether a request of this mode waits here, if its place in the queue is `id`.
+    fn blocks(&self, id: u64, mode: Mode) -> bool {
+        Self::in_conflict(&self.held, mode).any(|ids| !ids.is_empty())
+            || Self::in_conflict(&self.waiting, mode).any(|ids| ids.first().is_some_and(|first| first < id))
+    }
+
+    /// The first ones, rising, that such a request waits for here; at most this many.
+    fn blockers(&self, id: u64, mode: Mode, most: usize) -> Vec<u64> {
+        let mut found = Vec::new();
+        for ids in Self::in_conflict(&self.held, mode) {
+            found.extend(ids.iter().take(most));
+        }
+        for ids in Self::in_conflict(&self.waiting, mode) {
+            found.extend(ids.iter().take_while(|other| *other < id).take(most));
+        }
+        found.sort_unstable();
+        found.truncate(most);
+        found
+    }
+
+    /// Waiters from `from` on that nothing holds up here any more, of the modes that what was freed held
+    /// up. The first `most` at least, if there are so many.
+    fn let_through(&self, freed: Modes, from: u64, most: usize) -> BTreeSet<u64> {
+        let mut through = BTreeSet::new();
+        for mode in MODES.into_iter().filter(|mode| freed.conflict_with(*mode)) {
+            let mine = &self.waiting[mode as usize];
+            if Self::in_conflict(&self.held, mode).any(|ids| !ids.is_empty()) {
+                continue;
+            }
+            // The first waiter in conflict holds up all that came later; of a mode that excludes
+            // itself that is the second one of this very queue.
+            let others = MODES.into_iter().zip(&self.waiting).filter(|(other, _)| *other != mode);
+            let barrier = others.filter(|(other, _)| !other.agrees_with(mode)).filter_map(|(_, ids)| ids.first()).min();
+            let excludes_itself = !mode.agrees_with(mode);
+            if excludes_itself && mine.first().is_some_and(|first| first < from) {
+                // The only one of them that could go on was looked at.
+                continue;
+            }
+            let most = if excludes_itself { 1 } else { most };
+            through.extend(mine.from(from).take_while(|id| barrier.is_none_or(|first| *id < first)).take(most));
+        }
+        through
+    }
+}
+
+/// All queues. A clone is O(1).
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct LockQueues {
+    queues: imbl::OrdMap<Arc<Resource>, Arc<Queue>>,
+}
+
+impl LockQueues {
+    /// Takes in a lock set as it is now; what it was before must have been removed.
+    pub fn insert(&mut self, lock: &LockSet) {
+        for (resource, mode) in &lock.resources {
+            match self.queues.get_mut(resource) {
+                Some(queue) => Arc::make_mut(queue).ids_mut(lock, *mode).insert(lock.id),
+                None => {
+                    let mut queue = Queue::default();
+                    queue.ids_mut(lock, *mode).insert(lock.id);
+                    self.queues.insert(Arc::new(resource.clone()), Arc::new(queue));
+                }
+            }
+        }
+    }
+
+    /// Drops a lock set, given as it was taken in.
+    pub fn remove(&mut self, lock: &LockSet) {
+        for (resource, mode) in &lock.resources {
+            let Some(queue) = self.queues.get_mut(resource) else { continue };
+            let queue = Arc::make_mut(queue);
+            queue.ids_mut(lock, *mode).remove(lock.id);
+            if queue.is_empty() {
+                self.queues.remove(resource);
+            }
+        }
+    }
+
+    /// Whether somebody holds this resource for itself alone.
+    pub(crate) fn is_held_exclusively(&self, resource: &Resource) -> bool {
+        self.queues.get(resource).is_some_and(|queue| !queue.held[Mode::Exclusive as usize].is_empty())
+    }
+
+    /// Whether this request has to wait.
+    pub fn block(&self, asked: &LockSet) -> bool {
+        asked
+            .resources
+            .iter()
+            .any(|(resource, mode)| self.queues.get(resource).is_some_and(|queue| queue.blocks(asked.id, *mode)))
+    }
+
+    /// The lock sets that this one must wait for: holders, and earlier waiters, in conflict with it.
+    /// At most this many, the first ones of each resource.
+    pub fn blockers(&self, asked: &LockSet, most: usize) -> Vec<u64> {
+        let mut found: Vec<u64> = Vec::new();
+        for (resource, mode) in &asked.resources {
+            let Some(queue) = self.queues.get(resource) else { continue };
+            // What is known already may come again: so many more are asked for.
+            for id in queue.blockers(asked.id, *mode, most + found.len()) {
+                if found.len() < most && !found.contains(&id) {
+                    found.push(id);
+                }
+            }
+        }
+        found
+    }
+
+    /// Everyone who stands at a resource.
+    pub(crate) fn at(&self, resource: &Resource) -> Vec<u64> {
+        let queue = self.queues.get(resource).into_iter();
+        queue.flat_map(|queue| queue.held.iter().chain(&queue.waiting).flat_map(Ids::iter)).collect()
+    }
+
+    /// Those who wait before this waiting lock set for something in conflict with it, the first ones; at most this many
+    /// of each resource.
+    pub(crate) fn before(&self, asked: &LockSet, most: usize) -> BTreeSet<u64> {
+        self.beside(asked, most, |id| id < asked.id)
+    }
+
+    /// Those who wait behind this lock set because of what it holds or wants, the first ones; at most this many of each
+    /// resource.
+    pub(crate) fn behind(&self, lock: &LockSet, most: usize) -> BTreeSet<u64> {
+        self.beside(lock, most, |id| lock.granted.is_some() || id > lock.id)
+    }
+
+    fn beside(&self, lock: &LockSet, most: usize, counts: impl Fn(u64) -> bool + Copy) -> BTreeSet<u64> {
+        let mut found = BTreeSet::new();
+        for (resource, mode) in &lock.resources {
+            let Some(queue) = self.queues.get(resource) else { continue };
+            for ids in Queue::in_conflict(&queue.waiting, *mode) {
+                found.extend(ids.iter().filter(|id| counts(*id)).take(most));
+            }
+        }
+        found
+    }
+
+    /// Everyone who waits for a resource of this lock set, by rising id.
+    pub(crate) fn waiters(&self, released: &LockSet) -> BTreeSet<u64> {
+        let queues = released.resources.keys().filter_map(|resource| self.queues.get(resource));
+        queues.flat_map(|queue| queue.waiting.iter().flat_map(Ids::iter)).collect()
+    }
+
+    /// Waiters that a release of these modes lets through at this resource, by rising id from `from` on:
+    /// the first `most`, and perhaps some more. Whoever is not among them waits as before.
+    pub fn let_through(&self, resource: &Resource, freed: Modes, from: u64, most: usize) -> BTreeSet<u64> {
+        self.queues.get(resource).map(|queue| queue.let_through(freed, from, most)).unwrap_or_default()
+    }
+}

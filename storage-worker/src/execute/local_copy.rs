@@ -1,0 +1,132 @@
+//! Copies a placement that this host reaches, volume by volume, from its beginning or from the checkpoint of a process that
+//! died. The bytes are `copy/`'s business; that the earlier process is gone, the supervisor's.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+
+use super::build::Advance;
+use super::build::new_volume;
+use super::build::report;
+use super::chain::Made;
+use super::classify_error::Unfinished;
+use super::run::finish;
+use super::run::open_volume;
+use crate::copy::CopyPorts;
+use crate::copy::Prefix;
+use crate::copy::copy_file;
+use crate::domain::Attempt;
+use crate::domain::Domain;
+use crate::driver::DomainDriver;
+use crate::driver::DomainFile;
+use crate::driver::Storage;
+use crate::order::BuildPlacement;
+use crate::order::Checkpoint;
+use crate::order::Failure;
+use crate::order::LocalPlacement;
+use crate::order::Ports;
+use crate::order::ResumePoint;
+use crate::order::VolumeReport;
+use crate::order::VolumeSpec;
+
+pub(crate) async fn copy_placement<S: Storage>(
+    storage: &S,
+    domain: &Domain<S::Driver>,
+    order: &BuildPlacement,
+    from: &LocalPlacement,
+    ports: &Ports,
+) -> Result<Vec<VolumeReport>, Unfinished> {
+    let placement = &order.placement;
+    // They stay locked until the copy is published.
+    let sources = Sources::open(storage, from, &placement.volumes).await?;
+    let attempt = match &order.resume {
+        None => Attempt::begin(domain, placement).await?,
+        Some(point) if point.sources != sources.stamps => {
+            return Err(not_resumed("somebody has written to its source"));
+        }
+        Some(point) => Attempt::resume(domain, placement, point.finished.len() + 1)
+            .await?
+            .ok_or_else(|| not_resumed("its folder holds other files than at its last checkpoint"))?,
+    };
+    let is_resumable = AtomicBool::new(false);
+    match copy_volumes(domain, &attempt, &sources, order, ports, &is_resumable).await {
+        // Left to the collector: were this process killed while it takes the files away, its unlink could come after the
+        // next one has published them.
+        Err(unfinished) if is_resumable.load(Ordering::Relaxed) => Err(unfinished),
+        copied => finish(attempt, copied.map(Made::durable)).await,
+    }
+}
+
+fn not_resumed(why: &str) -> Unfinished {
+    Unfinished::Failed(Failure {
+        message: format!("the I/O process of the copy died, and {why}"),
+        hint: "the next attempt begins anew; the worker's log says how the process ended".to_owned(),
+    })
+}
+
+/// The volumes of a placement that is copied, open and locked.
+struct Sources<F> {
+    files: Vec<Arc<F>>,
+    /// Size and time of modification of each.
+    stamps: Vec<(u64, u64)>,
+    bytes: u64,
+}
+
+impl<F: DomainFile> Sources<F> {
+    async fn open<S, D>(storage: &S, from: &LocalPlacement, specs: &[VolumeSpec]) -> Result<Self, Unfinished>
+    where
+        S: Storage<Driver = D>,
+        D: DomainDriver<File = F>,
+    {
+        let domain = Domain::open(storage, &from.domain).await?;
+        domain.require_placement(from.placement, &from.token).await?;
+        let mut sources = Self { files: Vec::new(), stamps: Vec::new(), bytes: 0 };
+        for spec in specs {
+            let file = open_volume(&domain, from.placement, spec.volume).await?;
+            let stat = file.stat()?;
+            sources.stamps.push((stat.bytes, stat.modified));
+            sources.bytes = sources.bytes.saturating_add(stat.bytes);
+            sources.files.push(file);
+        }
+        Ok(sources)
+    }
+}
+
+async fn copy_volumes<D: DomainDriver>(
+    domain: &Domain<D>,
+    attempt: &Attempt<'_, D>,
+    sources: &Sources<D::File>,
+    order: &BuildPlacement,
+    ports: &Ports,
+    is_resumable: &AtomicBool,
+) -> Result<Vec<VolumeReport>, Unfinished> {
+    let mut reports = order.resume.as_ref().map(|point| point.finished.clone()).unwrap_or_default();
+    let mut done = order.resume.as_ref().map(|point| &point.prefix);
+    let mut advance = Advance::new(ports, sources.bytes);
+    reports.iter().for_each(|report| advance.add(report.file_bytes));
+    for (spec, source) in order.placement.volumes.iter().zip(&sources.files).skip(reports.len()) {
+        let progress = advance.progress();
+        let checkpoint = |durable_bytes, prefix: Option<Prefix>| {
+            is_resumable.store(true, Ordering::Relaxed);
+            let resume =
+                prefix.map(|prefix| ResumePoint { finished: reports.clone(), prefix, sources: sources.stamps.clone() });
+            (ports.checkpoint)(Checkpoint { volume: spec.volume, durable_bytes, resume });
+        };
+        let target = match done {
+            Some(_) => Arc::new(attempt.resume_volume(spec.volume).await?),
+            None => new_volume(attempt, spec, ports, &progress).await?,
+        };
+        let copy_ports = CopyPorts {
+            progress: &progress,
+            checkpoint: &checkpoint,
+            cancel: &ports.cancel,
+            now_ms: ports.now_ms.as_ref(),
+        };
+        let threads = domain.driver().io_threads();
+        let copied =
+            copy_file(source.clone(), target.clone(), done.take(), spec.expected_hash, threads, copy_ports).await?;
+        advance.add(copied.bytes);
+        reports.push(report(spec, target.as_ref(), spec.true_bytes, copied.hash, None)?);
+    }
+    Ok(reports)
+}

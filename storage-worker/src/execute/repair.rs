@@ -1,0 +1,82 @@
+//! Rebuilds the refcounts of a qcow2 volume whose guest crashed, before an operation writes or freezes that volume.
+
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use super::classify_error::Unfinished;
+use super::resize::not_settled;
+use super::resize::open_to_change;
+use super::resize::settle;
+use crate::copy::hash_file;
+use crate::domain::Attempt;
+use crate::domain::Domain;
+use crate::driver::DomainDriver;
+use crate::driver::DomainFile;
+use crate::order::Ports;
+use crate::order::SourceChain;
+use crate::order::VolumeFormat;
+use crate::order::VolumeReport;
+use crate::order::VolumeRole;
+use crate::order::VolumeSpec;
+use crate::volume::qcow2;
+use crate::volume::qcow2::Backing;
+use crate::volume::qcow2::FileImage;
+use crate::volume::qcow2::Qcow2Error;
+
+/// Repairs a file that is open for writing, if it is dirty. Returns whether it was.
+pub(crate) fn repair_if_dirty<F: DomainFile>(
+    file: &F,
+    parent: Option<Uuid>,
+    ports: &Ports,
+) -> Result<bool, Unfinished> {
+    let parent = parent.as_ref().map(Uuid::to_string);
+    let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
+    match qcow2::rebuild_refcounts(file, backing, &ports.cancel) {
+        Ok(was_dirty) => Ok(was_dirty),
+        Err(Qcow2Error::Storage(error)) if error.operation == "fsync" => Err(not_settled(&error)),
+        Err(error) => {
+            // No write may reach the storage after the cluster was told that the attempt is over.
+            settle(file)?;
+            Err(error.into())
+        }
+    }
+}
+
+/// Repairs a volume of the published placement that a chain is built from.
+pub(crate) async fn repair_source<D: DomainDriver>(
+    domain: &Domain<D>,
+    source: &SourceChain,
+    volume: Uuid,
+    ports: &Ports,
+) -> Result<(), Unfinished> {
+    domain.require_placement(source.at.placement, &source.at.token).await?;
+    let file = open_to_change(domain, source.at.placement, volume).await?;
+    let parent = source.volumes.iter().map(|known| known.volume).take_while(|id| *id != volume).last();
+    repair_if_dirty(&file, parent, ports).map(drop)
+}
+
+/// Makes a freshly copied volume fit to be a template, which no guest will ever open for writing and repair. Other
+/// copies keep their source's bytes. `source_has_hash` tells whether the cluster compares the reported hash.
+pub(crate) async fn prepare_template<D: DomainDriver>(
+    attempt: &Attempt<'_, D>,
+    spec: &VolumeSpec,
+    source_has_hash: bool,
+    report: VolumeReport,
+    ports: &Ports,
+    heartbeat: impl Fn(),
+) -> Result<VolumeReport, Unfinished> {
+    if spec.role != VolumeRole::Shared || spec.format != VolumeFormat::Qcow2 {
+        return Ok(report);
+    }
+    let file = Arc::new(attempt.change_volume(spec.volume).await?);
+    let was_dirty = repair_if_dirty(file.as_ref(), None, ports)?;
+    qcow2::check(&FileImage::new(file.as_ref())?, &ports.cancel)?;
+    if !was_dirty {
+        return Ok(report);
+    }
+    // The copy verified the source. The repaired file's own hash would look like a mismatch to the cluster.
+    let hash = if source_has_hash { None } else { Some(hash_file(&file, 1, &ports.cancel, |_, _| heartbeat()).await?) };
+    let stat = file.stat()?;
+    Ok(VolumeReport { file_bytes: stat.bytes, allocated_bytes: stat.allocated_bytes, hash, ..report })
+}

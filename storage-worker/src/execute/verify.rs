@@ -1,0 +1,82 @@
+//! Verifies volumes against their recorded hashes, and measures a volume for `sdm volume accept`.
+
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use super::build::Advance;
+use super::classify_error::Unfinished;
+use super::classify_error::refused;
+use super::run::open_volume;
+use crate::copy::hash_file;
+use crate::domain::Domain;
+use crate::driver::DomainDriver;
+use crate::driver::DomainFile;
+use crate::driver::Storage;
+use crate::order::FileHash;
+use crate::order::HashVolume;
+use crate::order::PlacementReport;
+use crate::order::Ports;
+use crate::order::RefusalCode;
+use crate::order::SourceVolume;
+use crate::order::VolumeFormat;
+use crate::order::VolumeReport;
+use crate::volume::qcow2;
+use crate::volume::qcow2::Backing;
+use crate::volume::qcow2::FileImage;
+
+fn require_recorded(known: &SourceVolume, found: FileHash) -> Result<(), Unfinished> {
+    let Some(expected) = known.expected_hash.filter(|expected| *expected != found) else { return Ok(()) };
+    let message = format!("volume {} has the hash {found}, but {expected} was recorded", known.volume);
+    Err(refused(RefusalCode::HashMismatch, message, "the file was changed outside sdm, or the storage is damaged"))
+}
+
+/// Verifies a volume whose data is about to be rewritten into another file, which would hide a mismatch for good.
+/// `heartbeat` is called regularly, so that the attempt does not look stalled.
+pub(crate) async fn verify_source<F: DomainFile>(
+    file: &Arc<F>,
+    known: &SourceVolume,
+    threads: usize,
+    ports: &Ports,
+    heartbeat: impl Fn(),
+) -> Result<(), Unfinished> {
+    if known.expected_hash.is_none() {
+        return Ok(());
+    }
+    require_recorded(known, hash_file(file, threads, &ports.cancel, |_, _| heartbeat()).await?)
+}
+
+pub(crate) async fn hash_volume<S: Storage>(
+    storage: &S,
+    order: &HashVolume,
+    ports: &Ports,
+) -> Result<PlacementReport, Unfinished> {
+    let HashVolume { at, volume: known, parent } = order;
+    let domain = Domain::open(storage, &at.domain).await?;
+    domain.require_placement(at.placement, &at.token).await?;
+    let file = open_volume(&domain, at.placement, known.volume).await?;
+    let stat = file.stat()?;
+    let virtual_bytes = match known.format {
+        VolumeFormat::Raw => stat.bytes,
+        VolumeFormat::Qcow2 => {
+            let parent = parent.as_ref().map(Uuid::to_string);
+            let (image, backing) =
+                (FileImage::new(file.as_ref())?, parent.as_deref().map_or(Backing::None, Backing::Named));
+            qcow2::check_layer_for_reading(&image, backing, &ports.cancel)?.0.virtual_bytes
+        }
+    };
+    let progress = Advance::new(ports, stat.bytes).progress();
+    let hash = hash_file(&file, domain.driver().io_threads(), &ports.cancel, progress).await?;
+    require_recorded(known, hash)?;
+    Ok(PlacementReport {
+        volumes: vec![VolumeReport {
+            volume: known.volume,
+            file_bytes: stat.bytes,
+            allocated_bytes: stat.allocated_bytes,
+            virtual_bytes,
+            true_bytes: None,
+            hash: Some(hash),
+            qcow2: None,
+        }],
+    })
+}
