@@ -2,6 +2,7 @@
 //! members and workers the cluster's id, its epoch and who speaks to whom. A shared secret comes
 //! first; mTLS can stand behind the same interceptors later.
 
+use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
 use crate::status::to_status;
@@ -242,7 +243,7 @@ impl Guard {
         let Some(identity) = own.get() else {
             return Err(Refusal::new(
                 Class::Unavailable,
-                "NOT_A_MEMBER_YET",
+                Reason::NotAMemberYet,
                 "this process has not joined a cluster yet",
             )
             .hint("it answers as soon as it has joined; try another endpoint meanwhile"));
@@ -293,8 +294,9 @@ pub fn addressee(metadata: &MetadataMap) -> &str {
 impl Interceptor for Guard {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if !self.secret.admits(request.metadata()) {
-            let refusal = Refusal::new(Class::Denied, "BAD_SECRET", "the call does not carry this cluster's secret")
-                .hint("give the cluster's secret file with --secret-file (or SDM_SECRET_FILE)");
+            let refusal =
+                Refusal::new(Class::Denied, Reason::BadSecret, "the call does not carry this cluster's secret")
+                    .hint("give the cluster's secret file with --secret-file (or SDM_SECRET_FILE)");
             return Err(to_status(&refusal));
         }
         if let Some(own) = &self.member {

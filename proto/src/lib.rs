@@ -14,10 +14,12 @@ pub mod limits;
 pub mod names;
 #[cfg(feature = "grpc")]
 pub mod net;
+pub mod reason;
 pub mod refusal;
 pub mod request_id;
 #[cfg(feature = "grpc")]
 pub mod runtime;
+pub mod text;
 pub mod token;
 
 #[cfg(feature = "grpc")]

@@ -2,6 +2,7 @@
 //! state records it, the wire carries it as google.rpc.Status details (see `status`), the command
 //! line prints it.
 
+use crate::text::Text;
 use serde::Deserialize;
 use serde::Serialize;
 use std::fmt;
@@ -41,7 +42,7 @@ pub struct Blocker {
     /// Its id or name.
     pub id: String,
     /// What it does there, in words.
-    pub description: String,
+    pub description: Text,
 }
 
 /// A refusal.
@@ -52,9 +53,9 @@ pub struct Refusal {
     /// Stable code in SCREAMING_SNAKE.
     pub reason: String,
     /// One sentence: what was refused, and why.
-    pub message: String,
+    pub message: Text,
     /// The next command, or what to change. May be empty.
-    pub hint: String,
+    pub hint: Text,
     /// What stands in the way.
     pub blockers: Vec<Blocker>,
 }
@@ -62,21 +63,27 @@ pub struct Refusal {
 impl Refusal {
     /// A refusal without blockers or hint.
     #[must_use]
-    pub fn new(class: Class, reason: &str, message: impl Into<String>) -> Self {
-        Self { class, reason: reason.to_owned(), message: message.into(), hint: String::new(), blockers: Vec::new() }
+    pub fn new(class: Class, reason: impl AsRef<str>, message: impl Into<String>) -> Self {
+        Self {
+            class,
+            reason: reason.as_ref().to_owned(),
+            message: message.into().into(),
+            hint: Text::default(),
+            blockers: Vec::new(),
+        }
     }
 
     /// The same with a hint.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
-        self.hint = hint.into();
+        self.hint = hint.into().into();
         self
     }
 
     /// The same with one more thing in the way.
     #[must_use]
     pub fn blocker(mut self, kind: &str, id: impl Into<String>, description: impl Into<String>) -> Self {
-        self.blockers.push(Blocker { kind: kind.to_owned(), id: id.into(), description: description.into() });
+        self.blockers.push(Blocker { kind: kind.to_owned(), id: id.into(), description: description.into().into() });
         self
     }
 }

@@ -2,6 +2,7 @@
 //! violation a blocker) and RequestInfo. Both directions stand here, so that they stay each other's
 //! inverse.
 
+use crate::reason::Reason;
 use crate::refusal::Blocker;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
@@ -57,7 +58,7 @@ pub fn class_of(code: Code) -> Class {
 #[must_use]
 pub fn to_status(refusal: &Refusal) -> Status {
     let mut metadata = HashMap::new();
-    metadata.insert("hint".to_owned(), refusal.hint.clone());
+    metadata.insert("hint".to_owned(), refusal.hint.to_string());
     let mut details = ErrorDetails::with_error_info(refusal.reason.clone(), ERROR_DOMAIN, metadata);
     if !refusal.blockers.is_empty() {
         let violations = refusal.blockers.iter();
@@ -80,14 +81,18 @@ pub fn refusal_in(status: &Status) -> Option<Refusal> {
     let blockers = details.precondition_failure().map_or_else(Vec::new, |failure| {
         let violations = failure.violations.iter();
         violations
-            .map(|v| Blocker { kind: v.r#type.clone(), id: v.subject.clone(), description: v.description.clone() })
+            .map(|v| Blocker {
+                kind: v.r#type.clone(),
+                id: v.subject.clone(),
+                description: v.description.clone().into(),
+            })
             .collect()
     });
     Some(Refusal {
         class: class_of(status.code()),
         reason: info.reason.clone(),
-        message: status.message().to_owned(),
-        hint: info.metadata.get("hint").cloned().unwrap_or_default(),
+        message: status.message().into(),
+        hint: info.metadata.get("hint").cloned().unwrap_or_default().into(),
         blockers,
     })
 }
@@ -101,7 +106,7 @@ pub fn from_status(status: &Status) -> Refusal {
         match status.code() {
             // A connection that is reset in the middle of a call is any of these.
             Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal => {
-                Refusal::new(Class::Unavailable, "UNREACHABLE", message)
+                Refusal::new(Class::Unavailable, Reason::Unreachable, message)
             }
             code => Refusal::new(class_of(code), "RPC_FAILED", message),
         }
@@ -113,8 +118,8 @@ impl From<&Refusal> for v1::Refusal {
         Self {
             class: word_of(refusal.class).to_owned(),
             reason: refusal.reason.clone(),
-            message: refusal.message.clone(),
-            hint: refusal.hint.clone(),
+            message: refusal.message.to_string(),
+            hint: refusal.hint.to_string(),
             blockers: refusal.blockers.iter().map(v1::Blocker::from).collect(),
         }
     }
@@ -122,7 +127,7 @@ impl From<&Refusal> for v1::Refusal {
 
 impl From<&Blocker> for v1::Blocker {
     fn from(blocker: &Blocker) -> Self {
-        Self { kind: blocker.kind.clone(), id: blocker.id.clone(), description: blocker.description.clone() }
+        Self { kind: blocker.kind.clone(), id: blocker.id.clone(), description: blocker.description.to_string() }
     }
 }
 
@@ -135,10 +140,10 @@ impl From<&v1::Refusal> for Refusal {
                 .find(|(_, _, word)| *word == refusal.class)
                 .map_or(Class::Internal, |(class, _, _)| *class),
             reason: refusal.reason.clone(),
-            message: refusal.message.clone(),
-            hint: refusal.hint.clone(),
+            message: refusal.message.clone().into(),
+            hint: refusal.hint.to_string().into(),
             blockers: blockers
-                .map(|b| Blocker { kind: b.kind.clone(), id: b.id.clone(), description: b.description.clone() })
+                .map(|b| Blocker { kind: b.kind.clone(), id: b.id.clone(), description: b.description.clone().into() })
                 .collect(),
         }
     }
@@ -167,7 +172,7 @@ mod tests {
     fn a_foreign_status_becomes_a_refusal_without_losing_its_words() {
         let refusal = from_status(&Status::unavailable("tcp connect error"));
         assert_eq!(refusal.class, Class::Unavailable);
-        assert!(refusal.message.contains("tcp connect error"));
+        assert!(refusal.message.as_str().contains("tcp connect error"));
     }
 
     #[test]

@@ -20,6 +20,7 @@ use clap::error::ContextKind;
 use clap::error::ContextValue;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::TcpTransport;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::os::unix::fs::PermissionsExt;
@@ -97,7 +98,7 @@ impl GlobalOptions {
     pub fn secret(&self) -> Result<ClusterSecret, Failure> {
         let Some(path) = &self.secret_file else { return Ok(ClusterSecret::default()) };
         ClusterSecret::from_file(path).map_err(|error| {
-            Refusal::new(Class::Invalid, "BAD_SECRET_FILE", error.to_string())
+            Refusal::new(Class::Invalid, Reason::BadSecretFile, error.to_string())
                 .hint("a secret file holds at least 16 random bytes: head -c 32 /dev/urandom | base64 > FILE")
                 .into()
         })
@@ -189,7 +190,7 @@ fn execute(cli: Cli) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => {
             let message = format!("the runtime cannot start: {error}");
-            return printer.fail(&Failure::new(Class::Internal, "NO_RUNTIME", message));
+            return printer.fail(&Failure::new(Class::Internal, Reason::NoRuntime, message));
         }
     };
     let result = runtime.block_on(dispatch(command, &global, shutdown));
@@ -287,7 +288,7 @@ fn usage_failure(error: &clap::Error) -> Failure {
     };
     let advice = |line: &&str| line.starts_with("tip: ") || line.starts_with("Usage: ");
     let hint = text.lines().map(str::trim).filter(advice).collect::<Vec<_>>().join("; ");
-    Refusal::new(Class::Invalid, "USAGE", message.trim_start_matches("error: "))
+    Refusal::new(Class::Invalid, Reason::Usage, message.trim_start_matches("error: "))
         .hint(format!("{hint}; all options: the same command with --help"))
         .into()
 }
@@ -454,13 +455,19 @@ mod tests {
     fn a_usage_error_for_programs_names_every_argument_and_the_usage() {
         let told = |line: &str| usage_failure(&without_global_options(parsed(line).unwrap_err())).refusal;
         let missing = told("sdm disk create x");
-        assert!(missing.message.contains("--domain <D>") && missing.message.contains("--size <"), "{missing}");
-        assert!(!missing.message.contains('\n') && missing.hint.contains("Usage: sdm disk create"), "{missing}");
+        assert!(
+            missing.message.as_str().contains("--domain <D>") && missing.message.as_str().contains("--size <"),
+            "{missing}"
+        );
+        assert!(
+            !missing.message.as_str().contains('\n') && missing.hint.as_str().contains("Usage: sdm disk create"),
+            "{missing}"
+        );
         let slip = told("sdm disk lst");
-        assert!(slip.message.contains("'lst'") && slip.hint.contains("'list'"), "{slip}");
+        assert!(slip.message.as_str().contains("'lst'") && slip.hint.as_str().contains("'list'"), "{slip}");
         let value = told("sdm disk create x --domain d --size 1G --format vmdk");
-        assert!(value.message.contains("raw") && value.message.contains("qcow2"), "{value}");
-        assert_eq!(told("sdm disk").message, "a command is missing");
+        assert!(value.message.as_str().contains("raw") && value.message.as_str().contains("qcow2"), "{value}");
+        assert_eq!(told("sdm disk").message, "a command is missing".into());
     }
 
     #[test]

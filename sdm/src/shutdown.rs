@@ -8,6 +8,7 @@ use crate::output::Failure;
 use rustix::process::Signal;
 use rustix::process::getppid;
 use rustix::process::set_parent_process_death_signal;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use std::io;
 use tokio::signal::unix::SignalKind;
@@ -84,7 +85,7 @@ impl Shutdown {
 /// # Errors
 /// The kernel refuses, or the starter is gone already.
 pub fn die_with_parent(starter: Option<u32>) -> Result<(), Failure> {
-    let refused = |why: String| Failure::new(Class::Internal, "ORPHANED", format!("--die-with-parent: {why}"));
+    let refused = |why: String| Failure::new(Class::Internal, Reason::Orphaned, format!("--die-with-parent: {why}"));
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(|error| refused(error.to_string()))?;
     // It may have ended just before the kernel was told.
     let parent = getppid().and_then(|parent| u32::try_from(parent.as_raw_nonzero().get()).ok());

@@ -5,6 +5,7 @@
 use crate::consensus::core::Core;
 use crate::consensus::propose::WriteError;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::StateView;
@@ -168,7 +169,7 @@ fn has_parted(core: &Core, view: &StateView, parted: &Parted) -> Refusal {
         names(view, with),
         short(majority)
     );
-    Refusal::new(Class::Internal, "STATE_DIVERGED", message).hint(format!(
+    Refusal::new(Class::Internal, Reason::StateDiverged, message).hint(format!(
         "what it has applied is wrong, do not start it again: keep its data folder for analysis \
          (`sdm offline replay DIR --to {index}` shows its state there), check the host's memory, remove it \
          (`sdm member remove {name}`) and join a new member on an empty folder"
@@ -184,7 +185,7 @@ fn is_split(view: &StateView, split: &Split) -> Refusal {
          that is settled",
         who.join(", ")
     );
-    let mut refusal = Refusal::new(Class::Precondition, "STATE_DIVERGED", message).hint(format!(
+    let mut refusal = Refusal::new(Class::Precondition, Reason::StateDiverged, message).hint(format!(
         "start the members that are down: one more may decide. Else stop all, compare their states with `sdm offline \
          replay DIR --to {index}` on copies of their folders, and `sdm member remove` those that are wrong, or restore a \
          backup"

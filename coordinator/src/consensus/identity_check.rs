@@ -18,6 +18,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver;
 use sdm_proto::auth::WRONG_CLUSTER;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
@@ -265,7 +266,7 @@ async fn ask(
         Ok(Err(status)) => Err(from_status(&status)),
         Err(_) => {
             let message = format!("{address} did not answer within {} ms", time.as_millis());
-            Err(Refusal::new(Class::Unavailable, "UNREACHABLE", message))
+            Err(Refusal::new(Class::Unavailable, Reason::Unreachable, message))
         }
     }
 }

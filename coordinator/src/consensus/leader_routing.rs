@@ -7,6 +7,7 @@ use crate::consensus::leadership::Leadership;
 use crate::consensus::reachability;
 use crate::consensus::reachability::PING_TIME;
 use sdm_proto::auth::met_another;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
@@ -83,7 +84,8 @@ impl<T> Attempt<T> {
 /// This member does not lead (any more): the caller looks for who does.
 pub(crate) fn not_leader(core: &Core) -> Refusal {
     let message = format!("member {} does not lead", core.member_name());
-    Refusal::new(Class::Unavailable, "NOT_LEADER", message).hint("ask again: members find the leader by themselves")
+    Refusal::new(Class::Unavailable, Reason::NotLeader, message)
+        .hint("ask again: members find the leader by themselves")
 }
 
 /// This process has an id but no seat in the cluster yet, or lost it.
@@ -92,7 +94,7 @@ fn refuse_outsider(core: &Core) -> Result<(), Refusal> {
         return Ok(());
     }
     let message = format!("{} is not a member of the cluster yet", core.member_name());
-    Err(Refusal::new(Class::Unavailable, "NOT_A_MEMBER_YET", message)
+    Err(Refusal::new(Class::Unavailable, Reason::NotAMemberYet, message)
         .hint("it answers as soon as it was admitted; try another endpoint meanwhile"))
 }
 
@@ -161,7 +163,7 @@ pub(crate) async fn unless_ending<T>(core: &Core, waiting: impl Future<Output = 
 /// This member must not go on, which concerns nobody who asks it: another one answers.
 fn ending(core: &Core, reason: &Refusal) -> Refusal {
     let message = format!("member {} is stopping: {}", core.member_name(), reason.message);
-    let refusal = Refusal::new(Class::Unavailable, "MEMBER_STOPPING", message).hint("try another endpoint");
+    let refusal = Refusal::new(Class::Unavailable, Reason::MemberStopping, message).hint("try another endpoint");
     let others = reachability::others(core).into_values();
     others.fold(refusal, |refusal, node| refusal.blocker(ASK_THERE, node.address, format!("member {}", node.name)))
 }
@@ -189,7 +191,7 @@ where
         let trying = async {
             match attempt.await {
                 Attempt::Again(refusal) => {
-                    tracing::debug!(reason = refusal.reason, message = refusal.message, "trying again");
+                    tracing::debug!(reason = refusal.reason, message = %refusal.message, "trying again");
                     *last = Some(refusal);
                     tokio::time::sleep(pause).await;
                     None
@@ -216,7 +218,7 @@ pub(crate) fn stopping(core: &Core) -> Refusal {
     if let Some(reason) = core.inner.ending.reason() {
         return ending(core, &reason);
     }
-    Refusal::new(Class::Unavailable, "MEMBER_STOPPING", format!("member {} is shutting down", core.member_name()))
+    Refusal::new(Class::Unavailable, Reason::MemberStopping, format!("member {} is shutting down", core.member_name()))
         .hint("try another endpoint")
 }
 

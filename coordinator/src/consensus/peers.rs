@@ -8,6 +8,7 @@ use sdm_proto::auth::OwnIdentity;
 use sdm_proto::limits;
 use sdm_proto::net::Transport;
 use sdm_proto::net::channel;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1::member_service_client::MemberServiceClient;
@@ -167,7 +168,7 @@ fn limited(client: MemberServiceClient<PeerChannel>) -> MemberServiceClient<Peer
 }
 
 fn bad_address(error: &io::Error) -> Refusal {
-    Refusal::new(Class::Invalid, "BAD_ADDRESS", error.to_string()).hint("give HOST:PORT")
+    Refusal::new(Class::Invalid, Reason::BadAddress, error.to_string()).hint("give HOST:PORT")
 }
 
 /// A request with a deadline that the other side sees too.

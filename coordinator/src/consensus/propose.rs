@@ -23,6 +23,7 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use sdm_proto::failpoint;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1::ForwardRequest;
@@ -118,13 +119,13 @@ fn refuse_large(bytes: usize) -> Result<(), Refusal> {
         return Ok(());
     }
     let message = format!("the request takes {bytes} bytes, at most {} are allowed", limits::COMMAND_BYTES_MAX);
-    Err(Refusal::new(Class::Exhausted, "COMMAND_TOO_LARGE", message).hint("split it, or shorten its texts"))
+    Err(Refusal::new(Class::Exhausted, Reason::CommandTooLarge, message).hint("split it, or shorten its texts"))
 }
 
 fn behind(core: &Core, index: u64) -> Refusal {
     let at = core.view().applied_index().unwrap_or_default();
     let message = format!("it is done as entry {index}, but member {} has applied only up to {at}", core.member_name());
-    Refusal::new(Class::Timeout, "MEMBER_BEHIND", message)
+    Refusal::new(Class::Timeout, Reason::MemberBehind, message)
         .hint("repeat the request under the same id, here or at another endpoint: it answers with the result")
 }
 
@@ -178,7 +179,7 @@ pub(crate) async fn write_here(
         Ok(Ok(written)) => Ok(Proposed { index: written.log_id.index, reply: written.data }),
         Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => {
             let message = format!("member {} lost the leadership meanwhile", core.member_name());
-            Err(WriteError::Unknown(Refusal::new(Class::Unavailable, "OUTCOME_UNKNOWN", message)))
+            Err(WriteError::Unknown(Refusal::new(Class::Unavailable, Reason::OutcomeUnknown, message)))
         }
         Ok(Err(error)) => {
             tracing::debug!(%error, "an entry was not appended");
@@ -226,7 +227,7 @@ fn understood(attempt: Attempt<ForwardResponse>, node: &MemberNode) -> Attempt<P
         Err(error) => Attempt::Refused(
             Refusal::new(
                 Class::Unsupported,
-                "REPLY_UNREADABLE",
+                Reason::ReplyUnreadable,
                 format!("the answer of {} to entry {} cannot be read: {error}", node.name, answer.index),
             )
             .hint("this member runs an older sdm than the leader: upgrade it, or ask another endpoint"),
@@ -241,12 +242,12 @@ pub(crate) async fn propose_forwarded(
     command: &[u8],
     entropy: &[u8],
 ) -> Result<Proposed, Refusal> {
-    let invalid = |message: String| Refusal::new(Class::Invalid, "BAD_FORWARD", message);
+    let invalid = |message: String| Refusal::new(Class::Invalid, Reason::BadForward, message);
     if command.len() > limits::COMMAND_BYTES_MAX {
         return Err(invalid(format!("a forwarded command of {} bytes", command.len())));
     }
     let command = envelope::decode_command(command).map_err(|error| match error.is_newer() {
-        true => Refusal::new(Class::Unsupported, "NEWER_VERSION", format!("the leader cannot take it: {error}"))
+        true => Refusal::new(Class::Unsupported, Reason::NewerVersion, format!("the leader cannot take it: {error}"))
             .hint("upgrade all members"),
         false => invalid(error.to_string()),
     })?;

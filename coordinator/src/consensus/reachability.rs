@@ -3,6 +3,7 @@
 
 use crate::consensus::core::Core;
 use crate::consensus::peers::within;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
@@ -140,7 +141,7 @@ async fn ping(core: &Core, id: NodeId, address: &str, leader: NodeId, time: Dura
         Ok(Err(status)) => Err(from_status(&status)),
         Err(_) => {
             let message = format!("{address} did not answer within {} ms", time.as_millis());
-            Err(Refusal::new(Class::Unavailable, "UNREACHABLE", message))
+            Err(Refusal::new(Class::Unavailable, Reason::Unreachable, message))
         }
     }
 }
@@ -174,7 +175,7 @@ pub(crate) async fn no_quorum(core: &Core, waited: Duration, last: Option<&Refus
     // Somebody else may listen where the leader should, which no start of a member mends.
     let other = last.filter(|last| last.class == Class::Denied && !last.hint.is_empty());
     let other = other.map_or_else(String::new, |last| format!("{}; ", last.hint));
-    let mut refusal = Refusal::new(Class::Unavailable, "NO_QUORUM", message).hint(format!(
+    let mut refusal = Refusal::new(Class::Unavailable, Reason::NoQuorum, message).hint(format!(
         "{other}a majority of the voters ({needed} of {voters}) must run and reach each other: start the members named, or mend the network; `sdm status` shows who answers",
     ));
     for ping in pings.iter() {

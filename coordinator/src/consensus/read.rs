@@ -17,6 +17,7 @@ use openraft::errors::LinearizableReadError;
 use openraft::errors::RaftError;
 use openraft::raft::ReadPolicy;
 use sdm_proto::failpoint;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1::ReadIndexRequest;
@@ -52,7 +53,8 @@ pub(crate) async fn read(core: &Core, deadline: Instant) -> Result<Arc<StateView
                 at.index,
                 begun.elapsed().as_secs_f64()
             );
-            Err(Refusal::new(Class::Timeout, "MEMBER_BEHIND", message).hint("ask another endpoint, or again later"))
+            Err(Refusal::new(Class::Timeout, Reason::MemberBehind, message)
+                .hint("ask another endpoint, or again later"))
         }
     }
 }
@@ -89,7 +91,7 @@ pub(crate) async fn round(core: Core, deadline: Instant) -> Result<LogId, Refusa
                 Ok(attempt) => attempt,
                 Err(_) => Attempt::Again(Refusal::new(
                     Class::Unavailable,
-                    "LEADER_SILENT",
+                    Reason::LeaderSilent,
                     format!("the leader did not answer within {} s", TRY_TIME.as_secs()),
                 )),
             }
@@ -122,7 +124,7 @@ fn not_followed(core: &Core, followed_by: &BTreeSet<NodeId>) -> Refusal {
         voters.len(),
         silent.join(", ")
     );
-    Refusal::new(Class::Unavailable, "NO_QUORUM", message)
+    Refusal::new(Class::Unavailable, Reason::NoQuorum, message)
 }
 
 /// The leader's side of a round that another member asked for. Rounds of its own readers and of

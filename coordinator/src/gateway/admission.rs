@@ -7,6 +7,7 @@ use crate::consensus::core::Core;
 use crate::request::call::Call;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1::Welcome;
@@ -51,11 +52,11 @@ pub(super) async fn admit(core: &Core, hello: CheckedHello) -> Result<Admitted, 
     let answered = call.propose(Command::OpenSession(open)).await?;
     let Reply::Session { session, .. } = answered.reply else {
         let message = format!("opening a session was answered with: {}", answered.reply);
-        return Err(Refusal::new(Class::Internal, "UNEXPECTED_REPLY", message));
+        return Err(Refusal::new(Class::Internal, Reason::UnexpectedReply, message));
     };
     if !owns(&answered.view.state, worker, session) {
         let message = "the session is not this worker's, or is over already";
-        return Err(Refusal::new(Class::Unavailable, "SESSION_LOST", message).hint("say hello again"));
+        return Err(Refusal::new(Class::Unavailable, Reason::SessionLost, message).hint("say hello again"));
     }
     // One that an earlier hello opened has used up a part of its lease already.
     let opened_now = session.epoch == answered.index;
@@ -73,7 +74,7 @@ async fn renew(call: &Call<'_>, session: SessionRef) -> Result<(), Refusal> {
         return Ok(());
     }
     let message = format!("session {} is over, or about to be", session.id);
-    Err(Refusal::new(Class::Unavailable, "SESSION_LOST", message).hint("say hello again"))
+    Err(Refusal::new(Class::Unavailable, Reason::SessionLost, message).hint("say hello again"))
 }
 
 fn check_cluster(state: &State, remembered: &str, member: &str) -> Result<(), Refusal> {
@@ -82,7 +83,7 @@ fn check_cluster(state: &State, remembered: &str, member: &str) -> Result<(), Re
         return Ok(());
     }
     let message = format!("the worker belongs to cluster {remembered}, member {member} to cluster {own}");
-    Err(Refusal::new(Class::Denied, "WRONG_CLUSTER", message)
+    Err(Refusal::new(Class::Denied, Reason::WrongCluster, message)
         .hint(format!(
             "check --coordinators; if this cluster was restored from a backup of that one, admit the worker anew: its usual command with --readmit {own}"
         )))

@@ -18,6 +18,7 @@ use futures_util::stream::StreamExt;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -277,7 +278,7 @@ impl Connection {
                 }
             }
             Some(In::Hello(_)) => {
-                let refusal = Refusal::new(Class::Invalid, "BAD_HELLO", "a second hello in one session");
+                let refusal = Refusal::new(Class::Invalid, Reason::BadHello, "a second hello in one session");
                 return Err(Over(Some(Box::new(Err(to_status(&refusal))))));
             }
             Some(In::Goodbye(_)) => {
@@ -398,7 +399,7 @@ impl Connection {
                 self.repeat_from = index.max(self.repeat_from);
                 self.look_at_set = true;
             }
-            "SESSION_EXPIRED" | "NOT_A_WORKER" => return Err(self.session_over(&refusal.message)),
+            "SESSION_EXPIRED" | "NOT_A_WORKER" => return Err(self.session_over(refusal.message.as_str())),
             _ => tracing::error!(worker = %self.worker, token, %refusal, "what a worker said was refused"),
         }
         Ok(())
@@ -455,7 +456,7 @@ impl Connection {
 
     fn nonsense(&self, error: &reports::BadReport) -> Over {
         tracing::error!(worker = %self.worker, %error, "a worker sent what makes no sense");
-        let refusal = Refusal::new(Class::Invalid, "BAD_REPORT", error.to_string())
+        let refusal = Refusal::new(Class::Invalid, Reason::BadReport, error.to_string())
             .hint("run the same release of sdm on worker and members");
         Over(Some(Box::new(Err(to_status(&refusal)))))
     }

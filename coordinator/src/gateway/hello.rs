@@ -2,6 +2,7 @@
 //! reaches the cluster.
 
 use sdm_proto::auth::Caller;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1;
@@ -43,11 +44,11 @@ pub(super) async fn first_message(
     let first = match tokio::time::timeout(HELLO_WITHIN, inbound.message()).await {
         Ok(Ok(first)) => first,
         Ok(Err(status)) => {
-            return Err(Refusal::new(Class::Unavailable, "WORKER_GONE", format!("the stream broke: {status}")));
+            return Err(Refusal::new(Class::Unavailable, Reason::WorkerGone, format!("the stream broke: {status}")));
         }
         Err(_) => {
             let message = format!("no hello came within {} s", HELLO_WITHIN.as_secs());
-            return Err(Refusal::new(Class::Timeout, "NO_HELLO", message).hint("connect again"));
+            return Err(Refusal::new(Class::Timeout, Reason::NoHello, message).hint("connect again"));
         }
     };
     match first.and_then(|message| message.message) {
@@ -61,10 +62,10 @@ fn check(hello: v1::Hello, caller: Option<&Caller>) -> Result<CheckedHello, Refu
     let own_name = format!("worker/{id}");
     if let Some(Caller(caller)) = caller.filter(|Caller(caller)| !caller.is_empty() && *caller != own_name) {
         let message = format!("the call is {caller}'s, its hello is {own_name}'s");
-        return Err(Refusal::new(Class::Denied, "WRONG_PEER", message).hint("a worker speaks for itself alone"));
+        return Err(Refusal::new(Class::Denied, Reason::WrongPeer, message).hint("a worker speaks for itself alone"));
     }
     let name = hello.name.parse().map_err(|error: sdm_proto::names::BadName| {
-        Refusal::new(Class::Invalid, "BAD_NAME", error.to_string()).hint("choose another --name for the worker")
+        Refusal::new(Class::Invalid, Reason::BadName, error.to_string()).hint("choose another --name for the worker")
     })?;
     let fields = [
         ("machine id", &hello.machine_id),
@@ -105,7 +106,7 @@ fn check_address(address: &str) -> Result<(), Refusal> {
     if host_and_port.is_some() {
         return Ok(());
     }
-    Err(Refusal::new(Class::Invalid, "BAD_ADDRESS", format!("{address:?} is not HOST:PORT"))
+    Err(Refusal::new(Class::Invalid, Reason::BadAddress, format!("{address:?} is not HOST:PORT"))
         .hint("give the worker an address at which members, commands and workers reach it: --advertise HOST:PORT"))
 }
 
@@ -118,8 +119,12 @@ fn check_reach(reach: &[String]) -> Result<(), Refusal> {
         None => Ok(()),
         Some(prefix) => {
             let shown: String = prefix.chars().take(256).collect();
-            Err(Refusal::new(Class::Invalid, "BAD_PATH", format!("{shown:?} is not the absolute path of a folder"))
-                .hint("give --reach absolute paths"))
+            Err(Refusal::new(
+                Class::Invalid,
+                Reason::BadPath,
+                format!("{shown:?} is not the absolute path of a folder"),
+            )
+            .hint("give --reach absolute paths"))
         }
     }
 }
@@ -135,7 +140,7 @@ fn session_of(id: &str, epoch: u64) -> Result<Option<SessionRef>, Refusal> {
 }
 
 fn wrong(message: impl Into<String>) -> Refusal {
-    Refusal::new(Class::Invalid, "BAD_HELLO", message).hint("run the same release of sdm on worker and members")
+    Refusal::new(Class::Invalid, Reason::BadHello, message).hint("run the same release of sdm on worker and members")
 }
 
 #[cfg(test)]

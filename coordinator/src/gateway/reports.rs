@@ -4,6 +4,7 @@
 
 use super::catalog_findings::bar_differing_disks;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::NotAToken;
@@ -93,7 +94,7 @@ fn piece_of(done: &v1::Done, clock_ms: u64) -> Report {
     let bad = |why: String| {
         let message = format!("a piece of the domain's catalog does not read: {}", cut(why));
         Report::Refused(
-            Refusal::new(Class::Precondition, "BAD_DOMAIN_CATALOG", message).hint("the domain is left as it is"),
+            Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint("the domain is left as it is"),
         )
     };
     match serde_json::from_str::<DomainCatalog>(&done.catalog) {
@@ -158,15 +159,16 @@ fn bounded(refusal: Refusal) -> Refusal {
     let mut blockers = refusal.blockers;
     blockers.truncate(BLOCKERS_MAX);
     for blocker in &mut blockers {
-        for text in [&mut blocker.kind, &mut blocker.id, &mut blocker.description] {
+        for text in [&mut blocker.kind, &mut blocker.id] {
             *text = cut_to(ITEM_BYTES_MAX, std::mem::take(text));
         }
+        blocker.description = cut_to(ITEM_BYTES_MAX, blocker.description.to_string()).into();
     }
     Refusal {
         class: refusal.class,
         reason: cut(refusal.reason),
-        message: cut(refusal.message),
-        hint: cut(refusal.hint),
+        message: cut(refusal.message.into()).into(),
+        hint: cut(refusal.hint.into()).into(),
         blockers,
     }
 }

@@ -8,6 +8,7 @@ use openraft::errors::InitializeError;
 use openraft::errors::RaftError;
 use sdm_proto::limits;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::Identity;
@@ -79,7 +80,7 @@ pub(crate) fn another_cluster_calls(core: &Core, meant: &str, said: &Refusal) {
     }
     let message =
         format!("this member founded a cluster of its own where another one has its {meant}: {}", said.message);
-    core.inner.ending.end(Refusal::new(Class::Precondition, "SECOND_CLUSTER", message).hint(
+    core.inner.ending.end(Refusal::new(Class::Precondition, Reason::SecondCluster, message).hint(
         "if this host's member lost its folder: start it on an empty one with --join ADDR and without --bootstrap; if this is \
          to be a new cluster: remove that member from the other one first (`sdm member list` there shows its id and name), or use another port",
     ));

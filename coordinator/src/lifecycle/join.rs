@@ -9,6 +9,7 @@ use crate::consensus::peers::within;
 use crate::error::MemberError;
 use sdm_proto::names::Name;
 use sdm_proto::net::channel;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
@@ -65,7 +66,7 @@ pub(crate) async fn ask_for_id(
     if via == address {
         let message = format!("--join: {via} is the address of this member itself");
         return Err(MemberError::Refused(
-            Refusal::new(Class::Invalid, "JOINS_ITSELF", message)
+            Refusal::new(Class::Invalid, Reason::JoinsItself, message)
                 .hint("name another member of the cluster to join; only where there is no cluster yet, the first member starts with --bootstrap"),
         ));
     }
@@ -101,7 +102,7 @@ fn identity(name: &Name, incarnation: Uuid, response: &JoinResponse) -> Result<I
     let unreadable = |what: &str| {
         let message = format!("the answer to the join carries no {what}");
         MemberError::Refused(
-            Refusal::new(Class::Unsupported, "BAD_MESSAGE", message).hint("use the same version of sdm"),
+            Refusal::new(Class::Unsupported, Reason::BadMessage, message).hint("use the same version of sdm"),
         )
     };
     Ok(Identity {
@@ -160,7 +161,7 @@ async fn answer<T>(
         Ok(Err(status)) => Err(from_status(&status)),
         Err(_) => {
             let message = format!("{address} did not answer within {} s", time.as_secs());
-            Err(Refusal::new(Class::Unavailable, "UNREACHABLE", message))
+            Err(Refusal::new(Class::Unavailable, Reason::Unreachable, message))
         }
     }
 }
@@ -170,7 +171,7 @@ async fn no_member(peers: &Peers, address: &str) -> Refusal {
     let what = if is_worker(peers, address).await { "a worker" } else { "something that is no member of sdm" };
     Refusal::new(
         Class::Invalid,
-        "NOT_A_MEMBER",
+        Reason::NotAMember,
         format!("--join: {what} answers at {address}, and only members take joins"),
     )
     .hint("give the address of a member: `sdm member list` shows them; a worker's own is not one")

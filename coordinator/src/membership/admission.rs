@@ -12,6 +12,7 @@ use crate::membership::Picture;
 use crate::membership::refusal_of;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1::AdmitRequest;
@@ -114,7 +115,7 @@ fn refuse_lost_leadership(core: &Core, leader: LeaderId) -> Result<(), Refusal> 
 /// change of the membership can come between.
 fn joined(state: &State, id: NodeId) -> Result<&Member, Refusal> {
     state.members.get(&id).ok_or_else(|| {
-        Refusal::new(Class::NotFound, "MEMBER_NOT_FOUND", format!("there is no member {id}"))
+        Refusal::new(Class::NotFound, Reason::MemberNotFound, format!("there is no member {id}"))
             .hint("it never joined this cluster, or was removed: use an empty data folder and --join")
     })
 }

@@ -10,6 +10,7 @@ use openraft::errors::ChangeMembershipError;
 use openraft::errors::ClientWriteError;
 use openraft::errors::RaftError;
 use openraft::raft::Precondition;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::LogId;
@@ -93,7 +94,7 @@ impl Picture {
 /// What openraft's refusal means here.
 pub(crate) fn refusal_of(core: &Core, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Refusal {
     let changing = |error: String| {
-        Refusal::new(Class::Unavailable, "MEMBERSHIP_CHANGING", error)
+        Refusal::new(Class::Unavailable, Reason::MembershipChanging, error)
             .hint("another change of the membership is under way; this one is tried again")
     };
     match error {
@@ -103,7 +104,7 @@ pub(crate) fn refusal_of(core: &Core, error: RaftError<TypeConfig, ClientWriteEr
             error @ (ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_)),
         )) => changing(error.to_string()),
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
-            Refusal::new(Class::Internal, "MEMBERSHIP_REFUSED", error.to_string())
+            Refusal::new(Class::Internal, Reason::MembershipRefused, error.to_string())
         }
         RaftError::APIError(_) => not_leader(core),
     }

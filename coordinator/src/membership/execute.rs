@@ -15,6 +15,7 @@ use openraft::ChangeMembers;
 use sdm_proto::failpoint;
 use sdm_proto::limits;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1::ChangeMembershipResponse;
@@ -53,7 +54,11 @@ pub(crate) async fn change_here(
     let view = core.read(Instant::now() + limits::LEADER_WAIT / 2).await?;
     let picture = Picture::now(core);
     if picture.settle(core).await? {
-        return Err(Refusal::new(Class::Unavailable, "MEMBERSHIP_CHANGING", "an earlier change was finished first"));
+        return Err(Refusal::new(
+            Class::Unavailable,
+            Reason::MembershipChanging,
+            "an earlier change was finished first",
+        ));
     }
     let leader = Leading { core, own, view, picture };
     match change {
@@ -74,7 +79,7 @@ struct Leading<'a> {
 }
 
 fn not_found(who: &str) -> Refusal {
-    Refusal::new(Class::NotFound, "MEMBER_NOT_FOUND", format!("there is no member {who}"))
+    Refusal::new(Class::NotFound, Reason::MemberNotFound, format!("there is no member {who}"))
         .hint("`sdm member list` names all")
 }
 
@@ -91,7 +96,7 @@ impl Leading<'_> {
         let announced = |known: &AnnouncedMember| known.name.as_str() == who;
         if self.view.state.meta.announced_members.iter().any(announced) {
             let message = format!("{who} is expected and has not joined yet");
-            return Err(Refusal::new(Class::Precondition, "NOT_JOINED", message).hint(format!(
+            return Err(Refusal::new(Class::Precondition, Reason::NotJoined, message).hint(format!(
                 "start it: sdm coordinator --name {who} --listen HOST:PORT --data-dir DIR --join MEMBER"
             )));
         }
@@ -100,7 +105,7 @@ impl Leading<'_> {
             return Ok(member);
         }
         let message = format!("{} has an id ({}) and was not admitted yet", member.name, member.id);
-        Err(Refusal::new(Class::Precondition, "NOT_JOINED", message)
+        Err(Refusal::new(Class::Precondition, Reason::NotJoined, message)
             .hint(format!("see that its process runs and reaches the members; it was at {}", member.address)))
     }
 
@@ -129,15 +134,16 @@ impl Leading<'_> {
 
     async fn reach(&self) -> Reach {
         let pings = reachability::ping_all(self.core, PING_TIME).await;
-        let silent = pings.iter().filter_map(|ping| Some((ping.id, ping.answer.as_ref().err()?.message.clone())));
+        let silent = pings.iter().filter_map(|ping| Some((ping.id, ping.answer.as_ref().err()?.message.to_string())));
         let mut reach = Reach { silent: silent.collect(), ..Reach::default() };
         reach.names = self.picture.nodes.iter().map(|(id, node)| (*id, node.name.clone())).collect();
         reach
     }
 
     async fn announce(&self, name: &str, address: &str, learner: bool) -> Result<ChangeMembershipResponse, Refusal> {
-        let name: Name =
-            name.parse().map_err(|error| Refusal::new(Class::Invalid, "BAD_NAME", format!("{name:?}: {error}")))?;
+        let name: Name = name
+            .parse()
+            .map_err(|error| Refusal::new(Class::Invalid, Reason::BadName, format!("{name:?}: {error}")))?;
         let announced = AnnouncedMember { name, address: address.to_owned(), learner };
         if let Ok(known) = self.member(announced.name.as_str()) {
             // It came: a repetition of the announcement finds it, also while it catches up or when it was promoted since.
@@ -179,7 +185,7 @@ impl Leading<'_> {
         let (id, name) = (member.id, &member.name);
         if let Some(why) = reach.silent.get(&id) {
             let message = format!("{name} cannot become a voter: it does not answer at {}: {why}", member.address);
-            return Err(Refusal::new(Class::Precondition, "MEMBER_UNREACHABLE", message)
+            return Err(Refusal::new(Class::Precondition, Reason::MemberUnreachable, message)
                 .hint("start it, or mend the network, and repeat this"));
         }
         let mut voters = self.picture.voters.clone();
@@ -254,7 +260,7 @@ impl Leading<'_> {
         };
         if leaving.id == id {
             let message = format!("{old} and {new} are the same member (id {id})");
-            return Err(Refusal::new(Class::Invalid, "SAME_MEMBER", message).hint("name the one that shall come"));
+            return Err(Refusal::new(Class::Invalid, Reason::SameMember, message).hint("name the one that shall come"));
         }
         if votes {
             self.refuse_swapped_names(leaving, name)?;
@@ -298,7 +304,7 @@ impl Leading<'_> {
         }
         let old = &leaving.name;
         let message = format!("{old} does not vote, and {name} does already: {name} can take no place of {old}");
-        Err(Refusal::new(Class::Precondition, "ALREADY_VOTES", message).hint(format!(
+        Err(Refusal::new(Class::Precondition, Reason::AlreadyVotes, message).hint(format!(
             "if {old} shall vote in the place of {name}: sdm member replace {name} --with {old}; if {old} shall go: sdm member remove {old}"
         )))
     }
@@ -322,7 +328,7 @@ impl Leading<'_> {
             "{name} votes already, beside {old} (voters: {}): replacing {old} with it would leave a voter less",
             self.picture.names(voters)
         );
-        Err(Refusal::new(Class::Precondition, "ALREADY_VOTES", message).hint(format!(
+        Err(Refusal::new(Class::Precondition, Reason::AlreadyVotes, message).hint(format!(
             "to shrink the cluster: sdm member remove {old}; to replace {old}: start a new one with --learner, and name that"
         )))
     }
@@ -340,7 +346,7 @@ impl Leading<'_> {
             let waited = tokio::time::timeout(SUCCESSOR_TIME / 20, changes.changed()).await;
             if Instant::now() > until || matches!(waited, Ok(Err(_))) {
                 let message = "no other voter could lead: none that answered within a second has nearly all of the log";
-                return Refusal::new(Class::Unavailable, "NO_SUCCESSOR", message);
+                return Refusal::new(Class::Unavailable, Reason::NoSuccessor, message);
             }
         }
     }
@@ -359,7 +365,8 @@ impl Leading<'_> {
             transfer_leader::successor(self.core).ok_or_else(|| {
                 let message =
                     format!("{own} leads, and no other voter that answered within a second has nearly all of the log");
-                Refusal::new(Class::Precondition, "NO_SUCCESSOR", message).hint("`sdm member list` shows who votes")
+                Refusal::new(Class::Precondition, Reason::NoSuccessor, message)
+                    .hint("`sdm member list` shows who votes")
             })?
         } else {
             self.seated(&transfer.to)?.id
@@ -370,12 +377,12 @@ impl Leading<'_> {
         let name = self.picture.name(to);
         if !self.picture.voters.contains(&to) {
             let message = format!("{name} is a learner, and only voters lead");
-            return Err(Refusal::new(Class::Precondition, "NOT_A_VOTER", message)
+            return Err(Refusal::new(Class::Precondition, Reason::NotAVoter, message)
                 .hint(format!("`sdm member promote {name}` makes it one")));
         }
         if let Some(why) = self.reach().await.silent.get(&to) {
             let message = format!("{name} does not answer: {why}");
-            return Err(Refusal::new(Class::Precondition, "MEMBER_UNREACHABLE", message).hint("name another one"));
+            return Err(Refusal::new(Class::Precondition, Reason::MemberUnreachable, message).hint("name another one"));
         }
         // Writes stop until it has the whole log, and a transfer cannot be taken back.
         self.caught_up(to, transfer_leader::LAG_ENTRIES_MAX).await?;
@@ -383,6 +390,6 @@ impl Leading<'_> {
             return Ok(self.answer(true, format!("{name} leads now")));
         }
         let message = format!("{name} did not take the leadership over in time");
-        Err(Refusal::new(Class::Unavailable, "NOT_TRANSFERRED", message))
+        Err(Refusal::new(Class::Unavailable, Reason::NotTransferred, message))
     }
 }

@@ -1,5 +1,6 @@
 //! Whether a set of voters can go on: pure, so that each refusal is a test.
 
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::NodeId;
@@ -34,7 +35,7 @@ impl Reach {
 pub(super) fn keep_majority(doing: &str, voters: &BTreeSet<NodeId>, reach: &Reach) -> Result<(), Refusal> {
     if voters.is_empty() {
         let message = format!("{doing} would leave no voter: a cluster has at least one");
-        return Err(Refusal::new(Class::Precondition, "LAST_VOTER", message).hint(
+        return Err(Refusal::new(Class::Precondition, Reason::LastVoter, message).hint(
             "join another member first (`sdm coordinator --join`), or `sdm member replace` this one with a learner",
         ));
     }
@@ -51,7 +52,7 @@ pub(super) fn keep_majority(doing: &str, voters: &BTreeSet<NodeId>, reach: &Reac
         silent.len(),
         reach.list(&silent),
     );
-    let mut refusal = Refusal::new(Class::Precondition, "QUORUM_WOULD_BE_LOST", message).hint(format!(
+    let mut refusal = Refusal::new(Class::Precondition, Reason::QuorumWouldBeLost, message).hint(format!(
         "start {} first; what is lost for good is removed first (`sdm member remove`), and where the majority itself is lost, `sdm backup restore` makes a new cluster",
         reach.list(&silent)
     ));
@@ -84,10 +85,13 @@ mod tests {
         assert_eq!(refusal.reason, "QUORUM_WOULD_BE_LOST");
         assert_eq!(
             refusal.message,
-            "removing c would leave 2 voters, of which 1 answer (a) and 1 do not (b): a majority is 2"
+            "removing c would leave 2 voters, of which 1 answer (a) and 1 do not (b): a majority is 2".into()
         );
         assert_eq!(refusal.blockers.len(), 1);
-        assert!(refusal.hint.contains("start b first") && refusal.hint.contains("sdm backup restore"), "{refusal}");
+        assert!(
+            refusal.hint.as_str().contains("start b first") && refusal.hint.as_str().contains("sdm backup restore"),
+            "{refusal}"
+        );
         assert!(left(&[1, 2, 3, 4], &[3, 4]).is_err(), "half is no majority");
     }
 

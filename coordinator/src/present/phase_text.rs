@@ -33,7 +33,7 @@ pub(super) fn of(state: &State, txn: &Txn) -> String {
             let seconds = txn.finished_ms.saturating_sub(txn.began_ms).div_ceil(1000);
             format!("done after {seconds} s")
         }
-        Phase::Aborted(refusal) | Phase::Refused(refusal) => refusal.message.clone(),
+        Phase::Aborted(refusal) | Phase::Refused(refusal) => refusal.message.to_string(),
     }
 }
 

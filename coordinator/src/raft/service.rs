@@ -8,6 +8,7 @@ use crate::consensus::core::Core;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use openraft::raft::TransferLeaderRequest;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -59,13 +60,13 @@ pub(super) fn newer(message: String) -> Refusal {
 impl From<WireError> for Status {
     fn from(error: WireError) -> Self {
         tracing::error!(%error, "a call of another member cannot be read");
-        to_status(&Refusal::new(Class::Invalid, "BAD_MESSAGE", error.to_string()))
+        to_status(&Refusal::new(Class::Invalid, Reason::BadMessage, error.to_string()))
     }
 }
 
 fn stopped(error: impl std::fmt::Display) -> Status {
     let message = format!("Raft has stopped on this member: {error}");
-    to_status(&Refusal::new(Class::Unavailable, "MEMBER_STOPPING", message))
+    to_status(&Refusal::new(Class::Unavailable, Reason::MemberStopping, message))
 }
 
 /// Of the requests of a stream that Raft works on, in their order: whether each is news alone, and answered only if it is
@@ -154,7 +155,8 @@ impl RaftService for RaftServer {
         request: Request<Streaming<wire::InstallSnapshotRequest>>,
     ) -> Result<Response<wire::InstallSnapshotResponse>, Status> {
         let Ok(_receiving) = self.receiving.try_acquire() else {
-            let refusal = Refusal::new(Class::Unavailable, "SNAPSHOT_UNDER_WAY", "this member receives one already");
+            let refusal =
+                Refusal::new(Class::Unavailable, Reason::SnapshotUnderWay, "this member receives one already");
             return Err(to_status(&refusal));
         };
         let received = snapshot::receive(&self.core.inner.snapshots, request.into_inner()).await;
@@ -180,7 +182,7 @@ impl RaftService for RaftServer {
         let request = TransferLeaderRequest::new(from, request.to_node_id, last_log_id);
         match self.core.inner.raft.handle_transfer_leader(request).await.map_err(stopped)? {
             Ok(()) => Ok(Response::new(wire::TransferLeaderResponse {})),
-            Err(error) => Err(to_status(&Refusal::new(Class::Precondition, "NOT_TRANSFERRED", error.to_string()))),
+            Err(error) => Err(to_status(&Refusal::new(Class::Precondition, Reason::NotTransferred, error.to_string()))),
         }
     }
 }

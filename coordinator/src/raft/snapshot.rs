@@ -11,6 +11,7 @@ use futures_util::StreamExt;
 use openraft::errors::StreamingError;
 use openraft::raft::SnapshotResponse;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
@@ -113,7 +114,7 @@ pub(crate) async fn send(
 }
 
 fn broken(reason: impl Into<String>) -> Refusal {
-    Refusal::new(Class::Aborted, "SNAPSHOT_BROKEN", reason).hint("the sender begins again by itself")
+    Refusal::new(Class::Aborted, Reason::SnapshotBroken, reason).hint("the sender begins again by itself")
 }
 
 /// The message of a request, its piece checked.
@@ -143,7 +144,7 @@ where
 fn not_taken(error: SnapshotError) -> Refusal {
     match error {
         SnapshotError::Io(error) => {
-            Refusal::new(Class::Internal, "SNAPSHOT_NOT_STORED", format!("the snapshot cannot be stored: {error}"))
+            Refusal::new(Class::Internal, Reason::SnapshotNotStored, format!("the snapshot cannot be stored: {error}"))
                 .hint(
                     "free space on its data folder's file system, or check its disk; the sender begins again by itself",
                 )
@@ -211,7 +212,7 @@ mod tests {
         assert!(why.contains("nothing was taken") && begun.elapsed() >= STALL_TIME, "{why}");
         let mut silent = futures_util::stream::pending();
         let why = next(&mut silent).await.unwrap_err();
-        assert!(why.message.contains("nothing of the snapshot came"), "{why}");
+        assert!(why.message.as_str().contains("nothing of the snapshot came"), "{why}");
     }
 
     #[test]

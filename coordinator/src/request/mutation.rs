@@ -7,6 +7,7 @@ use crate::present;
 use crate::request::call::Call;
 use crate::request::resolve;
 use sdm_proto::ids::TxnId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::request_id;
@@ -103,7 +104,7 @@ impl Mutation {
             0 => LOCK_WAIT_DEFAULT_MS,
             given if given > LOCK_WAIT_MAX_MS => {
                 let message = format!("a lock can be waited for at most 24 h, not {} s", given / 1000);
-                return Err(Refusal::new(Class::Invalid, "BAD_LOCK_WAIT", message).hint("wait for less"));
+                return Err(Refusal::new(Class::Invalid, Reason::BadLockWait, message).hint("wait for less"));
             }
             given => given,
         };
@@ -215,7 +216,7 @@ impl Mutation {
         let known = state.txns.get(&id)?;
         if known.request_hash != self.request_hash {
             let message = format!("request id {id} was used for another request: {}", known.summary);
-            return Some(Err(Refusal::new(Class::Conflict, "REQUEST_ID_REUSED", message).hint(NEW_ID)));
+            return Some(Err(Refusal::new(Class::Conflict, Reason::RequestIdReused, message).hint(NEW_ID)));
         }
         Some(match &known.phase {
             Phase::Refused(refusal) => Err(as_recorded(refusal)),
@@ -228,7 +229,7 @@ impl Mutation {
 fn under_of(under: v1::UnderToken) -> Result<Under, Refusal> {
     let token = under.token.parse().map_err(|_| {
         let shown: String = under.token.chars().take(64).collect();
-        Refusal::new(Class::Invalid, "BAD_TOKEN", format!("{shown:?} is not a fencing token"))
+        Refusal::new(Class::Invalid, Reason::BadToken, format!("{shown:?} is not a fencing token"))
             .hint("it is epoch-index-ordinal, as Acquire answered it; `sdm lock acquire` sets SDM_LOCK_TOKEN to it")
     })?;
     Ok(Under { session: SessionRef { id: under.session_id, epoch: under.session_epoch }, token })
@@ -245,7 +246,7 @@ fn refuse_foreign_lock(state: &State, under: bool, granted_by: &str) -> Result<(
     let whose =
         if shown.is_empty() { "a cluster that it does not name".to_owned() } else { format!("cluster {shown}") };
     let message = format!("the lock that this is to run under was granted by {whose}, and this is {own}");
-    Err(Refusal::new(Class::Precondition, "WRONG_CLUSTER", message)
+    Err(Refusal::new(Class::Precondition, Reason::WrongCluster, message)
         .hint("give --endpoints of the cluster that `sdm lock acquire` asked, or run this outside of its lock"))
 }
 
@@ -253,7 +254,7 @@ const NEW_ID: &str = "repeat it under a new request id (sdm request-id)";
 
 /// The recorded refusal is what a repetition gets, for ever; only a new id asks anew.
 fn as_recorded(refusal: &Refusal) -> Refusal {
-    if refusal.hint.contains("new request id") {
+    if refusal.hint.as_str().contains("new request id") {
         return refusal.clone();
     }
     let again = "this is the recorded answer; for another try use a new request id (sdm request-id)";
@@ -277,7 +278,7 @@ fn unix_ms() -> u64 {
 fn request_id_of(text: &str) -> Result<TxnId, Refusal> {
     text.parse().map_err(|_| {
         let shown: String = text.chars().take(64).collect();
-        Refusal::new(Class::Invalid, "BAD_REQUEST_ID", format!("{shown:?} is not a request id"))
+        Refusal::new(Class::Invalid, Reason::BadRequestId, format!("{shown:?} is not a request id"))
             .hint("it is a UUID; draw one with sdm request-id, or leave it out")
     })
 }
@@ -378,7 +379,7 @@ mod tests {
     fn a_recorded_refusal_says_once_that_another_try_needs_another_id() {
         let refusal = Refusal::new(Class::Conflict, "DISK_EXISTS", "there is one").hint("choose another name");
         let recorded = as_recorded(&refusal);
-        assert!(recorded.hint.starts_with("choose another name; "));
+        assert!(recorded.hint.as_str().starts_with("choose another name; "));
         assert_eq!(as_recorded(&recorded), recorded);
     }
 }

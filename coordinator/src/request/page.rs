@@ -3,6 +3,7 @@
 //! shift nothing. Clients take tokens as opaque.
 
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -59,7 +60,7 @@ impl<K: Display + FromStr + Ord + Clone + Default> Page<K> {
 }
 
 fn bad_token(list: &str) -> Refusal {
-    Refusal::new(Class::Invalid, "BAD_PAGE_TOKEN", format!("the page token is not one of the list of {list}"))
+    Refusal::new(Class::Invalid, Reason::BadPageToken, format!("the page token is not one of the list of {list}"))
         .hint("begin again without a page token")
 }
 

@@ -4,6 +4,7 @@
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::State;
@@ -26,7 +27,7 @@ const ROWS_LOOKED_AT_MAX: usize = 2_000;
 /// It is no name.
 pub(crate) fn new_name(text: &str) -> Result<Name, Refusal> {
     text.parse::<Name>().map_err(|error| {
-        Refusal::new(Class::Invalid, "BAD_NAME", error.to_string())
+        Refusal::new(Class::Invalid, Reason::BadName, error.to_string())
             .hint("a name has 1 to 128 letters, digits, '.', '_' or '-', and begins with a letter or digit")
     })
 }
@@ -38,7 +39,7 @@ pub(crate) fn new_name(text: &str) -> Result<Name, Refusal> {
 pub(crate) fn txn_id(text: &str) -> Result<TxnId, Refusal> {
     text.parse().map_err(|_| {
         let message = format!("{:?} is not the id of a transaction", short(text));
-        Refusal::new(Class::Invalid, "BAD_REQUEST_ID", message).hint("it is a UUID; see sdm txn list")
+        Refusal::new(Class::Invalid, Reason::BadRequestId, message).hint("it is a UUID; see sdm txn list")
     })
 }
 
@@ -51,7 +52,7 @@ pub(crate) fn begins_a_kind(of: &str, text: &str, known: &[&str]) -> Result<(), 
         return Ok(());
     }
     let message = format!("no kind of {of} begins with {:?}", short(text));
-    Err(Refusal::new(Class::Invalid, "BAD_KIND", message).hint(format!("there are: {}", known.join(", "))))
+    Err(Refusal::new(Class::Invalid, Reason::BadKind, message).hint(format!("there are: {}", known.join(", "))))
 }
 
 /// The domain that this text names.
@@ -81,7 +82,7 @@ pub(crate) fn disk<'a>(state: &'a State, text: &str) -> Result<&'a Disk, Refusal
     found.filter(|disk| !state.is_hidden(disk)).ok_or_else(|| {
         if is_in_trash(state, text) {
             let message = format!("there is no disk {text}: it was deleted, and is in the trash");
-            return Refusal::new(Class::NotFound, "DISK_NOT_FOUND", message)
+            return Refusal::new(Class::NotFound, Reason::DiskNotFound, message)
                 .hint(format!("sdm gc trash restore {text}; what else is there: sdm gc trash list"));
         }
         let names = state.disks.values().map(|disk| disk.name.as_str());
@@ -138,9 +139,9 @@ pub(crate) fn worker_where<'a>(
 /// # Errors
 /// It is nowhere: a defect.
 pub(crate) fn domain_of<'a>(state: &'a State, disk: &Disk) -> Result<&'a Domain, Refusal> {
-    state
-        .domain_of(disk)
-        .ok_or_else(|| Refusal::new(Class::Internal, "DISK_NOWHERE", format!("disk {} lies in no domain", disk.name)))
+    state.domain_of(disk).ok_or_else(|| {
+        Refusal::new(Class::Internal, Reason::DiskNowhere, format!("disk {} lies in no domain", disk.name))
+    })
 }
 
 /// The snapshot of a disk that this text names: its volume.
@@ -174,7 +175,7 @@ pub(crate) fn snapshot<'a>(state: &'a State, disk: &Disk, text: &str) -> Result<
         [] => format!("it has none; sdm disk tree {}", disk.name),
         names => format!("there is {}; sdm snapshot list {}", names.join(", "), disk.name),
     };
-    Err(Refusal::new(Class::NotFound, "SNAPSHOT_NOT_FOUND", message).hint(hint))
+    Err(Refusal::new(Class::NotFound, Reason::SnapshotNotFound, message).hint(hint))
 }
 
 /// The same where none may be named.
@@ -192,10 +193,12 @@ pub(crate) fn snapshot_if_any(state: &State, disk: &Disk, text: &str) -> Result<
 pub(crate) fn volume<'a>(state: &'a State, text: &str) -> Result<&'a Volume, Refusal> {
     let Ok(uuid) = Uuid::try_parse(text) else {
         let message = format!("{:?} is not the id of a volume", short(text));
-        return Err(Refusal::new(Class::Invalid, "BAD_VOLUME_ID", message).hint("it is a UUID; see sdm disk tree DISK"));
+        return Err(
+            Refusal::new(Class::Invalid, Reason::BadVolumeId, message).hint("it is a UUID; see sdm disk tree DISK")
+        );
     };
     state.volumes.get(&sdm_proto::ids::Id::from_uuid(uuid)).ok_or_else(|| {
-        Refusal::new(Class::NotFound, "VOLUME_NOT_FOUND", format!("there is no volume {text}"))
+        Refusal::new(Class::NotFound, Reason::VolumeNotFound, format!("there is no volume {text}"))
             .hint("those of a disk: sdm disk tree DISK")
     })
 }
@@ -203,7 +206,7 @@ pub(crate) fn volume<'a>(state: &'a State, text: &str) -> Result<&'a Volume, Ref
 /// A transaction that is not there, or not any more.
 pub(crate) fn unknown_txn(state: &State, id: TxnId) -> Refusal {
     let settings = &state.meta.settings;
-    Refusal::new(Class::NotFound, "TXN_NOT_FOUND", format!("there is no transaction {id}")).hint(format!(
+    Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("there is no transaction {id}")).hint(format!(
         "a request that was refused before it began (a name that is not there, a bad value) is recorded nowhere and changed \
          nothing; finished transactions are forgotten after {} h, and when {} others finished later; sdm txn list",
         settings.request_window_ms / 3_600_000,
@@ -294,13 +297,14 @@ mod tests {
         }
         let refusal = begins_a_kind("transaction", "snapshots", &Spec::KINDS).unwrap_err();
         assert_eq!(refusal.reason, "BAD_KIND");
-        assert!(refusal.hint.contains("snapshot-create"), "{}", refusal.hint);
+        assert!(refusal.hint.as_str().contains("snapshot-create"), "{}", refusal.hint);
     }
 
     #[test]
     fn a_deleted_disk_is_said_to_be_in_the_trash_as_long_as_it_is_kept() {
-        let tells =
-            |sample: &Sample| disk(&sample.state, "web-01").unwrap_err().hint.contains("sdm gc trash restore web-01");
+        let tells = |sample: &Sample| {
+            disk(&sample.state, "web-01").unwrap_err().hint.as_str().contains("sdm gc trash restore web-01")
+        };
         let mut sample = Sample::with_disk();
         sample.delete("web-01");
         assert!(!tells(&sample), "its domain keeps nothing");
@@ -317,9 +321,9 @@ mod tests {
         let sample = Sample::with_disk();
         let refusal = domain(&sample.state, "nfs3").unwrap_err();
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::NotFound, "DOMAIN_NOT_FOUND"));
-        assert_eq!(refusal.hint, "there is nfs1, nfs2");
+        assert_eq!(refusal.hint, "there is nfs1, nfs2".into());
         let refusal = domain(&State::default(), "nfs1").unwrap_err();
-        assert!(refusal.hint.contains("sdm domain create"), "{}", refusal.hint);
+        assert!(refusal.hint.as_str().contains("sdm domain create"), "{}", refusal.hint);
     }
 
     #[test]

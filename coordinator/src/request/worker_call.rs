@@ -6,6 +6,7 @@ use sdm_proto::auth::CallCredentials;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
 use sdm_proto::net;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
@@ -84,7 +85,7 @@ where
 {
     let unusable = |error: &dyn std::fmt::Display| {
         let message = format!("worker {worker} at {address}: {error}");
-        Refusal::new(Class::Unavailable, "WORKER_UNREACHABLE", message).hint("see `sdm worker list`")
+        Refusal::new(Class::Unavailable, Reason::WorkerUnreachable, message).hint("see `sdm worker list`")
     };
     let channel = net::channel(core.transport(), address).map_err(|error| unusable(&error))?;
     let credentials = core.credentials_internal(format!("worker/{worker}"));

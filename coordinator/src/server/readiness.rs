@@ -2,6 +2,7 @@
 //! health and reflection, then what members say among themselves, then the public services. Who
 //! asks too early is told so, and a client goes on to another endpoint.
 
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -76,14 +77,16 @@ impl Door {
 }
 
 fn too_early() -> http::Response<Body> {
-    let refusal = Refusal::new(Class::Unavailable, "NOT_A_MEMBER_YET", "this process is not a member of a cluster yet")
-        .hint("it answers as soon as it has joined; try another endpoint meanwhile");
+    let refusal =
+        Refusal::new(Class::Unavailable, Reason::NotAMemberYet, "this process is not a member of a cluster yet")
+            .hint("it answers as soon as it has joined; try another endpoint meanwhile");
     to_status(&refusal).into_http()
 }
 
 fn not_checked() -> http::Response<Body> {
     let message = "this member has just started and asks the others whether its folder is the one used last";
-    to_status(&Refusal::new(Class::Unavailable, "CHECKING_IN", message).hint("it takes part in a moment")).into_http()
+    to_status(&Refusal::new(Class::Unavailable, Reason::CheckingIn, message).hint("it takes part in a moment"))
+        .into_http()
 }
 
 impl Service<http::Request<Body>> for Door {

@@ -12,6 +12,7 @@ use crate::request::resolve;
 use crate::services::volume::check;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -153,7 +154,8 @@ fn attached_host(state: &State, disk: DiskId, text: &str) -> Result<WorkerId, Re
         [host] => Ok(host),
         _ => {
             let message = format!("{} hosts with the name {text} have the disk attached", hosts.len());
-            let refusal = Refusal::new(Class::Invalid, "HOST_AMBIGUOUS", message).hint("name one by its id: --host ID");
+            let refusal =
+                Refusal::new(Class::Invalid, Reason::HostAmbiguous, message).hint("name one by its id: --host ID");
             Err(hosts.iter().filter_map(|id| state.workers.get(id)).fold(refusal, |refusal, host| {
                 let standing = if host.is_live() { "live" } else { "lost" };
                 refusal.blocker(
@@ -171,7 +173,7 @@ pub(super) fn require_reason(header: Option<&v1::MutationHeader>, what: &str) ->
     if header.is_some_and(|header| !header.reason.trim().is_empty()) {
         return Ok(());
     }
-    Err(Refusal::new(Class::Invalid, "REASON_NEEDED", format!("who says {what} has to say why"))
+    Err(Refusal::new(Class::Invalid, Reason::ReasonNeeded, format!("who says {what} has to say why"))
         .hint("--reason TEXT; it is kept in the audit log"))
 }
 
@@ -180,7 +182,7 @@ fn access_of(access: i32) -> Result<Access, Refusal> {
         Ok(v1::AttachmentAccess::Read) => Ok(Access::Read),
         Ok(v1::AttachmentAccess::Write) => Ok(Access::Write),
         Ok(v1::AttachmentAccess::Unspecified) | Err(_) => {
-            Err(Refusal::new(Class::Invalid, "BAD_ACCESS", "it is not said whether the host reads or writes"))
+            Err(Refusal::new(Class::Invalid, Reason::BadAccess, "it is not said whether the host reads or writes"))
         }
     }
 }
@@ -191,7 +193,7 @@ fn session_of(id: &str, epoch: u64) -> Result<Option<SessionRef>, Refusal> {
     }
     let id = id.parse().map_err(|_| {
         let shown: String = id.chars().take(64).collect();
-        Refusal::new(Class::Invalid, "BAD_SESSION", format!("{shown:?} is not the id of a session"))
+        Refusal::new(Class::Invalid, Reason::BadSession, format!("{shown:?} is not the id of a session"))
     })?;
     Ok(Some(SessionRef { id, epoch }))
 }
@@ -203,7 +205,7 @@ fn current(state: &State, session: SessionRef) -> Result<SessionRef, Refusal> {
     }
     let known = state.sessions.get(&session.id).map(sdm_state::tables::sessions::Session::reference);
     known.ok_or_else(|| {
-        Refusal::new(Class::Precondition, "SESSION_EXPIRED", format!("session {} is over", session.id))
+        Refusal::new(Class::Precondition, Reason::SessionExpired, format!("session {} is over", session.id))
             .hint("open a new session, or attach it durably: --durable")
     })
 }

@@ -5,6 +5,7 @@ use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::resolve;
 use futures_util::Stream;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -54,7 +55,7 @@ impl EventApi {
         };
         if since > state.applied_index() {
             let message = format!("entry {since} is not there yet: the cluster is at {}", state.applied_index());
-            return Err(Refusal::new(Class::Invalid, "INDEX_IN_FUTURE", message)
+            return Err(Refusal::new(Class::Invalid, Reason::IndexInFuture, message)
                 .hint("was this index another cluster's? begin without --since"));
         }
         let until = asked.once.then(|| state.applied_index());
@@ -71,7 +72,7 @@ fn complete_after(state: &State, since: u64) -> Result<u64, Refusal> {
         return Ok(since);
     }
     let message = format!("events after entry {since} are not all known any more: they are from entry {floor} on");
-    Err(Refusal::new(Class::Precondition, "COMPACTED", message)
+    Err(Refusal::new(Class::Precondition, Reason::Compacted, message)
         .hint(format!("go on from there: sdm events --since {floor}; what was missed is gone"))
         .blocker("index", floor.to_string(), "the oldest from which on all events are known"))
 }
@@ -176,7 +177,7 @@ pub(crate) fn shown(event: &Event) -> v1::ClusterEvent {
 }
 
 fn stopping() -> Refusal {
-    Refusal::new(Class::Unavailable, "MEMBER_STOPS", "this member is shutting down; events go on")
+    Refusal::new(Class::Unavailable, Reason::MemberStops, "this member is shutting down; events go on")
         .hint("ask another member, with the index of the last answer")
 }
 
@@ -206,7 +207,7 @@ mod tests {
         let refusal = complete_after(&sample.state, 6).unwrap_err();
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "COMPACTED"));
         assert_eq!(refusal.blockers[0].id, "7");
-        assert!(refusal.hint.contains("--since 7"), "{refusal}");
+        assert!(refusal.hint.as_str().contains("--since 7"), "{refusal}");
         assert_eq!(complete_after(&sample.state, 7), Ok(7));
     }
 

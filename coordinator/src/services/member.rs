@@ -15,6 +15,7 @@ use openraft::async_runtime::WatchReceiver;
 use sdm_proto::auth::Caller;
 use sdm_proto::auth::Guard;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -52,7 +53,7 @@ impl MemberApi {
         let checked = self.guard.clone().call(head)?;
         let caller = checked.extensions().get::<Caller>().cloned();
         caller.filter(|caller| caller.0.starts_with("member/")).ok_or_else(|| {
-            let refusal = Refusal::new(Class::Denied, "NOT_A_MEMBER", "only members of this cluster may call this");
+            let refusal = Refusal::new(Class::Denied, Reason::NotAMember, "only members of this cluster may call this");
             to_status(&refusal)
         })
     }
@@ -183,7 +184,7 @@ impl MemberService for MemberApi {
         let Some(change) = request.into_inner().change else {
             return Err(refused(Refusal::new(
                 Class::Invalid,
-                "BAD_CHANGE",
+                Reason::BadChange,
                 "a change of the membership that says none",
             )));
         };
@@ -198,14 +199,14 @@ impl MemberService for MemberApi {
         let request = request.into_inner();
         if node_id_of(&caller) != Some(request.node_id) {
             let message = format!("{} checks in as member {}", caller.0, request.node_id);
-            return Err(refused(Refusal::new(Class::Invalid, "BAD_CHECK_IN", message)));
+            return Err(refused(Refusal::new(Class::Invalid, Reason::BadCheckIn, message)));
         }
         identity_check::answer(&self.core, &request).await.map(Response::new).map_err(refused)
     }
 }
 
 async fn join(core: &Core, request: wire::JoinRequest) -> Result<wire::JoinResponse, Refusal> {
-    let invalid = |message: String| Refusal::new(Class::Invalid, "BAD_JOIN", message);
+    let invalid = |message: String| Refusal::new(Class::Invalid, Reason::BadJoin, message);
     let name = request.name.parse().map_err(|error| invalid(format!("{error}")))?;
     if request.incarnation.is_empty() || request.address.is_empty() {
         return Err(invalid("a join carries an address and an incarnation".to_owned()));
@@ -233,6 +234,8 @@ async fn join(core: &Core, request: wire::JoinRequest) -> Result<wire::JoinRespo
             Err(Refusal { class: Class::Unavailable, ..refusal })
         }
         Reply::Refused(refusal) => Err(refusal),
-        reply => Err(Refusal::new(Class::Internal, "UNEXPECTED_REPLY", format!("a join was answered with: {reply}"))),
+        reply => {
+            Err(Refusal::new(Class::Internal, Reason::UnexpectedReply, format!("a join was answered with: {reply}")))
+        }
     }
 }

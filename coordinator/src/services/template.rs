@@ -13,6 +13,7 @@ use crate::services::disk::begin_deletion;
 use crate::services::disk::description;
 use crate::services::disk::format_if_any;
 use crate::services::disk::list_disks;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -78,7 +79,7 @@ fn template<'a>(state: &'a State, text: &str) -> Result<&'a Disk, Refusal> {
     if disk.template {
         return Ok(disk);
     }
-    Err(Refusal::new(Class::Precondition, "NOT_A_TEMPLATE", format!("{} is a disk, and no template", disk.name))
+    Err(Refusal::new(Class::Precondition, Reason::NotATemplate, format!("{} is a disk, and no template", disk.name))
         .hint(format!("see sdm template list; for the disk: sdm disk show {}", disk.name)))
 }
 

@@ -11,6 +11,7 @@ use crate::request::page::Page;
 use crate::request::resolve;
 use crate::services::attachment::require_reason;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -74,7 +75,7 @@ impl WorkerApi {
     ) -> Result<v1::ConfirmWorkerDownResponse, Refusal> {
         require_reason(request.header.as_ref(), "that a host is down")?;
         let session = request.session_id.parse().map_err(|_| {
-            Refusal::new(Class::Invalid, "BAD_SESSION", "the session that was looked at is needed")
+            Refusal::new(Class::Invalid, Reason::BadSession, "the session that was looked at is needed")
                 .hint(format!("`sdm worker show {}` shows it", request.worker.chars().take(64).collect::<String>()))
         })?;
         let hash = RequestHash::of("worker-confirm-down").text("worker", &request.worker).number("session", session);

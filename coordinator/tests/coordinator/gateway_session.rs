@@ -123,7 +123,7 @@ async fn a_second_worker_under_a_live_name_and_one_of_another_cluster_are_refuse
     let namesake = Hello { name: "a".into(), ..hello("b") };
     let refusal = Scripted::connect(&stage, namesake).await.err().unwrap();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Conflict, "WORKER_NAME_IN_USE"));
-    assert!(refusal.hint.contains("--name"), "{}", refusal.hint);
+    assert!(refusal.hint.as_str().contains("--name"), "{}", refusal.hint);
     let stranger = Hello { cluster_id: "0f0f0f0f-1111-4222-8333-444444444444".into(), ..hello("c") };
     let refusal = Scripted::connect(&stage, stranger).await.err().unwrap();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Denied, "WRONG_CLUSTER"));

@@ -118,7 +118,7 @@ async fn a_removed_follower_stops_and_its_name_joins_anew_under_another_id() {
     voters_are(&mut cluster, "a", &["a", "b"]).await;
     voters_are(&mut cluster, "b", &["a", "b"]).await;
     let refusal = ended_as(&mut cluster, "c", "REMOVED_MEMBER").await;
-    assert!(refusal.message.contains('c') && refusal.hint.contains("--join"), "{refusal}");
+    assert!(refusal.message.as_str().contains('c') && refusal.hint.as_str().contains("--join"), "{refusal}");
 
     // Whatever it is told, its folder is a removed member's.
     for start in [Start::Resume, join_a()] {
@@ -177,8 +177,11 @@ async fn what_would_leave_no_majority_is_refused_with_names_and_numbers() {
     cluster.leader("a").await;
     let refusal = remove(&mut cluster, "a", "b").await.unwrap_err();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "QUORUM_WOULD_BE_LOST"));
-    assert!(refusal.message.contains("2 voters, of which 1 answer (a) and 1 do not (c): a majority is 2"), "{refusal}");
-    assert!(refusal.hint.contains("start c first"), "{refusal}");
+    assert!(
+        refusal.message.as_str().contains("2 voters, of which 1 answer (a) and 1 do not (c): a majority is 2"),
+        "{refusal}"
+    );
+    assert!(refusal.hint.as_str().contains("start c first"), "{refusal}");
     // The dead one may go, and then the other, too.
     assert!(remove(&mut cluster, "b", "c").await.unwrap().changed);
     voters_are(&mut cluster, "a", &["a", "b"]).await;
@@ -247,7 +250,7 @@ async fn a_replacement_by_one_that_votes_already_is_refused_and_removes_nobody()
     for (old, new) in [("c", "b"), ("a", "c")] {
         let refusal = replace(&mut cluster, "b", old, new).await.unwrap_err();
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "ALREADY_VOTES"));
-        assert!(refusal.hint.contains(&format!("sdm member remove {old}")), "{refusal}");
+        assert!(refusal.hint.as_str().contains(&format!("sdm member remove {old}")), "{refusal}");
     }
     // The names of a replacement the wrong way round: the learner was to come, not to go.
     start_learner(&mut cluster, "d");
@@ -255,7 +258,7 @@ async fn a_replacement_by_one_that_votes_already_is_refused_and_removes_nobody()
     cluster.kill("c");
     let refusal = replace(&mut cluster, "a", "d", "c").await.unwrap_err();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "ALREADY_VOTES"));
-    assert!(refusal.hint.contains("sdm member replace c --with d"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("sdm member replace c --with d"), "{refusal}");
     assert!(replace(&mut cluster, "a", "c", "d").await.unwrap().changed);
     voters_are(&mut cluster, "a", &["a", "b", "d"]).await;
 }
@@ -268,7 +271,10 @@ async fn a_voter_of_two_is_replaced_by_a_learner_and_never_by_the_other_one() {
     for (at, old, new) in [("a", "a", "b"), ("b", "b", "a"), ("b", "a", "b")] {
         let refusal = replace(&mut cluster, at, old, new).await.unwrap_err();
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "ALREADY_VOTES"), "{refusal}");
-        assert!(refusal.message.contains("a voter less") && refusal.hint.contains("--learner"), "{refusal}");
+        assert!(
+            refusal.message.as_str().contains("a voter less") && refusal.hint.as_str().contains("--learner"),
+            "{refusal}"
+        );
     }
     voters_are(&mut cluster, "a", &["a", "b"]).await;
     // What the hint says.
@@ -322,7 +328,7 @@ async fn whoever_asks_a_removed_member_is_sent_on_and_not_told_that_it_was_remov
     // While it is stopping, and once Raft has ended.
     for sent_on in [refusals.pop().unwrap(), core.read(soon()).await.unwrap_err()] {
         assert_eq!(sent_on.reason, "MEMBER_STOPPING");
-        assert!(sent_on.message.contains("was removed from the cluster"), "it says why: {sent_on}");
+        assert!(sent_on.message.as_str().contains("was removed from the cluster"), "it says why: {sent_on}");
         let there: Vec<&str> = sent_on.blockers.iter().map(|blocker| blocker.id.as_str()).collect();
         assert_eq!(there, ["a:7400", "b:7400"], "{sent_on}");
     }

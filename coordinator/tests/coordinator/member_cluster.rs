@@ -103,7 +103,7 @@ async fn a_leader_that_is_cut_off_refuses_and_the_others_go_on_until_the_network
     let silent: Vec<&str> = refusal.blockers.iter().map(|blocker| blocker.id.as_str()).collect();
     for name in silent {
         let id = cluster.core(name).await.node_id();
-        assert!(refusal.message.contains(&format!("{name} (id {id})")), "{refusal}");
+        assert!(refusal.message.as_str().contains(&format!("{name} (id {id})")), "{refusal}");
     }
     assert!(!refusal.to_string().contains('{'), "words, no values of the program: {refusal}");
     let refusal = cut_off.read(Instant::now() + Duration::from_secs(2)).await.unwrap_err();
@@ -315,7 +315,7 @@ async fn a_member_that_lost_its_folder_and_is_told_to_found_a_cluster_ends_when_
     emptied.listen = "c:7400".to_owned();
     let refusal = run(emptied).ended().await.unwrap_err().refusal();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "SECOND_CLUSTER"), "{refusal}");
-    assert!(refusal.hint.contains("--join"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("--join"), "{refusal}");
     assert!(cluster.core("a").await.read(soon()).await.is_ok());
 }
 

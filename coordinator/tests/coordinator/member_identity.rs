@@ -74,8 +74,11 @@ async fn an_old_copy_of_a_folder_is_told_to_stop_before_it_votes() {
     put_back(&saved.path().join("c"), &folder);
     cluster.start("c", Start::Resume);
     let refusal = ended_as(&mut cluster, "c", "OLD_COPY").await;
-    assert!(refusal.message.contains("started 1 times") && refusal.message.contains("2 starts"), "{refusal}");
-    assert!(refusal.hint.contains("sdm member remove c"), "{refusal}");
+    assert!(
+        refusal.message.as_str().contains("started 1 times") && refusal.message.as_str().contains("2 starts"),
+        "{refusal}"
+    );
+    assert!(refusal.hint.as_str().contains("sdm member remove c"), "{refusal}");
     cluster.core("a").await.propose(open_session_for("the others go on", OUTLIVES_MS), soon()).await.unwrap();
 
     // No leader: a alone, and what it has applied.
@@ -116,7 +119,7 @@ async fn a_leader_knows_a_log_that_lost_what_it_had_acknowledged() {
     std::fs::write(folder.join("identity.json.starts"), count).unwrap();
     cluster.start(&follower, Start::Resume);
     let refusal = ended_as(&mut cluster, &follower, "OLD_COPY").await;
-    assert!(refusal.message.contains("had acknowledged"), "{refusal}");
+    assert!(refusal.message.as_str().contains("had acknowledged"), "{refusal}");
     assert_eq!(cluster.leader(&leader).await, leader, "the right one stopped");
     cluster.core(&leader).await.propose(open_session("the others go on"), soon()).await.unwrap();
 }
@@ -135,7 +138,10 @@ async fn a_folder_whose_log_is_gone_does_not_vote_again() {
     std::fs::remove_dir_all(cluster.data_dir("c")).unwrap();
     cluster.start("c", Start::Join("a:7400".to_owned()));
     let refusal = ended_as(&mut cluster, "c", "MEMBER_EXISTS").await;
-    assert!(refusal.hint.contains("sdm member remove c") && refusal.hint.contains("replace c"), "{refusal}");
+    assert!(
+        refusal.hint.as_str().contains("sdm member remove c") && refusal.hint.as_str().contains("replace c"),
+        "{refusal}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -160,8 +166,8 @@ async fn whatever_is_left_of_a_member_without_its_identity_is_neither_founded_no
         for start in [Start::Bootstrap, Start::Join("a:7400".to_owned()), Start::Resume] {
             cluster.start("b", start);
             let refusal = ended_as(&mut cluster, "b", "IDENTITY_GONE").await;
-            assert!(refusal.message.contains(left), "{left}: {refusal}");
-            assert!(refusal.hint.contains("replace the member"), "{refusal}");
+            assert!(refusal.message.as_str().contains(left), "{left}: {refusal}");
+            assert!(refusal.hint.as_str().contains("replace the member"), "{refusal}");
         }
     }
     std::fs::remove_file(folder.join("identity.json.starts")).unwrap();

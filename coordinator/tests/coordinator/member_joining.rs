@@ -153,7 +153,7 @@ async fn a_taken_name_another_secret_another_name_and_an_empty_folder_are_refuse
 
     let refusal = run(cluster.config("e", Start::Resume)).ended().await.unwrap_err().refusal();
     assert_eq!(refusal.reason, "NO_MEMBER_HERE", "{refusal}");
-    assert!(refusal.hint.contains("--bootstrap") && refusal.hint.contains("--join"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("--bootstrap") && refusal.hint.as_str().contains("--join"), "{refusal}");
 
     cluster.stop("b");
     let mut renamed = cluster.config("b", Start::Resume);
@@ -175,9 +175,9 @@ async fn a_folder_of_another_cluster_than_the_one_to_join_is_refused_with_both_t
     let refusal = ended.expect("it does not wait in silence").unwrap_err().refusal();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "WRONG_CLUSTER"), "{refusal}");
     for part in ids.iter().map(String::as_str).chain(["x:7400"]) {
-        assert!(refusal.message.contains(part), "no {part}: {refusal}");
+        assert!(refusal.message.as_str().contains(part), "no {part}: {refusal}");
     }
-    assert!(refusal.hint.contains("--join") && refusal.hint.contains("empty"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("--join") && refusal.hint.as_str().contains("empty"), "{refusal}");
     // As the hint says.
     cluster.start("b", Start::Resume);
     cluster.core("b").await;

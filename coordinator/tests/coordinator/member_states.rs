@@ -198,5 +198,8 @@ async fn an_entry_that_only_a_newer_sdm_can_read_stops_the_member_that_gets_it()
     let ended = cluster.members.remove("b").unwrap().ended();
     let refusal = tokio::time::timeout(PATIENCE, ended).await.expect("it stops").unwrap_err().refusal();
     assert_eq!(refusal.reason, "NEWER_VERSION", "{refusal}");
-    assert!(refusal.message.contains("entry 900") && refusal.message.contains("newer sdm"), "{refusal}");
+    assert!(
+        refusal.message.as_str().contains("entry 900") && refusal.message.as_str().contains("newer sdm"),
+        "{refusal}"
+    );
 }

@@ -80,7 +80,7 @@ async fn a_repetition_whose_result_was_forgotten_is_too_old_and_spares_the_disk_
     assert!(forgotten, "its result is remembered for longer than two days");
     let refusal = stage.delete_disk("web-01", under(&deleted.id)).await.unwrap_err();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "REQUEST_TOO_OLD"));
-    assert!(refusal.hint.contains("new request id"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("new request id"), "{refusal}");
     assert_eq!(stage.disk("web-01").await.unwrap().id, another.id);
 }
 
@@ -93,7 +93,7 @@ async fn a_recorded_refusal_stays_and_says_that_another_try_needs_another_id() {
     stage.delete_disk("web-01", None).await.unwrap();
     let again = stage.create_disk("web-01", under(REQUEST)).await.unwrap_err();
     assert_eq!(again.reason, "DISK_EXISTS");
-    assert!(again.hint.contains("new request id"), "{}", again.hint);
+    assert!(again.hint.as_str().contains("new request id"), "{}", again.hint);
     assert!(stage.create_disk("web-01", under(OTHER_REQUEST)).await.is_ok());
 }
 
@@ -145,7 +145,7 @@ async fn the_second_command_on_a_disk_waits_for_the_first_or_is_told_who_holds_i
     let impatient = v1::MutationHeader { no_wait_lock: true, ..Default::default() };
     let refusal = stage.delete_disk("web-01", Some(impatient)).await.unwrap_err();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "LOCKED"));
-    assert!(refusal.blockers.iter().any(|blocker| blocker.description.contains(REQUEST)), "{refusal}");
+    assert!(refusal.blockers.iter().any(|blocker| blocker.description.as_str().contains(REQUEST)), "{refusal}");
     let waiting = stage.delete_disk("web-01", None).await.unwrap();
     assert_eq!(waiting.phase, "waiting");
     assert!(waiting.phase_reason.contains(REQUEST), "{}", waiting.phase_reason);

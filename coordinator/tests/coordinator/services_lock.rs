@@ -127,7 +127,7 @@ async fn a_lock_is_granted_refused_with_its_holder_waited_for_and_passed_on() {
     let held = first.acquire("r", "X", 0).await.unwrap();
     let refusal = second.acquire("r", "S", 0).await.unwrap_err();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "LOCKED"));
-    assert!(refusal.message.contains("1@test") && !refusal.hint.is_empty(), "{refusal}");
+    assert!(refusal.message.as_str().contains("1@test") && !refusal.hint.is_empty(), "{refusal}");
     assert_eq!(refusal.blockers[0].id, held.lock_id);
     let waiting = second.ask("r", 60_000);
     first.until_counted((1, 1)).await;
@@ -145,7 +145,7 @@ async fn a_wait_that_is_over_names_the_holder_and_one_whose_session_ends_says_so
     first.acquire("r", "X", 0).await.unwrap();
     let refusal = second.acquire("r", "X", 200).await.unwrap_err();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Timeout, "LOCK_WAIT_TIMEOUT"));
-    assert!(refusal.message.contains("1@test") && !refusal.hint.is_empty(), "{refusal}");
+    assert!(refusal.message.as_str().contains("1@test") && !refusal.hint.is_empty(), "{refusal}");
     let waiting = second.ask("r", 60_000);
     first.until_counted((1, 1)).await;
     second.close().await;

@@ -132,7 +132,7 @@ async fn a_mutation_runs_under_the_token_in_its_header_and_a_stale_one_is_refuse
     let without = Some(v1::MutationHeader { no_wait_lock: true, ..Default::default() });
     let refusal = stage.delete_disk("web-01", without).await.unwrap_err();
     assert_eq!(refusal.reason, "LOCKED");
-    assert!(refusal.hint.contains(&format!("sdm lock explain {}", held.lock_id)), "{refusal}");
+    assert!(refusal.hint.as_str().contains(&format!("sdm lock explain {}", held.lock_id)), "{refusal}");
     let request = v1::DeleteDiskRequest { header: header(&held.token, true), disk: "web-01".into() };
     let plan = answer(stage.disks().delete_disk(request).await).unwrap().plan.unwrap();
     assert!(plan.would_wait_for.is_empty(), "{plan:?}");

@@ -12,6 +12,7 @@ use crate::tables::members::FEATURE_LEVEL_MAX;
 use crate::tables::restore::Reconcile;
 use crate::tables::txn::Spec;
 use crate::tables::work::Report;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -137,7 +138,7 @@ impl State {
         }
         let what = command.kind();
         let message = format!("{what} needs feature level {needed}, the cluster is at {level}");
-        Err(self.held_back(needed, Refusal::new(Class::Precondition, "FEATURE_LEVEL", message)))
+        Err(self.held_back(needed, Refusal::new(Class::Precondition, Reason::FeatureLevel, message)))
     }
 
     /// The refusal with every member as a blocker that does not support this level, and the hint

@@ -5,6 +5,7 @@ use super::Cluster;
 use crate::commands::common::mutation_args::initiator;
 use crate::output::Failure;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::transaction_service_client::TransactionServiceClient;
@@ -26,7 +27,7 @@ pub async fn abort(cluster: &Cluster, id: &str, reason: &str) -> Result<v1::Tran
         let mut client = TransactionServiceClient::new(link).max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
         client.abort_transaction(request.clone()).await
     });
-    let missing = || Failure::new(Class::Internal, "EMPTY_ANSWER", "the member's answer holds no transaction");
+    let missing = || Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no transaction");
     answer.await?.transaction.ok_or_else(missing).map_err(|failure| failure.of_request(id))
 }
 

@@ -18,6 +18,7 @@ use sdm_proto::auth::MeantCluster;
 use sdm_proto::limits;
 use sdm_proto::net::Transport;
 use sdm_proto::net::channel;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1::lock_answer;
@@ -222,7 +223,7 @@ impl Cluster {
         })
         .await?;
         let answer = answer.into_inner().unwrap_or_else(PoisonError::into_inner);
-        answer.ok_or_else(|| Failure::new(Class::Internal, "NO_ANSWER", "an endpoint's answer was lost"))
+        answer.ok_or_else(|| Failure::new(Class::Internal, Reason::NoAnswer, "an endpoint's answer was lost"))
     }
 
     /// Asks one endpoint after the other, round by round, until one has answered.
@@ -345,7 +346,7 @@ fn link(
     address: &str,
 ) -> Result<Link, Failure> {
     let channel = channel(transport, address).map_err(|error| {
-        Refusal::new(Class::Invalid, "BAD_ADDRESS", format!("{address}: {error}")).hint("give HOST:PORT")
+        Refusal::new(Class::Invalid, Reason::BadAddress, format!("{address}: {error}")).hint("give HOST:PORT")
     })?;
     Ok(InterceptedService::new(channel, CallCredentials::public(secret.clone()).meant_for(meant.clone())))
 }

@@ -84,7 +84,8 @@ impl<'a> EventWatch<'a> {
             let mut refusal = nobody_answered(&passed);
             if let Some(since) = self.request.since_index {
                 refusal.hint =
-                    format!("{}; then go on where it broke off: sdm events --follow --since {since}", refusal.hint);
+                    format!("{}; then go on where it broke off: sdm events --follow --since {since}", refusal.hint)
+                        .into();
             }
             return Err(refusal.into());
         }

@@ -11,6 +11,7 @@ use super::retry_policy::nobody_answered;
 use crate::commands::common::mutation_args::initiator;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::Clock;
@@ -71,7 +72,7 @@ impl LockSession {
         // Of two clusters from one backup both count their sessions alike.
         cluster.stay_with(&opened.cluster_id);
         let key = opened.session.ok_or_else(|| {
-            Failure::new(Class::Internal, "BAD_ANSWER", "a session was opened, and the answer does not say which")
+            Failure::new(Class::Internal, Reason::BadAnswer, "a session was opened, and the answer does not say which")
         })?;
         let (tell, lost) = watch::channel(None);
         let lease = Lease { key, ttl_ms: opened.ttl_ms.max(1), until_ms: sent_ms + opened.ttl_ms, clock };
@@ -116,7 +117,7 @@ impl LockSession {
         let mut lost = self.lost.clone();
         async move {
             let told = lost.wait_for(Option::is_some).await;
-            let gone = || Refusal::new(Class::Internal, "SESSION_LOST", "the session is not renewed any more");
+            let gone = || Refusal::new(Class::Internal, Reason::SessionLost, "the session is not renewed any more");
             told.ok().and_then(|told| told.clone()).unwrap_or_else(gone)
         }
     }
@@ -190,7 +191,7 @@ impl LockSession {
         match tokio::time::timeout(within, answer).await {
             Ok(answer) => answer.map(|_| ()),
             Err(_) => {
-                Err(Failure::new(Class::Timeout, "NOT_CLOSED", format!("no answer within {} s", within.as_secs())))
+                Err(Failure::new(Class::Timeout, Reason::NotClosed, format!("no answer within {} s", within.as_secs())))
             }
         }
     }
@@ -199,7 +200,7 @@ impl LockSession {
 /// That an operator took its lock away: the session lives, and its lock is somebody else's.
 fn broken(broken: &v1::BrokenLock) -> Refusal {
     let v1::BrokenLock { lock_id, by, reason } = broken;
-    Refusal::new(Class::Precondition, "LOCK_BROKEN", format!("lock {lock_id} was broken by {by}: {reason}"))
+    Refusal::new(Class::Precondition, Reason::LockBroken, format!("lock {lock_id} was broken by {by}: {reason}"))
         .hint("what happened: sdm events --kind lock")
 }
 
@@ -264,7 +265,7 @@ impl Lease {
 
     fn over(&self) -> Refusal {
         let message = format!("the cluster ended session {}: it had not heard from it within its lease", self.key.id);
-        Refusal::new(Class::Precondition, "SESSION_LOST", message)
+        Refusal::new(Class::Precondition, Reason::SessionLost, message)
     }
 
     fn ran_out(&self, last: Option<&Failure>) -> Refusal {
@@ -274,6 +275,6 @@ impl Lease {
             self.key.id,
             self.ttl_ms / 1000
         );
-        Refusal::new(Class::Precondition, "SESSION_LOST", message)
+        Refusal::new(Class::Precondition, Reason::SessionLost, message)
     }
 }

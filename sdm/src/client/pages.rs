@@ -3,6 +3,7 @@
 use crate::output::Failure;
 use crate::views::List;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use std::future::Future;
@@ -32,7 +33,7 @@ where
         if next.next_page_token == token {
             return Err(Failure::new(
                 Class::Internal,
-                "ENDLESS_PAGES",
+                Reason::EndlessPages,
                 format!("page {token:?} names itself as the next"),
             ));
         }

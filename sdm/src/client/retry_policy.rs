@@ -3,6 +3,7 @@
 //! id, so whatever sounds like the endpoint's own trouble is passed over.
 
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
@@ -45,11 +46,11 @@ pub fn judge(address: &str, status: Option<&Status>, waited: Duration) -> Verdic
     }
     if !ours && status.code() == Code::Unimplemented {
         let message = "it answers, but is no member: perhaps a worker";
-        let refusal = Refusal::new(Class::Unavailable, "NOT_A_MEMBER", message);
+        let refusal = Refusal::new(Class::Unavailable, Reason::NotAMember, message);
         return Verdict::PassOver(Passed { address, refusal, alive: false });
     }
     if !ours {
-        refusal.message = cause_of(status);
+        refusal.message = cause_of(status).into();
         if matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::ResourceExhausted) {
             return Verdict::Final(refusal);
         }
@@ -74,7 +75,7 @@ pub fn changed_nothing(status: &Status) -> bool {
 /// An endpoint that said nothing for so long.
 pub fn silent_for(address: &str, waited: Duration) -> Passed {
     let message = format!("no answer within {:.0} s", waited.as_secs_f64());
-    let refusal = Refusal::new(Class::Unavailable, "UNREACHABLE", message);
+    let refusal = Refusal::new(Class::Unavailable, Reason::Unreachable, message);
     Passed { address: address.to_owned(), refusal, alive: false }
 }
 
@@ -103,24 +104,24 @@ pub fn nobody_answered(passed: &[Passed]) -> Refusal {
     let total = passed.len();
     let mut refusal = if quorumless {
         let message = format!("no leader: {alive} of {total} endpoints answered, and none can reach a majority");
-        Refusal::new(Class::Unavailable, "NO_QUORUM", message)
+        Refusal::new(Class::Unavailable, Reason::NoQuorum, message)
             .hint("start the members that are down; `sdm status` shows what the reachable ones know")
     } else if alive > 0 {
         let message = format!("none of {total} endpoints can serve: {alive} answered, without being able to");
-        Refusal::new(Class::Unavailable, "UNAVAILABLE", message)
+        Refusal::new(Class::Unavailable, Reason::Unavailable, message)
             .hint("a member that is joining answers as soon as it has joined")
     } else if passed.iter().any(|endpoint| endpoint.refusal.reason == "NOT_A_MEMBER") {
         let message = format!("none of {total} endpoints is a member that answers");
-        Refusal::new(Class::Unavailable, "UNREACHABLE", message)
+        Refusal::new(Class::Unavailable, Reason::Unreachable, message)
             .hint("--endpoints and SDM_ENDPOINTS name members, not workers; `sdm member list` tells their addresses")
     } else {
         let message = format!("cannot connect: none of {total} endpoints answered");
-        Refusal::new(Class::Unavailable, "UNREACHABLE", message)
+        Refusal::new(Class::Unavailable, Reason::Unreachable, message)
             .hint("name members that are up with --endpoints A,B,C or SDM_ENDPOINTS")
     };
     for endpoint in passed {
         let Refusal { reason, message, .. } = &endpoint.refusal;
-        let description = if endpoint.alive { format!("{message} [{reason}]") } else { message.clone() };
+        let description = if endpoint.alive { format!("{message} [{reason}]") } else { message.to_string() };
         refusal = refusal.blocker("endpoint", &endpoint.address, description);
     }
     refusal
@@ -163,10 +164,10 @@ mod tests {
             assert!(passed(&status).is_some_and(|p| !p.alive), "{status:?}");
         }
         let stranger = passed(&Status::unimplemented("a stranger")).unwrap();
-        assert!(stranger.refusal.message.contains("no member"), "{}", stranger.refusal.message);
+        assert!(stranger.refusal.message.as_str().contains("no member"), "{}", stranger.refusal.message);
         let refusal = nobody_answered(&[stranger]);
         assert_eq!(refusal.reason, "UNREACHABLE");
-        assert!(!refusal.message.contains("cannot connect"), "it did connect: {}", refusal.message);
+        assert!(!refusal.message.as_str().contains("cannot connect"), "it did connect: {}", refusal.message);
     }
 
     #[test]
@@ -184,8 +185,8 @@ mod tests {
         let refusal = nobody_answered(&[dead.clone(), lonely]);
         assert_eq!(refusal.reason, "NO_QUORUM");
         assert_eq!(refusal.blockers.len(), 2);
-        assert_eq!(refusal.blockers[0].description, "Connection refused");
-        assert_eq!(refusal.blockers[1].description, "1 of 3 voters reachable [NO_QUORUM]");
+        assert_eq!(refusal.blockers[0].description, "Connection refused".into());
+        assert_eq!(refusal.blockers[1].description, "1 of 3 voters reachable [NO_QUORUM]".into());
         assert_eq!(nobody_answered(&[dead]).reason, "UNREACHABLE");
     }
 }

@@ -12,6 +12,7 @@ use super::retry_policy::nobody_answered;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -125,13 +126,13 @@ impl<'a> TransactionWatch<'a> {
                 self.cluster.pass_over(at);
                 let cause = passed.refusal.message.clone();
                 self.passed.insert(address.to_owned(), passed);
-                Ok(cause)
+                Ok(cause.into())
             }
         }
     }
 
     fn detached(&self, mut refusal: Refusal) -> Failure {
-        refusal.hint = format!("the transaction goes on; look when a member answers: sdm txn show {}", self.id);
+        refusal.hint = format!("the transaction goes on; look when a member answers: sdm txn show {}", self.id).into();
         Failure::from(refusal).of_request(&self.id)
     }
 }
@@ -149,7 +150,7 @@ pub fn outcome_of(txn: &v1::Transaction) -> Option<Result<(), Failure>> {
         Some(refusal) => Refusal::from(refusal),
         None => {
             let message = format!("{} was {}: {}", txn.summary, txn.phase, txn.phase_reason);
-            Refusal::new(Class::Aborted, "ABORTED", message)
+            Refusal::new(Class::Aborted, Reason::Aborted, message)
         }
     };
     match txn.phase.as_str() {
@@ -161,7 +162,7 @@ pub fn outcome_of(txn: &v1::Transaction) -> Option<Result<(), Failure>> {
 
 fn failure_of(txn: &v1::Transaction, mut refusal: Refusal) -> Failure {
     if refusal.hint.is_empty() {
-        refusal.hint = format!("what happened: sdm txn show {}", txn.id);
+        refusal.hint = format!("what happened: sdm txn show {}", txn.id).into();
     }
     // The operation ended. That nobody could be reached in it is not "try another endpoint", and that
     // its time was over does not mean that it goes on.
@@ -209,7 +210,7 @@ mod tests {
     #[test]
     fn an_abort_without_a_hint_points_to_its_story() {
         let failure = outcome_of(&txn("aborted", None)).and_then(Result::err).unwrap();
-        assert_eq!(failure.refusal.hint, "what happened: sdm txn show 6b1e");
+        assert_eq!(failure.refusal.hint, "what happened: sdm txn show 6b1e".into());
         assert_eq!(failure.request_id.as_deref(), Some("6b1e"));
     }
 }

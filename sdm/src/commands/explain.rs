@@ -6,6 +6,7 @@ use crate::output::Failure;
 use crate::views::ExplanationView;
 use clap::Args;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1::ExplainRequest;
@@ -53,7 +54,7 @@ pub async fn explain(context: &Context, object: &str) -> Result<ExitCode, Failur
     let message = format!("{object} is the name of several things: {}", names.join(", "));
     let first = names.first().copied().unwrap_or_default();
     let mut refusal =
-        Refusal::new(Class::Conflict, "AMBIGUOUS", message).hint(format!("say which: sdm explain {first}"));
+        Refusal::new(Class::Conflict, Reason::Ambiguous, message).hint(format!("say which: sdm explain {first}"));
     for link in &answer.candidates {
         refusal = refusal.blocker(&link.kind, link.name.clone(), link.text.clone());
     }

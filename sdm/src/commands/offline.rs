@@ -10,6 +10,7 @@ use crate::output::bytes_text;
 use crate::output::plural;
 use clap::Args;
 use clap::Subcommand;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::OpenError;
@@ -205,7 +206,7 @@ impl Place {
             Ok(folder) => folder,
             // A log that does not even open is the answer.
             Err(failure) if failure.refusal.reason == DAMAGED => {
-                return self.told(context, Vec::new(), 0, None, vec![failure.refusal.message]);
+                return self.told(context, Vec::new(), 0, None, vec![failure.refusal.message.into()]);
             }
             Err(failure) => return Err(failure),
         };
@@ -347,5 +348,7 @@ fn not_replayed(error: &ReplayError) -> Failure {
 }
 
 fn out_of_reach(message: String) -> Failure {
-    Refusal::new(Class::NotFound, "OUT_OF_REACH", message).hint("`sdm offline dump` shows what the folder holds").into()
+    Refusal::new(Class::NotFound, Reason::OutOfReach, message)
+        .hint("`sdm offline dump` shows what the folder holds")
+        .into()
 }

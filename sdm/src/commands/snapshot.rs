@@ -18,6 +18,7 @@ use crate::views::TransactionView;
 use clap::Args;
 use clap::Subcommand;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::snapshot_service_client::SnapshotServiceClient;
@@ -168,7 +169,7 @@ fn name_of_now(is_repetition: bool) -> Result<String, Failure> {
     if is_repetition {
         let message =
             "with --request-id the snapshot needs a NAME: the one it gets from the time would not be the same";
-        return Err(Failure::new(Class::Invalid, "NAME_MISSING", message));
+        return Err(Failure::new(Class::Invalid, Reason::NameMissing, message));
     }
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     Ok(name_at(u64::try_from(since.as_millis()).unwrap_or_default()))
@@ -233,7 +234,7 @@ async fn snapshot_of(context: &Context, disk: &str, snapshot: &str) -> Result<Sn
     let get = async |link| SnapshotServiceClient::new(link).get_snapshot(request.clone()).await;
     let answer = context.cluster.call(get).await?;
     let missing =
-        || Failure::new(Class::NotFound, "SNAPSHOT_NOT_FOUND", format!("disk {disk} has no snapshot {snapshot}"));
+        || Failure::new(Class::NotFound, Reason::SnapshotNotFound, format!("disk {disk} has no snapshot {snapshot}"));
     Ok(answer.snapshot.ok_or_else(missing)?.into())
 }
 

@@ -9,6 +9,7 @@ use crate::values::parse_duration;
 use crate::views::StatusView;
 use clap::Args;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1::GetStatusRequest;
@@ -48,7 +49,7 @@ impl StatusCommand {
 
 /// Asks until a leader is there that a quorum follows.
 async fn wait_for_leader(context: &Context, patience: Duration) -> Result<GetStatusResponse, Failure> {
-    let mut last = Failure::new(Class::Unavailable, "UNREACHABLE", "no member has answered");
+    let mut last = Failure::new(Class::Unavailable, Reason::Unreachable, "no member has answered");
     let asked = tokio::time::timeout(patience, async {
         loop {
             match status_of(context).await {
@@ -64,7 +65,7 @@ async fn wait_for_leader(context: &Context, patience: Duration) -> Result<GetSta
         Ok(ended) => ended,
         Err(_) => {
             let waited = age_text(milliseconds(patience));
-            last.refusal.message = format!("no leader within {waited}: {}", last.refusal.message);
+            last.refusal.message = format!("no leader within {waited}: {}", last.refusal.message).into();
             Err(last)
         }
     }
@@ -72,7 +73,9 @@ async fn wait_for_leader(context: &Context, patience: Duration) -> Result<GetSta
 
 fn without_leader(status: &GetStatusResponse) -> Failure {
     let message = format!("{} answers, and no leader that a quorum follows", status.answered_by);
-    Refusal::new(Class::Unavailable, "NO_QUORUM", message).hint("start the members that are down: sdm status").into()
+    Refusal::new(Class::Unavailable, Reason::NoQuorum, message)
+        .hint("start the members that are down: sdm status")
+        .into()
 }
 
 /// The best answer that the endpoints give.

@@ -14,6 +14,7 @@ use crate::views::DiskView;
 use clap::Args;
 use clap::Subcommand;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::template_service_client::TemplateServiceClient;
@@ -142,6 +143,6 @@ async fn show(context: &Context, template: &str) -> Result<ExitCode, Failure> {
         client.get_template(request.clone()).await
     };
     let answer = context.cluster.call(get).await?;
-    let missing = || Failure::new(Class::NotFound, "DISK_NOT_FOUND", format!("there is no template {template}"));
+    let missing = || Failure::new(Class::NotFound, Reason::DiskNotFound, format!("there is no template {template}"));
     context.printer.print(&DiskView::from(answer.template.ok_or_else(missing)?))
 }

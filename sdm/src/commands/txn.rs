@@ -19,6 +19,7 @@ use crate::views::TransactionStory;
 use crate::views::TransactionView;
 use clap::Subcommand;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -202,7 +203,7 @@ fn abort_recorded(txn: v1::Transaction) -> Failure {
         format!("the abort of transaction {id} is recorded, and has no effect yet: it awaits {}", standing.awaits);
     let mut ways = vec![format!("watch it: sdm txn watch {id}")];
     ways.extend(standing.next_commands.into_iter().filter(|command| !command.starts_with("sdm txn watch")));
-    let refusal = Refusal::new(Class::Precondition, "ABORT_RECORDED", message).hint(ways.join("; "));
+    let refusal = Refusal::new(Class::Precondition, Reason::AbortRecorded, message).hint(ways.join("; "));
     Failure::from(refusal).of_request(&id)
 }
 
@@ -239,7 +240,11 @@ async fn log(context: &Context, asked: ListTransactionsRequest) -> Result<ExitCo
 async fn watch(context: &Context, id: &str) -> Result<ExitCode, Failure> {
     let answer = transaction_of(context, id).await?;
     let Some(txn) = answer.transaction else {
-        return Err(Failure::new(Class::NotFound, "TRANSACTION_NOT_FOUND", format!("there is no transaction {id}")));
+        return Err(Failure::new(
+            Class::NotFound,
+            Reason::TransactionNotFound,
+            format!("there is no transaction {id}"),
+        ));
     };
     context.attachment.set(Begun::Transaction(id.to_owned()));
     let label = txn.summary.clone();
@@ -276,21 +281,25 @@ async fn retry(context: &Context, id: String, dry_run: bool) -> Result<ExitCode,
     match answer.transaction {
         _ if dry_run => context.printer.print(&Would { dry_run, would: answer.would }),
         Some(txn) => context.printer.print(&Retried(txn.into())),
-        None => Err(Failure::new(Class::Internal, "EMPTY_ANSWER", "the member's answer holds no transaction")),
+        None => Err(Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no transaction")),
     }
 }
 
 fn parse_id(id: &str) -> Result<String, Refusal> {
     parse_request_id(id).map_err(|_| {
         let message = format!("{id:?} is not the id of a transaction: those are UUIDs");
-        Refusal::new(Class::Invalid, "BAD_TRANSACTION_ID", message).hint("`sdm txn list` lists them")
+        Refusal::new(Class::Invalid, Reason::BadTransactionId, message).hint("`sdm txn list` lists them")
     })
 }
 
 async fn show(context: &Context, id: &str) -> Result<ExitCode, Failure> {
     let answer = transaction_of(context, id).await?;
     let Some(txn) = answer.transaction else {
-        return Err(Failure::new(Class::NotFound, "TRANSACTION_NOT_FOUND", format!("there is no transaction {id}")));
+        return Err(Failure::new(
+            Class::NotFound,
+            Reason::TransactionNotFound,
+            format!("there is no transaction {id}"),
+        ));
     };
     context.printer.print(&TransactionStory { transaction: txn.into(), clock_ms: answer.clock_ms })
 }

@@ -11,6 +11,7 @@ use crate::views::VolumeStory;
 use clap::Args;
 use clap::Subcommand;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -84,8 +85,12 @@ impl VolumeCommand {
 
 fn parse_volume(text: &str) -> Result<String, Refusal> {
     Uuid::try_parse(text).map(|id| id.hyphenated().to_string()).map_err(|_| {
-        Refusal::new(Class::Invalid, "BAD_VOLUME_ID", format!("{text:?} is not the id of a volume: those are UUIDs"))
-            .hint("`sdm disk tree DISK` shows those of a disk")
+        Refusal::new(
+            Class::Invalid,
+            Reason::BadVolumeId,
+            format!("{text:?} is not the id of a volume: those are UUIDs"),
+        )
+        .hint("`sdm disk tree DISK` shows those of a disk")
     })
 }
 
@@ -94,7 +99,7 @@ impl SetLegality {
         let header = self.change.mutation.header()?;
         if header.reason.trim().is_empty() {
             let message = "whether a volume may be used is not changed without a reason";
-            let refusal = Refusal::new(Class::Invalid, "REASON_MISSING", message);
+            let refusal = Refusal::new(Class::Invalid, Reason::ReasonMissing, message);
             return Err(refusal.hint("say why: --reason TEXT").into());
         }
         let volume = parse_volume(&self.volume)?;
@@ -136,7 +141,7 @@ async fn show(context: &Context, volume: &str) -> Result<ExitCode, Failure> {
         client.get_volume(request.clone()).await
     };
     let answer = context.cluster.call(get).await?;
-    let missing = || Failure::new(Class::NotFound, "VOLUME_NOT_FOUND", format!("there is no volume {volume}"));
+    let missing = || Failure::new(Class::NotFound, Reason::VolumeNotFound, format!("there is no volume {volume}"));
     let (shown, places) = (answer.volume.ok_or_else(missing)?, answer.places);
     context.printer.print(&VolumeStory::of(shown, places, answer.revision))
 }

@@ -5,6 +5,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::age_text;
 use crate::values::milliseconds;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::sync::Mutex;
@@ -58,7 +59,7 @@ impl Attachment {
     pub fn interrupted_and_aborted(&self, id: &str) -> Failure {
         let message = format!("interrupted; transaction {id} was aborted, and its locks are released");
         let hint = "to begin anew: the same command without --request-id, or with a new one";
-        let refusal = Refusal::new(Class::Unavailable, "INTERRUPTED", message).hint(hint);
+        let refusal = Refusal::new(Class::Unavailable, Reason::Interrupted, message).hint(hint);
         Failure::from(refusal).of_request(id).ending(ExitCode::Interrupted)
     }
 
@@ -124,7 +125,7 @@ mod tests {
     fn an_end_before_the_beginning_says_that_nothing_was_begun() {
         let failure = Attachment::default().interrupted();
         assert_eq!(failure.exit_code.number(), 130);
-        assert!(failure.refusal.message.contains("nothing was begun") && !failure.refusal.hint.is_empty());
+        assert!(failure.refusal.message.as_str().contains("nothing was begun") && !failure.refusal.hint.is_empty());
     }
 
     #[test]
@@ -132,8 +133,8 @@ mod tests {
         let attachment = Attachment::default();
         attachment.set(Begun::Change("sdm member list".into()));
         let failure = attachment.interrupted();
-        assert_eq!(failure.refusal.message, "interrupted; whether it was done is not known");
-        assert!(failure.refusal.hint.contains("sdm member list"), "{failure:?}");
+        assert_eq!(failure.refusal.message, "interrupted; whether it was done is not known".into());
+        assert!(failure.refusal.hint.as_str().contains("sdm member list"), "{failure:?}");
     }
 
     #[test]
@@ -141,8 +142,8 @@ mod tests {
         let attachment = Attachment::default();
         attachment.set(Begun::Asked("6b1e".into()));
         let failure = attachment.interrupted();
-        assert_eq!(failure.refusal.message, "interrupted; whether transaction 6b1e has begun is not known");
-        assert!(failure.refusal.hint.contains("--request-id 6b1e"));
+        assert_eq!(failure.refusal.message, "interrupted; whether transaction 6b1e has begun is not known".into());
+        assert!(failure.refusal.hint.as_str().contains("--request-id 6b1e"));
     }
 
     #[test]
@@ -151,8 +152,8 @@ mod tests {
         attachment.set(Begun::Transaction("6b1e".into()));
         let failure = attachment.timed_out(Duration::from_secs(30));
         assert_eq!(failure.exit_code.number(), 9);
-        assert_eq!(failure.refusal.message, "timed out after 30s; transaction 6b1e goes on");
-        assert_eq!(failure.refusal.hint, "look: sdm txn show 6b1e; end it: sdm txn abort 6b1e");
+        assert_eq!(failure.refusal.message, "timed out after 30s; transaction 6b1e goes on".into());
+        assert_eq!(failure.refusal.hint, "look: sdm txn show 6b1e; end it: sdm txn abort 6b1e".into());
         assert_eq!(failure.request_id.as_deref(), Some("6b1e"));
     }
 }

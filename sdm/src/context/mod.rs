@@ -20,6 +20,7 @@ use crate::shutdown::Shutdown;
 use crate::transfer::PartFiles;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::Transport;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::sync::Arc;
@@ -72,7 +73,7 @@ impl Context {
         let Some(id) = self.attachment.transfer().filter(|_| failure.exit_code == ExitCode::Interrupted) else {
             return failure;
         };
-        let why = Failure::new(Class::Unavailable, "INTERRUPTED", "the user interrupted it");
+        let why = Failure::new(Class::Unavailable, Reason::Interrupted, "the user interrupted it");
         let ended = tokio::select! {
             ended = abort_own(&self.cluster, &id, &why) => ended,
             () = self.shutdown.clone().requested_times(2) => false,

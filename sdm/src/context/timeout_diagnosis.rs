@@ -11,6 +11,7 @@ use crate::output::Failure;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -56,7 +57,7 @@ fn without_leader(address: &str, status: &v1::GetStatusResponse) -> Option<Passe
         "{} reaches {reached} of {all} voters, and knows no leader that a majority follows",
         status.answered_by
     );
-    let refusal = Refusal::new(Class::Unavailable, "NO_QUORUM", message);
+    let refusal = Refusal::new(Class::Unavailable, Reason::NoQuorum, message);
     Some(Passed { address: address.to_owned(), refusal, alive: true })
 }
 
@@ -66,10 +67,10 @@ fn without_leader(address: &str, status: &v1::GetStatusResponse) -> Option<Passe
 pub fn with_trouble(mut failure: Failure, trouble: Option<Refusal>) -> Failure {
     let Some(trouble) = trouble else { return failure };
     let refusal = &mut failure.refusal;
-    refusal.message = format!("{}; {}", refusal.message, trouble.message);
+    refusal.message = format!("{}; {}", refusal.message, trouble.message).into();
     refusal.blockers.extend(trouble.blockers);
     if trouble.reason != "UNREACHABLE" {
-        refusal.hint = format!("{}; then {}", trouble.hint, refusal.hint);
+        refusal.hint = format!("{}; then {}", trouble.hint, refusal.hint).into();
         refusal.reason = trouble.reason;
         refusal.class = trouble.class;
         failure.exit_code = refusal.class.into();
@@ -92,8 +93,11 @@ mod tests {
         let trouble = nobody_answered(&[lonely, silent_for("a:1", LOOK)]);
         let Failure { refusal, exit_code, .. } = with_trouble(timed_out(), Some(trouble));
         assert_eq!((refusal.reason.as_str(), exit_code.number()), ("NO_QUORUM", 20));
-        assert!(refusal.message.starts_with("timed out after 2.0s; no leader"), "{refusal}");
-        assert!(refusal.hint.contains("start the members") && refusal.hint.contains("sdm txn list"), "{refusal}");
+        assert!(refusal.message.as_str().starts_with("timed out after 2.0s; no leader"), "{refusal}");
+        assert!(
+            refusal.hint.as_str().contains("start the members") && refusal.hint.as_str().contains("sdm txn list"),
+            "{refusal}"
+        );
         assert_eq!(refusal.blockers.len(), 2);
         assert!(
             without_leader("b:1", &v1::GetStatusResponse { has_quorum: true, leader: "a".into(), ..status }).is_none()

@@ -35,7 +35,7 @@ impl From<Refusal> for Failure {
 impl Failure {
     /// Without a hint.
     #[must_use]
-    pub fn new(class: Class, reason: &str, message: impl Into<String>) -> Self {
+    pub fn new(class: Class, reason: impl AsRef<str>, message: impl Into<String>) -> Self {
         Refusal::new(class, reason, message).into()
     }
 
@@ -64,14 +64,14 @@ impl Failure {
 
     fn text(&self) -> String {
         let Refusal { reason, message, hint, blockers, .. } = &*self.refusal;
-        let mut text = format!("error: {}   [{}]\n", one_line(message), one_line(reason));
+        let mut text = format!("error: {}   [{}]\n", one_line(message.as_str()), one_line(reason));
         for blocker in blockers {
             let Blocker { kind, id, description } = blocker;
             // A String never refuses to be written to; the same holds below.
             _ = writeln!(text, "  - {}", one_line(&format!("{kind} {id}: {description}")));
         }
         if !hint.is_empty() {
-            _ = writeln!(text, "hint: {}", one_line(hint));
+            _ = writeln!(text, "hint: {}", one_line(hint.as_str()));
         }
         if let Some(request_id) = &self.request_id {
             _ = writeln!(text, "request {request_id}   exit {}", self.exit_code.number());
@@ -127,12 +127,12 @@ struct BlockerView<'a> {
 
 impl<'a> From<&'a Failure> for ErrorView<'a> {
     fn from(failure: &'a Failure) -> Self {
-        let view = |b: &'a Blocker| BlockerView { kind: &b.kind, id: &b.id, description: &b.description };
+        let view = |b: &'a Blocker| BlockerView { kind: &b.kind, id: &b.id, description: b.description.as_str() };
         Self {
             class: word_of(failure.refusal.class),
             reason: &failure.refusal.reason,
-            message: &failure.refusal.message,
-            hint: &failure.refusal.hint,
+            message: failure.refusal.message.as_str(),
+            hint: failure.refusal.hint.as_str(),
             blockers: failure.refusal.blockers.iter().map(view).collect(),
             request_id: failure.request_id.as_deref(),
             exit_code: failure.exit_code.number(),

@@ -5,6 +5,7 @@ use super::Failure;
 use super::Format;
 use super::human::sizes_told;
 use super::one_line;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use serde::Serialize;
 use std::io;
@@ -37,7 +38,7 @@ impl Printer {
         match write_all(&text) {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                 let message = format!("the result cannot be written to stdout: {error}");
-                Err(Failure::new(Class::Internal, "OUTPUT_FAILED", message))
+                Err(Failure::new(Class::Internal, Reason::OutputFailed, message))
             }
             _ => Ok(ExitCode::Done),
         }
@@ -57,7 +58,7 @@ impl Printer {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
             Err(error) => {
                 let message = format!("the result cannot be written to stdout: {error}");
-                Err(Failure::new(Class::Internal, "OUTPUT_FAILED", message))
+                Err(Failure::new(Class::Internal, Reason::OutputFailed, message))
             }
         }
     }
@@ -87,7 +88,7 @@ impl Printer {
 
 fn line_of(value: &impl Serialize) -> Result<String, Failure> {
     let line = serde_json::to_string(value).map_err(|error| {
-        Failure::new(Class::Internal, "OUTPUT_FAILED", format!("the result cannot be written as JSON: {error}"))
+        Failure::new(Class::Internal, Reason::OutputFailed, format!("the result cannot be written as JSON: {error}"))
     })?;
     Ok(line + "\n")
 }
@@ -95,7 +96,7 @@ fn line_of(value: &impl Serialize) -> Result<String, Failure> {
 /// A line for each item of a list; one for anything else.
 fn json_lines_of(report: &impl Report) -> Result<String, Failure> {
     let value = serde_json::to_value(report).map_err(|error| {
-        Failure::new(Class::Internal, "OUTPUT_FAILED", format!("the result cannot be written as JSON: {error}"))
+        Failure::new(Class::Internal, Reason::OutputFailed, format!("the result cannot be written as JSON: {error}"))
     })?;
     match value.get("items").and_then(serde_json::Value::as_array) {
         Some(items) => items.iter().map(line_of).collect(),
@@ -105,7 +106,7 @@ fn json_lines_of(report: &impl Report) -> Result<String, Failure> {
 
 fn json_of(report: &impl Report) -> Result<String, Failure> {
     let text = serde_json::to_string_pretty(report).map_err(|error| {
-        Failure::new(Class::Internal, "OUTPUT_FAILED", format!("the result cannot be written as JSON: {error}"))
+        Failure::new(Class::Internal, Reason::OutputFailed, format!("the result cannot be written as JSON: {error}"))
     })?;
     Ok(text + "\n")
 }

@@ -7,6 +7,7 @@ use super::target_file::cannot_write;
 use super::target_file::exists;
 use super::target_file::rename_to_free_name;
 use crate::output::Failure;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::fs::File;
@@ -36,7 +37,7 @@ impl BackupFile {
     /// One stands there and is not to be replaced, what stands there is no regular file, or the folder takes none.
     pub fn create(path: &Path, force: bool, parts: &Arc<PartFiles>) -> Result<Self, Failure> {
         if path.file_name().is_none() {
-            return Err(Failure::new(Class::Invalid, "NOT_A_FILE", format!("{} names no file", path.display())));
+            return Err(Failure::new(Class::Invalid, Reason::NotAFile, format!("{} names no file", path.display())));
         }
         if replaceable(path)? && !force {
             return Err(exists(path, "--force"));
@@ -106,7 +107,7 @@ fn replaceable(path: &Path) -> Result<bool, Failure> {
         ("a device, a FIFO or a socket", "give the path of a file: a backup is read back, and cannot be piped")
     };
     let message = format!("{} is {what}, and only regular files are replaced", path.display());
-    Err(Refusal::new(Class::Invalid, "NOT_A_FILE", message).hint(hint).into())
+    Err(Refusal::new(Class::Invalid, Reason::NotAFile, message).hint(hint).into())
 }
 
 impl Drop for BackupFile {

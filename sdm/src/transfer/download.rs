@@ -6,6 +6,7 @@ use super::target_file::PartFile;
 use crate::client::Link;
 use crate::output::Failure;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::download_response::Message;
@@ -46,7 +47,9 @@ pub async fn download(
     let mut stream = client.download(request).await?.into_inner();
     let open = match stream.message().await?.and_then(|response| response.message) {
         Some(Message::Open(open)) => open,
-        Some(_) => return Err(Failure::new(Class::Internal, "TRANSFER_DAMAGED", "the stream does not begin").into()),
+        Some(_) => {
+            return Err(Failure::new(Class::Internal, Reason::TransferDamaged, "the stream does not begin").into());
+        }
         None => return Err(TransferError::Broken("the worker ended the stream at once".to_owned())),
     };
     to.total.store(open.file_size, Ordering::Relaxed);
@@ -55,7 +58,7 @@ pub async fn download(
     let received = receive(&mut stream, messages).await;
     let written = match writer.await {
         Ok(written) => written,
-        Err(error) => Err(Failure::new(Class::Internal, "TRANSFER_FAILED", format!("the file's writer: {error}"))),
+        Err(error) => Err(Failure::new(Class::Internal, Reason::TransferFailed, format!("the file's writer: {error}"))),
     };
     // A full disk here also ends the receiver; it is the cause, so it comes first.
     match written? {
@@ -94,7 +97,7 @@ fn write_from(
                 return Ok(Some((part, hash)));
             }
             Message::Open(_) => {
-                return Err(Failure::new(Class::Internal, "TRANSFER_DAMAGED", "the stream begins twice"));
+                return Err(Failure::new(Class::Internal, Reason::TransferDamaged, "the stream begins twice"));
             }
         }
         to.done.store(part.position(), Ordering::Relaxed);

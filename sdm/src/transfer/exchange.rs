@@ -11,6 +11,7 @@ use crate::output::Failure;
 use crate::output::Format;
 use crate::output::Progress;
 use futures_util::StreamExt;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
@@ -56,7 +57,7 @@ impl From<Status> for TransferError {
         let ours = !matches!(refusal.reason.as_str(), "UNREACHABLE" | "RPC_FAILED");
         match refusal.class {
             Class::Unavailable if matches!(refusal.reason.as_str(), "TICKET_UNKNOWN" | "TRANSFER_BUSY") => Self::NotYet,
-            Class::Unavailable | Class::Timeout | Class::NotFound if ours => Self::Broken(refusal.message),
+            Class::Unavailable | Class::Timeout | Class::NotFound if ours => Self::Broken(refusal.message.into()),
             _ if ours => Self::Refused(refusal),
             _ => Self::Broken(cause_of(&status)),
         }
@@ -183,7 +184,7 @@ impl Exchange<'_> {
             format!("transaction {id} ends within a minute if nobody takes it over; now: sdm txn abort {id}")
         };
         let hint = &mut failure.refusal.hint;
-        *hint = if hint.is_empty() { then } else { format!("{hint}; {then}") };
+        *hint = if hint.is_empty() { then.into() } else { format!("{hint}; {then}").into() };
         failure.of_request(id)
     }
 }
@@ -226,7 +227,11 @@ impl<T: Send + 'static> Streams<T> {
             Ok(Err(TransferError::NotYet)) => {}
             Err(error) if error.is_cancelled() => {}
             Err(error) => {
-                return Err(Failure::new(Class::Internal, "TRANSFER_FAILED", format!("the stream's task: {error}")));
+                return Err(Failure::new(
+                    Class::Internal,
+                    Reason::TransferFailed,
+                    format!("the stream's task: {error}"),
+                ));
             }
         }
         Ok(None)

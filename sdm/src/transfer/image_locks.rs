@@ -5,6 +5,7 @@ use crate::output::Failure;
 use rustix::fs::Mode;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_storage_worker::driver::holders_text;
@@ -17,7 +18,7 @@ use std::path::Path;
 /// The refusal for a file that another process has locked.
 pub(super) fn in_use(path: &Path, file: BorrowedFd<'_>, hint: &str) -> Failure {
     let message = format!("{} is in use by {}", path.display(), holders_text(file));
-    Refusal::new(Class::Precondition, "VOLUME_IN_USE", message).hint(hint).into()
+    Refusal::new(Class::Precondition, Reason::VolumeInUse, message).hint(hint).into()
 }
 
 /// Refuses to replace a file that a QEMU has open: its guest would go on using a file without a name. A file system
@@ -40,7 +41,7 @@ pub(super) fn require_unused(path: &Path) -> Result<(), Failure> {
             let error = io::Error::from(errno);
             let message = format!("{} cannot be opened to check whether it is in use: {error}", path.display());
             let hint = "remove the file yourself if no virtual machine uses it, or give another FILE";
-            Err(Refusal::new(class, "FILE_NOT_READABLE", message).hint(hint).into())
+            Err(Refusal::new(class, Reason::FileNotReadable, message).hint(hint).into())
         }
     }
 }

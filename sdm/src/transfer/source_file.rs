@@ -11,6 +11,7 @@ use bytes::Bytes;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_storage_worker::driver;
@@ -63,7 +64,7 @@ impl SourceFile {
         regular(path, &metadata)?;
         if metadata.len() == 0 {
             let message = format!("{} is empty: there is no disk in it", path.display());
-            return Err(Failure::new(Class::Invalid, "EMPTY_FILE", message));
+            return Err(Failure::new(Class::Invalid, Reason::EmptyFile, message));
         }
         Ok(Self {
             file,
@@ -160,7 +161,7 @@ impl SourceFile {
             }
             true
         })?;
-        whole.ok_or_else(|| Failure::new(Class::Internal, "BAD_ORDER", "the file was read without an end"))
+        whole.ok_or_else(|| Failure::new(Class::Internal, Reason::BadOrder, "the file was read without an end"))
     }
 
     fn read_piece(&self, position: u64, end: u64) -> Result<Bytes, Failure> {
@@ -203,7 +204,7 @@ impl SourceFile {
 
     fn changed(&self, how: &str) -> Failure {
         let message = format!("{} changed while it was read: {how}", self.path.display());
-        Refusal::new(Class::Precondition, "FILE_CHANGED", message)
+        Refusal::new(Class::Precondition, Reason::FileChanged, message)
             .hint("stop whatever writes to it (a running virtual machine?) and import it again")
             .into()
     }
@@ -216,13 +217,13 @@ fn refuse_stdin(path: &Path) -> Result<(), Failure> {
     }
     let message = "standard input cannot be imported: its length must be known before, and a transfer that is interrupted \
                    begins again at its first byte";
-    Err(Refusal::new(Class::Invalid, "NOT_A_FILE", message)
+    Err(Refusal::new(Class::Invalid, Reason::NotAFile, message)
         .hint("write it to a file first (cat > web.img), then: sdm disk import web.img --name NAME --domain DOMAIN --format raw")
         .into())
 }
 
 fn defect(error: super::logical_hash::NotRising) -> Failure {
-    Failure::new(Class::Internal, "BAD_ORDER", format!("the file was not read in order: {error}"))
+    Failure::new(Class::Internal, Reason::BadOrder, format!("the file was not read in order: {error}"))
 }
 
 fn regular(path: &Path, metadata: &Metadata) -> Result<(), Failure> {
@@ -241,7 +242,7 @@ fn regular(path: &Path, metadata: &Metadata) -> Result<(), Failure> {
         "a device"
     };
     let message = format!("{} is {what}, not a regular file", path.display());
-    Err(Refusal::new(Class::Invalid, "NOT_A_FILE", message).hint("copy its content into a file first").into())
+    Err(Refusal::new(Class::Invalid, Reason::NotAFile, message).hint("copy its content into a file first").into())
 }
 
 fn cannot_read(path: &Path, error: &io::Error) -> Failure {

@@ -11,6 +11,7 @@ use rustix::fs::Access;
 use rustix::fs::CWD;
 use rustix::fs::RenameFlags;
 use rustix::io::Errno;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::fs::File;
@@ -42,7 +43,7 @@ impl TargetPath {
     /// directory is not there or not writable.
     pub fn new(path: &Path, overwrite: bool, request_id: &str, parts: &Arc<PartFiles>) -> Result<Self, Failure> {
         if path.file_name().is_none() {
-            return Err(Failure::new(Class::Invalid, "NOT_A_FILE", format!("{} names no file", path.display())));
+            return Err(Failure::new(Class::Invalid, Reason::NotAFile, format!("{} names no file", path.display())));
         }
         let folder = folder_of(path);
         // Found out now rather than when a worker waits for somebody to take its bytes.
@@ -55,7 +56,7 @@ impl TargetPath {
             Ok(metadata) if metadata.is_file() => require_unused(path)?,
             Ok(_) => {
                 let message = format!("{} is no regular file, and only those are overwritten", path.display());
-                return Err(Failure::new(Class::Invalid, "NOT_A_FILE", message));
+                return Err(Failure::new(Class::Invalid, Reason::NotAFile, message));
             }
         }
         Ok(Self {
@@ -138,13 +139,13 @@ impl PartFile {
     pub fn check(&mut self, size: u64, blake3: &[u8]) -> Result<blake3::Hash, Failure> {
         if size != self.size {
             let message = format!("the worker announced {} bytes and sent {size}", self.size);
-            return Err(Failure::new(Class::Internal, "TRANSFER_DAMAGED", message));
+            return Err(Failure::new(Class::Internal, Reason::TransferDamaged, message));
         }
         self.hash.hole_until(size).map_err(|error| out_of_order(&error.to_string()))?;
         let hash = self.hash.finish();
         if hash.as_bytes().as_slice() != blake3 {
             let message = format!("what arrived has BLAKE3 {}, what was sent has another", hash.to_hex());
-            return Err(Failure::new(Class::Internal, "TRANSFER_DAMAGED", message));
+            return Err(Failure::new(Class::Internal, Reason::TransferDamaged, message));
         }
         self.file.sync_all().map_err(|error| cannot_write(&self.target.path, &error))?;
         Ok(hash)
@@ -204,11 +205,11 @@ pub(super) fn rename_to_free_name(from: &Path, to: &Path, option: &str) -> Resul
 /// `option` is what the user would have to add.
 pub(super) fn exists(path: &Path, option: &str) -> Failure {
     let message = format!("{} exists already", path.display());
-    Refusal::new(Class::Conflict, "FILE_EXISTS", message).hint(format!("give another FILE, or {option}")).into()
+    Refusal::new(Class::Conflict, Reason::FileExists, message).hint(format!("give another FILE, or {option}")).into()
 }
 
 fn out_of_order(what: &str) -> Failure {
-    Failure::new(Class::Internal, "TRANSFER_DAMAGED", format!("the worker's stream makes no sense: {what}"))
+    Failure::new(Class::Internal, Reason::TransferDamaged, format!("the worker's stream makes no sense: {what}"))
 }
 
 pub(super) fn cannot_write(path: &Path, error: &io::Error) -> Failure {

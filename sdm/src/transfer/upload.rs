@@ -7,6 +7,7 @@ use super::source_file::Part;
 use crate::client::Link;
 use crate::output::Failure;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::transfer_service_client::TransferServiceClient;
@@ -72,14 +73,14 @@ pub async fn upload(
         }
         Some(hash) => {
             let message = format!("what was sent has BLAKE3 {}, what arrived has another", hash.file.to_hex());
-            Err(TransferError::Local(Failure::new(Class::Internal, "TRANSFER_DAMAGED", message)))
+            Err(TransferError::Local(Failure::new(Class::Internal, Reason::TransferDamaged, message)))
         }
         None => Err(TransferError::Broken("the worker ended the stream before the file's end".to_owned())),
     }
 }
 
 fn reader_failed(why: &str) -> TransferError {
-    TransferError::Local(Failure::new(Class::Internal, "TRANSFER_FAILED", format!("the file's reader: {why}")))
+    TransferError::Local(Failure::new(Class::Internal, Reason::TransferFailed, format!("the file's reader: {why}")))
 }
 
 /// Reads the file into the channel; None when nobody takes its pieces any more.

@@ -2,6 +2,7 @@
 
 use crate::output::Failure;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -12,6 +13,6 @@ use sdm_proto::refusal::Refusal;
 pub fn parse_cluster_id(option: &str, text: &str) -> Result<ClusterId, Failure> {
     text.parse().map_err(|_| {
         let message = format!("{option}: {text:?} is not the id of a cluster");
-        Refusal::new(Class::Invalid, "BAD_CLUSTER_ID", message).hint("`sdm status` at its members shows it").into()
+        Refusal::new(Class::Invalid, Reason::BadClusterId, message).hint("`sdm status` at its members shows it").into()
     })
 }

@@ -1,6 +1,7 @@
 //! Durations: `500ms`, `30s`, `5m`, `2h`, `1d`. A bare number is refused: nobody remembers which unit
 //! a tool means.
 
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::time::Duration;
@@ -17,7 +18,7 @@ const DURATION_MS_MAX: u64 = 366 * 86_400_000;
 pub fn parse_duration(option: &str, text: &str) -> Result<Duration, Refusal> {
     milliseconds_of(text.trim()).map(Duration::from_millis).ok_or_else(|| {
         let message = format!("{option}: {text:?} is not a duration (examples: 30s, 5m, 500ms)");
-        Refusal::new(Class::Invalid, "BAD_DURATION", message)
+        Refusal::new(Class::Invalid, Reason::BadDuration, message)
             .hint("a whole number with its unit: ms, s, m, h or d, at most a year")
     })
 }
@@ -52,7 +53,7 @@ mod tests {
         for text in ["", "5", "m", "5 m", "1.5s", "-1s", "5min", "99999999d", "99999999999999999999s"] {
             let refusal = parse_duration("--timeout", text).expect_err(text);
             assert_eq!(refusal.reason, "BAD_DURATION", "{text:?}");
-            assert!(refusal.message.contains("examples"), "{text:?}");
+            assert!(refusal.message.as_str().contains("examples"), "{text:?}");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Addresses of members and workers: `HOST:PORT`. Whether anything answers there is the client's
 //! affair.
 
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -18,7 +19,7 @@ pub fn parse_address(option: &str, text: &str) -> Result<String, Refusal> {
         return Ok(address.to_owned());
     }
     let message = format!("{option}: {text:?} is not HOST:PORT (examples: 10.0.0.11:7400, [::1]:7400)");
-    Err(Refusal::new(Class::Invalid, "BAD_ADDRESS", message).hint(ADDRESS_HINT))
+    Err(Refusal::new(Class::Invalid, Reason::BadAddress, message).hint(ADDRESS_HINT))
 }
 
 /// Reads several, leaving out repetitions and keeping the order.
@@ -35,7 +36,7 @@ pub fn parse_addresses(option: &str, texts: &[String]) -> Result<Vec<String>, Re
     }
     if addresses.is_empty() {
         let message = format!("{option}: no address given (example: 10.0.0.11:7400,10.0.0.12:7400)");
-        return Err(Refusal::new(Class::Invalid, "BAD_ADDRESS", message).hint(ADDRESS_HINT));
+        return Err(Refusal::new(Class::Invalid, Reason::BadAddress, message).hint(ADDRESS_HINT));
     }
     Ok(addresses)
 }

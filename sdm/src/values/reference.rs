@@ -1,6 +1,7 @@
 //! Names that users give, references to what exists (a name or an id), and paths on a host.
 
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use uuid::Uuid;
@@ -11,7 +12,7 @@ use uuid::Uuid;
 /// It is no name.
 pub fn parse_name(option: &str, text: &str) -> Result<Name, Refusal> {
     text.parse().map_err(|error| {
-        Refusal::new(Class::Invalid, "BAD_NAME", format!("{option}: {error}"))
+        Refusal::new(Class::Invalid, Reason::BadName, format!("{option}: {error}"))
             .hint("names have 1 to 128 letters, digits, '.', '_' or '-', and begin with a letter or digit")
     })
 }
@@ -38,7 +39,7 @@ pub fn parse_absolute_path(option: &str, text: &str) -> Result<String, Refusal> 
         return Ok(if trimmed.is_empty() { "/" } else { trimmed }.to_owned());
     }
     let message = format!("{option}: {text:?} is not an absolute path");
-    Err(Refusal::new(Class::Invalid, "BAD_PATH", message)
+    Err(Refusal::new(Class::Invalid, Reason::BadPath, message)
         .hint("give the path as the workers' hosts see it, from the root"))
 }
 

@@ -1,5 +1,6 @@
 //! Request ids as users write them, and the one that a command draws when none is given.
 
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use uuid::Uuid;
@@ -10,7 +11,7 @@ use uuid::Uuid;
 /// The text is not a UUID.
 pub fn parse_request_id(text: &str) -> Result<String, Refusal> {
     Uuid::try_parse(text).map(|id| id.hyphenated().to_string()).map_err(|_| {
-        Refusal::new(Class::Invalid, "BAD_REQUEST_ID", format!("--request-id: {text:?} is not a UUID"))
+        Refusal::new(Class::Invalid, Reason::BadRequestId, format!("--request-id: {text:?} is not a UUID"))
             .hint("`sdm request-id` issues one")
     })
 }

@@ -3,6 +3,7 @@
 //! name of the user's own it would lock something that nobody else means.
 
 use sdm_proto::names::is_lock_name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -54,7 +55,7 @@ fn resource_of(text: &str, name: &str) -> Result<String, Refusal> {
 }
 
 fn bad(message: String) -> Refusal {
-    Refusal::new(Class::Invalid, "BAD_RESOURCE", message)
+    Refusal::new(Class::Invalid, Reason::BadResource, message)
 }
 
 #[cfg(test)]
@@ -75,13 +76,17 @@ mod tests {
         let hint = |text: &str| {
             let refusal = split(text).unwrap_err();
             assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Invalid, "BAD_RESOURCE"), "{text}");
-            assert!(refusal.message.contains(text), "{refusal}");
+            assert!(refusal.message.as_str().contains(text), "{refusal}");
             refusal.hint
         };
-        assert!(hint("user/z:s").contains("user/z:S, or for all that is named --mode S"), "{}", hint("user/z:s"));
-        assert!(hint("vm:7").contains("X, S, IX, IS"));
-        assert!(hint("foo/z").contains("user/foo/z") && hint("foo/z").contains("domain/NAME"));
-        assert!(hint("disks/web-01:X").contains("disk/NAME"));
+        assert!(
+            hint("user/z:s").as_str().contains("user/z:S, or for all that is named --mode S"),
+            "{}",
+            hint("user/z:s")
+        );
+        assert!(hint("vm:7").as_str().contains("X, S, IX, IS"));
+        assert!(hint("foo/z").as_str().contains("user/foo/z") && hint("foo/z").as_str().contains("domain/NAME"));
+        assert!(hint("disks/web-01:X").as_str().contains("disk/NAME"));
         for text in ["", ":X", "disk/", "user/", "a:b:X", "a b", "user/\u{e4}"] {
             assert!(!split(text).unwrap_err().hint.is_empty(), "{text:?}");
         }

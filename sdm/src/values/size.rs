@@ -1,6 +1,7 @@
 //! Sizes of disks: `10GiB`, `10G` (the same, as qemu-img reads it), `512M`, plain bytes. Suffixes are
 //! binary always, because disks come in powers of two and `G` must not mean two things.
 
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -19,11 +20,11 @@ const SIZE_BYTES_MAX: u64 = i64::MAX as u64;
 pub fn parse_size(option: &str, text: &str) -> Result<u64, Refusal> {
     let bytes = bytes_of(text.trim()).ok_or_else(|| {
         let message = format!("{option}: {text:?} is not a size (examples: 40GiB, 40G, 42949672960)");
-        Refusal::new(Class::Invalid, "BAD_SIZE", message).hint(UNITS_HINT)
+        Refusal::new(Class::Invalid, Reason::BadSize, message).hint(UNITS_HINT)
     })?;
     if bytes == 0 {
         let message = format!("{option}: a size of zero makes no disk (examples: 40GiB, 40G, 42949672960)");
-        return Err(Refusal::new(Class::Invalid, "BAD_SIZE", message).hint(UNITS_HINT));
+        return Err(Refusal::new(Class::Invalid, Reason::BadSize, message).hint(UNITS_HINT));
     }
     Ok(bytes)
 }
@@ -65,7 +66,7 @@ mod tests {
         }
         assert_eq!(
             parse_size("--size", "40GG").unwrap_err().message,
-            "--size: \"40GG\" is not a size (examples: 40GiB, 40G, 42949672960)"
+            "--size: \"40GG\" is not a size (examples: 40GiB, 40G, 42949672960)".into()
         );
     }
 

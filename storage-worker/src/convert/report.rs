@@ -7,6 +7,7 @@ use crate::order::Outcome;
 use crate::order::RefusalCode;
 use crate::order::VolumeFormat;
 use crate::process::OrderEnd;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
@@ -35,7 +36,7 @@ pub(crate) fn as_refusal(answer: &Answer) -> Refusal {
             Refusal::new(Class::Unavailable, &failed.reason, failed.message.clone()).hint(failed.hint.clone())
         }
         Answer::Checkpoint(_) | Answer::Sender(_) | Answer::Done(_) | Answer::Stopped(_) => {
-            Refusal::new(Class::Unavailable, "TRANSFER_INTERRUPTED", "the attempt was stopped")
+            Refusal::new(Class::Unavailable, Reason::TransferInterrupted, "the attempt was stopped")
                 .hint("ask the transaction where to go on")
         }
     }

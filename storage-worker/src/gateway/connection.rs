@@ -19,6 +19,7 @@ use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
 use sdm_proto::limits;
 use sdm_proto::net::Transport;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::BlockingPool;
@@ -311,7 +312,7 @@ impl Gateway {
             tracing::warn!(%refusal, "the session cannot go on; everything stops");
             self.end_session();
         }
-        self.give_link_up(&refusal.message, now_ms);
+        self.give_link_up(refusal.message.as_str(), now_ms);
         Ok(())
     }
 
@@ -321,7 +322,7 @@ impl Gateway {
         let folder = Arc::clone(&self.settings.folder);
         if let Some(of) = folder.membership().filter(|of| of.cluster_id != membership.cluster_id) {
             let message = format!("this worker belongs to cluster {}, not to {}", of.cluster_id, membership.cluster_id);
-            return Err(Refusal::new(Class::Denied, "WRONG_CLUSTER", message)
+            return Err(Refusal::new(Class::Denied, Reason::WrongCluster, message)
                 .hint("check --coordinators; to serve a cluster that was restored from a backup: the usual command with --readmit CLUSTER_ID")
                 .into());
         }

@@ -27,6 +27,7 @@ use crate::gateway::Outbox;
 use crate::gateway::SessionFacts;
 use crate::order::DomainRoot;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
@@ -280,7 +281,8 @@ impl Supervisor {
         };
         if let Some(path) = task.paths().into_iter().find(|path| !self.reach.covers(path)) {
             let message = format!("{} is not beneath one of this worker's prefixes", path.display());
-            let refusal = Refusal::new(Class::Unavailable, "OUT_OF_REACH", message).hint("see --reach of the worker");
+            let refusal =
+                Refusal::new(Class::Unavailable, Reason::OutOfReach, message).hint("see --reach of the worker");
             return self.answer_at_once(&assignment.token, report::refused(refusal));
         }
         tracing::info!(

@@ -22,6 +22,7 @@ use crate::transfer::Reader;
 use crate::transfer::Sender;
 use crate::transfer::Visit;
 use crate::transfer::split;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
@@ -287,7 +288,7 @@ async fn give_to(attempt: &Attempt, order: &Order, reader: Reader, row: &Progres
         Given::ReaderLeft => return Visited::Left(process),
         Given::Stopping => {
             process.kill();
-            let gone = Refusal::new(Class::Unavailable, "SOURCE_STOPPED", "the worker was told to stop sending")
+            let gone = Refusal::new(Class::Unavailable, Reason::SourceStopped, "the worker was told to stop sending")
                 .hint("ask the transaction where to go on");
             let _ = to.try_send(Err(gone));
             return Visited::Stopping(Own { process, order: running });

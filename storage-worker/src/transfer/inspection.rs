@@ -23,6 +23,7 @@ use crate::order::VolumeRole;
 use crate::process::IoProcess;
 use crate::process::IoProcesses;
 use crate::process::OrderEnd;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
@@ -105,12 +106,12 @@ impl Takeover {
         let domain = self.root(request.domain.as_ref(), &request.pool_id, cluster, request.epoch)?;
         if request.placements.len() > PLACEMENTS_MAX {
             let message = format!("{} placements are asked for, more than {PLACEMENTS_MAX}", request.placements.len());
-            return Err(Refusal::new(Class::Invalid, "BAD_REQUEST", message));
+            return Err(Refusal::new(Class::Invalid, Reason::BadRequest, message));
         }
         let placements = request.placements.iter().map(expected_placement);
         let placements = placements
             .collect::<Result<_, _>>()
-            .map_err(|error: Unreadable| Refusal::new(Class::Invalid, "BAD_REQUEST", error.to_string()))?;
+            .map_err(|error: Unreadable| Refusal::new(Class::Invalid, Reason::BadRequest, error.to_string()))?;
         let order = CheckPlacements { domain, placements, hashes: request.hashes, writers: request.writers };
         match self.run(Order::CheckPlacements(order)).await? {
             Done::Checked(findings) => {
@@ -144,20 +145,21 @@ impl Takeover {
         cluster: Uuid,
         epoch: u64,
     ) -> Result<DomainRoot, Refusal> {
-        let target = target.ok_or_else(|| Refusal::new(Class::Invalid, "BAD_REQUEST", "the domain is missing"))?;
+        let target = target.ok_or_else(|| Refusal::new(Class::Invalid, Reason::BadRequest, "the domain is missing"))?;
         let path = PathBuf::from(&target.path);
         if !self.reach.covers(&path) {
             let message = format!("the path {} is not this worker's", target.path);
             return Err(
-                Refusal::new(Class::Denied, "NOT_REACHED", message).hint("ask a worker whose --reach covers it")
+                Refusal::new(Class::Denied, Reason::NotReached, message).hint("ask a worker whose --reach covers it")
             );
         }
         Ok(DomainRoot { path, domain: id(&target.domain_id, "domain")?, pool: id(pool, "pool")?, cluster, epoch })
     }
 
     async fn run(&self, order: Order) -> Result<Done, Refusal> {
-        let busy =
-            || Refusal::new(Class::Unavailable, "WORKER_BUSY", "too many domains are being read").hint("try again");
+        let busy = || {
+            Refusal::new(Class::Unavailable, Reason::WorkerBusy, "too many domains are being read").hint("try again")
+        };
         let reads_all = matches!(&order, Order::CheckPlacements(check) if check.hashes);
         let slots = if reads_all { &self.reading } else { &self.slots };
         let slot = tokio::time::timeout(TURN_WITHIN, slots.acquire()).await;
@@ -165,7 +167,7 @@ impl Takeover {
         let _slot = slot.map_err(|_| busy())?.map_err(|_| busy())?;
         let lock = self.lock.serving(std::slice::from_ref(&order.domain().path));
         let child = self.processes.start(lock).await.map_err(|error| {
-            Refusal::new(Class::Unavailable, "NO_PROCESS", format!("no I/O process can be started: {error}"))
+            Refusal::new(Class::Unavailable, Reason::NoProcess, format!("no I/O process can be started: {error}"))
         })?;
         let process = IoProcess::new(child);
         let mut running = process.submit(order).await;
@@ -177,7 +179,7 @@ impl Takeover {
                 () = tokio::time::sleep(PATIENCE) => {
                     process.kill();
                     let message = format!("the domain's I/O hangs: nothing came within {} s", PATIENCE.as_secs());
-                    let refusal = Refusal::new(Class::Timeout, "STORAGE_HANGS", message);
+                    let refusal = Refusal::new(Class::Timeout, Reason::StorageHangs, message);
                     return Err(refusal.hint("look at the storage on that host"));
                 }
             }
@@ -186,14 +188,15 @@ impl Takeover {
             OrderEnd::Outcome(Outcome::Done(done)) => Ok(done),
             OrderEnd::Outcome(Outcome::Refused(refusal)) => Err(refusal_by_storage(refusal)),
             OrderEnd::Outcome(Outcome::Failed(failure)) => {
-                Err(Refusal::new(Class::Unavailable, "IO_FAILED", failure.message).hint(failure.hint))
+                Err(Refusal::new(Class::Unavailable, Reason::IoFailed, failure.message).hint(failure.hint))
             }
             OrderEnd::Outcome(Outcome::Stopped) => {
-                Err(Refusal::new(Class::Unavailable, "STOPPED", "the order was stopped").hint("try again"))
+                Err(Refusal::new(Class::Unavailable, Reason::Stopped, "the order was stopped").hint("try again"))
             }
             OrderEnd::ProcessGone(exit) => {
                 let message = format!("the I/O process ended: {}", exit.0);
-                Err(Refusal::new(Class::Unavailable, "PROCESS_DIED", message).hint("see the worker's log; try again"))
+                Err(Refusal::new(Class::Unavailable, Reason::ProcessDied, message)
+                    .hint("see the worker's log; try again"))
             }
         }
     }
@@ -201,11 +204,11 @@ impl Takeover {
 
 fn id(text: &str, what: &str) -> Result<Uuid, Refusal> {
     Uuid::try_parse(text)
-        .map_err(|_| Refusal::new(Class::Invalid, "BAD_REQUEST", format!("{what} {text:?} is not a UUID")))
+        .map_err(|_| Refusal::new(Class::Invalid, Reason::BadRequest, format!("{what} {text:?} is not a UUID")))
 }
 
 fn unexpected(done: &Done) -> Refusal {
-    Refusal::new(Class::Internal, "UNEXPECTED_OUTCOME", format!("the order ended as {done:?}"))
+    Refusal::new(Class::Internal, Reason::UnexpectedOutcome, format!("the order ended as {done:?}"))
 }
 
 fn image(found: FoundImage) -> wire::FoundImage {

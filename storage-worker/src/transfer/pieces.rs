@@ -5,13 +5,14 @@ use crate::order::FileHash;
 use crate::order::PIECE_BYTES_MAX;
 use crate::order::Piece;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 
 /// A refusal of what came over a stream.
 pub(super) fn invalid(problem: impl std::fmt::Display) -> Refusal {
-    Refusal::new(Class::Invalid, "STREAM_INVALID", format!("the stream of pieces breaks its rules: {problem}"))
+    Refusal::new(Class::Invalid, Reason::StreamInvalid, format!("the stream of pieces breaks its rules: {problem}"))
         .hint("use the same version of sdm on both ends")
 }
 

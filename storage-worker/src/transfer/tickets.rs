@@ -4,6 +4,7 @@
 
 use crate::order::FileHash;
 use crate::order::Piece;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeMap;
@@ -90,7 +91,7 @@ impl std::fmt::Debug for Tickets {
 }
 
 fn unknown() -> Refusal {
-    Refusal::new(Class::Unavailable, "TICKET_UNKNOWN", "this worker runs no attempt with that ticket")
+    Refusal::new(Class::Unavailable, Reason::TicketUnknown, "this worker runs no attempt with that ticket")
         .hint("the attempt is about to begin, or has moved to another worker: ask the transaction again")
 }
 
@@ -132,10 +133,12 @@ impl Tickets {
         }
         let door = found.ok_or_else(unknown)?;
         door.visits.try_send(visit).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => {
-                Refusal::new(Class::Unavailable, "TRANSFER_BUSY", "another stream with this ticket is being served")
-                    .hint("try again when it has ended")
-            }
+            mpsc::error::TrySendError::Full(_) => Refusal::new(
+                Class::Unavailable,
+                Reason::TransferBusy,
+                "another stream with this ticket is being served",
+            )
+            .hint("try again when it has ended"),
             mpsc::error::TrySendError::Closed(_) => unknown(),
         })?;
         Ok(Arc::clone(&door.volumes))

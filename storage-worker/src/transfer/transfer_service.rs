@@ -11,6 +11,7 @@ use super::tickets::Visit;
 use crate::order::PIECES_IN_FLIGHT;
 use crate::order::Piece;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -64,7 +65,7 @@ async fn carry(mut stream: Streaming<UploadRequest>, to: mpsc::Sender<Piece>) ->
 }
 
 fn moved() -> Refusal {
-    Refusal::new(Class::Unavailable, "TRANSFER_INTERRUPTED", "the attempt that took the bytes was stopped")
+    Refusal::new(Class::Unavailable, Reason::TransferInterrupted, "the attempt that took the bytes was stopped")
         .hint("ask the transaction where to send them now, and begin again")
 }
 

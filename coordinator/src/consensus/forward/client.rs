@@ -8,6 +8,7 @@ use crate::consensus::peers::PeerChannel;
 use crate::consensus::peers::Peers;
 use bytes::Bytes;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
@@ -121,7 +122,7 @@ impl Line {
             None if self.calls_only() => Forwarded::CallsOnly,
             None => {
                 let message = format!("the connection to the leader, member {} at {}, broke", self.id, self.address);
-                Forwarded::Tried(Attempt::Again(Refusal::new(Class::Unavailable, "LEADER_LOST", message)))
+                Forwarded::Tried(Attempt::Again(Refusal::new(Class::Unavailable, Reason::LeaderLost, message)))
             }
         }
     }
@@ -175,7 +176,7 @@ impl Lines {
             if let Err(status) = run(client, &mut waiting, [&opened, &reached]).await {
                 let told = refusal_in(&status).is_some();
                 calls_only.store(status.code() == Code::Unimplemented && !told, Ordering::Relaxed);
-                tracing::debug!(member = id, reason = from_status(&status).message, "the line to the leader ended");
+                tracing::debug!(member = id, reason = %from_status(&status).message, "the line to the leader ended");
             }
             // Whoever waits learns of the end from here on.
             drop(waiting);

@@ -7,6 +7,7 @@ use crate::request::resolve;
 use crate::services::backup::reconcile::Reconciliation;
 use bytes::Bytes;
 use sdm_proto::limits::PIECE_BYTES;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -63,7 +64,7 @@ impl BackupApi {
     async fn create(&self) -> Result<ReceiverStream<Result<v1::CreateBackupResponse, Status>>, Refusal> {
         let slot = self.slots.clone().try_acquire_owned().map_err(|_| {
             let message = format!("member {} writes {BACKUPS_MAX} backups already", self.core.member_name());
-            Refusal::new(Class::Exhausted, "TOO_MANY_BACKUPS", message).hint("wait for one, or ask another member")
+            Refusal::new(Class::Exhausted, Reason::TooManyBackups, message).hint("wait for one, or ask another member")
         })?;
         let view = Call::begin(&self.core).read().await?;
         let facts = BackupFacts {
@@ -125,7 +126,7 @@ fn send(view: &StateView, facts: BackupFacts, pieces: &mpsc::Sender<Outgoing>, _
         Err(error) => {
             tracing::warn!(%error, "a backup was not sent");
             let message = format!("the backup could not be written: {error}");
-            Err(to_status(&Refusal::new(Class::Unavailable, "BACKUP_INTERRUPTED", message).hint("repeat it")))
+            Err(to_status(&Refusal::new(Class::Unavailable, Reason::BackupInterrupted, message).hint("repeat it")))
         }
     };
     // A reader that went away knows that it has no end.

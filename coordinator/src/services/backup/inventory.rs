@@ -7,6 +7,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
@@ -93,7 +94,7 @@ impl DomainReading {
     pub(crate) fn take(&mut self, state: &State, page: wire::InspectDomainResponse) -> Result<(), Refusal> {
         self.cluster = page.cluster_id.parse().map_err(|_| {
             let message = format!("worker {} answered with no cluster", self.worker);
-            Refusal::new(Class::Internal, "BAD_MESSAGE", message).hint("use the same version of sdm everywhere")
+            Refusal::new(Class::Internal, Reason::BadMessage, message).hint("use the same version of sdm everywhere")
         })?;
         self.epoch = page.epoch;
         for image in page.images {

@@ -14,6 +14,7 @@ use futures_util::stream::StreamExt;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -64,18 +65,18 @@ impl Reconciliation {
         let view = Call::begin(&core).read().await?;
         let Some(restored) = &view.state.meta.restored else {
             let message = "this cluster was not restored from a backup: there is nothing to reconcile";
-            return Err(Refusal::new(Class::Precondition, "NOT_RESTORED", message)
+            return Err(Refusal::new(Class::Precondition, Reason::NotRestored, message)
                 .hint("this is for a cluster that `sdm backup restore` made: see that --endpoints names its members"));
         };
         if request.take_from_cluster_ids.len() > TAKE_FROM_MAX {
             let message = format!("at most {TAKE_FROM_MAX} clusters can be named");
-            return Err(Refusal::new(Class::Invalid, "TOO_MANY_CLUSTERS", message));
+            return Err(Refusal::new(Class::Invalid, Reason::TooManyClusters, message));
         }
         let mut from = restored.ancestors.clone();
         for text in &request.take_from_cluster_ids {
             let id = text.parse().map_err(|_| {
                 let shown: String = text.chars().take(64).collect();
-                Refusal::new(Class::Invalid, "BAD_CLUSTER_ID", format!("{shown:?} is not the id of a cluster"))
+                Refusal::new(Class::Invalid, Reason::BadClusterId, format!("{shown:?} is not the id of a cluster"))
                     .hint("`sdm backup reconcile --dry-run` shows whose each domain is")
             })?;
             from.push(id);
@@ -84,7 +85,7 @@ impl Reconciliation {
             text.parse().map_err(|_| {
                 Refusal::new(
                     Class::Invalid,
-                    "BAD_CANDIDATE",
+                    Reason::BadCandidate,
                     format!("{:?} is not the id of a placement", format!("{text:.64}")),
                 )
                 .hint("`sdm backup reconcile --dry-run` lists the candidates of each disk")
@@ -139,7 +140,7 @@ impl Reconciliation {
             failed += u64::from(told.state == "failed");
             let message = v1::ReconcileResponse { message: Some(Message::Domain(told)) };
             if to.send(Ok(message)).await.is_err() {
-                return Err(Refusal::new(Class::Aborted, "NOBODY_LISTENS", "whoever asked is gone"));
+                return Err(Refusal::new(Class::Aborted, Reason::NobodyListens, "whoever asked is gone"));
             }
         }
         for domain in &hidden {
@@ -224,7 +225,7 @@ impl Reconciliation {
                 "domain {} is in the hands of cluster {} (epoch {}), which this one does not descend from",
                 domain.name, reading.cluster, reading.epoch
             );
-            return Err(Refusal::new(Class::Denied, "OTHER_CLUSTERS_DOMAIN", message).hint(format!(
+            return Err(Refusal::new(Class::Denied, Reason::OtherClustersDomain, message).hint(format!(
                 "two clusters were restored from one backup: keep one of them; if that one is gone for good: \
                  sdm backup reconcile --take-from {}",
                 reading.cluster
@@ -303,7 +304,7 @@ impl Reconciliation {
         }
         Err(last.unwrap_or_else(|| {
             let message = format!("no live worker owns the path {} of domain {}", domain.path, domain.name);
-            Refusal::new(Class::Precondition, "NO_WORKER_FOR_PATH", message).hint(format!(
+            Refusal::new(Class::Precondition, Reason::NoWorkerForPath, message).hint(format!(
                 "admit a worker anew: its usual command with --readmit {}; then sdm worker list --wait 1",
                 self.view.state.cluster_id()
             ))
@@ -329,10 +330,10 @@ fn left_out(domain: &Domain) -> v1::DomainReading {
     let hint = format!(
         "when its mark says that it was given up, it can be attached then: `sdm domain attach {folder}{local}`"
     );
-    let refusal = Refusal::new(Class::Precondition, "DOMAIN_LEFT_OUT", message).hint(hint);
+    let refusal = Refusal::new(Class::Precondition, Reason::DomainLeftOut, message).hint(hint);
     with_refusal(v1::DomainReading { state: "left out".to_owned(), ..unread(domain) }, refusal)
 }
 
 fn with_refusal(told: v1::DomainReading, refusal: Refusal) -> v1::DomainReading {
-    v1::DomainReading { reason: refusal.reason, message: refusal.message, hint: refusal.hint, ..told }
+    v1::DomainReading { reason: refusal.reason, message: refusal.message.into(), hint: refusal.hint.into(), ..told }
 }

@@ -9,6 +9,7 @@ use crate::services::backup::recovery_chain;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
@@ -78,7 +79,7 @@ impl Recovery {
     /// Refuses a choice that names no candidate, or two candidates of one disk.
     pub(crate) fn check_choices(&self, chosen: &[PlacementId]) -> Result<(), Refusal> {
         let bad = |message: String| {
-            Refusal::new(Class::Invalid, "BAD_CANDIDATE", message)
+            Refusal::new(Class::Invalid, Reason::BadCandidate, message)
                 .hint("`sdm backup reconcile --dry-run` lists the candidates of each disk")
         };
         let mut disks = BTreeMap::new();
@@ -159,7 +160,7 @@ fn adoption(
     };
     let (disk, volumes) = rows.map_err(|why| {
         let message = format!("placement {} cannot be adopted: {why}", placement.id);
-        Refusal::new(Class::Precondition, "NOT_ADOPTABLE", message)
+        Refusal::new(Class::Precondition, Reason::NotAdoptable, message)
             .hint("choose another candidate, or restore the missing files and run `sdm backup reconcile` again")
     })?;
     let others = candidates.iter().filter(|other| other.placement.id != placement.id).map(|other| {
@@ -218,7 +219,8 @@ async fn recover(
         Ok(name) => (report.state, report.name) = (if dry_run { "adoptable" } else { "adopted" }.to_owned(), name),
         Err(refusal) if matches!(refusal.class, Class::Unavailable | Class::Timeout) => return Err(refusal),
         Err(refusal) => {
-            (report.state, report.message, report.hint) = ("failed".to_owned(), refusal.message, refusal.hint)
+            (report.state, report.message, report.hint) =
+                ("failed".to_owned(), refusal.message.into(), refusal.hint.into())
         }
     }
     Ok(report)

@@ -249,7 +249,7 @@ fn members(core: &Core, leadership: &Leadership, view: &Arc<StateView>, pings: &
                 // Only the leader knows how far it got before it fell silent.
                 let reached = matched.get(&ping.id).copied().flatten();
                 row.lag = reached.map_or(0, |at| committed.saturating_sub(at.index));
-                row.error.clone_from(&refusal.message);
+                row.error = refusal.message.to_string();
             }
         }
         if !leadership.seats.contains_key(&ping.id) && row.error.is_empty() {
@@ -338,10 +338,10 @@ fn checks(
 
 fn state_checks(view: &StateView, checks: &mut Vec<v1::HealthCheck>) {
     if let Err(refusal) = view.state.refuse_suspended() {
-        checks.push(check(&refusal.reason, "error", refusal.message, refusal.hint));
+        checks.push(check(&refusal.reason, "error", refusal.message.into(), refusal.hint));
     }
     if let Some(refusal) = divergence::disagreement(view) {
-        checks.push(check(&refusal.reason, "error", refusal.message, refusal.hint));
+        checks.push(check(&refusal.reason, "error", refusal.message.into(), refusal.hint));
     }
     checks.extend(care_checks(&view.state));
     if let Some((level, members)) = version_report::held_back(&view.state) {

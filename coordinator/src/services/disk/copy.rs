@@ -12,6 +12,7 @@ use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -163,7 +164,7 @@ impl DiskApi {
 
 fn clone_kind(kind: i32) -> Result<v1::CloneKind, Refusal> {
     v1::CloneKind::try_from(kind).map_err(|_| {
-        Refusal::new(Class::Invalid, "BAD_CLONE_KIND", format!("there is no kind {kind} of clones"))
+        Refusal::new(Class::Invalid, Reason::BadCloneKind, format!("there is no kind {kind} of clones"))
             .hint("say linked or full, or nothing")
     })
 }

@@ -7,6 +7,7 @@ use crate::request::mutation::Begun;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -64,11 +65,11 @@ enum Wanted {
 impl Wanted {
     fn parse(size: u64, grow_by: u64) -> Result<Self, Refusal> {
         match (size, grow_by) {
-            (0, 0) => Err(Refusal::new(Class::Invalid, "SIZE_ZERO", "neither a size nor how much more is given")
+            (0, 0) => Err(Refusal::new(Class::Invalid, Reason::SizeZero, "neither a size nor how much more is given")
                 .hint("give the new size, or grow_by")),
             (size, 0) => Ok(Self::Size(size)),
             (0, more) => Ok(Self::More(more)),
-            _ => Err(Refusal::new(Class::Invalid, "SIZE_TWICE", "both a size and how much more are given")
+            _ => Err(Refusal::new(Class::Invalid, Reason::SizeTwice, "both a size and how much more are given")
                 .hint("give one of them")),
         }
     }

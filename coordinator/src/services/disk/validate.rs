@@ -1,5 +1,6 @@
 //! What can never be right in a request about disks, found before anything is read or recorded.
 
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -19,7 +20,7 @@ pub(super) fn format_of(format: i32) -> Result<Format, Refusal> {
         Ok(v1::DiskFormat::Unspecified) | Err(_) => {
             let message =
                 if format == 0 { "no format is given".to_owned() } else { format!("there is no format {format}") };
-            Err(Refusal::new(Class::Invalid, "BAD_FORMAT", message)
+            Err(Refusal::new(Class::Invalid, Reason::BadFormat, message)
                 .hint("say raw or qcow2; it is never guessed from the bytes, which a guest may have written"))
         }
     }
@@ -38,7 +39,7 @@ pub(super) fn format_word(format: Option<Format>) -> &'static str {
 /// A size that is one.
 pub(super) fn check_size(bytes: u64) -> Result<u64, Refusal> {
     if bytes == 0 {
-        return Err(Refusal::new(Class::Invalid, "SIZE_ZERO", "a disk of 0 bytes holds nothing")
+        return Err(Refusal::new(Class::Invalid, Reason::SizeZero, "a disk of 0 bytes holds nothing")
             .hint("give a size of at least 4 KiB, or a file that is not empty"));
     }
     Ok(bytes)
@@ -48,13 +49,13 @@ pub(super) fn check_size(bytes: u64) -> Result<u64, Refusal> {
 pub(super) fn rounded(bytes: u64) -> Result<u64, Refusal> {
     check_size(bytes)?.checked_next_multiple_of(SIZE_STEP).ok_or_else(|| {
         let message = format!("{bytes} bytes are more than a disk may have");
-        Refusal::new(Class::Invalid, "SIZE_TOO_LARGE", message).hint("give a smaller size")
+        Refusal::new(Class::Invalid, Reason::SizeTooLarge, message).hint("give a smaller size")
     })
 }
 
 /// A description: one line of text.
 pub(in crate::services) fn description(text: String) -> Result<String, Refusal> {
-    let refusal = |message: String| Refusal::new(Class::Invalid, "BAD_DESCRIPTION", message);
+    let refusal = |message: String| Refusal::new(Class::Invalid, Reason::BadDescription, message);
     if text.len() > DESCRIPTION_BYTES_MAX {
         let message = format!("the description has {} bytes, at most {DESCRIPTION_BYTES_MAX} are kept", text.len());
         return Err(refusal(message).hint("shorten it"));

@@ -14,6 +14,7 @@ use crate::services::domain::lifecycle;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::DOMAIN_PATH_BYTES_MAX;
 use sdm_proto::names::is_domain_path;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -64,7 +65,7 @@ impl DomainApi {
             Some(Retention::RetentionMs(ms)) => Some(ms),
             Some(Retention::RetentionDefault(true)) => None,
             Some(Retention::RetentionDefault(false)) | None => {
-                let refusal = Refusal::new(Class::Invalid, "NOTHING_TO_SET", "nothing is said that is to be set");
+                let refusal = Refusal::new(Class::Invalid, Reason::NothingToSet, "nothing is said that is to be set");
                 return Err(refusal.hint("sdm domain set NAME --retention 7d"));
             }
         };
@@ -103,7 +104,7 @@ pub(crate) fn check_path(path: &str) -> Result<(), Refusal> {
     if is_domain_path(path) {
         return Ok(());
     }
-    let refusal = |message: String| Refusal::new(Class::Invalid, "BAD_PATH", message);
+    let refusal = |message: String| Refusal::new(Class::Invalid, Reason::BadPath, message);
     if path.len() > DOMAIN_PATH_BYTES_MAX {
         let message = format!("the path has {} bytes, at most {DOMAIN_PATH_BYTES_MAX} are possible", path.len());
         return Err(refusal(message).hint("give a shorter one"));
@@ -225,8 +226,8 @@ mod tests {
     #[test]
     fn a_bad_path_is_refused_for_what_is_wrong_with_it() {
         assert_eq!(check_path("/srv/a"), Ok(()));
-        assert!(check_path("srv/a").unwrap_err().message.contains("absolute"));
+        assert!(check_path("srv/a").unwrap_err().message.as_str().contains("absolute"));
         let long = check_path(&"/a".repeat(DOMAIN_PATH_BYTES_MAX)).unwrap_err();
-        assert!(long.message.contains("bytes"), "{long}");
+        assert!(long.message.as_str().contains("bytes"), "{long}");
     }
 }

@@ -9,6 +9,7 @@ use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::PlacementId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -93,7 +94,7 @@ impl DomainCheck {
                 }
                 let message = v1::CheckDomainResponse { message: Some(Message::Finding(finding)) };
                 if to.send(Ok(message)).await.is_err() {
-                    return Err(Refusal::new(Class::Aborted, "NOBODY_LISTENS", "whoever asked is gone"));
+                    return Err(Refusal::new(Class::Aborted, Reason::NobodyListens, "whoever asked is gone"));
                 }
             }
             summary.revision = after.state.applied_index();
@@ -120,7 +121,7 @@ impl DomainCheck {
             }
         }
         Err(last.unwrap_or_else(|| {
-            Refusal::new(Class::Precondition, "DOMAIN_UNREACHABLE", "no live worker reaches the domain")
+            Refusal::new(Class::Precondition, Reason::DomainUnreachable, "no live worker reaches the domain")
                 .hint(format!("sdm domain show {}", self.domain.name))
         }))
     }

@@ -13,6 +13,7 @@ use crate::request::worker_call;
 use crate::services::domain::api::check_path;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
@@ -90,7 +91,7 @@ pub(crate) async fn forget(core: &Core, request: v1::ForgetDomainRequest) -> Res
     let reason = request.header.as_ref().map(|header| header.reason.as_str()).unwrap_or_default();
     if reason.is_empty() {
         let message = "whoever misses its disks later wants to know why they are gone";
-        return Err(Refusal::new(Class::Invalid, "REASON_MISSING", message)
+        return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, message)
             .hint(format!("sdm domain forget {0} --reason TEXT --confirm {0}", request.domain)));
     }
     let mutation = Mutation::parse(request.header, RequestHash::of("domain-forget").text("domain", &request.domain))?;
@@ -113,7 +114,7 @@ pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Res
     check_path(&request.path)?;
     let id: DomainId = request.domain_id.parse().map_err(|_| {
         let shown: String = request.domain_id.chars().take(64).collect();
-        Refusal::new(Class::Invalid, "BAD_DOMAIN_ID", format!("{shown:?} is not the id of a domain"))
+        Refusal::new(Class::Invalid, Reason::BadDomainId, format!("{shown:?} is not the id of a domain"))
             .hint("it is the name of the domain's own folder beneath the path")
     })?;
     let name = if request.name.is_empty() { None } else { Some(resolve::new_name(&request.name)?) };
@@ -132,7 +133,7 @@ pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Res
     let warnings = found.as_ref().map(|found| found.warnings.clone()).unwrap_or_default();
     let begun = mutation.begin(core, |_| {
         let FoundCatalog { catalog, blake3, .. } = found.ok_or_else(|| {
-            Refusal::new(Class::Unavailable, "TRY_AGAIN", "the request was forgotten while it was asked for")
+            Refusal::new(Class::Unavailable, Reason::TryAgain, "the request was forgotten while it was asked for")
         })?;
         let attach = AttachDomain { catalog: blake3, ..attached(&request, id, name, catalog)? };
         Ok(Spec::Domain(DomainChange::Attach(Box::new(attach))))
@@ -189,16 +190,15 @@ async fn read_catalog(
     state.refuse_forgotten(id)?;
     if let Some(known) = state.domains.get(&id) {
         let message = format!("domain {id} is attached already, as {}", known.name);
-        return Err(
-            Refusal::new(Class::Conflict, "DOMAIN_EXISTS", message).hint(format!("sdm domain show {}", known.name))
-        );
+        return Err(Refusal::new(Class::Conflict, Reason::DomainExists, message)
+            .hint(format!("sdm domain show {}", known.name)));
     }
     let owners = state.workers.values().filter(|worker| worker.takes_work() && worker.owns_path(&request.path));
     let owners = worker_call::addresses(owners);
     let nobody = || {
         Refusal::new(
             Class::Precondition,
-            "NO_WORKER_FOR_PATH",
+            Reason::NoWorkerForPath,
             format!("no live worker owns the path {}", request.path),
         )
         .hint("start a worker whose --reach covers it (sdm worker list)")
@@ -245,16 +245,16 @@ fn parse_catalog(state: &State, id: DomainId, page: &wire::InspectDomainResponse
         } else {
             "detach it there first: sdm domain maintenance NAME, sdm domain detach NAME".to_owned()
         };
-        return Err(Refusal::new(Class::Precondition, "DOMAIN_NOT_DETACHED", message).hint(hint));
+        return Err(Refusal::new(Class::Precondition, Reason::DomainNotDetached, message).hint(hint));
     }
     if page.catalog.is_empty() {
         let message = format!("domain {id} carries no catalog of its disks: it was not detached by sdm");
-        return Err(Refusal::new(Class::Unsupported, "NO_DOMAIN_CATALOG", message)
+        return Err(Refusal::new(Class::Unsupported, Reason::NoDomainCatalog, message)
             .hint(format!("import each of its disks instead: {IMPORT_CHAIN_HINT}")));
     }
     let bad = |why: String| {
         let message = format!("the catalog that domain {id} carries does not read: {why}");
-        Refusal::new(Class::Precondition, "BAD_DOMAIN_CATALOG", message).hint("the domain is left as it is")
+        Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint("the domain is left as it is")
     };
     let catalog: DomainCatalog = serde_json::from_str(&page.catalog).map_err(|error| bad(error.to_string()))?;
     if catalog.version != DOMAIN_CATALOG_VERSION || catalog.domain != id || catalog.piece != 0 {

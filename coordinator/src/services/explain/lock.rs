@@ -327,7 +327,7 @@ mod tests {
         );
         let refused = sample.state.check_break(lock).unwrap_err();
         assert_eq!(refused.reason, "FENCE_REQUIRED");
-        assert!(refused.hint.contains(&confirm), "{refused}");
+        assert!(refused.hint.as_str().contains(&confirm), "{refused}");
     }
 
     #[test]

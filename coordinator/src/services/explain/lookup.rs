@@ -11,6 +11,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::request_id::issued_at_ms;
@@ -54,7 +55,7 @@ const NOUNS: &str = "lock, session, txn, job, token, event, member, worker, doma
 pub(super) fn find(state: &State, text: &str) -> Result<Vec<Thing>, Refusal> {
     if text.is_empty() || text.len() > OBJECT_BYTES_MAX {
         let message = format!("an id or a name has 1 to {OBJECT_BYTES_MAX} bytes");
-        return Err(Refusal::new(Class::Invalid, "BAD_OBJECT", message).hint("sdm explain disk/web-01"));
+        return Err(Refusal::new(Class::Invalid, Reason::BadObject, message).hint("sdm explain disk/web-01"));
     }
     let found = match text.split_once('/') {
         Some(("user" | "name", _)) => vec![Thing::Resource(resource(state, text)?)],
@@ -261,7 +262,7 @@ fn unknown(state: &State, text: &str) -> Refusal {
         }
         None => format!("looked for among: {NOUNS}; see sdm disk list, sdm lock list, sdm txn list, sdm events"),
     };
-    Refusal::new(Class::NotFound, "NOTHING_KNOWN", message).hint(hint)
+    Refusal::new(Class::NotFound, Reason::NothingKnown, message).hint(hint)
 }
 
 #[cfg(test)]
@@ -302,9 +303,9 @@ mod tests {
         let sample = Sample::with_disk();
         let refusal = find(&sample.state, "nothing").unwrap_err();
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::NotFound, "NOTHING_KNOWN"));
-        assert!(refusal.hint.contains("looked for among: lock, session"), "{refusal}");
+        assert!(refusal.hint.as_str().contains("looked for among: lock, session"), "{refusal}");
         let refusal = find(&sample.state, "0f0f0f0f-1111-4222-8333-444444444444").unwrap_err();
-        assert!(refusal.hint.contains("remembered for 24 h"), "{refusal}");
+        assert!(refusal.hint.as_str().contains("remembered for 24 h"), "{refusal}");
         assert_eq!(find(&sample.state, "").unwrap_err().reason, "BAD_OBJECT");
     }
 

@@ -8,6 +8,7 @@ use crate::request::mutation::Mutation;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use sdm_proto::ids::DomainId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -23,7 +24,7 @@ use sdm_state::tables::txn::gc_spec::NAMED_MAX;
 pub(crate) fn garbage_id(text: &str) -> Result<Token, Refusal> {
     text.parse().map_err(|_| {
         let shown: String = text.chars().take(64).collect();
-        Refusal::new(Class::Invalid, "BAD_GARBAGE_ID", format!("{shown:?} is not the id of garbage"))
+        Refusal::new(Class::Invalid, Reason::BadGarbageId, format!("{shown:?} is not the id of garbage"))
             .hint("it looks like 1-4711-0; see sdm gc list, sdm gc trash list")
     })
 }
@@ -37,7 +38,7 @@ pub(crate) fn kind_of(text: &str) -> Result<Option<Kind>, Refusal> {
     known.map(Some).ok_or_else(|| {
         let words: Vec<_> = Kind::ALL.iter().map(|kind| kind.word()).collect();
         let shown: String = text.chars().take(64).collect();
-        Refusal::new(Class::Invalid, "BAD_KIND", format!("{shown:?} is no kind of garbage"))
+        Refusal::new(Class::Invalid, Reason::BadKind, format!("{shown:?} is no kind of garbage"))
             .hint(format!("there are {}", words.join(", ")))
     })
 }
@@ -58,18 +59,22 @@ pub(crate) fn trash_id(state: &State, text: &str) -> Result<Token, Refusal> {
         (Some(id), []) => return Ok(id),
         (Some(id), [_, ..]) if state.garbage.get(&id).is_some() => {
             let message = format!("{shown} is the id of one row of garbage and the name of a deleted disk");
-            return Err(Refusal::new(Class::Invalid, "AMBIGUOUS_NAME", message)
+            return Err(Refusal::new(Class::Invalid, Reason::AmbiguousName, message)
                 .hint("name the disk by its id, or its row by the disk's: sdm gc trash list"));
         }
         _ => {}
     }
     match found.as_slice() {
         [(row, _)] => Ok(row.id),
-        [] => Err(Refusal::new(Class::NotFound, "TRASH_NOT_FOUND", format!("there is no disk {shown:?} in the trash"))
-            .hint("what is there: sdm gc trash list (a disk of a domain without retention never is)")),
+        [] => Err(Refusal::new(
+            Class::NotFound,
+            Reason::TrashNotFound,
+            format!("there is no disk {shown:?} in the trash"),
+        )
+        .hint("what is there: sdm gc trash list (a disk of a domain without retention never is)")),
         several => {
             let message = format!("several deleted disks were called {shown}: one of them is to be named by its id");
-            let refusal = Refusal::new(Class::Invalid, "AMBIGUOUS_NAME", message).hint("sdm gc trash list");
+            let refusal = Refusal::new(Class::Invalid, Reason::AmbiguousName, message).hint("sdm gc trash list");
             Err(several.iter().take(SAME_NAME_SHOWN).fold(refusal, |refusal, (row, trash)| {
                 let seconds = state.meta.clock_ms.saturating_sub(row.since_ms) / 1000;
                 let words = format!("disk {} ({}), deleted {seconds} s ago", trash.disk.name, trash.disk.id);
@@ -101,7 +106,7 @@ pub(crate) async fn restore(core: &Core, request: v1::RestoreTrashRequest) -> Re
 /// With `all` in the request also whether more is left.
 pub(crate) async fn purge(core: &Core, request: v1::PurgeTrashRequest) -> Result<(Begun, bool), Refusal> {
     if request.all != request.ids.is_empty() {
-        let refusal = Refusal::new(Class::Invalid, "WHAT_TO_PURGE", "either ids are wanted, or all");
+        let refusal = Refusal::new(Class::Invalid, Reason::WhatToPurge, "either ids are wanted, or all");
         return Err(refusal.hint("sdm gc trash purge ID, or --all"));
     }
     let mut hash = RequestHash::of("trash-purge").number("all", u64::from(request.all)).text("domain", &request.domain);
@@ -121,7 +126,7 @@ pub(crate) async fn purge(core: &Core, request: v1::PurgeTrashRequest) -> Result
             more = garbage.len() > NAMED_MAX;
             garbage.truncate(NAMED_MAX);
             if garbage.is_empty() {
-                let refusal = Refusal::new(Class::NotFound, "NO_TRASH", "there is no trash that could be purged");
+                let refusal = Refusal::new(Class::NotFound, Reason::NoTrash, "there is no trash that could be purged");
                 return Err(refusal.hint("`sdm gc trash list` shows what is held or being deleted"));
             }
         }
@@ -192,7 +197,7 @@ mod tests {
     fn kinds_and_ids_are_read_or_refused_with_what_there_is() {
         assert_eq!(kind_of(""), Ok(None));
         assert_eq!(kind_of("orphan"), Ok(Some(Kind::Orphan)));
-        assert!(kind_of("junk").unwrap_err().hint.contains("closed-attempt"));
+        assert!(kind_of("junk").unwrap_err().hint.as_str().contains("closed-attempt"));
         assert!(garbage_id("1-4711-0").is_ok());
         assert_eq!(garbage_id("web-01").unwrap_err().reason, "BAD_GARBAGE_ID");
     }

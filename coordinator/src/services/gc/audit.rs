@@ -13,6 +13,7 @@ use crate::services::gc::audit_findings::AuditFindings;
 use crate::services::gc::audit_findings::Seen;
 use crate::services::gc::audit_findings::parse_page;
 use sdm_proto::ids::TxnId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -70,7 +71,7 @@ impl Audit {
         let grace_ms = if request.grace_ms == 0 { GRACE_DEFAULT_MS } else { request.grace_ms };
         if grace_ms > GRACE_MAX_MS {
             let message = format!("a grace of {} s is too long, at most {} s", grace_ms / 1000, GRACE_MAX_MS / 1000);
-            return Err(Refusal::new(Class::Invalid, "GRACE_TOO_LONG", message).hint("the default is a good one"));
+            return Err(Refusal::new(Class::Invalid, Reason::GraceTooLong, message).hint("the default is a good one"));
         }
         let header = request.header.unwrap_or_default();
         let apply = request.apply && !header.dry_run;
@@ -144,7 +145,7 @@ impl Look {
         }
         Err(last.unwrap_or_else(|| {
             let message = format!("no live worker reaches domain {}", self.domain.name);
-            Refusal::new(Class::Precondition, "DOMAIN_UNREACHABLE", message)
+            Refusal::new(Class::Precondition, Reason::DomainUnreachable, message)
                 .hint(format!("sdm domain show {}; start a worker that reaches it", self.domain.name))
         }))
     }
@@ -165,7 +166,7 @@ impl Look {
                     .await?;
             if page.cluster_id != state.cluster_id().to_string() {
                 let message = format!("domain {} is in the hands of cluster {}", self.domain.name, page.cluster_id);
-                return Err(Refusal::new(Class::Denied, "OTHER_CLUSTERS_DOMAIN", message)
+                return Err(Refusal::new(Class::Denied, Reason::OtherClustersDomain, message)
                     .hint("what lies there is not this cluster's to judge"));
             }
             // Names rise from page to page, so this ends even with a worker that means harm.
@@ -222,5 +223,5 @@ fn mutation(header: v1::MutationHeader, domain: &str) -> Result<Mutation, Refusa
 
 async fn tell(to: &Outgoing, message: Message) -> Result<(), Refusal> {
     let sent = to.send(Ok(v1::AuditDomainResponse { message: Some(message) })).await;
-    sent.map_err(|_| Refusal::new(Class::Aborted, "NOBODY_LISTENS", "whoever asked is gone"))
+    sent.map_err(|_| Refusal::new(Class::Aborted, Reason::NobodyListens, "whoever asked is gone"))
 }

@@ -7,6 +7,7 @@ use super::request;
 use super::session::unexpected;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -119,13 +120,13 @@ impl Waiting {
         Now::Over(match session {
             None => Refusal::new(
                 Class::Precondition,
-                "SESSION_EXPIRED",
+                Reason::SessionExpired,
                 format!("session {} ended while it waited for {}", self.session.id, self.words()),
             )
             .hint("open a new session, keep it alive, and ask again"),
             Some(row) if row.last_sequence > self.asked.sequence => Refusal::new(
                 Class::Aborted,
-                "LOCK_GIVEN_UP",
+                Reason::LockGivenUp,
                 format!("session {} stopped waiting for {} by a later request", self.session.id, self.words()),
             )
             .hint("ask again under a new sequence"),
@@ -134,7 +135,7 @@ impl Waiting {
                 _ => match row.broken.iter().find(|broken| broken.lock == self.id) {
                     Some(broken) => Refusal::new(
                         Class::Aborted,
-                        "LOCK_BROKEN",
+                        Reason::LockBroken,
                         format!("its wait for {} was ended by {}: {}", self.words(), broken.by, broken.reason),
                     )
                     .hint("see sdm events --kind lock, then ask again"),
@@ -163,9 +164,9 @@ impl Waiting {
         refusal.reason = "LOCK_WAIT_TIMEOUT".to_owned();
         let waited = format!("waited {} s", self.asked.wait_ms.div_ceil(1000));
         refusal.message = if blockers.is_empty() {
-            format!("{waited} for {}, which nobody holds any more", self.words())
+            format!("{waited} for {}, which nobody holds any more", self.words()).into()
         } else {
-            format!("{waited}: {}", refusal.message)
+            format!("{waited}: {}", refusal.message).into()
         };
         let first = blockers.first().map_or_else(|| "sdm lock list".to_owned(), |id| format!("sdm lock explain {id}"));
         refusal.hint(format!("ask again, wait longer, or look at who holds it: {first}"))
@@ -184,7 +185,8 @@ impl Waiting {
 
 fn closing(core: &Core) -> Refusal {
     let message = format!("member {} is shutting down; the request keeps its place in the queue", core.member_name());
-    Refusal::new(Class::Unavailable, "MEMBER_STOPS", message).hint("repeat it under its sequence at another member")
+    Refusal::new(Class::Unavailable, Reason::MemberStops, message)
+        .hint("repeat it under its sequence at another member")
 }
 
 pub(super) async fn release(core: &Core, asked: v1::ReleaseRequest) -> Result<v1::ReleaseResponse, Refusal> {

@@ -5,6 +5,7 @@ use super::request;
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -86,7 +87,7 @@ pub(super) async fn break_lock(core: &Core, asked: v1::BreakLockRequest) -> Resu
     let id = request::lock_id(&asked.id)?;
     let reason = request::why(asked.reason)?;
     if reason.trim().is_empty() {
-        return Err(Refusal::new(Class::Invalid, "REASON_MISSING", "a lock is broken with a reason only")
+        return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, "a lock is broken with a reason only")
             .hint("say why: --reason TEXT; it is kept in the events"));
     }
     let by: String = asked.initiator.chars().filter(|c| !c.is_control()).take(BY_BYTES_MAX / 4).collect();

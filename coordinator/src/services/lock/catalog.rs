@@ -6,6 +6,7 @@ use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::resolve;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -49,7 +50,7 @@ fn lockable(state: &State, text: &str) -> Result<Resource, Refusal> {
             let shown: String = text.chars().take(64).collect();
             Err(Refusal::new(
                 Class::Invalid,
-                "BAD_RESOURCE",
+                Reason::BadResource,
                 format!("{shown:?} cannot be locked: it is no name to give"),
             )
             .hint("name/disk/NAME and name/domain/NAME reserve a name"))

@@ -2,6 +2,7 @@
 
 use sdm_proto::names::LOCK_NAME_BYTES_MAX;
 use sdm_proto::names::is_lock_name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -33,7 +34,7 @@ const SESSIONS_MAX: usize = 1_000;
 pub(super) fn session(key: Option<v1::SessionKey>) -> Result<SessionRef, Refusal> {
     let key = key.filter(|key| key.id > 0);
     key.map(|key| SessionRef { id: key.id, epoch: key.epoch }).ok_or_else(|| {
-        Refusal::new(Class::Invalid, "BAD_SESSION", "the request names no session").hint("open one: OpenSession")
+        Refusal::new(Class::Invalid, Reason::BadSession, "the request names no session").hint("open one: OpenSession")
     })
 }
 
@@ -44,7 +45,7 @@ pub(super) fn session(key: Option<v1::SessionKey>) -> Result<SessionRef, Refusal
 pub(super) fn sessions(keys: Vec<v1::SessionKey>) -> Result<Vec<SessionRef>, Refusal> {
     if keys.len() > SESSIONS_MAX {
         let message = format!("{} sessions in one keepalive, at most {SESSIONS_MAX} are taken", keys.len());
-        return Err(Refusal::new(Class::Invalid, "TOO_MANY_SESSIONS", message).hint("send several"));
+        return Err(Refusal::new(Class::Invalid, Reason::TooManySessions, message).hint("send several"));
     }
     keys.into_iter().map(|key| session(Some(key))).collect()
 }
@@ -57,7 +58,7 @@ pub(super) fn sequence(sequence: u64) -> Result<u64, Refusal> {
     if sequence > 0 {
         return Ok(sequence);
     }
-    Err(Refusal::new(Class::Invalid, "BAD_SEQUENCE", "a session's requests are numbered from 1")
+    Err(Refusal::new(Class::Invalid, Reason::BadSequence, "a session's requests are numbered from 1")
         .hint("number them, each one higher than the one before"))
 }
 
@@ -68,7 +69,7 @@ pub(super) fn sequence(sequence: u64) -> Result<u64, Refusal> {
 pub(super) fn lock_id(text: &str) -> Result<u64, Refusal> {
     text.parse().ok().filter(|id| *id > 0).ok_or_else(|| {
         let shown: String = text.chars().take(64).collect();
-        Refusal::new(Class::Invalid, "BAD_LOCK_ID", format!("{shown:?} is not the id of a lock"))
+        Refusal::new(Class::Invalid, Reason::BadLockId, format!("{shown:?} is not the id of a lock"))
             .hint("give the lock_id that Acquire answered; see sdm lock list")
     })
 }
@@ -89,7 +90,7 @@ pub(super) fn lock_set(resources: &[v1::LockedResource]) -> Result<Vec<(Resource
 pub(super) fn lock_set_size(resources: usize) -> Result<(), Refusal> {
     if resources == 0 || resources > RESOURCES_READ_MAX {
         let message = format!("a lock set has 1 to {RESOURCES_READ_MAX} resources, not {resources}");
-        return Err(Refusal::new(Class::Invalid, "BAD_LOCK_SET", message).hint("name at least one, or fewer"));
+        return Err(Refusal::new(Class::Invalid, Reason::BadLockSet, message).hint("name at least one, or fewer"));
     }
     Ok(())
 }
@@ -102,13 +103,13 @@ pub(super) fn resource(text: &str) -> Result<Resource, Refusal> {
     let shown: String = text.chars().take(64).collect();
     let Some(name) = text.strip_prefix("user/") else {
         let message = format!("{shown:?} cannot be locked: it says neither whose name it is nor what it names");
-        return Err(Refusal::new(Class::Invalid, "BAD_RESOURCE", message).hint(
+        return Err(Refusal::new(Class::Invalid, Reason::BadResource, message).hint(
             "the kinds are user/NAME (names of your own), disk/NAME, domain/NAME, name/disk/NAME and name/domain/NAME",
         ));
     };
     // After a colon stands a mode, wherever people write resources: a name with one in it is a slip.
     if !is_lock_name(name) || name.contains(':') {
-        return Err(Refusal::new(Class::Invalid, "BAD_RESOURCE", format!("{shown:?} cannot be locked"))
+        return Err(Refusal::new(Class::Invalid, Reason::BadResource, format!("{shown:?} cannot be locked"))
             .hint(format!("a name is user/ and 1 to {LOCK_NAME_BYTES_MAX} letters, digits and ._@+-/")));
     }
     Ok(Resource::User(name.to_owned()))
@@ -126,7 +127,7 @@ pub(super) fn mode(text: &str) -> Result<Mode, Refusal> {
         "IS" => Ok(Mode::IntentShared),
         other => {
             let message = format!("{:?} is not a lock mode", other.chars().take(16).collect::<String>());
-            Err(Refusal::new(Class::Invalid, "BAD_MODE", message)
+            Err(Refusal::new(Class::Invalid, Reason::BadMode, message)
                 .hint("X excludes everyone, S shares with other S, IX and IS announce work beneath"))
         }
     }
@@ -141,7 +142,7 @@ pub(super) fn wait_ms(wait_ms: u64) -> Result<u64, Refusal> {
         return Ok(wait_ms);
     }
     let message = format!("a lock can be waited for at most 24 h, not {} s", wait_ms / 1000);
-    Err(Refusal::new(Class::Invalid, "BAD_LOCK_WAIT", message).hint("wait for less"))
+    Err(Refusal::new(Class::Invalid, Reason::BadLockWait, message).hint("wait for less"))
 }
 
 /// What a lock is for.
@@ -169,7 +170,7 @@ pub(super) fn nonce(text: &str) -> Result<String, Refusal> {
         return Ok(format!("client/{text}"));
     }
     let message = format!("a session's nonce has 1 to {NONCE_BYTES_MAX} bytes, not {}", text.len());
-    Err(Refusal::new(Class::Invalid, "BAD_NONCE", message).hint("draw one at random for each session"))
+    Err(Refusal::new(Class::Invalid, Reason::BadNonce, message).hint("draw one at random for each session"))
 }
 
 fn line(field: &str, text: String, most: usize) -> Result<String, Refusal> {

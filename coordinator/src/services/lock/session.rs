@@ -4,6 +4,7 @@ use super::request;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use sdm_proto::limits::SESSION_TTL;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -30,7 +31,7 @@ pub(super) async fn open(core: &Core, asked: v1::OpenSessionRequest) -> Result<v
     // One that an earlier request opened has used up a part of its lease, and whoever asks counts from now on.
     if session.epoch != answered.index && !call.keep_alive(session).await? {
         let message = format!("session {} is over, or about to be", session.id);
-        return Err(Refusal::new(Class::Precondition, "SESSION_EXPIRED", message).hint("open another one"));
+        return Err(Refusal::new(Class::Precondition, Reason::SessionExpired, message).hint("open another one"));
     }
     tracing::debug!(session = session.id, ttl_ms, "a client's session is open");
     let cluster_id = answered.view.state.cluster_id().to_string();
@@ -57,7 +58,7 @@ pub(super) async fn close(core: &Core, asked: v1::CloseSessionRequest) -> Result
     let view = core.view();
     if let Some(Holder::Worker(worker)) = view.state.sessions.get(&session.id).map(|row| &row.holder) {
         let message = format!("session {} is worker {worker}'s, no client's", session.id);
-        return Err(Refusal::new(Class::Denied, "NOT_A_CLIENT", message).hint("stop the worker to end its session"));
+        return Err(Refusal::new(Class::Denied, Reason::NotAClient, message).hint("stop the worker to end its session"));
     }
     Call::begin(core).propose_answer(Command::CloseSession(session)).await?;
     Ok(v1::CloseSessionResponse {})
@@ -65,6 +66,6 @@ pub(super) async fn close(core: &Core, asked: v1::CloseSessionRequest) -> Result
 
 /// An answer that this command never gets.
 pub(super) fn unexpected(reply: &Reply) -> Refusal {
-    Refusal::new(Class::Internal, "UNEXPECTED_REPLY", format!("the cluster answered with {reply}"))
+    Refusal::new(Class::Internal, Reason::UnexpectedReply, format!("the cluster answered with {reply}"))
         .hint("upgrade this member to the release of the others")
 }

@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream;
 use futures_util::stream::BoxStream;
 use futures_util::stream::FuturesUnordered;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -97,15 +98,17 @@ impl Session {
 
 fn too_many(calls: usize) -> Refusal {
     let message = format!("{calls} calls in one message, at most {IN_FLIGHT_MAX} are taken");
-    Refusal::new(Class::Invalid, "TOO_MANY_CALLS", message).hint("send them in several messages")
+    Refusal::new(Class::Invalid, Reason::TooManyCalls, message).hint("send them in several messages")
 }
 
 async fn answer(core: Core, v1::LockCall { number, call }: v1::LockCall) -> v1::LockAnswer {
     let outcome = match call {
         Some(Call::Acquire(request)) => acquire::acquire(&core, request).await.map(Outcome::Acquired),
         Some(Call::Release(request)) => acquire::release(&core, request).await.map(Outcome::Released),
-        None => Err(Refusal::new(Class::Unsupported, "UNKNOWN_CALL", "this member does not know what is asked for")
-            .hint("upgrade it to the release of the caller")),
+        None => {
+            Err(Refusal::new(Class::Unsupported, Reason::UnknownCall, "this member does not know what is asked for")
+                .hint("upgrade it to the release of the caller"))
+        }
     };
     v1::LockAnswer { number, outcome: Some(outcome.unwrap_or_else(|refusal| Outcome::Refused((&refusal).into()))) }
 }

@@ -6,6 +6,7 @@ use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use futures_util::Stream;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -69,6 +70,6 @@ impl LockWatch {
 }
 
 fn stopping() -> Refusal {
-    Refusal::new(Class::Unavailable, "MEMBER_STOPS", "this member is shutting down; the lock stays as it is")
+    Refusal::new(Class::Unavailable, Reason::MemberStops, "this member is shutting down; the lock stays as it is")
         .hint("ask another member")
 }

@@ -11,6 +11,7 @@ use crate::request::resolve;
 use crate::services::transaction::noop;
 use crate::services::transaction::watch::TransactionWatch;
 use futures_util::Stream;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -92,7 +93,7 @@ impl TransactionApi {
         let txn = resolve::txn_id(&request.id)?;
         if request.reason.len() > REASON_BYTES_MAX {
             let message = format!("the reason has {} bytes, at most {REASON_BYTES_MAX} are kept", request.reason.len());
-            return Err(Refusal::new(Class::Invalid, "REASON_TOO_LONG", message).hint("shorten the reason"));
+            return Err(Refusal::new(Class::Invalid, Reason::ReasonTooLong, message).hint("shorten the reason"));
         }
         if request.dry_run {
             let view = Call::begin(&self.core).read().await?;

@@ -8,6 +8,7 @@ use crate::request::mutation::Mutation;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use sdm_proto::names::is_lock_name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -54,7 +55,7 @@ fn name(resource: &str) -> Result<String, Refusal> {
         return Ok(name.to_owned());
     }
     let shown: String = resource.chars().take(64).collect();
-    Err(Refusal::new(Class::Invalid, "BAD_RESOURCE", format!("{shown:?} is not a name under user/bench/"))
+    Err(Refusal::new(Class::Invalid, Reason::BadResource, format!("{shown:?} is not a name under user/bench/"))
         .hint("a noop locks user/bench/ and up to 194 letters, digits and ._:@+-/"))
 }
 

@@ -13,6 +13,7 @@ use crate::request::resolve;
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
 use sdm_proto::ids::TxnId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -175,7 +176,7 @@ fn told(state: &State, txn: &Txn, progress: Option<JobProgress>) -> WatchTransac
 }
 
 fn closing() -> Refusal {
-    Refusal::new(Class::Unavailable, "MEMBER_STOPS", "this member is shutting down; the transaction goes on")
+    Refusal::new(Class::Unavailable, Reason::MemberStops, "this member is shutting down; the transaction goes on")
         .hint("ask another member")
 }
 

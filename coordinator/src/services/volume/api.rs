@@ -11,6 +11,7 @@ use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use crate::services::volume::check;
 use sdm_proto::ids::DiskId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -94,7 +95,7 @@ impl VolumeApi {
 
 fn require_reason(header: Option<&v1::MutationHeader>, message: &str) -> Result<(), Refusal> {
     if header.is_none_or(|header| header.reason.trim().is_empty()) {
-        return Err(Refusal::new(Class::Invalid, "REASON_MISSING", message).hint("say why: --reason TEXT"));
+        return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, message).hint("say why: --reason TEXT"));
     }
     Ok(())
 }
@@ -107,7 +108,7 @@ fn owner(state: &State, volume: &Volume) -> Result<DiskId, Refusal> {
     let made_it = |id: &DiskId| *id == volume.disk;
     first.filter(made_it).or_else(|| users.find(made_it)).or(first).ok_or_else(|| {
         let message = format!("no disk uses volume {} now", volume.id);
-        Refusal::new(Class::Precondition, "VOLUME_UNUSED", message)
+        Refusal::new(Class::Precondition, Reason::VolumeUnused, message)
             .hint("it goes when its deleted disk does: sdm gc list")
     })
 }

@@ -10,6 +10,7 @@ use crate::services::domain::check::judged;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
@@ -141,7 +142,7 @@ async fn refuse_writer(
     };
     let seen = format!("{}, as seen from host {}", found.words, before.worker_word(worker));
     let message = format!("volume {} of disk {} is open for writing: {seen}", found.volume_id, disk.name);
-    Err(Refusal::new(Class::Precondition, "VOLUME_IN_USE", message)
+    Err(Refusal::new(Class::Precondition, Reason::VolumeInUse, message)
         .hint("stop that virtual machine or program, or unplug the disk from it, then try again")
         .blocker("volume", found.volume_id.as_str(), seen))
 }

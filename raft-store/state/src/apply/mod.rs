@@ -19,6 +19,7 @@ use crate::command::Command;
 use crate::command::Entry;
 use crate::reply::Reply;
 use crate::state::State;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -55,7 +56,7 @@ impl State {
         let previous_index = std::mem::replace(&mut self.meta.applied_index, index);
         if self.meta.cluster_id.is_none() && !matches!(entry.command, Command::Found(_)) {
             return Reply::Refused(
-                Refusal::new(Class::Unavailable, "NOT_FOUNDED", "this cluster has no first entry yet")
+                Refusal::new(Class::Unavailable, Reason::NotFounded, "this cluster has no first entry yet")
                     .hint("start one member with --bootstrap"),
             );
         }

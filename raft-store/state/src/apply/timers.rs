@@ -11,6 +11,7 @@ use crate::tables::txn::Spec;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -124,11 +125,11 @@ impl State {
             .is_some_and(|txn| matches!(txn.spec, Spec::ExportDisk { .. } | Spec::ExportChain { .. }));
         if exports {
             let message = format!("nobody read the disk's bytes for {seconds} s");
-            return Refusal::new(Class::Aborted, "READER_GONE", message)
+            return Refusal::new(Class::Aborted, Reason::ReaderGone, message)
                 .hint("repeat the export under a new request id");
         }
         let message = format!("nobody sent the file's bytes for {seconds} s");
-        Refusal::new(Class::Aborted, "SOURCE_GONE", message).hint("repeat the import under a new request id")
+        Refusal::new(Class::Aborted, Reason::SourceGone, message).hint("repeat the import under a new request id")
     }
 
     /// Of those that did nothing, the last few stay: nobody can tell whether one was done twice.

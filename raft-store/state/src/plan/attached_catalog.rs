@@ -16,6 +16,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeMap;
@@ -73,7 +74,7 @@ impl State {
                 contents.rows(),
                 settings.domain_rows_max
             );
-            return Err(Refusal::new(Class::Exhausted, "TOO_MANY_DISKS", message).hint(
+            return Err(Refusal::new(Class::Exhausted, Reason::TooManyDisks, message).hint(
                 "delete what nobody needs here (sdm disk list, sdm domain list), or there before it is detached; then \
                  repeat it",
             ));
@@ -89,7 +90,7 @@ impl State {
     pub(crate) fn check_contents(&self, domain: DomainId, contents: &DomainContents) -> Result<(), Refusal> {
         self.find_wrong(domain, contents).map_err(|why| {
             let message = format!("what domain {domain} says about its disks cannot be right: {why}");
-            Refusal::new(Class::Precondition, "BAD_DOMAIN_CATALOG", message).hint(format!(
+            Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint(format!(
                 "the domain is left as it is; the files of its disks can be imported: {}",
                 import_hint(self)
             ))
@@ -208,7 +209,7 @@ impl State {
             return Ok(());
         }
         let message = format!("{count} disks of the domain have names that are taken here");
-        let mut refusal = Refusal::new(Class::Conflict, "DISK_EXISTS", message)
+        let mut refusal = Refusal::new(Class::Conflict, Reason::DiskExists, message)
             .hint("rename those here (sdm disk rename), or give all that come another name: --rename-prefix TEXT");
         for disk in clashes().take(BLOCKERS_SHOWN) {
             refusal = refusal.blocker("disk", disk.name.as_str(), "has this name here, too");

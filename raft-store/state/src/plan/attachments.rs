@@ -18,6 +18,7 @@ use crate::tables::sessions::Session;
 use crate::tables::workers::Worker;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -35,7 +36,7 @@ impl State {
                 }
                 if let Some(own) = self.attachments_of(disk.id).find(|own| own.worker == *worker) {
                     let message = format!("disk {} is {} already", disk.name, self.attachment_words(own));
-                    return Err(Refusal::new(Class::Conflict, "ALREADY_ATTACHED", message)
+                    return Err(Refusal::new(Class::Conflict, Reason::AlreadyAttached, message)
                         .hint(self.way_to_detach(own, disk.name.as_str())));
                 }
                 self.refuse_attached(disk, *access)?;
@@ -60,7 +61,7 @@ impl State {
 
     pub(crate) fn known_worker(&self, id: WorkerId) -> Result<&Worker, Refusal> {
         self.workers.get(&id).ok_or_else(|| {
-            Refusal::new(Class::NotFound, "WORKER_NOT_FOUND", format!("there is no worker {id}"))
+            Refusal::new(Class::NotFound, Reason::WorkerNotFound, format!("there is no worker {id}"))
                 .hint("sdm worker list")
         })
     }
@@ -72,7 +73,7 @@ impl State {
             Holder::Client(_) => Ok(live),
             Holder::Worker(_) => {
                 let message = format!("session {} is a worker's, not a client's", session.id);
-                Err(Refusal::new(Class::Denied, "NOT_A_CLIENT", message).hint("open a session of its own"))
+                Err(Refusal::new(Class::Denied, Reason::NotAClient, message).hint("open a session of its own"))
             }
         }
     }
@@ -82,7 +83,7 @@ impl State {
         self.refuse_maintenance(domain)?;
         if disk.template && access == Access::Write {
             let message = format!("disk {} is a template, which nobody writes", disk.name);
-            return Err(Refusal::new(Class::Precondition, "TEMPLATE_READ_ONLY", message)
+            return Err(Refusal::new(Class::Precondition, Reason::TemplateReadOnly, message)
                 .hint(format!("attach it with --read-only, or make a disk of it: sdm disk clone {} NAME", disk.name)));
         }
         Ok(())
@@ -92,7 +93,7 @@ impl State {
         let name = &host.identity.name;
         if !host.is_live() {
             let message = format!("worker {name} is lost{}", self.since(host.since_ms));
-            return Err(Refusal::new(Class::Precondition, "WORKER_LOST", message)
+            return Err(Refusal::new(Class::Precondition, Reason::WorkerLost, message)
                 .hint("start it on its data folder, or choose another host: sdm worker list"));
         }
         if let Some(draining) = &host.draining {
@@ -100,7 +101,7 @@ impl State {
             let seconds = self.meta.clock_ms.saturating_sub(draining.since_ms) / 1000;
             let long = self.for_how_long(seconds);
             let message = format!("worker {name} is drained{long} by {}{why}", draining.by);
-            return Err(Refusal::new(Class::Precondition, "WORKER_DRAINING", message)
+            return Err(Refusal::new(Class::Precondition, Reason::WorkerDraining, message)
                 .hint(format!("sdm worker undrain {name}, or choose another host")));
         }
         if !host.reaches(domain.id) {
@@ -110,7 +111,7 @@ impl State {
                 domain.name,
                 why.map(|why| format!(": {why}")).unwrap_or_default()
             );
-            return Err(Refusal::new(Class::Precondition, "DOMAIN_UNREACHABLE", message)
+            return Err(Refusal::new(Class::Precondition, Reason::DomainUnreachable, message)
                 .hint(format!("`sdm domain show {}` tells who reaches it", domain.name)));
         }
         Ok(())
@@ -122,7 +123,8 @@ impl State {
             return Ok(());
         }
         let message = format!("{most} disks are attached, more are not allowed");
-        Err(Refusal::new(Class::Exhausted, "TOO_MANY_ATTACHMENTS", message).hint("detach what nobody uses any more"))
+        Err(Refusal::new(Class::Exhausted, Reason::TooManyAttachments, message)
+            .hint("detach what nobody uses any more"))
     }
 
     /// The one attachment that a detach means, if it may be taken back now.
@@ -141,14 +143,15 @@ impl State {
                 let host = worker.map(|id| format!(" to host {}", self.worker_word(id))).unwrap_or_default();
                 return Err(Refusal::new(
                     Class::Precondition,
-                    "NOT_ATTACHED",
+                    Reason::NotAttached,
                     format!("disk {name} is not attached{host}"),
                 )
                 .hint(format!("sdm disk attachments {name}")));
             }
             _ => {
                 let message = format!("disk {name} is attached to {} hosts", fitting.len());
-                let refusal = Refusal::new(Class::Invalid, "HOST_NEEDED", message).hint("say which: --host WORKER");
+                let refusal =
+                    Refusal::new(Class::Invalid, Reason::HostNeeded, message).hint("say which: --host WORKER");
                 let named = fitting.iter().take(BLOCKERS_SHOWN);
                 return Err(named.fold(refusal, |refusal, at| {
                     refusal.blocker("attachment", at.token.to_string(), self.attachment_words(at))
@@ -163,7 +166,7 @@ impl State {
                 "disk {name} is {}: nothing proves that the host writes no more",
                 self.attachment_words(attachment)
             );
-            return Err(Refusal::new(Class::Precondition, "FENCE_REQUIRED", message)
+            return Err(Refusal::new(Class::Precondition, Reason::FenceRequired, message)
                 .hint(self.way_to_detach(attachment, &name))
                 .blocker(
                     "worker",

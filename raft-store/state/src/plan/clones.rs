@@ -18,6 +18,7 @@ use crate::tables::locks::Resource;
 use crate::tables::txn::Spec;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -25,7 +26,7 @@ use sdm_proto::refusal::Refusal;
 pub(super) fn check_preallocated(format: Format, preallocated: bool) -> Result<(), Refusal> {
     if preallocated && format != Format::Raw {
         let message = format!("a {} volume cannot be preallocated", format.word());
-        return Err(Refusal::new(Class::Invalid, "BAD_PREALLOCATION", message)
+        return Err(Refusal::new(Class::Invalid, Reason::BadPreallocation, message)
             .hint("preallocate a raw one: --format raw --preallocate"));
     }
     Ok(())
@@ -55,7 +56,7 @@ impl State {
             return Ok(());
         }
         let message = format!("volume {volume} is what disk {} holds now, no snapshot of it", disk.name);
-        Err(Refusal::new(Class::Precondition, "NOT_A_SNAPSHOT", message)
+        Err(Refusal::new(Class::Precondition, Reason::NotASnapshot, message)
             .hint(format!("leave --snapshot out, or see `sdm snapshot list {}`", disk.name)))
     }
 
@@ -92,7 +93,7 @@ impl State {
                     self.snapshot_named_or_id(disk, *volume)
                 ),
             };
-            return Err(Refusal::new(Class::Precondition, "CHAIN_NOT_COLLAPSED", message).hint(hint));
+            return Err(Refusal::new(Class::Precondition, Reason::ChainNotCollapsed, message).hint(hint));
         }
         let own = snapshot.or_else(|| disk.volumes.last().copied()).and_then(|id| self.volumes.get(&id));
         check_preallocated(format.or_else(|| own.map(|row| row.format)).unwrap_or(Format::Raw), *preallocated)?;
@@ -184,7 +185,7 @@ impl State {
             disk.name,
             format.word()
         );
-        let refusal = Refusal::new(Class::Precondition, "HAS_SNAPSHOTS", message).hint(hint);
+        let refusal = Refusal::new(Class::Precondition, Reason::HasSnapshots, message).hint(hint);
         let frozen = disk.volumes.len().saturating_sub(1).min(BLOCKERS_SHOWN);
         let name =
             |refusal: Refusal, id: &VolumeId| refusal.blocker("volume", id.to_string(), self.snapshot_word(disk, *id));
@@ -202,7 +203,9 @@ impl State {
         self.refuse_shared(disk, row.id, &format!("convert disk {}", disk.name))?;
         if row.format == format && row.preallocated == preallocated {
             let message = format!("disk {} is {} already", disk.name, format.word());
-            return Err(Refusal::new(Class::Precondition, "ALREADY_SO", message).hint("nothing is to be converted"));
+            return Err(
+                Refusal::new(Class::Precondition, Reason::AlreadySo, message).hint("nothing is to be converted")
+            );
         }
         let kind = if preallocated { "preallocated " } else { "" };
         let summary = format!("convert disk {} in {} to {kind}{}", disk.name, domain.name, format.word());

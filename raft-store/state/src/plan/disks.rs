@@ -17,6 +17,7 @@ use crate::tables::locks::BLOCKERS_SHOWN;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -36,7 +37,7 @@ impl State {
         let (disk, domain) = self.known_disk(disk)?;
         if disk.name == *name {
             let message = format!("the disk is called {name} already");
-            return Err(Refusal::new(Class::Precondition, "ALREADY_SO", message).hint("nothing is to be renamed"));
+            return Err(Refusal::new(Class::Precondition, Reason::AlreadySo, message).hint("nothing is to be renamed"));
         }
         self.refuse_taken_name(name)?;
         let mut locks = own_locks(disk, domain);
@@ -59,12 +60,12 @@ impl State {
         let now = self.chain(disk.id).last().map_or(0, |leaf| leaf.virtual_size);
         if !size.is_multiple_of(SECTOR_BYTES) {
             let message = format!("{size} bytes are not a whole number of sectors ({SECTOR_BYTES} bytes)");
-            return Err(Refusal::new(Class::Invalid, "SIZE_UNALIGNED", message)
+            return Err(Refusal::new(Class::Invalid, Reason::SizeUnaligned, message)
                 .hint(format!("give {} bytes", size.next_multiple_of(SECTOR_BYTES))));
         }
         if size <= now {
             let message = format!("disk {} has {now} bytes already, and a disk never shrinks", disk.name);
-            return Err(Refusal::new(Class::Precondition, "NOT_LARGER", message)
+            return Err(Refusal::new(Class::Precondition, Reason::NotLarger, message)
                 .hint("give a larger size; for a smaller disk, create one and copy inside the guest"));
         }
         if let Some(leaf) = disk.volumes.last() {
@@ -80,13 +81,13 @@ impl State {
         let word = if legal { "legal" } else { "illegal" };
         if self.volumes.get(&volume).is_some_and(|row| row.legal == legal) {
             let message = format!("volume {volume} of disk {} is {word} already", disk.name);
-            return Err(Refusal::new(Class::Precondition, "ALREADY_SO", message).hint("nothing is to be changed"));
+            return Err(Refusal::new(Class::Precondition, Reason::AlreadySo, message).hint("nothing is to be changed"));
         }
         // Whoever shares it has it on the storage, too, and all that is written anew is one entry's work.
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         if self.volume_users(volume).take(most + 1).count() > most {
             let message = format!("volume {volume} is shared by more than {most} disks");
-            return Err(Refusal::new(Class::Exhausted, "TOO_MANY_CLONES", message)
+            return Err(Refusal::new(Class::Exhausted, Reason::TooManyClones, message)
                 .hint("flatten clones until fewer are left (sdm disk flatten CLONE), or delete some"));
         }
         let summary = format!("make volume {volume} of disk {} in {} {word}", disk.name, domain.name);
@@ -102,7 +103,7 @@ impl State {
     /// Refuses a name that a disk has.
     pub(super) fn refuse_taken_name(&self, name: &Name) -> Result<(), Refusal> {
         if self.disk_named(name).is_some() {
-            return Err(Refusal::new(Class::Conflict, "DISK_EXISTS", format!("there is a disk {name} already"))
+            return Err(Refusal::new(Class::Conflict, Reason::DiskExists, format!("there is a disk {name} already"))
                 .hint(format!("choose another name, or see `sdm disk show {name}`")));
         }
         Ok(())
@@ -113,7 +114,7 @@ impl State {
         self.refuse_taken_name(name)?;
         if self.disks.len() as u64 >= self.meta.settings.disks_max {
             let message = format!("there are {} disks, more are not allowed", self.disks.len());
-            let refusal = Refusal::new(Class::Exhausted, "TOO_MANY_DISKS", message);
+            let refusal = Refusal::new(Class::Exhausted, Reason::TooManyDisks, message);
             return Err(self.hinted(refusal, "delete disks that nobody needs: sdm disk list"));
         }
         Ok(())

@@ -29,6 +29,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
 use sdm_proto::names::is_domain_path;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Blocker;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -92,7 +93,7 @@ impl State {
                  good: sdm domain forget {name} --confirm {name} --reason TEXT"
             )
         };
-        Err(Refusal::new(Class::Precondition, "DOMAIN_IN_MAINTENANCE", message).hint(hint).blocker(
+        Err(Refusal::new(Class::Precondition, Reason::DomainInMaintenance, message).hint(hint).blocker(
             "transaction",
             maintenance.txn.to_string(),
             "put it into maintenance",
@@ -133,7 +134,7 @@ impl State {
         if domain.state.is_active() {
             let message = format!("domain {} is active; only one in maintenance can be {verb}ed", domain.name)
                 .replace("deleteed", "deleted");
-            return Err(Refusal::new(Class::Precondition, "DOMAIN_ACTIVE", message)
+            return Err(Refusal::new(Class::Precondition, Reason::DomainActive, message)
                 .hint(format!("sdm domain maintenance {}, then repeat it", domain.name)));
         }
         let locks = vec![(Resource::Domain(id), Mode::Exclusive), name_of(&domain.name)];
@@ -164,7 +165,7 @@ impl State {
                      is to be forgotten all the same: `sdm domain maintenance {name}` first"
                 )
             };
-            return Err(Refusal::new(Class::Precondition, "DOMAIN_REACHED", message).hint(hint).blocker(
+            return Err(Refusal::new(Class::Precondition, Reason::DomainReached, message).hint(hint).blocker(
                 "worker",
                 worker,
                 "reaches it",
@@ -172,7 +173,7 @@ impl State {
         }
         if self.forgotten.len() >= FORGOTTEN_MAX {
             let message = format!("{FORGOTTEN_MAX} domains were forgotten, more are not remembered");
-            return Err(Refusal::new(Class::Exhausted, "TOO_MANY_FORGOTTEN", message)
+            return Err(Refusal::new(Class::Exhausted, Reason::TooManyForgotten, message)
                 .hint("leave the domain in maintenance: sdm domain maintenance NAME"));
         }
         let locks = vec![lock, name_of(&domain.name)];
@@ -192,7 +193,7 @@ impl State {
         found.truncate(BLOCKERS_SHOWN);
         let name = self.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string());
         let message = format!("domain {name} cannot be forgotten: something works in it; nothing was changed");
-        let refusal = Refusal::new(Class::Precondition, "DOMAIN_IN_USE", message)
+        let refusal = Refusal::new(Class::Precondition, Reason::DomainInUse, message)
             .hint("clear what is listed, then repeat it under a new request id");
         Err(found.into_iter().fold(refusal, |refusal, at| refusal.blocker(&at.kind, at.id, at.description)))
     }
@@ -202,7 +203,7 @@ impl State {
         if self.domain_named(name).is_none_or(|other| Some(other.id) == own) {
             return Ok(());
         }
-        Err(Refusal::new(Class::Conflict, "DOMAIN_EXISTS", format!("there is a domain {name} already"))
+        Err(Refusal::new(Class::Conflict, Reason::DomainExists, format!("there is a domain {name} already"))
             .hint(format!("choose another name, or see `sdm domain show {name}`")))
     }
 
@@ -218,7 +219,7 @@ impl State {
         };
         let Some(other) = self.domains.values().find(taken) else { return Ok(()) };
         let message = format!("domain {} has the path {} already", other.name, other.path);
-        Err(Refusal::new(Class::Conflict, "DOMAIN_PATH_TAKEN", message)
+        Err(Refusal::new(Class::Conflict, Reason::DomainPathTaken, message)
             .hint("two domains never lie on one path: choose another folder")
             .blocker("domain", other.name.as_str(), format!("at {}", other.path)))
     }
@@ -227,12 +228,12 @@ impl State {
         let AttachDomain { domain, name, path, contents, .. } = attach;
         if !is_domain_path(path) {
             let message = format!("{path:?} is not the absolute path of a folder");
-            return Err(Refusal::new(Class::Invalid, "BAD_PATH", message)
+            return Err(Refusal::new(Class::Invalid, Reason::BadPath, message)
                 .hint("give it without '.', '..', doubled or trailing slashes"));
         }
         if let Some(known) = self.domains.get(domain) {
             let message = format!("domain {domain} is attached already, as {}", known.name);
-            return Err(Refusal::new(Class::Conflict, "DOMAIN_EXISTS", message).hint("sdm domain list"));
+            return Err(Refusal::new(Class::Conflict, Reason::DomainExists, message).hint("sdm domain list"));
         }
         self.refuse_forgotten(*domain)?;
         self.refuse_domain_name(name, None)?;
@@ -243,15 +244,14 @@ impl State {
         if let Some(more) = attach.more.as_ref().filter(|more| more.pieces > PIECES_MAX) {
             let message =
                 format!("the catalog of domain {domain} has {} pieces, and {PIECES_MAX} are possible", more.pieces);
-            return Err(
-                Refusal::new(Class::Precondition, "BAD_DOMAIN_CATALOG", message).hint("the domain is left as it is")
-            );
+            return Err(Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message)
+                .hint("the domain is left as it is"));
         }
         if let Some(garbage) = self.garbage_in(*domain).next() {
             let message = format!("domain {domain} was deleted, and its folder is being removed");
             let tells = self.meta.feature_level >= SAYS_SINCE_WHEN_LEVEL;
-            let words = if tells { self.garbage_blocker(garbage).description } else { garbage.evidence.clone() };
-            return Err(Refusal::new(Class::Precondition, "DOMAIN_DELETED", message).hint("sdm gc list").blocker(
+            let words = if tells { self.garbage_blocker(garbage).description } else { garbage.evidence.clone().into() };
+            return Err(Refusal::new(Class::Precondition, Reason::DomainDeleted, message).hint("sdm gc list").blocker(
                 "garbage",
                 garbage.id.to_string(),
                 words,
@@ -272,7 +272,7 @@ impl State {
             return Ok(());
         }
         let message = format!("{disks} disks lie in the domain, and at most {DETACHED_DISKS_MAX} leave with one");
-        Err(Refusal::new(Class::Exhausted, "DOMAIN_TOO_LARGE", message)
+        Err(Refusal::new(Class::Exhausted, Reason::DomainTooLarge, message)
             .hint("move disks to other domains (sdm disk move) until it is small enough"))
     }
 
@@ -315,7 +315,7 @@ impl State {
         let verb = if deleting { "deleted" } else { "detached" };
         let message = format!("domain {name} cannot be {verb}: something names it; nothing was changed");
         found.truncate(BLOCKERS_SHOWN);
-        let refusal = Refusal::new(Class::Precondition, "DOMAIN_IN_USE", message)
+        let refusal = Refusal::new(Class::Precondition, Reason::DomainInUse, message)
             .hint("clear what is listed, then repeat it under a new request id");
         Err(found.into_iter().fold(refusal, |refusal, at| refusal.blocker(&at.kind, at.id, at.description)))
     }
@@ -405,7 +405,7 @@ impl State {
 }
 
 fn blocker(kind: &str, id: impl Into<String>, description: &str) -> Blocker {
-    Blocker { kind: kind.to_owned(), id: id.into(), description: description.to_owned() }
+    Blocker { kind: kind.to_owned(), id: id.into(), description: description.into() }
 }
 
 /// What whoever wants a domain for itself would have to wait for.

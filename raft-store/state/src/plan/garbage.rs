@@ -13,6 +13,7 @@ use crate::tables::txn::gc_spec::NAMED_MAX;
 use crate::tables::txn::gc_spec::RETENTION_MAX_MS;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -56,7 +57,7 @@ impl State {
     pub fn known_garbage(&self, id: Token) -> Result<&Garbage, Refusal> {
         self.garbage.get(&id).ok_or_else(|| {
             let message = format!("there is no garbage {id}: it was deleted or restored, or never was");
-            Refusal::new(Class::NotFound, "GARBAGE_NOT_FOUND", message).hint("sdm gc list, sdm gc trash list")
+            Refusal::new(Class::NotFound, Reason::GarbageNotFound, message).hint("sdm gc list, sdm gc trash list")
         })
     }
 
@@ -67,12 +68,12 @@ impl State {
         let name = name.unwrap_or(&trashed.disk.name);
         if let Some(other) = self.disk_named(name) {
             let message = format!("there is a disk {name} already ({})", other.id);
-            return Err(Refusal::new(Class::Conflict, "DISK_EXISTS", message)
+            return Err(Refusal::new(Class::Conflict, Reason::DiskExists, message)
                 .hint(format!("give it another name: sdm gc trash restore {id} --name NEW")));
         }
         if self.disks.len() as u64 >= self.meta.settings.disks_max {
             let message = format!("there are {} disks, more are not allowed", self.disks.len());
-            return Err(Refusal::new(Class::Exhausted, "TOO_MANY_DISKS", message).hint("delete some first"));
+            return Err(Refusal::new(Class::Exhausted, Reason::TooManyDisks, message).hint("delete some first"));
         }
         let locks = joined(vec![
             (Resource::Domain(domain.id), Mode::IntentExclusive),
@@ -90,7 +91,7 @@ impl State {
     pub fn restorable<'a>(&self, row: &'a Garbage) -> Result<&'a Trashed, Refusal> {
         let Some(trashed) = &row.trash else {
             let message = format!("garbage {} ({}) holds no disk that could be put back", row.id, row.kind.word());
-            return Err(Refusal::new(Class::Precondition, "NOT_RESTORABLE", message)
+            return Err(Refusal::new(Class::Precondition, Reason::NotRestorable, message)
                 .hint("what can be restored: sdm gc trash list"));
         };
         if row.is_doomed() {
@@ -102,7 +103,7 @@ impl State {
                     "volume {} of disk {} is not in the catalog any more, and other disks may have changed it",
                     volume.id, trashed.disk.name
                 );
-                return Err(Refusal::new(Class::Precondition, "VOLUME_MISSING", message)
+                return Err(Refusal::new(Class::Precondition, Reason::VolumeMissing, message)
                     .hint("keep what lies there (`sdm gc hold`); its files can be imported as a new disk"));
             };
             let same =
@@ -112,7 +113,7 @@ impl State {
                     "volume {} of disk {} is shared, and was changed since the disk was deleted",
                     volume.id, trashed.disk.name
                 );
-                return Err(Refusal::new(Class::Precondition, "VOLUME_CHANGED", message)
+                return Err(Refusal::new(Class::Precondition, Reason::VolumeChanged, message)
                     .hint("`sdm disk list` shows who has that volume now"));
             }
         }
@@ -126,7 +127,7 @@ impl State {
         });
         let message = format!("disk {} cannot be restored any more: its deletion was given{given}", trashed.disk.name);
         let message = if given.is_empty() { format!("{message} to a worker") } else { message };
-        Refusal::new(Class::Precondition, "DELETION_ASSIGNED", message)
+        Refusal::new(Class::Precondition, Reason::DeletionAssigned, message)
             .hint("a longer retention keeps disks longer: sdm domain set NAME --retention 7d")
     }
 
@@ -137,7 +138,7 @@ impl State {
             let row = self.known_garbage(*id)?;
             if row.trash.is_none() {
                 let message = format!("garbage {id} ({}) is not in the trash", row.kind.word());
-                return Err(Refusal::new(Class::Precondition, "NOT_IN_TRASH", message)
+                return Err(Refusal::new(Class::Precondition, Reason::NotInTrash, message)
                     .hint("it is deleted by itself when it is due; what is in the trash: sdm gc trash list"));
             }
             self.refuse_held(row)?;
@@ -155,21 +156,21 @@ impl State {
         let Some(hold) = &row.held else { return Ok(()) };
         let seconds = self.meta.clock_ms.saturating_sub(hold.since_ms) / 1000;
         let message = format!("garbage {} has been held for {seconds} s by {}: {}", row.id, hold.by, hold.reason);
-        Err(Refusal::new(Class::Precondition, "GARBAGE_HELD", message)
+        Err(Refusal::new(Class::Precondition, Reason::GarbageHeld, message)
             .hint(format!("give it free first: sdm gc unhold {}", row.id)))
     }
 
     fn plan_hold(&self, id: Token, reason: &str) -> Result<Plan, Refusal> {
         let row = self.known_garbage(id)?;
         if reason.is_empty() {
-            return Err(Refusal::new(Class::Invalid, "REASON_MISSING", "whoever finds it held wants to know why")
+            return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, "whoever finds it held wants to know why")
                 .hint(format!("sdm gc hold {id} --reason TEXT")));
         }
         if let Some(attempt) = &row.work.attempt {
             let seconds = self.meta.clock_ms.saturating_sub(attempt.assigned_ms) / 1000;
             let who = self.worker_word(attempt.worker);
             let message = format!("garbage {id} is being deleted since {seconds} s by worker {who}");
-            return Err(Refusal::new(Class::Precondition, "DELETION_ASSIGNED", message)
+            return Err(Refusal::new(Class::Precondition, Reason::DeletionAssigned, message)
                 .hint("what is being deleted is not called back"));
         }
         Ok(unlocked(format!("hold garbage {id}"), vec![garbage_word(row)]))
@@ -194,16 +195,16 @@ impl State {
         let again = "make another one: sdm gc plan";
         let plan = self.gc_plans.get(&id).ok_or_else(|| {
             let message = format!("there is no plan {id}; of old ones only the last few are kept");
-            Refusal::new(Class::NotFound, "PLAN_NOT_FOUND", message).hint(again)
+            Refusal::new(Class::NotFound, Reason::PlanNotFound, message).hint(again)
         })?;
         if let Some(txn) = plan.applied {
             let message = format!("plan {id} was carried out in transaction {txn}");
-            return Err(Refusal::new(Class::Precondition, "PLAN_APPLIED", message).hint(again));
+            return Err(Refusal::new(Class::Precondition, Reason::PlanApplied, message).hint(again));
         }
         if plan.expires_ms <= self.meta.clock_ms {
             let seconds = (self.meta.clock_ms - plan.expires_ms) / 1000;
             let message = format!("plan {id} expired {seconds} s ago");
-            return Err(Refusal::new(Class::Precondition, "PLAN_EXPIRED", message).hint(again));
+            return Err(Refusal::new(Class::Precondition, Reason::PlanExpired, message).hint(again));
         }
         Ok(plan)
     }
@@ -217,7 +218,7 @@ impl State {
                 changed.len(),
                 plan.items.len()
             );
-            let refusal = Refusal::new(Class::Precondition, "PLAN_CHANGED", message).hint(format!(
+            let refusal = Refusal::new(Class::Precondition, Reason::PlanChanged, message).hint(format!(
                 "look at a new one: sdm gc plan; or do the rest of this one: sdm gc apply {id} --skip-changed"
             ));
             let blockers = changed.into_iter().take(CHANGED_SHOWN);
@@ -249,7 +250,7 @@ impl State {
         let domain = self.known_domain(domain)?;
         if retention_ms.is_some_and(|ms| ms > RETENTION_MAX_MS) {
             let message = format!("a retention has at most {} days", RETENTION_MAX_MS / 86_400_000);
-            return Err(Refusal::new(Class::Invalid, "RETENTION_TOO_LONG", message)
+            return Err(Refusal::new(Class::Invalid, Reason::RetentionTooLong, message)
                 .hint("what is to stay for ever is held: sdm gc hold ID --reason TEXT"));
         }
         let words = retention_ms.map_or_else(|| "the cluster's own".to_owned(), |ms| format!("{} s", ms / 1000));
@@ -267,5 +268,5 @@ fn check_named(count: usize) -> Result<(), Refusal> {
         return Ok(());
     }
     let message = format!("{count} rows are named; 1 to {NAMED_MAX} can be at once");
-    Err(Refusal::new(Class::Invalid, "BAD_COUNT", message).hint("name some of them, then the rest"))
+    Err(Refusal::new(Class::Invalid, Reason::BadCount, message).hint("name some of them, then the rest"))
 }

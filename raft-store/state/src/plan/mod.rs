@@ -29,6 +29,7 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
 use sdm_proto::names::is_domain_path;
 use sdm_proto::names::is_lock_name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeMap;
@@ -76,12 +77,12 @@ pub(crate) fn not_yet(spec: &Spec) -> Refusal {
 }
 
 fn not_yet_word(kind: &str) -> Refusal {
-    Refusal::new(Class::Unsupported, "NOT_YET", format!("{kind} cannot be done by this version"))
+    Refusal::new(Class::Unsupported, Reason::NotYet, format!("{kind} cannot be done by this version"))
 }
 
 fn plan_noop(name: &str) -> Result<Plan, Refusal> {
     if !is_lock_name(name) {
-        return Err(Refusal::new(Class::Invalid, "BAD_RESOURCE", "a noop locks one name beneath user/"));
+        return Err(Refusal::new(Class::Invalid, Reason::BadResource, "a noop locks one name beneath user/"));
     }
     let resource = Resource::User(name.to_owned());
     let word = resource.to_string();
@@ -157,14 +158,15 @@ impl State {
 
     pub(crate) fn known_domain(&self, id: DomainId) -> Result<&Domain, Refusal> {
         self.domains.get(&id).filter(|domain| !domain.state.is_hidden()).ok_or_else(|| {
-            Refusal::new(Class::NotFound, "DOMAIN_NOT_FOUND", format!("there is no domain {id}"))
+            Refusal::new(Class::NotFound, Reason::DomainNotFound, format!("there is no domain {id}"))
                 .hint("sdm domain list")
         })
     }
 
     pub(crate) fn known_disk(&self, id: DiskId) -> Result<(&Disk, &Domain), Refusal> {
-        let missing =
-            || Refusal::new(Class::NotFound, "DISK_NOT_FOUND", format!("there is no disk {id}")).hint("sdm disk list");
+        let missing = || {
+            Refusal::new(Class::NotFound, Reason::DiskNotFound, format!("there is no disk {id}")).hint("sdm disk list")
+        };
         let disk = self.disks.get(&id).ok_or_else(missing)?;
         let domain = self.domain_of(disk).filter(|domain| !domain.state.is_hidden());
         Ok((disk, domain.ok_or_else(missing)?))
@@ -173,12 +175,12 @@ impl State {
     fn check_size(&self, bytes: u64) -> Result<(), Refusal> {
         let most = self.meta.settings.disk_bytes_max;
         if bytes == 0 {
-            return Err(Refusal::new(Class::Invalid, "SIZE_ZERO", "a disk of 0 bytes holds nothing")
+            return Err(Refusal::new(Class::Invalid, Reason::SizeZero, "a disk of 0 bytes holds nothing")
                 .hint("give a size of at least 4 KiB"));
         }
         if bytes > most {
             let message = format!("{bytes} bytes are more than a disk may have ({most})");
-            let refusal = Refusal::new(Class::Invalid, "SIZE_TOO_LARGE", message);
+            let refusal = Refusal::new(Class::Invalid, Reason::SizeTooLarge, message);
             return Err(self.hinted(refusal, "give a smaller size; several disks hold more together"));
         }
         Ok(())
@@ -187,17 +189,21 @@ impl State {
     fn plan_create_domain(&self, name: &Name, path: &str, local: bool) -> Result<Plan, Refusal> {
         if !is_domain_path(path) {
             let message = format!("{path:?} is not the absolute path of a folder");
-            return Err(Refusal::new(Class::Invalid, "BAD_PATH", message)
+            return Err(Refusal::new(Class::Invalid, Reason::BadPath, message)
                 .hint("give it without '.', '..', doubled or trailing slashes"));
         }
         if self.domain_named(name).is_some() {
-            return Err(Refusal::new(Class::Conflict, "DOMAIN_EXISTS", format!("there is a domain {name} already"))
-                .hint(format!("choose another name, or see `sdm domain show {name}`")));
+            return Err(Refusal::new(
+                Class::Conflict,
+                Reason::DomainExists,
+                format!("there is a domain {name} already"),
+            )
+            .hint(format!("choose another name, or see `sdm domain show {name}`")));
         }
         self.refuse_domain_path(path)?;
         if self.domains.len() as u64 >= self.meta.settings.domains_max {
             let message = format!("there are {} domains, more are not allowed", self.domains.len());
-            return Err(Refusal::new(Class::Exhausted, "TOO_MANY_DOMAINS", message)
+            return Err(Refusal::new(Class::Exhausted, Reason::TooManyDomains, message)
                 .hint("give up one that nobody needs (sdm domain list, sdm domain delete NAME), then repeat it"));
         }
         let locks = vec![
@@ -236,7 +242,7 @@ impl State {
         } else {
             format!("copy it first (sdm disk copy {disk} NAME --snapshot {snapshot} --collapse), and export the copy")
         };
-        Err(Refusal::new(Class::Unsupported, "FEATURE_LEVEL", message).hint(hint))
+        Err(Refusal::new(Class::Unsupported, Reason::FeatureLevel, message).hint(hint))
     }
 
     fn plan_export(&self, disk: DiskId, snapshot: Option<VolumeId>, collapse: bool) -> Result<Plan, Refusal> {
@@ -258,9 +264,9 @@ impl State {
             };
             let hint = match self.check_exports_chains(name, "") {
                 Ok(()) => format!("say that what a guest sees may be one raw image: {command}"),
-                Err(earlier) => earlier.hint,
+                Err(earlier) => earlier.hint.into(),
             };
-            return Err(Refusal::new(Class::Precondition, "CHAIN_TOO_LONG", message).hint(hint));
+            return Err(Refusal::new(Class::Precondition, Reason::ChainTooLong, message).hint(hint));
         }
         let mut locks =
             vec![(Resource::Domain(domain.id), Mode::IntentShared), (Resource::Disk(disk.id), Mode::Shared)];
@@ -276,7 +282,7 @@ impl State {
         let to = self.known_domain(to)?;
         if to.id == from.id {
             let message = format!("disk {} is in {} already", disk.name, to.name);
-            return Err(Refusal::new(Class::Precondition, "ALREADY_THERE", message).hint("nothing is to be moved"));
+            return Err(Refusal::new(Class::Precondition, Reason::AlreadyThere, message).hint("nothing is to be moved"));
         }
         self.refuse_move_of_shared(disk, to)?;
         let locks = vec![

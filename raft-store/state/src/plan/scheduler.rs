@@ -12,6 +12,7 @@ use crate::tables::workers::Worker;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeSet;
@@ -111,7 +112,7 @@ impl State {
             name(source),
             name(target)
         );
-        Err(Refusal::new(Class::Precondition, "NO_COMMON_WORKER", message).hint(
+        Err(Refusal::new(Class::Precondition, Reason::NoCommonWorker, message).hint(
             "copy it within its domain first, then move the copy (sdm disk move); or start a worker that reaches both",
         ))
     }
@@ -170,7 +171,7 @@ impl State {
         let name = self.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string());
         let mut refusal = Refusal::new(
             Class::Precondition,
-            "DOMAIN_UNREACHABLE",
+            Reason::DomainUnreachable,
             format!("no live worker reaches domain {name}"),
         )
         .hint(match self.drained_reaching(id) {
@@ -218,7 +219,7 @@ impl State {
             need - usable,
             sight.free_bytes
         );
-        let refusal = Refusal::new(Class::Exhausted, "NO_SPACE", message)
+        let refusal = Refusal::new(Class::Exhausted, Reason::NoSpace, message)
             .hint("free space there (`sdm gc run`), or choose another domain; then repeat under a new request id");
         Err(self.promised_to(refusal, &sharing))
     }

@@ -12,6 +12,7 @@ use crate::tables::catalog::Domain;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeSet;
@@ -26,7 +27,8 @@ impl State {
             disk.name,
             self.user_word(first)
         );
-        let refusal = Refusal::new(Class::Precondition, "SHARED_VOLUME", message).hint(self.way_to_part(disk, &others));
+        let refusal =
+            Refusal::new(Class::Precondition, Reason::SharedVolume, message).hint(self.way_to_part(disk, &others));
         Err(others.iter().fold(refusal, |refusal, user| self.name_user(refusal, user)))
     }
 
@@ -44,7 +46,7 @@ impl State {
         let collapse = if disk.volumes.len() > 1 && !disk.template { " --collapse" } else { "" };
         let way =
             if disk.template { self.way_to_part(disk, &others) } else { format!("sdm disk flatten {}", disk.name) };
-        let refusal = Refusal::new(Class::Precondition, "SHARED_VOLUME", message).hint(format!(
+        let refusal = Refusal::new(Class::Precondition, Reason::SharedVolume, message).hint(format!(
             "end the sharing first: {way}; or leave it here and make another one there: {copy} {} NAME --to {}{collapse}",
             disk.name, to.name
         ));
@@ -163,7 +165,7 @@ impl State {
         let Some(first) = others.first() else { return Ok(()) };
         let message = format!("template {} is the base of {}", disk.name, self.user_word(first));
         let way = format!("first make what stands on it whole: {}", self.way_to_part(disk, &others));
-        let refusal = Refusal::new(Class::Precondition, "TEMPLATE_IN_USE", message).hint(way);
+        let refusal = Refusal::new(Class::Precondition, Reason::TemplateInUse, message).hint(way);
         Err(others.iter().fold(refusal, |refusal, user| self.name_user(refusal, user)))
     }
 }

@@ -16,6 +16,7 @@ use crate::tables::locks::Resource;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -37,11 +38,11 @@ pub(super) fn own_locks(disk: &Disk, domain: &Domain) -> Vec<(Resource, Mode)> {
 pub(super) fn check_description(text: &str) -> Result<(), Refusal> {
     if text.len() > DESCRIPTION_BYTES_MAX {
         let message = format!("a description has at most {DESCRIPTION_BYTES_MAX} bytes, this one has {}", text.len());
-        return Err(Refusal::new(Class::Invalid, "BAD_DESCRIPTION", message).hint("give a shorter one"));
+        return Err(Refusal::new(Class::Invalid, Reason::BadDescription, message).hint("give a shorter one"));
     }
     if text.chars().any(char::is_control) {
         let message = "a description is one line without control characters";
-        return Err(Refusal::new(Class::Invalid, "BAD_DESCRIPTION", message).hint("give it in one line"));
+        return Err(Refusal::new(Class::Invalid, Reason::BadDescription, message).hint("give it in one line"));
     }
     Ok(())
 }
@@ -52,7 +53,7 @@ impl State {
         let (disk, domain) = self.known_disk(id)?;
         if disk.template {
             let message = format!("disk {} is a template, nobody can {verb} it: it is read-only for ever", disk.name);
-            return Err(Refusal::new(Class::Precondition, "TEMPLATE_READ_ONLY", message)
+            return Err(Refusal::new(Class::Precondition, Reason::TemplateReadOnly, message)
                 .hint(format!("clone it: sdm disk clone {} NAME --linked", disk.name)));
         }
         self.refuse_attached(disk, Access::Write)?;
@@ -63,7 +64,8 @@ impl State {
     pub(super) fn place_in_chain(&self, disk: &Disk, volume: VolumeId) -> Result<usize, Refusal> {
         disk.volumes.iter().position(|id| *id == volume).ok_or_else(|| {
             let message = format!("disk {} has no volume {volume}", disk.name);
-            Refusal::new(Class::NotFound, "VOLUME_NOT_FOUND", message).hint(format!("sdm snapshot list {}", disk.name))
+            Refusal::new(Class::NotFound, Reason::VolumeNotFound, message)
+                .hint(format!("sdm snapshot list {}", disk.name))
         })
     }
 
@@ -85,7 +87,7 @@ impl State {
         let at = self.place_in_chain(disk, volume)?;
         if at + 1 == disk.volumes.len() {
             let message = format!("volume {volume} is what disk {} holds now, no snapshot of it", disk.name);
-            return Err(Refusal::new(Class::Precondition, "NOT_A_SNAPSHOT", message)
+            return Err(Refusal::new(Class::Precondition, Reason::NotASnapshot, message)
                 .hint(format!("sdm snapshot list {}", disk.name)));
         }
         Ok(at)
@@ -105,7 +107,7 @@ impl State {
             true => format!("sdm disk flatten {}; or {delete}", disk.name),
             false => delete,
         };
-        let mut refusal = Refusal::new(Class::Exhausted, "CHAIN_TOO_LONG", message).hint(hint);
+        let mut refusal = Refusal::new(Class::Exhausted, Reason::ChainTooLong, message).hint(hint);
         let frozen = disk.volumes.len().saturating_sub(1);
         for volume in disk.volumes.iter().take(frozen.min(BLOCKERS_SHOWN)) {
             refusal = refusal.blocker("volume", volume.to_string(), self.snapshot_word(disk, *volume));
@@ -124,7 +126,7 @@ impl State {
         self.refuse_illegal(disk)?;
         if let Some(other) = self.snapshot_named(disk, name) {
             let message = format!("disk {} has a snapshot {name} already (volume {})", disk.name, other.id);
-            return Err(Refusal::new(Class::Conflict, "SNAPSHOT_EXISTS", message)
+            return Err(Refusal::new(Class::Conflict, Reason::SnapshotExists, message)
                 .hint(format!("choose another name, or see `sdm snapshot list {}`", disk.name)));
         }
         self.check_room_for_leaf(disk)?;
@@ -139,7 +141,7 @@ impl State {
         if in_place && !self.merges_in_place() {
             // Word for word what builds before that level say: the refusal is part of the state.
             let message = "a merge in place is not built: a merge makes new files, and needs the space for them";
-            return Err(Refusal::new(Class::Unsupported, "IN_PLACE_UNSUPPORTED", message).hint(format!(
+            return Err(Refusal::new(Class::Unsupported, Reason::InPlaceUnsupported, message).hint(format!(
                 "free space in the domain (sdm gc run), or move the disk to one that has it (sdm disk move {} --to DOMAIN); \
                  then without --in-place",
                 disk.name
@@ -161,7 +163,7 @@ impl State {
         if let Some(bad) = kept.iter().find(|row| !row.legal) {
             let message =
                 format!("{} of disk {} is illegal, or lies over what is", self.snapshot_word(disk, bad.id), disk.name);
-            return Err(Refusal::new(Class::Precondition, "DISK_ILLEGAL", message)
+            return Err(Refusal::new(Class::Precondition, Reason::DiskIllegal, message)
                 .hint(format!("sdm volume show {}; revert to an older snapshot", bad.id)));
         }
         let word = self.snapshot_word(disk, volume);
@@ -172,7 +174,7 @@ impl State {
                 if newer.len() == 1 { "a snapshot".to_owned() } else { format!("{} snapshots", newer.len()) },
                 disk.name
             );
-            let refusal = Refusal::new(Class::Precondition, "NEWER_SNAPSHOTS", message).hint(format!(
+            let refusal = Refusal::new(Class::Precondition, Reason::NewerSnapshots, message).hint(format!(
                 "give --discard-newer, or keep them: clone the snapshot instead (sdm disk clone {} NAME --snapshot {})",
                 disk.name,
                 self.snapshot_named_or_id(disk, volume)

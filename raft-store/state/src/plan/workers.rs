@@ -9,6 +9,7 @@ use crate::tables::locks::Resource;
 use crate::tables::work::Owner;
 use crate::tables::workers::Worker;
 use crate::tables::workers::WorkerChange;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -36,12 +37,12 @@ impl State {
         let (id, name) = (worker.identity.id, &worker.identity.name);
         if worker.takes_work() {
             let message = format!("worker {name} is live{} and takes work", self.since(worker.since_ms));
-            return Err(Refusal::new(Class::Precondition, "WORKER_LIVE", message)
+            return Err(Refusal::new(Class::Precondition, Reason::WorkerLive, message)
                 .hint(format!("sdm worker drain {name}, and repeat it when it has nothing to do any more")));
         }
         let mut refusal = Refusal::new(
             Class::Precondition,
-            "WORKER_IN_USE",
+            Reason::WorkerInUse,
             format!("worker {name} cannot be removed: something names it; nothing was changed"),
         )
         .hint("clear what is listed, then repeat it under a new request id");
@@ -75,7 +76,7 @@ impl State {
         if worker.is_live() && self.tells_all() {
             // It would say hello again, and nobody would know any more that it is drained.
             let message = format!("worker {name} is drained and still runs");
-            return Err(Refusal::new(Class::Precondition, "WORKER_LIVE", message).hint(format!(
+            return Err(Refusal::new(Class::Precondition, Reason::WorkerLive, message).hint(format!(
                 "end its process when it has nothing to do any more (sdm worker show {name}), and repeat it"
             )));
         }
@@ -88,14 +89,14 @@ impl State {
         let name = &worker.identity.name;
         if let Some(live) = worker.session {
             let message = format!("worker {name} is live{}: its session {live} is", self.since(worker.since_ms));
-            return Err(Refusal::new(Class::Precondition, "WORKER_LIVE", message).hint(format!(
+            return Err(Refusal::new(Class::Precondition, Reason::WorkerLive, message).hint(format!(
                 "stop it, or its host, and wait until its session ends; `sdm worker show {name}` shows it"
             )));
         }
         let last = worker.last_session().unwrap_or_default();
         if session != last {
             let message = format!("session {session} is not the one that worker {name} had last");
-            return Err(Refusal::new(Class::Precondition, "WRONG_SESSION", message).hint(format!(
+            return Err(Refusal::new(Class::Precondition, Reason::WrongSession, message).hint(format!(
                 "look again whether that host is down; `sdm worker show {name}` shows its session now"
             )));
         }

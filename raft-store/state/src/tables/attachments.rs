@@ -19,6 +19,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -260,7 +261,7 @@ impl State {
         let Some(first) = found.peek() else { return Ok(()) };
         let message = format!("disk {} is {}", disk.name, self.attachment_words(first));
         let hint = self.way_to_detach(first, disk.name.as_str());
-        let mut refusal = Refusal::new(Class::Precondition, "ATTACHED", message).hint(hint);
+        let mut refusal = Refusal::new(Class::Precondition, Reason::Attached, message).hint(hint);
         for attachment in found.take(BLOCKERS_SHOWN) {
             let words = self.attachment_words(attachment);
             refusal = refusal.blocker("attachment", attachment.token.to_string(), words);

@@ -5,6 +5,7 @@ use crate::state::State;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use serde::Deserialize;
@@ -47,7 +48,7 @@ impl State {
              are disks as they were last",
             row.name, row.reason
         );
-        Err(Refusal::new(Class::Precondition, "DOMAIN_FORGOTTEN", message)
+        Err(Refusal::new(Class::Precondition, Reason::DomainForgotten, message)
             .hint(
                 "nothing of it is touched; what is still needed: sdm disk import FILE --name NAME --domain ANOTHER \
                  --format FORMAT, then remove its folder by hand",

@@ -17,6 +17,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use serde::Deserialize;
@@ -154,7 +155,7 @@ impl State {
             restored.ancestors.last().copied().unwrap_or_default(),
             restored.index
         );
-        Err(Refusal::new(Class::Precondition, "SUSPENDED", message)
+        Err(Refusal::new(Class::Precondition, Reason::Suspended, message)
             .hint("`sdm backup reconcile` reads and adopts the domains, `sdm backup reconcile --release` ends it"))
     }
 
@@ -201,7 +202,7 @@ impl State {
             .and_then(|row| self.why_illegal(row))
             .unwrap_or_else(|| "an operator said so, or it was not on the storage when that was read".to_owned());
         let message = format!("disk {} is illegal: its volume {bad} must not be used ({why})", disk.name);
-        let refusal = Refusal::new(Class::Precondition, "DISK_ILLEGAL", message);
+        let refusal = Refusal::new(Class::Precondition, Reason::DiskIllegal, message);
         if let Some(row) = row.filter(|_| self.meta.feature_level >= GUEST_DATA_LEVEL) {
             let steps = remedies(self, Some(disk), row).into_iter().map(|(when, command)| format!("{when}: {command}"));
             return Err(refusal.hint(steps.collect::<Vec<_>>().join("; ")));
@@ -222,7 +223,7 @@ impl State {
             return None;
         }
         let message = format!("{} of {} domains are not read and adopted yet", open.len(), known().count());
-        let mut refusal = Refusal::new(Class::Precondition, "NOT_RECONCILED", message).hint(
+        let mut refusal = Refusal::new(Class::Precondition, Reason::NotReconciled, message).hint(
             "make them reachable for a worker and run `sdm backup reconcile`, or leave one out: --release --without DOMAIN",
         );
         open.truncate(NAMED_MAX);

@@ -103,7 +103,7 @@ fn a_clone_is_not_adopted_over_a_volume_that_its_source_would_write() {
     let clone = original.world.state.disk_named(&name("clone")).unwrap().id;
     let mut restored = original.restore();
     let refusal = restored.refused(adopt(original.adoption(&restored, clone)));
-    assert!(refusal.reason == "NOT_ADOPTABLE" && refusal.hint.contains("adopt disk vm first"), "{refusal}");
+    assert!(refusal.reason == "NOT_ADOPTABLE" && refusal.hint.as_str().contains("adopt disk vm first"), "{refusal}");
     for disk in [original.disk, clone] {
         assert_eq!(restored.apply(adopt(original.adoption(&restored, disk))), Reply::Done);
     }

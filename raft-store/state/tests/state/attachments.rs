@@ -113,8 +113,11 @@ fn operations_on_an_attached_disk_are_refused_with_who_has_it_and_how_to_end_tha
         let id = world.begin(spec.clone());
         let refusal = world.refusal_of(id);
         assert_eq!(refusal.reason, "ATTACHED", "{}", spec.kind());
-        assert!(refusal.message.contains("host w2") && refusal.message.contains("durably"), "{refusal}");
-        assert!(refusal.hint.contains("sdm disk detach a --host w2"), "{refusal}");
+        assert!(
+            refusal.message.as_str().contains("host w2") && refusal.message.as_str().contains("durably"),
+            "{refusal}"
+        );
+        assert!(refusal.hint.as_str().contains("sdm disk detach a --host w2"), "{refusal}");
     }
     detach(&mut world, disk, None, false);
     attach(&mut world, disk, "w2", Access::Read, None);
@@ -171,7 +174,7 @@ fn a_session_that_ends_gives_up_what_it_read_and_leaves_what_it_may_have_written
     let id = world.begin(Spec::DeleteDisk { disk });
     let refusal = world.refusal_of(id);
     assert_eq!(refusal.reason, "ATTACHED");
-    assert!(refusal.message.contains("unfenced") && refusal.hint.contains("--stopped"), "{refusal}");
+    assert!(refusal.message.as_str().contains("unfenced") && refusal.hint.as_str().contains("--stopped"), "{refusal}");
     let plain = detach(&mut world, disk, None, false);
     assert_eq!(world.refusal_of(plain).reason, "FENCE_REQUIRED");
     let looked = detach(&mut world, disk, Some("w1"), true);
@@ -246,10 +249,10 @@ fn what_a_lost_host_may_write_is_detached_with_proof_alone() {
         let refusal = world.refusal_of(id);
         assert_eq!(refusal.reason, "FENCE_REQUIRED");
         let down = format!("sdm worker confirm-down w1 --session {} --reason", s1.id);
-        assert!(refusal.hint.contains(&down), "{refusal}");
-        assert!(refusal.hint.contains("sdm disk detach a --host w1 --stopped --reason"), "{refusal}");
+        assert!(refusal.hint.as_str().contains(&down), "{refusal}");
+        assert!(refusal.hint.as_str().contains("sdm disk detach a --host w1 --stopped --reason"), "{refusal}");
         let id = world.begin(Spec::DeleteDisk { disk });
-        assert!(world.refusal_of(id).hint.contains(&down), "the first answer leads there as well");
+        assert!(world.refusal_of(id).hint.as_str().contains(&down), "the first answer leads there as well");
         if !looked {
             let down = WorkerChange::ConfirmDown { worker: worker_id("w1"), session: s1.id };
             world.begin(Spec::Worker(down));

@@ -271,7 +271,7 @@ fn a_chain_has_a_limit_and_says_which_snapshots_could_go() {
     let third = world.begin(snapshot(disk, "s3"));
     let refusal = world.refusal_of(third);
     assert_eq!((refusal.reason.as_str(), refusal.blockers.len()), ("CHAIN_TOO_LONG", 2));
-    assert!(refusal.hint.contains("sdm snapshot delete a"), "{}", refusal.hint);
+    assert!(refusal.hint.as_str().contains("sdm snapshot delete a"), "{}", refusal.hint);
     let clone = world.begin(clone_of(disk, "b"));
     assert_eq!(world.refusal_of(clone).reason, "CHAIN_TOO_LONG");
 }

@@ -220,7 +220,10 @@ fn a_domain_with_more_disks_than_can_leave_with_it_is_not_detached() {
     let refused = filled.change(DomainChange::Detach { domain });
     let Phase::Refused(refusal) = filled.phase(refused) else { panic!("{:?}", filled.phase(refused)) };
     assert_eq!(refusal.reason, "DOMAIN_TOO_LARGE");
-    assert!(refusal.message.contains("100001 disks") && refusal.hint.contains("sdm disk move"), "{refusal}");
+    assert!(
+        refusal.message.as_str().contains("100001 disks") && refusal.hint.as_str().contains("sdm disk move"),
+        "{refusal}"
+    );
 }
 
 #[test]

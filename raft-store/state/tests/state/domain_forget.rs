@@ -65,7 +65,7 @@ fn a_domain_that_is_used_is_not_forgotten_and_each_blocker_says_what_clears_it()
     let disk = world.add_disk("w1", session, "a", domain);
     let refusal = refused(&mut world, DomainChange::Forget { domain });
     assert_eq!(refusal.reason, "DOMAIN_REACHED");
-    assert!(refusal.hint.contains("sdm domain maintenance d1"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("sdm domain maintenance d1"), "{refusal}");
     let attach = AttachmentChange::Attach { disk, worker: worker_id("w1"), access: Access::Write, session: None };
     committed(&mut world, Spec::Attachment(attach));
     let running = world.begin(create("b", domain));
@@ -113,7 +113,7 @@ fn what_a_lost_storage_held_goes_with_it_and_what_works_there_is_over() {
     // Should it come back, it is nobody's: what its catalog says may be older than what happened there.
     let refusal = refused(&mut world, attach_again(domain));
     assert_eq!(refusal.reason, "DOMAIN_FORGOTTEN");
-    assert!(refusal.hint.contains("sdm disk import"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("sdm disk import"), "{refusal}");
     // Names are free again.
     let again = world.add_domain("w1", session, "d1");
     assert_ne!(again, domain);
@@ -249,13 +249,13 @@ fn a_path_at_which_a_forgotten_domain_lies_says_how_it_gets_free() {
     let token = order.token;
     world.report(session, token, said(format!("the path `/srv/d1` already holds the domain {domain} of this pool")));
     let refusal = world.refusal_of(id);
-    assert!(refusal.hint.contains("was forgotten") && refusal.hint.contains("by hand"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("was forgotten") && refusal.hint.as_str().contains("by hand"), "{refusal}");
     assert_eq!(refusal.blockers.len(), 1, "{refusal}");
     // Of another domain there nothing of the kind is known.
     let id = world.begin(create(name("once-more")));
     let token = world.assignments("w1")[0].token;
     world.report(session, token, said("the path `/srv/d1` already holds the domain of somebody".into()));
-    assert_eq!(world.refusal_of(id).hint, "give each domain a path of its own");
+    assert_eq!(world.refusal_of(id).hint, "give each domain a path of its own".into());
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn a_detach_whose_storage_is_gone_is_refused_at_once_unless_another_worker_may_h
         }
         let refusal = world.refusal_of(id);
         assert_eq!(refusal.reason, "DOMAIN_MISSING");
-        assert!(refusal.hint.contains("sdm domain forget d1 --confirm d1"), "{refusal}");
+        assert!(refusal.hint.as_str().contains("sdm domain forget d1 --confirm d1"), "{refusal}");
         assert!(world.state.locks.is_empty());
     }
 }
@@ -292,10 +292,13 @@ fn what_a_domain_in_maintenance_refuses_names_the_way_out_where_its_storage_is_l
         let id = world.begin(create("a", domain));
         world.refusal_of(id).hint.clone()
     };
-    assert_eq!(hint(&mut world), "sdm domain activate d1");
+    assert_eq!(hint(&mut world), "sdm domain activate d1".into());
     world.unreach(session, domain);
     let lost = hint(&mut world);
-    assert!(lost.contains("sdm domain activate d1") && lost.contains("sdm domain forget d1 --confirm d1"), "{lost}");
+    assert!(
+        lost.as_str().contains("sdm domain activate d1") && lost.as_str().contains("sdm domain forget d1 --confirm d1"),
+        "{lost}"
+    );
 }
 
 /// Rows of domains that were forgotten long ago.
@@ -325,7 +328,10 @@ fn no_domain_is_forgotten_where_no_more_can_be_remembered_as_such() {
     world.state = with_rows(&world.state, &forgotten(MOST));
     let refusal = refused(&mut world, DomainChange::Forget { domain });
     assert_eq!(refusal.reason, "TOO_MANY_FORGOTTEN");
-    assert!(refusal.message.contains("10000") && refusal.hint.contains("sdm domain maintenance"), "{refusal}");
+    assert!(
+        refusal.message.as_str().contains("10000") && refusal.hint.as_str().contains("sdm domain maintenance"),
+        "{refusal}"
+    );
     assert!(world.state.domains.contains(&domain), "it stays");
     world.state = room_for_one;
     committed(&mut world, Spec::Domain(DomainChange::Forget { domain }));

@@ -237,7 +237,7 @@ fn an_attach_that_is_aborted_between_two_pieces_gives_the_domain_back_and_takes_
         world.apply(Command::Tick);
     }
     assert_eq!(world.refusal_of(id).reason, "ABORTED");
-    assert!(!world.refusal_of(id).message.contains("mark"), "{}", world.refusal_of(id));
+    assert!(!world.refusal_of(id).message.as_str().contains("mark"), "{}", world.refusal_of(id));
     assert!(world.state.disks.is_empty() && world.state.volumes.is_empty() && world.state.locks.is_empty());
     assert!(world.assignments("w1").is_empty() && world.state.projections.is_empty());
     assert!(world.state.forgotten.is_empty(), "it may be attached again");
@@ -257,8 +257,8 @@ fn an_attach_that_is_aborted_between_two_pieces_gives_the_domain_back_and_takes_
 fn an_attach_that_ends_where_nobody_can_give_the_domain_back_says_so() {
     let says = |world: &World, id: TxnId| {
         let refusal = world.refusal_of(id);
-        assert!(refusal.message.contains("may name this cluster"), "{refusal}");
-        assert!(refusal.hint.contains("sdm domain attach /srv/d1/"), "{refusal}");
+        assert!(refusal.message.as_str().contains("may name this cluster"), "{refusal}");
+        assert!(refusal.hint.as_str().contains("sdm domain attach /srv/d1/"), "{refusal}");
         assert_eq!((refusal.reason.as_str(), world.state.disks.len()), ("ABORTED", 0));
     };
     // A worker says that it will never do.
@@ -415,7 +415,7 @@ fn hostile_to(wanted: &str, spoil: impl FnOnce(&mut DomainContents, DiskId)) {
     let id = world.begin(attach(&head, ""));
     let refusal = world.refusal_of(id);
     assert_eq!(refusal.reason, "BAD_DOMAIN_CATALOG", "{wanted}: {refusal}");
-    assert!(refusal.message.contains(wanted), "{wanted}: {refusal}");
+    assert!(refusal.message.as_str().contains(wanted), "{wanted}: {refusal}");
     assert!(world.state.disks.is_empty(), "nothing of it is believed");
 }
 

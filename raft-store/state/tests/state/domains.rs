@@ -62,8 +62,8 @@ fn in_maintenance_new_work_is_refused_at_once_and_what_runs_finishes() {
     let late = world.begin(create("b", domain));
     let refusal = world.refusal_of(late).clone();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "DOMAIN_IN_MAINTENANCE"));
-    assert!(refusal.message.contains("by test"), "who: {}", refusal.message);
-    assert_eq!(refusal.hint, "sdm domain activate d1");
+    assert!(refusal.message.as_str().contains("by test"), "who: {}", refusal.message);
+    assert_eq!(refusal.hint, "sdm domain activate d1".into());
     world.work("w1", session);
     assert!(matches!(world.phase(running), Phase::Committed(_)), "{:?}", world.phase(running));
     committed(&mut world, DomainChange::Activate { domain });
@@ -87,9 +87,9 @@ fn who_waits_when_maintenance_comes_is_refused_when_it_would_be_granted() {
     let refusal = world.refusal_of(waiting);
     assert_eq!(refusal.reason, "CHANGED_WHILE_WAITING");
     assert!(
-        refusal.message.contains("needs other locks")
-            || refusal.message.contains("maintenance")
-            || refusal.message.contains("other locks"),
+        refusal.message.as_str().contains("needs other locks")
+            || refusal.message.as_str().contains("maintenance")
+            || refusal.message.as_str().contains("other locks"),
         "{}",
         refusal.message
     );
@@ -192,8 +192,8 @@ fn a_delete_is_refused_while_anything_names_the_domain_and_each_blocker_says_wha
     let refusal = refused(&mut world, DomainChange::Delete { domain });
     assert_eq!(refusal.reason, "DOMAIN_IN_USE");
     let of = |kind: &str| refusal.blockers.iter().find(|at| at.kind == kind).map(|at| at.description.clone());
-    assert!(of("disk").unwrap().contains("sdm disk move a"), "{refusal}");
-    assert!(of("attachment").unwrap().contains("sdm disk detach a --host w1"), "{refusal}");
+    assert!(of("disk").unwrap().as_str().contains("sdm disk move a"), "{refusal}");
+    assert!(of("attachment").unwrap().as_str().contains("sdm disk detach a --host w1"), "{refusal}");
     assert_eq!(world.state.domains.get(&domain).cloned(), before, "nothing was changed");
 
     committed(&mut world, DomainChange::Activate { domain });
@@ -205,13 +205,13 @@ fn a_delete_is_refused_while_anything_names_the_domain_and_each_blocker_says_wha
         refusal
             .blockers
             .iter()
-            .any(|at| at.kind == "lock" && at.description.contains(&format!("sdm txn abort {mover}"))),
+            .any(|at| at.kind == "lock" && at.description.as_str().contains(&format!("sdm txn abort {mover}"))),
         "{refusal}"
     );
     world.work("w1", session);
     let refusal = refused(&mut world, DomainChange::Delete { domain });
     let kinds: Vec<_> =
-        refusal.blockers.iter().map(|at| (at.kind.as_str(), at.description.ends_with("sdm gc run"))).collect();
+        refusal.blockers.iter().map(|at| (at.kind.as_str(), at.description.as_str().ends_with("sdm gc run"))).collect();
     assert_eq!(kinds, [("garbage", true)], "{refusal}");
     let garbage = world.state.garbage.values().map(|row| row.id).collect();
     world.apply(Command::Collect { garbage });
@@ -311,9 +311,9 @@ fn an_attach_that_broke_off_and_is_given_up_says_that_the_mark_may_name_this_clu
         let refusal = world.refusal_of(id);
         assert_eq!(refusal.reason, "ABORTED");
         // Below that level word for word what builds say that know no other.
-        assert_eq!(refusal.message.contains("may name this cluster"), level > 3, "{refusal}");
+        assert_eq!(refusal.message.as_str().contains("may name this cluster"), level > 3, "{refusal}");
         let again = format!("sdm domain attach /srv/d1/{domain} --local");
-        assert_eq!(refusal.hint.contains(&again), level > 3, "{refusal}");
+        assert_eq!(refusal.hint.as_str().contains(&again), level > 3, "{refusal}");
     }
 }
 
@@ -329,8 +329,8 @@ fn an_attach_without_room_says_so_too_and_one_of_anothers_domain_does_not() {
         let refused = Refusal::new(class, reason, "it cannot be").hint("look there first");
         world.report(session, token, Report::Refused(refused));
         let refusal = world.refusal_of(id);
-        assert_eq!(refusal.message.contains("may name this cluster"), says, "{refusal}");
-        assert!(refusal.hint.starts_with("look there first"), "{refusal}");
+        assert_eq!(refusal.message.as_str().contains("may name this cluster"), says, "{refusal}");
+        assert!(refusal.hint.as_str().starts_with("look there first"), "{refusal}");
     }
 }
 
@@ -369,7 +369,7 @@ fn what_clashes_or_contradicts_itself_is_not_attached() {
     world.add_disk("w1", session, "a", kept);
     let refusal = refused(&mut world, attach(&catalog, catalog.contents.clone()));
     assert_eq!(refusal.reason, "DISK_EXISTS");
-    assert!(refusal.hint.contains("--rename-prefix"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("--rename-prefix"), "{refusal}");
     assert_eq!(refusal.blockers.len(), 1);
     let mut renamed = catalog.contents.clone();
     renamed.disks[0].name = name("old-a");

@@ -224,7 +224,10 @@ fn a_worker_comes_from_another_machine_only_when_the_old_one_is_fenced() {
         let Reply::Refused(refusal) = open_as(&mut world, moved.clone()) else { panic!("it is not fenced") };
         assert_eq!(refusal.reason, "FENCE_REQUIRED");
         let command = format!("sdm worker confirm-down w1 --session {} --reason", s1.id);
-        assert!(refusal.message.contains(&id.to_string()) && refusal.hint.contains(&command), "{refusal}");
+        assert!(
+            refusal.message.as_str().contains(&id.to_string()) && refusal.hint.as_str().contains(&command),
+            "{refusal}"
+        );
         if lost_first {
             // Where it was, it goes on.
             let back = world.open_worker("w1", "p3");
@@ -280,7 +283,7 @@ fn confirming_a_worker_down_needs_its_last_session_and_that_it_is_lost() {
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
     let refusal = confirm(&mut world, "w1", s1.id + 1).unwrap_err();
     assert_eq!(refusal.reason, "WRONG_SESSION");
-    assert!(refusal.hint.contains("sdm worker show w1"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("sdm worker show w1"), "{refusal}");
     assert_eq!(word(&world, id), "fencing");
     // It came back for a moment and was lost again: whoever read the session before has not seen that.
     let back = world.open_worker("w1", "p2");
@@ -365,7 +368,7 @@ fn a_drained_worker_gets_nothing_new_and_finishes_what_it_has() {
     let refused = world.begin(create("b"));
     let refusal = world.refusal_of(refused);
     assert_eq!(refusal.reason, "DOMAIN_UNREACHABLE");
-    assert!(refusal.blockers[0].description.contains("drained"), "{refusal}");
+    assert!(refusal.blockers[0].description.as_str().contains("drained"), "{refusal}");
     world.work("w1", s1);
     assert!(matches!(world.phase(running), Phase::Committed(_)));
     // A new process of it is still drained.
@@ -402,7 +405,7 @@ fn a_worker_is_removed_only_when_nothing_names_it() {
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
     let refusal = worker_change(&mut world, remove.clone()).unwrap_err();
     assert_eq!(refusal.reason, "WORKER_IN_USE");
-    assert!(refusal.blockers[0].description.contains(&id.to_string()), "{refusal}");
+    assert!(refusal.blockers[0].description.as_str().contains(&id.to_string()), "{refusal}");
     let s1 = world.open_worker("w1", "p2");
     world.work("w1", s1);
     let domain = world.state.domain_named(&name("d1")).unwrap().id;
@@ -411,7 +414,7 @@ fn a_worker_is_removed_only_when_nothing_names_it() {
     world.begin(Spec::Attachment(AttachmentChange::Attach { disk, worker, access, session: None }));
     worker_change(&mut world, WorkerChange::Drain { worker }).unwrap();
     let refusal = worker_change(&mut world, remove.clone()).unwrap_err();
-    assert!(refusal.blockers[0].description.contains("sdm disk detach a --host w1"), "{refusal}");
+    assert!(refusal.blockers[0].description.as_str().contains("sdm disk detach a --host w1"), "{refusal}");
     world.begin(Spec::Attachment(AttachmentChange::Detach { disk, worker: None, stopped: false }));
     // It would be back in a moment, and take work.
     assert_eq!(worker_change(&mut world, remove.clone()).unwrap_err().reason, "WORKER_LIVE");
@@ -568,5 +571,8 @@ fn a_disk_whose_file_is_gone_is_refused_with_the_next_commands() {
     let said = Refusal::new(sdm_proto::refusal::Class::Precondition, "VOLUME_MISSING", "the volume is not there");
     world.report(s1, world.assignments("w1")[0].token, Report::Refused(said.hint("look")));
     let refusal = world.refusal_of(id);
-    assert!(refusal.hint.contains("sdm domain check d1") && refusal.hint.contains("sdm disk delete a"), "{refusal}");
+    assert!(
+        refusal.hint.as_str().contains("sdm domain check d1") && refusal.hint.as_str().contains("sdm disk delete a"),
+        "{refusal}"
+    );
 }

@@ -155,7 +155,11 @@ fn a_restore_is_refused_from_the_moment_its_deletion_is_assigned_even_when_that_
     kept.world.pass(5_000);
     let refusal = kept.order(restore.clone()).unwrap_err();
     assert_eq!(refusal.reason, "DELETION_ASSIGNED");
-    assert!(refusal.message.contains("w1") && refusal.message.contains("5 s ago"), "{}", refusal.message);
+    assert!(
+        refusal.message.as_str().contains("w1") && refusal.message.as_str().contains("5 s ago"),
+        "{}",
+        refusal.message
+    );
     let token = kept.world.assignments("w1")[0].token;
     let failed = Report::Failed { reason: "IO".into(), message: "no".into(), hint: String::new() };
     kept.world.report(kept.session, token, failed);
@@ -170,7 +174,7 @@ fn a_restore_under_a_taken_name_is_refused_and_works_under_another() {
     kept.world.add_disk("w1", session, "a", domain);
     let refusal = kept.order(GarbageOrder::RestoreDisk { garbage: trash.id, name: None }).unwrap_err();
     assert_eq!(refusal.reason, "DISK_EXISTS");
-    assert!(refusal.hint.contains("--name"), "{}", refusal.hint);
+    assert!(refusal.hint.as_str().contains("--name"), "{}", refusal.hint);
     kept.done(GarbageOrder::RestoreDisk { garbage: trash.id, name: Some(name("a-old")) });
     assert_eq!(kept.world.state.disk_named(&name("a-old")).unwrap().id, kept.disk);
     let refusal = kept.order(GarbageOrder::RestoreDisk { garbage: trash.id, name: None }).unwrap_err();
@@ -208,7 +212,7 @@ fn a_retention_of_more_than_ten_years_is_refused_and_changes_nothing() {
     kept.done(order(RETENTION_MAX_MS));
     let refusal = kept.order(order(RETENTION_MAX_MS + 1)).unwrap_err();
     assert_eq!(refusal.reason, "RETENTION_TOO_LONG");
-    assert!(refusal.hint.contains("sdm gc hold"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("sdm gc hold"), "{refusal}");
     let kept_ms = kept.world.state.domains.get(&domain).and_then(|row| row.retention_ms);
     assert_eq!(kept_ms, Some(RETENTION_MAX_MS));
 }
@@ -228,7 +232,7 @@ fn what_is_held_is_not_collected_until_it_is_given_free() {
     assert!(kept.world.state.waiting_garbage().places().next().is_none());
     let purge = kept.order(GarbageOrder::PurgeTrash { garbage: vec![row.id] }).unwrap_err();
     assert_eq!(purge.reason, "GARBAGE_HELD");
-    assert!(purge.message.contains("the auditors look at it"));
+    assert!(purge.message.as_str().contains("the auditors look at it"));
     kept.done(GarbageOrder::Unhold { garbage: row.id });
     assert_eq!(kept.collect(), [row.id]);
     assert_eq!(kept.order(hold("too late")).unwrap_err().reason, "DELETION_ASSIGNED");
@@ -245,7 +249,7 @@ fn a_disk_does_not_come_back_onto_volumes_that_are_others_now() {
     kept.world.state = with_rows(&sound, &[Row::Volume(grown)]);
     let refusal = kept.order(restore.clone()).unwrap_err();
     assert_eq!(refusal.reason, "VOLUME_CHANGED");
-    assert!(refusal.message.contains("disk a is shared"), "{refusal}");
+    assert!(refusal.message.as_str().contains("disk a is shared"), "{refusal}");
     kept.world.state = sound;
     kept.done(restore);
 }
@@ -312,7 +316,7 @@ fn a_plan_notices_what_was_restored_and_not_what_was_deleted_as_it_wants() {
     assert!(kept.world.state.changed_since(kept.world.state.gc_plans.get(&plan).unwrap()).next().is_none());
     kept.done(GarbageOrder::RestoreDisk { garbage: trash.id, name: None });
     let refusal = kept.order(GarbageOrder::ApplyPlan { plan, skip_changed: false }).unwrap_err();
-    assert!(refusal.blockers[0].description.contains("restored"), "{refusal:?}");
+    assert!(refusal.blockers[0].description.as_str().contains("restored"), "{refusal:?}");
 }
 
 #[test]

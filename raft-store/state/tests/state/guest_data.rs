@@ -137,7 +137,7 @@ fn a_merge_in_place_keeps_the_hash_of_its_target_until_that_is_verified() {
         matches!(scene.step(txn).order, Order::Hash { volume, .. } if volume.id == leaf && volume.blake3 == recorded)
     );
     scene.refuse(txn, "HASH_MISMATCH");
-    assert!(scene.world.refusal_of(txn).hint.contains("sdm volume accept"));
+    assert!(scene.world.refusal_of(txn).hint.as_str().contains("sdm volume accept"));
     assert!(recorded.is_some() && scene.volume(leaf).blake3 == recorded, "the mismatch stays on record");
 
     let txn = scene.world.begin(merge);

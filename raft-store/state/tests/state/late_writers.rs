@@ -194,7 +194,7 @@ fn a_domain_is_not_detached_while_somebody_may_write_there_late_and_the_way_out_
     let detach = scene.world.begin(Spec::Domain(DomainChange::Detach { domain }));
     let refusal = scene.world.refusal_of(detach).clone();
     let way = format!("sdm worker confirm-down w1 --session {} --reason WHY", scene.s1.id);
-    assert!(refusal.blockers.iter().any(|blocker| blocker.description.contains(&way)), "{refusal}");
+    assert!(refusal.blockers.iter().any(|blocker| blocker.description.as_str().contains(&way)), "{refusal}");
     scene.confirm_down();
     scene.w2_writes();
     let detach = scene.world.begin(Spec::Domain(DomainChange::Detach { domain }));

@@ -64,7 +64,10 @@ fn snapshots_are_deleted_in_place_from_the_third_level_on() {
     // In the words of builds that know no other level: it stays in the state.
     let refusal = world.refusal_of(refused);
     assert_eq!(refusal.reason, "IN_PLACE_UNSUPPORTED");
-    assert!(refusal.message.starts_with("a merge in place is not built: a merge makes new files"), "{refusal}");
+    assert!(
+        refusal.message.as_str().starts_with("a merge in place is not built: a merge makes new files"),
+        "{refusal}"
+    );
     world.apply(Command::ReportMember { id: 1, version: "3".into(), feature_level_max: 3 });
     assert_eq!(world.apply(Command::RaiseFeatureLevel { level: 3 }), Reply::Done);
     let begun = world.begin(delete);

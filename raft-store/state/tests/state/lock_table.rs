@@ -185,8 +185,8 @@ fn what_the_set_does_not_cover_is_refused_by_name() {
     let id = scene.begin_under(50, Spec::MoveDisk { disk: scene.disk, to: scene.to }, token);
     let refusal = scene.world.refusal_of(id);
     assert_eq!(refusal.reason, "TOKEN_DOES_NOT_COVER");
-    assert!(refusal.message.contains("domain/d2:IX is missing"), "{refusal}");
-    assert!(refusal.hint.contains("sdm lock acquire domain/d1:IX disk/a:X domain/d2:IX --"), "{refusal}");
+    assert!(refusal.message.as_str().contains("domain/d2:IX is missing"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("sdm lock acquire domain/d1:IX disk/a:X domain/d2:IX --"), "{refusal}");
 }
 
 #[test]
@@ -297,7 +297,7 @@ fn a_lock_is_given_back_in_its_sessions_name_only() {
     let other = open(&mut scene.world, "bob@host:8");
     let refusal = scene.world.refused(Command::ReleaseLockOf { session: other, lock });
     assert_eq!(refusal.reason, "LOCK_OF_ANOTHER");
-    assert!(refusal.hint.contains(&format!("sdm lock break {lock}")), "{refusal}");
+    assert!(refusal.hint.as_str().contains(&format!("sdm lock break {lock}")), "{refusal}");
     assert_eq!(scene.world.state.check_release(lock, None).unwrap_err().reason, "SESSION_NOT_NAMED");
     assert_eq!(scene.world.apply(Command::ReleaseLockOf { session: scene.client, lock }), Reply::Done);
     assert_eq!(scene.world.refused(Command::ReleaseLockOf { session: scene.client, lock }).reason, "LOCK_NOT_FOUND");
@@ -305,7 +305,7 @@ fn a_lock_is_given_back_in_its_sessions_name_only() {
     let lock = scene.world.state.txns.get(&txn).unwrap().lock.unwrap();
     let refusal = scene.world.refused(Command::ReleaseLockOf { session: scene.client, lock });
     assert_eq!(refusal.reason, "LOCK_OF_TRANSACTION");
-    assert!(refusal.hint.contains(&format!("sdm txn abort {txn}")), "{refusal}");
+    assert!(refusal.hint.as_str().contains(&format!("sdm txn abort {txn}")), "{refusal}");
 }
 
 #[test]
@@ -337,7 +337,7 @@ fn a_sessions_lock_on_the_catalog_is_not_broken_it_ends_with_its_lease() {
     let order = scene.broken(lock);
     let refusal = scene.world.refused(order);
     assert_eq!(refusal.reason, "FENCE_REQUIRED");
-    assert!(refusal.hint.contains(" s of its last renewal"), "{refusal}");
+    assert!(refusal.hint.as_str().contains(" s of its last renewal"), "{refusal}");
     scene.world.apply(Command::ExpireSessions { sessions: vec![scene.client] });
     assert!(scene.world.state.locks.is_empty());
     let late = scene.begin_under(50, Spec::DeleteDisk { disk: scene.disk }, token);
@@ -352,7 +352,7 @@ fn a_session_whose_transaction_runs_is_not_robbed_of_the_lock_under_it() {
     let order = scene.broken(lock);
     let refusal = scene.world.refused(order);
     assert_eq!(refusal.reason, "TRANSACTION_UNDER_LOCK");
-    assert!(refusal.hint.contains(&format!("sdm txn abort {txn}")), "{refusal}");
+    assert!(refusal.hint.as_str().contains(&format!("sdm txn abort {txn}")), "{refusal}");
 }
 
 #[test]
@@ -367,7 +367,7 @@ fn a_transactions_lock_is_broken_only_when_nobody_may_be_writing_for_it() {
     let order = scene.broken(held);
     let refusal = scene.world.refused(order.clone());
     assert_eq!(refusal.reason, "FENCE_REQUIRED");
-    assert!(refusal.hint.contains(&format!("sdm txn abort {running}")), "{refusal}");
+    assert!(refusal.hint.as_str().contains(&format!("sdm txn abort {running}")), "{refusal}");
     // Its attempt is closed with its worker's session: what that writes from now on are names that nobody wants.
     scene.world.apply(Command::ExpireSessions { sessions: vec![scene.worker] });
     assert_eq!(scene.world.apply(order), Reply::Done);
@@ -384,7 +384,7 @@ fn a_retry_is_tried_at_once_and_whatever_waits_for_something_else_says_for_what(
     let waiting = scene.world.begin(Spec::DeleteDisk { disk: scene.disk });
     let refusal = scene.world.refused(retry(waiting));
     assert_eq!(refusal.reason, "TXN_WAITS_FOR_LOCKS");
-    assert!(refusal.hint.starts_with("see who holds them: sdm lock explain "), "{refusal}");
+    assert!(refusal.hint.as_str().starts_with("see who holds them: sdm lock explain "), "{refusal}");
     let token = scene.world.assignments("w1")[0].token;
     let failed = Report::Failed { reason: "IO".into(), message: "eio".into(), hint: String::new() };
     scene.world.report(scene.worker, token, failed);

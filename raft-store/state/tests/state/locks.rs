@@ -66,8 +66,8 @@ fn without_waiting_the_refusal_names_the_holder() {
     world.begin_as(request(99), Spec::DeleteDisk { disk }, 0);
     let refusal = world.refusal_of(request(99));
     assert_eq!(refusal.reason, "LOCKED");
-    assert!(refusal.message.contains(&holder.to_string()), "{}", refusal.message);
-    assert!(refusal.blockers[0].description.contains("move disk a from d1 to d2"));
+    assert!(refusal.message.as_str().contains(&holder.to_string()), "{}", refusal.message);
+    assert!(refusal.blockers[0].description.as_str().contains("move disk a from d1 to d2"));
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn a_second_worker_under_a_live_workers_name_is_refused_and_may_come_when_that_o
     };
     let refusal = world.refused(open());
     assert_eq!(refusal.reason, "WORKER_NAME_IN_USE");
-    assert!(refusal.message.contains("w1:7500"));
+    assert!(refusal.message.as_str().contains("w1:7500"));
     world.apply(Command::ExpireSessions { sessions: vec![first] });
     assert!(matches!(world.apply(open()), Reply::Session { .. }));
 }
@@ -197,9 +197,9 @@ fn a_refusal_of_a_try_names_the_resource_and_whose_session_holds_it() {
     acquired(&mut world, ask(a, 1, &[("r", Mode::Exclusive)], 0));
     let refusal = world.refused(ask(b, 1, &[("r", Mode::Shared)], 0));
     assert_eq!(refusal.reason, "LOCKED");
-    assert!(refusal.message.starts_with("cannot lock user/r: it is locked by session"), "{}", refusal.message);
-    assert!(refusal.message.contains("op@host:7"), "{}", refusal.message);
-    assert!(refusal.blockers[0].description.contains("op@host:7"), "{refusal}");
+    assert!(refusal.message.as_str().starts_with("cannot lock user/r: it is locked by session"), "{}", refusal.message);
+    assert!(refusal.message.as_str().contains("op@host:7"), "{}", refusal.message);
+    assert!(refusal.blockers[0].description.as_str().contains("op@host:7"), "{refusal}");
 }
 
 #[test]

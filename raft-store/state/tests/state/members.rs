@@ -40,14 +40,14 @@ fn an_id_is_never_given_again_and_a_name_is_free_for_a_new_folder() {
     }
     let refusal = world.state.refuse_removed(first).expect("it was removed");
     assert_eq!(refusal.reason, "REMOVED_MEMBER");
-    assert!(refusal.message.contains("m2"), "{refusal}");
+    assert!(refusal.message.as_str().contains("m2"), "{refusal}");
     let second = join(&mut world, "m2");
     assert!(second > first);
     assert_eq!(join(&mut world, "m2"), second, "the same folder asks again");
     let wiped = sdm_state::command::AddMember { incarnation: "another".into(), ..member("m2") };
     let refusal = refused(world.apply(Command::AddMember(wiped)));
     assert_eq!(refusal.reason, "MEMBER_EXISTS");
-    assert!(refusal.hint.contains("sdm member remove m2"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("sdm member remove m2"), "{refusal}");
     // Nobody knows yet whether an id of the future is one.
     assert!(!world.state.was_removed(second + 100));
     assert!(!State::default().was_removed(0));

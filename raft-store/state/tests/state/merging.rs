@@ -252,7 +252,7 @@ fn without_space_for_a_new_file_the_way_in_place_is_named_and_is_refused_without
     let plain = at.world.begin(Spec::DeleteSnapshot { disk: at.disk, volume: at.chain[0], in_place: false });
     let refusal = at.world.refusal_of(plain);
     assert_eq!(refusal.reason, "NO_SPACE");
-    assert!(refusal.hint.contains("sdm snapshot delete a one --in-place"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("sdm snapshot delete a one --in-place"), "{refusal}");
     let in_place = at.world.begin(Spec::DeleteSnapshot { disk: at.disk, volume: at.chain[0], in_place: true });
     assert_eq!(at.world.refusal_of(in_place).reason, "NO_SPACE");
 }
@@ -364,7 +364,7 @@ fn what_an_abort_ends_does_not_go_with_its_domain() {
     let refusal = at.world.refusal_of(refused);
     assert_eq!(refusal.reason, "DOMAIN_IN_USE");
     let way_out = format!("sdm txn abort {}", at.id);
-    assert!(refusal.blockers.iter().any(|blocker| blocker.description.contains(&way_out)), "{refusal:?}");
+    assert!(refusal.blockers.iter().any(|blocker| blocker.description.as_str().contains(&way_out)), "{refusal:?}");
 }
 
 #[test]

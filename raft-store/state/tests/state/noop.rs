@@ -111,7 +111,7 @@ fn a_session_that_holds_the_name_is_named_to_a_noop_that_does_not_wait() {
     world.begin_as(request(77), noop("bench/1"), 0);
     let refusal = world.refusal_of(request(77));
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "LOCKED"));
-    assert!(refusal.message.contains("op@host, maintenance"), "{}", refusal.message);
+    assert!(refusal.message.as_str().contains("op@host, maintenance"), "{}", refusal.message);
 }
 
 #[test]

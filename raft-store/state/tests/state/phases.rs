@@ -190,7 +190,7 @@ fn deliver(world: &mut World, id: TxnId, spec: Spec, looked_up_ms: u64, not_afte
 fn too_old(reply: Reply) {
     let Reply::Refused(Refusal { reason, hint, .. }) = reply else { panic!("done: {reply}") };
     assert_eq!(reason, "REQUEST_TOO_OLD");
-    assert!(hint.contains("sdm request-id"), "{hint}");
+    assert!(hint.as_str().contains("sdm request-id"), "{hint}");
 }
 
 #[test]

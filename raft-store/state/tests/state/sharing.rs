@@ -129,7 +129,7 @@ fn what_is_shared_with_the_trash_is_not_moved_until_that_is_purged_or_the_disk_i
     let moved = scene.world.begin(Spec::MoveDisk { disk: scene.disk, to });
     let refusal = scene.world.refusal_of(moved).clone();
     assert_eq!((refusal.reason.as_str(), refusal.blockers[0].kind.as_str()), ("SHARED_VOLUME", "garbage"));
-    assert!(refusal.hint.contains("sdm disk flatten a"), "{}", refusal.hint);
+    assert!(refusal.hint.as_str().contains("sdm disk flatten a"), "{}", refusal.hint);
     scene.committed(Spec::FlattenDisk { disk: scene.disk });
     let moved = scene.world.begin(Spec::MoveDisk { disk: scene.disk, to });
     assert!(matches!(scene.world.phase(moved), Phase::Running), "{:?}", scene.world.phase(moved));
@@ -187,7 +187,7 @@ fn the_second_of_two_who_want_a_name_is_told_the_same_whether_it_waited_or_not()
         let refusal = scene.world.refusal_of(id);
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Conflict, "DISK_EXISTS"));
     }
-    assert!(scene.world.refusal_of(waited).message.contains("while it waited"));
+    assert!(scene.world.refusal_of(waited).message.as_str().contains("while it waited"));
 }
 
 /// Clones stay in their source's domain; a state of an earlier build may hold others, which were moved before that was so.

@@ -175,7 +175,7 @@ fn attempts_pause_longer_each_time_and_end_in_an_abort_that_tells_the_last_error
     assert_eq!(pauses, [1_000, 2_000, 4_000, 8_000, 16_000, 0]);
     let refusal = world.refusal_of(id);
     assert_eq!(refusal.reason, "ATTEMPTS_USED_UP");
-    assert!(refusal.message.contains("input/output error"));
+    assert!(refusal.message.as_str().contains("input/output error"));
     assert_eq!(world.state.garbage.len(), 6);
     assert!(world.state.locks.is_empty());
 }
@@ -249,7 +249,7 @@ fn space_is_promised_once_and_refused_with_what_is_missing() {
     let second = world.begin(spec("b", 60 << 30));
     let refusal = world.refusal_of(second);
     assert_eq!((refusal.reason.as_str(), refusal.class), ("NO_SPACE", Class::Exhausted));
-    assert!(refusal.message.contains("lacks"), "{}", refusal.message);
+    assert!(refusal.message.as_str().contains("lacks"), "{}", refusal.message);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use crate::output::bytes_text;
 use crate::transfer::BackupFile;
 use clap::Args;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
@@ -121,7 +122,7 @@ impl CreateBackup {
 }
 
 fn interrupted(why: String) -> Failure {
-    Refusal::new(Class::Unavailable, "BACKUP_INTERRUPTED", format!("the backup did not arrive whole: {why}"))
+    Refusal::new(Class::Unavailable, Reason::BackupInterrupted, format!("the backup did not arrive whole: {why}"))
         .hint("no file was left behind; repeat it")
         .into()
 }

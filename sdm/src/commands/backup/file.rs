@@ -12,6 +12,7 @@ use crate::values::parse_address;
 use crate::values::parse_name;
 use clap::Args;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::backup::Backup;
@@ -134,7 +135,7 @@ pub(super) async fn checked(file: PathBuf) -> Result<Backup, Failure> {
     let reading = file.clone();
     match tokio::task::spawn_blocking(move || check_backup(&reading)).await {
         Ok(checked) => checked.map_err(|error| unusable(&file, &error)),
-        Err(panic) => Err(Failure::new(Class::Internal, "DEFECT", format!("reading the backup ended: {panic}"))),
+        Err(panic) => Err(Failure::new(Class::Internal, Reason::Defect, format!("reading the backup ended: {panic}"))),
     }
 }
 
@@ -227,7 +228,8 @@ impl RestoreBackup {
 /// The member that wrote the backup is none of those in it: it was taken out meanwhile.
 fn unknown_writer(option: &str) -> Refusal {
     let message = format!("the backup does not say where the member that wrote it was: {option} is needed");
-    Refusal::new(Class::Invalid, "USAGE", message).hint("give --name NAME and --advertise HOST:PORT of the new member")
+    Refusal::new(Class::Invalid, Reason::Usage, message)
+        .hint("give --name NAME and --advertise HOST:PORT of the new member")
 }
 
 fn random_uuid() -> Uuid {
@@ -242,7 +244,7 @@ fn reachable(option: &str, text: &str) -> Result<String, Failure> {
     let anywhere = host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_unspecified());
     if anywhere || port == "0" {
         let message = format!("{option}: {address} names no place that others can reach");
-        return Err(Refusal::new(Class::Invalid, "BAD_ADDRESS", message)
+        return Err(Refusal::new(Class::Invalid, Reason::BadAddress, message)
             .hint("give HOST:PORT as others reach it")
             .into());
     }

@@ -12,6 +12,7 @@ use crate::output::plural;
 use crate::values::parse_cluster_id;
 use clap::Args;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
@@ -224,7 +225,7 @@ impl ReconcileCluster {
                 Some(v1::ReconcileResponse { message: None }) => {}
                 None => {
                     let message = "the member ended the reconciliation early";
-                    return Err(Refusal::new(Class::Unavailable, "RECONCILIATION_CUT", message)
+                    return Err(Refusal::new(Class::Unavailable, Reason::ReconciliationCut, message)
                         .hint("repeat it: it goes on where it was")
                         .into());
                 }
@@ -246,7 +247,7 @@ impl ReconcileCluster {
                 return Err(refusal.into());
             }
             Some(refusal) => {
-                context.printer.warn(&refusal.message, &refusal.hint);
+                context.printer.warn(refusal.message.as_str(), refusal.hint.as_str());
                 ExitCode::from(refusal.class)
             }
             None => ExitCode::Done,

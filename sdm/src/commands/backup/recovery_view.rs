@@ -5,6 +5,7 @@ use crate::output::bytes_text;
 use crate::output::one_line;
 use crate::output::plural;
 use crate::output::utc_text;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -90,7 +91,7 @@ impl RecoveryView {
     pub(super) fn refusal_of(&self, chosen: &[String]) -> Option<Refusal> {
         let is_chosen = chosen.iter().any(|id| id.eq_ignore_ascii_case(&self.placement_id));
         (is_chosen && self.state == "failed")
-            .then(|| Refusal::new(Class::Precondition, "NOT_ADOPTABLE", &self.message).hint(&self.hint))
+            .then(|| Refusal::new(Class::Precondition, Reason::NotAdoptable, &self.message).hint(&self.hint))
     }
 
     pub(super) fn text(&self) -> String {

@@ -12,6 +12,7 @@ use crate::values::parse_address;
 use crate::values::parse_name;
 use clap::Args;
 use sdm_proto::ids::Id;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::Identity;
@@ -156,9 +157,9 @@ impl FillBench {
         let disk = MemberDisk::open(&self.data_dir).await.map_err(folder_refusal)?;
         let closed = disk.closed();
         let made = tokio::task::spawn_blocking(move || fill.state(found)).await;
-        let made = made.map_err(|panic| Failure::new(Class::Internal, "FILL_FAILED", panic.to_string()))?;
+        let made = made.map_err(|panic| Failure::new(Class::Internal, Reason::FillFailed, panic.to_string()))?;
         let state = made.map_err(|error| {
-            Refusal::new(Class::Invalid, "BAD_FILL", error.to_string()).hint(
+            Refusal::new(Class::Invalid, Reason::BadFill, error.to_string()).hint(
                 "at least as many volumes as disks, at least one domain, and no more than a cluster's settings allow",
             )
         })?;

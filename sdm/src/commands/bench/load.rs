@@ -9,6 +9,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use clap::Args;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use std::future::Future;
 use std::time::Duration;
@@ -177,7 +178,7 @@ pub fn end_with(context: &Context, finished: &Finished, printed: &impl Report) -
     if report.ops == 0 && cut.is_none() {
         let said = report.first_error.as_deref().unwrap_or("none was finished in time");
         let message = format!("not one operation succeeded in {} s: {said}", report.seconds);
-        return Err(Failure::new(Class::Aborted, "NOTHING_DONE", message));
+        return Err(Failure::new(Class::Aborted, Reason::NothingDone, message));
     }
     context.printer.print(printed)?;
     Ok(cut.as_ref().map_or(ExitCode::Done, |failure| failure.exit_code))

@@ -13,6 +13,7 @@ use futures_util::StreamExt;
 use futures_util::TryStreamExt;
 use futures_util::stream;
 use sdm_proto::limits::SESSION_TTL;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::lock_answer::Outcome;
@@ -204,7 +205,7 @@ impl Client for LockClient {
 }
 
 fn bad_answer(outcome: &Outcome) -> Failure {
-    Failure::new(Class::Internal, "BAD_ANSWER", format!("the member answered something else: {outcome:?}"))
+    Failure::new(Class::Internal, Reason::BadAnswer, format!("the member answered something else: {outcome:?}"))
 }
 
 async fn open_session(cluster: &Cluster, leases: &Leases) -> Result<v1::SessionKey, Failure> {
@@ -215,7 +216,7 @@ async fn open_session(cluster: &Cluster, leases: &Leases) -> Result<v1::SessionK
         async move { LockServiceClient::new(link).open_session(request).await }
     });
     let session = answer.await?.session.ok_or_else(|| {
-        Failure::new(Class::Internal, "BAD_ANSWER", "a session was opened, and the answer does not say which")
+        Failure::new(Class::Internal, Reason::BadAnswer, "a session was opened, and the answer does not say which")
     })?;
     leases.lock().insert((session.id, session.epoch));
     Ok(session)

@@ -10,6 +10,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::values::draw_request_id;
 use clap::Args;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::transaction_service_client::TransactionServiceClient;
@@ -63,7 +64,7 @@ impl Client for TxnClient {
                 async move { TransactionServiceClient::new(link).begin_noop(request).await }
             });
             let txn = answer.await?.transaction.ok_or_else(|| {
-                Failure::new(Class::Internal, "EMPTY_ANSWER", "the member's answer holds no transaction")
+                Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no transaction")
             })?;
             if let Some(outcome) = outcome_of(&txn) {
                 return outcome;

@@ -1,6 +1,7 @@
 //! What cannot be undone is asked once more: typed at a terminal, or said beforehand with `--yes`.
 
 use crate::output::Failure;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::io::BufRead;
@@ -25,9 +26,13 @@ impl Confirmed {
             return Ok(());
         }
         if !std::io::stdin().is_terminal() {
-            return Err(Refusal::new(Class::Invalid, "CONFIRMATION_NEEDED", format!("{what}: nobody can be asked"))
-                .hint("say --yes")
-                .into());
+            return Err(Refusal::new(
+                Class::Invalid,
+                Reason::ConfirmationNeeded,
+                format!("{what}: nobody can be asked"),
+            )
+            .hint("say --yes")
+            .into());
         }
         let mut typed = String::new();
         let mut stderr = std::io::stderr();
@@ -37,7 +42,7 @@ impl Confirmed {
         if typed.trim() == name {
             return Ok(());
         }
-        Err(Failure::new(Class::Invalid, "NOT_CONFIRMED", "that is not its name: nothing was done"))
+        Err(Failure::new(Class::Invalid, Reason::NotConfirmed, "that is not its name: nothing was done"))
     }
 }
 

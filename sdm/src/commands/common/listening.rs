@@ -4,6 +4,7 @@
 use crate::output::Failure;
 use crate::values::parse_address;
 use sdm_proto::auth::ClusterSecret;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::net::SocketAddr;
@@ -30,7 +31,7 @@ impl Listening {
             Ok(addresses) => addresses.collect(),
             Err(error) => {
                 let message = format!("--listen: the host of {listen} is not known: {error}");
-                return Err(Refusal::new(Class::Invalid, "BAD_ADDRESS", message)
+                return Err(Refusal::new(Class::Invalid, Reason::BadAddress, message)
                     .hint("give an address of this host, or a name that resolves to one (getent hosts NAME)")
                     .into());
             }
@@ -44,7 +45,7 @@ fn check(listen: &str, addresses: &[SocketAddr], advertised: bool, secret: bool)
     let is_open = addresses.iter().any(|address| !address.ip().to_canonical().is_loopback());
     if is_open && !secret {
         let message = format!("--listen {listen} is open beyond this host, and no secret is given");
-        return Err(Refusal::new(Class::Invalid, "SECRET_REQUIRED", message).hint(
+        return Err(Refusal::new(Class::Invalid, Reason::SecretRequired, message).hint(
             "give every process of the cluster the same --secret-file \
              (head -c 32 /dev/urandom | base64 > FILE; chmod 600 FILE), or listen on 127.0.0.1",
         ));
@@ -52,7 +53,7 @@ fn check(listen: &str, addresses: &[SocketAddr], advertised: bool, secret: bool)
     let is_wildcard = addresses.iter().any(|address| address.ip().to_canonical().is_unspecified());
     if is_wildcard && !advertised {
         let message = format!("--listen {listen} names every address of this host, and others must be told one");
-        return Err(Refusal::new(Class::Invalid, "ADVERTISE_REQUIRED", message)
+        return Err(Refusal::new(Class::Invalid, Reason::AdvertiseRequired, message)
             .hint("give it with --advertise HOST:PORT, as the other hosts reach it"));
     }
     Ok(())

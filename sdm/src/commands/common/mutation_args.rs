@@ -5,6 +5,7 @@ use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::values::parse_request_id;
 use clap::Args;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1::MutationHeader;
@@ -65,7 +66,7 @@ impl Mutation {
         let reason = self.reason.clone().unwrap_or_default();
         if reason.len() > REASON_BYTES_MAX {
             let message = format!("--reason: {} bytes, at most {REASON_BYTES_MAX} are kept", reason.len());
-            return Err(Refusal::new(Class::Invalid, "REASON_TOO_LONG", message));
+            return Err(Refusal::new(Class::Invalid, Reason::ReasonTooLong, message));
         }
         Ok(MutationHeader {
             request_id: match &self.request_id {
@@ -91,7 +92,7 @@ fn under_token() -> Result<Option<UnderToken>, Refusal> {
     let epoch = variable(LOCK_EPOCH_VARIABLE).and_then(|text| text.parse().ok());
     let Some(session_id) = session else {
         let message = format!("{LOCK_TOKEN_VARIABLE} is set, and {LOCK_SESSION_VARIABLE} is not the id of a session");
-        return Err(Refusal::new(Class::Invalid, "BAD_LOCK_TOKEN", message)
+        return Err(Refusal::new(Class::Invalid, Reason::BadLockToken, message)
             .hint("`sdm lock acquire` sets both; unset both to run without its lock"));
     };
     let cluster_id = variable(LOCK_CLUSTER_VARIABLE).unwrap_or_default();
@@ -132,6 +133,6 @@ mod tests {
         let bad_id = Mutation { request_id: Some("x".into()), ..Default::default() };
         assert_eq!(bad_id.header().unwrap_err().reason, "BAD_REQUEST_ID");
         let bad_wait = Mutation { wait_lock: Some("5".into()), ..Default::default() };
-        assert!(bad_wait.header().unwrap_err().message.starts_with("--wait-lock"));
+        assert!(bad_wait.header().unwrap_err().message.as_str().starts_with("--wait-lock"));
     }
 }

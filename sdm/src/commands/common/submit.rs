@@ -9,6 +9,7 @@ use crate::context::Context;
 use crate::context::repeat_hint;
 use crate::output::Failure;
 use crate::views::DryRunView;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -77,11 +78,11 @@ pub async fn begin<A: ChangeAnswer>(
         }
         Ok((None, _)) => {
             let message = "the member's answer holds no transaction";
-            Err(Failure::new(Class::Internal, "EMPTY_ANSWER", message).of_request(id))
+            Err(Failure::new(Class::Internal, Reason::EmptyAnswer, message).of_request(id))
         }
         Err(mut failure) => {
             if failure.refusal.class == Class::Unavailable {
-                failure.refusal.hint = format!("{}; then {}", failure.refusal.hint, repeat_hint(id));
+                failure.refusal.hint = format!("{}; then {}", failure.refusal.hint, repeat_hint(id)).into();
             }
             Err(failure.of_request(id))
         }
@@ -99,7 +100,7 @@ pub async fn require_level(context: &Context, what: &str, needed: u32) -> Result
         return Ok(());
     }
     let message = format!("{what} need feature level {needed}, and the cluster has level {level}");
-    let refusal = Refusal::new(Class::Unsupported, "FEATURE_LEVEL", message);
+    let refusal = Refusal::new(Class::Unsupported, Reason::FeatureLevel, message);
     Err(refusal.hint("upgrade all members (sdm status)").into())
 }
 
@@ -109,7 +110,7 @@ async fn show_plan<A: ChangeAnswer>(
 ) -> Result<(), Failure> {
     require_level(context, "dry runs", DRY_RUN_LEVEL).await?;
     let (_, plan) = ask.await?.parts();
-    let missing = || Failure::new(Class::Internal, "EMPTY_ANSWER", "the member's answer holds no plan");
+    let missing = || Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no plan");
     context.printer.print(&DryRunView::from(plan.ok_or_else(missing)?)).map(|_| ())
 }
 

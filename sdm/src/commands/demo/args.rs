@@ -8,6 +8,7 @@ use crate::output::Format;
 use crate::shutdown::Shutdown;
 use crate::values::parse_size;
 use clap::Args;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::path::PathBuf;
@@ -33,12 +34,12 @@ impl DemoCommand {
     fn resolve(&self, format: Format) -> Result<DemoConfig, Failure> {
         if format != Format::Table {
             let message = "the demo tells a story to people: it has no JSON";
-            return Err(Refusal::new(Class::Invalid, "USAGE", message).hint("leave out -o json").into());
+            return Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint("leave out -o json").into());
         }
         let size = parse_size("--size", &self.size)?;
         if size < SIZE_BYTES_MIN {
             let message = "--size: the demo needs at least 64 MiB, or there is no middle of the move to see";
-            return Err(Refusal::new(Class::Invalid, "BAD_SIZE", message).into());
+            return Err(Refusal::new(Class::Invalid, Reason::BadSize, message).into());
         }
         Ok(DemoConfig { dir: self.dir.clone(), size, keep: self.keep })
     }

@@ -2,6 +2,7 @@
 
 use crate::output::Failure;
 use crate::output::bytes_text;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::io;
@@ -33,12 +34,12 @@ impl DemoFolder {
             None => std::env::temp_dir().join(format!("sdm-demo-{:08x}", rand::random::<u32>())),
         };
         let trouble = |error: io::Error| {
-            Failure::new(Class::Precondition, "BAD_FOLDER", format!("{} cannot be used: {error}", path.display()))
+            Failure::new(Class::Precondition, Reason::BadFolder, format!("{} cannot be used: {error}", path.display()))
         };
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path).map_err(trouble)?;
         if std::fs::read_dir(&path).map_err(trouble)?.next().is_some() {
             let message = format!("--dir: {} is not empty", path.display());
-            return Err(Refusal::new(Class::Precondition, "FOLDER_NOT_EMPTY", message)
+            return Err(Refusal::new(Class::Precondition, Reason::FolderNotEmpty, message)
                 .hint("the demo makes a cluster of its own; give it a folder of its own")
                 .into());
         }
@@ -63,7 +64,9 @@ impl DemoFolder {
         }
         let (path, free, needed) = (self.path.display(), bytes_text(free), bytes_text(needed));
         let message = format!("{path} has {free} free, a demo of this size needs {needed}");
-        Err(Refusal::new(Class::Exhausted, "NO_SPACE", message).hint("give a smaller --size, or another --dir").into())
+        Err(Refusal::new(Class::Exhausted, Reason::NoSpace, message)
+            .hint("give a smaller --size, or another --dir")
+            .into())
     }
 
     /// The folder itself.
@@ -86,7 +89,7 @@ impl DemoFolder {
         }
         std::fs::remove_dir_all(&self.path).map_err(|error| {
             let message = format!("{} cannot be removed: {error}", self.path.display());
-            Failure::new(Class::Internal, "BAD_FOLDER", message)
+            Failure::new(Class::Internal, Reason::BadFolder, message)
         })
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::output::Failure;
 use crate::transfer::LogicalHash;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use std::fs::File;
 use std::io;
@@ -33,7 +34,7 @@ pub struct Image {
 pub fn make(path: &Path, size: u64) -> Result<Image, Failure> {
     write(path, size).map_err(|error| {
         let class = if error.kind() == io::ErrorKind::StorageFull { Class::Exhausted } else { Class::Precondition };
-        Failure::new(class, "CANNOT_WRITE", format!("{} cannot be written: {error}", path.display()))
+        Failure::new(class, Reason::CannotWrite, format!("{} cannot be written: {error}", path.display()))
     })
 }
 

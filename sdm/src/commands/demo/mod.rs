@@ -15,6 +15,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::shutdown::Shutdown;
 use directory::DemoFolder;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use stage::Stage;
@@ -48,7 +49,7 @@ pub async fn run(config: DemoConfig, shutdown: Shutdown) -> Result<ExitCode, Fai
         result = shown => result,
         // Dropping the stage kills its processes.
         () = shutdown.requested() => {
-            let refusal = Refusal::new(Class::Unavailable, "INTERRUPTED", "interrupted; the demo's processes are gone");
+            let refusal = Refusal::new(Class::Unavailable, Reason::Interrupted, "interrupted; the demo's processes are gone");
             Err(Failure::from(refusal.hint("its folder may be removed")).ending(ExitCode::Interrupted))
         }
     };
@@ -58,8 +59,8 @@ pub async fn run(config: DemoConfig, shutdown: Shutdown) -> Result<ExitCode, Fai
 fn with_logs(mut failure: Failure, logs: &str) -> Failure {
     let Refusal { hint, .. } = &mut *failure.refusal;
     if !hint.is_empty() {
-        hint.push_str("; ");
+        *hint = format!("{hint}; ").into();
     }
-    hint.push_str(&format!("what each process said: {logs}"));
+    *hint = format!("{hint}what each process said: {logs}").into();
     failure
 }

@@ -16,6 +16,7 @@ use crate::output::Progress;
 use crate::output::bytes_text;
 use crate::output::percent_text;
 use crate::values::draw_request_id;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::WatchTransactionResponse;
@@ -117,7 +118,7 @@ async fn begin(context: &Context, to: &str) -> Result<v1::Transaction, Failure> 
     };
     let request = v1::MoveDiskRequest { header: Some(header), disk: DISK.to_owned(), to_domain: to.to_owned() };
     let ask = async |link| DiskServiceClient::new(link).move_disk(request.clone()).await;
-    let nothing = || Failure::new(Class::Internal, "EMPTY_ANSWER", "the member's answer holds no transaction");
+    let nothing = || Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no transaction");
     context.cluster.call(ask).await?.transaction.ok_or_else(nothing)
 }
 

@@ -1,6 +1,7 @@
 //! Free ports on loopback, found by asking the kernel for them.
 
 use crate::output::Failure;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use std::io;
 use std::net::Ipv4Addr;
@@ -19,7 +20,7 @@ pub fn free_addresses(count: usize) -> Result<Vec<String>, Failure> {
         listeners.iter().map(|listener| listener.local_addr().map(|address| address.to_string())).collect()
     });
     addresses.map_err(|error| {
-        Failure::new(Class::Unavailable, "NO_PORT", format!("no port on 127.0.0.1 can be listened on: {error}"))
+        Failure::new(Class::Unavailable, Reason::NoPort, format!("no port on 127.0.0.1 can be listened on: {error}"))
     })
 }
 

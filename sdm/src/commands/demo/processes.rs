@@ -2,6 +2,7 @@
 //! with the demo, however it ends, unless the user keeps them.
 
 use crate::output::Failure;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use std::fs::File;
 use std::io;
@@ -37,7 +38,7 @@ impl Processes {
     /// It cannot be started.
     pub fn start(&mut self, name: &str, address: &str, arguments: &[&str]) -> Result<(), Failure> {
         let child = self.spawn(name, arguments).map_err(|error| {
-            Failure::new(Class::Internal, "CANNOT_START", format!("{name} cannot be started: {error}"))
+            Failure::new(Class::Internal, Reason::CannotStart, format!("{name} cannot be started: {error}"))
         })?;
         self.running.push(Process { name: name.to_owned(), address: address.to_owned(), child });
         Ok(())
@@ -64,11 +65,11 @@ impl Processes {
     /// There is none of that name, or it ended before.
     pub async fn kill(&mut self, name: &str) -> Result<u32, Failure> {
         let at = self.running.iter().position(|process| process.name == name);
-        let missing = || Failure::new(Class::Internal, "NO_SUCH_PROCESS", format!("{name} is not running"));
+        let missing = || Failure::new(Class::Internal, Reason::NoSuchProcess, format!("{name} is not running"));
         let mut process = self.running.remove(at.ok_or_else(missing)?);
         let id = process.child.id().ok_or_else(missing)?;
         process.child.kill().await.map_err(|error| {
-            Failure::new(Class::Internal, "CANNOT_KILL", format!("{name} (pid {id}) cannot be killed: {error}"))
+            Failure::new(Class::Internal, Reason::CannotKill, format!("{name} (pid {id}) cannot be killed: {error}"))
         })?;
         Ok(id)
     }
@@ -79,7 +80,7 @@ impl Processes {
             Ok(Some(status)) => Some(format!("{} ended by itself ({status})", process.name)),
             _ => None,
         });
-        ended.next().map(|message| Failure::new(Class::Aborted, "PROCESS_ENDED", message))
+        ended.next().map(|message| Failure::new(Class::Aborted, Reason::ProcessEnded, message))
     }
 
     /// Names, addresses and process ids of those that run.

@@ -10,6 +10,7 @@ use crate::output::Printer;
 use crate::shutdown::Shutdown;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::TcpTransport;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use std::io::Write;
 use std::path::Path;
@@ -118,7 +119,7 @@ impl Stage {
             }
             if begun.elapsed() > PATIENCE {
                 let message = format!("{what}: not within {} s ({why})", PATIENCE.as_secs());
-                return Err(Failure::new(Class::Aborted, "DEMO_FAILED", message));
+                return Err(Failure::new(Class::Aborted, Reason::DemoFailed, message));
             }
             tokio::time::sleep(LOOK_INTERVAL).await;
         }

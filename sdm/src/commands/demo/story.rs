@@ -24,6 +24,7 @@ use crate::views::DiskView;
 use crate::views::LockView;
 use crate::views::StatusView;
 use crate::views::WorkerView;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -152,7 +153,7 @@ async fn make_image(stage: &mut Stage, size: u64) -> Result<Image, Failure> {
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Failure> + Send + 'static) -> Result<T, Failure> {
     let joined = tokio::task::spawn_blocking(work).await;
-    joined.map_err(|error| Failure::new(Class::Internal, "DEMO_FAILED", error.to_string()))?
+    joined.map_err(|error| Failure::new(Class::Internal, Reason::DemoFailed, error.to_string()))?
 }
 
 async fn import(stage: &mut Stage, image: &Image) -> Result<(), Failure> {
@@ -170,7 +171,7 @@ async fn move_and_kill(stage: &mut Stage) -> Result<(DiskView, v1::Transaction, 
         let source = disk_of(&stage.context, DISK).await?;
         if !Path::new(&source.path).is_dir() {
             let message = format!("{} is not there, where {DISK} should lie", source.path);
-            return Err(Failure::new(Class::Internal, "DEMO_FAILED", message));
+            return Err(Failure::new(Class::Internal, Reason::DemoFailed, message));
         }
         let to = if source.domain == "shelf-1" { "shelf-2" } else { "shelf-1" };
         let moved = moving::move_and_kill(stage, to).await?;
@@ -181,7 +182,7 @@ async fn move_and_kill(stage: &mut Stage) -> Result<(DiskView, v1::Transaction, 
     }
     let message = format!("{MOVES_MAX} moves were through before the leader could be killed in their middle");
     let hint = "give a larger --size: this storage is fast";
-    Err(Refusal::new(Class::Aborted, "DEMO_FAILED", message).hint(hint).into())
+    Err(Refusal::new(Class::Aborted, Reason::DemoFailed, message).hint(hint).into())
 }
 
 fn check_move(stage: &mut Stage, image: &Image, moved: &v1::Transaction) -> Result<(), Failure> {
@@ -203,7 +204,7 @@ async fn export(stage: &mut Stage, image: &Image) -> Result<(), Failure> {
     let original = stage.path("image.raw");
     let same = blocking(move || files_are_equal(&original, &path)).await?;
     if !same {
-        return Err(Failure::new(Class::Internal, "DEMO_FAILED", "the exported file differs from the image"));
+        return Err(Failure::new(Class::Internal, Reason::DemoFailed, "the exported file differs from the image"));
     }
     stage.result("byte for byte the image that was imported");
     Ok(())
@@ -248,9 +249,11 @@ async fn final_status(stage: &mut Stage) -> Result<(), Failure> {
     ];
     match left.iter().find(|(_, count)| *count > 0) {
         None => Ok(()),
-        Some((what, count)) => {
-            Err(Failure::new(Class::Internal, "DEMO_FAILED", format!("{what} at the end: {count} instead of none")))
-        }
+        Some((what, count)) => Err(Failure::new(
+            Class::Internal,
+            Reason::DemoFailed,
+            format!("{what} at the end: {count} instead of none"),
+        )),
     }
 }
 
@@ -268,12 +271,12 @@ fn expect(what: &str, found: &str, expected: &str) -> Result<(), Failure> {
         return Ok(());
     }
     let message = format!("{what} is {found:?} instead of {expected:?}");
-    Err(Failure::new(Class::Internal, "DEMO_FAILED", message))
+    Err(Failure::new(Class::Internal, Reason::DemoFailed, message))
 }
 
 fn files_are_equal(a: &Path, b: &Path) -> Result<bool, Failure> {
     use std::io::Read;
-    let trouble = |error: std::io::Error| Failure::new(Class::Internal, "DEMO_FAILED", error.to_string());
+    let trouble = |error: std::io::Error| Failure::new(Class::Internal, Reason::DemoFailed, error.to_string());
     let open = |path: &Path| std::fs::File::open(path).map(std::io::BufReader::new).map_err(trouble);
     let (mut a, mut b) = (open(a)?, open(b)?);
     let (mut from_a, mut from_b) = (vec![0; 1 << 20], vec![0; 1 << 20]);

@@ -11,6 +11,7 @@ use crate::views::AttachmentView;
 use crate::views::TransactionView;
 use clap::Args;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -100,7 +101,11 @@ impl AttachDisk {
         let header = self.change.mutation.header()?;
         let session_id = self.session.clone().unwrap_or_default();
         if !session_id.chars().all(|digit| digit.is_ascii_digit()) {
-            return Err(Failure::new(Class::Invalid, "BAD_SESSION", format!("--session: {session_id:?} is no number")));
+            return Err(Failure::new(
+                Class::Invalid,
+                Reason::BadSession,
+                format!("--session: {session_id:?} is no number"),
+            ));
         }
         let access = if self.read_only { v1::AttachmentAccess::Read } else { v1::AttachmentAccess::Write };
         let request = v1::AttachDiskRequest {
@@ -135,7 +140,7 @@ impl DetachDisk {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         if self.stopped && header.reason.trim().is_empty() {
-            return Err(Refusal::new(Class::Invalid, "REASON_NEEDED", "--stopped needs a reason")
+            return Err(Refusal::new(Class::Invalid, Reason::ReasonNeeded, "--stopped needs a reason")
                 .hint("--reason TEXT: how do you know? It is kept in the audit log")
                 .into());
         }

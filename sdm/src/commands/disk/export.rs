@@ -22,6 +22,7 @@ use crate::transfer::is_being_written;
 use crate::values::parse_reference;
 use crate::views::TransactionView;
 use clap::Args;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -158,7 +159,7 @@ impl ExportDisk {
         let Some((part, hash)) = received else { return self.repeat(txn).await };
         let bytes = part.position();
         let published = tokio::task::spawn_blocking(move || part.publish()).await;
-        published.map_err(|error| Failure::new(Class::Internal, "EXPORT_FAILED", error.to_string()))??;
+        published.map_err(|error| Failure::new(Class::Internal, Reason::ExportFailed, error.to_string()))??;
         Ok(Exported { transaction: txn, bytes, hash })
     }
 
@@ -200,7 +201,7 @@ impl ExportDisk {
             "the export {id} is complete, and {} does not hold its bytes: they are sent only once",
             self.file.display()
         );
-        let refusal = Refusal::new(Class::Precondition, "EXPORT_IS_OVER", message)
+        let refusal = Refusal::new(Class::Precondition, Reason::ExportIsOver, message)
             .hint("export again, without --request-id or with a new one");
         Failure::from(refusal).of_request(id)
     }

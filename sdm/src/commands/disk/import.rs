@@ -19,6 +19,7 @@ use crate::transfer::upload;
 use crate::values::parse_name;
 use crate::values::parse_reference;
 use clap::Args;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -215,7 +216,7 @@ impl ImportDisk {
             content.file.to_hex()
         );
         let hint = "import this file under another name, without --request-id";
-        let refusal = Refusal::new(Class::Conflict, "CONTENT_DIFFERS", message).hint(hint);
+        let refusal = Refusal::new(Class::Conflict, Reason::ContentDiffers, message).hint(hint);
         Err(Failure::from(refusal).of_request(&txn.id))
     }
 
@@ -250,8 +251,8 @@ mod tests {
         let refusal = &failure.refusal;
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Conflict, "CONTENT_DIFFERS"));
         for hash in [first, second] {
-            assert!(refusal.message.contains(hash.file.to_hex().as_str()), "{refusal}");
+            assert!(refusal.message.as_str().contains(hash.file.to_hex().as_str()), "{refusal}");
         }
-        assert!(refusal.hint.contains("another name"), "{refusal}");
+        assert!(refusal.hint.as_str().contains("another name"), "{refusal}");
     }
 }

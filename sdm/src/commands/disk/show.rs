@@ -10,6 +10,7 @@ use crate::views::DiskView;
 use crate::views::List;
 use clap::Args;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
@@ -64,6 +65,6 @@ pub async fn disk_of(context: &Context, reference: &str) -> Result<DiskView, Fai
         client.get_disk(request.clone()).await
     };
     let answer = context.cluster.call(get).await?;
-    let missing = || Failure::new(Class::NotFound, "DISK_NOT_FOUND", format!("there is no disk {reference}"));
+    let missing = || Failure::new(Class::NotFound, Reason::DiskNotFound, format!("there is no disk {reference}"));
     Ok(answer.disk.ok_or_else(missing)?.into())
 }

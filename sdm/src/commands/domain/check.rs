@@ -7,6 +7,7 @@ use crate::output::Report;
 use crate::output::plural;
 use crate::values::parse_reference;
 use clap::Args;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
@@ -100,7 +101,9 @@ impl CheckDomain {
                 Some(Message::Summary(summary)) => return self.tell(context, findings, summary),
                 None => {
                     let message = "the check broke off before it was done";
-                    return Err(Refusal::new(Class::Unavailable, "CHECK_BROKE_OFF", message).hint("repeat it").into());
+                    return Err(Refusal::new(Class::Unavailable, Reason::CheckBrokeOff, message)
+                        .hint("repeat it")
+                        .into());
                 }
             }
         }

@@ -17,6 +17,7 @@ use crate::views::BlockerView;
 use crate::views::TransactionView;
 use clap::Args;
 use sdm_proto::ids::DomainId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -252,7 +253,7 @@ impl ForgetDomain {
                 None => format!("domain {name} and the disks in it are forgotten for good: that is to be confirmed"),
                 Some(other) => format!("{other} is confirmed, and {name} was to be forgotten: nothing was done"),
             };
-            return Err(Refusal::new(Class::Invalid, "CONFIRMATION_NEEDED", message)
+            return Err(Refusal::new(Class::Invalid, Reason::ConfirmationNeeded, message)
                 .hint(format!(
                     "see what goes: sdm domain forget {name} --dry-run; then sdm domain forget {name} --reason TEXT \
                      --confirm {name}"
@@ -278,7 +279,7 @@ impl AttachDomain {
         let folder = parse_absolute_path("FOLDER", &self.folder)?;
         let bad = || {
             let message = format!("{folder:?} is not the own folder of a domain: it does not end in an id");
-            Refusal::new(Class::Invalid, "BAD_PATH", message).hint("PATH/ID, as `sdm domain detach` tells it")
+            Refusal::new(Class::Invalid, Reason::BadPath, message).hint("PATH/ID, as `sdm domain detach` tells it")
         };
         let (path, id) = folder.trim_end_matches('/').rsplit_once('/').ok_or_else(bad)?;
         let id: DomainId = id.parse().map_err(|_| bad())?;

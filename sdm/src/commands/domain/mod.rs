@@ -28,6 +28,7 @@ use crate::views::TransactionView;
 use clap::Args;
 use clap::Subcommand;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
@@ -211,6 +212,6 @@ pub(super) async fn domain_of(context: &Context, reference: &str) -> Result<Doma
     let request = v1::GetDomainRequest { domain: reference.to_owned() };
     let get = async |link| DomainServiceClient::new(link).get_domain(request.clone()).await;
     let answer = context.cluster.call(get).await?;
-    let missing = || Failure::new(Class::NotFound, "DOMAIN_NOT_FOUND", format!("there is no domain {reference}"));
+    let missing = || Failure::new(Class::NotFound, Reason::DomainNotFound, format!("there is no domain {reference}"));
     Ok(answer.domain.ok_or_else(missing)?.into())
 }

@@ -16,6 +16,7 @@ use crate::values::parse_duration;
 use crate::values::parse_reference;
 use clap::Args;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
@@ -199,7 +200,9 @@ impl AuditDomain {
                 }
                 None => {
                     let message = "the member ended the audit early";
-                    return Err(Refusal::new(Class::Unavailable, "INTERRUPTED", message).hint("repeat it").into());
+                    return Err(Refusal::new(Class::Unavailable, Reason::Interrupted, message)
+                        .hint("repeat it")
+                        .into());
                 }
             }
         }

@@ -7,6 +7,7 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::views::TransactionView;
 use clap::Args;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -59,8 +60,11 @@ impl HoldGarbage {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         if header.reason.is_empty() {
-            let refusal =
-                Refusal::new(Class::Invalid, "REASON_MISSING", "--reason: whoever finds it held wants to know why");
+            let refusal = Refusal::new(
+                Class::Invalid,
+                Reason::ReasonMissing,
+                "--reason: whoever finds it held wants to know why",
+            );
             return Err(refusal.hint(format!("sdm gc hold {} --reason TEXT", self.id)).into());
         }
         let request = v1::HoldGarbageRequest { header: Some(header.clone()), id: self.id.clone() };

@@ -16,6 +16,7 @@ use crate::values::parse_reference;
 use crate::views::GarbageView;
 use clap::Args;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -167,7 +168,7 @@ impl MakePlan {
 pub(super) fn plan_id(text: &str) -> Result<u64, Refusal> {
     text.parse().map_err(|_| {
         let message = format!("there is no plan {text:?}: plans have numbers");
-        Refusal::new(Class::Invalid, "BAD_PLAN", message)
+        Refusal::new(Class::Invalid, Reason::BadPlan, message)
             .hint("make one, and take the number that it tells: sdm gc plan")
     })
 }
@@ -182,7 +183,7 @@ async fn collection(context: &Context, request: v1::GetCollectionPlanRequest) ->
         let mut client = GcServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
         client.get_collection_plan(request.clone()).await
     };
-    let missing = || Failure::new(Class::NotFound, "PLAN_NOT_FOUND", "there is no such plan");
+    let missing = || Failure::new(Class::NotFound, Reason::PlanNotFound, "there is no such plan");
     context.cluster.call(ask).await?.collection.ok_or_else(missing)
 }
 

@@ -16,6 +16,7 @@ use crate::views::List;
 use crate::views::Row;
 use clap::Args;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -194,7 +195,7 @@ fn is_hopeless(item: &GarbageView, patience_is_over: bool) -> bool {
 
 fn failing(left: &[GarbageView]) -> Failure {
     let message = format!("{} cannot be deleted", plural(left.len() as u64, "item"));
-    let refusal = Refusal::new(Class::Aborted, "COLLECTION_FAILED", message).hint(
+    let refusal = Refusal::new(Class::Aborted, Reason::CollectionFailed, message).hint(
         "each error is from the last attempt, and the collector retries after a pause of up to a minute; `sdm gc list` \
          shows what is left; to collect one domain: sdm gc run --domain NAME; only if a domain's storage is lost for \
          good: sdm domain forget NAME",
@@ -229,6 +230,6 @@ mod tests {
     fn what_cannot_be_deleted_is_named_with_the_cause() {
         let failure = failing(&[item(3, "a", "stale file handle")]);
         assert_eq!((failure.refusal.reason.as_str(), failure.exit_code.number()), ("COLLECTION_FAILED", 8));
-        assert!(failure.refusal.blockers[0].description.contains("stale file handle"));
+        assert!(failure.refusal.blockers[0].description.as_str().contains("stale file handle"));
     }
 }

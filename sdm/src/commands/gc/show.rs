@@ -10,6 +10,7 @@ use crate::views::List;
 use crate::views::Shown;
 use clap::Args;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
@@ -46,7 +47,7 @@ pub(super) async fn show(context: &Context, id: &str) -> Result<ExitCode, Failur
     let request = v1::GetGarbageRequest { id: id.to_owned() };
     let answer =
         context.cluster.call(async |link| GcServiceClient::new(link).get_garbage(request.clone()).await).await?;
-    let missing = || Failure::new(Class::NotFound, "GARBAGE_NOT_FOUND", format!("there is no garbage {id}"));
+    let missing = || Failure::new(Class::NotFound, Reason::GarbageNotFound, format!("there is no garbage {id}"));
     let view = GarbageView::from(answer.garbage.ok_or_else(missing)?);
     context.printer.print(&Shown(view.at(answer.clock_ms)))
 }

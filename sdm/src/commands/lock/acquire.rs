@@ -242,7 +242,7 @@ fn lost_before(why: Refusal) -> Failure {
 }
 
 fn lost_under(mut why: Refusal) -> Failure {
-    why.message = format!("{}; the command was ended", why.message);
+    why.message = format!("{}; the command was ended", why.message).into();
     let hint = "a longer --ttl survives longer outages; where this host slept, or the lock was broken, another may have held \
                 it beside the command: have what it writes to compare SDM_LOCK_TOKEN";
     Failure::from(why.hint(hint)).ending(ExitCode::SessionLost)

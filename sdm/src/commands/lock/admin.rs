@@ -10,6 +10,7 @@ use crate::output::one_line;
 use crate::views::LockView;
 use crate::views::Shown;
 use clap::Args;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -47,7 +48,7 @@ const GONE_ALREADY: &str =
     "there is no such lock any more: a member that was slow to answer has done it, or it was gone before";
 
 fn empty() -> Failure {
-    Failure::new(Class::Internal, "EMPTY_ANSWER", "the member's answer holds no lock")
+    Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no lock")
 }
 
 /// Prints one lock set.
@@ -92,10 +93,12 @@ fn session_of(text: &str) -> Result<v1::SessionKey, Refusal> {
     let (id, epoch) = text.split_once('/').unwrap_or((text, text));
     match (id.parse(), epoch.parse()) {
         (Ok(id), Ok(epoch)) => Ok(v1::SessionKey { id, epoch }),
-        _ => {
-            Err(Refusal::new(Class::Invalid, "BAD_SESSION", format!("--session: {text:?} is not the id of a session"))
-                .hint("it is a number, ID or ID/EPOCH: sdm lock list"))
-        }
+        _ => Err(Refusal::new(
+            Class::Invalid,
+            Reason::BadSession,
+            format!("--session: {text:?} is not the id of a session"),
+        )
+        .hint("it is a number, ID or ID/EPOCH: sdm lock list")),
     }
 }
 

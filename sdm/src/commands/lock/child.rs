@@ -15,6 +15,7 @@ use rustix::process::Signal;
 use rustix::process::kill_process;
 use rustix::process::kill_process_group;
 use rustix::process::test_kill_process_group;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::ffi::OsStr;
@@ -47,7 +48,7 @@ pub fn become_command(holder: u32, command: &[OsString]) -> Failure {
         return failure;
     }
     let Some((program, arguments)) = command.split_first() else {
-        return Failure::new(Class::Invalid, "USAGE", "there is no command to run");
+        return Failure::new(Class::Invalid, Reason::Usage, "there is no command to run");
     };
     not_run(program, &std::process::Command::new(program).args(arguments).exec())
 }
@@ -56,11 +57,11 @@ pub fn become_command(holder: u32, command: &[OsString]) -> Failure {
 fn not_run(program: &OsStr, error: &io::Error) -> Failure {
     let program = program.to_string_lossy();
     if error.kind() == io::ErrorKind::NotFound {
-        let refusal = Refusal::new(Class::NotFound, "COMMAND_NOT_FOUND", format!("{program}: {error}"));
+        let refusal = Refusal::new(Class::NotFound, Reason::CommandNotFound, format!("{program}: {error}"));
         let refusal = refusal.hint("give the command's path, or see PATH; the lock is released");
         return Failure::from(refusal).ending(ExitCode::OfCommand(127));
     }
-    let refusal = Refusal::new(Class::Precondition, "COMMAND_NOT_RUN", format!("{program}: {error}"));
+    let refusal = Refusal::new(Class::Precondition, Reason::CommandNotRun, format!("{program}: {error}"));
     let refusal = refusal.hint("see whether it can be executed (ls -l, file); the lock is released");
     Failure::from(refusal).ending(ExitCode::OfCommand(126))
 }
@@ -95,8 +96,9 @@ impl HeldCommand {
         if leads {
             starting.process_group(0);
         }
-        let failed =
-            |why: String| Failure::new(Class::Internal, "NO_PROCESS", format!("the command cannot be started: {why}"));
+        let failed = |why: String| {
+            Failure::new(Class::Internal, Reason::NoProcess, format!("the command cannot be started: {why}"))
+        };
         let child = starting.spawn().map_err(|error| failed(error.to_string()))?;
         let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).unwrap_or_default()));
         Ok(Self { pid: pid.ok_or_else(|| failed("it has no process id".to_owned()))?, child, leads })
@@ -112,7 +114,7 @@ impl HeldCommand {
             never = subreaper::reap_beside(self.pid) => match never {},
         };
         status.map_err(|error| {
-            Failure::new(Class::Internal, "NO_PROCESS", format!("the command's end is not known: {error}"))
+            Failure::new(Class::Internal, Reason::NoProcess, format!("the command's end is not known: {error}"))
         })
     }
 

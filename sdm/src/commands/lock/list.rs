@@ -10,6 +10,7 @@ use crate::views::List;
 use crate::views::LockView;
 use crate::views::fields_text;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1::ListLocksRequest;
@@ -33,7 +34,7 @@ pub async fn show_locks_on(context: &Context, resource: &str) -> Result<ExitCode
     let items: Vec<LockView> = items.into_iter().filter(|lock| lock.is_on(resource)).collect();
     if items.is_empty() {
         let message = format!("nobody holds a lock on {resource}, or waits for one");
-        return Err(Refusal::new(Class::NotFound, "LOCK_NOT_FOUND", message)
+        return Err(Refusal::new(Class::NotFound, Reason::LockNotFound, message)
             .hint("sdm lock list; what happened to one: sdm events --kind lock")
             .into());
     }

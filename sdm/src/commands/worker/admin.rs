@@ -12,6 +12,7 @@ use crate::views::Shown;
 use crate::views::TransactionView;
 use crate::views::WorkerView;
 use clap::Args;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
@@ -88,7 +89,7 @@ async fn worker_of(context: &Context, reference: &str) -> Result<WorkerView, Fai
     let request = v1::GetWorkerRequest { worker: reference.to_owned() };
     let get = async |link| WorkerServiceClient::new(link).get_worker(request.clone()).await;
     let answer = context.cluster.call(get).await?;
-    let missing = || Failure::new(Class::NotFound, "WORKER_NOT_FOUND", format!("there is no worker {reference}"));
+    let missing = || Failure::new(Class::NotFound, Reason::WorkerNotFound, format!("there is no worker {reference}"));
     Ok(answer.worker.ok_or_else(missing)?.into())
 }
 
@@ -142,7 +143,7 @@ impl ConfirmDown {
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let (header, worker) = (self.change.mutation.header()?, parse_reference("WORKER", &self.worker)?);
         if header.reason.trim().is_empty() {
-            return Err(Refusal::new(Class::Invalid, "REASON_NEEDED", "confirm-down needs a reason")
+            return Err(Refusal::new(Class::Invalid, Reason::ReasonNeeded, "confirm-down needs a reason")
                 .hint("--reason TEXT: how do you know that the host is down? It is kept in the audit log")
                 .into());
         }

@@ -28,6 +28,7 @@ use clap::Args;
 use clap::Subcommand;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
 use sdm_proto::net::TcpTransport;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::BlockingPool;
@@ -123,7 +124,7 @@ impl WorkerCommand {
 
     async fn resolve(&self, global: &GlobalOptions) -> Result<WorkerConfig, Failure> {
         let (Some(name), Some(listen), Some(data_dir)) = (&self.name, &self.listen, &self.data_dir) else {
-            return Err(Failure::new(Class::Invalid, "USAGE", "--name, --listen and --data-dir are needed"));
+            return Err(Failure::new(Class::Invalid, Reason::Usage, "--name, --listen and --data-dir are needed"));
         };
         let secret = global.secret()?;
         let Listening { listen, advertise } = Listening::resolve(listen, self.advertise.as_deref(), &secret).await?;
@@ -165,12 +166,12 @@ fn failure_of(error: WorkerError) -> Failure {
     let message = causes_text(&error);
     match error {
         WorkerError::Refused(refusal) => refusal.into(),
-        WorkerError::Config(_) => Failure::new(Class::Invalid, "BAD_CONFIGURATION", message),
+        WorkerError::Config(_) => Failure::new(Class::Invalid, Reason::BadConfiguration, message),
         WorkerError::Folder(error) => Failure::new(folder_class(&error), "FOLDER_UNUSABLE", message),
-        WorkerError::Listen { .. } => Refusal::new(Class::Precondition, "CANNOT_LISTEN", message)
+        WorkerError::Listen { .. } => Refusal::new(Class::Precondition, Reason::CannotListen, message)
             .hint("another process listens there, or the address is not this host's")
             .into(),
-        WorkerError::Server(_) => Failure::new(Class::Internal, "SERVER_FAILED", message),
+        WorkerError::Server(_) => Failure::new(Class::Internal, Reason::ServerFailed, message),
     }
 }
 
@@ -191,7 +192,7 @@ async fn list(context: &Context, wait: Option<usize>) -> Result<ExitCode, Failur
         }
         if begun.elapsed() >= WAIT_MAX {
             let message = format!("{live} of {wanted} workers are live after {} s", WAIT_MAX.as_secs());
-            let refusal = Refusal::new(Class::Timeout, "TIMED_OUT", message)
+            let refusal = Refusal::new(Class::Timeout, Reason::TimedOut, message)
                 .hint("`sdm worker list` shows those that are known; their logs say why one is not admitted");
             return Err(refusal.into());
         }

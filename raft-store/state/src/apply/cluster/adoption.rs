@@ -17,11 +17,12 @@ use crate::tables::restore::DiskAdoption;
 use crate::tables::txn::domain_spec::DomainContents;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 fn refusal(message: String, hint: impl Into<String>) -> Refusal {
-    Refusal::new(Class::Precondition, "NOT_ADOPTABLE", message).hint(hint)
+    Refusal::new(Class::Precondition, Reason::NotAdoptable, message).hint(hint)
 }
 
 /// Refuses unless the catalog still is as the adoption expects, and nothing is working on the disk.

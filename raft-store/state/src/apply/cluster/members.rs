@@ -12,6 +12,7 @@ use crate::tables::members::REMOVED_MEMBERS_KEPT;
 use crate::tables::members::RemovedMember;
 use sdm_proto::failpoint;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -25,7 +26,7 @@ impl State {
                 return Ok(Reply::Member(FIRST_MEMBER));
             }
             let message = format!("this is cluster {cluster} already");
-            return Err(Refusal::new(Class::Conflict, "ALREADY_FOUNDED", message));
+            return Err(Refusal::new(Class::Conflict, Reason::AlreadyFounded, message));
         }
         self.meta.cluster_id = Some(found.cluster_id);
         self.meta.pool_id = found.pool_id;
@@ -43,7 +44,7 @@ impl State {
         }
         if let Some(known) = self.members.values().find(|known| known.name == add.name) {
             let message = format!("there is a member {} already (id {}, at {})", known.name, known.id, known.address);
-            return Err(Refusal::new(Class::Conflict, "MEMBER_EXISTS", message)
+            return Err(Refusal::new(Class::Conflict, Reason::MemberExists, message)
                 .hint(format!(
                     "start that member on its own folder; if the folder is lost, `sdm member remove {0}` frees the name, or join under another --name and `sdm member replace {0} --with NAME`",
                     known.name
@@ -54,19 +55,19 @@ impl State {
         if let Some(known) = elsewhere {
             let message =
                 format!("{} was announced at {}, and asks to join from {}", add.name, known.address, add.address);
-            return Err(Refusal::new(Class::Conflict, "ANNOUNCED_ELSEWHERE", message).hint(format!(
+            return Err(Refusal::new(Class::Conflict, Reason::AnnouncedElsewhere, message).hint(format!(
                 "start it with --advertise {}, or `sdm member remove {}` takes the announcement back",
                 known.address, known.name
             )));
         }
         if self.members.len() as u64 >= self.meta.settings.members_max {
             let message = format!("there are {} members, more are not allowed", self.members.len());
-            return Err(Refusal::new(Class::Exhausted, "TOO_MANY_MEMBERS", message));
+            return Err(Refusal::new(Class::Exhausted, Reason::TooManyMembers, message));
         }
         if add.feature_level_max < self.meta.feature_level {
             let (own, theirs) = (self.meta.feature_level, add.feature_level_max);
             let message = format!("{} supports feature level {theirs}, the cluster is at {own}", add.name);
-            return Err(Refusal::new(Class::Unsupported, "FEATURE_LEVEL", message).hint("run a newer sdm there"));
+            return Err(Refusal::new(Class::Unsupported, Reason::FeatureLevel, message).hint("run a newer sdm there"));
         }
         let id = self.meta.applied_index;
         self.meta.announced_members.retain(|announced| announced.name != add.name);
@@ -78,7 +79,7 @@ impl State {
     pub(in crate::apply) fn announce_member(&mut self, announced: &AnnouncedMember) -> Result<Reply, Refusal> {
         if let Some(known) = self.members.values().find(|known| known.name == announced.name) {
             let message = format!("there is a member {} already (id {}, at {})", known.name, known.id, known.address);
-            return Err(Refusal::new(Class::Conflict, "MEMBER_EXISTS", message).hint("choose another name"));
+            return Err(Refusal::new(Class::Conflict, Reason::MemberExists, message).hint("choose another name"));
         }
         if let Some(known) = self.meta.announced_members.iter().find(|known| known.name == announced.name) {
             if known == announced {
@@ -91,12 +92,12 @@ impl State {
             };
             let message = format!("{} is announced already, {}, not {}", known.name, how(known), how(announced));
             let hint = format!("`sdm member remove {}` takes that back", known.name);
-            return Err(Refusal::new(Class::Conflict, "ANNOUNCED_OTHERWISE", message).hint(hint));
+            return Err(Refusal::new(Class::Conflict, Reason::AnnouncedOtherwise, message).hint(hint));
         }
         let members = self.members.len() + self.meta.announced_members.len();
         if members as u64 >= self.meta.settings.members_max {
             let message = format!("there are {members} members, announced ones included: more are not allowed");
-            return Err(Refusal::new(Class::Exhausted, "TOO_MANY_MEMBERS", message)
+            return Err(Refusal::new(Class::Exhausted, Reason::TooManyMembers, message)
                 .hint("remove one that is not needed: `sdm member remove NAME`"));
         }
         self.meta.announced_members.push(announced.clone());
@@ -123,7 +124,7 @@ impl State {
     pub(in crate::apply) fn report_start(&mut self, id: u64, starts: u64, address: &str) -> Result<Reply, Refusal> {
         let Some(known) = self.members.get(&id) else {
             let message = format!("there is no member {id}");
-            return Err(Refusal::new(Class::NotFound, "MEMBER_NOT_FOUND", message));
+            return Err(Refusal::new(Class::NotFound, Reason::MemberNotFound, message));
         };
         // Of two reports the one of the earlier start came late.
         if starts >= known.starts {
@@ -139,7 +140,7 @@ impl State {
         version: &str,
         feature_level_max: u32,
     ) -> Result<Reply, Refusal> {
-        let unknown = || Refusal::new(Class::NotFound, "MEMBER_NOT_FOUND", format!("there is no member {id}"));
+        let unknown = || Refusal::new(Class::NotFound, Reason::MemberNotFound, format!("there is no member {id}"));
         let mut member = self.members.get(&id).ok_or_else(unknown)?.clone();
         member.version = version.to_owned();
         member.feature_level_max = feature_level_max;
@@ -153,7 +154,7 @@ impl State {
         }
         if self.members.values().any(|member| member.feature_level_max < level) {
             let message = format!("not every member supports feature level {level}");
-            return Err(self.held_back(level, Refusal::new(Class::Precondition, "FEATURE_LEVEL", message)));
+            return Err(self.held_back(level, Refusal::new(Class::Precondition, Reason::FeatureLevel, message)));
         }
         self.meta.feature_level = level;
         Ok(Reply::Done)
@@ -190,7 +191,7 @@ impl State {
         let known = self.meta.removed_members.iter().find(|removed| removed.id == id);
         let who = known.map_or_else(|| format!("member {id}"), |known| format!("member {} (id {id})", known.name));
         Some(
-            Refusal::new(Class::Precondition, "REMOVED_MEMBER", format!("{who} was removed from the cluster"))
+            Refusal::new(Class::Precondition, Reason::RemovedMember, format!("{who} was removed from the cluster"))
                 .hint("to have it back, start it with --join on an empty data folder: it gets a new id"),
         )
     }

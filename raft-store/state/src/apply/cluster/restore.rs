@@ -28,6 +28,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -189,7 +190,7 @@ impl State {
         }
         let message = "it was open when the backup was made that this cluster was restored from; whether it was done \
                        afterwards the backup does not know";
-        let refusal = Refusal::new(Class::Aborted, "RESTORED", message)
+        let refusal = Refusal::new(Class::Aborted, Reason::Restored, message)
             .hint("`sdm backup reconcile` reports what lies on the storage; then repeat it under a new request id");
         self.note(&mut txn, format!("aborted: {refusal}"));
         self.finish(txn, Phase::Aborted(refusal));
@@ -199,7 +200,7 @@ impl State {
         if self.meta.restored.is_none() {
             return Err(Refusal::new(
                 Class::Precondition,
-                "NOT_RESTORED",
+                Reason::NotRestored,
                 "this cluster was not restored from a backup: there is nothing to reconcile",
             ));
         }
@@ -230,7 +231,9 @@ impl State {
     fn adopted(&mut self, domain: DomainId, epoch: u64) -> Result<Reply, Refusal> {
         if epoch != self.meta.epoch {
             let message = format!("the domain was adopted in epoch {epoch}, the cluster is at {}", self.meta.epoch);
-            return Err(Refusal::new(Class::Aborted, "EPOCH_CHANGED", message).hint("run `sdm backup reconcile` again"));
+            return Err(
+                Refusal::new(Class::Aborted, Reason::EpochChanged, message).hint("run `sdm backup reconcile` again")
+            );
         }
         let mut row = self.known_domain(domain)?.clone();
         row.adopted_epoch = Some(epoch);
@@ -241,7 +244,7 @@ impl State {
     fn mark_disks(&mut self, missing: &[DiskId], found: &[DiskId]) -> Result<Reply, Refusal> {
         if missing.len() + found.len() > MARKED_DISKS_MAX {
             let message = format!("{} disks at once, at most {MARKED_DISKS_MAX}", missing.len() + found.len());
-            return Err(Refusal::new(Class::Invalid, "TOO_MANY_DISKS", message));
+            return Err(Refusal::new(Class::Invalid, Reason::TooManyDisks, message));
         }
         for (disks, legal) in [(missing, false), (found, true)] {
             for id in disks {
@@ -259,7 +262,7 @@ impl State {
     fn mark_volumes(&mut self, volumes: &[ReadVolume]) -> Result<Reply, Refusal> {
         if volumes.len() > MARKED_DISKS_MAX {
             let message = format!("{} volumes at once, at most {MARKED_DISKS_MAX}", volumes.len());
-            return Err(Refusal::new(Class::Invalid, "TOO_MANY_VOLUMES", message));
+            return Err(Refusal::new(Class::Invalid, Reason::TooManyVolumes, message));
         }
         for read in volumes.iter().filter(|read| self.placements.contains(&read.placement)).collect::<Vec<_>>() {
             let Some(row) = self.volumes.get(&read.volume).cloned() else { continue };
@@ -286,7 +289,7 @@ impl State {
     fn take_sizes(&mut self, volumes: &[GrownVolume]) -> Result<Reply, Refusal> {
         if volumes.len() > MARKED_DISKS_MAX {
             let message = format!("{} volumes at once, at most {MARKED_DISKS_MAX}", volumes.len());
-            return Err(Refusal::new(Class::Invalid, "TOO_MANY_VOLUMES", message));
+            return Err(Refusal::new(Class::Invalid, Reason::TooManyVolumes, message));
         }
         for grown in volumes {
             let known = self.volumes.get(&grown.volume).filter(|row| row.virtual_size < grown.virtual_size);

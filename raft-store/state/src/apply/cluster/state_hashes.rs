@@ -6,6 +6,7 @@ use crate::state::State;
 use crate::tables::state_hashes::HASHES_KEPT;
 use crate::tables::state_hashes::Hash;
 use crate::tables::state_hashes::HashPoint;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -38,7 +39,7 @@ impl State {
         hash: Hash,
     ) -> Result<Reply, Refusal> {
         if !self.members.contains(&member) {
-            return Err(Refusal::new(Class::NotFound, "MEMBER_NOT_FOUND", format!("there is no member {member}")));
+            return Err(Refusal::new(Class::NotFound, Reason::MemberNotFound, format!("there is no member {member}")));
         }
         // Of an entry that is too long ago, or was none to take a hash at: nothing to compare with.
         let Some(mut point) = self.hashes.get(&index).cloned() else { return Ok(Reply::Done) };

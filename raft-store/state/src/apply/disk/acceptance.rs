@@ -9,6 +9,7 @@ use crate::tables::txn::Outcome;
 use crate::tables::txn::Txn;
 use crate::tables::work::VolumeResult;
 use sdm_proto::ids::DiskId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -23,7 +24,7 @@ pub(in crate::apply) fn check_not_shrunk(state: &State, results: &[VolumeResult]
         if result.virtual_size < row.virtual_size {
             let (found, recorded) = (result.virtual_size, row.virtual_size);
             let message = format!("volume {} has shrunk from {recorded} to {found} bytes", row.id);
-            return Err(Refusal::new(Class::Precondition, "SIZE_MISMATCH", message)
+            return Err(Refusal::new(Class::Precondition, Reason::SizeMismatch, message)
                 .hint("restore the file from a backup, or grow it to its recorded size and accept it again"));
         }
     }

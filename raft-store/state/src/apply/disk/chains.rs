@@ -22,6 +22,7 @@ use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -99,7 +100,7 @@ impl State {
                 && known != seen
             {
                 let message = format!("volume {id} does not have the hash that is recorded for it");
-                return Err(Refusal::new(Class::Internal, "HASH_MISMATCH", message)
+                return Err(Refusal::new(Class::Internal, Reason::HashMismatch, message)
                     .hint("its bytes changed on the storage; the source was left as it is"));
             }
             // A child must not end before its parent, and a guest must not lose the end of its disk.
@@ -108,7 +109,7 @@ impl State {
                     "volume {} was made with {} bytes where {} were wanted",
                     result.volume, result.virtual_size, layer.volume.virtual_size
                 );
-                return Err(Refusal::new(Class::Internal, "WRONG_SIZE", message));
+                return Err(Refusal::new(Class::Internal, Reason::WrongSize, message));
             }
         }
         Ok(())

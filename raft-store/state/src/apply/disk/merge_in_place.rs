@@ -29,6 +29,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -108,7 +109,7 @@ impl State {
         );
         let domain = self.merges_in(txn).and_then(|id| self.domains.get(&id));
         let name = domain.map_or("DOMAIN", |domain| domain.name.as_str());
-        Err(Refusal::new(Class::Precondition, "TXN_GOES_FORWARD", message).hint(format!(
+        Err(Refusal::new(Class::Precondition, Reason::TxnGoesForward, message).hint(format!(
             "nothing is lost by it; see what it waits for: sdm txn show {}; where the storage is lost for good, the \
              transaction ends with its domain: sdm domain forget {name} --confirm {name} --reason TEXT",
             txn.id
@@ -151,7 +152,7 @@ impl State {
         let name = self.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string());
         for (_, txn) in self.ending_with_domain(id) {
             let message = format!("domain {name} was forgotten, and with it what this was working on");
-            self.end_whatever_is_written(turn, txn, Refusal::new(Class::Aborted, "DOMAIN_FORGOTTEN", message));
+            self.end_whatever_is_written(turn, txn, Refusal::new(Class::Aborted, Reason::DomainForgotten, message));
         }
     }
 

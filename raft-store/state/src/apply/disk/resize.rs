@@ -19,6 +19,7 @@ use crate::tables::work::Work;
 use crate::tables::workers::Worker;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -68,7 +69,7 @@ impl State {
     /// One attempt more, which changes nothing and tells how large the disk is; then it is aborted, or done after all.
     pub(in crate::apply) fn measure_first(&mut self, turn: &mut Turn, id: TxnId, refusal: Refusal) {
         let owner = Owner::Step(id);
-        self.close_attempt(turn, owner, &refusal.message, false);
+        self.close_attempt(turn, owner, refusal.message.as_str(), false);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
         let why = if self.meta.feature_level < OWN_WORD_LEVEL {
             "nobody said how its last attempt ended"
@@ -164,7 +165,7 @@ impl State {
             None => Ok(()),
             Some(short) => {
                 let message = format!("the leaf has {} bytes where {size} were wanted", short.virtual_size);
-                Err(Refusal::new(Class::Internal, "WRONG_SIZE", message))
+                Err(Refusal::new(Class::Internal, Reason::WrongSize, message))
             }
         }
     }

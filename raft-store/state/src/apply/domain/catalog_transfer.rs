@@ -20,6 +20,7 @@ use crate::tables::work::Work;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeSet;
@@ -101,7 +102,7 @@ impl State {
         let volumes: BTreeSet<_> = contents.volumes.iter().map(|volume| volume.id).collect();
         let Some(first) = self.sharers_of(domain, &volumes).into_iter().next() else { return Ok(()) };
         let message = format!("{} {} {}", first.kind, first.id, first.description);
-        Err(Refusal::new(Class::Precondition, "DOMAIN_IN_USE", message)
+        Err(Refusal::new(Class::Precondition, Reason::DomainInUse, message)
             .hint("clear that, then repeat it under a new request id"))
     }
 
@@ -148,7 +149,7 @@ impl State {
         if !may_be_taken || is_anothers || self.meta.feature_level < TELLS_OF_MARKS_LEVEL {
             return refusal;
         }
-        refusal.message.push_str(STILL_TAKEN);
+        refusal.message = format!("{}{STILL_TAKEN}", refusal.message).into();
         let separator = if refusal.hint.is_empty() { "" } else { "; " };
         let hint = format!("{}{separator}{}", refusal.hint, take_it_again(attach.domain, &attach.path, attach.local));
         refusal.hint(hint)
@@ -185,7 +186,8 @@ impl State {
             let (at, piece) = says;
             let message =
                 format!("a piece of its catalog is number {piece} of the detach at {at}, and another was wanted");
-            Err(Refusal::new(Class::Precondition, "BAD_DOMAIN_CATALOG", message).hint("the domain is left as it is"))
+            Err(Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message)
+                .hint("the domain is left as it is"))
         };
         match checked {
             Err(refusal) => self.abort(turn, txn.id, refusal, false),
@@ -222,7 +224,7 @@ impl State {
 /// Why an attach ended, where the domain could not be given back.
 fn still_taken(refusal: Refusal, domain: &Domain) -> Refusal {
     let message = format!("{}{STILL_TAKEN}", refusal.message);
-    Refusal { message, ..refusal }.hint(take_it_again(domain.id, &domain.path, domain.local))
+    Refusal { message: message.into(), ..refusal }.hint(take_it_again(domain.id, &domain.path, domain.local))
 }
 
 /// Whether this can have come after the mark was written: there was no room for the rest, or the rows that came with it do
@@ -246,7 +248,7 @@ fn with_prefix(contents: &DomainContents, prefix: &str) -> Result<DomainContents
     let mut contents = contents.clone();
     for disk in contents.disks.iter_mut().filter(|_| !prefix.is_empty()) {
         disk.name = format!("{prefix}{}", disk.name).parse::<Name>().map_err(|error| {
-            Refusal::new(Class::Invalid, "BAD_NAME", format!("disk {}: {error}", disk.name))
+            Refusal::new(Class::Invalid, Reason::BadName, format!("disk {}: {error}", disk.name))
                 .hint("choose a shorter prefix")
         })?;
     }

@@ -17,6 +17,7 @@ use crate::tables::sessions::BrokenLock;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::work::Work;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -31,7 +32,7 @@ impl State {
     /// There is none.
     pub fn known_lock(&self, id: u64) -> Result<&LockSet, Refusal> {
         self.locks.get(&id).ok_or_else(|| {
-            Refusal::new(Class::NotFound, "LOCK_NOT_FOUND", format!("there is no lock {id}"))
+            Refusal::new(Class::NotFound, Reason::LockNotFound, format!("there is no lock {id}"))
                 .hint("it was released, or never was: sdm lock list; whether somebody broke it: sdm events --kind lock")
         })
     }
@@ -58,12 +59,12 @@ impl State {
             }
             (LockOwner::Session(_), Some(named)) => {
                 let message = format!("lock {id} is not session {}'s: {who} {holds}{long}", named.id);
-                Err(Refusal::new(Class::Denied, "LOCK_OF_ANOTHER", message)
+                Err(Refusal::new(Class::Denied, Reason::LockOfAnother, message)
                     .hint(format!("to take it away from its holder: {break_it}")))
             }
             (LockOwner::Session(_), None) => {
                 let message = format!("{who} {holds}{long}, and a session's lock is given back in its name only");
-                Err(Refusal::new(Class::Denied, "SESSION_NOT_NAMED", message)
+                Err(Refusal::new(Class::Denied, Reason::SessionNotNamed, message)
                     .hint(format!("name the session (--session ID) if it is yours; else {break_it}")))
             }
         }
@@ -188,7 +189,7 @@ impl State {
 
     pub(in crate::apply) fn break_lock(&mut self, turn: &mut Turn, order: &BreakLock) -> Result<Reply, Refusal> {
         if order.reason.trim().is_empty() {
-            return Err(Refusal::new(Class::Invalid, "REASON_MISSING", "a lock is broken with a reason only")
+            return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, "a lock is broken with a reason only")
                 .hint("say why: --reason TEXT; it is kept in the events"));
         }
         self.check_break(order.lock)?;

@@ -13,6 +13,7 @@ use crate::tables::locks::Owner as LockOwner;
 use crate::tables::locks::Resource;
 use crate::tables::txn::Txn;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -30,7 +31,7 @@ fn covers(set: &Resources, resource: &Resource, mode: Mode) -> bool {
 }
 
 fn stale(token: Token, why: &str) -> Refusal {
-    Refusal::new(Class::Precondition, "TOKEN_STALE", format!("token {token} is not valid any more: {why}"))
+    Refusal::new(Class::Precondition, Reason::TokenStale, format!("token {token} is not valid any more: {why}"))
         .hint("whoever took the lock since may be at work: stop, and take the lock anew (sdm lock acquire)")
 }
 
@@ -56,7 +57,7 @@ impl State {
                 }
                 Resource::Disk(_) => {
                     let message = format!("a disk is locked X or S, not {mode}: nothing beneath it is locked");
-                    let refusal = Refusal::new(Class::Invalid, "BAD_MODE", message);
+                    let refusal = Refusal::new(Class::Invalid, Reason::BadMode, message);
                     let way = format!("sdm lock acquire {}:X -- COMMAND, or :S to keep it from being changed", {
                         self.resource_word(resource)
                     });
@@ -66,7 +67,7 @@ impl State {
                     let bare = name.strip_prefix("disk/").or_else(|| name.strip_prefix("domain/"));
                     if bare.is_none_or(|bare| bare.parse::<Name>().is_err()) {
                         let message = format!("name/{name} is not the name of a disk or a domain");
-                        return Err(Refusal::new(Class::Invalid, "BAD_LOCK_SET", message)
+                        return Err(Refusal::new(Class::Invalid, Reason::BadLockSet, message)
                             .hint("name/disk/NAME, name/domain/NAME"));
                     }
                 }
@@ -82,7 +83,7 @@ impl State {
         if self.session_set(&asked)? == lock.resources {
             return Ok(());
         }
-        Err(Refusal::new(Class::Precondition, "OTHER_LOCKS", "its disk lies in another domain now"))
+        Err(Refusal::new(Class::Precondition, Reason::OtherLocks, "its disk lies in another domain now"))
     }
 
     /// A session's wait is over. What it waited for may be another by now: then it is refused, as a transaction is.
@@ -93,7 +94,7 @@ impl State {
         let Some(held) = self.locks.get(&lock) else { return };
         let Err(cause) = self.check_session_set(held) else { return };
         let message = format!("while it waited for its locks, things changed: {}", cause.message);
-        let refusal = Refusal::new(Class::Precondition, "CHANGED_WHILE_WAITING", message)
+        let refusal = Refusal::new(Class::Precondition, Reason::ChangedWhileWaiting, message)
             .hint("look again (sdm disk list), then ask for the lock anew");
         if let Some(mut row) = self.sessions.get(&session).cloned()
             && matches!(row.last_reply, Some(Reply::Lock { id, .. }) if id == lock)
@@ -118,7 +119,7 @@ impl State {
                 None => Ok(Some(lock.id)),
                 Some(other) => Err(Refusal::new(
                     Class::Precondition,
-                    "TOKEN_IN_USE",
+                    Reason::TokenInUse,
                     format!(
                         "transaction {other} runs{} under token {} already: one at a time",
                         self.txns.get(&other).map(|txn| self.since(txn.began_ms)).unwrap_or_default(),
@@ -141,7 +142,7 @@ impl State {
             under.token,
             words.join(", ")
         );
-        let refusal = Refusal::new(Class::Precondition, "TOKEN_DOES_NOT_COVER", message);
+        let refusal = Refusal::new(Class::Precondition, Reason::TokenDoesNotCover, message);
         if self.tells_all() && !missing.iter().all(|(resource, _)| self.is_for_clients(resource)) {
             return Err(
                 refusal.hint(format!("only the command itself can lock that: run it outside of this lock; {NEW_ID}"))

@@ -19,6 +19,7 @@ use crate::tables::sessions::Holder;
 use crate::tables::sessions::Session;
 use crate::tables::workers::WorkerIdentity;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -26,7 +27,7 @@ use sdm_proto::refusal::Refusal;
 const CLOSED: &str = "it closed its session";
 
 fn expired(session: SessionRef) -> Refusal {
-    Refusal::new(Class::Precondition, "SESSION_EXPIRED", format!("session {} is over", session.id))
+    Refusal::new(Class::Precondition, Reason::SessionExpired, format!("session {} is over", session.id))
         .hint("open a new session; what the old one held is released")
 }
 
@@ -45,7 +46,7 @@ impl State {
         let settings = &self.meta.settings;
         if self.sessions.len() as u64 >= settings.sessions_max {
             let message = format!("{} sessions are open, more are not allowed", self.sessions.len());
-            return Err(Refusal::new(Class::Exhausted, "TOO_MANY_SESSIONS", message).hint("close idle clients"));
+            return Err(Refusal::new(Class::Exhausted, Reason::TooManySessions, message).hint("close idle clients"));
         }
         let ttl_ms = open.ttl_ms.clamp(settings.session_ttl_min_ms, settings.session_ttl_max_ms);
         let holder = match &open.owner {
@@ -89,7 +90,7 @@ impl State {
                 other.identity.address,
                 other.session.unwrap_or_default()
             );
-            return Err(Refusal::new(Class::Conflict, "WORKER_NAME_IN_USE", message)
+            return Err(Refusal::new(Class::Conflict, Reason::WorkerNameInUse, message)
                 .hint("choose another --name; if that process is gone, its session ends by itself within its lease")
                 .blocker("worker", other.identity.id.to_string(), format!("machine {}", other.identity.machine_id)));
         }
@@ -114,7 +115,7 @@ impl State {
         let Some(id) = lost.min_by_key(|worker| worker.since_ms).map(|worker| worker.identity.id) else {
             let message =
                 format!("{} workers are known and none can be forgotten, more are not allowed", self.workers.len());
-            return Err(Refusal::new(Class::Exhausted, "TOO_MANY_WORKERS", message).hint(
+            return Err(Refusal::new(Class::Exhausted, Reason::TooManyWorkers, message).hint(
                 "`sdm worker list` shows them; drain one that is not needed, and remove it: sdm worker remove NAME",
             ));
         };
@@ -221,22 +222,22 @@ impl State {
         let size = acquire.resources.len() as u64;
         if size == 0 || size > settings.lock_set_max {
             let message = format!("a lock set has 1 to {} resources, not {size}", settings.lock_set_max);
-            let refusal = Refusal::new(Class::Invalid, "BAD_LOCK_SET", message);
+            let refusal = Refusal::new(Class::Invalid, Reason::BadLockSet, message);
             let way = "name what is to be locked: sdm lock acquire RESOURCE:MODE -- COMMAND; for more at once, lock their domain";
             return Err(if self.tells_all() { refusal.hint(way) } else { refusal });
         }
         let foreign = acquire.resources.iter().any(|(resource, _)| !matches!(resource, Resource::User(_)));
         if foreign && self.meta.feature_level < 2 {
-            return Err(Refusal::new(Class::Invalid, "BAD_LOCK_SET", "a session locks user/… resources only")
+            return Err(Refusal::new(Class::Invalid, Reason::BadLockSet, "a session locks user/… resources only")
                 .hint("disks and domains are locked by the transactions that work on them"));
         }
         if self.locks.len() as u64 >= settings.locks_max {
-            let refusal = Refusal::new(Class::Exhausted, "TOO_MANY_LOCKS", "the lock table is full");
+            let refusal = Refusal::new(Class::Exhausted, Reason::TooManyLocks, "the lock table is full");
             return Err(if !self.tells_all() {
                 refusal
             } else {
                 let hint = "wait until locks are released; who holds or waits for so many, and the way to end it: sdm lock list";
-                Refusal { message: format!("the lock table is full: {} lock sets", self.locks.len()), ..refusal }
+                Refusal { message: format!("the lock table is full: {} lock sets", self.locks.len()).into(), ..refusal }
                     .hint(hint)
             });
         }
@@ -298,10 +299,10 @@ impl State {
             Reply::Done
         } else if let Some(broken) = broken {
             let message = format!("lock {lock} was broken by {}: {}", broken.by, broken.reason);
-            Reply::Refused(Refusal::new(Class::Precondition, "LOCK_BROKEN", message).hint("sdm lock list"))
+            Reply::Refused(Refusal::new(Class::Precondition, Reason::LockBroken, message).hint("sdm lock list"))
         } else {
             let message = format!("session {} has no lock {lock}", session.id);
-            Reply::Refused(Refusal::new(Class::NotFound, "LOCK_NOT_FOUND", message).hint("sdm lock list"))
+            Reply::Refused(Refusal::new(Class::NotFound, Reason::LockNotFound, message).hint("sdm lock list"))
         };
         self.remember(session, sequence, &reply);
         Ok(reply)
@@ -326,7 +327,7 @@ impl State {
             Holder::Client(_) => Ok(()),
             Holder::Worker(_) => {
                 let message = format!("session {} is a worker's, not a client's", session.id);
-                Err(Refusal::new(Class::Denied, "NOT_A_CLIENT", message).hint("open a session of its own"))
+                Err(Refusal::new(Class::Denied, Reason::NotAClient, message).hint("open a session of its own"))
             }
         }
     }
@@ -341,7 +342,7 @@ impl State {
         if sequence < live.last_sequence {
             let message =
                 format!("request {sequence} of session {} is older than its last, {}", session.id, live.last_sequence);
-            return Err(Refusal::new(Class::Invalid, "REQUEST_TOO_OLD", message));
+            return Err(Refusal::new(Class::Invalid, Reason::RequestTooOld, message));
         }
         Ok(None)
     }

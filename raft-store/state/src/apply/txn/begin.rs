@@ -22,6 +22,7 @@ use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use crate::tables::workers::Worker;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::request_id::issued_at_ms;
@@ -38,14 +39,14 @@ impl State {
                 Ok(Reply::Txn(begin.id))
             } else {
                 let message = format!("request id {} was used for another request: {}", begin.id, known.summary);
-                Err(Refusal::new(Class::Conflict, "REQUEST_ID_REUSED", message).hint(NEW_ID))
+                Err(Refusal::new(Class::Conflict, Reason::RequestIdReused, message).hint(NEW_ID))
             };
         }
         self.refuse_suspended()?;
         self.check_request_age(begin)?;
         if self.open_txns() as u64 >= self.meta.settings.open_txns_max {
             let message = format!("{} transactions are open, more are not allowed", self.open_txns());
-            return Err(Refusal::new(Class::Exhausted, "TOO_MANY_TRANSACTIONS", message)
+            return Err(Refusal::new(Class::Exhausted, Reason::TooManyTransactions, message)
                 .hint("wait until some of them end (sdm txn list)"));
         }
         let mut txn = self.new_txn(begin);
@@ -63,7 +64,7 @@ impl State {
 
     fn check_request_age(&self, begin: &Begin) -> Result<(), Refusal> {
         let (clock, window) = (self.meta.clock_ms, self.meta.settings.request_window_ms);
-        let too_old = |message: String| Refusal::new(Class::Precondition, "REQUEST_TOO_OLD", message).hint(NEW_ID);
+        let too_old = |message: String| Refusal::new(Class::Precondition, Reason::RequestTooOld, message).hint(NEW_ID);
         if clock > begin.not_after_ms {
             let late = clock - begin.not_after_ms;
             return Err(too_old(format!("this copy of request {} came {late} ms too late", begin.id)));
@@ -84,7 +85,7 @@ impl State {
         }
         if issued > clock.saturating_add(window) {
             let message = format!("request id {} was not issued by this cluster", begin.id);
-            return Err(Refusal::new(Class::Invalid, "REQUEST_ID_FOREIGN", message).hint(NEW_ID));
+            return Err(Refusal::new(Class::Invalid, Reason::RequestIdForeign, message).hint(NEW_ID));
         }
         Ok(())
     }
@@ -227,7 +228,7 @@ impl State {
             }
             _ => "wait for it (--wait-lock 5m), or look at it: sdm lock list, sdm txn list".to_owned(),
         };
-        let mut refusal = Refusal::new(Class::Precondition, "LOCKED", message).hint(hint);
+        let mut refusal = Refusal::new(Class::Precondition, Reason::Locked, message).hint(hint);
         for lock in blockers.iter().filter_map(|id| self.locks.get(id)) {
             let (state, seconds) = self.lock_standing(lock);
             let what = if self.meta.feature_level >= 2 {
@@ -284,7 +285,7 @@ impl State {
             Shape::Anywhere | Shape::AtPath { .. } | Shape::Step { .. } => self.start_step(turn, txn),
             Shape::Instant => {
                 let message = format!("{} has nothing that a worker could do", txn.spec.kind());
-                let refusal = Refusal::new(Class::Internal, "NO_SHAPE", message);
+                let refusal = Refusal::new(Class::Internal, Reason::NoShape, message);
                 self.end(turn, txn, Phase::Aborted(refusal));
             }
         }
@@ -319,7 +320,7 @@ impl State {
             return Ok(());
         }
         let message = "no worker is live, and a noop is received and reported by one";
-        Err(Refusal::new(Class::Precondition, "NO_LIVE_WORKER", message)
+        Err(Refusal::new(Class::Precondition, Reason::NoLiveWorker, message)
             .hint("start a worker (sdm worker --help), then repeat under a new request id"))
     }
 
@@ -328,7 +329,7 @@ impl State {
             return Ok(());
         }
         let message = format!("no live worker owns the path {path}");
-        let mut refusal = Refusal::new(Class::Precondition, "NO_WORKER_FOR_PATH", message)
+        let mut refusal = Refusal::new(Class::Precondition, Reason::NoWorkerForPath, message)
             .hint("start a worker whose --reach covers it (sdm worker list), then repeat under a new request id");
         for worker in self.workers.values().take(BLOCKERS_SHOWN) {
             let state = if worker.is_live() { "live" } else { "lost" };
@@ -380,7 +381,7 @@ impl State {
         let changed = |cause: String| {
             Refusal::new(
                 Class::Precondition,
-                "CHANGED_WHILE_WAITING",
+                Reason::ChangedWhileWaiting,
                 format!("while it waited for its locks, things changed: {cause}"),
             )
             .hint(format!("look again, then {NEW_ID}"))
@@ -394,19 +395,21 @@ impl State {
             // A name that is taken, or a thing that is gone, is that to whoever waited, too: who comes first is chance,
             // and the loser is told the same either way.
             Err(mut refusal) if self.meta.feature_level >= 2 && refusal.class != Class::Precondition => {
-                refusal.message = format!("while it waited for its locks, things changed: {}", refusal.message);
+                refusal.message = format!("while it waited for its locks, things changed: {}", refusal.message).into();
                 self.note(&mut txn, format!("refused: {refusal}"));
                 self.end(turn, txn, Phase::Refused(refusal));
             }
             other => {
                 let cause = other.err();
-                let said = cause.as_ref().map_or("it would need other locks now", |cause| &cause.message).to_owned();
+                let said =
+                    cause.as_ref().map_or("it would need other locks now", |cause| cause.message.as_str()).to_owned();
                 let mut refusal = changed(said);
                 if let Some(cause) =
                     cause.filter(|cause| self.meta.feature_level >= LEADS_ON_LEVEL && !cause.hint.is_empty())
                 {
-                    let again = if cause.hint.contains("new request id") { "" } else { &format!("; then {NEW_ID}") };
-                    refusal.hint = format!("{}{again}", cause.hint);
+                    let again =
+                        if cause.hint.as_str().contains("new request id") { "" } else { &format!("; then {NEW_ID}") };
+                    refusal.hint = format!("{}{again}", cause.hint).into();
                     refusal.blockers = cause.blockers;
                 }
                 self.note(&mut txn, format!("refused: {refusal}"));

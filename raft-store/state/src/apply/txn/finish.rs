@@ -30,6 +30,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -90,7 +91,7 @@ impl State {
             return self.end_later(id, refusal);
         }
         if self.work_of(owner).is_some_and(|work| work.pinned.is_some()) {
-            self.close_attempt(turn, owner, &refusal.message, leaves_names);
+            self.close_attempt(turn, owner, refusal.message.as_str(), leaves_names);
             return self.end_later(id, refusal);
         }
         if self.is_to_be_measured(txn) && !ENDS_AT_ONCE.contains(&refusal.reason.as_str()) {
@@ -114,23 +115,28 @@ impl State {
 
     pub(in crate::apply) fn abort_asked(&mut self, turn: &mut Turn, id: TxnId, reason: &str) -> Result<Reply, Refusal> {
         let unknown = || {
-            Refusal::new(Class::NotFound, "TXN_NOT_FOUND", format!("there is no transaction {id}")).hint("sdm txn list")
+            Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("there is no transaction {id}"))
+                .hint("sdm txn list")
         };
         let txn = self.txns.get(&id).ok_or_else(unknown)?;
         if let Phase::Committed(_) = txn.phase {
             let message = format!("transaction {id} is committed already: {}", txn.summary);
-            return Err(Refusal::new(Class::Precondition, "TXN_COMMITTED", message).hint("undo it with its opposite"));
+            return Err(
+                Refusal::new(Class::Precondition, Reason::TxnCommitted, message).hint("undo it with its opposite")
+            );
         }
         self.refuse_way_back(txn)?;
         if self.is_leaving_for(txn) {
             let message = format!("transaction {id} is done but for the last rows: {}", txn.summary);
-            return Err(Refusal::new(Class::Precondition, "TXN_ENDING", message).hint(format!("sdm txn watch {id}")));
+            return Err(
+                Refusal::new(Class::Precondition, Reason::TxnEnding, message).hint(format!("sdm txn watch {id}"))
+            );
         }
         if txn.measures {
             // The same request may come twice, for nobody knew whether the first one was recorded.
             return Ok(Reply::Txn(id));
         }
-        let refusal = Refusal::new(Class::Aborted, "ABORTED", format!("aborted on request: {reason}"));
+        let refusal = Refusal::new(Class::Aborted, Reason::Aborted, format!("aborted on request: {reason}"));
         if txn.goes_only_forward() {
             self.end_whatever_is_written(turn, id, refusal);
         } else {
@@ -211,7 +217,7 @@ impl State {
     fn check_commit(&self, txn: &Txn, volumes: &[VolumeResult]) -> Result<(), Refusal> {
         let held = txn.lock.and_then(|id| self.locks.get(&id)).is_some_and(|lock| lock.granted.is_some());
         if !held {
-            return Err(Refusal::new(Class::Internal, "LOCKS_LOST", "its locks are not held any more"));
+            return Err(Refusal::new(Class::Internal, Reason::LocksLost, "its locks are not held any more"));
         }
         // What was written into a published file or a domain's own ones stands there: only the catalog can follow.
         let stands = matches!(txn.spec, Spec::Domain(_)) || matches!(self.shape(txn), Shape::InPlace { .. });
@@ -228,7 +234,7 @@ impl State {
         let reported: Vec<_> = volumes.iter().map(|volume| volume.volume).collect();
         if reported != marker.volumes {
             let message = format!("the worker reported volumes {reported:?} where {:?} were wanted", marker.volumes);
-            return Err(Refusal::new(Class::Internal, "WRONG_VOLUMES", message));
+            return Err(Refusal::new(Class::Internal, Reason::WrongVolumes, message));
         }
         self.check_sizes(&txn.spec, volumes)?;
         if let Some(blueprint) = self.blueprint(txn).filter(|_| self.meta.feature_level >= 2) {
@@ -252,7 +258,7 @@ impl State {
                 && known != seen
             {
                 let message = format!("volume {} does not have the hash that is recorded for it", result.volume);
-                return Err(Refusal::new(Class::Internal, "HASH_MISMATCH", message)
+                return Err(Refusal::new(Class::Internal, Reason::HashMismatch, message)
                     .hint("its bytes changed on the storage; the source was left as it is"));
             }
         }
@@ -265,7 +271,7 @@ impl State {
         if let Some(large) = volumes.iter().find(|volume| volume.virtual_size > most) {
             let message =
                 format!("a virtual size of {} bytes is more than a disk may have ({most})", large.virtual_size);
-            let refusal = Refusal::new(Class::Invalid, "SIZE_TOO_LARGE", message);
+            let refusal = Refusal::new(Class::Invalid, Reason::SizeTooLarge, message);
             let way =
                 "the image says that it is so large: make it smaller in the guest, or split it, and import it again";
             return Err(if self.tells_all() { refusal.hint(way) } else { refusal });
@@ -276,7 +282,7 @@ impl State {
             let arrived = if *format == Format::Raw { volume.virtual_size } else { volume.file_size };
             if arrived != *file_size {
                 let message = format!("{arrived} bytes arrived where {file_size} were announced");
-                return Err(Refusal::new(Class::Invalid, "SIZE_MISMATCH", message)
+                return Err(Refusal::new(Class::Invalid, Reason::SizeMismatch, message)
                     .hint("the file changed while it was sent; import it again"));
             }
         }

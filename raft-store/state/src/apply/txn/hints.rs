@@ -97,7 +97,7 @@ impl State {
     /// The domain that lies at the path was given up for good: nobody detaches or deletes it any more.
     fn name_forgotten(&self, txn: &Txn, refusal: Refusal) -> Refusal {
         let Spec::CreateDomain { path, .. } = &txn.spec else { return refusal };
-        let told = |id: DomainId| refusal.message.contains(&id.to_string());
+        let told = |id: DomainId| refusal.message.as_str().contains(&id.to_string());
         let Some(row) = self.forgotten.values().find(|row| row.path == *path && told(row.domain)) else {
             return refusal;
         };

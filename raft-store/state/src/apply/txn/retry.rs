@@ -7,6 +7,7 @@ use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
 use sdm_proto::ids::TxnId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -23,7 +24,8 @@ impl State {
     /// There is no such transaction, or it does not wait for a retry: then what it waits for, and what to do.
     pub fn check_retry(&self, id: TxnId) -> Result<Owner, Refusal> {
         let txn = self.txns.get(&id).ok_or_else(|| {
-            Refusal::new(Class::NotFound, "TXN_NOT_FOUND", format!("there is no transaction {id}")).hint("sdm txn list")
+            Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("there is no transaction {id}"))
+                .hint("sdm txn list")
         })?;
         match &txn.phase {
             Phase::Committed(_) => {

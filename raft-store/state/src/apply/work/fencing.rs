@@ -24,6 +24,7 @@ use crate::tables::workers::Worker;
 use crate::tables::workers::WorkerIdentity;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
@@ -164,7 +165,7 @@ impl State {
              machine writes no more",
             old.identity.machine_id, identity.machine_id
         );
-        Err(Refusal::new(Class::Precondition, "FENCE_REQUIRED", message)
+        Err(Refusal::new(Class::Precondition, Reason::FenceRequired, message)
             .hint(format!(
                 "start it on the old machine, or, when that is down for sure: sdm worker confirm-down {name} --session \
                  {session} --reason TEXT; then start it here again"

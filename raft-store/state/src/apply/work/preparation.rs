@@ -56,7 +56,7 @@ impl State {
         }
         let txn = self.txns.get(&id).filter(|txn| txn.preparation.is_none());
         let Some(leaf) = txn.and_then(|txn| frozen_leaf(self, txn)).cloned() else { return false };
-        self.close_attempt(turn, Owner::Step(id), &refusal.message, true);
+        self.close_attempt(turn, Owner::Step(id), refusal.message.as_str(), true);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return false };
         txn.preparation = Some(Preparation::RepairRefcounts);
         self.note(&mut txn, format!("volume {} was not closed properly; rebuilding its refcounts first", leaf.id));

@@ -21,6 +21,7 @@ use crate::tables::workers::DomainSight;
 use sdm_proto::failpoint;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -80,7 +81,7 @@ impl State {
             Holder::Worker(worker) => Ok(worker),
             Holder::Client(_) => {
                 let message = format!("session {} is a client's, not a worker's", session.id);
-                Err(Refusal::new(Class::Denied, "NOT_A_WORKER", message))
+                Err(Refusal::new(Class::Denied, Reason::NotAWorker, message))
             }
         }
     }
@@ -159,7 +160,7 @@ impl State {
         let closed = || {
             Refusal::new(
                 Class::Precondition,
-                "ATTEMPT_CLOSED",
+                Reason::AttemptClosed,
                 format!("attempt {token} is closed; what it made is garbage"),
             )
         };
@@ -321,7 +322,7 @@ impl State {
 
     /// A local path may exist on another worker's host: each that owns it is asked once.
     fn try_another(&mut self, turn: &mut Turn, owner: Owner, worker: WorkerId, refusal: &Refusal) -> bool {
-        self.close_attempt(turn, owner, &refusal.message, false);
+        self.close_attempt(turn, owner, refusal.message.as_str(), false);
         let Some(mut work) = self.work_of(owner).cloned() else { return false };
         work.excluded.push(worker);
         work.last_error = Some(refusal.to_string());
@@ -358,7 +359,7 @@ impl State {
         }
         if used_up && !measures {
             let message = format!("{attempts} attempts failed; the last one: {error}");
-            let refusal = Refusal::new(Class::Aborted, "ATTEMPTS_USED_UP", message)
+            let refusal = Refusal::new(Class::Aborted, Reason::AttemptsUsedUp, message)
                 .hint("mend the cause, then repeat under a new request id");
             let refusal = if error.contains(LEAF_LINKED) { self.name_held(txn, refusal) } else { refusal };
             return self.abort(turn, txn, refusal, true);

@@ -25,6 +25,7 @@ use clap::Args;
 use made::Made;
 use removal::Removal;
 use removal::Removed;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
@@ -153,7 +154,7 @@ impl Client for DiskClient {
 }
 
 fn no_transaction() -> Failure {
-    Failure::new(Class::Internal, "EMPTY_ANSWER", "the member's answer holds no transaction")
+    Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no transaction")
 }
 
 /// Waits for the outcome of a transaction.
