@@ -7,17 +7,17 @@ pub(crate) mod timeout_diagnosis;
 pub use in_flight::Attachment;
 pub use in_flight::Begun;
 pub use in_flight::repeat_hint;
-pub use timeout_diagnosis::LOOK;
-pub use timeout_diagnosis::trouble_of;
-pub use timeout_diagnosis::with_trouble;
+pub use timeout_diagnosis::with_diagnosis;
 
 use crate::client::Cluster;
-use crate::client::abort_own;
+use crate::client::try_abort;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Printer;
 use crate::shutdown::Shutdown;
 use crate::transfer::PartFiles;
+use sdm_client::DIAGNOSIS_TIMEOUT;
+use sdm_client::diagnose;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
@@ -73,9 +73,8 @@ impl Context {
         let Some(id) = self.attachment.transfer().filter(|_| failure.exit_code == ExitCode::Interrupted) else {
             return failure;
         };
-        let why = Failure::new(Class::Unavailable, Reason::Interrupted, "the user interrupted it");
         let ended = tokio::select! {
-            ended = abort_own(&self.cluster, &id, &why) => ended,
+            ended = try_abort(&self.cluster, &id, Reason::Interrupted.as_ref()) => ended,
             () = self.shutdown.clone().requested_times(2) => false,
         };
         if ended { self.attachment.interrupted_and_aborted(&id) } else { failure }
@@ -86,7 +85,7 @@ impl Context {
     pub async fn unwanted(&self) -> Failure {
         tokio::select! {
             () = self.shutdown.clone().requested() => self.attachment.interrupted(),
-            (timeout, trouble) = self.expired() => with_trouble(self.attachment.timed_out(timeout), trouble),
+            (timeout, diagnosis) = self.expired() => with_diagnosis(self.attachment.timed_out(timeout), diagnosis),
         }
     }
 
@@ -94,9 +93,9 @@ impl Context {
     /// before it are used to ask them.
     pub async fn expired(&self) -> (Duration, Option<Refusal>) {
         let Some((at, timeout)) = self.expires else { return std::future::pending().await };
-        tokio::time::sleep_until(at - timeout.min(LOOK)).await;
-        let trouble = trouble_of(&self.cluster).await;
+        tokio::time::sleep_until(at - timeout.min(DIAGNOSIS_TIMEOUT)).await;
+        let diagnosis = diagnose(&self.cluster).await;
         tokio::time::sleep_until(at).await;
-        (timeout, trouble)
+        (timeout, diagnosis)
     }
 }

@@ -5,6 +5,7 @@ use super::ExitCode;
 use super::Format;
 use super::human::sizes_told;
 use super::one_line;
+use sdm_client::ErrorKind;
 use sdm_proto::refusal::Blocker;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -29,6 +30,19 @@ impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         let exit_code = refusal.class.into();
         Self { refusal: Box::new(refusal), request_id: None, exit_code }
+    }
+}
+
+impl From<sdm_client::Error> for Failure {
+    fn from(error: sdm_client::Error) -> Self {
+        let exit_code = match (error.kind, error.refusal.class) {
+            // Scripts get the same code for a held lock with or without a wait.
+            (ErrorKind::LockWaitExpired, _) => ExitCode::Precondition,
+            // The transaction has ended, so neither "it continues" nor "try another endpoint" applies.
+            (ErrorKind::TransactionFailed, Class::Timeout | Class::Unavailable) => ExitCode::Aborted,
+            (_, class) => class.into(),
+        };
+        Self { refusal: error.refusal, request_id: error.request_id, exit_code }
     }
 }
 
@@ -143,6 +157,7 @@ impl<'a> From<&'a Failure> for ErrorView<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use sdm_proto::wire::v1;
 
     fn in_use() -> Failure {
         let message = "disk web-01 cannot be deleted: 1 thing uses it";
@@ -185,6 +200,29 @@ mod tests {
         assert!(json["error"]["request_id"].is_null());
         assert_eq!(json["error"]["blockers"], serde_json::json!([]));
         assert_eq!(json["error"]["hint"], "");
+    }
+
+    #[test]
+    fn a_transaction_ends_with_the_code_of_its_refusal() {
+        let code = |phase: &str, refusal: Option<(&str, &str)>| {
+            let refusal = refusal.map(|(class, reason)| v1::Refusal {
+                class: class.into(),
+                reason: reason.into(),
+                ..Default::default()
+            });
+            let outcome =
+                sdm_client::outcome_of(&v1::Transaction { phase: phase.into(), refusal, ..Default::default() });
+            outcome.map(|outcome| outcome.err().map_or(0, |error| Failure::from(error).exit_code.number()))
+        };
+        assert_eq!(code("running", None), None);
+        assert_eq!(code("waiting", None), None);
+        assert_eq!(code("committed", None), Some(0));
+        assert_eq!(code("aborted", None), Some(8));
+        assert_eq!(code("aborted", Some(("exhausted", "X"))), Some(7));
+        assert_eq!(code("refused", Some(("precondition", "X"))), Some(5));
+        assert_eq!(code("aborted", Some(("unavailable", "X"))), Some(8));
+        assert_eq!(code("aborted", Some(("timeout", "X"))), Some(8));
+        assert_eq!(code("refused", Some(("timeout", "LOCK_WAIT_OVER"))), Some(5));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use super::image_locks::require_unused;
 use super::target_file::cannot_write;
 use super::target_file::exists;
 use super::target_file::rename_to_free_name;
-use crate::output::Failure;
+use sdm_client::Error;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -35,9 +35,9 @@ impl BackupFile {
     ///
     /// # Errors
     /// One stands there and is not to be replaced, what stands there is no regular file, or the folder takes none.
-    pub fn create(path: &Path, force: bool, parts: &Arc<PartFiles>) -> Result<Self, Failure> {
+    pub fn create(path: &Path, force: bool, parts: &Arc<PartFiles>) -> Result<Self, Error> {
         if path.file_name().is_none() {
-            return Err(Failure::new(Class::Invalid, Reason::NotAFile, format!("{} names no file", path.display())));
+            return Err(Error::local(Class::Invalid, Reason::NotAFile, format!("{} names no file", path.display())));
         }
         if replaceable(path)? && !force {
             return Err(exists(path, "--force"));
@@ -59,7 +59,7 @@ impl BackupFile {
     ///
     /// # Errors
     /// The storage takes no more.
-    pub fn append(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+    pub fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.file.write_all(bytes).map_err(|error| cannot_write(&self.path, &error))
     }
 
@@ -67,7 +67,7 @@ impl BackupFile {
     ///
     /// # Errors
     /// The storage failed.
-    pub fn sync(&mut self) -> Result<(), Failure> {
+    pub fn sync(&mut self) -> Result<(), Error> {
         self.file.sync_all().map_err(|error| cannot_write(&self.path, &error))
     }
 
@@ -75,7 +75,7 @@ impl BackupFile {
     ///
     /// # Errors
     /// Another file has taken the name meanwhile, or the storage failed.
-    pub fn publish(mut self) -> Result<(), Failure> {
+    pub fn publish(mut self) -> Result<(), Error> {
         let trouble = |error| cannot_write(&self.path, &error);
         if self.force {
             // Once more: a backup takes a while, and a name can be given to something else meanwhile.
@@ -93,7 +93,7 @@ impl BackupFile {
 
 /// Whether a regular file stands there, which a backup may take the place of. A symbolic link is refused
 /// wherever it leads: the rename would replace the link, not its target.
-fn replaceable(path: &Path) -> Result<bool, Failure> {
+fn replaceable(path: &Path) -> Result<bool, Error> {
     // What cannot be looked at shows when the file is made.
     let Ok(metadata) = std::fs::symlink_metadata(path) else { return Ok(false) };
     if metadata.is_file() {

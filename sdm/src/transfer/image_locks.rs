@@ -1,10 +1,10 @@
 //! Applies QEMU's image locks to the files that a user names, so that no command copies an image that is being written
 //! or replaces one that is open.
 
-use crate::output::Failure;
 use rustix::fs::Mode;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
+use sdm_client::Error;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -16,14 +16,14 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 
 /// The refusal for a file that another process has locked.
-pub(super) fn in_use(path: &Path, file: BorrowedFd<'_>, hint: &str) -> Failure {
+pub(super) fn in_use(path: &Path, file: BorrowedFd<'_>, hint: &str) -> Error {
     let message = format!("{} is in use by {}", path.display(), holders_text(file));
     Refusal::new(Class::Precondition, Reason::VolumeInUse, message).hint(hint).into()
 }
 
 /// Refuses to replace a file that a QEMU has open: its guest would go on using a file without a name. A file system
 /// without locks counts as not in use.
-pub(super) fn require_unused(path: &Path) -> Result<(), Failure> {
+pub(super) fn require_unused(path: &Path) -> Result<(), Error> {
     // A rename replaces a symbolic link and not its target, and opening a device can act on it.
     if !std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file()) {
         return Ok(());

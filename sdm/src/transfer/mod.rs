@@ -1,30 +1,21 @@
-//! Byte streams between this command and a worker: a file sent into an import, a volume read by an
-//! export. The worker's address and ticket come with the transaction; when the attempt moves to
-//! another worker, the stream begins anew there.
+//! The local side of imports, exports and backups. The streams themselves are in `sdm_client::transfer`.
+//!
+//! - `import_source` opens the file to import; `known_image` recognizes its format for a warning.
+//! - `target_file` and `backup_file` write a temporary file and rename it; `part_files` tracks those files.
+//! - `image_locks` checks whether QEMU is using a file.
+//! - `progress` shows the progress of a transfer.
 
 mod backup_file;
-mod download;
-mod exchange;
 mod image_locks;
+pub mod import_source;
 mod known_image;
-mod logical_hash;
 mod part_files;
-mod source_file;
+mod progress;
 mod target_file;
-mod upload;
 
 pub use backup_file::BackupFile;
-pub use download::Download;
-pub use download::download;
-pub use exchange::Exchange;
-pub use exchange::TransferError;
-pub use logical_hash::ContentHash;
-pub use logical_hash::LogicalHash;
 pub use part_files::PartFiles;
-pub use source_file::SourceFile;
+pub use progress::show_transfer;
+pub use sdm_client::transfer::LogicalHash;
 pub use target_file::TargetPath;
 pub use target_file::is_being_written;
-pub use upload::upload;
-
-#[cfg(test)]
-mod tests;

@@ -1,16 +1,16 @@
 //! The file that an export writes: under a name of its own beside the wanted one, sparse, and renamed
 //! when it is whole and checked. On any other end it is removed.
 
-use super::LogicalHash;
 use super::PartFiles;
 use super::image_locks::require_unused;
 use super::part_files::remove_leftovers;
 use super::part_files::somebody_writes;
-use crate::output::Failure;
 use rustix::fs::Access;
 use rustix::fs::CWD;
 use rustix::fs::RenameFlags;
 use rustix::io::Errno;
+use sdm_client::Error;
+use sdm_client::transfer::ImageSink;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -41,9 +41,9 @@ impl TargetPath {
     /// # Errors
     /// One stands there already and is not to be overwritten or is in use, what stands there is no file, or the
     /// directory is not there or not writable.
-    pub fn new(path: &Path, overwrite: bool, request_id: &str, parts: &Arc<PartFiles>) -> Result<Self, Failure> {
+    pub fn new(path: &Path, overwrite: bool, request_id: &str, parts: &Arc<PartFiles>) -> Result<Self, Error> {
         if path.file_name().is_none() {
-            return Err(Failure::new(Class::Invalid, Reason::NotAFile, format!("{} names no file", path.display())));
+            return Err(Error::local(Class::Invalid, Reason::NotAFile, format!("{} names no file", path.display())));
         }
         let folder = folder_of(path);
         // Found out now rather than when a worker waits for somebody to take its bytes.
@@ -56,7 +56,7 @@ impl TargetPath {
             Ok(metadata) if metadata.is_file() => require_unused(path)?,
             Ok(_) => {
                 let message = format!("{} is no regular file, and only those are overwritten", path.display());
-                return Err(Failure::new(Class::Invalid, Reason::NotAFile, message));
+                return Err(Error::local(Class::Invalid, Reason::NotAFile, message));
             }
         }
         Ok(Self {
@@ -77,10 +77,10 @@ impl TargetPath {
     ///
     /// # Errors
     /// The folder is not there, not writable, or on a file system that is full.
-    pub fn create(&self, size: u64) -> Result<PartFile, Failure> {
+    pub fn create(&self, size: u64) -> Result<PartFile, Error> {
         let trouble = |error: io::Error| cannot_write(&self.path, &error);
         let (file, part) = self.parts.create(&self.path, &self.folder, &self.request_id).map_err(trouble)?;
-        let part = PartFile { file, part, target: self.clone(), size, hash: LogicalHash::default(), named: false };
+        let part = PartFile { file, part, target: self.clone(), named: false };
         // Before the data: then what is never written is a hole, also at the end.
         part.file.set_len(size).map_err(trouble)?;
         Ok(part)
@@ -101,61 +101,25 @@ pub struct PartFile {
     file: File,
     part: PathBuf,
     target: TargetPath,
-    size: u64,
-    hash: LogicalHash,
     named: bool,
 }
 
-impl PartFile {
-    /// Writes bytes at an offset at or after the end of the last ones. Blocks.
-    ///
-    /// # Errors
-    /// They go back, or beyond the size; or the storage takes no more.
-    pub fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Failure> {
-        self.within(offset, bytes.len() as u64)?;
-        self.hash.data(offset, bytes).map_err(|error| out_of_order(&error.to_string()))?;
+impl ImageSink for PartFile {
+    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         self.file.write_all_at(bytes, offset).map_err(|error| cannot_write(&self.target.path, &error))
     }
 
-    /// Leaves a hole.
-    ///
-    /// # Errors
-    /// It goes back, or beyond the size.
-    pub fn hole(&mut self, offset: u64, length: u64) -> Result<(), Failure> {
-        self.within(offset, length)?;
-        self.hash.hole_until(offset + length).map_err(|error| out_of_order(&error.to_string()))
+    fn sync(&mut self) -> Result<(), Error> {
+        self.file.sync_all().map_err(|error| cannot_write(&self.target.path, &error))
     }
+}
 
-    /// How far it is.
-    #[must_use]
-    pub fn position(&self) -> u64 {
-        self.hash.position()
-    }
-
-    /// Checks size and hash against the sender's and makes the bytes durable. Blocks.
-    ///
-    /// # Errors
-    /// They differ, or the storage failed.
-    pub fn check(&mut self, size: u64, blake3: &[u8]) -> Result<blake3::Hash, Failure> {
-        if size != self.size {
-            let message = format!("the worker announced {} bytes and sent {size}", self.size);
-            return Err(Failure::new(Class::Internal, Reason::TransferDamaged, message));
-        }
-        self.hash.hole_until(size).map_err(|error| out_of_order(&error.to_string()))?;
-        let hash = self.hash.finish();
-        if hash.as_bytes().as_slice() != blake3 {
-            let message = format!("what arrived has BLAKE3 {}, what was sent has another", hash.to_hex());
-            return Err(Failure::new(Class::Internal, Reason::TransferDamaged, message));
-        }
-        self.file.sync_all().map_err(|error| cannot_write(&self.target.path, &error))?;
-        Ok(hash)
-    }
-
+impl PartFile {
     /// Gives it its name, durably. Blocks.
     ///
     /// # Errors
     /// Another file has taken the name meanwhile, the file to replace is in use, or the storage failed.
-    pub fn publish(mut self) -> Result<(), Failure> {
+    pub fn publish(mut self) -> Result<(), Error> {
         let trouble = |error: io::Error| cannot_write(&self.target.path, &error);
         let named = if self.target.overwrite {
             // A guest may have started while the export ran.
@@ -169,13 +133,6 @@ impl PartFile {
         self.target.parts.forget(&self.part);
         File::open(&self.target.folder).and_then(|folder| folder.sync_all()).map_err(trouble)
     }
-
-    fn within(&self, offset: u64, length: u64) -> Result<(), Failure> {
-        match offset.checked_add(length) {
-            Some(end) if end <= self.size => Ok(()),
-            _ => Err(out_of_order(&format!("{length} bytes at {offset} lie beyond the size of {}", self.size))),
-        }
-    }
 }
 
 impl Drop for PartFile {
@@ -188,7 +145,7 @@ impl Drop for PartFile {
     }
 }
 
-pub(super) fn rename_to_free_name(from: &Path, to: &Path, option: &str) -> Result<(), Failure> {
+pub(super) fn rename_to_free_name(from: &Path, to: &Path, option: &str) -> Result<(), Error> {
     match rustix::fs::renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
         Ok(()) => Ok(()),
         Err(Errno::EXIST) => Err(exists(to, option)),
@@ -203,25 +160,21 @@ pub(super) fn rename_to_free_name(from: &Path, to: &Path, option: &str) -> Resul
 }
 
 /// `option` is what the user would have to add.
-pub(super) fn exists(path: &Path, option: &str) -> Failure {
+pub(super) fn exists(path: &Path, option: &str) -> Error {
     let message = format!("{} exists already", path.display());
     Refusal::new(Class::Conflict, Reason::FileExists, message).hint(format!("give another FILE, or {option}")).into()
 }
 
-fn out_of_order(what: &str) -> Failure {
-    Failure::new(Class::Internal, Reason::TransferDamaged, format!("the worker's stream makes no sense: {what}"))
-}
-
-pub(super) fn cannot_write(path: &Path, error: &io::Error) -> Failure {
+pub(super) fn cannot_write(path: &Path, error: &io::Error) -> Error {
     let (class, reason, hint) = match error.kind() {
-        io::ErrorKind::NotFound => (Class::NotFound, "FOLDER_NOT_FOUND", "make the folder, or give another FILE"),
+        io::ErrorKind::NotFound => (Class::NotFound, Reason::FolderNotFound, "make the folder, or give another FILE"),
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
-            (Class::Denied, "FILE_NOT_WRITABLE", "see the folder's owner, mode and mount, or give another FILE")
+            (Class::Denied, Reason::FileNotWritable, "see the folder's owner, mode and mount, or give another FILE")
         }
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
-            (Class::Exhausted, "NO_SPACE", "free space there (df), or give a FILE on another file system")
+            (Class::Exhausted, Reason::NoSpace, "free space there (df), or give a FILE on another file system")
         }
-        _ => (Class::Precondition, "FILE_NOT_WRITABLE", "see the folder and its disk, or give another FILE"),
+        _ => (Class::Precondition, Reason::FileNotWritable, "see the folder and its disk, or give another FILE"),
     };
     Refusal::new(class, reason, format!("{} cannot be written: {error}", path.display())).hint(hint).into()
 }
@@ -233,14 +186,13 @@ mod tests {
 
     const SIZE: u64 = 8 << 20;
 
-    fn at(path: &Path, overwrite: bool) -> Result<TargetPath, Failure> {
+    fn at(path: &Path, overwrite: bool) -> Result<TargetPath, Error> {
         TargetPath::new(path, overwrite, "0f0f0f0f-1111-4222-8333-444444444444", &Arc::default())
     }
 
     fn filled(target: &TargetPath) -> (PartFile, Vec<u8>) {
         let mut part = target.create(SIZE).unwrap();
-        part.hole(0, 1 << 20).unwrap();
-        part.write(1 << 20, b"content").unwrap();
+        part.write_at(1 << 20, b"content").unwrap();
         let mut content = vec![0; usize::try_from(SIZE).unwrap()];
         content[1 << 20..][..7].copy_from_slice(b"content");
         (part, content)
@@ -251,8 +203,8 @@ mod tests {
         entries.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned()).collect()
     }
 
-    fn reason(result: Result<impl Sized, Failure>) -> String {
-        result.err().map(|failure| failure.refusal.reason.clone()).unwrap_or_default()
+    fn reason(result: Result<impl Sized, Error>) -> String {
+        result.err().map(|error| error.refusal.reason.clone()).unwrap_or_default()
     }
 
     #[test]
@@ -260,7 +212,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let target = at(&folder.path().join("out.img"), false).unwrap();
         let (mut part, content) = filled(&target);
-        part.check(SIZE, blake3::hash(&content).as_bytes()).unwrap();
+        part.sync().unwrap();
         part.publish().unwrap();
         assert_eq!(names(folder.path()), ["out.img"]);
         assert_eq!(std::fs::read(&target.path).unwrap(), content);
@@ -268,14 +220,10 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_match_is_refused_and_nothing_is_left() {
+    fn a_file_that_is_not_published_is_removed() {
         let folder = tempfile::tempdir().unwrap();
         let target = at(&folder.path().join("out.img"), false).unwrap();
-        let (mut part, content) = filled(&target);
-        assert_eq!(reason(part.check(SIZE, &[0; 32])), "TRANSFER_DAMAGED");
-        assert_eq!(reason(part.check(SIZE - 1, blake3::hash(&content).as_bytes())), "TRANSFER_DAMAGED");
-        assert_eq!(reason(part.write(SIZE - 1, b"xy")), "TRANSFER_DAMAGED");
-        assert_eq!(reason(part.write(0, b"x")), "TRANSFER_DAMAGED");
+        let (part, _) = filled(&target);
         drop(part);
         assert_eq!(names(folder.path()), Vec::<String>::new());
     }

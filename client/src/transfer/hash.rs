@@ -36,7 +36,7 @@ impl ContentHash {
 /// A piece began before the end of the one before it.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a piece at {offset} came after everything up to {position} had been sent")]
-pub struct NotRising {
+pub struct OutOfOrder {
     offset: u64,
     position: u64,
 }
@@ -46,7 +46,7 @@ impl LogicalHash {
     ///
     /// # Errors
     /// The offset lies before what was taken already.
-    pub fn data(&mut self, offset: u64, bytes: &[u8]) -> Result<(), NotRising> {
+    pub fn data(&mut self, offset: u64, bytes: &[u8]) -> Result<(), OutOfOrder> {
         self.hole_until(offset)?;
         self.hasher.update(bytes);
         self.position += bytes.len() as u64;
@@ -57,9 +57,9 @@ impl LogicalHash {
     ///
     /// # Errors
     /// The offset lies before what was taken already.
-    pub fn hole_until(&mut self, offset: u64) -> Result<(), NotRising> {
+    pub fn hole_until(&mut self, offset: u64) -> Result<(), OutOfOrder> {
         let position = self.position;
-        let mut left = offset.checked_sub(position).ok_or(NotRising { offset, position })?;
+        let mut left = offset.checked_sub(position).ok_or(OutOfOrder { offset, position })?;
         while left > 0 {
             let part = usize::try_from(left).unwrap_or(usize::MAX).min(ZEROS.len());
             self.hasher.update(ZEROS.get(..part).unwrap_or(ZEROS));
@@ -79,7 +79,7 @@ impl LogicalHash {
     ///
     /// # Errors
     /// Padded, it would be too long for a file.
-    pub fn finish_content(mut self) -> Result<ContentHash, NotRising> {
+    pub fn finish_content(mut self) -> Result<ContentHash, OutOfOrder> {
         let (bytes, file) = (self.position, self.finish());
         self.hole_until(bytes.checked_next_multiple_of(STORED_MULTIPLE_BYTES).unwrap_or(bytes))?;
         Ok(ContentHash { bytes, file, padded: self.finish() })
@@ -128,7 +128,7 @@ mod tests {
     fn a_piece_that_goes_back_is_refused() {
         let mut hash = LogicalHash::default();
         hash.data(0, b"abc").unwrap();
-        assert_eq!(hash.data(2, b"x"), Err(NotRising { offset: 2, position: 3 }));
+        assert_eq!(hash.data(2, b"x"), Err(OutOfOrder { offset: 2, position: 3 }));
         assert!(hash.hole_until(1).is_err());
     }
 }

@@ -3,10 +3,7 @@
 
 use super::ContentHash;
 use super::LogicalHash;
-use super::image_locks::in_use;
-use super::known_image::HEAD_BYTES;
-use super::known_image::known_image;
-use crate::output::Failure;
+use crate::Error;
 use bytes::Bytes;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
@@ -14,11 +11,11 @@ use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_storage_worker::driver;
 use std::fs::File;
 use std::fs::Metadata;
 use std::io;
 use std::os::fd::AsFd;
+use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::OpenOptionsExt;
@@ -37,7 +34,7 @@ pub struct SourceFile {
 
 /// One part of the file, in rising order.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Part {
+pub(super) enum Part {
     /// Bytes.
     Data(u64, Bytes),
     /// A hole of that many bytes.
@@ -52,8 +49,7 @@ impl SourceFile {
     /// # Errors
     /// It is not there, not readable, no regular file, or empty. A FIFO or a device is not opened; standard input
     /// (`-`) is not read.
-    pub fn open(path: &Path) -> Result<Self, Failure> {
-        refuse_stdin(path)?;
+    pub fn open(path: &Path) -> Result<Self, Error> {
         let trouble = |error: io::Error| cannot_read(path, &error);
         // Looked at before it is opened: opening a FIFO waits, and opening a device can act on it.
         regular(path, &std::fs::metadata(path).map_err(trouble)?)?;
@@ -64,7 +60,7 @@ impl SourceFile {
         regular(path, &metadata)?;
         if metadata.len() == 0 {
             let message = format!("{} is empty: there is no disk in it", path.display());
-            return Err(Failure::new(Class::Invalid, Reason::EmptyFile, message));
+            return Err(Error::local(Class::Invalid, Reason::EmptyFile, message));
         }
         Ok(Self {
             file,
@@ -75,36 +71,10 @@ impl SourceFile {
         })
     }
 
-    /// Takes QEMU's locks of a reader that allows no writer; they last until this is dropped. Returns the error of a file
-    /// system that does not support locks, which is no reason to refuse the file.
-    ///
-    /// # Errors
-    /// Another process has the image open for writing.
-    pub fn lock_against_writers(&self) -> Result<Option<io::Error>, Failure> {
-        match driver::lock_against_writers(self.file.as_fd()) {
-            Err(error) if driver::is_lock_conflict(&error) => {
-                let hint = "stop the virtual machine or program that writes the file, then import it again; \
-                            --force-share imports it now, but the copy may be inconsistent";
-                Err(in_use(&self.path, self.file.as_fd(), hint))
-            }
-            result => Ok(result.err()),
-        }
-    }
-
-    /// Names the processes that use the image if one of them has it open for writing. Takes no lock.
+    /// Returns the path that was opened.
     #[must_use]
-    pub fn writer(&self) -> Option<String> {
-        let file = self.file.as_fd();
-        driver::has_writer(file).unwrap_or(false).then(|| driver::holders_text(file))
-    }
-
-    /// The image format that its first bytes look like, if that is not a raw disk. A file that cannot
-    /// be read will say so when it is.
-    #[must_use]
-    pub fn looks_like(&self) -> Option<&'static str> {
-        let mut head = [0; HEAD_BYTES];
-        let read = self.file.read_at(&mut head, 0).unwrap_or(0);
-        known_image(head.get(..read).unwrap_or_default())
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Its length in bytes.
@@ -124,7 +94,7 @@ impl SourceFile {
     /// # Errors
     /// It cannot be read, or somebody writes to it. Ends early, without an error and without an end,
     /// when `take` refuses a part.
-    pub fn read(&self, mut take: impl FnMut(Part) -> bool) -> Result<(), Failure> {
+    pub(super) fn read(&self, mut take: impl FnMut(Part) -> bool) -> Result<(), Error> {
         let mut hash = LogicalHash::default();
         let mut position = 0;
         while position < self.size {
@@ -153,7 +123,7 @@ impl SourceFile {
     ///
     /// # Errors
     /// It cannot be read, or somebody writes to it.
-    pub fn content_hash(&self) -> Result<ContentHash, Failure> {
+    pub fn content_hash(&self) -> Result<ContentHash, Error> {
         let mut whole = None;
         self.read(|part| {
             if let Part::End(hash) = part {
@@ -161,10 +131,10 @@ impl SourceFile {
             }
             true
         })?;
-        whole.ok_or_else(|| Failure::new(Class::Internal, Reason::BadOrder, "the file was read without an end"))
+        whole.ok_or_else(|| Error::local(Class::Internal, Reason::BadOrder, "the file was read without an end"))
     }
 
-    fn read_piece(&self, position: u64, end: u64) -> Result<Bytes, Failure> {
+    fn read_piece(&self, position: u64, end: u64) -> Result<Bytes, Error> {
         let length = usize::try_from(end - position).unwrap_or(usize::MAX).min(limits::PIECE_BYTES);
         let mut piece = vec![0; length];
         match self.file.read_exact_at(&mut piece, position) {
@@ -175,7 +145,7 @@ impl SourceFile {
     }
 
     /// Begin and end of the data at or after this position; both the file's size when there is none.
-    fn next_extent(&self, position: u64) -> Result<(u64, u64), Failure> {
+    fn next_extent(&self, position: u64) -> Result<(u64, u64), Error> {
         let data = match rustix::fs::seek(&self.file, SeekFrom::Data(position)) {
             Ok(data) => data.min(self.size),
             Err(Errno::NXIO) => return Ok((self.size, self.size)),
@@ -191,7 +161,7 @@ impl SourceFile {
         }
     }
 
-    fn check_unchanged(&self) -> Result<(), Failure> {
+    fn check_unchanged(&self) -> Result<(), Error> {
         let now = self.file.metadata().map_err(|error| cannot_read(&self.path, &error))?;
         if now.len() != self.size {
             return Err(self.changed(&format!("it had {} bytes, now it has {}", self.size, now.len())));
@@ -202,7 +172,7 @@ impl SourceFile {
         Ok(())
     }
 
-    fn changed(&self, how: &str) -> Failure {
+    fn changed(&self, how: &str) -> Error {
         let message = format!("{} changed while it was read: {how}", self.path.display());
         Refusal::new(Class::Precondition, Reason::FileChanged, message)
             .hint("stop whatever writes to it (a running virtual machine?) and import it again")
@@ -210,23 +180,18 @@ impl SourceFile {
     }
 }
 
-/// Standard input cannot be asked for its length, nor be read again.
-fn refuse_stdin(path: &Path) -> Result<(), Failure> {
-    if path != Path::new("-") {
-        return Ok(());
+/// Lets the caller lock or inspect the descriptor that the import reads.
+impl AsFd for SourceFile {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
     }
-    let message = "standard input cannot be imported: its length must be known before, and a transfer that is interrupted \
-                   begins again at its first byte";
-    Err(Refusal::new(Class::Invalid, Reason::NotAFile, message)
-        .hint("write it to a file first (cat > web.img), then: sdm disk import web.img --name NAME --domain DOMAIN --format raw")
-        .into())
 }
 
-fn defect(error: super::logical_hash::NotRising) -> Failure {
-    Failure::new(Class::Internal, Reason::BadOrder, format!("the file was not read in order: {error}"))
+fn defect(error: super::OutOfOrder) -> Error {
+    Error::local(Class::Internal, Reason::BadOrder, format!("the file was not read in order: {error}"))
 }
 
-fn regular(path: &Path, metadata: &Metadata) -> Result<(), Failure> {
+fn regular(path: &Path, metadata: &Metadata) -> Result<(), Error> {
     use std::os::unix::fs::FileTypeExt;
     let kind = metadata.file_type();
     if kind.is_file() {
@@ -245,13 +210,13 @@ fn regular(path: &Path, metadata: &Metadata) -> Result<(), Failure> {
     Err(Refusal::new(Class::Invalid, Reason::NotAFile, message).hint("copy its content into a file first").into())
 }
 
-fn cannot_read(path: &Path, error: &io::Error) -> Failure {
+fn cannot_read(path: &Path, error: &io::Error) -> Error {
     let (class, reason) = match error.kind() {
-        io::ErrorKind::NotFound => (Class::NotFound, "FILE_NOT_FOUND"),
-        io::ErrorKind::PermissionDenied => (Class::Denied, "FILE_NOT_READABLE"),
-        _ => (Class::Precondition, "FILE_NOT_READABLE"),
+        io::ErrorKind::NotFound => (Class::NotFound, Reason::FileNotFound),
+        io::ErrorKind::PermissionDenied => (Class::Denied, Reason::FileNotReadable),
+        _ => (Class::Precondition, Reason::FileNotReadable),
     };
-    Failure::new(class, reason, format!("{} cannot be read: {error}", path.display()))
+    Error::local(class, reason, format!("{} cannot be read: {error}", path.display()))
 }
 
 /// Bytes in a block of st_blocks, whatever the file system's own block is.
@@ -270,7 +235,7 @@ fn modified(metadata: &Metadata) -> (i64, i64) {
 mod tests {
     use super::*;
 
-    fn parts_of(source: &SourceFile) -> Result<Vec<Part>, Failure> {
+    fn parts_of(source: &SourceFile) -> Result<Vec<Part>, Error> {
         let mut parts = Vec::new();
         source.read(|part| {
             parts.push(part);
@@ -279,8 +244,8 @@ mod tests {
         Ok(parts)
     }
 
-    fn reason(result: Result<impl std::fmt::Debug, Failure>) -> String {
-        result.map_err(|failure| failure.refusal.reason.clone()).unwrap_err()
+    fn reason(result: Result<impl std::fmt::Debug, Error>) -> String {
+        result.map_err(|error| error.refusal.reason.clone()).unwrap_err()
     }
 
     #[test]

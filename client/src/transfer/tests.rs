@@ -1,19 +1,21 @@
 //! Streams against a worker on a simulated network: what arrives is what was sent, and every early end
 //! is told apart from the others.
 
-use super::Download;
+use super::ImageSink;
 use super::SourceFile;
-use super::TargetPath;
-use super::TransferError;
-use super::download;
-use super::upload;
-use crate::client::Cluster;
-use crate::client::Link;
+use super::download::download;
+use super::exchange::Counters;
+use super::exchange::StreamError;
+use super::upload::upload;
+use crate::Cluster;
+use crate::Error;
+use crate::Link;
 use futures_util::stream::BoxStream;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::SimulatedNetwork;
 use sdm_proto::net::Transport;
 use sdm_proto::net::server;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -128,11 +130,11 @@ async fn what_arrives_is_the_file_with_its_holes() {
     let content = sparse_file(&folder.path().join("disk"));
     let source = Arc::new(SourceFile::open(&folder.path().join("disk")).unwrap());
     let (link, received) = worker(Behaviour::Take).await;
-    let done = Arc::default();
-    let hash = upload(link, transfer(), source, Arc::clone(&done)).await.unwrap();
+    let counters: Arc<Counters> = Arc::default();
+    let hash = upload(link, transfer(), source, Arc::clone(&counters)).await.unwrap();
     assert_eq!(hash.file, blake3::hash(&content));
     assert_eq!(*received.lock().unwrap(), content);
-    assert_eq!(done.load(std::sync::atomic::Ordering::Relaxed), 6 << 20);
+    assert_eq!(counters.done.load(std::sync::atomic::Ordering::Relaxed), 6 << 20);
 }
 
 #[tokio::test]
@@ -140,13 +142,13 @@ async fn a_worker_that_refuses_or_breaks_off_is_told_apart() {
     let folder = tempfile::tempdir().unwrap();
     sparse_file(&folder.path().join("disk"));
     let source = Arc::new(SourceFile::open(&folder.path().join("disk")).unwrap());
-    let refusal = Refusal::new(Class::Invalid, "ENCRYPTED", "the image is encrypted");
+    let refusal = Refusal::new(Class::Invalid, Reason::Qcow2Encrypted, "the image is encrypted");
     let (link, _) = worker(Behaviour::Refuse(refusal)).await;
     let error = upload(link, transfer(), Arc::clone(&source), Arc::default()).await.unwrap_err();
-    assert!(matches!(error, TransferError::Refused(refusal) if refusal.reason == "ENCRYPTED"));
+    assert!(matches!(error, StreamError::Refused(refusal) if refusal.reason == Reason::Qcow2Encrypted));
     let (link, _) = worker(Behaviour::BreakOff).await;
     let error = upload(link, transfer(), source, Arc::default()).await.unwrap_err();
-    assert!(matches!(error, TransferError::Broken(_)), "{error:?}");
+    assert!(matches!(error, StreamError::Broken(_)), "{error:?}");
 }
 
 #[tokio::test]
@@ -158,7 +160,7 @@ async fn a_file_that_changes_ends_the_upload_without_an_end() {
     File::options().write(true).open(&path).unwrap().set_len(2 << 20).unwrap();
     let (link, _) = worker(Behaviour::Take).await;
     let error = upload(link, transfer(), source, Arc::default()).await.unwrap_err();
-    assert!(matches!(error, TransferError::Local(failure) if failure.refusal.reason == "FILE_CHANGED"));
+    assert!(matches!(error, StreamError::Fatal(error) if error.refusal.reason == "FILE_CHANGED"));
 }
 
 fn stream_of(content: &[u8], hash: blake3::Hash) -> Vec<Down> {
@@ -172,12 +174,26 @@ fn stream_of(content: &[u8], hash: blake3::Hash) -> Vec<Down> {
     ]
 }
 
-async fn downloaded(messages: Vec<Down>, folder: &Path) -> Result<(), TransferError> {
+impl ImageSink for tempfile::NamedTempFile {
+    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+        self.as_file().write_all_at(bytes, offset).unwrap();
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+async fn downloaded(messages: Vec<Down>, folder: &Path) -> Result<(), StreamError> {
     let (link, _) = worker(Behaviour::Send(messages)).await;
-    let target = TargetPath::new(&folder.join("out"), false, "6b1e", &Arc::default()).unwrap();
-    let to = Download { target, done: Arc::default(), total: Arc::default() };
-    let (part, _) = download(link, transfer(), to).await?;
-    part.publish().map_err(TransferError::Local)
+    let file = tempfile::NamedTempFile::new_in(folder).unwrap();
+    let create = move |size| {
+        file.as_file().set_len(size).unwrap();
+        Ok(file)
+    };
+    download(link, transfer(), create, Arc::default()).await?.sink.persist(folder.join("out")).unwrap();
+    Ok(())
 }
 
 #[tokio::test]
@@ -193,16 +209,26 @@ async fn a_whole_stream_becomes_the_file() {
 async fn a_stream_that_ends_early_or_lies_leaves_no_file() {
     let content = vec![9; 2_000_000];
     let whole = stream_of(&content, blake3::hash(b"something else"));
-    let cases: [(&[Down], &str); 4] =
-        [(&whole[..0], "broken"), (&whole[..1], "broken"), (&whole[..3], "broken"), (&whole, "TRANSFER_DAMAGED")];
+    let piece = |offset| Down::Piece(v1::Piece { offset, data: vec![1, 2].into(), hole_bytes: 0 });
+    let wrong_size = Down::End(v1::TransferEnd { file_size: 1, ..Default::default() });
+    let then = |last: Down| [&whole[..2], &[last]].concat();
+    let cases: [(&[Down], &str); 7] = [
+        (&whole[..0], "broken"),
+        (&whole[..1], "broken"),
+        (&whole[..3], "broken"),
+        (&whole, "TRANSFER_DAMAGED"),
+        (&then(wrong_size), "TRANSFER_DAMAGED"),
+        (&then(piece(1_999_999)), "TRANSFER_DAMAGED"),
+        (&then(piece(0)), "TRANSFER_DAMAGED"),
+    ];
     for (messages, expected) in cases {
         let folder = tempfile::tempdir().unwrap();
         let error = downloaded(messages.to_vec(), folder.path()).await.unwrap_err();
         let found = match &error {
-            TransferError::Broken(_) => "broken",
-            TransferError::Local(failure) => &failure.refusal.reason,
-            TransferError::Refused(refusal) => &refusal.reason,
-            TransferError::NotYet => "not yet",
+            StreamError::Broken(_) => "broken",
+            StreamError::Fatal(error) => &error.refusal.reason,
+            StreamError::Refused(refusal) => &refusal.reason,
+            StreamError::NotReady => "not yet",
         };
         assert_eq!(found, expected, "{} messages", messages.len());
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "{} messages", messages.len());

@@ -3,20 +3,19 @@
 //! counted from when an acknowledged request was sent, on the boot-time clock, which goes on while
 //! the machine or this process sleeps.
 
-use super::Cluster;
-use super::retry_policy::Passed;
-use super::retry_policy::Verdict;
-use super::retry_policy::judge;
-use super::retry_policy::nobody_answered;
-use crate::commands::common::mutation_args::initiator;
-use crate::output::ExitCode;
-use crate::output::Failure;
+use crate::Cluster;
+use crate::Error;
+use crate::ErrorKind;
+use crate::retry::Skipped;
+use crate::retry::Verdict;
+use crate::retry::classify;
+use crate::retry::unavailable;
+use crate::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::Clock;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::lock_service_client::LockServiceClient;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -59,26 +58,27 @@ impl LockSession {
     ///
     /// # Errors
     /// Nobody answers, or the cluster refuses.
-    pub async fn open(cluster: &Cluster, ttl: Duration, clock: Arc<dyn Clock>) -> Result<Self, Failure> {
+    pub async fn open(cluster: &Cluster, ttl: Duration, clock: Arc<dyn Clock>) -> Result<Self, Error> {
         let nonce: u128 = rand::random();
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        let request = v1::OpenSessionRequest { label: initiator(), ttl_ms, nonce: format!("{nonce:032x}") };
+        let request =
+            v1::OpenSessionRequest { label: cluster.initiator().to_owned(), ttl_ms, nonce: format!("{nonce:032x}") };
         let sent_ms = clock.now_ms();
         let answer = cluster.call(|link| {
             let request = request.clone();
-            async move { LockServiceClient::new(link).open_session(request).await }
+            async move { services::locks(link).open_session(request).await }
         });
         let opened = answer.await?;
         // Of two clusters from one backup both count their sessions alike.
-        cluster.stay_with(&opened.cluster_id);
+        cluster.pin_cluster_id(&opened.cluster_id);
         let key = opened.session.ok_or_else(|| {
-            Failure::new(Class::Internal, Reason::BadAnswer, "a session was opened, and the answer does not say which")
+            Error::protocol(Reason::BadAnswer, "the member opened a session but did not return its id")
         })?;
         let (tell, lost) = watch::channel(None);
         let lease = Lease { key, ttl_ms: opened.ttl_ms.max(1), until_ms: sent_ms + opened.ttl_ms, clock };
-        let renewing = AbortOnDropHandle::new(tokio::spawn(lease.renew(cluster.beginning_at(0), sent_ms, tell)));
+        let renewing = AbortOnDropHandle::new(tokio::spawn(lease.renew(cluster.starting_at(0), sent_ms, tell)));
         let ttl = Duration::from_millis(opened.ttl_ms);
-        let (cluster, cluster_id) = (cluster.beginning_at(0), opened.cluster_id);
+        let (cluster, cluster_id) = (cluster.starting_at(0), opened.cluster_id);
         Ok(Self { cluster, key, cluster_id, ttl, sequence: 0, lost, _renewing: renewing })
     }
 
@@ -108,7 +108,7 @@ impl LockSession {
 
     /// How long what runs under it may take to end when it is lost: then its lease is over, and others may hold its locks.
     #[must_use]
-    pub fn ending(&self) -> Duration {
+    pub fn stop_margin(&self) -> Duration {
         self.ttl / u32::try_from(ENDING_PART).unwrap_or(u32::MAX)
     }
 
@@ -131,7 +131,7 @@ impl LockSession {
         resources: Vec<v1::LockedResource>,
         wait: Duration,
         why: String,
-    ) -> Result<v1::AcquireResponse, Failure> {
+    ) -> Result<v1::AcquireResponse, Error> {
         self.sequence += 1;
         let request = v1::AcquireRequest {
             session: Some(self.key),
@@ -143,7 +143,7 @@ impl LockSession {
         if wait.is_zero() {
             let answer = self.cluster.call(|link| {
                 let request = request.clone();
-                async move { LockServiceClient::new(link).acquire(request).await }
+                async move { services::locks(link).acquire(request).await }
             });
             return answer.await;
         }
@@ -152,46 +152,43 @@ impl LockSession {
 
     /// One member is asked at a time; the next one when that one is gone. The cluster knows the request
     /// by its number: it keeps its place in the queue.
-    async fn wait_for(&self, request: &v1::AcquireRequest, wait: Duration) -> Result<v1::AcquireResponse, Failure> {
+    async fn wait_for(&self, request: &v1::AcquireRequest, wait: Duration) -> Result<v1::AcquireResponse, Error> {
         let until = Instant::now() + wait + ANSWER_LATE;
-        let mut passed: Vec<Passed> = Vec::new();
-        while let Some((at, address, link)) = self.cluster.current_link().filter(|_| Instant::now() < until) {
-            let mut client = LockServiceClient::new(link);
-            let status = match tokio::time::timeout(ASK_FOR, client.acquire(request.clone())).await {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                Ok(Err(status)) => Some(status),
-                Err(_) => None,
-            };
-            if status.is_some() {
-                match judge(address, status.as_ref(), ASK_FOR) {
-                    // It is locked, now as before: that is what a script asks for, with or without a wait.
-                    Verdict::Final(refusal) if refusal.reason == "LOCK_WAIT_TIMEOUT" => {
-                        return Err(Failure::from(refusal).ending(ExitCode::Precondition));
+        let mut skipped: Vec<Skipped> = Vec::new();
+        while let Some((index, endpoint)) = self.cluster.current().filter(|_| Instant::now() < until) {
+            let mut client = services::locks(endpoint.link.clone());
+            match tokio::time::timeout(ASK_FOR, client.acquire(request.clone())).await {
+                Ok(Ok(response)) => return Ok(response.into_inner()),
+                Ok(Err(status)) => match classify(&endpoint.address, &status) {
+                    Verdict::Final(refusal) if refusal.reason == Reason::LockWaitTimeout => {
+                        return Err(Error::new(ErrorKind::LockWaitExpired, refusal));
                     }
-                    Verdict::Final(refusal) => return Err(refusal.into()),
-                    Verdict::PassOver(endpoint) => {
-                        passed.retain(|known| known.address != endpoint.address);
-                        passed.push(endpoint);
+                    Verdict::Final(refusal) => return Err(Error::new(ErrorKind::Refused, refusal)),
+                    Verdict::Skip(latest) => {
+                        skipped.retain(|known| known.address != latest.address);
+                        skipped.push(latest);
+                        tokio::time::sleep(PAUSE).await;
                     }
-                }
-                tokio::time::sleep(PAUSE).await;
+                },
+                Err(_) => {}
             }
-            self.cluster.pass_over(at);
+            self.cluster.skip(index);
         }
-        Err(nobody_answered(&passed).into())
+        Err(unavailable(&skipped))
     }
 
     /// Ends it: its waits end, its locks are released.
     ///
     /// # Errors
     /// Nobody answered in this time; then it ends with its lease.
-    pub async fn close(&self, within: Duration) -> Result<(), Failure> {
+    pub async fn close(&self, within: Duration) -> Result<(), Error> {
         let request = v1::CloseSessionRequest { session: Some(self.key) };
-        let answer = self.cluster.call(|link| async move { LockServiceClient::new(link).close_session(request).await });
+        let answer = self.cluster.call(|link| async move { services::locks(link).close_session(request).await });
         match tokio::time::timeout(within, answer).await {
             Ok(answer) => answer.map(|_| ()),
             Err(_) => {
-                Err(Failure::new(Class::Timeout, Reason::NotClosed, format!("no answer within {} s", within.as_secs())))
+                let message = format!("no response within {} s", within.as_secs());
+                Err(Error::new(ErrorKind::Unavailable, Refusal::new(Class::Timeout, Reason::NotClosed, message)))
             }
         }
     }
@@ -230,11 +227,12 @@ impl Lease {
             let request = v1::KeepAliveRequest { sessions: vec![self.key] };
             let answer = cluster.call(|link| {
                 let request = request.clone();
-                async move { LockServiceClient::new(link).keep_alive(request).await }
+                async move { services::locks(link).keep_alive(request).await }
             });
             // Whoever hangs is left alone after a while, and all are asked anew.
             let impatient = self.clock.sleep_until((sent_ms + part_ms).min(lost_ms));
             tokio::select! {
+                biased;
                 answer = answer => match answer {
                     Ok(answer) if answer.acknowledged.contains(&self.key) && !answer.broken.is_empty() => {
                         tell.send_replace(answer.broken.last().map(broken));
@@ -268,7 +266,7 @@ impl Lease {
         Refusal::new(Class::Precondition, Reason::SessionLost, message)
     }
 
-    fn ran_out(&self, last: Option<&Failure>) -> Refusal {
+    fn ran_out(&self, last: Option<&Error>) -> Refusal {
         let why = last.map(|failure| format!(": {}", failure.refusal.message)).unwrap_or_default();
         let message = format!(
             "the lease of session {} ran out after {} s without a renewal{why}",

@@ -3,7 +3,7 @@
 //! when first used; what was not answered when it broke is asked anew by whoever waits for it, at this
 //! member over another line, or at the next one.
 
-use super::Link;
+use crate::Link;
 use futures_util::Stream;
 use futures_util::StreamExt;
 use sdm_proto::refusal::Refusal;
@@ -12,7 +12,7 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::lock_answer::Outcome;
 use sdm_proto::wire::v1::lock_call::Call;
 use sdm_proto::wire::v1::lock_service_client::LockServiceClient;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -34,7 +34,7 @@ const QUEUE_MAX: usize = 1024;
 type Answered = oneshot::Sender<Result<Outcome, Status>>;
 
 /// Who waits for which answer. None: the line has ended.
-type Table = Mutex<Option<HashMap<u64, Answered>>>;
+type Table = Mutex<Option<BTreeMap<u64, Answered>>>;
 
 /// An open line.
 struct Open {
@@ -45,7 +45,7 @@ struct Open {
 
 /// The line to one member. Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct LockLine(Arc<Mutex<Option<Open>>>);
+pub(crate) struct LockStream(Arc<Mutex<Option<Open>>>);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -55,7 +55,7 @@ fn broken() -> Status {
     Status::unavailable("the connection broke before the answer came")
 }
 
-impl LockLine {
+impl LockStream {
     /// Asks, and waits for the answer for as long as the line holds.
     ///
     /// # Errors
@@ -96,7 +96,7 @@ impl LockLine {
 impl Open {
     fn start(link: Link) -> Self {
         let (calls, queue) = mpsc::channel(QUEUE_MAX);
-        let waiting = Arc::new(Mutex::new(Some(HashMap::new())));
+        let waiting = Arc::new(Mutex::new(Some(BTreeMap::new())));
         let told = waiting.clone();
         tokio::spawn(async move {
             let ended = run(link, queue, &told).await;

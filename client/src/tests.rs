@@ -3,14 +3,16 @@
 
 use super::Cluster;
 use super::Link;
-use super::Told;
+use super::TransactionEvent;
 use super::TransactionWatch;
-use crate::output::Failure;
+use crate::Error;
+use crate::ErrorKind;
 use futures_util::stream::BoxStream;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::SimulatedNetwork;
 use sdm_proto::net::Transport;
 use sdm_proto::net::server;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -119,21 +121,21 @@ impl Fixture {
     }
 }
 
-async fn ask(cluster: &Cluster) -> Result<String, Failure> {
+async fn ask(cluster: &Cluster) -> Result<String, Error> {
     let ask = async |link: Link| {
         TransactionServiceClient::new(link).get_transaction(v1::GetTransactionRequest::default()).await
     };
     Ok(cluster.call(ask).await?.transaction.unwrap_or_default().summary)
 }
 
-fn refusal(class: Class, reason: &str) -> Option<Refusal> {
+fn refusal(class: Class, reason: Reason) -> Option<Refusal> {
     Some(Refusal::new(class, reason, "said the member"))
 }
 
 #[tokio::test]
 async fn dead_endpoints_and_those_that_are_no_members_yet_are_passed_over_once() {
     let fixture = Fixture::new();
-    let joining = fixture.member("joining", refusal(Class::Unavailable, "NOT_A_MEMBER_YET")).await;
+    let joining = fixture.member("joining", refusal(Class::Unavailable, Reason::NotAMemberYet)).await;
     let good = fixture.member("good", None).await;
     let cluster = fixture.cluster(&["dead", "joining", "good"]);
     assert_eq!(ask(&cluster).await.unwrap(), "good");
@@ -144,10 +146,11 @@ async fn dead_endpoints_and_those_that_are_no_members_yet_are_passed_over_once()
 #[tokio::test]
 async fn a_refusal_is_told_and_nobody_else_is_asked() {
     let fixture = Fixture::new();
-    fixture.member("first", refusal(Class::NotFound, "DISK_NOT_FOUND")).await;
+    fixture.member("first", refusal(Class::NotFound, Reason::DiskNotFound)).await;
     let second = fixture.member("second", None).await;
-    let failure = ask(&fixture.cluster(&["first", "second"])).await.unwrap_err();
-    assert_eq!((failure.refusal.reason.as_str(), failure.exit_code.number()), ("DISK_NOT_FOUND", 3));
+    let error = ask(&fixture.cluster(&["first", "second"])).await.unwrap_err();
+    assert_eq!((error.refusal.reason.as_str(), error.refusal.class), ("DISK_NOT_FOUND", Class::NotFound));
+    assert_eq!((error.kind, error.outcome_unknown), (ErrorKind::Refused, false));
     assert_eq!(second.load(Ordering::Relaxed), 0);
 }
 
@@ -155,19 +158,20 @@ async fn a_refusal_is_told_and_nobody_else_is_asked() {
 async fn dead_endpoints_alone_fail_at_once_with_each_of_them_named() {
     let fixture = Fixture::new();
     let begun = std::time::Instant::now();
-    let failure = ask(&fixture.cluster(&["a", "b"])).await.unwrap_err();
-    assert_eq!((failure.refusal.reason.as_str(), failure.exit_code.number()), ("UNREACHABLE", 20));
-    let ids: Vec<_> = failure.refusal.blockers.iter().map(|blocker| blocker.id.as_str()).collect();
+    let error = ask(&fixture.cluster(&["a", "b"])).await.unwrap_err();
+    assert_eq!((error.refusal.reason.as_str(), error.refusal.class), ("UNREACHABLE", Class::Unavailable));
+    assert_eq!((error.kind, error.outcome_unknown), (ErrorKind::Unavailable, false));
+    let ids: Vec<_> = error.refusal.blockers.iter().map(|blocker| blocker.id.as_str()).collect();
     assert_eq!(ids, ["a:1", "b:1"]);
-    assert!(begun.elapsed() < super::cluster::PATIENCE, "nobody is alive, so nothing is worth waiting for");
+    assert!(begun.elapsed() < super::cluster::RETRY_WINDOW, "nobody is alive, so nothing is worth waiting for");
 }
 
 #[tokio::test]
 async fn a_member_without_a_majority_is_asked_again_before_it_is_given_up() {
     let fixture = Fixture::new();
-    let lonely = fixture.member("lonely", refusal(Class::Unavailable, "NO_QUORUM")).await;
-    let failure = ask(&fixture.cluster(&["lonely", "dead"])).await.unwrap_err();
-    assert_eq!(failure.refusal.reason, "NO_QUORUM");
+    let lonely = fixture.member("lonely", refusal(Class::Unavailable, Reason::NoQuorum)).await;
+    let error = ask(&fixture.cluster(&["lonely", "dead"])).await.unwrap_err();
+    assert_eq!(error.refusal.reason, "NO_QUORUM");
     assert!(lonely.load(Ordering::Relaxed) > 1);
 }
 
@@ -180,36 +184,38 @@ async fn a_member_that_hangs_costs_little_time() {
     let cluster = fixture.cluster(&["hung", "good"]);
     let begun = std::time::Instant::now();
     assert_eq!(ask(&cluster).await.unwrap(), "good");
-    assert!(begun.elapsed() < super::cluster::PATIENCE, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < super::cluster::RETRY_WINDOW, "{:?}", begun.elapsed());
 }
 
 #[tokio::test]
 async fn what_a_silent_member_may_have_done_is_done_and_what_a_dead_one_cannot_have_done_is_refused() {
     let fixture = Fixture::new();
     let (_, _hanging) = fixture.network.host("hung").listen("hung:1".into()).await.unwrap();
-    fixture.member("late", refusal(Class::Precondition, "TXN_RUNNING")).await;
-    let retry = async |cluster: Cluster, done: &str| {
+    fixture.member("late", refusal(Class::Precondition, Reason::TxnRunning)).await;
+    let retry = async |cluster: Cluster, done: Reason| {
         let retry = async |link: Link| {
             TransactionServiceClient::new(link).get_transaction(v1::GetTransactionRequest::default()).await
         };
-        cluster.call_once(done, false, retry).await
+        cluster.call_without_id(done, false, retry).await
     };
-    assert!(retry(fixture.cluster(&["hung", "late"]), "TXN_RUNNING").await.unwrap().is_none());
-    for (hosts, done) in
-        [(&["hung", "late"][..], "LOCK_NOT_FOUND"), (&["dead", "late"], "TXN_RUNNING"), (&["late"], "TXN_RUNNING")]
-    {
-        let failure = retry(fixture.cluster(hosts), done).await.expect_err("a refusal");
-        assert_eq!(failure.refusal.reason, "TXN_RUNNING", "{hosts:?}, {done}");
+    assert!(retry(fixture.cluster(&["hung", "late"]), Reason::TxnRunning).await.unwrap().is_none());
+    for (hosts, done) in [
+        (&["hung", "late"][..], Reason::LockNotFound),
+        (&["dead", "late"], Reason::TxnRunning),
+        (&["late"], Reason::TxnRunning),
+    ] {
+        let error = retry(fixture.cluster(hosts), done).await.expect_err("a refusal");
+        assert_eq!(error.refusal.reason, "TXN_RUNNING", "{hosts:?}, {done}");
     }
 }
 
-fn told(told: Told) -> (String, String) {
+fn told(told: TransactionEvent) -> (String, String) {
     match told {
-        Told::Update(update) => {
+        TransactionEvent::Update(update) => {
             let txn = update.transaction.unwrap_or_default();
             (txn.summary, txn.phase)
         }
-        Told::MemberLost(address, _) => ("lost".to_owned(), address),
+        TransactionEvent::MemberLost { address, .. } => ("lost".to_owned(), address),
     }
 }
 
@@ -231,9 +237,9 @@ async fn a_watch_goes_on_at_another_member_when_its_own_dies() {
 #[tokio::test]
 async fn a_watch_of_a_transaction_that_is_not_there_ends_with_that_refusal() {
     let fixture = Fixture::new();
-    fixture.member("a", refusal(Class::NotFound, "TRANSACTION_NOT_FOUND")).await;
+    fixture.member("a", refusal(Class::NotFound, Reason::TransactionNotFound)).await;
     let cluster = fixture.cluster(&["a"]);
-    let failure = TransactionWatch::new(&cluster, "6b1e").next().await.err().unwrap();
-    assert_eq!(failure.refusal.reason, "TRANSACTION_NOT_FOUND");
-    assert_eq!(failure.request_id.as_deref(), Some("6b1e"));
+    let error = TransactionWatch::new(&cluster, "6b1e").next().await.err().unwrap();
+    assert_eq!(error.refusal.reason, "TRANSACTION_NOT_FOUND");
+    assert_eq!(error.request_id.as_deref(), Some("6b1e"));
 }

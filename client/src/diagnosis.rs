@@ -1,0 +1,74 @@
+//! Finds out why no endpoint serves requests, so that a timeout can be reported with its cause.
+
+use crate::Cluster;
+use crate::retry::Skipped;
+use crate::retry::Verdict;
+use crate::retry::classify;
+use crate::retry::unavailable;
+use crate::services;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::v1;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The longest time that [`diagnose`] takes. A member without a leader probes its peers for a second before it responds.
+pub const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Requests the status of all endpoints at once and returns why none can serve, or `None` if one can.
+pub async fn diagnose(cluster: &Cluster) -> Option<Refusal> {
+    let started = Instant::now();
+    let mut requests = FuturesUnordered::new();
+    for endpoint in cluster.endpoints() {
+        requests.push(async move {
+            let mut client = services::cluster(endpoint.link.clone());
+            let status = client.get_status(v1::GetStatusRequest {});
+            (&endpoint.address, tokio::time::timeout_at(started + DIAGNOSIS_TIMEOUT, status).await)
+        });
+    }
+    let mut skipped = Vec::new();
+    while let Some((address, result)) = requests.next().await {
+        skipped.push(match result {
+            Ok(Ok(response)) => without_leader(address, response.get_ref())?,
+            Ok(Err(status)) => match classify(address, &status) {
+                // The caller's own request gets the same refusal.
+                Verdict::Final(_) => return None,
+                Verdict::Skip(skipped) => skipped,
+            },
+            Err(_) => Skipped::silent(address, started.elapsed()),
+        });
+    }
+    Some(*unavailable(&skipped).refusal)
+}
+
+/// Describes a member that knows no leader with a quorum.
+fn without_leader(address: &str, status: &v1::GetStatusResponse) -> Option<Skipped> {
+    if status.has_quorum && !status.leader.is_empty() {
+        return None;
+    }
+    let voters = || status.members.iter().filter(|member| matches!(member.role.as_str(), "leader" | "follower"));
+    let (reached, all) = (voters().filter(|member| member.reachable).count(), voters().count());
+    let message = format!("{} reaches {reached} of {all} voters and knows no leader with a quorum", status.answered_by);
+    let refusal = Refusal::new(Class::Unavailable, Reason::NoQuorum, message);
+    Some(Skipped { address: address.to_owned(), refusal, alive: true })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_without_a_leader_is_reported_as_no_quorum() {
+        let status = v1::GetStatusResponse { answered_by: "b".into(), ..Default::default() };
+        let isolated = without_leader("b:1", &status).unwrap();
+        let refusal = unavailable(&[isolated, Skipped::silent("a:1", DIAGNOSIS_TIMEOUT)]).refusal;
+        assert_eq!((refusal.reason.as_str(), refusal.blockers.len()), ("NO_QUORUM", 2));
+        assert!(refusal.message.as_str().starts_with("no leader"), "{refusal}");
+        assert!(refusal.hint.as_str().contains("start the members"), "{refusal}");
+        let healthy = v1::GetStatusResponse { has_quorum: true, leader: "a".into(), ..status };
+        assert!(without_leader("b:1", &healthy).is_none());
+    }
+}

@@ -1,0 +1,77 @@
+//! Client library for an sdm cluster. The `sdm` command is built on it.
+//!
+//! A [`Cluster`] sends each gRPC call to the members in turn until one can serve it. Retrying is safe because every
+//! mutation carries a request id, and the cluster applies a request id only once. A mutation returns a transaction,
+//! which continues in the cluster even if the client exits.
+//!
+//! ```no_run
+//! use sdm_client::{Cluster, ClusterSecret, services, v1};
+//!
+//! # async fn delete() -> Result<(), sdm_client::Error> {
+//! let endpoints = ["10.0.0.11:7400".to_owned(), "10.0.0.12:7400".to_owned()];
+//! let cluster = Cluster::connect(&endpoints, ClusterSecret::default())?;
+//!
+//! // Build the request outside the closure, so that every attempt has the same request id.
+//! let request = v1::DeleteDiskRequest { header: Some(cluster.new_header()), disk: "web-01".to_owned() };
+//! let response = cluster.call(async |link| services::disks(link).delete_disk(request.clone()).await).await?;
+//! let committed = sdm_client::wait_for_outcome(&cluster, sdm_client::transaction_in(response)?, |_| {}).await?;
+//! println!("{}", committed.summary);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! `examples/create_disk.rs` is a complete program.
+//!
+//! # Layout
+//!
+//! - [`Cluster`] and [`services`] make calls with failover; `retry` decides which responses are final.
+//! - [`Error`] says what failed, and whether the request may have been applied.
+//! - [`Cluster::new_header`] and [`MutationResponse`] are the parts that all mutations share.
+//! - [`wait_for_outcome`], [`TransactionWatch`] and [`EventWatch`] follow streams across member failures.
+//! - [`all_pages`] reads a paged list.
+//! - [`LockSession`] holds locks under a lease that is renewed in the background.
+//! - [`transfer`] streams disk images to and from workers.
+
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+mod cluster;
+mod diagnosis;
+mod error;
+mod events;
+mod lock;
+mod mutation;
+mod pages;
+mod retry;
+pub mod services;
+mod subscription;
+#[cfg(test)]
+mod tests;
+mod transaction;
+pub mod transfer;
+
+pub use cluster::Cluster;
+pub use cluster::Link;
+pub use diagnosis::DIAGNOSIS_TIMEOUT;
+pub use diagnosis::diagnose;
+pub use error::Error;
+pub use error::ErrorKind;
+pub use events::EventWatch;
+pub use lock::LockSession;
+pub use mutation::MutationResponse;
+pub use mutation::initiator;
+pub use mutation::new_request_id;
+pub use mutation::transaction_in;
+pub use pages::Listing;
+pub use pages::all_pages;
+pub use sdm_proto::auth::ClusterSecret;
+pub use sdm_proto::reason::Reason;
+pub use sdm_proto::refusal::Class;
+pub use sdm_proto::refusal::Refusal;
+pub use sdm_proto::wire::v1;
+pub use transaction::TransactionEvent;
+pub use transaction::TransactionWatch;
+pub use transaction::abort_transaction;
+pub use transaction::outcome_of;
+pub use transaction::try_abort;
+pub use transaction::wait_for_outcome;

@@ -1,0 +1,131 @@
+//! Receives an image from the worker that runs an export, and verifies its size and hash.
+
+use super::LogicalHash;
+use super::exchange::Counters;
+use super::exchange::StreamError;
+use super::exchange::task_failed;
+use crate::Error;
+use crate::Link;
+use crate::services;
+use sdm_proto::reason::Reason;
+use sdm_proto::wire::v1;
+use sdm_proto::wire::v1::download_response::Message;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::sync::mpsc;
+use tonic::Streaming;
+
+/// Messages that are received ahead of the writer.
+const PIECES_AHEAD: usize = 4;
+
+/// The destination of an export. The methods may block. The sink of a failed attempt is dropped.
+pub trait ImageSink: Send + 'static {
+    /// Writes `bytes` at `offset`. Offsets increase and stay within the image size; holes are not written.
+    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error>;
+
+    /// Makes the image durable. Called once, after the image is verified.
+    fn sync(&mut self) -> Result<(), Error>;
+}
+
+/// A complete, verified and durable image.
+#[derive(Debug)]
+pub struct Downloaded<S> {
+    /// The sink that holds the image.
+    pub sink: S,
+    /// The size in bytes.
+    pub bytes: u64,
+    /// The hash of the content, with holes as zeros.
+    pub hash: blake3::Hash,
+}
+
+pub(super) async fn download<S: ImageSink>(
+    link: Link,
+    transfer: v1::Transfer,
+    create: impl FnOnce(u64) -> Result<S, Error> + Send + 'static,
+    counters: Arc<Counters>,
+) -> Result<Downloaded<S>, StreamError> {
+    counters.done.store(0, Ordering::Relaxed);
+    let request = v1::DownloadRequest { ticket: transfer.ticket, token: transfer.token };
+    let mut stream = services::transfers(link).download(request).await?.into_inner();
+    let size = match stream.message().await?.and_then(|response| response.message) {
+        Some(Message::Open(open)) => open.file_size,
+        Some(_) => return Err(invalid("the header is missing").into()),
+        None => return Err(StreamError::Broken("the worker closed the stream without sending data".to_owned())),
+    };
+    counters.total.store(size, Ordering::Relaxed);
+    let (messages, queue) = mpsc::channel(PIECES_AHEAD);
+    let writer = tokio::task::spawn_blocking(move || write_from(queue, create(size)?, size, &counters));
+    let received = receive(&mut stream, messages).await;
+    // A write error also stops the receiver, so it takes precedence.
+    match writer.await.map_err(|error| task_failed("file writer", &error))?? {
+        Some(image) => Ok(image),
+        None => Err(received.err().unwrap_or_else(|| StreamError::Broken("the stream ended early".to_owned()))),
+    }
+}
+
+async fn receive(
+    stream: &mut Streaming<v1::DownloadResponse>,
+    messages: mpsc::Sender<Message>,
+) -> Result<(), StreamError> {
+    while let Some(response) = stream.message().await? {
+        let Some(message) = response.message else { continue };
+        if messages.send(message).await.is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the queued messages to the sink. Returns `None` if the stream ended before its last message.
+fn write_from<S: ImageSink>(
+    mut queue: mpsc::Receiver<Message>,
+    mut sink: S,
+    size: u64,
+    counters: &Counters,
+) -> Result<Option<Downloaded<S>>, Error> {
+    let mut hash = LogicalHash::default();
+    let end_of = |offset: u64, length: u64| {
+        let end = offset.checked_add(length).filter(|end| *end <= size);
+        end.ok_or_else(|| invalid(format!("{length} bytes at offset {offset} exceed the size of {size}")))
+    };
+    while let Some(message) = queue.blocking_recv() {
+        match message {
+            Message::Piece(piece) if piece.hole_bytes > 0 => {
+                hash.hole_until(end_of(piece.offset, piece.hole_bytes)?).map_err(invalid)?;
+            }
+            Message::Piece(piece) => {
+                end_of(piece.offset, piece.data.len() as u64)?;
+                hash.data(piece.offset, &piece.data).map_err(invalid)?;
+                sink.write_at(piece.offset, &piece.data)?;
+            }
+            Message::End(end) => {
+                let hash = verify(hash, size, &end)?;
+                sink.sync()?;
+                counters.done.store(size, Ordering::Relaxed);
+                return Ok(Some(Downloaded { sink, bytes: size, hash }));
+            }
+            Message::Open(_) => return Err(invalid("the header was sent twice")),
+        }
+        counters.done.store(hash.position(), Ordering::Relaxed);
+    }
+    Ok(None)
+}
+
+fn verify(mut hash: LogicalHash, size: u64, end: &v1::TransferEnd) -> Result<blake3::Hash, Error> {
+    if end.file_size != size {
+        let message = format!("the worker announced {size} bytes and sent {}", end.file_size);
+        return Err(Error::protocol(Reason::TransferDamaged, message));
+    }
+    hash.hole_until(size).map_err(invalid)?;
+    let hash = hash.finish();
+    if hash.as_bytes().as_slice() != &*end.blake3 {
+        let message = format!("the received data has BLAKE3 {}, which differs from the worker's hash", hash.to_hex());
+        return Err(Error::protocol(Reason::TransferDamaged, message));
+    }
+    Ok(hash)
+}
+
+fn invalid(why: impl Display) -> Error {
+    Error::protocol(Reason::TransferDamaged, format!("the worker's stream is invalid: {why}"))
+}

@@ -1,0 +1,103 @@
+//! Sends a file to the worker that runs an import.
+
+use super::ContentHash;
+use super::SourceFile;
+use super::exchange::Counters;
+use super::exchange::StreamError;
+use super::exchange::task_failed;
+use super::source_file::Part;
+use crate::Error;
+use crate::Link;
+use crate::services;
+use sdm_proto::limits;
+use sdm_proto::reason::Reason;
+use sdm_proto::wire::v1;
+use sdm_proto::wire::v1::upload_request::Message;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+/// Pieces that are read ahead of the stream, so that reading and sending overlap.
+const PIECES_AHEAD: usize = 4;
+
+/// Sends the file, and returns its hashes after the worker has verified it and made it durable.
+pub(super) async fn upload(
+    link: Link,
+    transfer: v1::Transfer,
+    source: Arc<SourceFile>,
+    counters: Arc<Counters>,
+) -> Result<ContentHash, StreamError> {
+    counters.done.store(0, Ordering::Relaxed);
+    let (pieces, stream) = mpsc::channel(PIECES_AHEAD);
+    let open = v1::TransferOpen {
+        ticket: transfer.ticket,
+        token: transfer.token,
+        file_size: source.size(),
+        allocated_bytes: source.allocated_bytes(),
+    };
+    let mut reader = tokio::task::spawn_blocking(move || read_into(&source, open, &pieces, &counters.done));
+    let mut client = services::transfers(link).max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
+    let call = client.upload(ReceiverStream::new(stream));
+    tokio::pin!(call);
+    let reader_failed = |error| task_failed("file reader", &error);
+    // A read error takes precedence, because it causes whatever the worker reports. Returning drops the call, which
+    // resets the stream.
+    let (response, sent) = tokio::select! {
+        // An early refusal ends the call and closes the channel, which stops the reader.
+        response = &mut call => (response, reader.await.map_err(reader_failed)??),
+        read = &mut reader => {
+            let sent = read.map_err(reader_failed)??;
+            (call.await, sent)
+        }
+    };
+    let response = response?.into_inner();
+    match sent {
+        // The worker pads a raw file to a multiple of 4 KiB.
+        Some(hash) if [hash.file, hash.padded].iter().any(|own| own.as_bytes().as_slice() == &*response.blake3) => {
+            Ok(hash)
+        }
+        Some(hash) => {
+            let message = format!("the sent data has BLAKE3 {}, which differs from the worker's hash", hash.file);
+            Err(Error::protocol(Reason::TransferDamaged, message).into())
+        }
+        None => Err(StreamError::Broken("the worker closed the stream before the end of the file".to_owned())),
+    }
+}
+
+/// Reads the file into the channel. Returns `None` if the channel closes first.
+fn read_into(
+    source: &SourceFile,
+    open: v1::TransferOpen,
+    pieces: &mpsc::Sender<v1::UploadRequest>,
+    done: &AtomicU64,
+) -> Result<Option<ContentHash>, Error> {
+    let send = |message| pieces.blocking_send(v1::UploadRequest { message: Some(message) }).is_ok();
+    if !send(Message::Open(open)) {
+        return Ok(None);
+    }
+    let mut sent = None;
+    source.read(|part| {
+        let (message, position) = match part {
+            Part::Data(offset, data) => {
+                let position = offset + data.len() as u64;
+                (Message::Piece(v1::Piece { offset, data, hole_bytes: 0 }), position)
+            }
+            Part::Hole(offset, hole_bytes) => {
+                let piece = v1::Piece { offset, data: bytes::Bytes::new(), hole_bytes };
+                (Message::Piece(piece), offset + hole_bytes)
+            }
+            Part::End(hash) => {
+                let blake3 = bytes::Bytes::copy_from_slice(hash.file.as_bytes());
+                let accepted = send(Message::End(v1::TransferEnd { file_size: source.size(), blake3 }));
+                sent = accepted.then_some(hash);
+                return accepted;
+            }
+        };
+        let accepted = send(message);
+        done.store(position, Ordering::Relaxed);
+        accepted
+    })?;
+    Ok(sent)
+}
