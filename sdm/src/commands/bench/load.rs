@@ -3,12 +3,12 @@
 
 use super::report::BenchReport;
 use super::report::Tally;
-use crate::client::Cluster;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use clap::Args;
+use sdm_client::Cluster;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use std::future::Future;
@@ -64,10 +64,10 @@ pub struct Finished {
 /// None: the addresses read as such before.
 pub fn clusters(context: &Context, clients: u32, connections: Option<u32>) -> Result<Vec<Cluster>, Failure> {
     let connections = connections.unwrap_or(clients).min(clients);
-    let apart: Result<Vec<Cluster>, Failure> = (0..connections).map(|_| context.cluster.apart()).collect();
+    let apart: Result<Vec<Cluster>, _> = (0..connections).map(|_| context.cluster.with_new_connections()).collect();
     let apart = apart?;
     let numbers = 0..clients as usize;
-    Ok(apart.iter().cycle().zip(numbers).map(|(cluster, number)| cluster.beginning_at(number)).collect())
+    Ok(apart.iter().cycle().zip(numbers).map(|(cluster, number)| cluster.starting_at(number)).collect())
 }
 
 /// Runs all clients for the time asked for, or until it is unwanted. An operation that is under way when

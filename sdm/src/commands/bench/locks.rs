@@ -4,7 +4,6 @@ use super::load;
 use super::load::AT_ONCE;
 use super::load::Client;
 use super::load::LoadOptions;
-use crate::client::Cluster;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -12,6 +11,7 @@ use clap::Args;
 use futures_util::StreamExt;
 use futures_util::TryStreamExt;
 use futures_util::stream;
+use sdm_client::Cluster;
 use sdm_proto::limits::SESSION_TTL;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -60,7 +60,7 @@ impl LocksBench {
             opened = opening => opened,
             failure = context.unwanted() => Err(failure),
         };
-        let renewing = tokio::spawn(keep_alive(context.cluster.beginning_at(0), leases.clone()));
+        let renewing = tokio::spawn(keep_alive(context.cluster.starting_at(0), leases.clone()));
         let finished = match opened {
             Ok(clients) => Ok(load::run(clients, self.load.seconds, context.unwanted()).await),
             Err(failure) => Err(failure),
@@ -173,7 +173,8 @@ impl LockClient {
             let request = request.clone();
             async move { LockServiceClient::new(link).release(request).await }
         });
-        answer.await.map(|_| ())
+        answer.await?;
+        Ok(())
     }
 
     /// After a failure nobody knows what the session holds: another one knows.

@@ -3,13 +3,13 @@
 use super::load;
 use super::load::Client;
 use super::load::LoadOptions;
-use crate::client::Cluster;
-use crate::client::outcome_of;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
-use crate::values::draw_request_id;
 use clap::Args;
+use sdm_client::Cluster;
+use sdm_client::new_request_id;
+use sdm_client::outcome_of;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
@@ -34,7 +34,7 @@ impl TxnsBench {
         // Names of this run alone: another one may be under way.
         let run: u64 = rand::random();
         let client = |number: u32| TxnClient {
-            cluster: context.cluster.beginning_at(number as usize),
+            cluster: context.cluster.starting_at(number as usize),
             resource: format!("user/bench/{run:016x}/{number}"),
         };
         let finished =
@@ -52,7 +52,7 @@ struct TxnClient {
 impl Client for TxnClient {
     async fn operate(&mut self) -> Result<(), Failure> {
         let header = v1::MutationHeader {
-            request_id: draw_request_id(),
+            request_id: new_request_id(),
             no_wait_lock: true,
             initiator: "sdm bench".to_owned(),
             ..Default::default()
@@ -67,7 +67,7 @@ impl Client for TxnClient {
                 Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no transaction")
             })?;
             if let Some(outcome) = outcome_of(&txn) {
-                return outcome;
+                return Ok(outcome?);
             }
         }
     }

@@ -2,16 +2,17 @@
 
 pub(crate) mod confirm;
 pub(crate) mod data_dir;
+pub(crate) mod list;
 pub(crate) mod listening;
 pub(crate) mod mutation_args;
 pub(crate) mod submit;
 pub(crate) mod wait;
 
+pub use list::list_all;
 pub use mutation_args::LOCK_CLUSTER_VARIABLE;
 pub use mutation_args::LOCK_EPOCH_VARIABLE;
 pub use mutation_args::LOCK_SESSION_VARIABLE;
 pub use mutation_args::LOCK_TOKEN_VARIABLE;
 pub use mutation_args::Mutation;
-pub use mutation_args::initiator;
 pub use wait::show;
 pub use wait::wait_for_outcome;

@@ -1,10 +1,11 @@
 //! The header of a mutation: its request id, who asks and why, and how long it waits for locks.
 
-use crate::values::draw_request_id;
 use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::values::parse_request_id;
 use clap::Args;
+use sdm_client::initiator;
+use sdm_client::new_request_id;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -71,7 +72,7 @@ impl Mutation {
         Ok(MutationHeader {
             request_id: match &self.request_id {
                 Some(text) => parse_request_id(text)?,
-                None => draw_request_id(),
+                None => new_request_id(),
             },
             lock_wait_ms,
             // A wait of no time is the same as none; on the wire 0 would mean the default.
@@ -97,14 +98,6 @@ fn under_token() -> Result<Option<UnderToken>, Refusal> {
     };
     let cluster_id = variable(LOCK_CLUSTER_VARIABLE).unwrap_or_default();
     Ok(Some(UnderToken { token, session_id, session_epoch: epoch.unwrap_or(session_id), cluster_id }))
-}
-
-/// user@host:pid, as shown to others.
-#[must_use]
-pub fn initiator() -> String {
-    let user = std::env::var("USER").unwrap_or_else(|_| format!("uid{}", rustix::process::getuid().as_raw()));
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    format!("{user}@{host}:{}", std::process::id())
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! The common end of every mutation that needs nobody's bytes: begun, perhaps waited for.
 
-use crate::client::ChangeAnswer;
 use crate::commands::common::Mutation;
 use crate::commands::common::wait_for_outcome;
 use crate::commands::status::status_of;
@@ -9,6 +8,7 @@ use crate::context::Context;
 use crate::context::repeat_hint;
 use crate::output::Failure;
 use crate::views::DryRunView;
+use sdm_client::MutationResponse;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -41,12 +41,12 @@ impl Change {
     ///
     /// # Errors
     /// It was refused or aborted, or nobody can tell.
-    pub async fn carry_out<A: ChangeAnswer>(
+    pub async fn carry_out<A: MutationResponse>(
         &self,
         context: &Context,
         header: &v1::MutationHeader,
         label: &str,
-        ask: impl Future<Output = Result<A, Failure>>,
+        ask: impl Future<Output = Result<A, sdm_client::Error>>,
     ) -> Result<Option<v1::Transaction>, Failure> {
         let id = &header.request_id;
         let Some(txn) = begin(context, header, Begun::Transaction(id.clone()), ask).await? else { return Ok(None) };
@@ -59,11 +59,11 @@ impl Change {
 ///
 /// # Errors
 /// The member refused, answered without a transaction, or nobody answered.
-pub async fn begin<A: ChangeAnswer>(
+pub async fn begin<A: MutationResponse>(
     context: &Context,
     header: &v1::MutationHeader,
     begun: Begun,
-    ask: impl Future<Output = Result<A, Failure>>,
+    ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<Option<v1::Transaction>, Failure> {
     if header.dry_run {
         return show_plan(context, ask).await.map(|()| None);
@@ -71,7 +71,7 @@ pub async fn begin<A: ChangeAnswer>(
     let id = &header.request_id;
     // Before the call: the answer can be lost while the transaction is not.
     context.attachment.set(Begun::Asked(id.clone()));
-    match ask.await.map(ChangeAnswer::parts) {
+    match ask.await.map(MutationResponse::into_parts) {
         Ok((Some(txn), _)) => {
             context.attachment.set(begun);
             Ok(Some(txn))
@@ -80,7 +80,8 @@ pub async fn begin<A: ChangeAnswer>(
             let message = "the member's answer holds no transaction";
             Err(Failure::new(Class::Internal, Reason::EmptyAnswer, message).of_request(id))
         }
-        Err(mut failure) => {
+        Err(error) => {
+            let mut failure = Failure::from(error);
             if failure.refusal.class == Class::Unavailable {
                 failure.refusal.hint = format!("{}; then {}", failure.refusal.hint, repeat_hint(id)).into();
             }
@@ -104,12 +105,12 @@ pub async fn require_level(context: &Context, what: &str, needed: u32) -> Result
     Err(refusal.hint("upgrade all members (sdm status)").into())
 }
 
-async fn show_plan<A: ChangeAnswer>(
+async fn show_plan<A: MutationResponse>(
     context: &Context,
-    ask: impl Future<Output = Result<A, Failure>>,
+    ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<(), Failure> {
     require_level(context, "dry runs", DRY_RUN_LEVEL).await?;
-    let (_, plan) = ask.await?.parts();
+    let (_, plan) = ask.await?.into_parts();
     let missing = || Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no plan");
     context.printer.print(&DryRunView::from(plan.ok_or_else(missing)?)).map(|_| ())
 }
@@ -129,7 +130,7 @@ impl Waiting {
             return wait_for_outcome(&context.cluster, txn, label, context.printer.format).await;
         }
         // A repetition may find it ended.
-        crate::client::outcome_of(&txn).unwrap_or(Ok(()))?;
+        sdm_client::outcome_of(&txn).unwrap_or(Ok(()))?;
         Ok(txn)
     }
 }

@@ -7,24 +7,21 @@ use super::load;
 use super::load::Client;
 use super::load::LoadOptions;
 use super::report::BenchReport;
-use crate::client::Cluster;
-use crate::client::Told;
-use crate::client::TransactionWatch;
-use crate::client::outcome_of;
-use crate::commands::common::initiator;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::one_line;
 use crate::output::plural;
-use crate::values::draw_request_id;
 use crate::values::parse_reference;
 use crate::values::parse_size;
 use clap::Args;
 use made::Made;
 use removal::Removal;
 use removal::Removed;
+use sdm_client::Cluster;
+use sdm_client::initiator;
+use sdm_client::new_request_id;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
@@ -122,7 +119,7 @@ struct DiskClient {
 impl Client for DiskClient {
     async fn operate(&mut self) -> Result<(), Failure> {
         let name = format!("{}-{}", self.prefix, self.turn);
-        let request_id = draw_request_id();
+        let request_id = new_request_id();
         let domain = self.domains.get((self.number + self.turn) % self.domains.len().max(1));
         self.turn += 1;
         let header = v1::MutationHeader {
@@ -159,14 +156,6 @@ fn no_transaction() -> Failure {
 
 /// Waits for the outcome of a transaction.
 async fn outcome(cluster: &Cluster, txn: v1::Transaction) -> Result<(), Failure> {
-    if let Some(outcome) = outcome_of(&txn) {
-        return outcome;
-    }
-    let mut watch = TransactionWatch::new(cluster, &txn.id);
-    loop {
-        let Told::Update(update) = watch.next().await? else { continue };
-        if let Some(outcome) = update.transaction.as_ref().and_then(outcome_of) {
-            return outcome;
-        }
-    }
+    sdm_client::wait_for_outcome(cluster, txn, |_| {}).await?;
+    Ok(())
 }

@@ -5,17 +5,17 @@
 use super::made::Made;
 use super::no_transaction;
 use super::outcome;
-use crate::client::abort;
-use crate::client::all_pages;
-use crate::commands::common::initiator;
+use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::Failure;
 use crate::output::Progress;
-use crate::values::draw_request_id;
 use crate::views::GarbageView;
 use futures_util::StreamExt;
 use futures_util::stream;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::abort_transaction;
+use sdm_client::initiator;
+use sdm_client::new_request_id;
+use sdm_client::services;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
@@ -101,7 +101,7 @@ impl<'a> Removal<'a> {
         let context = self.context;
         // Nobody may make one any more once it was looked for.
         let doubtful: Vec<String> = made.values().flatten().cloned().collect();
-        let ending = stream::iter(&doubtful).map(|id| abort(&context.cluster, id, "the load is over"));
+        let ending = stream::iter(&doubtful).map(|id| abort_transaction(&context.cluster, id, "the load is over"));
         ending.buffer_unordered(AT_ONCE).for_each(|_| std::future::ready(())).await;
         self.ours.extend(doubtful);
         let mut deletions = stream::iter(made.into_keys()).map(|name| delete(context, name)).buffer_unordered(AT_ONCE);
@@ -148,12 +148,10 @@ impl<'a> Removal<'a> {
         let mut ours = Vec::new();
         let domains: BTreeSet<&String> = self.domains.iter().collect();
         for domain in domains {
-            let list = all_pages::<_, GarbageView, _>(async |page| {
+            let list = list_all::<_, GarbageView, _>(async |page| {
                 let request = v1::ListGarbageRequest { page: Some(page), domain: domain.clone(), ..Default::default() };
-                let answer = self.context.cluster.call(async |link| {
-                    let mut client = GcServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                    client.list_garbage(request.clone()).await
-                });
+                let answer =
+                    self.context.cluster.call(async |link| services::garbage(link).list_garbage(request.clone()).await);
                 answer.await.map(|answer| (answer.items, answer.page))
             });
             ours.extend(list.await?.items.into_iter().filter(|row| self.ours.contains(&row.transaction_id)));
@@ -170,7 +168,7 @@ impl<'a> Removal<'a> {
 
 fn header() -> v1::MutationHeader {
     v1::MutationHeader {
-        request_id: draw_request_id(),
+        request_id: new_request_id(),
         initiator: initiator(),
         reason: "sdm bench disks".to_owned(),
         ..Default::default()
@@ -183,7 +181,7 @@ async fn delete(context: &Context, name: String) -> Deletion {
     let txn = match asked.await {
         Ok(answer) => answer.transaction.ok_or_else(no_transaction),
         Err(failure) if failure.refusal.class == Class::NotFound => return Deletion::Absent,
-        Err(failure) => Err(failure),
+        Err(error) => Err(error.into()),
     };
     let ended = async {
         let txn = txn?;
