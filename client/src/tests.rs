@@ -1,5 +1,4 @@
-//! The client against servers on a simulated network: which endpoint is asked, and what happens when
-//! one dies.
+//! Tests failover and watches against mock members on a simulated network.
 
 use super::Cluster;
 use super::Link;
@@ -28,7 +27,7 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// A member that answers with its own name, refuses with what it is told, and tells its transaction.
+/// A mock member that responds with its name or with a fixed refusal.
 #[derive(Clone)]
 struct Member {
     name: &'static str,
@@ -106,7 +105,7 @@ impl Fixture {
         Self { network: SimulatedNetwork::default(), phase: watch::Sender::new("running") }
     }
 
-    /// Starts a member on a host of its name; answers with how often it was asked.
+    /// Starts a member on the host `name` and returns its request counter.
     async fn member(&self, name: &'static str, refuses: Option<Refusal>) -> Arc<AtomicUsize> {
         let asked = Arc::new(AtomicUsize::new(0));
         let member = Member { name, refuses, asked: Arc::clone(&asked), phase: self.phase.subscribe() };
@@ -163,7 +162,7 @@ async fn dead_endpoints_alone_fail_at_once_with_each_of_them_named() {
     assert_eq!((error.kind, error.outcome_unknown), (ErrorKind::Unavailable, false));
     let ids: Vec<_> = error.refusal.blockers.iter().map(|blocker| blocker.id.as_str()).collect();
     assert_eq!(ids, ["a:1", "b:1"]);
-    assert!(begun.elapsed() < super::cluster::RETRY_WINDOW, "nobody is alive, so nothing is worth waiting for");
+    assert!(begun.elapsed() < super::cluster::RETRY_WINDOW, "no endpoint is alive, so the call does not wait");
 }
 
 #[tokio::test]

@@ -1,7 +1,6 @@
-//! A client's session: opened under a random nonce, renewed in the background at whichever member
-//! answers, and known to be lost before the cluster may give its locks to somebody else. The lease is
-//! counted from when an acknowledged request was sent, on the boot-time clock, which goes on while
-//! the machine or this process sleeps.
+//! A lock session: opened with a random nonce, renewed in the background, and reported as lost before the cluster can
+//! grant its locks to another client. The lease counts from the time at which the last acknowledged request was sent,
+//! on a clock that keeps running while the host or the process is suspended.
 
 use crate::Cluster;
 use crate::Error;
@@ -22,27 +21,23 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-/// The lease is renewed when this part of it has passed: two renewals may fail.
-const RENEWED_PART: u64 = 3;
+/// The lease is renewed after a third of it has passed, so two renewals may fail.
+const RENEW_DIVISOR: u64 = 3;
 
-/// A session counts as lost when no more than this part of its lease is left: what runs under it has to be over when the
-/// lease is.
-const ENDING_PART: u64 = 10;
+/// A session counts as lost when a tenth of its lease is left, so that its work can stop before the lease expires.
+const STOP_MARGIN_DIVISOR: u64 = 10;
 
-/// Pause after a renewal that failed.
 const RETRY_MS: u64 = 200;
 
-/// How long one member is asked to wait before the request is repeated: it costs the cluster nothing,
-/// and a member that hangs is left for another.
-const ASK_FOR: Duration = Duration::from_secs(10);
+/// How long a waiting request stays at one member. Repeating it is free, and moves it away from a hung member.
+const WAIT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause before a waiting request goes to another member.
-const PAUSE: Duration = Duration::from_millis(250);
+const FAILOVER_PAUSE: Duration = Duration::from_millis(250);
 
-/// How long nobody may answer after the wait is over: an election, and room to spare.
-const ANSWER_LATE: Duration = Duration::from_secs(30);
+/// How long to wait for a response after the lock wait has expired. Covers an election.
+const RESPONSE_GRACE: Duration = Duration::from_secs(30);
 
-/// A session.
+/// A session that holds locks. Its lease is renewed until it is dropped.
 pub struct LockSession {
     cluster: Cluster,
     key: v1::SessionKey,
@@ -54,10 +49,7 @@ pub struct LockSession {
 }
 
 impl LockSession {
-    /// Opens one, and keeps it alive as long as this lives.
-    ///
-    /// # Errors
-    /// Nobody answers, or the cluster refuses.
+    /// Opens a session with a lease of `ttl`. Outside simulations, `clock` is `sdm_proto::runtime::BootClock`.
     pub async fn open(cluster: &Cluster, ttl: Duration, clock: Arc<dyn Clock>) -> Result<Self, Error> {
         let nonce: u128 = rand::random();
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
@@ -69,63 +61,60 @@ impl LockSession {
             async move { services::locks(link).open_session(request).await }
         });
         let opened = answer.await?;
-        // Of two clusters from one backup both count their sessions alike.
+        // Two clusters restored from one backup issue the same session ids.
         cluster.pin_cluster_id(&opened.cluster_id);
         let key = opened.session.ok_or_else(|| {
             Error::protocol(Reason::BadAnswer, "the member opened a session but did not return its id")
         })?;
-        let (tell, lost) = watch::channel(None);
+        let (sender, lost) = watch::channel(None);
         let lease = Lease { key, ttl_ms: opened.ttl_ms.max(1), until_ms: sent_ms + opened.ttl_ms, clock };
-        let renewing = AbortOnDropHandle::new(tokio::spawn(lease.renew(cluster.starting_at(0), sent_ms, tell)));
+        let renewing = AbortOnDropHandle::new(tokio::spawn(lease.renew(cluster.starting_at(0), sent_ms, sender)));
         let ttl = Duration::from_millis(opened.ttl_ms);
         let (cluster, cluster_id) = (cluster.starting_at(0), opened.cluster_id);
         Ok(Self { cluster, key, cluster_id, ttl, sequence: 0, lost, _renewing: renewing })
     }
 
-    /// Its id, for people and logs.
+    /// Returns the session id.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.key.id
     }
 
-    /// The epoch of this opening of it.
+    /// Returns the session's epoch.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.key.epoch
     }
 
-    /// The cluster that opened it.
+    /// Returns the id of the cluster that opened the session.
     #[must_use]
     pub fn cluster_id(&self) -> &str {
         &self.cluster_id
     }
 
-    /// Its lease.
+    /// Returns the lease duration that the cluster granted.
     #[must_use]
     pub fn ttl(&self) -> Duration {
         self.ttl
     }
 
-    /// How long what runs under it may take to end when it is lost: then its lease is over, and others may hold its locks.
+    /// Returns how long work may take to stop after [`lost`](Self::lost) completes, before the lease expires.
     #[must_use]
     pub fn stop_margin(&self) -> Duration {
-        self.ttl / u32::try_from(ENDING_PART).unwrap_or(u32::MAX)
+        self.ttl / u32::try_from(STOP_MARGIN_DIVISOR).unwrap_or(u32::MAX)
     }
 
-    /// Completes when the session is lost: others may hold its locks soon, if not yet.
+    /// Completes when the session is lost or an operator breaks its lock. Another client may hold the lock soon.
     pub fn lost(&self) -> impl Future<Output = Refusal> + use<> {
         let mut lost = self.lost.clone();
         async move {
-            let told = lost.wait_for(Option::is_some).await;
-            let gone = || Refusal::new(Class::Internal, Reason::SessionLost, "the session is not renewed any more");
-            told.ok().and_then(|told| told.clone()).unwrap_or_else(gone)
+            let shared = lost.wait_for(Option::is_some).await;
+            let gone = || Refusal::new(Class::Internal, Reason::SessionLost, "the session is no longer renewed");
+            shared.ok().and_then(|shared| shared.clone()).unwrap_or_else(gone)
         }
     }
 
-    /// Takes one lock set; waits for it at most this long.
-    ///
-    /// # Errors
-    /// It is held by others, the wait is over, or nobody answers.
+    /// Acquires all `resources` together, waiting at most `wait` for other holders. `why` appears in lock listings.
     pub async fn acquire(
         &mut self,
         resources: Vec<v1::LockedResource>,
@@ -150,14 +139,13 @@ impl LockSession {
         self.wait_for(&request, wait).await
     }
 
-    /// One member is asked at a time; the next one when that one is gone. The cluster knows the request
-    /// by its number: it keeps its place in the queue.
+    /// Waits at one member at a time. The sequence number keeps the request's place in the queue across members.
     async fn wait_for(&self, request: &v1::AcquireRequest, wait: Duration) -> Result<v1::AcquireResponse, Error> {
-        let until = Instant::now() + wait + ANSWER_LATE;
+        let until = Instant::now() + wait + RESPONSE_GRACE;
         let mut skipped: Vec<Skipped> = Vec::new();
         while let Some((index, endpoint)) = self.cluster.current().filter(|_| Instant::now() < until) {
             let mut client = services::locks(endpoint.link.clone());
-            match tokio::time::timeout(ASK_FOR, client.acquire(request.clone())).await {
+            match tokio::time::timeout(WAIT_ATTEMPT_TIMEOUT, client.acquire(request.clone())).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => match classify(&endpoint.address, &status) {
                     Verdict::Final(refusal) if refusal.reason == Reason::LockWaitTimeout => {
@@ -167,7 +155,7 @@ impl LockSession {
                     Verdict::Skip(latest) => {
                         skipped.retain(|known| known.address != latest.address);
                         skipped.push(latest);
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(FAILOVER_PAUSE).await;
                     }
                 },
                 Err(_) => {}
@@ -177,10 +165,7 @@ impl LockSession {
         Err(unavailable(&skipped))
     }
 
-    /// Ends it: its waits end, its locks are released.
-    ///
-    /// # Errors
-    /// Nobody answered in this time; then it ends with its lease.
+    /// Closes the session, which ends its waits and releases its locks. On failure it ends when its lease expires.
     pub async fn close(&self, within: Duration) -> Result<(), Error> {
         let request = v1::CloseSessionRequest { session: Some(self.key) };
         let answer = self.cluster.call(|link| async move { services::locks(link).close_session(request).await });
@@ -194,34 +179,32 @@ impl LockSession {
     }
 }
 
-/// That an operator took its lock away: the session lives, and its lock is somebody else's.
 fn broken(broken: &v1::BrokenLock) -> Refusal {
     let v1::BrokenLock { lock_id, by, reason } = broken;
     Refusal::new(Class::Precondition, Reason::LockBroken, format!("lock {lock_id} was broken by {by}: {reason}"))
-        .hint("what happened: sdm events --kind lock")
+        .hint("for details: sdm events --kind lock")
 }
 
-/// What is renewed.
 struct Lease {
     key: v1::SessionKey,
     ttl_ms: u64,
-    /// On the boot-time clock: from then on others may hold the locks.
+    /// The time on `clock` from which other clients may hold the locks.
     until_ms: u64,
     clock: Arc<dyn Clock>,
 }
 
 impl Lease {
-    /// Renews until the session is lost, and tells why.
-    async fn renew(mut self, cluster: Cluster, opened_ms: u64, tell: watch::Sender<Option<Refusal>>) {
-        let part_ms = self.ttl_ms / RENEWED_PART;
+    /// Renews the lease until the session is lost, and then sends the reason.
+    async fn renew(mut self, cluster: Cluster, opened_ms: u64, sender: watch::Sender<Option<Refusal>>) {
+        let part_ms = self.ttl_ms / RENEW_DIVISOR;
         let mut next_ms = opened_ms + part_ms;
         let mut last_failure = None;
         loop {
-            let lost_ms = self.until_ms.saturating_sub(self.ttl_ms / ENDING_PART);
+            let lost_ms = self.until_ms.saturating_sub(self.ttl_ms / STOP_MARGIN_DIVISOR);
             self.clock.sleep_until(next_ms.min(lost_ms)).await;
             let sent_ms = self.clock.now_ms();
             if sent_ms >= lost_ms {
-                tell.send_replace(Some(self.ran_out(last_failure.as_ref())));
+                sender.send_replace(Some(self.expired(last_failure.as_ref())));
                 return;
             }
             let request = v1::KeepAliveRequest { sessions: vec![self.key] };
@@ -229,13 +212,13 @@ impl Lease {
                 let request = request.clone();
                 async move { services::locks(link).keep_alive(request).await }
             });
-            // Whoever hangs is left alone after a while, and all are asked anew.
-            let impatient = self.clock.sleep_until((sent_ms + part_ms).min(lost_ms));
+            // Abandon a hung call and start a new one.
+            let timeout = self.clock.sleep_until((sent_ms + part_ms).min(lost_ms));
             tokio::select! {
                 biased;
                 answer = answer => match answer {
                     Ok(answer) if answer.acknowledged.contains(&self.key) && !answer.broken.is_empty() => {
-                        tell.send_replace(answer.broken.last().map(broken));
+                        sender.send_replace(answer.broken.last().map(broken));
                         return;
                     }
                     Ok(answer) if answer.acknowledged.contains(&self.key) => {
@@ -244,7 +227,7 @@ impl Lease {
                         last_failure = None;
                     }
                     Ok(_) => {
-                        tell.send_replace(Some(self.over()));
+                        sender.send_replace(Some(self.ended_by_cluster()));
                         return;
                     }
                     Err(failure) => {
@@ -253,23 +236,23 @@ impl Lease {
                         last_failure = Some(failure);
                     }
                 },
-                () = impatient => {
-                    tracing::warn!(session = self.key.id, "nobody answered a renewal of the lease in time");
+                () = timeout => {
+                    tracing::warn!(session = self.key.id, "the lease renewal timed out");
                     next_ms = self.clock.now_ms();
                 }
             }
         }
     }
 
-    fn over(&self) -> Refusal {
-        let message = format!("the cluster ended session {}: it had not heard from it within its lease", self.key.id);
+    fn ended_by_cluster(&self) -> Refusal {
+        let message = format!("the cluster ended session {}: its lease expired without a renewal", self.key.id);
         Refusal::new(Class::Precondition, Reason::SessionLost, message)
     }
 
-    fn ran_out(&self, last: Option<&Error>) -> Refusal {
+    fn expired(&self, last: Option<&Error>) -> Refusal {
         let why = last.map(|failure| format!(": {}", failure.refusal.message)).unwrap_or_default();
         let message = format!(
-            "the lease of session {} ran out after {} s without a renewal{why}",
+            "the lease of session {} expired after {} s without a renewal{why}",
             self.key.id,
             self.ttl_ms / 1000
         );

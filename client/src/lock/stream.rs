@@ -1,7 +1,5 @@
-//! A line to one member: the stream over which this process takes and releases locks there. Calls that
-//! are ready at the same time go in one message, and each is answered when it is done. A line opens
-//! when first used; what was not answered when it broke is asked anew by whoever waits for it, at this
-//! member over another line, or at the next one.
+//! A stream of lock requests to one member. Requests that are ready together share a message, and each gets its own
+//! response. The stream opens on first use. When it breaks, all pending requests fail and their callers retry.
 
 use crate::Link;
 use futures_util::Stream;
@@ -25,25 +23,24 @@ use tokio::sync::oneshot;
 use tonic::Response;
 use tonic::Status;
 
-/// Calls in one message: far below what a message may hold.
+/// Requests per message; far below the message size limit.
 const BATCH_MAX: usize = 256;
 
-/// Calls that wait for the connection; past it callers wait for a place.
+/// Requests that may queue for the connection before callers block.
 const QUEUE_MAX: usize = 1024;
 
-type Answered = oneshot::Sender<Result<Outcome, Status>>;
+type Responder = oneshot::Sender<Result<Outcome, Status>>;
 
-/// Who waits for which answer. None: the line has ended.
-type Table = Mutex<Option<BTreeMap<u64, Answered>>>;
+/// The pending requests by number, or `None` after the stream has ended.
+type Pending = Mutex<Option<BTreeMap<u64, Responder>>>;
 
-/// An open line.
 struct Open {
     calls: mpsc::Sender<v1::LockCall>,
-    waiting: Arc<Table>,
+    waiting: Arc<Pending>,
     last: u64,
 }
 
-/// The line to one member. Clones share it.
+/// The stream to one member. Clones share it.
 #[derive(Clone, Default)]
 pub(crate) struct LockStream(Arc<Mutex<Option<Open>>>);
 
@@ -52,43 +49,40 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn broken() -> Status {
-    Status::unavailable("the connection broke before the answer came")
+    Status::unavailable("the connection broke before the response arrived")
 }
 
 impl LockStream {
-    /// Asks, and waits for the answer for as long as the line holds.
-    ///
-    /// # Errors
-    /// The member's refusal, or why there is no answer.
+    /// Sends a request and waits until it is answered or the stream breaks.
     pub async fn call(&self, link: Link, call: Call) -> Result<Response<Outcome>, Status> {
         let (number, calls, answered) = self.begin(link);
         if calls.send(v1::LockCall { number, call: Some(call) }).await.is_err() {
             self.forget();
-            // The line's end has told, or will: a reason is better than none.
+            // The stream's task reports why it ended.
             return answered.await.unwrap_or_else(|_| Err(broken())).map(Response::new);
         }
         answered.await.unwrap_or_else(|_| Err(broken())).map(Response::new)
     }
 
-    /// A number for a call, and where its answer comes.
+    /// Registers a request, opening the stream if necessary.
     fn begin(&self, link: Link) -> (u64, mpsc::Sender<v1::LockCall>, oneshot::Receiver<Result<Outcome, Status>>) {
-        let (tell, answered) = oneshot::channel();
-        let mut line = lock(&self.0);
-        if line.as_ref().is_some_and(|open| lock(&open.waiting).is_none()) {
-            *line = None;
+        let (sender, answered) = oneshot::channel();
+        let mut stream = lock(&self.0);
+        if stream.as_ref().is_some_and(|open| lock(&open.waiting).is_none()) {
+            *stream = None;
         }
-        let open = line.get_or_insert_with(|| Open::start(link));
+        let open = stream.get_or_insert_with(|| Open::start(link));
         open.last += 1;
         if let Some(waiting) = lock(&open.waiting).as_mut() {
-            waiting.insert(open.last, tell);
+            waiting.insert(open.last, sender);
         }
         (open.last, open.calls.clone(), answered)
     }
 
     fn forget(&self) {
-        let mut line = lock(&self.0);
-        if line.as_ref().is_some_and(|open| open.calls.is_closed()) {
-            *line = None;
+        let mut stream = lock(&self.0);
+        if stream.as_ref().is_some_and(|open| open.calls.is_closed()) {
+            *stream = None;
         }
     }
 }
@@ -97,13 +91,11 @@ impl Open {
     fn start(link: Link) -> Self {
         let (calls, queue) = mpsc::channel(QUEUE_MAX);
         let waiting = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        let told = waiting.clone();
+        let shared = waiting.clone();
         tokio::spawn(async move {
-            let ended = run(link, queue, &told).await;
-            // From here on nobody waits on this line any more.
-            let left = lock(&told).take();
+            let ended = run(link, queue, &shared).await;
+            let left = lock(&shared).take();
             for (_, waiting) in left.into_iter().flatten() {
-                // Whoever gave up needs no word.
                 _ = waiting.send(Err(ended.clone()));
             }
         });
@@ -111,9 +103,9 @@ impl Open {
     }
 }
 
-/// Runs a line until it breaks or nobody uses it any more; why it ended.
-async fn run(link: Link, queue: mpsc::Receiver<v1::LockCall>, waiting: &Table) -> Status {
-    let mut answers = match LockServiceClient::new(link).lock(Together(queue)).await {
+/// Runs the stream until it breaks or is unused, and returns why it ended.
+async fn run(link: Link, queue: mpsc::Receiver<v1::LockCall>, waiting: &Pending) -> Status {
+    let mut answers = match LockServiceClient::new(link).lock(Batches(queue)).await {
         Ok(response) => response.into_inner(),
         Err(status) => return status,
     };
@@ -129,20 +121,19 @@ async fn run(link: Link, queue: mpsc::Receiver<v1::LockCall>, waiting: &Table) -
             let outcome = match outcome {
                 Some(Outcome::Refused(refusal)) => Err(to_status(&Refusal::from(&refusal))),
                 Some(outcome) => Ok(outcome),
-                None => Err(Status::internal("an answer without an outcome")),
+                None => Err(Status::internal("the response contains no outcome")),
             };
             if let Some(waiting) = waiting.remove(&number) {
-                // Whoever gave up needs no answer.
                 _ = waiting.send(outcome);
             }
         }
     }
 }
 
-/// What waits in the queue, as messages.
-struct Together(mpsc::Receiver<v1::LockCall>);
+/// Batches the queued requests into messages.
+struct Batches(mpsc::Receiver<v1::LockCall>);
 
-impl Stream for Together {
+impl Stream for Batches {
     type Item = v1::LockCalls;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<v1::LockCalls>> {

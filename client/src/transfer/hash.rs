@@ -1,10 +1,9 @@
-//! BLAKE3 of a file's logical content: all bytes from 0 to its size, holes as zeros, whatever the
-//! pieces are in which it comes.
+//! Computes the BLAKE3 hash of sparse content, with holes as zeros.
 
 /// Zeros to hash for holes. Large enough that the call's overhead does not count.
 const ZEROS: &[u8] = &[0; 64 << 10];
 
-/// The hash so far.
+/// An incremental hash of sparse content.
 #[derive(Default)]
 pub struct LogicalHash {
     hasher: blake3::Hasher,
@@ -14,38 +13,35 @@ pub struct LogicalHash {
 /// Raw volumes are stored as multiples of this.
 const STORED_MULTIPLE_BYTES: u64 = 4096;
 
-/// Hashes of a whole file.
+/// The hashes of a complete file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ContentHash {
-    /// Its length in bytes.
+    /// The length in bytes.
     pub bytes: u64,
-    /// Of its bytes.
+    /// The hash of the content.
     pub file: blake3::Hash,
-    /// Of its bytes and the zeros up to a multiple of 4 KiB: a raw volume is stored so.
+    /// The hash of the content padded with zeros to a multiple of 4 KiB, as a raw volume stores it.
     pub padded: blake3::Hash,
 }
 
 impl ContentHash {
-    /// Whether a volume whose file has this hash, in hexadecimal digits, holds this content.
+    /// Returns whether a volume with this hexadecimal hash holds this content.
     #[must_use]
     pub fn is_stored_as(&self, blake3: &str) -> bool {
         [self.file, self.padded].iter().any(|hash| hash.to_hex().as_str() == blake3)
     }
 }
 
-/// A piece began before the end of the one before it.
+/// A piece starts before the end of the previous one.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a piece at {offset} came after everything up to {position} had been sent")]
+#[error("a piece starts at offset {offset}, before the current position {position}")]
 pub struct OutOfOrder {
     offset: u64,
     position: u64,
 }
 
 impl LogicalHash {
-    /// Takes the bytes at this offset; what lies between is a hole.
-    ///
-    /// # Errors
-    /// The offset lies before what was taken already.
+    /// Adds `bytes` at `offset`. A gap before them is a hole.
     pub fn data(&mut self, offset: u64, bytes: &[u8]) -> Result<(), OutOfOrder> {
         self.hole_until(offset)?;
         self.hasher.update(bytes);
@@ -53,10 +49,7 @@ impl LogicalHash {
         Ok(())
     }
 
-    /// Takes zeros up to this offset.
-    ///
-    /// # Errors
-    /// The offset lies before what was taken already.
+    /// Adds zeros up to `offset`.
     pub fn hole_until(&mut self, offset: u64) -> Result<(), OutOfOrder> {
         let position = self.position;
         let mut left = offset.checked_sub(position).ok_or(OutOfOrder { offset, position })?;
@@ -69,23 +62,20 @@ impl LogicalHash {
         Ok(())
     }
 
-    /// How far it is.
+    /// Returns the number of bytes added.
     #[must_use]
     pub fn position(&self) -> u64 {
         self.position
     }
 
-    /// The hashes of all that was taken, which was the whole.
-    ///
-    /// # Errors
-    /// Padded, it would be too long for a file.
+    /// Returns the hashes of the complete content.
     pub fn finish_content(mut self) -> Result<ContentHash, OutOfOrder> {
         let (bytes, file) = (self.position, self.finish());
         self.hole_until(bytes.checked_next_multiple_of(STORED_MULTIPLE_BYTES).unwrap_or(bytes))?;
         Ok(ContentHash { bytes, file, padded: self.finish() })
     }
 
-    /// The hash of all that was taken.
+    /// Returns the hash of the bytes added so far.
     #[must_use]
     pub fn finish(&self) -> blake3::Hash {
         self.hasher.finalize()

@@ -1,5 +1,4 @@
-//! The file that an import reads: regular, read only, in pieces with its holes. Its bytes are taken
-//! as they are; what they mean is checked by the worker.
+//! Reads the file of an import as data and holes. The worker, not the client, validates the content.
 
 use super::ContentHash;
 use super::LogicalHash;
@@ -22,7 +21,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// An open source.
+/// A regular file that is open for an import.
 #[derive(Debug)]
 pub struct SourceFile {
     file: File,
@@ -32,26 +31,21 @@ pub struct SourceFile {
     modified: (i64, i64),
 }
 
-/// One part of the file, in rising order.
+/// One part of the file, with its offset. Offsets increase.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Part {
-    /// Bytes.
     Data(u64, Bytes),
-    /// A hole of that many bytes.
+    /// The offset and length of a hole.
     Hole(u64, u64),
-    /// Everything was read: the hashes of it all.
+    /// The end of the file.
     End(ContentHash),
 }
 
 impl SourceFile {
-    /// Opens it for reading.
-    ///
-    /// # Errors
-    /// It is not there, not readable, no regular file, or empty. A FIFO or a device is not opened; standard input
-    /// (`-`) is not read.
+    /// Opens a regular, non-empty file. A FIFO or a device is refused without being opened.
     pub fn open(path: &Path) -> Result<Self, Error> {
         let trouble = |error: io::Error| cannot_read(path, &error);
-        // Looked at before it is opened: opening a FIFO waits, and opening a device can act on it.
+        // Check first: opening a FIFO blocks, and opening a device can have side effects.
         regular(path, &std::fs::metadata(path).map_err(trouble)?)?;
         let flags = rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::NOCTTY;
         let flags = i32::try_from(flags.bits()).unwrap_or(0);
@@ -59,7 +53,7 @@ impl SourceFile {
         let metadata = file.metadata().map_err(trouble)?;
         regular(path, &metadata)?;
         if metadata.len() == 0 {
-            let message = format!("{} is empty: there is no disk in it", path.display());
+            let message = format!("{} is empty: it contains no disk image", path.display());
             return Err(Error::local(Class::Invalid, Reason::EmptyFile, message));
         }
         Ok(Self {
@@ -77,23 +71,19 @@ impl SourceFile {
         &self.path
     }
 
-    /// Its length in bytes.
+    /// Returns the length in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// Bytes of it that are not holes.
+    /// Returns the number of bytes that are not in holes.
     #[must_use]
     pub fn allocated_bytes(&self) -> u64 {
         self.allocated_bytes
     }
 
-    /// Reads it from its beginning to its end and hands on each part. Blocks.
-    ///
-    /// # Errors
-    /// It cannot be read, or somebody writes to it. Ends early, without an error and without an end,
-    /// when `take` refuses a part.
+    /// Passes each part to `take` until it returns false. Fails if the file changes. Blocks.
     pub(super) fn read(&self, mut take: impl FnMut(Part) -> bool) -> Result<(), Error> {
         let mut hash = LogicalHash::default();
         let mut position = 0;
@@ -119,10 +109,7 @@ impl SourceFile {
         Ok(())
     }
 
-    /// Reads it all for its hashes. Blocks.
-    ///
-    /// # Errors
-    /// It cannot be read, or somebody writes to it.
+    /// Reads the file and returns its hashes. Fails if the file changes. Blocks.
     pub fn content_hash(&self) -> Result<ContentHash, Error> {
         let mut whole = None;
         self.read(|part| {
@@ -144,7 +131,7 @@ impl SourceFile {
         }
     }
 
-    /// Begin and end of the data at or after this position; both the file's size when there is none.
+    /// Returns the next range of data at or after `position`, or an empty range at the end of the file.
     fn next_extent(&self, position: u64) -> Result<(u64, u64), Error> {
         let data = match rustix::fs::seek(&self.file, SeekFrom::Data(position)) {
             Ok(data) => data.min(self.size),
@@ -154,7 +141,7 @@ impl SourceFile {
             Err(error) => return Err(cannot_read(&self.path, &error.into())),
         };
         match rustix::fs::seek(&self.file, SeekFrom::Hole(data)) {
-            // Never behind where we are, whatever the file system says: this loop must end.
+            // Always advance, whatever the file system reports, so that the loop ends.
             Ok(hole) if hole > data => Ok((data, hole.min(self.size))),
             Ok(_) | Err(Errno::NXIO) => Ok((data, self.size)),
             Err(error) => Err(cannot_read(&self.path, &error.into())),
@@ -167,7 +154,7 @@ impl SourceFile {
             return Err(self.changed(&format!("it had {} bytes, now it has {}", self.size, now.len())));
         }
         if modified(&now) != self.modified {
-            return Err(self.changed("somebody wrote to it"));
+            return Err(self.changed("its modification time changed"));
         }
         Ok(())
     }
@@ -175,7 +162,7 @@ impl SourceFile {
     fn changed(&self, how: &str) -> Error {
         let message = format!("{} changed while it was read: {how}", self.path.display());
         Refusal::new(Class::Precondition, Reason::FileChanged, message)
-            .hint("stop whatever writes to it (a running virtual machine?) and import it again")
+            .hint("stop the virtual machine or program that writes the file, then import it again")
             .into()
     }
 }
@@ -198,7 +185,7 @@ fn regular(path: &Path, metadata: &Metadata) -> Result<(), Error> {
         return Ok(());
     }
     let what = if kind.is_dir() {
-        "a folder"
+        "a directory"
     } else if kind.is_fifo() {
         "a FIFO"
     } else if kind.is_socket() {
@@ -207,7 +194,7 @@ fn regular(path: &Path, metadata: &Metadata) -> Result<(), Error> {
         "a device"
     };
     let message = format!("{} is {what}, not a regular file", path.display());
-    Err(Refusal::new(Class::Invalid, Reason::NotAFile, message).hint("copy its content into a file first").into())
+    Err(Refusal::new(Class::Invalid, Reason::NotAFile, message).hint("copy the content to a regular file first").into())
 }
 
 fn cannot_read(path: &Path, error: &io::Error) -> Error {

@@ -1,5 +1,4 @@
-//! Streams against a worker on a simulated network: what arrives is what was sent, and every early end
-//! is told apart from the others.
+//! Tests uploads and downloads against a mock worker: the content arrives intact, and failures are classified.
 
 use super::ImageSink;
 use super::SourceFile;

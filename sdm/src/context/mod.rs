@@ -1,5 +1,7 @@
-//! What every operator's command works with: the cluster, the printer, the note of what it began, and
-//! when it shall end early.
+//! The state that all operator commands share.
+//!
+//! - `in_flight` records what a command has started, for the message after Ctrl-C or `--timeout`.
+//! - `timeout_diagnosis` adds the cause to a timeout.
 
 pub(crate) mod in_flight;
 pub(crate) mod timeout_diagnosis;
@@ -26,27 +28,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// See the file's first lines.
 pub struct Context {
-    /// The members.
     pub cluster: Cluster,
-    /// Where results go.
     pub printer: Printer,
-    /// What goes on when the command ends early.
+    /// What continues in the cluster if the command ends early.
     pub attachment: Attachment,
     /// Temporary files to remove when the command ends early.
     pub parts: Arc<PartFiles>,
-    /// Whether the user wants no more.
     pub shutdown: Shutdown,
-    /// When `--timeout` is over, and how long it is.
+    /// The deadline and duration of `--timeout`.
     expires: Option<(Instant, Duration)>,
 }
 
 impl Context {
-    /// Connects to nothing yet.
-    ///
-    /// # Errors
-    /// An address does not read as one.
+    /// Creates the context. Connections open on first use.
     pub fn new(
         addresses: &[String],
         secret: ClusterSecret,
@@ -59,15 +54,15 @@ impl Context {
         Ok(Self { cluster, printer, attachment, parts, shutdown, expires: None })
     }
 
-    /// The same with a time, from now on, after which it shall end.
+    /// Sets a timeout that starts now.
     #[must_use]
     pub fn within(mut self, timeout: Option<Duration>) -> Self {
         self.expires = timeout.and_then(|timeout| Some((Instant::now().checked_add(timeout)?, timeout)));
         self
     }
 
-    /// The last word of a command that the user interrupted: a transaction that needs this command's bytes is ended with
-    /// it, so that its locks are nobody's at once. A second Ctrl-C does not wait for that.
+    /// After Ctrl-C, aborts a transaction that needs this command's data, which releases its locks at once. A second
+    /// Ctrl-C skips the wait.
     pub async fn let_go(&self, failure: Failure) -> Failure {
         let Some(id) = self.attachment.transfer().filter(|_| failure.exit_code == ExitCode::Interrupted) else {
             return failure;
@@ -79,8 +74,7 @@ impl Context {
         if ended { self.attachment.interrupted_and_aborted(&id) } else { failure }
     }
 
-    /// Completes when the command shall end early: the user wants no more, or its time is over. The
-    /// failure says what goes on without it.
+    /// Completes on Ctrl-C or `--timeout`, with a failure that says what continues.
     pub async fn unwanted(&self) -> Failure {
         tokio::select! {
             () = self.shutdown.clone().requested() => self.attachment.interrupted(),
@@ -88,8 +82,7 @@ impl Context {
         }
     }
 
-    /// Completes when `--timeout` is over, with its length and why no member serves, where none does. The last moments
-    /// before it are used to ask them.
+    /// Completes when `--timeout` expires, with its duration and a diagnosis made just before the deadline.
     pub async fn expired(&self) -> (Duration, Option<Refusal>) {
         let Some((at, timeout)) = self.expires else { return std::future::pending().await };
         tokio::time::sleep_until(at - timeout.min(DIAGNOSIS_TIMEOUT)).await;

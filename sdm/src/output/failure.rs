@@ -1,5 +1,5 @@
-//! How a command fails: a refusal, the request it belongs to, and the exit code. Rendered as text or
-//! as one JSON object, both on stderr.
+//! The failure of a command: a refusal, its request id and the exit code. It is printed on stderr as text or as one
+//! JSON object.
 
 use super::ExitCode;
 use super::Format;
@@ -14,15 +14,12 @@ use serde::Serialize;
 use std::error::Error;
 use std::fmt::Write as _;
 
-/// A command that did not do what it was told.
+/// A failed command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{refusal}")]
 pub struct Failure {
-    /// What was refused, why, and what to do next.
     pub refusal: Box<Refusal>,
-    /// The request that it belongs to, if one was begun.
     pub request_id: Option<String>,
-    /// How the process ends.
     pub exit_code: ExitCode,
 }
 
@@ -47,27 +44,26 @@ impl From<sdm_client::Error> for Failure {
 }
 
 impl Failure {
-    /// Without a hint.
+    /// Creates a failure without a hint.
     #[must_use]
     pub fn new(class: Class, reason: impl AsRef<str>, message: impl Into<String>) -> Self {
         Refusal::new(class, reason, message).into()
     }
 
-    /// The same with the request that it belongs to.
     #[must_use]
     pub fn of_request(mut self, request_id: &str) -> Self {
         self.request_id = Some(request_id.to_owned());
         self
     }
 
-    /// The same ending with another code than its class would.
+    /// Overrides the exit code that the class implies.
     #[must_use]
     pub fn ending(mut self, exit_code: ExitCode) -> Self {
         self.exit_code = exit_code;
         self
     }
 
-    /// As it stands on stderr, with a line feed at the end.
+    /// Returns the text for stderr, with a final newline.
     #[must_use]
     pub fn render(&self, format: Format) -> String {
         match format {
@@ -81,7 +77,6 @@ impl Failure {
         let mut text = format!("error: {}   [{}]\n", one_line(message.as_str()), one_line(reason));
         for blocker in blockers {
             let Blocker { kind, id, description } = blocker;
-            // A String never refuses to be written to; the same holds below.
             _ = writeln!(text, "  - {}", one_line(&format!("{kind} {id}: {description}")));
         }
         if !hint.is_empty() {
@@ -100,7 +95,7 @@ impl Failure {
     }
 }
 
-/// An error with all its causes, outermost first, none told twice.
+/// Joins an error and its causes, outermost first, without repetitions.
 #[must_use]
 pub fn causes_text(error: &dyn Error) -> String {
     let mut text = error.to_string();
@@ -157,11 +152,12 @@ impl<'a> From<&'a Failure> for ErrorView<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use sdm_proto::reason::Reason;
     use sdm_proto::wire::v1;
 
     fn in_use() -> Failure {
         let message = "disk web-01 cannot be deleted: 1 thing uses it";
-        let refusal = Refusal::new(Class::Precondition, "DISK_IN_USE", message).hint("sdm job list").blocker(
+        let refusal = Refusal::new(Class::Precondition, Reason::VolumeInUse, message).hint("sdm job list").blocker(
             "job",
             "job-3",
             "copies it to nfs2",
@@ -170,15 +166,15 @@ mod tests {
     }
 
     #[test]
-    fn text_names_the_reason_each_blocker_the_way_out_and_the_request() {
-        let expected = "error: disk web-01 cannot be deleted: 1 thing uses it   [DISK_IN_USE]\n  \
+    fn text_names_the_reason_each_blocker_the_hint_and_the_request() {
+        let expected = "error: disk web-01 cannot be deleted: 1 thing uses it   [VOLUME_IN_USE]\n  \
                         - job job-3: copies it to nfs2\nhint: sdm job list\nrequest 6b1e   exit 5\n";
         assert_eq!(in_use().render(Format::Table), expected);
     }
 
     #[test]
     fn text_leaves_out_what_there_is_not() {
-        let failure = Failure::new(Class::Invalid, "BAD_SIZE", "--size: no");
+        let failure = Failure::new(Class::Invalid, Reason::BadSize, "--size: no");
         assert_eq!(failure.render(Format::Table), "error: --size: no   [BAD_SIZE]\n");
     }
 
@@ -187,7 +183,7 @@ mod tests {
         let json: serde_json::Value = serde_json::from_str(&in_use().render(Format::Json)).unwrap();
         let expected = serde_json::json!({"error": {
             "class": "precondition",
-            "reason": "DISK_IN_USE",
+            "reason": "VOLUME_IN_USE",
             "message": "disk web-01 cannot be deleted: 1 thing uses it",
             "hint": "sdm job list",
             "blockers": [{"kind": "job", "id": "job-3", "description": "copies it to nfs2"}],
@@ -195,7 +191,7 @@ mod tests {
             "exit_code": 5,
         }});
         assert_eq!(json, expected);
-        let bare = Failure::new(Class::Internal, "X", "").render(Format::Json);
+        let bare = Failure::new(Class::Internal, Reason::Aborted, "").render(Format::Json);
         let json: serde_json::Value = serde_json::from_str(&bare).unwrap();
         assert!(json["error"]["request_id"].is_null());
         assert_eq!(json["error"]["blockers"], serde_json::json!([]));
@@ -227,7 +223,7 @@ mod tests {
 
     #[test]
     fn an_ending_of_its_own_wins_over_the_class() {
-        let failure = Failure::new(Class::Unavailable, "INTERRUPTED", "").ending(ExitCode::Interrupted);
+        let failure = Failure::new(Class::Unavailable, Reason::Interrupted, "").ending(ExitCode::Interrupted);
         assert_eq!(failure.exit_code.number(), 130);
     }
 }

@@ -1,5 +1,5 @@
-//! The file that a backup becomes: written beside the wanted one, synced, read back, and named only
-//! then. On any other end it is removed.
+//! Writes a backup to a temporary file beside the target, and renames it after it is synced and verified. On failure
+//! the temporary file is removed.
 
 use super::PartFiles;
 use super::image_locks::require_unused;
@@ -16,69 +16,61 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Stands in the temporary name where exports have their request's id.
+/// Takes the place of an export's request id in the temporary name.
 const PART: &str = "backup";
 
-/// A backup in the making. Dropped before it has its name, it is gone.
+/// The temporary file of a backup. It is removed on drop unless it was published.
 pub struct BackupFile {
     file: File,
     part: PathBuf,
     path: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     force: bool,
     parts: Arc<PartFiles>,
     named: bool,
 }
 
 impl BackupFile {
-    /// Makes an empty one beside the wanted file. Blocks.
-    ///
-    /// # Errors
-    /// One stands there and is not to be replaced, what stands there is no regular file, or the folder takes none.
+    /// Creates the temporary file. Blocks.
     pub fn create(path: &Path, force: bool, parts: &Arc<PartFiles>) -> Result<Self, Error> {
         if path.file_name().is_none() {
-            return Err(Error::local(Class::Invalid, Reason::NotAFile, format!("{} names no file", path.display())));
+            return Err(Error::local(
+                Class::Invalid,
+                Reason::NotAFile,
+                format!("{} is not a file name", path.display()),
+            ));
         }
         if replaceable(path)? && !force {
             return Err(exists(path, "--force"));
         }
         require_unused(path)?;
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let created = parts.create(path, folder, PART).map_err(|error| cannot_write(path, &error));
+        let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let created = parts.create(path, directory, PART).map_err(|error| cannot_write(path, &error));
         let (file, part) = created?;
-        let (path, folder, parts) = (path.to_owned(), folder.to_owned(), Arc::clone(parts));
-        Ok(Self { file, part, path, folder, force, parts, named: false })
+        let (path, directory, parts) = (path.to_owned(), directory.to_owned(), Arc::clone(parts));
+        Ok(Self { file, part, path, directory, force, parts, named: false })
     }
 
-    /// Where it is until it has its name.
+    /// Returns the path of the temporary file.
     pub fn part(&self) -> &Path {
         &self.part
     }
 
     /// Appends bytes. Blocks.
-    ///
-    /// # Errors
-    /// The storage takes no more.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.file.write_all(bytes).map_err(|error| cannot_write(&self.path, &error))
     }
 
     /// Makes its bytes durable. Blocks.
-    ///
-    /// # Errors
-    /// The storage failed.
     pub fn sync(&mut self) -> Result<(), Error> {
         self.file.sync_all().map_err(|error| cannot_write(&self.path, &error))
     }
 
-    /// Gives it its name, durably. Blocks.
-    ///
-    /// # Errors
-    /// Another file has taken the name meanwhile, or the storage failed.
+    /// Renames the file to its target, durably. Blocks.
     pub fn publish(mut self) -> Result<(), Error> {
         let trouble = |error| cannot_write(&self.path, &error);
         if self.force {
-            // Once more: a backup takes a while, and a name can be given to something else meanwhile.
+            // Check again, because the target can change while the backup runs.
             replaceable(&self.path)?;
             require_unused(&self.path)?;
             std::fs::rename(&self.part, &self.path).map_err(trouble)?;
@@ -87,33 +79,33 @@ impl BackupFile {
         }
         self.named = true;
         self.parts.forget(&self.part);
-        File::open(&self.folder).and_then(|folder| folder.sync_all()).map_err(trouble)
+        File::open(&self.directory).and_then(|directory| directory.sync_all()).map_err(trouble)
     }
 }
 
-/// Whether a regular file stands there, which a backup may take the place of. A symbolic link is refused
-/// wherever it leads: the rename would replace the link, not its target.
+/// Whether a regular file exists at `path`. A symbolic link is refused, because the rename would replace the link and
+/// not its target.
 fn replaceable(path: &Path) -> Result<bool, Error> {
-    // What cannot be looked at shows when the file is made.
+    // Creating the file reports other errors.
     let Ok(metadata) = std::fs::symlink_metadata(path) else { return Ok(false) };
     if metadata.is_file() {
         return Ok(true);
     }
     let (what, hint) = if metadata.is_dir() {
-        ("a folder", "give the path of a file in it")
+        ("a directory", "specify the path of a file in that directory")
     } else if metadata.is_symlink() {
-        ("a symbolic link", "give the path that it leads to, or another one")
+        ("a symbolic link", "specify the target of the link, or another path")
     } else {
-        ("a device, a FIFO or a socket", "give the path of a file: a backup is read back, and cannot be piped")
+        ("a device, a FIFO or a socket", "specify a regular file: a backup is read back, so it cannot be piped")
     };
-    let message = format!("{} is {what}, and only regular files are replaced", path.display());
+    let message = format!("{} is {what}, and only a regular file can be replaced", path.display());
     Err(Refusal::new(Class::Invalid, Reason::NotAFile, message).hint(hint).into())
 }
 
 impl Drop for BackupFile {
     fn drop(&mut self) {
         if !self.named {
-            // What cannot be removed now is recognizable by its name; there is nobody to tell here.
+            // A leftover file is recognizable by its name.
             _ = std::fs::remove_file(&self.part);
             self.parts.forget(&self.part);
         }
@@ -128,8 +120,8 @@ mod tests {
 
     #[test]
     fn only_a_regular_file_is_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
         std::fs::write(at("file"), "old").unwrap();
         symlink(at("file"), at("link")).unwrap();
         symlink("nowhere", at("dangling")).unwrap();
@@ -157,11 +149,11 @@ mod tests {
 
     #[test]
     fn what_took_the_name_meanwhile_is_not_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("backup");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("backup");
         let backup = BackupFile::create(&path, true, &Arc::new(PartFiles::default())).unwrap();
         symlink("nowhere", &path).unwrap();
         assert_eq!(backup.publish().unwrap_err().refusal.reason, "NOT_A_FILE");
-        assert!(path.is_symlink() && std::fs::read_dir(folder.path()).unwrap().count() == 1);
+        assert!(path.is_symlink() && std::fs::read_dir(directory.path()).unwrap().count() == 1);
     }
 }

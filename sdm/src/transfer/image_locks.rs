@@ -21,7 +21,7 @@ pub(super) fn in_use(path: &Path, file: BorrowedFd<'_>, hint: &str) -> Error {
     Refusal::new(Class::Precondition, Reason::VolumeInUse, message).hint(hint).into()
 }
 
-/// Refuses to replace a file that a QEMU has open: its guest would go on using a file without a name. A file system
+/// Refuses to replace a file that a QEMU has open: its guest would keep using a file without a name. A file system
 /// without locks counts as not in use.
 pub(super) fn require_unused(path: &Path) -> Result<(), Error> {
     // A rename replaces a symbolic link and not its target, and opening a device can act on it.
@@ -31,7 +31,7 @@ pub(super) fn require_unused(path: &Path) -> Result<(), Error> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     match rustix::fs::open(path, flags, Mode::empty()) {
         Ok(file) if is_open_as_image(file.as_fd()).unwrap_or(false) => {
-            let hint = "stop the virtual machine or program that has the file open, or give another FILE";
+            let hint = "stop the virtual machine or program that has the file open, or specify another FILE";
             Err(in_use(path, file.as_fd(), hint))
         }
         Ok(_) | Err(Errno::NOENT) => Ok(()),
@@ -40,7 +40,7 @@ pub(super) fn require_unused(path: &Path) -> Result<(), Error> {
             let class = if errno == Errno::ACCESS { Class::Denied } else { Class::Precondition };
             let error = io::Error::from(errno);
             let message = format!("{} cannot be opened to check whether it is in use: {error}", path.display());
-            let hint = "remove the file yourself if no virtual machine uses it, or give another FILE";
+            let hint = "remove the file yourself if no virtual machine uses it, or specify another FILE";
             Err(Refusal::new(class, Reason::FileNotReadable, message).hint(hint).into())
         }
     }

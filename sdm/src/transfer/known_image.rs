@@ -1,13 +1,13 @@
-//! Image formats that a file's first bytes give away. Only for a warning: what a file is, the user
-//! says, because a raw disk's first bytes belong to its guest and may look like anything.
+//! Recognizes image formats by their magic bytes. Used only for warnings: the user states the format, because a guest
+//! controls the first bytes of a raw disk.
 
-/// Enough to see every mark, in bytes.
+/// Enough bytes to contain every magic number.
 pub const HEAD_BYTES: usize = 512;
 
-/// Where VirtualBox keeps its mark, behind a text for people.
+/// The offset of the VDI magic number.
 const VDI_AT: usize = 0x40;
 
-/// The format that these first bytes look like, if it is none that a raw disk begins with.
+/// Returns the format whose magic number `head` contains.
 #[must_use]
 pub fn known_image(head: &[u8]) -> Option<&'static str> {
     const MARKS: &[(usize, &[u8], &str)] = &[

@@ -1,10 +1,10 @@
-//! The file that an export writes: under a name of its own beside the wanted one, sparse, and renamed
-//! when it is whole and checked. On any other end it is removed.
+//! Writes an export to a sparse temporary file beside the target, and renames it after verification. On failure the
+//! temporary file is removed.
 
 use super::PartFiles;
 use super::image_locks::require_unused;
+use super::part_files::has_writer;
 use super::part_files::remove_leftovers;
-use super::part_files::somebody_writes;
 use rustix::fs::Access;
 use rustix::fs::CWD;
 use rustix::fs::RenameFlags;
@@ -21,33 +21,32 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// What lets an export take the place of a file.
+/// The option that allows an export to replace a file.
 const OVERWRITE: &str = "--overwrite";
 
-/// Where the export shall stand at the end.
+/// The validated destination of an export.
 #[derive(Clone, Debug)]
 pub struct TargetPath {
     path: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     overwrite: bool,
     request_id: String,
     parts: Arc<PartFiles>,
 }
 
 impl TargetPath {
-    /// Looks whether a file can stand there. Temporary files carry the request's id in their names and
-    /// are noted among the process's.
-    ///
-    /// # Errors
-    /// One stands there already and is not to be overwritten or is in use, what stands there is no file, or the
-    /// directory is not there or not writable.
+    /// Checks that the file can be created or replaced. Temporary files get the request id in their names.
     pub fn new(path: &Path, overwrite: bool, request_id: &str, parts: &Arc<PartFiles>) -> Result<Self, Error> {
         if path.file_name().is_none() {
-            return Err(Error::local(Class::Invalid, Reason::NotAFile, format!("{} names no file", path.display())));
+            return Err(Error::local(
+                Class::Invalid,
+                Reason::NotAFile,
+                format!("{} is not a file name", path.display()),
+            ));
         }
-        let folder = folder_of(path);
-        // Found out now rather than when a worker waits for somebody to take its bytes.
-        rustix::fs::access(folder, Access::WRITE_OK | Access::EXEC_OK)
+        let directory = directory_of(path);
+        // Check now, before a worker waits for this client.
+        rustix::fs::access(directory, Access::WRITE_OK | Access::EXEC_OK)
             .map_err(|error| cannot_write(path, &error.into()))?;
         match std::fs::symlink_metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -55,48 +54,45 @@ impl TargetPath {
             Ok(_) if !overwrite => return Err(exists(path, OVERWRITE)),
             Ok(metadata) if metadata.is_file() => require_unused(path)?,
             Ok(_) => {
-                let message = format!("{} is no regular file, and only those are overwritten", path.display());
+                let message = format!("{} cannot be overwritten: it is not a regular file", path.display());
                 return Err(Error::local(Class::Invalid, Reason::NotAFile, message));
             }
         }
         Ok(Self {
             path: path.to_owned(),
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             overwrite,
             request_id: request_id.to_owned(),
             parts: Arc::clone(parts),
         })
     }
 
-    /// Removes what an earlier command of the same request left beside it. Blocks.
+    /// Removes temporary files of earlier commands with the same request id. Blocks.
     pub fn remove_leftovers(&self) {
-        remove_leftovers(&self.folder, &self.request_id);
+        remove_leftovers(&self.directory, &self.request_id);
     }
 
-    /// Makes the file under its own name, as long as the content will be.
-    ///
-    /// # Errors
-    /// The folder is not there, not writable, or on a file system that is full.
+    /// Creates a temporary file of `size` bytes.
     pub fn create(&self, size: u64) -> Result<PartFile, Error> {
         let trouble = |error: io::Error| cannot_write(&self.path, &error);
-        let (file, part) = self.parts.create(&self.path, &self.folder, &self.request_id).map_err(trouble)?;
+        let (file, part) = self.parts.create(&self.path, &self.directory, &self.request_id).map_err(trouble)?;
         let part = PartFile { file, part, target: self.clone(), named: false };
-        // Before the data: then what is never written is a hole, also at the end.
+        // Set the length first, so that unwritten ranges are holes, also at the end.
         part.file.set_len(size).map_err(trouble)?;
         Ok(part)
     }
 }
 
-fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Whether another command of this request is about to put a file there. Blocks.
+/// Whether another command with this request id is writing the file. Blocks.
 pub fn is_being_written(path: &Path, request_id: &str) -> bool {
-    somebody_writes(folder_of(path), request_id)
+    has_writer(directory_of(path), request_id)
 }
 
-/// An export in the making. Dropped before it has its name, it is gone.
+/// The temporary file of an export. It is removed on drop unless it was published.
 pub struct PartFile {
     file: File,
     part: PathBuf,
@@ -115,10 +111,7 @@ impl ImageSink for PartFile {
 }
 
 impl PartFile {
-    /// Gives it its name, durably. Blocks.
-    ///
-    /// # Errors
-    /// Another file has taken the name meanwhile, the file to replace is in use, or the storage failed.
+    /// Renames the file to its target, durably. Blocks.
     pub fn publish(mut self) -> Result<(), Error> {
         let trouble = |error: io::Error| cannot_write(&self.target.path, &error);
         let named = if self.target.overwrite {
@@ -131,14 +124,14 @@ impl PartFile {
         named?;
         self.named = true;
         self.target.parts.forget(&self.part);
-        File::open(&self.target.folder).and_then(|folder| folder.sync_all()).map_err(trouble)
+        File::open(&self.target.directory).and_then(|directory| directory.sync_all()).map_err(trouble)
     }
 }
 
 impl Drop for PartFile {
     fn drop(&mut self) {
         if !self.named {
-            // What cannot be removed now is recognizable by its name; there is nobody to tell here.
+            // A leftover file is recognizable by its name.
             _ = std::fs::remove_file(&self.part);
             self.target.parts.forget(&self.part);
         }
@@ -159,22 +152,32 @@ pub(super) fn rename_to_free_name(from: &Path, to: &Path, option: &str) -> Resul
     }
 }
 
-/// `option` is what the user would have to add.
+/// `option` is the flag that allows replacing the file.
 pub(super) fn exists(path: &Path, option: &str) -> Error {
-    let message = format!("{} exists already", path.display());
-    Refusal::new(Class::Conflict, Reason::FileExists, message).hint(format!("give another FILE, or {option}")).into()
+    let message = format!("{} already exists", path.display());
+    Refusal::new(Class::Conflict, Reason::FileExists, message)
+        .hint(format!("specify another FILE, or pass {option}"))
+        .into()
 }
 
 pub(super) fn cannot_write(path: &Path, error: &io::Error) -> Error {
     let (class, reason, hint) = match error.kind() {
-        io::ErrorKind::NotFound => (Class::NotFound, Reason::FolderNotFound, "make the folder, or give another FILE"),
-        io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
-            (Class::Denied, Reason::FileNotWritable, "see the folder's owner, mode and mount, or give another FILE")
+        io::ErrorKind::NotFound => {
+            (Class::NotFound, Reason::FolderNotFound, "create the directory, or specify another FILE")
         }
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
-            (Class::Exhausted, Reason::NoSpace, "free space there (df), or give a FILE on another file system")
+        io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => (
+            Class::Denied,
+            Reason::FileNotWritable,
+            "check the directory's owner, mode and mount options, or specify another FILE",
+        ),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => (
+            Class::Exhausted,
+            Reason::NoSpace,
+            "free space on that file system (df), or specify a FILE on another file system",
+        ),
+        _ => {
+            (Class::Precondition, Reason::FileNotWritable, "check the directory and its disk, or specify another FILE")
         }
-        _ => (Class::Precondition, Reason::FileNotWritable, "see the folder and its disk, or give another FILE"),
     };
     Refusal::new(class, reason, format!("{} cannot be written: {error}", path.display())).hint(hint).into()
 }
@@ -198,8 +201,8 @@ mod tests {
         (part, content)
     }
 
-    fn names(folder: &Path) -> Vec<String> {
-        let entries = std::fs::read_dir(folder).unwrap();
+    fn names(directory: &Path) -> Vec<String> {
+        let entries = std::fs::read_dir(directory).unwrap();
         entries.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned()).collect()
     }
 
@@ -209,35 +212,35 @@ mod tests {
 
     #[test]
     fn a_whole_file_appears_under_its_name_sparse_and_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = at(&folder.path().join("out.img"), false).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let target = at(&directory.path().join("out.img"), false).unwrap();
         let (mut part, content) = filled(&target);
         part.sync().unwrap();
         part.publish().unwrap();
-        assert_eq!(names(folder.path()), ["out.img"]);
+        assert_eq!(names(directory.path()), ["out.img"]);
         assert_eq!(std::fs::read(&target.path).unwrap(), content);
         assert!(std::fs::metadata(&target.path).unwrap().blocks() * 512 < SIZE, "holes were filled");
     }
 
     #[test]
     fn a_file_that_is_not_published_is_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = at(&folder.path().join("out.img"), false).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let target = at(&directory.path().join("out.img"), false).unwrap();
         let (part, _) = filled(&target);
         drop(part);
-        assert_eq!(names(folder.path()), Vec::<String>::new());
+        assert_eq!(names(directory.path()), Vec::<String>::new());
     }
 
     #[test]
     fn an_existing_file_is_kept_unless_told_otherwise() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("out.img");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("out.img");
         let target = at(&path, false).unwrap();
         let (part, _) = filled(&target);
         std::fs::write(&path, "somebody's").unwrap();
         assert_eq!(reason(at(&path, false)), "FILE_EXISTS");
         assert_eq!(reason(part.publish()), "FILE_EXISTS");
-        assert_eq!(names(folder.path()), ["out.img"]);
+        assert_eq!(names(directory.path()), ["out.img"]);
         assert_eq!(std::fs::read(&path).unwrap(), b"somebody's");
 
         let (part, content) = filled(&at(&path, true).unwrap());
@@ -261,18 +264,18 @@ mod tests {
 
     #[test]
     fn a_folder_a_missing_folder_and_an_empty_name_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(reason(at(folder.path(), true)), "NOT_A_FILE");
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(reason(at(directory.path(), true)), "NOT_A_FILE");
         assert_eq!(reason(at(Path::new("/"), true)), "NOT_A_FILE");
-        assert_eq!(reason(at(&folder.path().join("none/out.img"), false)), "FOLDER_NOT_FOUND");
+        assert_eq!(reason(at(&directory.path().join("none/out.img"), false)), "FOLDER_NOT_FOUND");
     }
 
     #[test]
     fn the_longest_name_leaves_room_for_the_temporary_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = at(&folder.path().join("n".repeat(255)), false).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let target = at(&directory.path().join("n".repeat(255)), false).unwrap();
         let (part, _) = filled(&target);
         part.publish().unwrap();
-        assert_eq!(names(folder.path()), ["n".repeat(255)]);
+        assert_eq!(names(directory.path()), ["n".repeat(255)]);
     }
 }

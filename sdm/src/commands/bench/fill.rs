@@ -1,6 +1,5 @@
-//! `sdm bench fill`: the folder of a member that is alone in its cluster and whose catalog is as
-//! large as asked for, to see what a member of that size costs. It works on the folder alone: no
-//! member runs meanwhile, and none is asked.
+//! `sdm bench fill`: creates the data directory of a single-member cluster with a synthetic catalog, to measure the
+//! cost of its size. It works offline.
 
 use crate::commands::common::data_dir::folder_class;
 use crate::context::Begun;
@@ -31,37 +30,36 @@ use std::time::Duration;
 use std::time::Instant;
 use uuid::Uuid;
 
-/// Of a cluster's first member, as at a bootstrap.
+/// The node id and epoch of a cluster's first member.
 const FIRST: u64 = 1;
 
-/// Volumes of a disk, when nobody says how many disks: a chain as daily snapshots make it.
+/// The default chain length, typical for daily snapshots.
 const VOLUMES_EACH: u64 = 10;
 
-/// How long the folder may take to be let go once it is written.
+/// How long to wait for the data directory to close.
 const CLOSE_TIME: Duration = Duration::from_secs(10);
 
-/// Its options.
 #[derive(Args, Debug)]
 pub struct FillBench {
-    /// Folder for the member; must be empty or missing
+    /// Create the member in this data directory, which must be empty or missing
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Volumes in the catalog
+    /// Create this many volumes
     #[arg(long, value_name = "N", default_value_t = 1_000_000)]
     volumes: u64,
-    /// Disks that they are the chains of [default: one for every 10 volumes, at least 1]
+    /// Spread the volumes over this many disks [default: one per 10 volumes, at least 1]
     #[arg(long, value_name = "N")]
     disks: Option<u64>,
-    /// Domains that the disks lie in
+    /// Spread the disks over this many domains
     #[arg(long, value_name = "N", default_value_t = 4)]
     domains: u64,
-    /// Lock requests that wait, all for one name
+    /// Queue this many lock requests for one name
     #[arg(long, value_name = "N", default_value_t = 0)]
     waiting: u64,
-    /// Name of the member, as its `sdm coordinator` will be given
+    /// Set the member's name, as passed to `sdm coordinator`
     #[arg(long, value_name = "NAME", default_value = "fill")]
     name: String,
-    /// Address that the member will listen on
+    /// Set the address that the member will listen on
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7400")]
     listen: String,
 }
@@ -93,16 +91,12 @@ impl Report for Filled {
 }
 
 impl FillBench {
-    /// Does it.
-    ///
-    /// # Errors
-    /// The folder holds something, such a catalog cannot be, or the disk's.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let begun = Instant::now();
         let listen = parse_address("--listen", &self.listen)?;
         let found = self.found(&listen)?;
         context.printer.warn(
-            "this member is for measuring only: its catalog is made up, and no storage lies beneath it",
+            "this member is for measuring only: its catalog is synthetic and has no storage",
             "never let a worker or another member join its cluster",
         );
         context.attachment.set(Begun::Folder(self.data_dir.display().to_string()));
@@ -159,15 +153,14 @@ impl FillBench {
         let made = tokio::task::spawn_blocking(move || fill.state(found)).await;
         let made = made.map_err(|panic| Failure::new(Class::Internal, Reason::FillFailed, panic.to_string()))?;
         let state = made.map_err(|error| {
-            Refusal::new(Class::Invalid, Reason::BadFill, error.to_string()).hint(
-                "at least as many volumes as disks, at least one domain, and no more than a cluster's settings allow",
-            )
+            Refusal::new(Class::Invalid, Reason::BadFill, error.to_string())
+                .hint("use at least as many volumes as disks and at least one domain, within the cluster's limits")
         })?;
         let seeded = seed_folder(&disk, &identity, listen, state).await.map_err(seed_refusal)?;
         drop(disk);
-        // Whoever starts the member next must find the folder free.
+        // The member can start only after the directory lock is released.
         if tokio::time::timeout(CLOSE_TIME, closed.wait()).await.is_err() {
-            tracing::warn!("something still holds the data folder; it is let go when the command ends");
+            tracing::warn!("the data directory is still in use; it is released when the command exits");
         }
         Ok(seeded.snapshot_bytes)
     }
@@ -179,14 +172,14 @@ fn random_uuid() -> Uuid {
 
 fn folder_refusal(error: OpenFolderError) -> Refusal {
     let reason = match error {
-        OpenFolderError::InUse { .. } => "FOLDER_IN_USE",
-        OpenFolderError::Foreign { .. } => "FOLDER_NOT_EMPTY",
-        _ => "FOLDER_UNUSABLE",
+        OpenFolderError::InUse { .. } => Reason::FolderInUse,
+        OpenFolderError::Foreign { .. } => Reason::FolderNotEmpty,
+        _ => Reason::FolderUnusable,
     };
     Refusal::new(folder_class(&error), reason, error.to_string())
 }
 
 fn seed_refusal(error: SeedError) -> Refusal {
-    let reason = if matches!(error, SeedError::NotEmpty(_)) { "FOLDER_NOT_EMPTY" } else { "FOLDER_UNUSABLE" };
+    let reason = if matches!(error, SeedError::NotEmpty(_)) { Reason::FolderNotEmpty } else { Reason::FolderUnusable };
     Refusal::new(folder_class(&error), reason, error.to_string())
 }

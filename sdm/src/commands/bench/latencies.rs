@@ -1,5 +1,5 @@
-//! Latencies in buckets: exact to the microsecond up to 4 ms, to a thousandth above. Its size does
-//! not grow with the number of operations, so a load may run for days.
+//! A latency histogram: exact to the microsecond up to 4 ms, and to 0.1% above. Its size does not grow with the number
+//! of operations.
 
 /// Values below are counted one by one; above, each doubling has half as many buckets.
 const EXACT: u64 = 4096;
@@ -8,7 +8,7 @@ const BUCKETS_PER_DOUBLING: u64 = EXACT / 2;
 /// How often each latency was seen.
 #[derive(Clone, Debug, Default)]
 pub struct Latencies {
-    /// As long as the largest value needs.
+    /// Grows to fit the largest value.
     counts: Vec<u64>,
     total: u64,
     max_us: u64,
@@ -38,7 +38,6 @@ fn top_of(bucket: usize) -> u64 {
 }
 
 impl Latencies {
-    /// Takes one more.
     pub fn add(&mut self, us: u64) {
         let bucket = bucket_of(us);
         if bucket >= self.counts.len() {
@@ -51,7 +50,6 @@ impl Latencies {
         self.max_us = self.max_us.max(us);
     }
 
-    /// Takes all of another's.
     pub fn merge(&mut self, other: &Self) {
         if other.counts.len() > self.counts.len() {
             self.counts.resize(other.counts.len(), 0);
@@ -63,17 +61,16 @@ impl Latencies {
         self.max_us = self.max_us.max(other.max_us);
     }
 
-    /// How many there are.
     pub fn count(&self) -> u64 {
         self.total
     }
 
-    /// The largest; 0 without any.
+    /// Returns the maximum, or 0 if empty.
     pub fn max_us(&self) -> u64 {
         self.max_us
     }
 
-    /// The latency that this share of them (in thousandths) does not exceed; 0 without any.
+    /// Returns the quantile, or 0 if empty.
     pub fn quantile_us(&self, thousandths: u64) -> u64 {
         let rank = (self.total * thousandths).div_ceil(1000).max(1);
         let mut seen = 0;

@@ -1,5 +1,4 @@
-//! A load: many clients at once, each doing one operation after the other until the time is over or
-//! the user wants no more. What an operation is, each bench says.
+//! Runs many clients concurrently, each repeating one operation until the time is up or the user interrupts.
 
 use super::report::BenchReport;
 use super::report::Tally;
@@ -16,52 +15,45 @@ use std::time::Duration;
 use std::time::Instant;
 use tokio::task::JoinSet;
 
-/// Clients at once. A cluster has room for 10,000 sessions; a load shall not take all of it.
+/// A cluster allows 10,000 sessions, and a benchmark must not use all of them.
 const CLIENTS_MAX: i64 = 4096;
 
-/// A day: long enough to see how a cluster does under load for good.
 const SECONDS_MAX: i64 = 24 * 3600;
 
-/// Pause of a client after an operation that failed: a cluster in trouble is not made worse.
+/// Pause after a failed operation, so that a struggling cluster is not overloaded.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long operations may go on once the time is over. Longer than any operation of a cluster in order
-/// takes, a change of leader included; without a worker a transaction waits for as long as its deadline.
+/// How long operations may continue after the run. Longer than a leader change; without a worker, a transaction would
+/// wait until its deadline.
 const UNFINISHED_AFTER: Duration = Duration::from_secs(10);
 
-/// Clients that are made ready, or closed, at once.
+/// Clients that are opened or closed concurrently.
 pub const AT_ONCE: usize = 64;
 
-/// How much, and for how long.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct LoadOptions {
-    /// Clients that work at the same time
+    /// Run this many clients concurrently
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=CLIENTS_MAX))]
     pub clients: u32,
-    /// How long, in seconds
+    /// Run for this many seconds
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX as u64))]
     pub seconds: u64,
 }
 
 /// One client of a load.
 pub trait Client: Send + 'static {
-    /// Does one operation. After a failure the client must be fit for the next.
+    /// Runs one operation. The client must remain usable after a failure.
     fn operate(&mut self) -> impl Future<Output = Result<(), Failure>> + Send;
 }
 
-/// What a load led to.
+/// The result of a run.
 pub struct Finished {
-    /// The figures.
     pub report: BenchReport,
-    /// Why it ended early: the user wanted no more, or `--timeout` was over.
+    /// Set if Ctrl-C or `--timeout` ended the run early.
     pub cut: Option<Failure>,
 }
 
-/// The members as each client reaches them, beginning with different ones: over this many connections that
-/// all share, or over one of its own.
-///
-/// # Errors
-/// None: the addresses read as such before.
+/// Returns a `Cluster` per client. They share `connections` connections and start at different endpoints.
 pub fn clusters(context: &Context, clients: u32, connections: Option<u32>) -> Result<Vec<Cluster>, Failure> {
     let connections = connections.unwrap_or(clients).min(clients);
     let apart: Result<Vec<Cluster>, _> = (0..connections).map(|_| context.cluster.with_new_connections()).collect();
@@ -70,9 +62,8 @@ pub fn clusters(context: &Context, clients: u32, connections: Option<u32>) -> Re
     Ok(apart.iter().cycle().zip(numbers).map(|(cluster, number)| cluster.starting_at(number)).collect())
 }
 
-/// Runs all clients for the time asked for, or until it is unwanted. An operation that is under way when
-/// the time is over is finished, and not counted; one that is not finished soon is given up, and counted
-/// as an error.
+/// Runs the clients until the time is up or `unwanted` completes. An operation that finishes after that is not counted;
+/// one that does not finish soon counts as an error.
 pub async fn run<C: Client>(clients: Vec<C>, seconds: u64, unwanted: impl Future<Output = Failure>) -> Finished {
     run_within(clients, seconds, unwanted, UNFINISHED_AFTER).await
 }
@@ -129,7 +120,7 @@ async fn work<C: Client>(client: &mut C, stopped: &Stop) -> Tally {
             outcome = client.operate() => outcome,
             grace = &mut overdue => {
                 let message = format!(
-                    "an operation was not finished {} s after the end and was given up; what it began in the cluster \
+                    "an operation was abandoned {} s after the end of the run; its work in the cluster \
                      ends by itself",
                     grace.as_secs()
                 );
@@ -152,9 +143,9 @@ async fn work<C: Client>(client: &mut C, stopped: &Stop) -> Tally {
     tally
 }
 
-/// Completes when the grace after the load's end is over; how long it was.
+/// Completes when the grace period after the run expires, and returns its length.
 async fn overdue(mut stopped: Stop) -> Duration {
-    // An error means that nobody can stop it any more: the same.
+    // A closed channel counts as a stop.
     let stop = stopped.wait_for(Option::is_some).await.ok().and_then(|stop| *stop);
     let Some(GiveUp { at, grace }) = stop else { return Duration::ZERO };
     tokio::time::sleep_until(at.into()).await;
@@ -162,22 +153,16 @@ async fn overdue(mut stopped: Stop) -> Duration {
 }
 
 /// Prints the figures and ends the command.
-///
-/// # Errors
-/// Not one operation succeeded.
 pub fn end(context: &Context, finished: &Finished) -> Result<ExitCode, Failure> {
     end_with(context, finished, &finished.report)
 }
 
-/// The same with a report that says more.
-///
-/// # Errors
-/// Not one operation succeeded.
+/// Like `end`, with an extended report.
 pub fn end_with(context: &Context, finished: &Finished, printed: &impl Report) -> Result<ExitCode, Failure> {
     let Finished { report, cut } = finished;
     if report.ops == 0 && cut.is_none() {
-        let said = report.first_error.as_deref().unwrap_or("none was finished in time");
-        let message = format!("not one operation succeeded in {} s: {said}", report.seconds);
+        let said = report.first_error.as_deref().unwrap_or("none finished in time");
+        let message = format!("no operation succeeded in {} s: {said}", report.seconds);
         return Err(Failure::new(Class::Aborted, Reason::NothingDone, message));
     }
     context.printer.print(printed)?;
@@ -199,7 +184,11 @@ mod tests {
         async fn operate(&mut self) -> Result<(), Failure> {
             tokio::task::yield_now().await;
             let done = self.0.fetch_add(1, Ordering::Relaxed) + 1;
-            if done.is_multiple_of(3) { Err(Failure::new(Class::Internal, "THIRD", "the third")) } else { Ok(()) }
+            if done.is_multiple_of(3) {
+                Err(Failure::new(Class::Internal, Reason::Aborted, "the third"))
+            } else {
+                Ok(())
+            }
         }
     }
 
@@ -211,7 +200,7 @@ mod tests {
         let done = done.load(Ordering::Relaxed);
         // Each client's last operation may have ended after the time was over.
         assert!((done - 2..=done).contains(&(report.ops + report.errors)), "{done} and {}", report.ops + report.errors);
-        assert!(report.ops >= 4 && report.errors_by_reason["THIRD"] == report.errors && cut.is_none());
+        assert!(report.ops >= 4 && report.errors_by_reason["ABORTED"] == report.errors && cut.is_none());
     }
 
     /// Begins an operation and never finishes it.
@@ -237,7 +226,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_not_finished_after_the_end_is_given_up_and_counted() {
-        let interrupted = Failure::new(Class::Unavailable, "INTERRUPTED", "").ending(ExitCode::Interrupted);
+        let interrupted = Failure::new(Class::Unavailable, Reason::Interrupted, "").ending(ExitCode::Interrupted);
         let finished = cut_when_stuck(interrupted, Duration::from_millis(50)).await;
         assert_eq!((finished.report.ops, finished.report.errors_by_reason["UNFINISHED"]), (0, 1));
         assert_eq!(finished.cut.unwrap().exit_code, ExitCode::Interrupted);
@@ -245,7 +234,7 @@ mod tests {
 
     #[tokio::test]
     async fn when_the_commands_time_is_over_nothing_is_waited_for_and_the_figures_are_told() {
-        let over = Failure::new(Class::Timeout, "TIMED_OUT", "timed out after 1s");
+        let over = Failure::new(Class::Timeout, Reason::TimedOut, "timed out after 1s");
         let finished = cut_when_stuck(over, Duration::from_secs(3600)).await;
         assert_eq!(finished.report.errors_by_reason["UNFINISHED"], 1);
         assert_eq!(finished.cut.unwrap().exit_code, ExitCode::TimedOut);

@@ -1,4 +1,4 @@
-//! `sdm bench locks`: sessions that take and release free names.
+//! `sdm bench locks`: sessions that acquire and release uncontended locks.
 
 use super::load;
 use super::load::AT_ONCE;
@@ -31,24 +31,19 @@ const NAMES: u64 = 64;
 /// Sessions renewed with one request.
 const KEEP_ALIVE_SESSIONS: usize = 1000;
 
-/// Its options.
 #[derive(Args, Debug)]
 pub struct LocksBench {
     #[command(flatten)]
     load: LoadOptions,
-    /// Connections to each member that the clients share; by default each client is a program with one of its own
+    /// Share this many connections per member between the clients [default: one per client]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     connections: Option<u32>,
-    /// Makes a call of each request, instead of sending them over one stream for each connection
+    /// Send each request as a separate call instead of over one stream per connection
     #[arg(long)]
     calls: bool,
 }
 
 impl LocksBench {
-    /// Does it.
-    ///
-    /// # Errors
-    /// No session could be opened, or not one operation succeeded.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let leases = Leases::default();
         let clusters = load::clusters(context, self.load.clients, self.connections)?;
@@ -85,8 +80,7 @@ impl Leases {
     }
 }
 
-/// Renews all sessions until it is aborted. What fails is tried again in time; a session that is lost
-/// all the same shows in the errors.
+/// Renews all sessions until the task is aborted. A lost session shows up in the errors.
 async fn keep_alive(cluster: Cluster, leases: Leases) {
     loop {
         tokio::time::sleep(SESSION_TTL / 4).await;
@@ -109,7 +103,7 @@ async fn close_all(cluster: &Cluster, leases: &Leases) {
         let request = v1::CloseSessionRequest { session: Some(key) };
         let answer = cluster.call(|link| async move { LockServiceClient::new(link).close_session(request).await });
         if let Err(failure) = answer.await {
-            tracing::warn!(%failure, "a session was not closed: it ends with its lease");
+            tracing::warn!(%failure, "a session could not be closed; it ends when its lease expires");
         }
     });
     closing.await;
@@ -122,7 +116,7 @@ struct LockClient {
     session: v1::SessionKey,
     /// Whether each request is a call of its own.
     calls: bool,
-    /// Of the last request.
+    /// The sequence number of the last request.
     sequence: u64,
     turn: u64,
 }
@@ -177,8 +171,8 @@ impl LockClient {
         Ok(())
     }
 
-    /// After a failure nobody knows what the session holds: another one knows.
-    async fn begin_anew(&mut self) {
+    /// Replaces the session, because its locks are unknown after a failure.
+    async fn reopen_session(&mut self) {
         let old = self.session;
         let request = v1::CloseSessionRequest { session: Some(old) };
         let closed = self.cluster.call(|link| async move { LockServiceClient::new(link).close_session(request).await });
@@ -199,14 +193,14 @@ impl Client for LockClient {
             Err(failure) => Err(failure),
         };
         if done.is_err() {
-            self.begin_anew().await;
+            self.reopen_session().await;
         }
         done
     }
 }
 
 fn bad_answer(outcome: &Outcome) -> Failure {
-    Failure::new(Class::Internal, Reason::BadAnswer, format!("the member answered something else: {outcome:?}"))
+    Failure::new(Class::Internal, Reason::BadAnswer, format!("the member sent an unexpected response: {outcome:?}"))
 }
 
 async fn open_session(cluster: &Cluster, leases: &Leases) -> Result<v1::SessionKey, Failure> {
@@ -217,7 +211,7 @@ async fn open_session(cluster: &Cluster, leases: &Leases) -> Result<v1::SessionK
         async move { LockServiceClient::new(link).open_session(request).await }
     });
     let session = answer.await?.session.ok_or_else(|| {
-        Failure::new(Class::Internal, Reason::BadAnswer, "a session was opened, and the answer does not say which")
+        Failure::new(Class::Internal, Reason::BadAnswer, "the member opened a session but did not return its id")
     })?;
     leases.lock().insert((session.id, session.epoch));
     Ok(session)

@@ -1,7 +1,9 @@
-//! `sdm bench`: how fast this cluster is, for whoever wonders whether its disks and its network are
-//! good enough. The load is of a user's own: it goes through the same services as any client's,
-//! touches only names of its own, and leaves nothing behind. What is measured and how
-//! is told in docs/performance.md.
+//! `sdm bench`: measures the cluster through its public API, using only names of its own. docs/performance.md describes
+//! the method.
+//!
+//! - `locks`, `txns` and `disks` are the workloads; `load` runs their clients.
+//! - `latencies` and `report` collect and print the results.
+//! - `fill` creates a data directory with a large catalog.
 
 mod disks;
 mod fill;
@@ -16,42 +18,38 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use clap::Subcommand;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum BenchCommand {
-    /// Take and release locks as fast as the cluster grants them
+    /// Measure the rate of lock operations
     ///
-    /// One operation is one acquire and one release, of one of 64 names that nobody else uses. Each client has a
-    /// session of its own and goes on to its next operation when the one before was answered. Clients are spread over
-    /// all endpoints, one connection to each. Sessions are closed at the end, also after Ctrl-C.
+    /// One operation acquires and releases one of 64 uncontended names. Each client has its own session and starts its
+    /// next operation when the previous one completes. Clients are spread over all endpoints, with one connection to
+    /// each. Sessions are closed at the end, also after Ctrl-C.
     Locks(locks::LocksBench),
-    /// Run transactions that do nothing, by way of everything
+    /// Measure the rate of no-op transactions
     ///
-    /// One operation is one transaction of kind noop, from the request to its outcome: it locks a name beneath
-    /// user/bench/ that nobody else uses, a live worker receives its one step and reports that there was nothing to
-    /// do, and the report commits it. Two entries of the log. At least one worker must be live; the last 1,000 stay
-    /// in the audit log for its window. What is not finished 10 s after the time is over counts as an error,
-    /// UNFINISHED, and the command ends; such transactions end by themselves.
+    /// One operation is one transaction of kind noop, from request to outcome: it locks an unused name under
+    /// user/bench/, a live worker receives its single step, and the worker's report commits it. That takes two log
+    /// entries. At least one worker must be live. The last 1,000 stay in the audit log for its retention window. An
+    /// operation that is still open 10 s after the run counts as the error UNFINISHED, and the command exits; such
+    /// transactions end by themselves.
     Txns(txns::TxnsBench),
-    /// Make raw sparse disks, and delete them afterwards
+    /// Measure the rate of disk creation, then delete the disks
     ///
-    /// One operation is one disk, from the request to its outcome: a worker makes its folder and its file durable, and two
-    /// entries of the log make it part of the catalog. The disks have names of this run alone, which begin with bench-.
-    /// When the time is over, or after Ctrl-C, all of them are deleted, their trash is purged, and the command waits until
-    /// nothing of them is left on the storage, or says what is (exit 8).
+    /// One operation creates one raw sparse disk, from request to outcome: a worker makes its directory and file
+    /// durable, and two log entries add it to the catalog. Disk names start with bench- and are unique to the run.
+    /// After the run, or after Ctrl-C, the disks are deleted and their trash is purged. The command waits until the
+    /// storage is clean, or reports what is left (exit 8).
     Disks(disks::DisksBench),
-    /// Make the folder of a member with a large, made-up catalog, to measure what its size costs
+    /// Create a member's data directory with a large synthetic catalog
     ///
-    /// For measuring only. The member is alone in a cluster of its own; no storage lies beneath its domains. The folder
-    /// must be empty or missing. Start the member on it with `sdm coordinator`, as this command prints.
+    /// Use this only to measure the cost of a large catalog. The member is alone in a new cluster, and its domains have
+    /// no storage. The directory must be empty or missing. Start the member with the `sdm coordinator` command that is
+    /// printed.
     Fill(fill::FillBench),
 }
 
 impl BenchCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// No member answers, or not one operation succeeded.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Locks(bench) => bench.run(context).await,

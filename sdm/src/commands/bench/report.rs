@@ -1,4 +1,4 @@
-//! What a load measured, as it is printed.
+//! The results of a benchmark and their text form.
 
 use super::latencies::Latencies;
 use crate::output::Report;
@@ -8,28 +8,19 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-/// The figures.
 #[derive(Serialize)]
 pub struct BenchReport {
-    /// Clients that worked at the same time.
     pub clients: u32,
-    /// How long they did, in seconds.
     pub seconds: f64,
     /// Operations that succeeded in that time.
     pub ops: u64,
-    /// The same for each second.
     pub ops_per_sec: f64,
-    /// Half of them took at most so long, in microseconds.
     pub p50_us: u64,
-    /// 99 of 100 took at most so long.
     pub p99_us: u64,
-    /// None took longer.
     pub max_us: u64,
     /// Operations that failed.
     pub errors: u64,
-    /// The same by reason.
     pub errors_by_reason: BTreeMap<String, u64>,
-    /// What the first of them said; null without any.
     pub first_error: Option<String>,
 }
 
@@ -40,7 +31,6 @@ pub struct Tally {
     pub latencies: Latencies,
     /// Operations that failed, by reason.
     pub errors: BTreeMap<String, u64>,
-    /// What the first of them said.
     pub first_error: Option<String>,
 }
 
@@ -51,7 +41,6 @@ impl Tally {
         self.first_error.get_or_insert(message);
     }
 
-    /// Takes all of another's.
     pub fn merge(&mut self, other: Self) {
         self.latencies.merge(&other.latencies);
         for (reason, count) in other.errors {
@@ -60,11 +49,10 @@ impl Tally {
         self.first_error = self.first_error.take().or(other.first_error);
     }
 
-    /// The figures of so many clients in this time.
     pub fn report(self, clients: u32, time: Duration) -> BenchReport {
         let seconds = time.as_secs_f64();
         let ops = self.latencies.count();
-        // To what a reader can use; a run of no time has no rate.
+        // A run of zero length has no rate.
         let rounded = |value: f64, digits: f64| if value.is_finite() { (value * digits).round() / digits } else { 0.0 };
         BenchReport {
             clients,
@@ -85,8 +73,8 @@ impl Report for BenchReport {
     fn text(&self) -> String {
         let ms = |us: u64| us as f64 / 1000.0;
         let mut text = format!(
-            "{} clients, {:.1} s: {:.0} operations a second\nlatency: half within {:.2} ms, 99 of 100 within {:.2} ms, all within {:.2} ms\n",
-            self.clients,
+            "{}, {:.1} s: {:.0} operations per second\nlatency: p50 {:.2} ms, p99 {:.2} ms, max {:.2} ms\n",
+            crate::output::plural(u64::from(self.clients), "client"),
             self.seconds,
             self.ops_per_sec,
             ms(self.p50_us),
@@ -96,11 +84,10 @@ impl Report for BenchReport {
         if self.errors > 0 {
             let by_reason: Vec<String> =
                 self.errors_by_reason.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
-            // A String never refuses to be written to; the same holds below.
             _ = writeln!(text, "errors: {} ({})", self.errors, by_reason.join(", "));
         }
         if let Some(first) = &self.first_error {
-            _ = writeln!(text, "the first: {}", one_line(first));
+            _ = writeln!(text, "first error: {}", one_line(first));
         }
         text
     }
@@ -121,7 +108,10 @@ mod tests {
         let report = tally.report(2, Duration::from_secs(2));
         assert_eq!((report.ops, report.ops_per_sec, report.errors), (1, 0.5, 3));
         let text = report.text();
-        assert!(text.contains("errors: 3 (LOCKED 1, NO_QUORUM 2)") && text.contains("the first: no leader"), "{text}");
+        assert!(
+            text.contains("errors: 3 (LOCKED 1, NO_QUORUM 2)") && text.contains("first error: no leader"),
+            "{text}"
+        );
     }
 
     #[test]

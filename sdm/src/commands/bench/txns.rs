@@ -1,4 +1,4 @@
-//! `sdm bench txns`: transactions that lock a name, have a worker do nothing, and commit.
+//! `sdm bench txns`: transactions that lock a name, run a no-op on a worker, and commit.
 
 use super::load;
 use super::load::Client;
@@ -18,7 +18,6 @@ use sdm_proto::wire::v1::transaction_service_client::TransactionServiceClient;
 /// How long one request waits for the outcome. After it the same transaction is asked for again.
 const WAIT_MS: u64 = 5_000;
 
-/// Its options.
 #[derive(Args, Debug)]
 pub struct TxnsBench {
     #[command(flatten)]
@@ -26,12 +25,8 @@ pub struct TxnsBench {
 }
 
 impl TxnsBench {
-    /// Does it.
-    ///
-    /// # Errors
-    /// Not one operation succeeded.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        // Names of this run alone: another one may be under way.
+        // Another run may be in progress, so names are unique to this one.
         let run: u64 = rand::random();
         let client = |number: u32| TxnClient {
             cluster: context.cluster.starting_at(number as usize),
@@ -64,7 +59,7 @@ impl Client for TxnClient {
                 async move { TransactionServiceClient::new(link).begin_noop(request).await }
             });
             let txn = answer.await?.transaction.ok_or_else(|| {
-                Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no transaction")
+                Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's response contains no transaction")
             })?;
             if let Some(outcome) = outcome_of(&txn) {
                 return Ok(outcome?);

@@ -1,17 +1,16 @@
-//! What a data folder that cannot be used means to a program: no permission, or a wrong state of this
-//! host; never a defect of ours.
+//! Classifies errors about a data directory as a permission or precondition failure, never as an internal error.
 
 use sdm_proto::refusal::Class;
 use std::error::Error;
 use std::io;
 
-/// The class of an error about a data folder, by its innermost cause.
+/// Returns the class of an error about a data directory.
 #[must_use]
 pub fn folder_class(error: &(dyn Error + 'static)) -> Class {
     if is_denied(error) { Class::Denied } else { Class::Precondition }
 }
 
-/// Whether the host refused for want of permission.
+/// Whether any cause of the error is a permission error.
 #[must_use]
 pub fn is_denied(error: &(dyn Error + 'static)) -> bool {
     let mut cause = Some(error);

@@ -1,5 +1,5 @@
-//! What members and workers check before they listen: nothing is open beyond this host without a
-//! secret, and others must be told an address that they can reach.
+//! Validates the addresses of a member or worker: a non-loopback address needs a secret, and a wildcard address needs
+//! an advertised address.
 
 use crate::output::Failure;
 use crate::values::parse_address;
@@ -9,30 +9,25 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::net::SocketAddr;
 
-/// Checked addresses.
+/// Validated addresses.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Listening {
-    /// Where to listen.
     pub listen: String,
-    /// What to tell others, if it is not that.
+    /// The address that other hosts use, if it differs from `listen`.
     pub advertise: Option<String>,
 }
 
 impl Listening {
-    /// Checks what the user gave, before anything is bound.
-    ///
-    /// # Errors
-    /// An address does not read as one or has no host; or it is open beyond this host without a secret;
-    /// or it is a wildcard and nothing is advertised.
+    /// Validates the options before anything is bound.
     pub async fn resolve(listen: &str, advertise: Option<&str>, secret: &ClusterSecret) -> Result<Self, Failure> {
         let listen = parse_address("--listen", listen)?;
         let advertise = advertise.map(|address| parse_address("--advertise", address)).transpose()?;
         let addresses: Vec<SocketAddr> = match tokio::net::lookup_host(&listen).await {
             Ok(addresses) => addresses.collect(),
             Err(error) => {
-                let message = format!("--listen: the host of {listen} is not known: {error}");
+                let message = format!("--listen: cannot resolve the host of {listen}: {error}");
                 return Err(Refusal::new(Class::Invalid, Reason::BadAddress, message)
-                    .hint("give an address of this host, or a name that resolves to one (getent hosts NAME)")
+                    .hint("specify an address of this host, or a name that resolves to one (getent hosts NAME)")
                     .into());
             }
         };
@@ -44,7 +39,7 @@ impl Listening {
 fn check(listen: &str, addresses: &[SocketAddr], advertised: bool, secret: bool) -> Result<(), Refusal> {
     let is_open = addresses.iter().any(|address| !address.ip().to_canonical().is_loopback());
     if is_open && !secret {
-        let message = format!("--listen {listen} is open beyond this host, and no secret is given");
+        let message = format!("--listen {listen} is reachable from other hosts and requires a secret");
         return Err(Refusal::new(Class::Invalid, Reason::SecretRequired, message).hint(
             "give every process of the cluster the same --secret-file \
              (head -c 32 /dev/urandom | base64 > FILE; chmod 600 FILE), or listen on 127.0.0.1",
@@ -52,9 +47,9 @@ fn check(listen: &str, addresses: &[SocketAddr], advertised: bool, secret: bool)
     }
     let is_wildcard = addresses.iter().any(|address| address.ip().to_canonical().is_unspecified());
     if is_wildcard && !advertised {
-        let message = format!("--listen {listen} names every address of this host, and others must be told one");
+        let message = format!("--listen {listen} is a wildcard address and requires --advertise");
         return Err(Refusal::new(Class::Invalid, Reason::AdvertiseRequired, message)
-            .hint("give it with --advertise HOST:PORT, as the other hosts reach it"));
+            .hint("pass --advertise HOST:PORT with the address at which other hosts reach this one"));
     }
     Ok(())
 }

@@ -1,4 +1,8 @@
-//! The common modules.
+//! Code that several commands share.
+//!
+//! - `mutation_args` and `confirm` are the options of mutations; `submit` and `wait` start one and wait for it.
+//! - `list` reads paged lists.
+//! - `listening` and `data_dir` check the addresses and classify the directory errors of members and workers.
 
 pub(crate) mod confirm;
 pub(crate) mod data_dir;

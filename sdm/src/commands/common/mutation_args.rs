@@ -1,4 +1,4 @@
-//! The header of a mutation: its request id, who asks and why, and how long it waits for locks.
+//! The options that all mutations share, and the header that is built from them.
 
 use crate::values::milliseconds;
 use crate::values::parse_duration;
@@ -15,37 +15,37 @@ use sdm_proto::wire::v1::UnderToken;
 /// Options of every command that changes something.
 #[derive(Args, Debug, Clone, Default)]
 pub struct Mutation {
-    /// Name this request: the same command with the same id changes nothing twice for a day, or 10,000 changes; ids of
-    /// `sdm request-id` are refused after that [default: a random one]
+    /// Set the request id. Repeating a command with the same id is safe for one day or 10,000 changes; after that, ids
+    /// from `sdm request-id` are refused [default: random]
     #[arg(long, value_name = "UUID", help_heading = "Change options")]
     request_id: Option<String>,
-    /// Why, for the audit log
+    /// Record this reason in the audit log
     #[arg(long, value_name = "TEXT", help_heading = "Change options")]
     reason: Option<String>,
-    /// How long to wait for locks that others hold [default: 5m]
+    /// Wait this long for locks that others hold [default: 5m]
     #[arg(long, value_name = "DURATION", conflicts_with = "no_wait_lock", help_heading = "Change options")]
     wait_lock: Option<String>,
-    /// Refuse at once, naming the holder, instead of waiting for a lock
+    /// Fail at once and name the holder instead of waiting for a lock
     #[arg(long, help_heading = "Change options")]
     no_wait_lock: bool,
-    /// Print what would be done - locks, steps, space, who is in the way - and do nothing
+    /// Print the locks, steps, space and blockers without changing anything
     #[arg(long, help_heading = "Change options")]
     dry_run: bool,
 }
 
-/// The fencing token of the lock under which a command runs, as `sdm lock acquire` sets it ...
+/// The environment variable in which `sdm lock acquire` passes the lock's fencing token to its command.
 pub const LOCK_TOKEN_VARIABLE: &str = "SDM_LOCK_TOKEN";
 
-/// ... the session that holds the lock ...
+/// The variable for the session that holds the lock.
 pub const LOCK_SESSION_VARIABLE: &str = "SDM_LOCK_SESSION";
 
-/// ... that session's epoch ...
+/// The variable for that session's epoch.
 pub const LOCK_EPOCH_VARIABLE: &str = "SDM_LOCK_EPOCH";
 
-/// ... and the cluster that granted it.
+/// The variable for the cluster that granted the lock.
 pub const LOCK_CLUSTER_VARIABLE: &str = "SDM_LOCK_CLUSTER";
 
-/// Longest reason, in bytes: it is kept in every member's memory as long as the transaction.
+/// Every member keeps the reason in memory as long as the transaction.
 const REASON_BYTES_MAX: usize = 1024;
 
 impl Mutation {
@@ -56,9 +56,6 @@ impl Mutation {
     }
 
     /// The header, with a fresh request id if none was given.
-    ///
-    /// # Errors
-    /// An option does not read as what it should be.
     pub fn header(&self) -> Result<MutationHeader, Refusal> {
         let lock_wait_ms = match &self.wait_lock {
             Some(text) => milliseconds(parse_duration("--wait-lock", text)?),
@@ -66,7 +63,7 @@ impl Mutation {
         };
         let reason = self.reason.clone().unwrap_or_default();
         if reason.len() > REASON_BYTES_MAX {
-            let message = format!("--reason: {} bytes, at most {REASON_BYTES_MAX} are kept", reason.len());
+            let message = format!("--reason: {} bytes exceed the limit of {REASON_BYTES_MAX}", reason.len());
             return Err(Refusal::new(Class::Invalid, Reason::ReasonTooLong, message));
         }
         Ok(MutationHeader {
@@ -75,7 +72,7 @@ impl Mutation {
                 None => new_request_id(),
             },
             lock_wait_ms,
-            // A wait of no time is the same as none; on the wire 0 would mean the default.
+            // On the wire, 0 means the default wait.
             no_wait_lock: self.no_wait_lock || (self.wait_lock.is_some() && lock_wait_ms == 0),
             initiator: initiator(),
             reason,
@@ -85,16 +82,16 @@ impl Mutation {
     }
 }
 
-/// The lock under which `sdm lock acquire` runs this command; None where none does.
+/// Returns the lock under which `sdm lock acquire` runs this command, if any.
 fn under_token() -> Result<Option<UnderToken>, Refusal> {
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let Some(token) = variable(LOCK_TOKEN_VARIABLE) else { return Ok(None) };
     let session = variable(LOCK_SESSION_VARIABLE).and_then(|text| text.parse().ok());
     let epoch = variable(LOCK_EPOCH_VARIABLE).and_then(|text| text.parse().ok());
     let Some(session_id) = session else {
-        let message = format!("{LOCK_TOKEN_VARIABLE} is set, and {LOCK_SESSION_VARIABLE} is not the id of a session");
+        let message = format!("{LOCK_TOKEN_VARIABLE} is set, but {LOCK_SESSION_VARIABLE} is not a session id");
         return Err(Refusal::new(Class::Invalid, Reason::BadLockToken, message)
-            .hint("`sdm lock acquire` sets both; unset both to run without its lock"));
+            .hint("`sdm lock acquire` sets both; unset both to run without the lock"));
     };
     let cluster_id = variable(LOCK_CLUSTER_VARIABLE).unwrap_or_default();
     Ok(Some(UnderToken { token, session_id, session_epoch: epoch.unwrap_or(session_id), cluster_id }))

@@ -1,4 +1,4 @@
-//! The common end of every mutation that needs nobody's bytes: begun, perhaps waited for.
+//! Submits a mutation, and then waits for its outcome or prints the plan of a dry run.
 
 use crate::commands::common::Mutation;
 use crate::commands::common::wait_for_outcome;
@@ -21,12 +21,12 @@ const DRY_RUN_LEVEL: u32 = 2;
 /// Whether a command waits for the outcome.
 #[derive(clap::Args, Debug, Clone, Default)]
 pub struct Waiting {
-    /// Return when the transaction is recorded, instead of waiting for its outcome
+    /// Return as soon as the transaction is recorded, without waiting for its outcome
     #[arg(long, help_heading = "Change options")]
     no_wait: bool,
 }
 
-/// Options of every change that needs nobody's bytes.
+/// Options of every mutation that transfers no data.
 #[derive(clap::Args, Debug, Clone, Default)]
 pub struct Change {
     #[command(flatten)]
@@ -36,11 +36,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// Begins it and waits for its outcome, unless told not to. None after a dry run, whose plan is
-    /// printed.
-    ///
-    /// # Errors
-    /// It was refused or aborted, or nobody can tell.
+    /// Submits the mutation and waits for its outcome, unless `--no-wait` is set. Returns `None` after a dry run.
     pub async fn carry_out<A: MutationResponse>(
         &self,
         context: &Context,
@@ -54,11 +50,7 @@ impl Change {
     }
 }
 
-/// Asks for a transaction and notes what goes on from then on. A refusal to begin gets its request's id.
-/// None after a dry run, whose plan is printed.
-///
-/// # Errors
-/// The member refused, answered without a transaction, or nobody answered.
+/// Submits a mutation and records it as in flight. Returns `None` after printing the plan of a dry run.
 pub async fn begin<A: MutationResponse>(
     context: &Context,
     header: &v1::MutationHeader,
@@ -69,7 +61,7 @@ pub async fn begin<A: MutationResponse>(
         return show_plan(context, ask).await.map(|()| None);
     }
     let id = &header.request_id;
-    // Before the call: the answer can be lost while the transaction is not.
+    // Record it first, because the transaction can start even if the response is lost.
     context.attachment.set(Begun::Asked(id.clone()));
     match ask.await.map(MutationResponse::into_parts) {
         Ok((Some(txn), _)) => {
@@ -77,7 +69,7 @@ pub async fn begin<A: MutationResponse>(
             Ok(Some(txn))
         }
         Ok((None, _)) => {
-            let message = "the member's answer holds no transaction";
+            let message = "the member's response contains no transaction";
             Err(Failure::new(Class::Internal, Reason::EmptyAnswer, message).of_request(id))
         }
         Err(error) => {
@@ -90,17 +82,13 @@ pub async fn begin<A: MutationResponse>(
     }
 }
 
-/// Refuses what a member of an earlier release would not notice in a request, and therefore do otherwise: below the
-/// feature level from which on there is no such member.
-///
-/// # Errors
-/// `FEATURE_LEVEL`, or nobody can tell the level.
+/// Refuses a request below the feature level that it needs, because an older member would ignore its new fields.
 pub async fn require_level(context: &Context, what: &str, needed: u32) -> Result<(), Failure> {
     let level = status_of(context).await?.feature_level;
     if level >= needed {
         return Ok(());
     }
-    let message = format!("{what} need feature level {needed}, and the cluster has level {level}");
+    let message = format!("{what} need feature level {needed}, but the cluster is at level {level}");
     let refusal = Refusal::new(Class::Unsupported, Reason::FeatureLevel, message);
     Err(refusal.hint("upgrade all members (sdm status)").into())
 }
@@ -111,15 +99,12 @@ async fn show_plan<A: MutationResponse>(
 ) -> Result<(), Failure> {
     require_level(context, "dry runs", DRY_RUN_LEVEL).await?;
     let (_, plan) = ask.await?.into_parts();
-    let missing = || Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no plan");
+    let missing = || Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's response contains no plan");
     context.printer.print(&DryRunView::from(plan.ok_or_else(missing)?)).map(|_| ())
 }
 
 impl Waiting {
-    /// Waits for the outcome, unless told not to; then the transaction is handed back as it is.
-    ///
-    /// # Errors
-    /// It was refused or aborted, or nobody can tell any more.
+    /// Waits for the outcome, or with `--no-wait` returns the transaction as it is.
     pub async fn outcome(
         &self,
         context: &Context,
@@ -129,7 +114,7 @@ impl Waiting {
         if !self.no_wait {
             return wait_for_outcome(&context.cluster, txn, label, context.printer.format).await;
         }
-        // A repetition may find it ended.
+        // A repeated request may find the transaction already ended.
         sdm_client::outcome_of(&txn).unwrap_or(Ok(()))?;
         Ok(txn)
     }

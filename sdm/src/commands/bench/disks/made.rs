@@ -1,5 +1,4 @@
-//! What a load has begun to make: each disk by its name, until it is known to be there with the
-//! transaction that may still make it.
+//! Tracks each requested disk by name, with its request id until the disk is known to exist.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,26 +8,26 @@ use std::sync::PoisonError;
 
 /// Shared by all clients of a load.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Made(Arc<Mutex<BTreeMap<String, Option<String>>>>);
+pub(super) struct RequestedDisks(Arc<Mutex<BTreeMap<String, Option<String>>>>);
 
-impl Made {
+impl RequestedDisks {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Option<String>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A disk that is asked for, under this request id.
+    /// Records a requested disk.
     pub(super) fn begun(&self, name: &str, request_id: &str) {
         self.lock().insert(name.to_owned(), Some(request_id.to_owned()));
     }
 
-    /// It is there.
+    /// Records that the disk exists.
     pub(super) fn done(&self, name: &str) {
         if let Some(request) = self.lock().get_mut(name) {
             *request = None;
         }
     }
 
-    /// All of them: names, and the request id where the outcome is not known.
+    /// Takes all names, each with its request id if the outcome is unknown.
     pub(super) fn take(&self) -> BTreeMap<String, Option<String>> {
         std::mem::take(&mut *self.lock())
     }
@@ -40,7 +39,7 @@ mod tests {
 
     #[test]
     fn what_was_asked_for_is_remembered_and_in_doubt_until_it_is_there() {
-        let made = Made::default();
+        let made = RequestedDisks::default();
         made.clone().begun("a", "1");
         made.begun("b", "2");
         made.done("b");

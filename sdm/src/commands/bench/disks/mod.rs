@@ -1,4 +1,7 @@
-//! `sdm bench disks`: raw sparse disks are made as fast as that goes, and taken away afterwards.
+//! `sdm bench disks`: creates raw sparse disks as fast as possible, then deletes them.
+//!
+//! - `made` tracks the requested disks.
+//! - `removal` deletes them and waits for garbage collection.
 
 mod made;
 mod removal;
@@ -16,7 +19,7 @@ use crate::output::plural;
 use crate::values::parse_reference;
 use crate::values::parse_size;
 use clap::Args;
-use made::Made;
+use made::RequestedDisks;
 use removal::Removal;
 use removal::Removed;
 use sdm_client::Cluster;
@@ -30,23 +33,21 @@ use serde::Serialize;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-/// Its options.
 #[derive(Args, Debug)]
 pub struct DisksBench {
     #[command(flatten)]
     load: LoadOptions,
-    /// Where the disks are made (names or ids of domains); several are taken in turn
+    /// Create the disks in these domains (names or ids), in rotation
     #[arg(long, required = true, value_delimiter = ',', value_name = "D[,D2…]")]
     domain: Vec<String>,
-    /// Size of each disk; it is sparse, so it takes no space
+    /// Set the size of each disk; the disks are sparse and take no space
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     size: String,
-    /// Connections to each member that the clients share; by default each client is a program with one of its own
+    /// Share this many connections per member between the clients [default: one per client]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     connections: Option<u32>,
 }
 
-/// What it prints.
 #[derive(Serialize)]
 struct DisksReport<'a> {
     #[serde(flatten)]
@@ -59,31 +60,26 @@ impl Report for DisksReport<'_> {
     fn text(&self) -> String {
         let Removed { deleted, disks_left, garbage_left, cleanup_seconds, cleanup_error } = self.removed;
         let mut text = self.load.text();
-        // A String never refuses to be written to.
-        _ = writeln!(text, "{} deleted again in {cleanup_seconds:.1} s", plural(*deleted, "disk"));
+        _ = writeln!(text, "{} deleted in {cleanup_seconds:.1} s", plural(*deleted, "disk"));
         if disks_left + garbage_left > 0 {
             let left = plural(*disks_left, "disk");
-            _ = writeln!(text, "left: {left} (sdm disk list), garbage of {garbage_left} (sdm gc list)");
+            _ = writeln!(text, "left: {left} (sdm disk list), {} (sdm gc list)", plural(*garbage_left, "garbage item"));
         }
         if let Some(error) = cleanup_error {
-            _ = writeln!(text, "the first that could not be deleted: {}", one_line(error));
+            _ = writeln!(text, "first cleanup error: {}", one_line(error));
         }
         text
     }
 }
 
 impl DisksBench {
-    /// Does it.
-    ///
-    /// # Errors
-    /// Not one disk could be made.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let size = parse_size("--size", &self.size)?;
         let domains: Result<Vec<String>, _> =
             self.domain.iter().map(|text| parse_reference("--domain", text)).collect();
         let domains: Arc<[String]> = domains?.into();
-        let made = Made::default();
-        // Names of this run alone: another one may be under way.
+        let made = RequestedDisks::default();
+        // Another run may be in progress, so names are unique to this one.
         let run: u64 = rand::random();
         let clusters = load::clusters(context, self.load.clients, self.connections)?;
         let client = |(number, cluster)| DiskClient {
@@ -113,7 +109,7 @@ struct DiskClient {
     prefix: String,
     number: usize,
     turn: usize,
-    made: Made,
+    made: RequestedDisks,
 }
 
 impl Client for DiskClient {
@@ -137,7 +133,7 @@ impl Client for DiskClient {
             preallocate: false,
             description: String::new(),
         };
-        // Noted before it is asked for: whatever becomes of the answer, it is looked for afterwards.
+        // Record the disk first, so that it is cleaned up even if the response is lost.
         self.made.begun(&name, &request_id);
         let answer = self.cluster.call(|link| {
             let request = request.clone();
@@ -151,7 +147,7 @@ impl Client for DiskClient {
 }
 
 fn no_transaction() -> Failure {
-    Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no transaction")
+    Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's response contains no transaction")
 }
 
 /// Waits for the outcome of a transaction.

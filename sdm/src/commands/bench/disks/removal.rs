@@ -1,8 +1,8 @@
-//! Taking away what a load made: transactions in doubt are ended, disks deleted, their trash purged, and
-//! the deletion of all that on the storage is waited for, as long as it goes on. Nothing but this load's
-//! own is touched: disks are named one by one, garbage is known by the transactions that made it.
+//! Cleans up after a run: aborts transactions with an unknown outcome, deletes the disks, purges their trash, and waits
+//! while garbage collection makes progress. It touches only this run's data: disks are deleted by name, and garbage is
+//! matched by transaction id.
 
-use super::made::Made;
+use super::made::RequestedDisks;
 use super::no_transaction;
 use super::outcome;
 use crate::commands::common::list_all;
@@ -28,36 +28,32 @@ use std::time::Instant;
 /// Deletions asked for at once.
 const AT_ONCE: usize = 32;
 
-/// Rows of trash in one order: no order may name more.
+/// The most trash items that one request may name.
 const PURGED_AT_ONCE: usize = 256;
 
-/// How often the garbage is looked at while it is being deleted.
 const ASK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long nothing may become less before what is left is told instead of waited for: a deletion that
-/// failed is tried again within this time, a worker that was restarted is back.
+/// How long to wait without progress. Covers the retry of a failed deletion and the restart of a worker.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What became of what was made.
+/// The result of the cleanup.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Removed {
     /// Disks that were deleted.
     pub deleted: u64,
-    /// Disks that could not be.
+    /// Disks that could not be deleted.
     pub disks_left: u64,
     /// Rows of garbage that are still there.
     pub garbage_left: u64,
-    /// How long all that took.
     pub cleanup_seconds: f64,
-    /// Why the first that could not be deleted was not; null when all were.
+    /// The first error, or null.
     pub cleanup_error: Option<String>,
 }
 
-/// The removal.
 pub(super) struct Removal<'a> {
     context: &'a Context,
     domains: &'a [String],
-    made: Made,
+    made: RequestedDisks,
     removed: Removed,
     /// Transactions whose garbage is this load's.
     ours: BTreeSet<String>,
@@ -65,24 +61,21 @@ pub(super) struct Removal<'a> {
 
 /// How the deletion of one disk ended.
 enum Deletion {
-    /// By this transaction.
+    /// The id of the deleting transaction.
     Done(String),
-    /// There was none.
     Absent,
     Failed(Failure),
 }
 
 impl<'a> Removal<'a> {
-    /// Of all that was made in these domains.
-    pub(super) fn new(context: &'a Context, domains: &'a [String], made: Made) -> Self {
+    pub(super) fn new(context: &'a Context, domains: &'a [String], made: RequestedDisks) -> Self {
         Self { context, domains, made, removed: Removed::default(), ours: BTreeSet::new() }
     }
 
-    /// Does as much of it as can be done.
     pub(super) async fn run(mut self) -> Removed {
         let begun = Instant::now();
         let mut progress = Progress::begin("delete", self.context.printer.format);
-        progress.state("the disks that were made");
+        progress.state("the benchmark disks");
         self.delete_disks().await;
         if let Err(failure) = self.collect(&mut progress).await {
             self.note(&failure);
@@ -99,9 +92,10 @@ impl<'a> Removal<'a> {
     async fn delete_disks(&mut self) {
         let made = self.made.take();
         let context = self.context;
-        // Nobody may make one any more once it was looked for.
+        // Abort first, so that no disk appears after its deletion was tried.
         let doubtful: Vec<String> = made.values().flatten().cloned().collect();
-        let ending = stream::iter(&doubtful).map(|id| abort_transaction(&context.cluster, id, "the load is over"));
+        let ending =
+            stream::iter(&doubtful).map(|id| abort_transaction(&context.cluster, id, "the benchmark has ended"));
         ending.buffer_unordered(AT_ONCE).for_each(|_| std::future::ready(())).await;
         self.ours.extend(doubtful);
         let mut deletions = stream::iter(made.into_keys()).map(|name| delete(context, name)).buffer_unordered(AT_ONCE);
@@ -120,8 +114,7 @@ impl<'a> Removal<'a> {
         }
     }
 
-    /// Purges what is in the trash and waits until no garbage of this load's is left, or it no longer
-    /// becomes less.
+    /// Purges the trash and waits until this run's garbage is gone or stops shrinking.
     async fn collect(&mut self, progress: &mut Progress) -> Result<(), Failure> {
         let mut fewest = usize::MAX;
         let mut less_since = Instant::now();
@@ -134,7 +127,7 @@ impl<'a> Removal<'a> {
             if left.is_empty() || less_since.elapsed() >= PATIENCE {
                 return Ok(());
             }
-            progress.state(&format!("{} folders left", left.len()));
+            progress.state(&format!("directories left: {}", left.len()));
             let trash: Vec<String> = left.into_iter().filter(|row| row.state == "trash").map(|row| row.id).collect();
             for ids in trash.chunks(PURGED_AT_ONCE) {
                 self.purge(ids).await?;
