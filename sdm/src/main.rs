@@ -4,7 +4,6 @@
 #![forbid(unsafe_code)]
 
 mod cli;
-mod client;
 mod commands;
 mod context;
 mod examples;
@@ -18,6 +17,14 @@ mod shutdown;
 mod transfer;
 mod values;
 mod views;
+
+/// Former paths that `commands::demo` still imports.
+mod client {
+    pub use crate::commands::common::list_all as all_pages;
+    pub use sdm_client::TransactionEvent as Told;
+    pub use sdm_client::TransactionWatch;
+    pub use sdm_client::outcome_of;
+}
 
 use output::ExitCode;
 

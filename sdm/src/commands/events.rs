@@ -1,6 +1,5 @@
 //! `sdm events`: what happened in the cluster, and what happens.
 
-use crate::client::EventWatch;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -8,6 +7,7 @@ use crate::output::Format;
 use crate::views::ClusterEventView;
 use crate::views::List;
 use clap::Args;
+use sdm_client::EventWatch;
 use sdm_proto::wire::v1::WatchEventsRequest;
 
 /// Its options.

@@ -5,13 +5,12 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::views::ExplanationView;
 use clap::Args;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1::ExplainRequest;
 use sdm_proto::wire::v1::ExplainResponse;
-use sdm_proto::wire::v1::explain_service_client::ExplainServiceClient;
 
 /// Its options.
 #[derive(Args, Debug)]
@@ -39,13 +38,8 @@ impl ExplainCommand {
 /// Nothing is known under that name, several things are, or no member answers.
 pub async fn explain(context: &Context, object: &str) -> Result<ExitCode, Failure> {
     let request = ExplainRequest { object: object.to_owned() };
-    let answer: ExplainResponse = context
-        .cluster
-        .call(async |link| {
-            let mut client = ExplainServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.explain(request.clone()).await
-        })
-        .await?;
+    let answer: ExplainResponse =
+        context.cluster.call(async |link| services::explain(link).explain(request.clone()).await).await?;
     let clock_ms = answer.clock_ms;
     if let Some(explanation) = answer.explanation {
         return context.printer.print(&ExplanationView::new(explanation, clock_ms));

@@ -1,6 +1,6 @@
 //! `sdm member`: the members of the cluster, and changes of who they are.
 
-use crate::client::all_pages;
+use crate::commands::common::list_all;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -12,7 +12,7 @@ use crate::views::MemberView;
 use crate::views::Votes;
 use clap::Args;
 use clap::Subcommand;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::cluster_service_client::ClusterServiceClient;
 use serde::Serialize;
@@ -166,12 +166,9 @@ fn is_only_voter(members: &[v1::Member], who: &str) -> bool {
 }
 
 async fn list(context: &Context) -> Result<ExitCode, Failure> {
-    let list = all_pages::<_, MemberView, _>(async |page| {
+    let list = list_all::<_, MemberView, _>(async |page| {
         let request = v1::ListMembersRequest { page: Some(page) };
-        let answer = context.cluster.call(async |link| {
-            let mut client = ClusterServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.list_members(request.clone()).await
-        });
+        let answer = context.cluster.call(async |link| services::cluster(link).list_members(request.clone()).await);
         answer.await.map(|answer| (answer.items, answer.page))
     });
     let list = list.await?.sorted_by(|member| &member.name);

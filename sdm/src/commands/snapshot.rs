@@ -3,7 +3,7 @@
 use super::common::submit::Change;
 use super::disk::DiskResult;
 use super::disk::Verb;
-use crate::client::all_pages;
+use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -17,7 +17,7 @@ use crate::views::SnapshotView;
 use crate::views::TransactionView;
 use clap::Args;
 use clap::Subcommand;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
@@ -218,12 +218,9 @@ impl RevertSnapshot {
 }
 
 async fn list(context: &Context, disk: &str) -> Result<ExitCode, Failure> {
-    let list = all_pages::<_, SnapshotView, _>(async |page| {
+    let list = list_all::<_, SnapshotView, _>(async |page| {
         let request = v1::ListSnapshotsRequest { page: Some(page), disk: disk.to_owned() };
-        let answer = context.cluster.call(async |link| {
-            let mut client = SnapshotServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.list_snapshots(request.clone()).await
-        });
+        let answer = context.cluster.call(async |link| services::snapshots(link).list_snapshots(request.clone()).await);
         answer.await.map(|answer| (answer.items, answer.page))
     });
     context.printer.print(&list.await?)

@@ -8,13 +8,12 @@ use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::views::StatusView;
 use clap::Args;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1::GetStatusRequest;
 use sdm_proto::wire::v1::GetStatusResponse;
-use sdm_proto::wire::v1::cluster_service_client::ClusterServiceClient;
 use std::time::Duration;
 
 /// Its options.
@@ -84,11 +83,8 @@ fn without_leader(status: &GetStatusResponse) -> Failure {
 /// None of them answers.
 pub async fn status_of(context: &Context) -> Result<GetStatusResponse, Failure> {
     let mut best: Option<GetStatusResponse> = None;
-    let asked = context.cluster.ask_all(
-        async |link| {
-            let mut client = ClusterServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.get_status(GetStatusRequest {}).await
-        },
+    let asked = context.cluster.call_all(
+        async |link| services::cluster(link).get_status(GetStatusRequest {}).await,
         |answer: GetStatusResponse| {
             let has_quorum = answer.has_quorum;
             if has_quorum || best.as_ref().is_none_or(|best| answer.revision > best.revision) {

@@ -4,7 +4,7 @@ use super::common::submit::Change;
 use super::disk::DiskFormat;
 use super::disk::DiskResult;
 use super::disk::Verb;
-use crate::client::all_pages;
+use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -13,7 +13,7 @@ use crate::values::parse_reference;
 use crate::views::DiskView;
 use clap::Args;
 use clap::Subcommand;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
@@ -125,12 +125,9 @@ impl DeleteTemplate {
 
 async fn list(context: &Context, domain: Option<&str>) -> Result<ExitCode, Failure> {
     let domain = domain.map(|domain| parse_reference("--domain", domain)).transpose()?.unwrap_or_default();
-    let list = all_pages::<_, DiskView, _>(async |page| {
+    let list = list_all::<_, DiskView, _>(async |page| {
         let request = v1::ListTemplatesRequest { page: Some(page), domain: domain.clone() };
-        let answer = context.cluster.call(async |link| {
-            let mut client = TemplateServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.list_templates(request.clone()).await
-        });
+        let answer = context.cluster.call(async |link| services::templates(link).list_templates(request.clone()).await);
         answer.await.map(|answer| (answer.items, answer.page))
     });
     context.printer.print(&list.await?.sorted_by(|disk| &disk.name))
@@ -138,10 +135,7 @@ async fn list(context: &Context, domain: Option<&str>) -> Result<ExitCode, Failu
 
 async fn show(context: &Context, template: &str) -> Result<ExitCode, Failure> {
     let request = v1::GetTemplateRequest { template: template.to_owned() };
-    let get = async |link| {
-        let mut client = TemplateServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        client.get_template(request.clone()).await
-    };
+    let get = async |link| services::templates(link).get_template(request.clone()).await;
     let answer = context.cluster.call(get).await?;
     let missing = || Failure::new(Class::NotFound, Reason::DiskNotFound, format!("there is no template {template}"));
     context.printer.print(&DiskView::from(answer.template.ok_or_else(missing)?))

@@ -1,8 +1,6 @@
 //! `sdm txn`: operations, open ones and past ones.
 
-use crate::client::abort;
-use crate::client::all_pages;
-use crate::commands::common::initiator;
+use crate::commands::common::list_all;
 use crate::commands::common::wait_for_outcome;
 use crate::context::Begun;
 use crate::context::Context;
@@ -18,7 +16,9 @@ use crate::views::List;
 use crate::views::TransactionStory;
 use crate::views::TransactionView;
 use clap::Subcommand;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::abort_transaction;
+use sdm_client::initiator;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -28,7 +28,6 @@ use sdm_proto::wire::v1::GetTransactionRequest;
 use sdm_proto::wire::v1::GetTransactionResponse;
 use sdm_proto::wire::v1::ListTransactionsRequest;
 use sdm_proto::wire::v1::RetryTransactionRequest;
-use sdm_proto::wire::v1::transaction_service_client::TransactionServiceClient;
 use serde::Serialize;
 
 /// Its verbs.
@@ -176,16 +175,15 @@ impl TxnCommand {
             Self::Abort { id, reason, dry_run: true } => {
                 let request =
                     AbortTransactionRequest { id: parse_id(&id)?, reason: reason.unwrap_or_default(), dry_run: true };
-                let answer = context.cluster.call(async |link| {
-                    let mut client = TransactionServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                    client.abort_transaction(request.clone()).await
-                });
+                let answer = context
+                    .cluster
+                    .call(async |link| services::transactions(link).abort_transaction(request.clone()).await);
                 context.printer.print(&Would { dry_run: true, would: answer.await?.would })
             }
             Self::Abort { id, reason, dry_run: false } => {
                 let id = parse_id(&id)?;
                 context.attachment.set(Begun::Change(format!("sdm txn show {id}")));
-                let txn = abort(&context.cluster, &id, reason.as_deref().unwrap_or_default()).await?;
+                let txn = abort_transaction(&context.cluster, &id, reason.as_deref().unwrap_or_default()).await?;
                 match txn.phase.as_str() {
                     "aborted" | "refused" => context.printer.print(&Aborted(txn.into())),
                     _ => Err(abort_recorded(txn)),
@@ -208,12 +206,10 @@ fn abort_recorded(txn: v1::Transaction) -> Failure {
 }
 
 async fn pages(context: &Context, asked: ListTransactionsRequest) -> Result<List<TransactionView>, Failure> {
-    let list = all_pages::<_, TransactionView, _>(async |page| {
+    let list = list_all::<_, TransactionView, _>(async |page| {
         let request = ListTransactionsRequest { page: Some(page), ..asked.clone() };
-        let answer = context.cluster.call(async |link| {
-            let mut client = TransactionServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.list_transactions(request.clone()).await
-        });
+        let answer =
+            context.cluster.call(async |link| services::transactions(link).list_transactions(request.clone()).await);
         answer.await.map(|answer| (answer.items, answer.page))
     });
     list.await
@@ -264,16 +260,13 @@ impl Report for Watched {
 }
 
 /// The reason of a refusal when a transaction is being tried now.
-const RUNS: &str = "TXN_RUNNING";
+const RUNS: Reason = Reason::TxnRunning;
 
 async fn retry(context: &Context, id: String, dry_run: bool) -> Result<ExitCode, Failure> {
     let request = RetryTransactionRequest { id: id.clone(), initiator: initiator(), dry_run };
     context.attachment.set(Begun::Change(format!("sdm txn show {id}")));
-    let retry = async |link| {
-        let mut client = TransactionServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        client.retry_transaction(request.clone()).await
-    };
-    let answer = context.cluster.call_once(RUNS, dry_run, retry).await;
+    let retry = async |link| services::transactions(link).retry_transaction(request.clone()).await;
+    let answer = context.cluster.call_without_id(RUNS, dry_run, retry).await;
     let Some(answer) = answer.map_err(|failure| failure.of_request(&id))? else {
         // A member that was slow to answer has seen to it.
         return show(context, &id).await;
@@ -310,9 +303,6 @@ async fn show(context: &Context, id: &str) -> Result<ExitCode, Failure> {
 /// No member answers, or there is none.
 pub async fn transaction_of(context: &Context, id: &str) -> Result<GetTransactionResponse, Failure> {
     let request = GetTransactionRequest { id: id.to_owned() };
-    let answer = context.cluster.call(async |link| {
-        let mut client = TransactionServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        client.get_transaction(request.clone()).await
-    });
-    answer.await
+    let answer = context.cluster.call(async |link| services::transactions(link).get_transaction(request.clone()).await);
+    Ok(answer.await?)
 }

@@ -10,7 +10,7 @@ use crate::values::parse_reference;
 use crate::views::VolumeStory;
 use clap::Args;
 use clap::Subcommand;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -136,10 +136,7 @@ impl RepairProjection {
 
 async fn show(context: &Context, volume: &str) -> Result<ExitCode, Failure> {
     let request = v1::GetVolumeRequest { volume: volume.to_owned() };
-    let get = async |link| {
-        let mut client = VolumeServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        client.get_volume(request.clone()).await
-    };
+    let get = async |link| services::volumes(link).get_volume(request.clone()).await;
     let answer = context.cluster.call(get).await?;
     let missing = || Failure::new(Class::NotFound, Reason::VolumeNotFound, format!("there is no volume {volume}"));
     let (shown, places) = (answer.volume.ok_or_else(missing)?, answer.places);

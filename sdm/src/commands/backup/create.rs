@@ -10,13 +10,12 @@ use crate::output::Report;
 use crate::output::bytes_text;
 use crate::transfer::BackupFile;
 use clap::Args;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::backup_service_client::BackupServiceClient;
 use sdm_proto::wire::v1::create_backup_response::Message;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -76,10 +75,7 @@ impl CreateBackup {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let mut file = BackupFile::create(&self.file, self.force, &context.parts)?;
         let mut progress = Progress::begin("backup", context.printer.format);
-        let ask = async |link| {
-            let mut client = BackupServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.create_backup(v1::CreateBackupRequest {}).await
-        };
+        let ask = async |link| services::backups(link).create_backup(v1::CreateBackupRequest {}).await;
         let mut stream = context.cluster.call(ask).await?;
         let mut bytes = 0_u64;
         let end = loop {

@@ -11,13 +11,12 @@ use crate::output::Table;
 use crate::output::plural;
 use crate::values::parse_cluster_id;
 use clap::Args;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::backup_service_client::BackupServiceClient;
 use sdm_proto::wire::v1::reconcile_response::Message;
 use serde::Serialize;
 
@@ -207,10 +206,7 @@ impl ReconcileCluster {
             take_from_cluster_ids: take_from,
             adopt_placement_ids: self.adopt.clone(),
         };
-        let ask = async |link| {
-            let mut client = BackupServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.reconcile(request.clone()).await
-        };
+        let ask = async |link| services::backups(link).reconcile(request.clone()).await;
         if !self.dry_run {
             context.attachment.set(Begun::Change("sdm backup reconcile --dry-run".to_owned()));
         }
@@ -267,10 +263,7 @@ impl ReconcileCluster {
 
     async fn release(&self, context: &Context) -> Result<ExitCode, Failure> {
         let request = v1::ReleaseSuspensionRequest { without: self.without.clone() };
-        let ask = async |link| {
-            let mut client = BackupServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.release_suspension(request.clone()).await
-        };
+        let ask = async |link| services::backups(link).release_suspension(request.clone()).await;
         context.attachment.set(Begun::Change("sdm status".to_owned()));
         let released = context.cluster.call(ask).await?;
         context.printer.print(&Released { suspended: false, epoch: released.epoch, revision: released.revision })

@@ -1,6 +1,6 @@
 //! `sdm disk attach`, `detach` and `attachments`: which hosts may use which disks.
 
-use crate::client::all_pages;
+use crate::commands::common::list_all;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -10,7 +10,7 @@ use crate::values::parse_reference;
 use crate::views::AttachmentView;
 use crate::views::TransactionView;
 use clap::Args;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -161,12 +161,10 @@ impl ListAttachments {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let disk = self.disk.map(|disk| parse_reference("DISK", &disk)).transpose()?.unwrap_or_default();
         let worker = self.host.map(|host| parse_reference("--host", &host)).transpose()?.unwrap_or_default();
-        let list = all_pages::<_, AttachmentView, _>(async |page| {
+        let list = list_all::<_, AttachmentView, _>(async |page| {
             let request = v1::ListAttachmentsRequest { page: Some(page), disk: disk.clone(), worker: worker.clone() };
-            let answer = context.cluster.call(async |link| {
-                let mut client = AttachmentServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                client.list_attachments(request.clone()).await
-            });
+            let answer =
+                context.cluster.call(async |link| services::attachments(link).list_attachments(request.clone()).await);
             answer.await.map(|answer| (answer.items, answer.page))
         });
         context.printer.print(&list.await?.sorted_by(|at| &at.disk))

@@ -12,16 +12,14 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::bytes_text;
-use crate::transfer::Download;
-use crate::transfer::Exchange;
-use crate::transfer::SourceFile;
 use crate::transfer::TargetPath;
-use crate::transfer::TransferError;
-use crate::transfer::download;
 use crate::transfer::is_being_written;
+use crate::transfer::show_transfer;
 use crate::values::parse_reference;
 use crate::views::TransactionView;
 use clap::Args;
+use sdm_client::transfer::Downloaded;
+use sdm_client::transfer::SourceFile;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -29,7 +27,6 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 use serde::Serialize;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// From this feature level on every member knows `--snapshot` and `--collapse`; an earlier one would send the disk as it is.
@@ -122,7 +119,7 @@ impl ExportDisk {
             // What stands in its way may be what it asks for, named a moment ago.
             Err(failure) => match self.completed(context, &id).await {
                 Some(txn) => return self.repeat(txn).await.map(Some),
-                None => return Err(failure),
+                None => return Err(failure.into()),
             },
         };
         if !header.dry_run {
@@ -140,24 +137,12 @@ impl ExportDisk {
     }
 
     async fn receive(&self, context: &Context, txn: v1::Transaction, target: TargetPath) -> Result<Exported, Failure> {
-        let exchange = Exchange {
-            cluster: &context.cluster,
-            label: format!("export {}", self.disk),
-            closing: "all bytes are here; the worker closes the export",
-            format: context.printer.format,
-            done: Arc::default(),
-            total: Arc::default(),
-        };
-        let to = Download { target, done: Arc::clone(&exchange.done), total: Arc::clone(&exchange.total) };
-        let start = |transfer: v1::Transfer| {
-            let link = context.cluster.worker(&transfer.address);
-            let to = to.clone();
-            async move { download(link.map_err(TransferError::Local)?, transfer, to).await }
-        };
-        let (txn, received) = exchange.run(txn, start).await?;
+        let finishing = "all bytes received; the worker is closing the export";
+        let progress = show_transfer(&format!("export {}", self.disk), finishing, context.printer.format);
+        let create = move |size| target.create(size);
+        let (txn, received) = sdm_client::transfer::export(&context.cluster, txn, create, progress).await?;
         // Another command of the same request has got them.
-        let Some((part, hash)) = received else { return self.repeat(txn).await };
-        let bytes = part.position();
+        let Some(Downloaded { sink: part, bytes, hash }) = received else { return self.repeat(txn).await };
         let published = tokio::task::spawn_blocking(move || part.publish()).await;
         published.map_err(|error| Failure::new(Class::Internal, Reason::ExportFailed, error.to_string()))??;
         Ok(Exported { transaction: txn, bytes, hash })

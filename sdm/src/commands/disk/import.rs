@@ -11,14 +11,13 @@ use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
-use crate::transfer::ContentHash;
-use crate::transfer::Exchange;
-use crate::transfer::SourceFile;
-use crate::transfer::TransferError;
-use crate::transfer::upload;
+use crate::transfer::import_source;
+use crate::transfer::show_transfer;
 use crate::values::parse_name;
 use crate::values::parse_reference;
 use clap::Args;
+use sdm_client::transfer::ContentHash;
+use sdm_client::transfer::SourceFile;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -28,7 +27,6 @@ use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 /// A disk that was a file.
 #[derive(Debug, Default)]
@@ -130,15 +128,15 @@ impl ImportDisk {
 
     /// Opens FILE and keeps writers out. Every attempt reads this one descriptor, so the locks last for the whole import.
     fn open(&self, context: &Context) -> Result<SourceFile, Failure> {
-        let (source, file) = (SourceFile::open(&self.file)?, self.file.display());
+        let (source, file) = (import_source::open(&self.file)?, self.file.display());
         if self.force_share {
-            if let Some(holders) = source.writer() {
+            if let Some(holders) = import_source::writer(&source) {
                 let what = format!("{file} is in use by {holders}: the copy may be inconsistent or lack recent writes");
                 let hint = "the hash verifies only that the disk equals the bytes that were read; \
                             for a consistent copy, stop the writer and import the file again";
                 context.printer.warn(&what, hint);
             }
-        } else if let Some(error) = source.lock_against_writers()? {
+        } else if let Some(error) = import_source::lock_against_writers(&source)? {
             let what = format!("{file} cannot be locked, so it is unknown whether a QEMU is writing it: {error}");
             context.printer.warn(&what, "make sure that no virtual machine uses the file");
         }
@@ -151,7 +149,7 @@ impl ImportDisk {
             let what = format!("{} is a lower layer of a disk and lacks all later writes", self.file.display());
             context.printer.warn(&what, &format!("to import the whole disk: {IMPORT_CHAIN_HINT}"));
         }
-        let Some(seen) = source.looks_like().filter(|_| self.format == DiskFormat::Raw) else { return };
+        let Some(seen) = import_source::looks_like(source).filter(|_| self.format == DiskFormat::Raw) else { return };
         let what =
             format!("{} begins like a {seen} file, and --format raw keeps it as a guest's bytes", self.file.display());
         let hint = match seen {
@@ -168,20 +166,9 @@ impl ImportDisk {
         txn: v1::Transaction,
         source: Arc<SourceFile>,
     ) -> Result<Imported, Failure> {
-        let exchange = Exchange {
-            cluster: &context.cluster,
-            label: format!("import {}", self.name),
-            closing: "all bytes sent; the worker checks and publishes them",
-            format: context.printer.format,
-            done: Arc::default(),
-            total: Arc::new(AtomicU64::new(source.size())),
-        };
-        let start = |transfer: v1::Transfer| {
-            let link = context.cluster.worker(&transfer.address);
-            let (source, done) = (Arc::clone(&source), Arc::clone(&exchange.done));
-            async move { upload(link.map_err(TransferError::Local)?, transfer, source, done).await }
-        };
-        let (transaction, sent) = exchange.run(txn, start).await?;
+        let finishing = "all bytes sent; the worker is verifying and publishing them";
+        let progress = show_transfer(&format!("import {}", self.name), finishing, context.printer.format);
+        let (transaction, sent) = sdm_client::transfer::import(&context.cluster, txn, source, progress).await?;
         match &sent {
             Some(content) => self.require_same(&transaction, content)?,
             None => self.say_unread(context, &transaction),

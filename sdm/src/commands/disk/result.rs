@@ -6,9 +6,9 @@ use crate::output::Report;
 use crate::output::age_text;
 use crate::output::bytes_text;
 use crate::output::one_line;
-use crate::transfer::ContentHash;
 use crate::views::DiskView;
 use crate::views::TransactionView;
+use sdm_client::transfer::ContentHash;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 

@@ -1,6 +1,6 @@
 //! `sdm disk list`, `show` and `tree`.
 
-use crate::client::all_pages;
+use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -9,11 +9,10 @@ use crate::views::DiskTree;
 use crate::views::DiskView;
 use crate::views::List;
 use clap::Args;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 
 /// Options of `list`.
 #[derive(Args, Debug)]
@@ -35,12 +34,9 @@ impl ListDisks {
 /// # Errors
 /// No member answers, or there is no such domain.
 pub async fn disks_in(context: &Context, domain: &str) -> Result<List<DiskView>, Failure> {
-    let list = all_pages::<_, DiskView, _>(async |page| {
+    let list = list_all::<_, DiskView, _>(async |page| {
         let request = v1::ListDisksRequest { page: Some(page), domain: domain.to_owned(), templates_only: false };
-        let answer = context.cluster.call(async |link| {
-            let mut client = DiskServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.list_disks(request.clone()).await
-        });
+        let answer = context.cluster.call(async |link| services::disks(link).list_disks(request.clone()).await);
         answer.await.map(|answer| (answer.items, answer.page))
     });
     Ok(list.await?.sorted_by(|disk| &disk.name))
@@ -60,10 +56,7 @@ pub(super) async fn tree(context: &Context, disk: &str) -> Result<ExitCode, Fail
 /// No member answers, or there is none.
 pub async fn disk_of(context: &Context, reference: &str) -> Result<DiskView, Failure> {
     let request = v1::GetDiskRequest { disk: reference.to_owned() };
-    let get = async |link| {
-        let mut client = DiskServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        client.get_disk(request.clone()).await
-    };
+    let get = async |link| services::disks(link).get_disk(request.clone()).await;
     let answer = context.cluster.call(get).await?;
     let missing = || Failure::new(Class::NotFound, Reason::DiskNotFound, format!("there is no disk {reference}"));
     Ok(answer.disk.ok_or_else(missing)?.into())

@@ -11,7 +11,7 @@ use super::domain::lifecycle::EndDomain;
 use super::domain::lifecycle::ForgetDomain;
 use super::domain::lifecycle::MaintainDomain;
 use super::domain::lifecycle::RenameDomain;
-use crate::client::all_pages;
+use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -27,7 +27,7 @@ use crate::views::Shown;
 use crate::views::TransactionView;
 use clap::Args;
 use clap::Subcommand;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
@@ -197,12 +197,9 @@ impl SetDomain {
 }
 
 async fn list(context: &Context) -> Result<ExitCode, Failure> {
-    let list = all_pages::<_, DomainView, _>(async |page| {
+    let list = list_all::<_, DomainView, _>(async |page| {
         let request = v1::ListDomainsRequest { page: Some(page) };
-        let answer = context.cluster.call(async |link| {
-            let mut client = DomainServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.list_domains(request.clone()).await
-        });
+        let answer = context.cluster.call(async |link| services::domains(link).list_domains(request.clone()).await);
         answer.await.map(|answer| (answer.items, answer.page))
     });
     context.printer.print(&list.await?.sorted_by(|domain| &domain.name))

@@ -15,14 +15,13 @@ use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::values::parse_reference;
 use clap::Args;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::audit_domain_response::Message;
-use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
 use serde::Serialize;
 
 /// Its options.
@@ -182,10 +181,7 @@ impl AuditDomain {
         if apply {
             context.attachment.set(Begun::Change(format!("sdm gc list --domain {}", self.domain)));
         }
-        let ask = async |link| {
-            let mut client = GcServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.audit_domain(request.clone()).await
-        };
+        let ask = async |link| services::garbage(link).audit_domain(request.clone()).await;
         let mut stream = context.cluster.call(ask).await?;
         let mut progress = Progress::begin("audit", context.printer.format);
         let mut findings = Vec::new();

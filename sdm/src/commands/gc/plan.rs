@@ -15,7 +15,7 @@ use crate::output::plural;
 use crate::values::parse_reference;
 use crate::views::GarbageView;
 use clap::Args;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -149,10 +149,7 @@ impl MakePlan {
             kind: self.kind.clone().unwrap_or_default(),
             trash: self.trash,
         };
-        let ask = async |link| {
-            let mut client = GcServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.plan_collection(request.clone()).await
-        };
+        let ask = async |link| services::garbage(link).plan_collection(request.clone()).await;
         let asked = async {
             let answer = context.cluster.call(ask).await?;
             Ok(answer)
@@ -179,10 +176,7 @@ async fn plans_entry(context: &Context, txn: &v1::Transaction) -> Result<v1::Col
 }
 
 async fn collection(context: &Context, request: v1::GetCollectionPlanRequest) -> Result<v1::CollectionPlan, Failure> {
-    let ask = async |link| {
-        let mut client = GcServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        client.get_collection_plan(request.clone()).await
-    };
+    let ask = async |link| services::garbage(link).get_collection_plan(request.clone()).await;
     let missing = || Failure::new(Class::NotFound, Reason::PlanNotFound, "there is no such plan");
     context.cluster.call(ask).await?.collection.ok_or_else(missing)
 }

@@ -15,12 +15,11 @@ use crate::views::GarbageView;
 use crate::views::List;
 use crate::views::Row;
 use clap::Args;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -145,10 +144,7 @@ impl RunCollection {
             held = listed.items.iter().filter(|item| item.state == "held").map(|item| item.id.clone()).collect();
             let request = v1::RunCollectionRequest { domain: self.domain()? };
             context.attachment.set(Begun::Collection);
-            let ask = async |link| {
-                let mut client = GcServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                client.run_collection(request.clone()).await
-            };
+            let ask = async |link| services::garbage(link).run_collection(request.clone()).await;
             let assigned = context.cluster.call(ask).await?;
             revision = assigned.revision;
             let ids: BTreeSet<String> = assigned.garbage_ids.into_iter().collect();

@@ -1,6 +1,6 @@
 //! `sdm gc list`, `sdm gc show`: garbage, row by row.
 
-use crate::client::all_pages;
+use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -9,7 +9,7 @@ use crate::views::GarbageView;
 use crate::views::List;
 use crate::views::Shown;
 use clap::Args;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
@@ -57,12 +57,9 @@ pub(super) async fn show(context: &Context, id: &str) -> Result<ExitCode, Failur
 /// # Errors
 /// No member answers.
 pub(super) async fn listed(context: &Context, wanted: &v1::ListGarbageRequest) -> Result<List<GarbageView>, Failure> {
-    let list = all_pages::<_, GarbageView, _>(async |page| {
+    let list = list_all::<_, GarbageView, _>(async |page| {
         let request = v1::ListGarbageRequest { page: Some(page), ..wanted.clone() };
-        let answer = context.cluster.call(async |link| {
-            let mut client = GcServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.list_garbage(request.clone()).await
-        });
+        let answer = context.cluster.call(async |link| services::garbage(link).list_garbage(request.clone()).await);
         answer.await.map(|answer| (answer.items, answer.page))
     });
     list.await

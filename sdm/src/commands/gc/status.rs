@@ -11,9 +11,8 @@ use crate::output::clock_text;
 use crate::output::one_line;
 use crate::output::or_dash;
 use crate::output::plural;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::wire::v1;
-use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
 use serde::Serialize;
 
 #[derive(Serialize)]
@@ -134,10 +133,7 @@ impl Report for StatusView {
 
 /// Shows it.
 pub(super) async fn show(context: &Context) -> Result<ExitCode, Failure> {
-    let ask = async |link| {
-        let mut client = GcServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        client.get_garbage_status(v1::GetGarbageStatusRequest {}).await
-    };
+    let ask = async |link| services::garbage(link).get_garbage_status(v1::GetGarbageStatusRequest {}).await;
     let status = context.cluster.call(ask).await?;
     context.printer.print(&StatusView::from(status))
 }

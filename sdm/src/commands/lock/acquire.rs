@@ -2,7 +2,6 @@
 //! everything ended in order whichever of them ends first.
 
 use crate::cli::GlobalOptions;
-use crate::client::LockSession;
 use crate::commands::common::LOCK_CLUSTER_VARIABLE;
 use crate::commands::common::LOCK_EPOCH_VARIABLE;
 use crate::commands::common::LOCK_SESSION_VARIABLE;
@@ -11,7 +10,7 @@ use crate::commands::lock::child::GRACE;
 use crate::commands::lock::child::HeldCommand;
 use crate::commands::lock::child::exit_code;
 use crate::context::Context;
-use crate::context::with_trouble;
+use crate::context::with_diagnosis;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::age_text;
@@ -21,6 +20,7 @@ use crate::values::parse_duration;
 use crate::values::split_resource;
 use clap::Args;
 use clap::ValueEnum;
+use sdm_client::LockSession;
 use sdm_proto::limits::SESSION_TTL;
 use sdm_proto::limits::lease_kept_ms;
 use sdm_proto::refusal::Class;
@@ -170,7 +170,7 @@ impl AcquireLock {
         let times = if matches!(ending, Ending::Unwanted) { 2 } else { 1 };
         // A lost session's lease is nearly over: its command must be gone before another can hold the lock.
         let was_lost = matches!(ending, Ending::Lost(_));
-        let grace = if was_lost { session.ending().min(GRACE) } else { GRACE };
+        let grace = if was_lost { session.stop_margin().min(GRACE) } else { GRACE };
         let interrupted = matches!(ending, Ending::Unwanted) && context.shutdown.was_interrupt();
         let lost_meanwhile = OnceCell::new();
         // The user is impatient, or the lease ends before the grace does.
@@ -180,7 +180,7 @@ impl AcquireLock {
                     std::future::pending::<()>().await;
                 }
                 _ = lost_meanwhile.set((&mut lost).await);
-                tokio::time::sleep(session.ending()).await;
+                tokio::time::sleep(session.stop_margin()).await;
             };
             tokio::select! {
                 () = context.shutdown.clone().requested_times(times) => {}
@@ -219,7 +219,7 @@ fn wanted_of(text: &str, mode: LockMode) -> Result<v1::LockedResource, Refusal> 
 }
 
 fn gave_up_in_time(after: Duration, trouble: Option<Refusal>) -> Failure {
-    with_trouble(gave_up(&timed_out(after), ExitCode::TimedOut), trouble)
+    with_diagnosis(gave_up(&timed_out(after), ExitCode::TimedOut), trouble)
 }
 
 fn timed_out(after: Duration) -> String {

@@ -1,6 +1,5 @@
 //! `sdm lock show | release | break`: one lock set, and what an operator does to it.
 
-use crate::commands::common::initiator;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -10,6 +9,7 @@ use crate::output::one_line;
 use crate::views::LockView;
 use crate::views::Shown;
 use clap::Args;
+use sdm_client::initiator;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -41,7 +41,7 @@ impl Report for Ordered {
 }
 
 /// The reason of a refusal when there is no such lock.
-const GONE: &str = "LOCK_NOT_FOUND";
+const GONE: Reason = Reason::LockNotFound;
 
 /// What is said when a second member found it gone.
 const GONE_ALREADY: &str =
@@ -112,7 +112,7 @@ impl ReleaseLock {
         let request = v1::ReleaseLockOfRequest { id: self.id.clone(), session, dry_run: self.dry_run };
         context.attachment.set(Begun::Change(format!("sdm lock show {}", self.id)));
         let release = async |link| LockServiceClient::new(link).release_lock_of(request.clone()).await;
-        let answer = context.cluster.call_once(GONE, self.dry_run, release).await?;
+        let answer = context.cluster.call_without_id(GONE, self.dry_run, release).await?;
         let done = if answer.is_some() { "released" } else { GONE_ALREADY };
         let v1::ReleaseLockOfResponse { lock, would } = answer.unwrap_or_default();
         let (next, lock) = ("sdm lock list", lock.map(LockView::from));
@@ -134,7 +134,7 @@ impl BreakLock {
         };
         context.attachment.set(Begun::Change(format!("sdm lock show {}", self.id)));
         let break_it = async |link| LockServiceClient::new(link).break_lock(request.clone()).await;
-        let answer = context.cluster.call_once(GONE, self.dry_run, break_it).await?;
+        let answer = context.cluster.call_without_id(GONE, self.dry_run, break_it).await?;
         let done = if answer.is_some() { "broken" } else { GONE_ALREADY };
         let v1::BreakLockResponse { lock, would } = answer.unwrap_or_default();
         let (next, lock) = ("sdm events --kind lock", lock.map(LockView::from));

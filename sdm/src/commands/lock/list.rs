@@ -1,6 +1,6 @@
 //! `sdm lock list`: who holds what, and who waits for it.
 
-use crate::client::all_pages;
+use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -9,12 +9,11 @@ use crate::views::Fields;
 use crate::views::List;
 use crate::views::LockView;
 use crate::views::fields_text;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1::ListLocksRequest;
-use sdm_proto::wire::v1::lock_service_client::LockServiceClient;
 use serde::Serialize;
 
 /// Prints the list.
@@ -55,12 +54,9 @@ impl Report for LocksShown {
 }
 
 async fn all_locks(context: &Context) -> Result<List<LockView>, Failure> {
-    all_pages::<_, LockView, _>(async |page| {
+    list_all::<_, LockView, _>(async |page| {
         let request = ListLocksRequest { page: Some(page) };
-        let answer = context.cluster.call(async |link| {
-            let mut client = LockServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.list_locks(request.clone()).await
-        });
+        let answer = context.cluster.call(async |link| services::locks(link).list_locks(request.clone()).await);
         answer.await.map(|answer| (answer.items, answer.page))
     })
     .await

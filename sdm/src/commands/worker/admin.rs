@@ -1,6 +1,5 @@
 //! `sdm worker show`, `drain`, `undrain`, `remove` and `confirm-down`.
 
-use crate::client::ChangeAnswer;
 use crate::commands::common::confirm::Confirmed;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
@@ -12,6 +11,7 @@ use crate::views::Shown;
 use crate::views::TransactionView;
 use crate::views::WorkerView;
 use clap::Args;
+use sdm_client::MutationResponse;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -93,11 +93,11 @@ async fn worker_of(context: &Context, reference: &str) -> Result<WorkerView, Fai
     Ok(answer.worker.ok_or_else(missing)?.into())
 }
 
-async fn finish<A: ChangeAnswer>(
+async fn finish<A: MutationResponse>(
     context: &Context,
     change: &Change,
     (header, label, worker): (&v1::MutationHeader, &str, Option<&str>),
-    ask: impl Future<Output = Result<A, Failure>>,
+    ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<ExitCode, Failure> {
     let Some(txn) = change.carry_out(context, header, label, ask).await? else { return Ok(ExitCode::Done) };
     let worker = match worker {

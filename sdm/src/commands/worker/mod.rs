@@ -10,7 +10,7 @@ use super::worker::admin::ConfirmDown;
 use super::worker::admin::RemoveWorker;
 use super::worker::admin::show;
 use crate::cli::GlobalOptions;
-use crate::client::all_pages;
+use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::logging;
 use crate::output::ExitCode;
@@ -26,7 +26,7 @@ use crate::views::List;
 use crate::views::WorkerView;
 use clap::Args;
 use clap::Subcommand;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_client::services;
 use sdm_proto::net::TcpTransport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -34,7 +34,6 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::BlockingPool;
 use sdm_proto::runtime::BootClock;
 use sdm_proto::wire::v1::ListWorkersRequest;
-use sdm_proto::wire::v1::worker_service_client::WorkerServiceClient;
 use sdm_storage_worker::WorkerConfig;
 use sdm_storage_worker::WorkerError;
 use sdm_storage_worker::process::SpawnedProcesses;
@@ -201,12 +200,9 @@ async fn list(context: &Context, wait: Option<usize>) -> Result<ExitCode, Failur
 }
 
 async fn workers_of(context: &Context) -> Result<List<WorkerView>, Failure> {
-    let list = all_pages::<_, WorkerView, _>(async |page| {
+    let list = list_all::<_, WorkerView, _>(async |page| {
         let request = ListWorkersRequest { page: Some(page) };
-        let answer = context.cluster.call(async |link| {
-            let mut client = WorkerServiceClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.list_workers(request.clone()).await
-        });
+        let answer = context.cluster.call(async |link| services::workers(link).list_workers(request.clone()).await);
         answer.await.map(|answer| (answer.items, answer.page))
     });
     Ok(list.await?.sorted_by(|worker| &worker.name))
