@@ -1,4 +1,15 @@
-//! The hands of sdm: supervisor, I/O processes, domain drivers, formats and the copy engine.
+//! The storage worker: the process on each host that does the storage I/O that the cluster assigns.
+//!
+//! A module imports only modules on earlier lines:
+//!
+//! - [`order`], [`driver`]: orders and outcomes as plain types; file system calls, real and simulated.
+//! - [`volume`], [`copy`]: the raw and qcow2 formats; the copy engine.
+//! - [`domain`], [`flatten`], [`merge`]: oVirt file domains; chain rewriting.
+//! - [`execute`]: runs one order inside an I/O process.
+//! - [`data_dir`], [`process`], `gateway`: the worker's data directory; I/O processes; the connection to a member.
+//! - `convert`: wire assignments to orders, and outcomes to wire reports.
+//! - `transfer`: byte streams and the worker's gRPC port.
+//! - `supervisor`: reconciles assigned work with running work.
 
 mod convert;
 pub mod copy;

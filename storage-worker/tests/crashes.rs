@@ -1,6 +1,6 @@
-//! A process dies at each failpoint of a worker, on real files: what is published is whole, and the same order, begun again,
-//! ends where an undisturbed one does. What a power cut takes besides is for `worker/power_cuts.rs`. Only debug builds have
-//! failpoints here. A program of its own: it runs itself again as the process that dies.
+//! Kills a process at each failpoint, on real files. Published data must be complete, and a retry must reach the same
+//! result as an undisturbed run. It needs a debug build, and is a separate binary because it runs itself as the dying
+//! process.
 
 #![cfg(debug_assertions)]
 
@@ -10,9 +10,9 @@ mod fixture;
 use fixture::VOLUME;
 use fixture::done;
 use fixture::placement_path;
-use sdm_storage_worker::data_dir::DiskFolder;
+use sdm_storage_worker::data_dir::DataDir;
+use sdm_storage_worker::data_dir::DiskDataDir;
 use sdm_storage_worker::data_dir::Membership;
-use sdm_storage_worker::data_dir::WorkerFolder;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::DomainRoot;
@@ -31,7 +31,7 @@ use std::path::Path;
 use std::process::Command;
 use uuid::Uuid;
 
-/// Set in the process that dies: the folder it works in.
+/// Set in the process that dies: the directory it works in.
 const CHILD: &str = "SDM_TEST_CHILD_FOLDER";
 const SIGABRT: i32 = 6;
 const BYTES: u64 = 128 << 10;
@@ -43,11 +43,11 @@ const CHANGING: [&str; 11] =
 const LOOKING: [&str; 8] = ["list", "lock", "open", "read", "readdir", "seek", "stat", "statvfs"];
 
 /// What a test of this program said before the plan ended it; None where it lived to its end.
-fn last_words(test: &str, folder: &Path, plan: &str) -> Option<String> {
+fn last_words(test: &str, directory: &Path, plan: &str) -> Option<String> {
     let child = Command::new(std::env::current_exe().expect("this program"))
         .args(["--exact", test, "--nocapture"])
         .env("SDM_FAILPOINTS", plan)
-        .env(CHILD, folder)
+        .env(CHILD, directory)
         .output()
         .expect("it starts");
     if child.status.success() {
@@ -65,13 +65,13 @@ async fn carry_out(orders: impl IntoIterator<Item = Order>) {
 
 /// A domain with a raw disk in placement 1, which a guest has filled.
 async fn stage() -> (tempfile::TempDir, DomainRoot) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = fixture::root(folder.path(), 1);
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = fixture::root(directory.path(), 1);
     let disk = fixture::create_disk(&domain, 1, VolumeFormat::Raw, BYTES);
     carry_out([Order::CreateDomain(fixture::create_domain(domain.clone())), disk]).await;
     let noise = fixture::noise(usize::try_from(BYTES).expect("small"), 7);
     std::fs::write(placement_path(&domain, 1).join(VOLUME.to_string()), noise).expect("a guest writes");
-    (folder, domain)
+    (directory, domain)
 }
 
 /// That disk grows, is copied to placement 2, flattened to 3, linked to 4, and deleted.
@@ -108,15 +108,15 @@ fn life(domain: &DomainRoot) -> [Order; 6] {
     ]
 }
 
-/// What `of` says of each entry of a folder.
-fn entries<T>(folder: &Path, of: impl Fn(&Path) -> T) -> BTreeMap<OsString, T> {
-    let entries = std::fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry"));
+/// What `of` says of each entry of a directory.
+fn entries<T>(directory: &Path, of: impl Fn(&Path) -> T) -> BTreeMap<OsString, T> {
+    let entries = std::fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry"));
     entries.map(|entry| (entry.file_name(), of(&entry.path()))).collect()
 }
 
-/// The hash of each file in each folder of a domain's images.
+/// The hash of each file in each directory of a domain's images.
 fn contents(domain: &DomainRoot) -> BTreeMap<OsString, BTreeMap<OsString, blake3::Hash>> {
-    entries(&fixture::images(domain), |folder| entries(folder, hash))
+    entries(&fixture::images(domain), |directory| entries(directory, hash))
 }
 
 /// A mark also says how many blocks its volumes take, which is the file system's choice each time and does not count.
@@ -148,8 +148,8 @@ async fn orders_end_alike_at_whichever_call_of_the_storage_a_process_died() {
         let next = |call: &u32| Some(if CHANGING.contains(&point) { call + 1 } else { call * 2 });
         for call in std::iter::successors(Some(1), next) {
             let plan = format!("storage.{point}=abort@{call}");
-            let (folder, domain) = stage().await;
-            let Some(said) = last_words("child_carries_out_orders_until_its_failpoint", folder.path(), &plan) else {
+            let (directory, domain) = stage().await;
+            let Some(said) = last_words("child_carries_out_orders_until_its_failpoint", directory.path(), &plan) else {
                 assert!(call > 1, "no order comes to {plan}");
                 break;
             };
@@ -170,9 +170,9 @@ fn membership() -> Membership {
 #[test]
 fn child_joins_until_its_failpoint() {
     let Some(path) = std::env::var_os(CHILD) else { return };
-    let folder = DiskFolder::open(Path::new(&path)).expect("it opens");
-    println!("I am {}", folder.identity().worker);
-    folder.join(&membership()).expect("it joins");
+    let directory = DiskDataDir::open(Path::new(&path)).expect("it opens");
+    println!("I am {}", directory.identity().worker);
+    directory.join(&membership()).expect("it joins");
 }
 
 #[test]
@@ -180,9 +180,9 @@ fn a_worker_stays_who_it_said_it_is_wherever_the_writing_of_its_identity_ended()
     for point in ["write", "rename"] {
         for (call, has_said) in [(1, false), (2, true)] {
             let plan = format!("worker.folder.{point}=abort@{call}");
-            let folder = tempfile::tempdir().expect("a temporary folder");
-            let said = last_words("child_joins_until_its_failpoint", folder.path(), &plan).expect("it dies");
-            let again = DiskFolder::open(folder.path()).expect("it opens again");
+            let directory = tempfile::tempdir().expect("a temporary directory");
+            let said = last_words("child_joins_until_its_failpoint", directory.path(), &plan).expect("it dies");
+            let again = DiskDataDir::open(directory.path()).expect("it opens again");
             assert_eq!(said.contains(&format!("I am {}", again.identity().worker)), has_said, "{plan}");
             assert_eq!(again.membership(), None, "{plan}");
             again.join(&membership()).expect("it joins now");

@@ -1,5 +1,5 @@
-//! Storage that fails, and processes that die, at chosen calls: what is left is never half a placement.
-//! Only debug builds have failpoints here. A program of its own, since a plan is the whole process's.
+//! Injects storage errors and crashes at chosen calls, and checks that no partial placement is left. It needs a debug
+//! build, and is a separate binary because failpoints are process-wide.
 
 #![cfg(debug_assertions)]
 
@@ -48,7 +48,7 @@ fn create(domain: &DomainRoot) -> Order {
 }
 
 fn names(domain: &DomainRoot) -> Vec<String> {
-    let entries = std::fs::read_dir(images(domain)).expect("a folder");
+    let entries = std::fs::read_dir(images(domain)).expect("a directory");
     entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned()).collect()
 }
 
@@ -62,8 +62,8 @@ async fn a_call_that_fails_ends_the_attempt_as_failed_and_publishes_nothing() {
         ("storage.truncate", "eio"),
         ("storage.rename", "eio"),
     ] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let domain = new_domain(folder.path()).await;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let domain = new_domain(directory.path()).await;
         assert!(failpoint::arm(&format!("{point}={action}")), "{point}={action}");
         let outcome = run(create(&domain), Ports::silent()).await;
         failpoint::disarm(point);
@@ -78,12 +78,12 @@ async fn a_call_that_fails_ends_the_attempt_as_failed_and_publishes_nothing() {
 #[tokio::test]
 async fn a_full_file_system_is_refused_and_leaves_nothing() {
     let _turn = TURN.lock().await;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
     assert!(failpoint::arm("storage.write=enospc"));
     let outcome = run(create(&domain), Ports::silent()).await;
     failpoint::disarm("storage.write");
-    assert_eq!(fixture::refusal(outcome).code.as_str(), "NO_SPACE");
+    assert_eq!(fixture::refusal(outcome).code.as_ref(), "NO_SPACE");
     assert!(names(&domain).is_empty());
 }
 
@@ -96,16 +96,16 @@ async fn child_creates_a_disk_until_its_failpoint() {
 }
 
 #[tokio::test]
-async fn a_process_that_dies_leaves_a_dot_folder_which_a_deletion_removes() {
+async fn a_process_that_dies_leaves_a_dot_directory_which_a_deletion_removes() {
     let _turn = TURN.lock().await;
-    // The folder's own sync is the last call before the rename.
+    // The directory's own sync is the last call before the rename.
     for plan in ["storage.rename=abort", "storage.fsync=abort", "storage.write=abort", "storage.chmod=abort"] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let domain = new_domain(folder.path()).await;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let domain = new_domain(directory.path()).await;
         let child = Command::new(std::env::current_exe().expect("this program"))
             .args(["--exact", "child_creates_a_disk_until_its_failpoint", "--nocapture"])
             .env("SDM_FAILPOINTS", plan)
-            .env(DOMAIN, folder.path())
+            .env(DOMAIN, directory.path())
             .output()
             .expect("it starts");
         assert_eq!(child.status.signal(), Some(SIGABRT), "{plan}: {child:?}");
@@ -118,15 +118,15 @@ async fn a_process_that_dies_leaves_a_dot_folder_which_a_deletion_removes() {
 #[tokio::test]
 async fn a_process_that_dies_after_its_rename_leaves_a_whole_placement() {
     let _turn = TURN.lock().await;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
-    // The sync of the folder above is the one call after the rename: count the calls of a whole run.
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
+    // The sync of the directory above is the one call after the rename: count the calls of a whole run.
     let mut ended_after_rename = false;
     for call in 1..100 {
         let child = Command::new(std::env::current_exe().expect("this program"))
             .args(["--exact", "child_creates_a_disk_until_its_failpoint", "--nocapture"])
             .env("SDM_FAILPOINTS", format!("storage.fsync=abort@{call}"))
-            .env(DOMAIN, folder.path())
+            .env(DOMAIN, directory.path())
             .output()
             .expect("it starts");
         if child.status.signal() != Some(SIGABRT) {
@@ -163,8 +163,8 @@ fn until(what: &str, holds: impl Fn() -> bool) {
 async fn a_growth_that_is_paused_after_its_look_cuts_nothing_that_came_meanwhile() {
     let _turn = TURN.lock().await;
     const MIB: u64 = 1 << 20;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
     placed(run(fixture::create_disk(&domain, 1, VolumeFormat::Raw, MIB), Ports::silent()).await);
     let resize = ResizeVolume {
         domain: domain.clone(),
@@ -195,8 +195,8 @@ async fn a_growth_that_is_paused_after_its_look_cuts_nothing_that_came_meanwhile
 async fn a_late_growth_of_a_qcow2_image_leaves_the_larger_one_that_came_meanwhile() {
     let _turn = TURN.lock().await;
     const GIB: u64 = 1 << 30;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
     // Twins, so that one can be grown as another host would grow the other.
     for number in [1, 2] {
         placed(run(fixture::create_disk(&domain, number, VolumeFormat::Qcow2, GIB), Ports::silent()).await);
@@ -215,7 +215,8 @@ async fn a_late_growth_of_a_qcow2_image_leaves_the_larger_one_that_came_meanwhil
         })
     };
     let file = |number| placement_path(&domain, number).join(fixture::VOLUME.to_string());
-    // Its new tables are written, and the header that leads to them is not: later than the first sync of what was there.
+    // Its new tables are written, and the header that leads to them is not: later than the first sync of what was
+    // there.
     assert!(failpoint::arm("storage.fsync=pause@3"));
     let late = on_a_thread(resize(1, 20));
     until("it is in the middle of its growth", || failpoint::is_paused("storage.fsync"));
@@ -224,7 +225,7 @@ async fn a_late_growth_of_a_qcow2_image_leaves_the_larger_one_that_came_meanwhil
     std::fs::write(file(1), &larger).expect("written");
     failpoint::disarm("storage.fsync");
     let refusal = fixture::refusal(late.join().expect("it ends"));
-    assert_eq!(refusal.code.as_str(), "VOLUME_IN_USE", "{refusal}");
+    assert_eq!(refusal.code.as_ref(), "VOLUME_IN_USE", "{refusal}");
     assert!(std::fs::read(file(1)).expect("read") == larger, "the larger size and its tables stay");
 }
 
@@ -235,8 +236,8 @@ async fn an_attempt_that_wakes_late_changes_nothing_of_the_one_that_came_after_i
     let _turn = TURN.lock().await;
     const MIB: u64 = 1 << 20;
     for point in ["storage.truncate", "storage.rename"] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let domain = new_domain(folder.path()).await;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let domain = new_domain(directory.path()).await;
         assert!(failpoint::arm(&format!("{point}=pause")));
         let late = on_a_thread(fixture::create_disk(&domain, 1, VolumeFormat::Raw, MIB));
         until("it stands still", || failpoint::is_paused(point));
@@ -257,9 +258,9 @@ async fn an_attempt_that_wakes_late_changes_nothing_of_the_one_that_came_after_i
 #[tokio::test]
 async fn a_domain_whose_mount_goes_away_in_the_middle_is_not_made_beneath_it() {
     let _turn = TURN.lock().await;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let path = folder.path().join("mount");
-    std::fs::create_dir(&path).expect("a folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let path = directory.path().join("mount");
+    std::fs::create_dir(&path).expect("a directory");
     let mount = Command::new("mount").args(["-t", "tmpfs", "none"]).arg(&path).output();
     if !mount.is_ok_and(|output| output.status.success()) {
         println!("SKIPPED: a_domain_whose_mount_goes_away...: mounting a tmpfs needs root");
@@ -276,7 +277,7 @@ async fn a_domain_whose_mount_goes_away_in_the_middle_is_not_made_beneath_it() {
     assert!(unmounted.success());
     assert_eq!(std::fs::read_dir(&path).expect("the folder beneath").count(), 0);
     let refusal = fixture::refusal(run(create(&domain), Ports::silent()).await);
-    assert_eq!(refusal.code.as_str(), "DOMAIN_MISSING", "{refusal}");
+    assert_eq!(refusal.code.as_ref(), "DOMAIN_MISSING", "{refusal}");
     assert_eq!(std::fs::read_dir(&path).expect("the folder beneath").count(), 0);
 }
 
@@ -302,8 +303,8 @@ fn written_name(domain: &DomainRoot) -> String {
 #[tokio::test]
 async fn a_late_projection_renames_only_what_it_wrote_itself_and_the_next_one_mends_it() {
     let _turn = TURN.lock().await;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
     placed(run(create(&domain), Ports::silent()).await);
     // Given up before it wrote anything: it writes under its own name, and its rename comes last.
     assert!(failpoint::arm("storage.write=pause"));
@@ -326,7 +327,7 @@ async fn a_late_projection_renames_only_what_it_wrote_itself_and_the_next_one_me
     done(run(projection(&domain, "1-8-0", "newer"), Ports::silent()).await);
     assert_eq!(written_name(&domain), "newer");
     let left: Vec<_> = std::fs::read_dir(placement_path(&domain, 1))
-        .expect("a folder")
+        .expect("a directory")
         .map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned())
         .filter(|name| name.contains(".new"))
         .collect();
@@ -336,8 +337,8 @@ async fn a_late_projection_renames_only_what_it_wrote_itself_and_the_next_one_me
 #[tokio::test]
 async fn a_late_projection_does_not_write_into_a_domain_that_was_given_up_meanwhile() {
     let _turn = TURN.lock().await;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
     placed(run(create(&domain), Ports::silent()).await);
     let before = written_name(&domain);
     // The first file's sync is the last call before it asks once more whose the domain is.
@@ -347,6 +348,6 @@ async fn a_late_projection_does_not_write_into_a_domain_that_was_given_up_meanwh
     let detach = DetachDomain { domain: domain.clone(), catalog: String::new(), attempt: "1-6-0".to_owned() };
     done(run(Order::DetachDomain(detach), Ports::silent()).await);
     failpoint::disarm("storage.fsync");
-    assert_eq!(fixture::refusal(late.join().expect("it ends")).code.as_str(), "DOMAIN_RELEASED");
+    assert_eq!(fixture::refusal(late.join().expect("it ends")).code.as_ref(), "DOMAIN_RELEASED");
     assert_eq!(written_name(&domain), before);
 }

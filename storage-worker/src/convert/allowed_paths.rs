@@ -1,5 +1,5 @@
-//! Which paths this worker may use: those beneath one of its prefixes. Compared as text, name by
-//! name; nothing is looked up, because a lookup could hang.
+//! Restricts the worker to paths under its `--reach` prefixes. Paths are compared by component and never resolved,
+//! because a lookup could hang.
 
 use std::path::Component;
 use std::path::Path;
@@ -7,14 +7,13 @@ use std::path::PathBuf;
 
 /// The prefixes; none given means every path.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Reach(Vec<PathBuf>);
+pub(crate) struct AllowedPaths(Vec<PathBuf>);
 
-impl Reach {
+impl AllowedPaths {
     pub(crate) fn new(prefixes: Vec<PathBuf>) -> Self {
         Self(prefixes)
     }
 
-    /// Whether a domain at this path is this worker's affair.
     pub(crate) fn covers(&self, path: &Path) -> bool {
         let plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
         plain && (self.0.is_empty() || self.0.iter().any(|prefix| path.starts_with(prefix)))
@@ -27,10 +26,10 @@ mod tests {
 
     #[test]
     fn a_prefix_covers_whole_names_beneath_it_and_nothing_else() {
-        let reach = Reach::new(vec!["/srv/nfs1".into()]);
+        let reach = AllowedPaths::new(vec!["/srv/nfs1".into()]);
         let covered = |path: &str| reach.covers(Path::new(path));
         assert!(covered("/srv/nfs1") && covered("/srv/nfs1/a"));
         assert!(!covered("/srv/nfs10") && !covered("/srv") && !covered("/srv/nfs1/../nfs2") && !covered("srv/nfs1"));
-        assert!(Reach::default().covers(Path::new("/anywhere")));
+        assert!(AllowedPaths::default().covers(Path::new("/anywhere")));
     }
 }

@@ -1,7 +1,8 @@
-//! Reads an assignment: what the cluster says becomes a task. Whatever does not read is an answer of its own.
+//! Validates a wire assignment and converts it to a [`Task`].
 
+use super::task::PullSource;
+use super::task::Stream;
 use super::task::Task;
-use super::task::Way;
 use super::volume_spec::chain;
 use super::volume_spec::format;
 use super::volume_spec::layer_spec;
@@ -39,31 +40,30 @@ use sdm_proto::wire::internal::v1::assignment::Order as WireOrder;
 use std::path::PathBuf;
 use uuid::Uuid;
 
-/// The assignment cannot be read: a defect, or a member of another version.
+/// An invalid assignment: a bug, or a member of another version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the assignment cannot be read: {0}")]
-pub(crate) struct Unreadable(pub(crate) String);
+#[error("invalid assignment: {0}")]
+pub(crate) struct InvalidAssignment(pub(crate) String);
 
-/// That a field is not there.
-pub(crate) fn missing(what: &str) -> Unreadable {
-    Unreadable(format!("{what} is missing"))
+pub(crate) fn missing(what: &str) -> InvalidAssignment {
+    InvalidAssignment(format!("{what} is missing"))
 }
 
 /// A UUID.
-pub(crate) fn id(text: &str, what: &str) -> Result<Uuid, Unreadable> {
-    Uuid::try_parse(text).map_err(|_| Unreadable(format!("{what} {text:?} is not a UUID")))
+pub(crate) fn id(text: &str, what: &str) -> Result<Uuid, InvalidAssignment> {
+    Uuid::try_parse(text).map_err(|_| InvalidAssignment(format!("{what} {text:?} is not a UUID")))
 }
 
-/// What reading needs besides the assignment.
-pub(crate) struct Reading<'a> {
+/// The context that is needed to convert an assignment.
+pub(crate) struct AssignmentReader<'a> {
     pub(crate) facts: &'a SessionFacts,
     /// Seconds since 1970, for display in what is made.
     pub(crate) now_s: u64,
 }
 
-impl Reading<'_> {
+impl AssignmentReader<'_> {
     /// The root of a domain.
-    pub(crate) fn root(&self, target: &wire::DomainTarget) -> Result<DomainRoot, Unreadable> {
+    pub(crate) fn root(&self, target: &wire::DomainTarget) -> Result<DomainRoot, InvalidAssignment> {
         Ok(DomainRoot {
             path: PathBuf::from(&target.path),
             domain: id(&target.domain_id, "domain")?,
@@ -73,31 +73,33 @@ impl Reading<'_> {
         })
     }
 
-    pub(crate) fn required_root(&self, target: Option<&wire::DomainTarget>) -> Result<DomainRoot, Unreadable> {
+    pub(crate) fn required_root(&self, target: Option<&wire::DomainTarget>) -> Result<DomainRoot, InvalidAssignment> {
         self.root(target.ok_or_else(|| missing("the domain"))?)
     }
 
-    /// Reads an assignment.
-    pub(crate) fn task(&self, assignment: &wire::Assignment) -> Result<Task, Unreadable> {
-        let order = assignment.order.as_ref().ok_or_else(|| missing("a kind of order that this version knows"))?;
+    pub(crate) fn task(&self, assignment: &wire::Assignment) -> Result<Task, InvalidAssignment> {
+        let order = assignment.order.as_ref().ok_or_else(|| missing("an order type that this version supports"))?;
         Ok(Task {
             token: assignment.token.clone(),
             attempt: assignment.attempt,
             total_bytes: total_bytes(order),
-            way: self.way(assignment, order)?,
+            order: self.order(assignment, order)?,
+            stream: stream(order),
         })
     }
 
-    fn way(&self, assignment: &wire::Assignment, order: &WireOrder) -> Result<Way, Unreadable> {
+    fn order(&self, assignment: &wire::Assignment, order: &WireOrder) -> Result<Order, InvalidAssignment> {
         Ok(match order {
-            WireOrder::CreateDomain(order) => Way::Step(self.create_domain(assignment, order)?),
-            WireOrder::CreateDisk(order) => {
-                let placement = self.placement(assignment, order.target.as_ref(), &order.volumes)?;
-                let is_short = placement.volumes.iter().all(|spec| !spec.preallocated);
-                let order = Order::CreateDisk(CreateDisk { placement });
-                // Reserving blocks may mean writing all of them.
-                if is_short { Way::Step(order) } else { Way::Build(order) }
-            }
+            WireOrder::CreateDomain(order) => Order::CreateDomain(CreateDomain {
+                domain: self.required_root(order.domain.as_ref())?,
+                token: assignment.token.clone(),
+                dot_name: order.dot_name.clone(),
+                mounting: mounting(order.domain.as_ref()),
+                description: order.name.clone(),
+            }),
+            WireOrder::CreateDisk(order) => Order::CreateDisk(CreateDisk {
+                placement: self.placement(assignment, order.target.as_ref(), &order.volumes)?,
+            }),
             WireOrder::Copy(order) => self.copy(assignment, order)?,
             WireOrder::Receive(order) => {
                 let volume = order.volume.as_ref().ok_or_else(|| missing("the volume"))?;
@@ -105,92 +107,69 @@ impl Reading<'_> {
                 for spec in &mut placement.volumes {
                     spec.announced_bytes = Some(volume.file_size).filter(|bytes| *bytes > 0);
                 }
-                let order_read =
-                    Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None });
-                Way::Receive { order: order_read, ticket: order.ticket.to_vec() }
+                Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None })
             }
-            WireOrder::Send(order) => self.send_to_command(order, &[])?,
+            WireOrder::Send(order) => self.export(order, &[])?,
             WireOrder::SendChain(order) => {
-                let send = order.send.as_ref().ok_or_else(|| missing("what is sent"))?;
-                self.send_to_command(send, &order.chain)?
+                self.export(order.send.as_ref().ok_or_else(|| missing("the send order"))?, &order.chain)?
             }
             WireOrder::ServeSource(order) => {
                 let sent = order.volumes.iter().map(sent_volume).collect::<Result<_, _>>()?;
-                Way::Serve {
-                    order: self.send(order.domain.as_ref(), &order.placement_id, sent, Vec::new())?,
-                    ticket: order.ticket.to_vec(),
-                    volumes: order.volumes.iter().map(|volume| volume.volume_id.clone()).collect(),
-                }
+                self.send(order.domain.as_ref(), &order.placement_id, sent, Vec::new())?
             }
-            WireOrder::Delete(order) => Way::Step(self.delete(order)?),
-            WireOrder::Build(order) => self.build(assignment, order)?,
+            WireOrder::Delete(order) => self.delete(order)?,
+            WireOrder::Build(order) => self.build(assignment, order, None)?,
             WireOrder::BuildRebased(order) => self.build_rebased(assignment, order)?,
-            WireOrder::Resize(order) => Way::Step(Order::ResizeVolume(self.resize(assignment, order)?)),
-            // As long as a copy.
-            WireOrder::MergeInPlace(order) => Way::Build(Order::MergeInPlace(self.merge_in_place(assignment, order)?)),
-            WireOrder::HashVolume(order) => Way::Build(Order::HashVolume(self.hash_volume(order)?)),
-            WireOrder::Project(order) => Way::Step(Order::ProjectPlacement(self.project(assignment, order)?)),
-            WireOrder::RenameDomain(order) => Way::Step(Order::RenameDomain(RenameDomain {
+            WireOrder::Resize(order) => Order::ResizeVolume(self.resize(assignment, order)?),
+            WireOrder::MergeInPlace(order) => Order::MergeInPlace(self.merge_in_place(assignment, order)?),
+            WireOrder::HashVolume(order) => Order::HashVolume(self.hash_volume(order)?),
+            WireOrder::Project(order) => Order::ProjectPlacement(self.project(assignment, order)?),
+            WireOrder::RenameDomain(order) => Order::RenameDomain(RenameDomain {
                 domain: self.required_root(order.domain.as_ref())?,
                 description: order.name.clone(),
                 attempt: assignment.token.clone(),
-            })),
-            WireOrder::DetachDomain(order) => Way::Step(Order::DetachDomain(DetachDomain {
+            }),
+            WireOrder::DetachDomain(order) => Order::DetachDomain(DetachDomain {
                 domain: self.required_root(order.domain.as_ref())?,
                 catalog: order.catalog.clone(),
                 attempt: assignment.token.clone(),
-            })),
-            WireOrder::WriteCatalog(order) => Way::Step(Order::WriteCatalog(WriteCatalog {
+            }),
+            WireOrder::WriteCatalog(order) => Order::WriteCatalog(WriteCatalog {
                 domain: self.required_root(order.domain.as_ref())?,
                 piece: order.piece,
                 catalog: order.catalog.clone(),
-            })),
-            WireOrder::ReadCatalog(order) => Way::Step(Order::ReadCatalog(ReadCatalog {
+            }),
+            WireOrder::ReadCatalog(order) => Order::ReadCatalog(ReadCatalog {
                 domain: self.required_root(order.domain.as_ref())?,
                 piece: order.piece,
-            })),
-            WireOrder::AttachDomain(order) => Way::Step(Order::AttachDomain(AttachDomain {
+            }),
+            WireOrder::AttachDomain(order) => Order::AttachDomain(AttachDomain {
                 domain: self.required_root(order.domain.as_ref())?,
                 token: assignment.token.clone(),
                 description: order.name.clone(),
                 mounting: mounting(order.domain.as_ref()),
                 foreign: order.foreign,
                 catalog_blake3: order.catalog_blake3.clone(),
-            })),
-            WireOrder::FormatDomain(order) => Way::Step(Order::FormatDomain(FormatDomain {
+            }),
+            WireOrder::FormatDomain(order) => Order::FormatDomain(FormatDomain {
                 domain: self.required_root(order.domain.as_ref())?,
                 dot_name: order.dot_name.clone(),
                 unknown_names_too: order.unknown_names_too,
                 mounting: mounting(order.domain.as_ref()),
                 emptied: order.emptied,
-            })),
-            // The supervisor answers it itself.
-            WireOrder::Noop(_) => return Err(Unreadable("a noop has nothing to run".to_owned())),
+            }),
+            // The supervisor answers a noop itself.
+            WireOrder::Noop(_) => return Err(InvalidAssignment("a noop has nothing to run".to_owned())),
         })
     }
 
-    fn create_domain(
-        &self,
-        assignment: &wire::Assignment,
-        order: &wire::CreateDomainOrder,
-    ) -> Result<Order, Unreadable> {
-        Ok(Order::CreateDomain(CreateDomain {
-            domain: self.required_root(order.domain.as_ref())?,
-            token: assignment.token.clone(),
-            dot_name: order.dot_name.clone(),
-            mounting: mounting(order.domain.as_ref()),
-            description: order.name.clone(),
-        }))
-    }
-
-    /// The volume's own file, or what is seen through a chain that ends with it.
-    fn send_to_command(&self, order: &wire::SendOrder, chain: &[wire::VolumeSpec]) -> Result<Way, Unreadable> {
+    /// Sends the volume's file, or, if `chain` is not empty, the guest data of that chain.
+    fn export(&self, order: &wire::SendOrder, chain: &[wire::VolumeSpec]) -> Result<Order, InvalidAssignment> {
         let volume = order.volume.as_ref().ok_or_else(|| missing("the volume"))?;
-        // A command gets a raw volume back as long as it was before rounding.
+        // An export returns a raw volume at its size before rounding.
         let sent = SentVolume { true_bytes: true_bytes(volume)?, ..sent_volume(volume)? };
         let flattened = chain.iter().map(source_volume).collect::<Result<_, _>>()?;
-        let order_read = self.send(order.domain.as_ref(), &order.placement_id, vec![sent], flattened)?;
-        Ok(Way::Send { order: order_read, ticket: order.ticket.to_vec() })
+        self.send(order.domain.as_ref(), &order.placement_id, vec![sent], flattened)
     }
 
     fn send(
@@ -199,7 +178,7 @@ impl Reading<'_> {
         placement: &str,
         volumes: Vec<SentVolume>,
         flattened: Vec<SourceVolume>,
-    ) -> Result<Order, Unreadable> {
+    ) -> Result<Order, InvalidAssignment> {
         Ok(Order::SendPlacement(SendPlacement {
             domain: self.required_root(domain)?,
             placement: id(placement, "placement")?,
@@ -209,7 +188,7 @@ impl Reading<'_> {
         }))
     }
 
-    fn delete(&self, order: &wire::DeleteOrder) -> Result<Order, Unreadable> {
+    fn delete(&self, order: &wire::DeleteOrder) -> Result<Order, InvalidAssignment> {
         let domain = self.required_root(order.domain.as_ref())?;
         if order.whole_domain {
             return Ok(Order::DeleteDomain(DeleteDomain {
@@ -235,7 +214,7 @@ impl Reading<'_> {
         }))
     }
 
-    fn hash_volume(&self, order: &wire::HashVolumeOrder) -> Result<HashVolume, Unreadable> {
+    fn hash_volume(&self, order: &wire::HashVolumeOrder) -> Result<HashVolume, InvalidAssignment> {
         let spec = order.volume.as_ref().ok_or_else(|| missing("the volume"))?;
         let at = LocalPlacement {
             domain: self.required_root(order.domain.as_ref())?,
@@ -250,7 +229,7 @@ impl Reading<'_> {
         assignment: &wire::Assignment,
         target: Option<&wire::PlacementTarget>,
         volumes: &[wire::VolumeSpec],
-    ) -> Result<NewPlacement, Unreadable> {
+    ) -> Result<NewPlacement, InvalidAssignment> {
         let target = target.ok_or_else(|| missing("the target"))?;
         self.new_placement(assignment, target, chain(volumes, target.template)?)
     }
@@ -260,7 +239,7 @@ impl Reading<'_> {
         assignment: &wire::Assignment,
         target: &wire::PlacementTarget,
         volumes: Vec<order::VolumeSpec>,
-    ) -> Result<NewPlacement, Unreadable> {
+    ) -> Result<NewPlacement, InvalidAssignment> {
         Ok(NewPlacement {
             domain: self.required_root(target.domain.as_ref())?,
             placement: id(&target.placement_id, "placement")?,
@@ -275,7 +254,11 @@ impl Reading<'_> {
         })
     }
 
-    fn resize(&self, assignment: &wire::Assignment, order: &wire::ResizeOrder) -> Result<ResizeVolume, Unreadable> {
+    fn resize(
+        &self,
+        assignment: &wire::Assignment,
+        order: &wire::ResizeOrder,
+    ) -> Result<ResizeVolume, InvalidAssignment> {
         let spec = order.volume.as_ref().ok_or_else(|| missing("the volume"))?;
         Ok(ResizeVolume {
             domain: self.required_root(order.domain.as_ref())?,
@@ -294,7 +277,7 @@ impl Reading<'_> {
         &self,
         assignment: &wire::Assignment,
         order: &wire::ProjectOrder,
-    ) -> Result<ProjectPlacement, Unreadable> {
+    ) -> Result<ProjectPlacement, InvalidAssignment> {
         Ok(ProjectPlacement {
             domain: self.required_root(order.domain.as_ref())?,
             placement: id(&order.placement_id, "placement")?,
@@ -307,7 +290,22 @@ impl Reading<'_> {
     }
 }
 
-/// Whether the domain's path has to be a mount point.
+fn stream(order: &WireOrder) -> Option<Stream> {
+    let ids = |volumes: &[wire::VolumeSpec]| volumes.iter().map(|volume| volume.volume_id.clone()).collect();
+    let pull = |from: &wire::PullSource, volumes| {
+        Stream::Pull(PullSource { address: from.address.clone(), ticket: from.ticket.to_vec(), volumes })
+    };
+    Some(match order {
+        WireOrder::Copy(order) if order.source_domain.is_none() => pull(order.pull.as_ref()?, ids(&order.volumes)),
+        WireOrder::Build(wire::BuildOrder { source: Some(from), .. }) => pull(from.pull.as_ref()?, ids(&from.volumes)),
+        WireOrder::Receive(order) => Stream::Upload { ticket: order.ticket.to_vec() },
+        WireOrder::Send(order) => Stream::Download { ticket: order.ticket.to_vec() },
+        WireOrder::SendChain(order) => Stream::Download { ticket: order.send.as_ref()?.ticket.to_vec() },
+        WireOrder::ServeSource(order) => Stream::Serve { ticket: order.ticket.to_vec(), volumes: ids(&order.volumes) },
+        _ => return None,
+    })
+}
+
 fn mounting(domain: Option<&wire::DomainTarget>) -> Mounting {
     if domain.is_some_and(|domain| domain.local) { Mounting::Local } else { Mounting::Required }
 }
@@ -321,7 +319,7 @@ fn total_bytes(order: &WireOrder) -> u64 {
         WireOrder::Receive(order) => order.volume.as_ref().map_or(0, |volume| volume.file_size),
         WireOrder::Send(order) => order.volume.as_ref().map_or(0, |volume| volume.file_size),
         WireOrder::SendChain(order) => order.chain.last().map_or(0, |volume| volume.virtual_size),
-        // Its own first progress tells.
+        // The order's first progress report gives the total.
         _ => 0,
     }
 }
@@ -340,10 +338,10 @@ pub(crate) mod tests {
 
     pub(in crate::convert) const ID: &str = "6f2f5b57-6b3c-4a5e-9a6e-111111111111";
 
-    pub(in crate::convert) fn read(order: Option<WireOrder>) -> Result<Task, Unreadable> {
+    pub(in crate::convert) fn read(order: Option<WireOrder>) -> Result<Task, InvalidAssignment> {
         let facts = SessionFacts { cluster: ClusterId::default(), pool: PoolId::default(), epoch: 3 };
         let assignment = wire::Assignment { token: "3-7-0".into(), attempt: 2, order, ..wire::Assignment::default() };
-        Reading { facts: &facts, now_s: 1 }.task(&assignment)
+        AssignmentReader { facts: &facts, now_s: 1 }.task(&assignment)
     }
 
     pub(in crate::convert) fn domain(path: &str) -> Option<wire::DomainTarget> {
@@ -367,7 +365,7 @@ pub(crate) mod tests {
         let spec = wire::VolumeSpec { file_size: 5000, ..volume("raw", 0) };
         let order = wire::ReceiveOrder { target: Some(target), volume: Some(spec), ticket: Default::default() };
         let task = read(Some(WireOrder::Receive(order))).unwrap();
-        let Order::BuildPlacement(order) = task.way.order() else { panic!("an import builds a placement") };
+        let Order::BuildPlacement(order) = task.order else { panic!("an import builds a placement") };
         assert_eq!(order.placement.volumes[0].announced_bytes, Some(5000));
     }
 
@@ -394,17 +392,20 @@ pub(crate) mod tests {
         }
     }
 
+    /// Converts an order that must run in the domain's process.
+    pub(in crate::convert) fn step(order: WireOrder) -> Order {
+        let task = read(Some(order)).unwrap();
+        assert!(task.order.is_short() && task.stream.is_none(), "{task:?}");
+        task.order
+    }
+
     #[test]
     fn what_is_changed_in_place_carries_who_made_it_and_who_changes_it() {
-        let Way::Step(Order::ResizeVolume(read_resize)) = read(Some(WireOrder::Resize(resize()))).unwrap().way else {
-            panic!("a step")
-        };
+        let Order::ResizeVolume(read_resize) = step(WireOrder::Resize(resize())) else { panic!("a resize") };
         assert_eq!((read_resize.token.as_str(), read_resize.attempt.as_str()), ("3-2-0", "3-7-0"));
         assert_eq!((read_resize.virtual_bytes, read_resize.preallocated), (9000, true));
         assert_eq!(read_resize.parent, Uuid::try_parse(ID).ok());
-        let Way::Step(Order::ProjectPlacement(words)) = read(Some(WireOrder::Project(project()))).unwrap().way else {
-            panic!("a step")
-        };
+        let Order::ProjectPlacement(words) = step(WireOrder::Project(project())) else { panic!("a projection") };
         assert_eq!((words.token.as_str(), words.attempt.as_str()), ("3-2-0", "3-7-0"));
         assert_eq!((words.disk_name.as_str(), words.disk_description.as_str()), ("web-01", "the shop's"));
         assert_eq!((words.volumes[0].virtual_bytes, words.volumes[0].role), (Some(8192), VolumeRole::Leaf));
@@ -420,7 +421,7 @@ pub(crate) mod tests {
         let strange_role = wire::Layer { role: 7, ..layer(Some(bytes()), Role::Leaf, 1) };
         refused(WireOrder::Build(build(vec![strange_role.clone()])), "role 7");
         refused(WireOrder::Project(wire::ProjectOrder { layers: vec![strange_role], ..project() }), "role 7");
-        refused(WireOrder::Build(build(vec![layer(None, Role::Leaf, 1)])), "where a layer comes from");
+        refused(WireOrder::Build(build(vec![layer(None, Role::Leaf, 1)])), "the source of a layer");
         let nameless = wire::Layer { volume: None, ..layer(Some(bytes()), Role::Leaf, 1) };
         refused(WireOrder::Build(build(vec![nameless])), "volume");
         let bad = WireFrom::Bytes(wire::BytesLayer { volume_id: "../etc".into() });

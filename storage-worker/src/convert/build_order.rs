@@ -1,10 +1,9 @@
-//! Placements that are built, read: copies and chains, from storage that this worker reaches or from another worker.
+//! Converts the assignments that build a placement: copies and chains, from local storage or from another worker.
 
-use super::assignment::Reading;
-use super::assignment::Unreadable;
+use super::assignment::AssignmentReader;
+use super::assignment::InvalidAssignment;
 use super::assignment::id;
 use super::assignment::missing;
-use super::task::Way;
 use super::volume_spec::hash;
 use super::volume_spec::layer_source;
 use super::volume_spec::layer_spec;
@@ -21,77 +20,60 @@ use crate::order::SourceChain;
 use sdm_proto::wire::internal::v1 as wire;
 use uuid::Uuid;
 
-impl Reading<'_> {
-    /// A copy of volumes as they are.
-    pub(crate) fn copy(&self, assignment: &wire::Assignment, order: &wire::CopyOrder) -> Result<Way, Unreadable> {
+impl AssignmentReader<'_> {
+    pub(crate) fn copy(
+        &self,
+        assignment: &wire::Assignment,
+        order: &wire::CopyOrder,
+    ) -> Result<Order, InvalidAssignment> {
         let placement = self.placement(assignment, order.target.as_ref(), &order.volumes)?;
-        if let Some(domain) = &order.source_domain {
-            let source = Source::Local(LocalPlacement {
+        let source = match (&order.source_domain, &order.pull) {
+            (Some(domain), _) => Source::Local(LocalPlacement {
                 domain: self.root(domain)?,
                 placement: id(&order.source_placement_id, "source placement")?,
                 token: String::new(),
-            });
-            return Ok(Way::Build(Order::BuildPlacement(BuildPlacement { placement, source, resume: None })));
-        }
-        let pull = order.pull.as_ref().ok_or_else(|| missing("the source"))?;
-        Ok(Way::Pull {
-            order: Order::BuildPlacement(BuildPlacement { placement, source: Source::Pull, resume: None }),
-            address: pull.address.clone(),
-            ticket: pull.ticket.to_vec(),
-            volumes: order.volumes.iter().map(|volume| volume.volume_id.clone()).collect(),
-        })
+            }),
+            (None, Some(_)) => Source::Pull,
+            (None, None) => return Err(missing("the source")),
+        };
+        Ok(Order::BuildPlacement(BuildPlacement { placement, source, resume: None }))
     }
 
-    /// A chain, layer by layer.
-    pub(crate) fn build(&self, assignment: &wire::Assignment, order: &wire::BuildOrder) -> Result<Way, Unreadable> {
-        self.build_over(assignment, order, None)
-    }
-
-    /// A chain, one of whose volumes is made to lie over another one first.
     pub(crate) fn build_rebased(
         &self,
         assignment: &wire::Assignment,
         order: &wire::BuildRebasedOrder,
-    ) -> Result<Way, Unreadable> {
-        let build = order.build.as_ref().ok_or_else(|| missing("what is built"))?;
+    ) -> Result<Order, InvalidAssignment> {
+        let build = order.build.as_ref().ok_or_else(|| missing("the build order"))?;
         if build.source.as_ref().is_none_or(|source| source.pull.is_some()) {
-            return Err(Unreadable("a volume can be changed only where its source is read".to_owned()));
+            return Err(InvalidAssignment("a rebase needs a local source".to_owned()));
         }
-        self.build_over(assignment, build, Some(id(&order.volume_id, "volume")?))
+        self.build(assignment, build, Some(id(&order.volume_id, "volume")?))
     }
 
-    fn build_over(
+    pub(crate) fn build(
         &self,
         assignment: &wire::Assignment,
         order: &wire::BuildOrder,
         rebase: Option<Uuid>,
-    ) -> Result<Way, Unreadable> {
+    ) -> Result<Order, InvalidAssignment> {
         let target = order.target.as_ref().ok_or_else(|| missing("the target"))?;
         let specs = order.layers.iter().map(layer_spec).collect::<Result<Vec<_>, _>>()?;
         let placement = self.new_placement(assignment, target, specs)?;
         let layers = order.layers.iter().map(layer_source).collect::<Result<Vec<_>, _>>()?;
-        if let Some(source) = &order.source
-            && let Some(pull) = &source.pull
-        {
-            return pulled(placement, &layers, source, pull);
+        if let Some(source) = order.source.as_ref().filter(|source| source.pull.is_some()) {
+            return pulled(placement, &layers, source);
         }
         let source = order.source.as_ref().map(|source| self.source_chain(source)).transpose()?;
-        let is_short = layers.iter().zip(&placement.volumes).all(|(layer, spec)| match layer {
-            LayerSource::Link => true,
-            LayerSource::Fresh => !spec.preallocated,
-            LayerSource::Bytes { .. } | LayerSource::Flatten { .. } => false,
-        });
         let repair = (!order.repair_volume_id.is_empty()).then(|| id(&order.repair_volume_id, "volume")).transpose()?;
-        let order = Order::BuildChain(BuildChain { placement, source, layers, rebase, repair });
-        Ok(if is_short && repair.is_none() { Way::Step(order) } else { Way::Build(order) })
+        Ok(Order::BuildChain(BuildChain { placement, source, layers, rebase, repair }))
     }
 
-    /// A layer's content, into the one above it in place.
     pub(crate) fn merge_in_place(
         &self,
         assignment: &wire::Assignment,
         order: &wire::MergeInPlaceOrder,
-    ) -> Result<MergeInPlace, Unreadable> {
+    ) -> Result<MergeInPlace, InvalidAssignment> {
         Ok(MergeInPlace {
             domain: self.required_root(order.domain.as_ref())?,
             placement: id(&order.placement_id, "placement")?,
@@ -102,7 +84,7 @@ impl Reading<'_> {
         })
     }
 
-    fn source_chain(&self, source: &wire::BuildSource) -> Result<SourceChain, Unreadable> {
+    fn source_chain(&self, source: &wire::BuildSource) -> Result<SourceChain, InvalidAssignment> {
         Ok(SourceChain {
             at: LocalPlacement {
                 domain: self.required_root(source.domain.as_ref())?,
@@ -114,29 +96,27 @@ impl Reading<'_> {
     }
 }
 
-/// A chain whose every volume is pulled: the other worker reads the source's volumes in their order.
+/// Converts a chain that another worker sends, volume by volume.
 fn pulled(
     mut placement: NewPlacement,
     layers: &[LayerSource],
     source: &wire::BuildSource,
-    pull: &wire::PullSource,
-) -> Result<Way, Unreadable> {
+) -> Result<Order, InvalidAssignment> {
     if layers.len() != source.volumes.len() {
-        return Err(Unreadable("a pull brings every volume of its source".to_owned()));
+        return Err(InvalidAssignment("a pull must include every volume of its source".to_owned()));
     }
     for ((spec, layer), from) in placement.volumes.iter_mut().zip(layers).zip(&source.volumes) {
         match layer {
             LayerSource::Bytes { volume } if *volume == id(&from.volume_id, "volume")? => {}
-            _ => return Err(Unreadable("a pull brings bytes, volume by volume".to_owned())),
+            _ => {
+                return Err(InvalidAssignment(
+                    "every layer of a pull must be a byte copy of its source volume".to_owned(),
+                ));
+            }
         }
         spec.expected_hash = hash(from)?;
     }
-    Ok(Way::Pull {
-        order: Order::BuildPlacement(BuildPlacement { placement, source: Source::PullCopy, resume: None }),
-        address: pull.address.clone(),
-        ticket: pull.ticket.to_vec(),
-        volumes: source.volumes.iter().map(|volume| volume.volume_id.clone()).collect(),
-    })
+    Ok(Order::BuildPlacement(BuildPlacement { placement, source: Source::PullCopy, resume: None }))
 }
 
 #[cfg(test)]
@@ -145,7 +125,9 @@ pub(crate) mod tests {
     use crate::convert::assignment::tests::ID;
     use crate::convert::assignment::tests::domain;
     use crate::convert::assignment::tests::read;
+    use crate::convert::assignment::tests::step;
     use crate::convert::assignment::tests::volume;
+    use crate::convert::task::Stream;
     use crate::order::VolumeRole;
     use sdm_proto::wire::internal::v1::assignment::Order as WireOrder;
     use sdm_proto::wire::internal::v1::layer::From as WireFrom;
@@ -165,10 +147,10 @@ pub(crate) mod tests {
     fn a_copy_reads_its_source_itself_or_pulls_it() {
         let local = wire::CopyOrder { source_domain: domain("/a"), ..copy() };
         let task = read(Some(WireOrder::Copy(local))).unwrap();
-        assert!(matches!(task.way, Way::Build(_)));
+        assert!(!task.order.is_short() && task.stream.is_none());
         assert_eq!(task.paths(), [PathBuf::from("/b"), PathBuf::from("/a")]);
         let pull = wire::CopyOrder { pull: Some(wire::PullSource::default()), ..copy() };
-        assert!(matches!(read(Some(WireOrder::Copy(pull))).unwrap().way, Way::Pull { .. }));
+        assert!(matches!(read(Some(WireOrder::Copy(pull))).unwrap().stream, Some(Stream::Pull(_))));
         assert!(read(Some(WireOrder::Copy(copy()))).is_err());
     }
 
@@ -203,7 +185,8 @@ pub(crate) mod tests {
         let flatten = || Some(WireFrom::Flatten(wire::FlattenLayer { volume_ids: vec![ID.into(), ID.into()] }));
         let order = build(vec![layer(link(), Role::Shared, 1), layer(fresh(), Role::Leaf, 2)]);
         let task = read(Some(WireOrder::Build(order))).unwrap();
-        let Way::Step(Order::BuildChain(order)) = &task.way else { panic!("links and empty files are a step") };
+        assert!(task.order.is_short(), "links and empty files are a step");
+        let Order::BuildChain(order) = &task.order else { panic!("a chain") };
         assert_eq!(order.layers, [LayerSource::Link, LayerSource::Fresh]);
         let own = Uuid::try_parse(ID).unwrap();
         let facts: Vec<_> = order.placement.volumes.iter().map(|v| (v.role, v.sequence, v.parent)).collect();
@@ -212,16 +195,16 @@ pub(crate) mod tests {
         assert_eq!((order.placement.token.as_str(), task.attempt), ("3-7-0", 2));
         assert_eq!(task.paths(), [PathBuf::from("/b"), PathBuf::from("/a")]);
         let long = build(vec![layer(Some(bytes()), Role::Internal, 1), layer(flatten(), Role::Leaf, 2)]);
-        let Way::Build(Order::BuildChain(order)) = read(Some(WireOrder::Build(long))).unwrap().way else {
-            panic!("bytes take as long as they take")
-        };
+        let long = read(Some(WireOrder::Build(long))).unwrap();
+        assert!(!long.order.is_short() && long.stream.is_none());
+        let Order::BuildChain(order) = long.order else { panic!("a chain") };
         assert_eq!(
             order.layers,
             [LayerSource::Bytes { volume: own }, LayerSource::Flatten { volumes: vec![own, own] }]
         );
         let mut preallocated = build(vec![layer(fresh(), Role::Leaf, 1)]);
         preallocated.layers[0].volume.as_mut().unwrap().preallocated = true;
-        assert!(matches!(read(Some(WireOrder::Build(preallocated))).unwrap().way, Way::Build(_)));
+        assert!(!read(Some(WireOrder::Build(preallocated))).unwrap().order.is_short());
     }
 
     #[test]
@@ -231,13 +214,11 @@ pub(crate) mod tests {
         let rebased = |build, volume: &str| {
             read(Some(WireOrder::BuildRebased(wire::BuildRebasedOrder { build, volume_id: volume.into() })))
         };
-        let Way::Step(Order::BuildChain(order)) = rebased(Some(build(vec![link()])), ID).unwrap().way else {
-            panic!("links are a step")
-        };
+        let task = rebased(Some(build(vec![link()])), ID).unwrap();
+        assert!(task.order.is_short(), "links are a step");
+        let Order::BuildChain(order) = task.order else { panic!("a chain") };
         assert_eq!(order.rebase, Uuid::try_parse(ID).ok());
-        let Way::Step(Order::BuildChain(order)) = read(Some(WireOrder::Build(build(vec![link()])))).unwrap().way else {
-            panic!("links are a step")
-        };
+        let Order::BuildChain(order) = step(WireOrder::Build(build(vec![link()]))) else { panic!("a chain") };
         assert_eq!(order.rebase, None);
         assert!(rebased(Some(build(vec![link()])), "").is_err(), "which one is not guessed");
         assert!(rebased(None, ID).is_err());
@@ -255,7 +236,7 @@ pub(crate) mod tests {
                 Some(wire::PullSource { address: "h:1".into(), ..Default::default() });
             read(Some(WireOrder::Build(order)))
         };
-        assert!(matches!(pulled(bytes()).unwrap().way, Way::Pull { address, .. } if address == "h:1"));
+        assert!(matches!(pulled(bytes()).unwrap().stream, Some(Stream::Pull(source)) if source.address == "h:1"));
         assert!(pulled(WireFrom::Link(wire::LinkLayer {})).is_err());
         let mut more = build(vec![layer(Some(bytes()), Role::Leaf, 1)]);
         more.source.as_mut().unwrap().pull = Some(wire::PullSource::default());

@@ -1,4 +1,8 @@
-//! The convert modules.
+//! Converts between the wire protocol and the worker's own types, and validates wire input.
+//!
+//! - `assignment`, `build_order`, `volume_spec`: a wire assignment to a `task`, which holds the order and its stream.
+//! - `report`: an order's outcome to a wire report.
+//! - `allowed_paths`: the `--reach` check.
 
 pub(crate) mod allowed_paths;
 pub(crate) mod assignment;
@@ -7,8 +11,8 @@ pub(crate) mod report;
 pub(crate) mod task;
 pub(crate) mod volume_spec;
 
-pub(crate) use allowed_paths::Reach;
-pub(crate) use assignment::Unreadable;
+pub(crate) use allowed_paths::AllowedPaths;
+pub(crate) use assignment::InvalidAssignment;
 pub(crate) use report::finding;
 pub(crate) use report::refusal_by_storage;
 pub(crate) use volume_spec::expected_placement;

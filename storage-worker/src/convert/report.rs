@@ -1,10 +1,9 @@
-//! What an attempt's end becomes in a report. Where the same order could succeed on another host or
-//! later, it is a failure; where it would meet the same everywhere, a refusal.
+//! Converts the end of an attempt to a wire report. An error is a failure if the order could succeed later or on
+//! another host, and a refusal if it would be the same everywhere.
 
 use crate::order;
 use crate::order::Order;
 use crate::order::Outcome;
-use crate::order::RefusalCode;
 use crate::order::VolumeFormat;
 use crate::process::OrderEnd;
 use sdm_proto::reason::Reason;
@@ -13,47 +12,49 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 
-/// A failure that may not happen again.
-pub(crate) fn failed(reason: &str, message: impl Into<String>, hint: impl Into<String>) -> Answer {
-    Answer::Failed(wire::Failed { reason: reason.to_owned(), message: message.into(), hint: hint.into() })
+/// A failure that a retry may not meet.
+pub(crate) fn failed(reason: Reason, message: impl Into<String>, hint: impl Into<String>) -> Answer {
+    Answer::Failed(wire::Failed { reason: reason.into(), message: message.into(), hint: hint.into() })
 }
 
-/// A refusal of ours as an answer: what is transient is a failure.
+/// Converts a refusal to an answer. A transient refusal becomes a failure.
 pub(crate) fn refused(refusal: Refusal) -> Answer {
     match refusal.class {
         Class::Unavailable | Class::Timeout | Class::Internal | Class::Aborted => {
-            failed(&refusal.reason, refusal.message, refusal.hint)
+            let Refusal { reason, message, hint, .. } = refusal;
+            Answer::Failed(wire::Failed { reason, message: message.into(), hint: hint.into() })
         }
         _ => Answer::Refused((&refusal).into()),
     }
 }
 
-/// The same answer, as whoever is connected to the attempt is told.
+/// Converts an answer to the error for a client that is connected to the attempt.
 pub(crate) fn as_refusal(answer: &Answer) -> Refusal {
     match answer {
         Answer::Refused(refusal) => Refusal::from(refusal),
         Answer::Failed(failed) => {
-            Refusal::new(Class::Unavailable, &failed.reason, failed.message.clone()).hint(failed.hint.clone())
+            let refusal = Refusal::new(Class::Unavailable, Reason::IoFailed, &failed.message).hint(&failed.hint);
+            Refusal { reason: failed.reason.clone(), ..refusal }
         }
         Answer::Checkpoint(_) | Answer::Sender(_) | Answer::Done(_) | Answer::Stopped(_) => {
             Refusal::new(Class::Unavailable, Reason::TransferInterrupted, "the attempt was stopped")
-                .hint("ask the transaction where to go on")
+                .hint("query the transaction for the worker to continue with")
         }
     }
 }
 
-/// The answer to an order's end. A process that went away was stopped by us, or died.
+/// Converts the end of an order to an answer.
 pub(crate) fn answer(order: &Order, end: OrderEnd, stopped: Stopped) -> Answer {
     match (end, stopped) {
         (OrderEnd::Outcome(Outcome::Done(done)), _) => Answer::Done(done_of(order, done)),
         (OrderEnd::Outcome(Outcome::Refused(refusal)), _) => refused_by_storage(refusal),
         (OrderEnd::Outcome(Outcome::Failed(failure)), Stopped::No) => {
-            failed("IO_FAILED", failure.message, failure.hint)
+            failed(Reason::IoFailed, failure.message, failure.hint)
         }
         (OrderEnd::ProcessGone(exit), Stopped::No) => failed(
-            "PROCESS_DIED",
-            format!("the I/O process of the attempt ended: {}", exit.0),
-            "see the worker's log; the attempt is tried again",
+            Reason::ProcessDied,
+            format!("the attempt's I/O process exited: {}", exit.0),
+            "check the worker's log; the attempt will be retried",
         ),
         (OrderEnd::Outcome(_) | OrderEnd::ProcessGone(_), _) => Answer::Stopped(wire::Stopped {}),
     }
@@ -116,7 +117,6 @@ fn volume(order: &Order, report: order::VolumeReport) -> wire::VolumeResult {
     }
 }
 
-/// A finding as a message.
 pub(crate) fn finding(finding: order::Finding) -> wire::PlacementFinding {
     wire::PlacementFinding {
         placement_id: finding.placement.to_string(),
@@ -132,41 +132,34 @@ fn refused_by_storage(refusal: order::Refusal) -> Answer {
     Answer::Refused((&refusal_by_storage(refusal)).into())
 }
 
-/// What the storage refused, as a refusal of ours.
 pub(crate) fn refusal_by_storage(refusal: order::Refusal) -> Refusal {
-    let mut own = Refusal::new(class(refusal.code), refusal.code.as_str(), refusal.message).hint(refusal.hint);
+    let mut own = Refusal::new(class(refusal.code), refusal.code, refusal.message).hint(refusal.hint);
     if let Some(missing) = refusal.missing_bytes {
-        own = own.blocker("space", "missing", format!("{missing} bytes were still to be written"));
+        own = own.blocker("space", "missing", format!("{missing} bytes remained to be written"));
     }
     own
 }
 
 /// Refusals that say something about one host's view of a domain.
-const OF_HOST: [RefusalCode; 5] = [
-    RefusalCode::PathMissing,
-    RefusalCode::NotADirectory,
-    RefusalCode::NotWritable,
-    RefusalCode::NotAMountPoint,
-    RefusalCode::DomainMissing,
-];
+const HOST_SPECIFIC: [Reason; 5] =
+    [Reason::PathMissing, Reason::NotADirectory, Reason::NotWritable, Reason::NotAMountPoint, Reason::DomainMissing];
 
 fn is_of_host(refusal: &sdm_proto::wire::v1::Refusal) -> bool {
-    OF_HOST.iter().any(|code| code.as_str() == refusal.reason)
+    HOST_SPECIFIC.iter().any(|code| refusal.reason == *code)
 }
 
-/// Whether an answer is about this host's view of a domain, not about the order: a mount may be
-/// there on another host, or come back.
-pub(crate) fn is_hosts_affair(order: &Order, answer: &Answer) -> bool {
+/// Whether an answer describes this host's view of a domain. The mount may exist on another host, or come back.
+pub(crate) fn is_host_specific(order: &Order, answer: &Answer) -> bool {
     let Answer::Refused(refusal) = answer else { return false };
     match order {
         Order::CreateDomain(_) => false,
-        // It says so of a domain that it has found: no mount is missing, but the operator's `--local`.
-        Order::AttachDomain(_) if refusal.reason == RefusalCode::NotAMountPoint.as_str() => false,
+        // The domain was found, so no mount is missing: the operator omitted `--local`.
+        Order::AttachDomain(_) if refusal.reason == Reason::NotAMountPoint => false,
         _ => is_of_host(refusal),
     }
 }
 
-/// Says where, in an answer that is about this host: whoever reads it may sit at another.
+/// Adds the worker's name to a host-specific refusal, because the reader may be on another host.
 pub(crate) fn at_worker(answer: Answer, worker: &str) -> Answer {
     match answer {
         Answer::Refused(mut refusal) if is_of_host(&refusal) => {
@@ -177,50 +170,52 @@ pub(crate) fn at_worker(answer: Answer, worker: &str) -> Answer {
     }
 }
 
-/// A refusal as a failure, for what is the host's affair.
+/// Turns a host-specific refusal into a failure, so that the cluster retries.
 pub(crate) fn as_failure(answer: Answer) -> Answer {
     match answer {
-        Answer::Refused(refusal) => failed(&refusal.reason, refusal.message, refusal.hint),
+        Answer::Refused(sdm_proto::wire::v1::Refusal { reason, message, hint, .. }) => {
+            Answer::Failed(wire::Failed { reason, message, hint })
+        }
         answer => answer,
     }
 }
 
-fn class(code: RefusalCode) -> Class {
+fn class(code: Reason) -> Class {
     match code {
-        RefusalCode::InvalidOrder => Class::Internal,
-        RefusalCode::PathMissing | RefusalCode::PlacementMissing => Class::NotFound,
-        RefusalCode::DomainPathInUse => Class::Conflict,
-        RefusalCode::NotWritable => Class::Denied,
-        RefusalCode::NoSpace => Class::Exhausted,
-        RefusalCode::Qcow2Unsupported | RefusalCode::StorageUnsupported => Class::Unsupported,
-        RefusalCode::NotADirectory
-        | RefusalCode::NotAMountPoint
-        | RefusalCode::OtherPoolsDomain
-        | RefusalCode::ForeignDomain
-        | RefusalCode::OtherClustersDomain
-        | RefusalCode::DomainMissing
-        | RefusalCode::VolumeMissing
-        | RefusalCode::DomainCorrupt
-        | RefusalCode::EvidenceMismatch
-        | RefusalCode::UnexpectedEntry
-        | RefusalCode::VolumeInUse
-        | RefusalCode::VolumeShared
-        | RefusalCode::NotRebased
-        | RefusalCode::DomainReleased
-        | RefusalCode::DomainTaken
-        | RefusalCode::CatalogChanged
-        | RefusalCode::HashMismatch => Class::Precondition,
-        RefusalCode::StreamInvalid
-        | RefusalCode::SizeInvalid
-        | RefusalCode::SizeMismatch
-        | RefusalCode::ImageEmpty
-        | RefusalCode::Qcow2Invalid
-        | RefusalCode::Qcow2BackingFile
-        | RefusalCode::Qcow2DataFile
-        | RefusalCode::Qcow2Encrypted
-        | RefusalCode::Qcow2Truncated
-        | RefusalCode::Qcow2Dirty
-        | RefusalCode::Qcow2Corrupt => Class::Invalid,
+        Reason::PathMissing | Reason::PlacementMissing => Class::NotFound,
+        Reason::DomainPathInUse => Class::Conflict,
+        Reason::NotWritable => Class::Denied,
+        Reason::NoSpace => Class::Exhausted,
+        Reason::Qcow2Unsupported | Reason::StorageUnsupported => Class::Unsupported,
+        Reason::NotADirectory
+        | Reason::NotAMountPoint
+        | Reason::OtherPoolsDomain
+        | Reason::ForeignDomain
+        | Reason::OtherClustersDomain
+        | Reason::DomainMissing
+        | Reason::VolumeMissing
+        | Reason::DomainCorrupt
+        | Reason::EvidenceMismatch
+        | Reason::UnexpectedEntry
+        | Reason::VolumeInUse
+        | Reason::VolumeShared
+        | Reason::NotRebased
+        | Reason::DomainReleased
+        | Reason::DomainTaken
+        | Reason::CatalogChanged
+        | Reason::HashMismatch => Class::Precondition,
+        Reason::StreamInvalid
+        | Reason::SizeInvalid
+        | Reason::SizeMismatch
+        | Reason::ImageEmpty
+        | Reason::Qcow2Invalid
+        | Reason::Qcow2BackingFile
+        | Reason::Qcow2DataFile
+        | Reason::Qcow2Encrypted
+        | Reason::Qcow2Truncated
+        | Reason::Qcow2Dirty
+        | Reason::Qcow2Corrupt => Class::Invalid,
+        _ => Class::Internal,
     }
 }
 
@@ -263,14 +258,14 @@ mod tests {
             let Answer::Refused(refusal) = at_worker(answer, "h1") else { panic!("a refusal stays one") };
             refusal.message
         };
-        assert_eq!(message(RefusalCode::PathMissing), "the path `/srv/a` does not exist at worker h1");
-        assert_eq!(message(RefusalCode::DomainPathInUse), "the path `/srv/a` does not exist");
+        assert_eq!(message(Reason::PathMissing), "the path `/srv/a` does not exist at worker h1");
+        assert_eq!(message(Reason::DomainPathInUse), "the path `/srv/a` does not exist");
     }
 
     #[test]
     fn missing_space_is_said_in_bytes() {
         let refusal = order::Refusal {
-            code: RefusalCode::NoSpace,
+            code: Reason::NoSpace,
             message: "no space left".into(),
             hint: String::new(),
             missing_bytes: Some(4711),

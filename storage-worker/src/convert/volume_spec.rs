@@ -1,6 +1,6 @@
-//! Volumes as the cluster words them, read: chains, layers and where their bytes come from.
+//! Validates and converts the volumes and layers in wire messages.
 
-use super::assignment::Unreadable;
+use super::assignment::InvalidAssignment;
 use super::assignment::id;
 use super::assignment::missing;
 use crate::order;
@@ -18,7 +18,7 @@ use uuid::Uuid;
 const RAW_ROUNDING_BYTES: u64 = 4096;
 
 /// The chain's volumes; the last one is its leaf, unless all are a template's.
-pub(crate) fn chain(volumes: &[wire::VolumeSpec], template: bool) -> Result<Vec<order::VolumeSpec>, Unreadable> {
+pub(crate) fn chain(volumes: &[wire::VolumeSpec], template: bool) -> Result<Vec<order::VolumeSpec>, InvalidAssignment> {
     let count = volumes.len();
     let volume = |(n, spec): (usize, &wire::VolumeSpec)| {
         let role = match n + 1 == count {
@@ -26,16 +26,16 @@ pub(crate) fn chain(volumes: &[wire::VolumeSpec], template: bool) -> Result<Vec<
             true => VolumeRole::Leaf,
             false => VolumeRole::Internal,
         };
-        let sequence = u32::try_from(n + 1).map_err(|_| Unreadable("the chain is too long".to_owned()))?;
+        let sequence = u32::try_from(n + 1).map_err(|_| InvalidAssignment("the chain is too long".to_owned()))?;
         volume_spec(spec, role, sequence)
     };
     volumes.iter().enumerate().map(volume).collect()
 }
 
 /// A layer of a chain: its volume and its place.
-pub(crate) fn layer_spec(layer: &wire::Layer) -> Result<order::VolumeSpec, Unreadable> {
+pub(crate) fn layer_spec(layer: &wire::Layer) -> Result<order::VolumeSpec, InvalidAssignment> {
     let known = wire::layer::Role::try_from(layer.role);
-    let role = match known.map_err(|_| Unreadable(format!("role {} of a layer is not known", layer.role)))? {
+    let role = match known.map_err(|_| InvalidAssignment(format!("role {} of a layer is unknown", layer.role)))? {
         wire::layer::Role::Leaf => VolumeRole::Leaf,
         wire::layer::Role::Internal => VolumeRole::Internal,
         wire::layer::Role::Shared => VolumeRole::Shared,
@@ -44,8 +44,8 @@ pub(crate) fn layer_spec(layer: &wire::Layer) -> Result<order::VolumeSpec, Unrea
 }
 
 /// Where a layer's bytes come from.
-pub(crate) fn layer_source(layer: &wire::Layer) -> Result<LayerSource, Unreadable> {
-    Ok(match layer.from.as_ref().ok_or_else(|| missing("where a layer comes from"))? {
+pub(crate) fn layer_source(layer: &wire::Layer) -> Result<LayerSource, InvalidAssignment> {
+    Ok(match layer.from.as_ref().ok_or_else(|| missing("the source of a layer"))? {
         wire::layer::From::Link(_) => LayerSource::Link,
         wire::layer::From::Fresh(_) => LayerSource::Fresh,
         wire::layer::From::Bytes(from) => LayerSource::Bytes { volume: id(&from.volume_id, "source volume")? },
@@ -56,7 +56,7 @@ pub(crate) fn layer_source(layer: &wire::Layer) -> Result<LayerSource, Unreadabl
 }
 
 /// Reads a placement as the catalog has it.
-pub(crate) fn expected_placement(expected: &wire::ExpectedPlacement) -> Result<ExpectedPlacement, Unreadable> {
+pub(crate) fn expected_placement(expected: &wire::ExpectedPlacement) -> Result<ExpectedPlacement, InvalidAssignment> {
     Ok(ExpectedPlacement {
         placement: id(&expected.placement_id, "placement")?,
         token: expected.made_by_token.clone(),
@@ -66,11 +66,15 @@ pub(crate) fn expected_placement(expected: &wire::ExpectedPlacement) -> Result<E
 }
 
 /// The volume beneath it.
-pub(crate) fn parent(spec: &wire::VolumeSpec) -> Result<Option<Uuid>, Unreadable> {
+pub(crate) fn parent(spec: &wire::VolumeSpec) -> Result<Option<Uuid>, InvalidAssignment> {
     (!spec.parent_id.is_empty()).then(|| id(&spec.parent_id, "parent volume")).transpose()
 }
 
-fn volume_spec(spec: &wire::VolumeSpec, role: VolumeRole, sequence: u32) -> Result<order::VolumeSpec, Unreadable> {
+fn volume_spec(
+    spec: &wire::VolumeSpec,
+    role: VolumeRole,
+    sequence: u32,
+) -> Result<order::VolumeSpec, InvalidAssignment> {
     Ok(order::VolumeSpec {
         volume: id(&spec.volume_id, "volume")?,
         format: format(spec)?,
@@ -87,26 +91,26 @@ fn volume_spec(spec: &wire::VolumeSpec, role: VolumeRole, sequence: u32) -> Resu
 }
 
 /// Its format, which is one of those that are known.
-pub(crate) fn format(spec: &wire::VolumeSpec) -> Result<VolumeFormat, Unreadable> {
+pub(crate) fn format(spec: &wire::VolumeSpec) -> Result<VolumeFormat, InvalidAssignment> {
     match spec.format.as_str() {
         "raw" => Ok(VolumeFormat::Raw),
         "qcow2" => Ok(VolumeFormat::Qcow2),
-        other => Err(Unreadable(format!("format {other:?} is not known"))),
+        other => Err(InvalidAssignment(format!("format {other:?} is unknown"))),
     }
 }
 
 /// The hash that its file must have, where one is known.
-pub(crate) fn hash(spec: &wire::VolumeSpec) -> Result<Option<FileHash>, Unreadable> {
+pub(crate) fn hash(spec: &wire::VolumeSpec) -> Result<Option<FileHash>, InvalidAssignment> {
     if spec.blake3.is_empty() {
         return Ok(None);
     }
-    let bytes =
-        <[u8; 32]>::try_from(spec.blake3.as_ref()).map_err(|_| Unreadable("a hash is not 32 bytes".to_owned()))?;
+    let bytes = <[u8; 32]>::try_from(spec.blake3.as_ref())
+        .map_err(|_| InvalidAssignment("a hash is not 32 bytes".to_owned()))?;
     Ok(Some(FileHash(bytes)))
 }
 
-/// What a guest sees. The cluster keeps a raw volume's size before rounding.
-fn virtual_bytes(spec: &wire::VolumeSpec) -> Result<Option<u64>, Unreadable> {
+/// The virtual size in bytes. The cluster keeps a raw volume's size before rounding.
+fn virtual_bytes(spec: &wire::VolumeSpec) -> Result<Option<u64>, InvalidAssignment> {
     Ok(match (spec.virtual_size, format(spec)?) {
         (0, _) => None,
         (bytes, VolumeFormat::Raw) => Some(bytes.checked_next_multiple_of(RAW_ROUNDING_BYTES).unwrap_or(bytes)),
@@ -115,17 +119,17 @@ fn virtual_bytes(spec: &wire::VolumeSpec) -> Result<Option<u64>, Unreadable> {
 }
 
 /// The size before rounding of a raw volume that is rounded up.
-pub(crate) fn true_bytes(spec: &wire::VolumeSpec) -> Result<Option<u64>, Unreadable> {
+pub(crate) fn true_bytes(spec: &wire::VolumeSpec) -> Result<Option<u64>, InvalidAssignment> {
     let rounded = format(spec)? == VolumeFormat::Raw && !spec.virtual_size.is_multiple_of(RAW_ROUNDING_BYTES);
     Ok(rounded.then_some(spec.virtual_size))
 }
 
 /// A volume that is sent whole.
-pub(crate) fn sent_volume(spec: &wire::VolumeSpec) -> Result<SentVolume, Unreadable> {
+pub(crate) fn sent_volume(spec: &wire::VolumeSpec) -> Result<SentVolume, InvalidAssignment> {
     Ok(SentVolume { volume: id(&spec.volume_id, "volume")?, true_bytes: None, expected_hash: hash(spec)? })
 }
 
 /// A volume of a chain that is read.
-pub(crate) fn source_volume(spec: &wire::VolumeSpec) -> Result<SourceVolume, Unreadable> {
+pub(crate) fn source_volume(spec: &wire::VolumeSpec) -> Result<SourceVolume, InvalidAssignment> {
     Ok(SourceVolume { volume: id(&spec.volume_id, "volume")?, format: format(spec)?, expected_hash: hash(spec)? })
 }

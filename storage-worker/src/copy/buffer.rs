@@ -1,5 +1,5 @@
-//! Buffers of one unit, aligned for O_DIRECT, touched once and used again and again: first touches of fresh memory
-//! are slower than the disk.
+//! A pool of unit-sized buffers, aligned for O_DIRECT. Buffers are reused because page faults on fresh memory are
+//! slower than the disk.
 
 use std::sync::Arc;
 use std::sync::Mutex;

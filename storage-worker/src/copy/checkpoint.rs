@@ -1,29 +1,17 @@
-//! When a copy makes what it wrote durable in between, and tells. Who may go on from there is the supervisor's to know.
+//! Syncs a running copy periodically and reports the durable offset. The supervisor decides whether a copy is resumed.
 
 use sdm_proto::failpoint;
-use serde::Deserialize;
-use serde::Serialize;
 
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
+use crate::order::Prefix;
 
 use super::CopyPorts;
-use super::tree_hash::Subtree;
 
-/// A copy that is resumed does again at most about so much work on fast storage ...
+/// A resumed copy repeats at most about this many bytes.
 const CHECKPOINT_BYTES: u64 = 1 << 30;
-/// ... and about so much time on slow storage.
+/// A resumed copy repeats at most about this much time.
 const CHECKPOINT_INTERVAL_MS: u64 = 30_000;
-
-/// The beginning of a file that is copied and durable, with its hash: whoever goes on from it need not read it again.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Prefix {
-    /// How many units are done.
-    pub(super) units: u64,
-    /// Bytes of data in them; the rest is holes.
-    pub(super) data_bytes: u64,
-    pub(super) subtrees: Vec<Subtree>,
-}
 
 /// Counts towards the next checkpoint.
 pub(super) struct Checkpoints<'p> {
@@ -38,7 +26,7 @@ impl<'p> Checkpoints<'p> {
         Self { ports, last_bytes: durable_bytes, last_ms: (ports.now_ms)() }
     }
 
-    /// Everything below `done_bytes` was written. Syncs and tells when it is time; `prefix` is asked for then.
+    /// Records that everything below `done_bytes` is written. If a checkpoint is due, syncs and reports it.
     pub fn note<F: DomainFile>(
         &mut self,
         target: &F,

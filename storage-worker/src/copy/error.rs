@@ -1,10 +1,10 @@
-//! Why a copy did not come to its end.
+//! The errors of the copy engine.
 
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
 use crate::order::FileHash;
 
-/// Why a copy did not come to its end. The target is then worth nothing, unless its checkpoints are.
+/// Why a copy did not complete. The target is then unusable beyond its last checkpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
     /// Reading failed.
@@ -14,7 +14,7 @@ pub enum CopyError {
     #[error("the target cannot be written")]
     Target(#[source] StorageError),
     /// The target's file system is full.
-    #[error("the target has no space left: {missing_bytes} bytes were still to be written")]
+    #[error("the target has no space left: {missing_bytes} bytes remained to be written")]
     NoSpace {
         /// Bytes of data that were still to be written; for a stream, whatever of the volume was still to come.
         missing_bytes: u64,
@@ -23,13 +23,8 @@ pub enum CopyError {
         source: StorageError,
     },
     /// The source ended before its size said so.
-    #[error("the source `{entry}` ended at byte {at}: somebody cut it during the copy")]
-    SourceCut {
-        /// The file.
-        entry: String,
-        /// Where it ended.
-        at: u64,
-    },
+    #[error("the source `{entry}` ended at byte {at}: it was truncated during the copy")]
+    SourceCut { entry: String, at: u64 },
     /// The bytes are not the expected ones.
     #[error("the bytes read have the hash {found}, but {expected} was recorded")]
     HashMismatch {
@@ -46,25 +41,15 @@ pub enum CopyError {
     Empty,
     /// The size is past the limit.
     #[error("a volume of {bytes} bytes is larger than the limit of {limit} bytes")]
-    TooLarge {
-        /// The size announced.
-        bytes: u64,
-        /// The limit.
-        limit: u64,
-    },
+    TooLarge { bytes: u64, limit: u64 },
     /// The stream announces another size than was agreed.
-    #[error("the stream announces {found} bytes, but the transaction was begun for {expected} bytes")]
-    OtherSize {
-        /// The size agreed.
-        expected: u64,
-        /// The size announced.
-        found: u64,
-    },
+    #[error("the stream announces {found} bytes, but the transaction expects {expected} bytes")]
+    OtherSize { expected: u64, found: u64 },
     /// Whoever judges a stream's first bytes does not want the rest.
     #[error("the first bytes of the stream were refused")]
     HeadRefused,
     /// The incoming stream closed before its end.
-    #[error("the sender went away before the volume was complete, after {at} of {bytes} bytes")]
+    #[error("the sender disconnected after {at} of {bytes} bytes")]
     SenderGone {
         /// How far it came.
         at: u64,
@@ -72,10 +57,10 @@ pub enum CopyError {
         bytes: u64,
     },
     /// Nobody receives the outgoing stream any more.
-    #[error("the receiver went away before the volume was complete")]
+    #[error("the receiver disconnected before the volume was complete")]
     ReceiverGone,
     /// A thread of the engine died; a bug.
-    #[error("a copying thread ended unexpectedly")]
+    #[error("a copy thread exited unexpectedly")]
     ThreadLost,
     /// The cancel flag was seen.
     #[error("the copy was stopped")]

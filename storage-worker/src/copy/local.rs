@@ -1,4 +1,4 @@
-//! A copy with both ends on this host.
+//! Copies a file with both ends on this host.
 
 use std::sync::Arc;
 
@@ -7,7 +7,6 @@ use crate::order::FileHash;
 
 use super::CopyError;
 use super::CopyPorts;
-use super::Prefix;
 use super::TreeHash;
 use super::UNIT_BYTES;
 use super::buffer::BufferPool;
@@ -20,6 +19,7 @@ use super::units::Unit;
 use super::units::Units;
 use super::units::UnitsError;
 use super::units::data_bytes;
+use crate::order::Prefix;
 
 /// A finished copy: durable, except for the target's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,8 +32,8 @@ pub struct Copied {
     pub hash: FileHash,
 }
 
-/// Copies `source` to `target`, a new and empty file, or the one of which a checkpoint told the prefix `done`; that the
-/// source is as it was then is the caller's to know. Holes stay holes; zeros may become holes.
+/// Copies `source` to `target`, which is new and empty or holds the prefix `done`. On a resume, the caller must know
+/// that the source is unchanged. Holes stay holes, and zeros may become holes.
 ///
 /// # Errors
 /// See [`CopyError`]. No thread touches either file after it returned.

@@ -1,4 +1,4 @@
-//! The copy engine: a file's bytes from one place to another, hashed on the way.
+//! The copy engine: copies a file's bytes exactly and hashes them on the way.
 //!
 //! ```text
 //!              ┌► read, hash, write ─┐
@@ -6,9 +6,11 @@
 //!  (1 MiB,     └► read, hash, write ─┘
 //!   hole map)     Pipeline's threads
 //! ```
-//! [`copy_file`] has both ends on this host; [`send_file`] and [`receive_file`] are its halves, with a bounded stream of
-//! pieces between them. All three keep the file's bytes exactly and hash them as plain BLAKE3 would. What the bytes
-//! mean is `volume/`'s business, and where the files lie `domain/`'s.
+//!
+//! - `local`: [`copy_file`], with both ends on this host.
+//! - `send`, `receive`: the two halves of a copy, with a bounded stream of pieces between them.
+//! - `hash`, `tree_hash`: parallel BLAKE3.
+//! - `units`, `buffer`, `pipeline`, `checkpoint`, `error`: the parts that these share.
 
 mod buffer;
 mod checkpoint;
@@ -21,16 +23,15 @@ mod send;
 mod tree_hash;
 mod units;
 
-pub use checkpoint::Prefix;
 pub use error::CopyError;
 pub use hash::hash_file;
 pub use local::Copied;
 pub use local::copy_file;
 pub use receive::HeadGate;
+pub use receive::ReceiveOptions;
 pub use receive::Received;
-pub use receive::Receiving;
 pub use receive::receive_file;
-pub use send::Sending;
+pub use send::SendOptions;
 pub use send::Sent;
 pub use send::send_file;
 pub use tree_hash::TreeHash;
@@ -47,19 +48,20 @@ pub(crate) use tree_hash::unit_count;
 use std::ops::Range;
 
 use crate::order::CancelFlag;
+use crate::order::Prefix;
 
 /// Unit of reading, writing and hashing, aligned in the file: O_DIRECT runs at full speed with it, and it is a
 /// power of two of BLAKE3's chunks, so that units are whole subtrees of the hash.
 pub const UNIT_BYTES: usize = 1 << 20;
 
-/// What a copy speaks through.
+/// The callbacks of a running copy.
 #[derive(Clone, Copy)]
 pub struct CopyPorts<'p> {
     /// Bytes done and in total, after each unit.
     pub progress: &'p (dyn Fn(u64, u64) + Send + Sync),
-    /// Everything below this offset is durable; with what it takes to go on from there, where a copy can.
+    /// Reports the durable offset, with the state needed to resume if the copy is resumable.
     pub checkpoint: &'p (dyn Fn(u64, Option<Prefix>) + Send + Sync),
-    /// Looked at before each unit.
+    /// Checked before each unit.
     pub cancel: &'p CancelFlag,
     /// Milliseconds on a clock that never goes back; when a checkpoint is due depends on it.
     pub now_ms: &'p (dyn Fn() -> u64 + Send + Sync),

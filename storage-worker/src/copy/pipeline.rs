@@ -1,6 +1,5 @@
-//! A few threads that work on jobs at once, while their results come out in the order in which the jobs went in.
-//!
-//! With one thread (simulated storage) jobs run at once on the caller's own.
+//! A small thread pool that returns results in submission order. With one thread (simulated storage), jobs run on the
+//! calling thread.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The receiving half: a stream of pieces becomes a file, and is believed only when size and hash agree at its end.
+//! Writes a stream of pieces to a file, and accepts it only if its size and hash match at the end.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ impl<'g> Head<'g> {
         Self { gate, bytes: Vec::new(), wanted }
     }
 
-    /// Takes a part of the stream; what lies between two parts is zeros.
+    /// Takes a part of the stream; what is between two parts is zeros.
     fn add(&mut self, offset: u64, part: &[u8]) {
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(self.wanted);
         self.bytes.resize(start.max(self.bytes.len()), 0);
@@ -73,7 +73,7 @@ impl<'g> Head<'g> {
 
 /// What is expected of a stream.
 #[derive(Debug, Clone, Copy)]
-pub struct Receiving<'g> {
+pub struct ReceiveOptions<'g> {
     /// Index of the volume in the order's list.
     pub ordinal: u32,
     /// The file's size is rounded up to a multiple of this with zeros; 1 keeps it.
@@ -107,14 +107,14 @@ pub struct Received {
 /// See [`CopyError`]. No thread touches the file after it returned.
 pub async fn receive_file<T: DomainFile>(
     target: Arc<T>,
-    receiving: Receiving<'_>,
+    receiving: ReceiveOptions<'_>,
     incoming: &mut mpsc::Receiver<Piece>,
     ports: CopyPorts<'_>,
 ) -> Result<Received, CopyError> {
     let bytes = open(receiving, incoming, ports).await?;
     let file_bytes = bytes.next_multiple_of(receiving.round_to.max(1));
     target.extend_to(file_bytes).map_err(|error| CopyError::target(error, bytes))?;
-    let mut writing = Writing {
+    let mut writing = UnitWriter {
         target,
         ports,
         bytes,
@@ -145,10 +145,12 @@ pub async fn receive_file<T: DomainFile>(
             }
             Piece::End { bytes: stated, hash } if stated == bytes => break hash,
             Piece::End { bytes: stated, .. } => {
-                return Err(CopyError::Stream(format!("{bytes} bytes were announced, {stated} are stated at the end")));
+                return Err(CopyError::Stream(format!(
+                    "the stream announced {bytes} bytes but ended with a size of {stated}"
+                )));
             }
             Piece::Open { .. } => {
-                return Err(CopyError::Stream("a volume begins before the last one ended".to_owned()));
+                return Err(CopyError::Stream("a volume began before the previous one ended".to_owned()));
             }
         }
     };
@@ -161,14 +163,14 @@ fn gone(ports: CopyPorts<'_>, at: u64, bytes: u64) -> CopyError {
 }
 
 async fn open(
-    receiving: Receiving<'_>,
+    receiving: ReceiveOptions<'_>,
     incoming: &mut mpsc::Receiver<Piece>,
     ports: CopyPorts<'_>,
 ) -> Result<u64, CopyError> {
     match incoming.recv().await {
         None => Err(gone(ports, 0, 0)),
         Some(Piece::Open { ordinal, .. }) if ordinal != receiving.ordinal => {
-            Err(CopyError::Stream(format!("volume {ordinal} came where volume {} is due", receiving.ordinal)))
+            Err(CopyError::Stream(format!("received volume {ordinal}, but expected volume {}", receiving.ordinal)))
         }
         Some(Piece::Open { bytes: 0, .. }) => Err(CopyError::Empty),
         Some(Piece::Open { bytes, .. }) if bytes > receiving.bytes_max => {
@@ -178,12 +180,12 @@ async fn open(
             Some(expected) if expected != bytes => Err(CopyError::OtherSize { expected, found: bytes }),
             _ => Ok(bytes),
         },
-        Some(_) => Err(CopyError::Stream("a piece came before its volume was opened".to_owned())),
+        Some(_) => Err(CopyError::Stream("a piece arrived before its volume was opened".to_owned())),
     }
 }
 
 /// A unit that is being filled from pieces.
-struct Filling {
+struct UnitBuffer {
     buffer: Buffer,
     /// What of the buffer is data so far; the rest is stale until `hash_and_write` zeroes it.
     data: Vec<Range<usize>>,
@@ -195,7 +197,7 @@ struct Written {
     file_hash: UnitHash,
 }
 
-struct Writing<'p, T> {
+struct UnitWriter<'p, T> {
     target: Arc<T>,
     ports: CopyPorts<'p>,
     bytes: u64,
@@ -204,7 +206,7 @@ struct Writing<'p, T> {
     received: u64,
     /// The unit being filled; all below were handed on.
     unit: u64,
-    filling: Option<Filling>,
+    filling: Option<UnitBuffer>,
     pipeline: Pipeline<Result<Written, UnitFailed>>,
     pool: BufferPool,
     stream_tree: TreeHash,
@@ -214,7 +216,7 @@ struct Writing<'p, T> {
     head: Option<Head<'p>>,
 }
 
-impl<T: DomainFile> Writing<'_, T> {
+impl<T: DomainFile> UnitWriter<'_, T> {
     /// Shows the gate, if there is one, what it waits for.
     fn look_at_head(&mut self, offset: u64, part: &[u8]) -> Result<(), CopyError> {
         let Some(head) = &mut self.head else { return Ok(()) };
@@ -234,7 +236,9 @@ impl<T: DomainFile> Writing<'_, T> {
         let end = offset.checked_add(length).filter(|end| *end <= self.bytes && length > 0);
         match end {
             Some(end) if offset >= self.received => Ok(end),
-            Some(_) => Err(CopyError::Stream(format!("byte {offset} came again after byte {}", self.received))),
+            Some(_) => {
+                Err(CopyError::Stream(format!("offset {offset} arrived out of order, after offset {}", self.received)))
+            }
             None => Err(CopyError::Stream(format!(
                 "a piece of {length} bytes at {offset} does not fit into a volume of {} bytes",
                 self.bytes
@@ -261,7 +265,7 @@ impl<T: DomainFile> Writing<'_, T> {
             let start = usize::try_from(at % UNIT_BYTES as u64).unwrap_or(0);
             let (part, after) = rest.split_at(rest.len().min(UNIT_BYTES - start));
             let pool = &self.pool;
-            let filling = self.filling.get_or_insert_with(|| Filling { buffer: pool.take(), data: Vec::new() });
+            let filling = self.filling.get_or_insert_with(|| UnitBuffer { buffer: pool.take(), data: Vec::new() });
             if let Some(room) = filling.buffer.bytes_mut().get_mut(start..start + part.len()) {
                 room.copy_from_slice(part);
             }
@@ -279,12 +283,12 @@ impl<T: DomainFile> Writing<'_, T> {
     /// Hands on all units below `index`.
     async fn advance_to(&mut self, index: u64) -> Result<(), CopyError> {
         while self.unit < index {
-            self.hand_on().await?;
+            self.submit_unit().await?;
         }
         Ok(())
     }
 
-    async fn hand_on(&mut self) -> Result<(), CopyError> {
+    async fn submit_unit(&mut self) -> Result<(), CopyError> {
         if self.ports.cancel.is_set() {
             return Err(CopyError::Cancelled);
         }
@@ -331,7 +335,7 @@ impl<T: DomainFile> Writing<'_, T> {
 
 fn hash_and_write<T: DomainFile>(
     target: &T,
-    filling: Option<Filling>,
+    filling: Option<UnitBuffer>,
     index: u64,
     bytes: u64,
     file_bytes: u64,
@@ -343,7 +347,7 @@ fn hash_and_write<T: DomainFile>(
         let file_hash = if bytes == file_bytes { stream_hash } else { hash_unit(data, index, file_bytes) };
         Written { index, stream_hash, file_hash }
     };
-    let Some(Filling { mut buffer, data }) = filling else { return Ok(hashes(&[])) };
+    let Some(UnitBuffer { mut buffer, data }) = filling else { return Ok(hashes(&[])) };
     let mut filled = 0;
     for run in &data {
         buffer.bytes_mut().get_mut(filled..run.start).unwrap_or_default().fill(0);

@@ -1,4 +1,4 @@
-//! The sending half: a file as a stream of pieces.
+//! Sends a file as a stream of pieces.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,12 +27,12 @@ use super::units::UnitsError;
 /// A raw volume's size is rounded up to this; so much at most may be cut off when it is sent.
 const ROUNDING_BYTES: u64 = 4096;
 
-/// A longer hole is told in parts: its zeros are hashed meanwhile, and a receiver gives up who hears nothing for minutes.
+/// Longer holes are sent in parts, because hashing their zeros takes time and the receiver has a timeout.
 const HOLE_BYTES_MAX: u64 = 8 << 30;
 
 /// What to send, and how.
 #[derive(Debug, Clone, Copy)]
-pub struct Sending {
+pub struct SendOptions {
     /// Index into the order's list of volumes.
     pub ordinal: u32,
     /// Send only so many bytes, if zeros follow: the size of a raw volume before it was rounded up.
@@ -58,7 +58,7 @@ pub struct Sent {
 /// See [`CopyError`]. A hash other than the expected one is told before `End`, so the receiver never sees a good end.
 pub async fn send_file<S: DomainFile>(
     source: Arc<S>,
-    sending: Sending,
+    sending: SendOptions,
     outgoing: &mpsc::Sender<Piece>,
     ports: CopyPorts<'_>,
 ) -> Result<Sent, CopyError> {
@@ -66,7 +66,7 @@ pub async fn send_file<S: DomainFile>(
     let file_bytes = source.stat().map_err(CopyError::Source)?.bytes;
     let bytes = sending.true_bytes.unwrap_or(file_bytes);
     if bytes > file_bytes || file_bytes - bytes >= ROUNDING_BYTES {
-        return Err(CopyError::Stream(format!("{bytes} bytes are wanted of a file of {file_bytes} bytes")));
+        return Err(CopyError::Stream(format!("cannot send {bytes} bytes of a file of {file_bytes} bytes")));
     }
     // A guest sees the whole file, and may have written up to its end.
     let bytes = if is_rounding(source.as_ref(), bytes..file_bytes)? { bytes } else { file_bytes };
@@ -149,7 +149,7 @@ pub(crate) struct PieceStream<'s> {
     outgoing: &'s mpsc::Sender<Piece>,
     cancel: &'s CancelFlag,
     bytes: u64,
-    /// A hole that may go on in the next unit.
+    /// A hole that may continue in the next unit.
     hole: Option<Range<u64>>,
     sent_tree: TreeHash,
     file_tree: TreeHash,
@@ -194,7 +194,7 @@ impl<'s> PieceStream<'s> {
         self.sent_tree.add(read.index, read.sent_hash);
         self.file_tree.add(read.index, read.file_hash);
         let start = read.start;
-        // A hole begins here, unless one of the unit before goes on.
+        // A hole begins here, unless one of the unit before continues.
         self.hole.get_or_insert(start..start);
         for run in read.data {
             let limit = usize::try_from(self.bytes.saturating_sub(start)).unwrap_or(usize::MAX);

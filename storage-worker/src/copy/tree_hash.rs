@@ -1,7 +1,7 @@
-//! BLAKE3 of a file, put together from its units' subtrees, which any thread hashes in any order.
+//! Computes a file's BLAKE3 hash from the subtrees of its units, which threads may hash in any order.
 //!
-//! The result equals plain BLAKE3 of the bytes. BLAKE3 counts its chunks, so a run of zeros has another value at each
-//! offset and cannot be looked up: holes are hashed from one small block of zeros that stays in the cache.
+//! BLAKE3 includes the chunk counter, so the hash of zeros depends on the offset and cannot be precomputed. Holes are
+//! hashed from one small block of zeros that stays in the CPU cache.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +13,7 @@ use blake3::hazmat::merge_subtrees_non_root;
 use blake3::hazmat::merge_subtrees_root;
 
 use crate::order::FileHash;
+use crate::order::Subtree;
 
 use super::UNIT_BYTES;
 
@@ -22,9 +23,6 @@ static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 /// The hash of one unit: a subtree's chaining value, or, for a file of one unit, the hash itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnitHash(ChainingValue);
-
-/// A complete subtree: its level, its index within the level, and its hash.
-pub(super) type Subtree = ((u32, u64), ChainingValue);
 
 /// Collects the hashes of a file's units. Memory stays small while units come roughly in order.
 #[derive(Debug)]
@@ -75,8 +73,8 @@ impl TreeHash {
         self.subtrees.iter().map(|(place, value)| (*place, *value)).collect()
     }
 
-    /// The size, where it was not known before: the tree was made for a longer file, and no unit of it but those was
-    /// added that are surely not merged last, which is all but the first.
+    /// Sets the final size of a tree that was created for a longer file. The first unit must not have been added yet,
+    /// because it takes part in the root merge.
     pub(crate) fn set_bytes(&mut self, bytes: u64) {
         self.units = unit_count(bytes);
     }

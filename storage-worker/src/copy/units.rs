@@ -1,4 +1,4 @@
-//! A file cut into units of 1 MiB, each with the runs of data that the hole map shows in it.
+//! Splits a file into units of 1 MiB, each with its data ranges from the hole map.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -92,7 +92,6 @@ impl<F: DomainFile> Units<F> {
     }
 }
 
-/// Which side failed.
 #[derive(Debug)]
 pub(super) enum UnitsError {
     /// The hole map could not be read.

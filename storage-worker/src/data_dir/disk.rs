@@ -1,21 +1,20 @@
-//! The real folder.
+//! The data directory on disk.
 //!
 //! ```text
-//! <data-dir>/worker.json          identity and membership; replaced as a whole, fsynced
-//! <data-dir>/worker.lock          exclusive: one process per folder
+//! <data-dir>/worker.json          identity and membership; replaced atomically, fsynced
+//! <data-dir>/worker.lock          exclusive: one process per data directory
 //! <data-dir>/processes/<nonce>    shared lock of one process and of children that may touch anything
-//! <data-dir>/processes/<nonce>.N  shared lock of its children that serve the paths that stand in it (JSON)
+//! <data-dir>/processes/<nonce>.N  shared lock of its children that serve the paths listed in the file (JSON)
 //! ```
 //!
-//! A file under `processes` whose lock can be had exclusively belongs to a process whose children
-//! are all gone; it is removed.
+//! If a file under `processes` can be locked exclusively, all its holders have exited, and it is removed.
 
 use super::ChildrenLock;
-use super::FolderError;
+use super::DataDir;
+use super::DataDirError;
 use super::Identity;
+use super::LeftoverProcesses;
 use super::Membership;
-use super::Remains;
-use super::WorkerFolder;
 use super::host;
 use rustix::fs::FlockOperation;
 use sdm_proto::failpoint;
@@ -56,31 +55,31 @@ struct IdentityFile {
     cluster: Option<Membership>,
 }
 
-/// A folder on this host's disk.
+/// A directory on this host's disk.
 #[derive(Debug)]
-pub struct DiskFolder {
+pub struct DiskDataDir {
     path: PathBuf,
     identity: Identity,
     file: Mutex<IdentityFile>,
     children: ChildrenLock,
-    /// Held until the folder is dropped.
+    /// Held until the directory is dropped.
     _exclusive: OwnedFd,
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FolderError {
-    move |source| FolderError::Io { action, path: path.to_owned(), source }
+fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+    move |source| DataDirError::Io { action, path: path.to_owned(), source }
 }
 
-fn sync(folder: &Path) -> Result<(), FolderError> {
-    let synced = File::open(folder).and_then(|folder| {
-        folder.sync_all()?;
-        folder_is_served(&folder)
+fn sync(directory: &Path) -> Result<(), DataDirError> {
+    let synced = File::open(directory).and_then(|directory| {
+        directory.sync_all()?;
+        folder_is_served(&directory)
     });
-    synced.map_err(failed("fsync", folder))
+    synced.map_err(failed("fsync", directory))
 }
 
-/// Refuses a folder that holds something else, before anything is written into it.
-fn check_content(path: &Path) -> Result<(), FolderError> {
+/// Refuses a directory that holds something else, before anything is written into it.
+fn check_content(path: &Path) -> Result<(), DataDirError> {
     let mut foreign = None;
     for entry in std::fs::read_dir(path).map_err(failed("read", path))? {
         let name = entry.map_err(failed("read", path))?.file_name().to_string_lossy().into_owned();
@@ -90,15 +89,15 @@ fn check_content(path: &Path) -> Result<(), FolderError> {
             _ => foreign = Some(name),
         }
     }
-    foreign.map_or(Ok(()), |found| Err(FolderError::Foreign { path: path.to_owned(), found }))
+    foreign.map_or(Ok(()), |found| Err(DataDirError::Foreign { path: path.to_owned(), found }))
 }
 
-fn open_lock(path: &Path) -> Result<File, FolderError> {
+fn open_lock(path: &Path) -> Result<File, DataDirError> {
     File::options().read(true).write(true).create(true).truncate(false).open(path).map_err(failed("open", path))
 }
 
-/// Takes a lock without waiting; false when somebody holds one in the way.
-fn try_lock(file: &File, operation: FlockOperation, path: &Path) -> Result<bool, FolderError> {
+/// Takes a lock without waiting; false when another process holds one in the way.
+fn try_lock(file: &File, operation: FlockOperation, path: &Path) -> Result<bool, DataDirError> {
     match rustix::fs::flock(file, operation) {
         Ok(()) => Ok(true),
         Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
@@ -106,9 +105,9 @@ fn try_lock(file: &File, operation: FlockOperation, path: &Path) -> Result<bool,
     }
 }
 
-fn read_identity(path: &Path) -> Result<Option<IdentityFile>, FolderError> {
+fn read_identity(path: &Path) -> Result<Option<IdentityFile>, DataDirError> {
     use std::io::Read;
-    let corrupt = |problem: String| FolderError::Corrupt { path: path.to_owned(), problem };
+    let corrupt = |problem: String| DataDirError::Corrupt { path: path.to_owned(), problem };
     let mut bytes = Vec::new();
     match File::open(path) {
         Ok(file) => file.take(IDENTITY_BYTES_MAX).read_to_end(&mut bytes).map_err(failed("read", path))?,
@@ -117,13 +116,13 @@ fn read_identity(path: &Path) -> Result<Option<IdentityFile>, FolderError> {
     };
     let file: IdentityFile = serde_json::from_slice(&bytes).map_err(|error| corrupt(error.to_string()))?;
     if file.version != VERSION {
-        return Err(corrupt(format!("version {} is not {VERSION}", file.version)));
+        return Err(corrupt(format!("unsupported version {}, expected {VERSION}", file.version)));
     }
     Ok(Some(file))
 }
 
-fn write_identity(folder: &Path, content: &IdentityFile) -> Result<(), FolderError> {
-    let (new, path) = (folder.join(IDENTITY_NEW), folder.join(IDENTITY));
+fn write_identity(directory: &Path, content: &IdentityFile) -> Result<(), DataDirError> {
+    let (new, path) = (directory.join(IDENTITY_NEW), directory.join(IDENTITY));
     let bytes = serde_json::to_vec_pretty(content).map_err(|error| failed("encode", &path)(io::Error::other(error)))?;
     failpoint::hit("worker.folder.write").map_err(failed("write", &new))?;
     let mut file = File::create(&new).map_err(failed("create", &new))?;
@@ -131,21 +130,21 @@ fn write_identity(folder: &Path, content: &IdentityFile) -> Result<(), FolderErr
     file.sync_all().map_err(failed("fsync", &new))?;
     failpoint::hit("worker.folder.rename").map_err(failed("rename", &path))?;
     std::fs::rename(&new, &path).map_err(failed("rename", &path))?;
-    sync(folder)
+    sync(directory)
 }
 
-impl DiskFolder {
-    /// Opens the folder, makes it if missing, and locks it. Blocks.
+impl DiskDataDir {
+    /// Opens the directory, makes it if missing, and locks it. Blocks.
     ///
     /// # Errors
     /// Another process has it, it holds something else, or it cannot be read or written.
-    pub fn open(path: &Path) -> Result<Self, FolderError> {
+    pub fn open(path: &Path) -> Result<Self, DataDirError> {
         std::fs::create_dir_all(path).map_err(failed("create", path))?;
         check_content(path)?;
         let lock_path = path.join(LOCK);
         let lock = open_lock(&lock_path)?;
         if !try_lock(&lock, FlockOperation::NonBlockingLockExclusive, &lock_path)? {
-            return Err(FolderError::InUse { path: path.to_owned() });
+            return Err(DataDirError::InUse { path: path.to_owned() });
         }
         let file = match read_identity(&path.join(IDENTITY))? {
             Some(file) => file,
@@ -171,21 +170,21 @@ impl DiskFolder {
         Ok(Self { path: path.to_owned(), identity, file: Mutex::new(file), children, _exclusive: lock.into() })
     }
 
-    fn lock_for_children(path: &Path, nonce: &str) -> Result<ChildrenLock, FolderError> {
-        let folder = path.join(PROCESSES);
-        std::fs::create_dir_all(&folder).map_err(failed("create", &folder))?;
-        let path = folder.join(nonce);
+    fn lock_for_children(path: &Path, nonce: &str) -> Result<ChildrenLock, DataDirError> {
+        let directory = path.join(PROCESSES);
+        std::fs::create_dir_all(&directory).map_err(failed("create", &directory))?;
+        let path = directory.join(nonce);
         open_lock(&path)?;
         let whole = hold(&path)?;
         Ok(ChildrenLock::new(Locks { path, whole, of_paths: Mutex::default() }))
     }
 
-    fn earlier(&self) -> Result<Remains, FolderError> {
-        let folder = self.path.join(PROCESSES);
+    fn earlier(&self) -> Result<LeftoverProcesses, DataDirError> {
+        let directory = self.path.join(PROCESSES);
         let own = &self.identity.process_nonce;
-        let mut remains = Remains::default();
-        for entry in std::fs::read_dir(&folder).map_err(failed("read", &folder))? {
-            let entry = entry.map_err(failed("read", &folder))?;
+        let mut remains = LeftoverProcesses::default();
+        for entry in std::fs::read_dir(&directory).map_err(failed("read", &directory))? {
+            let entry = entry.map_err(failed("read", &directory))?;
             if entry.file_name().to_string_lossy().starts_with(own) {
                 continue;
             }
@@ -205,9 +204,9 @@ impl DiskFolder {
     }
 }
 
-/// Opens a file and takes its lock as one of many. Children get this description as their standard output: read-only, so
-/// that a stray line printed by a library goes nowhere.
-fn hold(path: &Path) -> Result<OwnedFd, FolderError> {
+/// Opens a file and takes its lock as one of many. Children get this description as their standard output: read-only,
+/// so that a stray line printed by a library goes nowhere.
+fn hold(path: &Path) -> Result<OwnedFd, DataDirError> {
     let file = File::open(path).map_err(failed("open", path))?;
     try_lock(&file, FlockOperation::NonBlockingLockShared, path)?;
     Ok(file.into())
@@ -239,24 +238,24 @@ impl Locks {
                 shared
             }
             Err(error) => {
-                tracing::warn!(%error, "a child is taken for one that may touch anything");
+                tracing::warn!(%error, "cannot create a per-path lock; the I/O process uses the lock for all paths");
                 self.whole.try_clone()
             }
         }
     }
 
-    fn of_paths(&self, number: usize, paths: &[PathBuf]) -> Result<OwnedFd, FolderError> {
+    fn of_paths(&self, number: usize, paths: &[PathBuf]) -> Result<OwnedFd, DataDirError> {
         let mut name = self.path.clone().into_os_string();
         name.push(format!(".{number}"));
         let path = PathBuf::from(name);
         let bytes = serde_json::to_vec(paths).map_err(|error| failed("encode", &path)(io::Error::other(error)))?;
-        // Whoever reads it does so after this process ended, on the same boot: nothing needs to be durable.
+        // The file is only read during the same boot, so it needs no sync.
         std::fs::write(&path, bytes).map_err(failed("write", &path))?;
         hold(&path)
     }
 }
 
-impl WorkerFolder for DiskFolder {
+impl DataDir for DiskDataDir {
     fn identity(&self) -> &Identity {
         &self.identity
     }
@@ -265,7 +264,7 @@ impl WorkerFolder for DiskFolder {
         self.file.lock().unwrap_or_else(PoisonError::into_inner).cluster.clone()
     }
 
-    fn join(&self, membership: &Membership) -> Result<(), FolderError> {
+    fn join(&self, membership: &Membership) -> Result<(), DataDirError> {
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         if file.cluster.as_ref() == Some(membership) {
             return Ok(());
@@ -280,11 +279,11 @@ impl WorkerFolder for DiskFolder {
         self.children.clone()
     }
 
-    fn earlier_processes(&self) -> Remains {
+    fn earlier_processes(&self) -> LeftoverProcesses {
         self.earlier().unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot see whether earlier I/O processes are gone");
+            tracing::warn!(%error, "cannot check whether earlier I/O processes have exited");
             // What is changed in place waits until that is known.
-            Remains { groups: 1, paths: BTreeSet::new(), anywhere: true }
+            LeftoverProcesses { groups: 1, paths: BTreeSet::new(), anywhere: true }
         })
     }
 }
@@ -294,77 +293,77 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_keeps_its_identity_and_its_cluster() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("made/when/missing");
+    fn a_directory_keeps_its_identity_and_its_cluster() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("made/when/missing");
         let membership = Membership { cluster_id: "c1".into(), epoch: 3 };
         let first = {
-            let worker = DiskFolder::open(&path).unwrap();
+            let worker = DiskDataDir::open(&path).unwrap();
             assert_eq!(worker.membership(), None);
             worker.join(&membership).unwrap();
             worker.identity().clone()
         };
-        let again = DiskFolder::open(&path).unwrap();
+        let again = DiskDataDir::open(&path).unwrap();
         assert_eq!(again.membership(), Some(membership));
         assert_eq!((again.identity().worker, &again.identity().boot_id), (first.worker, &first.boot_id));
         assert_ne!(again.identity().process_nonce, first.process_nonce);
     }
 
     #[test]
-    fn a_second_process_in_the_same_folder_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let _first = DiskFolder::open(folder.path()).unwrap();
-        assert!(matches!(DiskFolder::open(folder.path()), Err(FolderError::InUse { .. })));
+    fn a_second_process_in_the_same_directory_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let _first = DiskDataDir::open(directory.path()).unwrap();
+        assert!(matches!(DiskDataDir::open(directory.path()), Err(DataDirError::InUse { .. })));
     }
 
     #[test]
-    fn a_folder_that_holds_something_else_is_refused_and_left_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("thesis.tex"), "years of work").unwrap();
-        assert!(matches!(DiskFolder::open(folder.path()), Err(FolderError::Foreign { .. })));
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+    fn a_directory_that_holds_something_else_is_refused_and_left_alone() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("thesis.tex"), "years of work").unwrap();
+        assert!(matches!(DiskDataDir::open(directory.path()), Err(DataDirError::Foreign { .. })));
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 
     #[test]
     fn lost_and_found_does_not_count_as_something_else() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::create_dir(folder.path().join(LOST_AND_FOUND)).unwrap();
-        assert!(DiskFolder::open(folder.path()).is_ok());
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::create_dir(directory.path().join(LOST_AND_FOUND)).unwrap();
+        assert!(DiskDataDir::open(directory.path()).is_ok());
     }
 
     #[test]
     fn a_damaged_identity_is_reported_and_not_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        drop(DiskFolder::open(folder.path()).unwrap());
-        std::fs::write(folder.path().join(IDENTITY), "{").unwrap();
-        assert!(matches!(DiskFolder::open(folder.path()), Err(FolderError::Corrupt { .. })));
-        assert_eq!(std::fs::read(folder.path().join(IDENTITY)).unwrap(), b"{");
+        let directory = tempfile::tempdir().unwrap();
+        drop(DiskDataDir::open(directory.path()).unwrap());
+        std::fs::write(directory.path().join(IDENTITY), "{").unwrap();
+        assert!(matches!(DiskDataDir::open(directory.path()), Err(DataDirError::Corrupt { .. })));
+        assert_eq!(std::fs::read(directory.path().join(IDENTITY)).unwrap(), b"{");
     }
 
     #[test]
     fn earlier_processes_count_until_their_last_child_let_go() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = DiskFolder::open(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let first = DiskDataDir::open(directory.path()).unwrap();
         let child = first.children_lock().share().unwrap();
         drop(first);
-        let second = DiskFolder::open(folder.path()).unwrap();
+        let second = DiskDataDir::open(directory.path()).unwrap();
         assert!(second.earlier_processes().may_touch(Path::new("/anything")), "nothing is known of it");
         drop(child);
         assert!(second.earlier_processes().is_nothing());
-        assert_eq!(std::fs::read_dir(folder.path().join(PROCESSES)).unwrap().count(), 1);
+        assert_eq!(std::fs::read_dir(directory.path().join(PROCESSES)).unwrap().count(), 1);
     }
 
     #[test]
     fn a_child_of_an_earlier_process_is_waited_for_only_on_the_paths_that_it_serves() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = DiskFolder::open(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let first = DiskDataDir::open(directory.path()).unwrap();
         let paths = ["/mnt/nfs1", "/mnt/nfs3"].map(PathBuf::from);
         let children = first.children_lock();
         let child = children.serving(&paths).share().unwrap();
         let sibling = children.serving(&paths).share().unwrap();
         let other = children.serving(&[PathBuf::from("/mnt/nfs2")]).share().unwrap();
         drop((first, children, other));
-        let second = DiskFolder::open(folder.path()).unwrap();
+        let second = DiskDataDir::open(directory.path()).unwrap();
         let remains = second.earlier_processes();
         assert_eq!(remains.groups, 1);
         assert!(remains.may_touch(&paths[0]) && remains.may_touch(&paths[1].join("within")));

@@ -1,4 +1,4 @@
-//! What the host says of itself: machine id and boot id, and random ids where it says nothing.
+//! Reads the host's machine id and boot id.
 
 use std::path::Path;
 use uuid::Uuid;
@@ -23,8 +23,8 @@ pub(super) fn machine_id() -> Option<String> {
     line(MACHINE_ID).filter(|id| id != "uninitialized")
 }
 
-/// The id of this boot. Another one proves that nothing of before writes any more; so where the kernel gives none, it is
-/// always the same, and an operator has to say so.
+/// A changed boot id proves that no earlier process can still write. If the kernel provides none, the id is constant,
+/// and an operator must confirm a reboot.
 pub(super) fn boot_id() -> String {
     line(BOOT_ID).unwrap_or_else(|| "unknown".to_owned())
 }

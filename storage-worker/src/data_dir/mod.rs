@@ -1,14 +1,17 @@
-//! The worker's local folder: who this worker is, which cluster it belongs to, that no second
-//! process works in the same folder, and whether children of an earlier process are still there.
-//! Nothing of a storage domain is in it.
+//! The worker's data directory: it stores the worker's identity and cluster, excludes a second worker process, and
+//! shows whether children of an earlier process still exist. It holds no domain data.
+//!
+//! - `disk`, `simulated`: the real and the in-memory implementation.
+//! - `host`: the machine id and boot id.
+//! - `error`: [`DataDirError`].
 
 mod disk;
 mod error;
 mod host;
 mod simulated;
 
-pub use disk::DiskFolder;
-pub use error::FolderError;
+pub use disk::DiskDataDir;
+pub use error::DataDirError;
 pub use simulated::SimulatedFolder;
 
 use sdm_proto::ids::WorkerId;
@@ -24,9 +27,9 @@ use std::sync::Arc;
 /// Who this worker is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Drawn when the folder was made.
+    /// Drawn when the directory was made.
     pub worker: WorkerId,
-    /// The host, as it calls itself, or drawn and kept in the folder where it has no name.
+    /// The host, as it calls itself, or drawn and kept in the directory where it has no name.
     pub machine_id: String,
     /// New with every boot of the host.
     pub boot_id: String,
@@ -37,7 +40,6 @@ pub struct Identity {
 /// The cluster that a worker belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
-    /// Its id.
     pub cluster_id: String,
     /// Its epoch when the worker was last admitted.
     pub epoch: u64,
@@ -55,7 +57,7 @@ impl ChildrenLock {
         Self { locks: Some(Arc::new(locks)), paths: Vec::new() }
     }
 
-    /// For a child that touches nothing outside of these paths, so that nobody else has to wait for its end.
+    /// The lock for a child that touches only these paths, so that work on other paths need not wait for it.
     #[must_use]
     pub fn serving(&self, paths: &[PathBuf]) -> Self {
         let mut paths = paths.to_vec();
@@ -65,26 +67,22 @@ impl ChildrenLock {
     }
 
     /// One more holder; none where nothing is locked (a simulation). Blocks shortly.
-    ///
-    /// # Errors
-    /// No file descriptors are left.
     pub fn share(&self) -> io::Result<Option<OwnedFd>> {
         self.locks.as_ref().map(|locks| locks.share(&self.paths)).transpose()
     }
 }
 
-/// What is left of earlier processes of a folder.
+/// The surviving children of earlier worker processes that used this data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Remains {
+pub struct LeftoverProcesses {
     /// Groups of children that serve the same paths.
     pub groups: usize,
-    /// What they serve.
     pub paths: BTreeSet<PathBuf>,
-    /// Of some it is not known.
+    /// The paths of some children are unknown.
     pub anywhere: bool,
 }
 
-impl Remains {
+impl LeftoverProcesses {
     /// Whether nothing is left.
     #[must_use]
     pub fn is_nothing(&self) -> bool {
@@ -98,19 +96,15 @@ impl Remains {
     }
 }
 
-/// An open folder. It stays locked until it is dropped.
-pub trait WorkerFolder: Send + Sync + std::fmt::Debug + 'static {
+/// An open directory. It stays locked until it is dropped.
+pub trait DataDir: Send + Sync + std::fmt::Debug + 'static {
     /// Who this worker is.
     fn identity(&self) -> &Identity;
     /// The cluster that it belongs to, if it ever was welcomed by one.
     fn membership(&self) -> Option<Membership>;
     /// Remembers the cluster, durably. Blocks.
-    ///
-    /// # Errors
-    /// The folder cannot be written.
-    fn join(&self, membership: &Membership) -> Result<(), FolderError>;
-    /// What children inherit.
+    fn join(&self, membership: &Membership) -> Result<(), DataDirError>;
     fn children_lock(&self) -> ChildrenLock;
-    /// What is left of the children of earlier processes of this folder. Blocks shortly.
-    fn earlier_processes(&self) -> Remains;
+    /// What is left of the children of earlier processes of this directory. Blocks shortly.
+    fn earlier_processes(&self) -> LeftoverProcesses;
 }

@@ -1,11 +1,11 @@
-//! The simulated folder: what it remembers outlives the worker that opened it, as on a disk.
+//! An in-memory data directory whose contents outlive the worker that opened it.
 
 use super::ChildrenLock;
-use super::FolderError;
+use super::DataDir;
+use super::DataDirError;
 use super::Identity;
+use super::LeftoverProcesses;
 use super::Membership;
-use super::Remains;
-use super::WorkerFolder;
 use super::host;
 use sdm_proto::ids::WorkerId;
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ struct Disk {
     boots: AtomicU32,
 }
 
-/// A folder in memory. Clones are the same folder; `open` gives it to one worker at a time.
+/// A directory in memory. Clones are the same directory; `open` gives it to one worker at a time.
 #[derive(Debug, Clone)]
 pub struct SimulatedFolder {
     worker: WorkerId,
@@ -31,33 +31,29 @@ pub struct SimulatedFolder {
     disk: Arc<Disk>,
 }
 
-/// A simulated folder in use.
+/// A simulated directory in use.
 #[derive(Debug)]
-struct OpenFolder {
+struct OpenDataDir {
     identity: Identity,
     disk: Arc<Disk>,
 }
 
 impl SimulatedFolder {
-    /// An empty folder on this host.
+    /// An empty directory on this host.
     #[must_use]
     pub fn new(machine_id: &str) -> Self {
         let worker = WorkerId::from_uuid(host::random_uuid());
         Self { worker, machine_id: machine_id.to_owned(), disk: Arc::default() }
     }
 
-    /// Its host was started anew: nothing of an earlier process is left there.
+    /// Its host was started again: nothing of an earlier process is left there.
     pub fn reboot(&self) {
         self.disk.boots.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Opens it.
-    ///
-    /// # Errors
-    /// Somebody has it open.
-    pub fn open(&self) -> Result<Arc<dyn WorkerFolder>, FolderError> {
+    pub fn open(&self) -> Result<Arc<dyn DataDir>, DataDirError> {
         if self.disk.open.swap(true, Ordering::AcqRel) {
-            return Err(FolderError::InUse { path: PathBuf::from(&self.machine_id) });
+            return Err(DataDirError::InUse { path: PathBuf::from(&self.machine_id) });
         }
         let identity = Identity {
             worker: self.worker,
@@ -65,17 +61,17 @@ impl SimulatedFolder {
             boot_id: format!("{} {}", self.machine_id, self.disk.boots.load(Ordering::Acquire)),
             process_nonce: host::random_uuid().to_string(),
         };
-        Ok(Arc::new(OpenFolder { identity, disk: Arc::clone(&self.disk) }))
+        Ok(Arc::new(OpenDataDir { identity, disk: Arc::clone(&self.disk) }))
     }
 }
 
-impl Drop for OpenFolder {
+impl Drop for OpenDataDir {
     fn drop(&mut self) {
         self.disk.open.store(false, Ordering::Release);
     }
 }
 
-impl WorkerFolder for OpenFolder {
+impl DataDir for OpenDataDir {
     fn identity(&self) -> &Identity {
         &self.identity
     }
@@ -84,7 +80,7 @@ impl WorkerFolder for OpenFolder {
         self.disk.membership.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn join(&self, membership: &Membership) -> Result<(), FolderError> {
+    fn join(&self, membership: &Membership) -> Result<(), DataDirError> {
         *self.disk.membership.lock().unwrap_or_else(PoisonError::into_inner) = Some(membership.clone());
         Ok(())
     }
@@ -93,7 +89,7 @@ impl WorkerFolder for OpenFolder {
         ChildrenLock::default()
     }
 
-    fn earlier_processes(&self) -> Remains {
-        Remains::default()
+    fn earlier_processes(&self) -> LeftoverProcesses {
+        LeftoverProcesses::default()
     }
 }

@@ -1,10 +1,9 @@
-//! Taking a domain over from an earlier cluster of the pool, after a restore from a backup.
+//! Takes a domain over from an earlier cluster of the pool, after a restore from a backup.
 //!
-//! The new mark gets a name that only one can give, and is renamed over the old one. In between the old one is read
-//! again: nobody else can have replaced it, because replacing needs that name. So of two clusters that were restored
-//! from one backup and take the domain at the same moment, one gets it, and the other finds the first one's mark and is
-//! refused. It is written and synced before it gets that name: whoever dies at it leaves a whole one, which says whose
-//! it is, and gives way to the next attempt of the same cluster.
+//! The new mark is linked to a name that only one writer can create, and then renamed over the old mark. In between,
+//! the old mark is read again; it cannot change, because replacing it needs that name. So if two clusters restored from
+//! one backup adopt a domain at once, one wins and the other is refused. The new mark is synced before it gets that
+//! name, so a crash leaves a complete mark, which the same cluster's next attempt may replace.
 
 use uuid::Uuid;
 
@@ -17,9 +16,9 @@ use crate::order::AdoptDomain;
 use super::Domain;
 use super::DomainError;
 use super::DomainIdentity;
-use super::atomic_replace::Aside;
+use super::atomic_replace::StagedFile;
 use super::atomic_replace::clear;
-use super::atomic_replace::is_aside;
+use super::atomic_replace::is_staging_name;
 use super::names::MARK;
 use super::names::NEXT_MARK;
 use super::open::Owner;
@@ -27,7 +26,7 @@ use super::open::read_owner;
 use super::small_file::read_text;
 use super::small_file::remove;
 
-/// Takes the domain; taken already is taken.
+/// Adopts the domain. Idempotent.
 ///
 /// # Errors
 /// When it is another cluster's than the order allows, or another cluster is taking it; nothing is changed then. When
@@ -45,9 +44,9 @@ pub async fn adopt_domain<S: Storage>(storage: &S, order: &AdoptDomain) -> Resul
     }
     let next = dom_md.join(NEXT_MARK)?;
     let adopted = adopted(owner.require_pool(&order.domain)?, order)?;
-    let gives_way = |cluster| cluster == order.domain.cluster || order.from.contains(&cluster);
-    create_next(driver, &order.attempt, &adopted, gives_way).await?;
-    // From here on nobody else replaces the mark.
+    let is_replaceable = |cluster| cluster == order.domain.cluster || order.from.contains(&cluster);
+    create_next(driver, &order.attempt, &adopted, is_replaceable).await?;
+    // From here on, no other writer can replace the mark.
     let now = read_owner(driver, &EntryPath::root()).await?;
     let missing = || DomainError::DomainMissing { path: order.domain.path.clone(), domain: order.domain.domain };
     let taken = now.ok_or_else(missing).and_then(|now| is_taken(now.require_pool(&order.domain)?, order));
@@ -65,7 +64,7 @@ pub async fn adopt_domain<S: Storage>(storage: &S, order: &AdoptDomain) -> Resul
     }
 }
 
-/// Whether it carries the order's cluster and epoch already; refused unless it may be taken.
+/// Returns whether the domain already has the order's cluster and epoch, or an error if it may not be adopted.
 fn is_taken(identity: &DomainIdentity, order: &AdoptDomain) -> Result<bool, DomainError> {
     let root = &order.domain;
     let ours = identity.cluster == root.cluster;
@@ -86,62 +85,62 @@ fn adopted(identity: &DomainIdentity, order: &AdoptDomain) -> Result<Vec<u8>, Do
         .map_err(|error| DomainError::Corrupt { entry: NEXT_MARK.to_owned(), reason: error.to_string() })
 }
 
-/// Creates the new mark, which only one can; what an earlier try of a cluster that may be ignored left gives way.
+/// Creates the next mark exclusively. A leftover mark is replaced if `is_replaceable` accepts its cluster.
 pub(super) async fn create_next<D: DomainDriver>(
     driver: &D,
     attempt: &str,
     bytes: &[u8],
-    gives_way: impl Fn(Uuid) -> bool,
+    is_replaceable: impl Fn(Uuid) -> bool,
 ) -> Result<(), DomainError> {
     let dom_md = EntryPath::root().join("dom_md")?;
     let next = dom_md.join(NEXT_MARK)?;
-    let aside = Aside::of(&dom_md, NEXT_MARK, attempt)?;
-    aside.write(driver, bytes).await?;
-    let mut claimed = aside.claim(driver).await;
+    let staged = StagedFile::of(&dom_md, NEXT_MARK, attempt)?;
+    staged.write(driver, bytes).await?;
+    let mut claimed = staged.claim(driver).await;
     if claimed.as_ref().is_err_and(|error| error.is(StorageErrorKind::AlreadyExists)) {
-        if let Err(refusal) = make_way(driver, &next, gives_way).await {
-            aside.discard(driver).await;
+        if let Err(refusal) = remove_next_mark(driver, &next, is_replaceable).await {
+            staged.discard(driver).await;
             return Err(refusal);
         }
-        claimed = aside.claim(driver).await;
+        claimed = staged.claim(driver).await;
     }
     match claimed {
-        // Whoever got it took away what others had written aside.
+        // The winner has deleted the other writers' staging files.
         Err(error) if error.is(StorageErrorKind::NotFound) => {
             Err(DomainError::BeingAdopted { entry: next.to_string(), taker: "another cluster".to_owned() })
         }
         Err(error) => Err(error.into()),
-        Ok(()) => clear(driver, &dom_md, |name| is_aside(name, NEXT_MARK)).await,
+        Ok(()) => clear(driver, &dom_md, |name| is_staging_name(name, NEXT_MARK)).await,
     }
 }
 
-/// For a cluster that another one came before: takes away the new mark that an attempt of its own died over, which would
-/// keep the owner from ever giving the domain up.
+/// Removes a next mark that a crashed attempt of the losing cluster left. It would block the owner from ever detaching
+/// the domain.
 pub(super) async fn withdraw<D: DomainDriver>(driver: &D, owner: &Owner, loser: Uuid) -> Result<(), DomainError> {
     if owner.identity.as_ref().is_none_or(|identity| identity.cluster == loser) {
         return Ok(());
     }
     let dom_md = EntryPath::root().join("dom_md")?;
-    match make_way(driver, &dom_md.join(NEXT_MARK)?, |cluster| cluster == loser).await {
+    match remove_next_mark(driver, &dom_md.join(NEXT_MARK)?, |cluster| cluster == loser).await {
         Ok(()) => Ok(driver.sync_folder(&dom_md).await?),
         Err(DomainError::BeingAdopted { .. }) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// Takes a new mark away. Refused where it is of a cluster that must not be ignored, or nobody knows of which.
-async fn make_way<D: DomainDriver>(
+/// Removes the next mark, unless its cluster is unknown or not replaceable.
+async fn remove_next_mark<D: DomainDriver>(
     driver: &D,
     next: &EntryPath,
-    gives_way: impl Fn(Uuid) -> bool,
+    is_replaceable: impl Fn(Uuid) -> bool,
 ) -> Result<(), DomainError> {
     let text = match read_text(driver, next).await {
-        // Whatever gets that name from now on is somebody's who is at work, and must stay.
+        // A file that appears from now on belongs to an active writer and must stay.
         Err(error) if error.is_storage(StorageErrorKind::NotFound) => return Ok(()),
         text => text?,
     };
     let taker = serde_json::from_str::<DomainIdentity>(&text).ok().map(|identity| identity.cluster);
-    if taker.is_some_and(gives_way) {
+    if taker.is_some_and(is_replaceable) {
         return Ok(remove(driver, next).await?);
     }
     let taker = taker.map_or("another cluster".to_owned(), |cluster| format!("cluster {cluster}"));
@@ -168,27 +167,27 @@ mod tests {
     }
 
     async fn made() -> tempfile::TempDir {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let order = CreateDomain {
-            domain: root(folder.path(), OLD, 1),
+            domain: root(directory.path(), OLD, 1),
             token: "1-5-0".to_owned(),
             dot_name: ".sdm-1-5-0".to_owned(),
             mounting: Mounting::Local,
             description: "fast".to_owned(),
         };
         create_domain(&FileStorage, &order).await.expect("made");
-        folder
+        directory
     }
 
-    async fn adopt(folder: &tempfile::TempDir, cluster: u128, epoch: u64, from: &[u128]) -> Result<(), DomainError> {
+    async fn adopt(directory: &tempfile::TempDir, cluster: u128, epoch: u64, from: &[u128]) -> Result<(), DomainError> {
         let from = from.iter().map(|id| Uuid::from_u128(*id)).collect();
         let attempt = format!("{epoch}-9-0");
-        adopt_domain(&FileStorage, &AdoptDomain { domain: root(folder.path(), cluster, epoch), from, attempt }).await
+        adopt_domain(&FileStorage, &AdoptDomain { domain: root(directory.path(), cluster, epoch), from, attempt }).await
     }
 
-    async fn owner(folder: &tempfile::TempDir) -> (u128, u64) {
+    async fn owner(directory: &tempfile::TempDir) -> (u128, u64) {
         let order = InspectDomain {
-            domain: root(folder.path(), 0xFFFF, 9),
+            domain: root(directory.path(), 0xFFFF, 9),
             after: String::new(),
             free_too: false,
             volumes: false,
@@ -200,31 +199,31 @@ mod tests {
 
     #[tokio::test]
     async fn of_two_clusters_from_one_backup_the_first_gets_the_domain_and_the_second_is_told_who() {
-        let folder = made().await;
-        adopt(&folder, 1, 2, &[OLD]).await.expect("taken");
-        adopt(&folder, 1, 2, &[OLD]).await.expect("a repetition changes nothing");
+        let directory = made().await;
+        adopt(&directory, 1, 2, &[OLD]).await.expect("taken");
+        adopt(&directory, 1, 2, &[OLD]).await.expect("a repetition changes nothing");
         for epoch in [2, 3] {
-            let refused = adopt(&folder, 2, epoch, &[OLD]).await.expect_err("it is the twin's");
+            let refused = adopt(&directory, 2, epoch, &[OLD]).await.expect_err("it is the twin's");
             assert!(
                 matches!(refused, DomainError::OtherCluster { cluster, .. } if cluster.as_u128() == 1),
                 "{refused}"
             );
         }
-        assert_eq!(owner(&folder).await, (1, 2));
+        assert_eq!(owner(&directory).await, (1, 2));
         // The old cluster's worker finds itself shut out.
-        let opened = Domain::open(&FileStorage, &root(folder.path(), OLD, 1)).await;
+        let opened = Domain::open(&FileStorage, &root(directory.path(), OLD, 1)).await;
         assert!(matches!(opened, Err(DomainError::OtherCluster { .. })));
-        assert!(Domain::open(&FileStorage, &root(folder.path(), 1, 2)).await.is_ok());
+        assert!(Domain::open(&FileStorage, &root(directory.path(), 1, 2)).await.is_ok());
         // Named by the operator, the twin gives it up, to a higher epoch only.
-        assert!(adopt(&folder, 2, 2, &[OLD, 1]).await.is_err());
-        adopt(&folder, 2, 3, &[OLD, 1]).await.expect("taken from the twin");
-        assert_eq!(owner(&folder).await, (2, 3));
+        assert!(adopt(&directory, 2, 2, &[OLD, 1]).await.is_err());
+        adopt(&directory, 2, 3, &[OLD, 1]).await.expect("taken from the twin");
+        assert_eq!(owner(&directory).await, (2, 3));
     }
 
     #[tokio::test]
     async fn who_finds_another_at_it_changes_nothing_and_ones_own_remains_give_way() {
-        let folder = made().await;
-        let next = folder.path().join(Uuid::from_u128(7).to_string()).join("dom_md").join(NEXT_MARK);
+        let directory = made().await;
+        let next = directory.path().join(Uuid::from_u128(7).to_string()).join("dom_md").join(NEXT_MARK);
         let twin = DomainIdentity {
             pool: Uuid::from_u128(0xA),
             cluster: Uuid::from_u128(2),
@@ -237,21 +236,21 @@ mod tests {
         };
         for left in [serde_json::to_string(&twin).expect("text"), "{\"po".to_owned(), String::new()] {
             std::fs::write(&next, left).expect("written");
-            let refused = adopt(&folder, 1, 2, &[OLD]).await.expect_err("somebody is at it");
+            let refused = adopt(&directory, 1, 2, &[OLD]).await.expect_err("somebody is at it");
             assert!(matches!(refused, DomainError::BeingAdopted { .. }), "{refused}");
-            assert_eq!(owner(&folder).await, (OLD, 1));
+            assert_eq!(owner(&directory).await, (OLD, 1));
         }
         let own = DomainIdentity { cluster: Uuid::from_u128(1), ..twin };
         std::fs::write(&next, serde_json::to_string(&own).expect("text")).expect("written");
-        adopt(&folder, 1, 2, &[OLD]).await.expect("what an earlier try left gives way");
+        adopt(&directory, 1, 2, &[OLD]).await.expect("what an earlier try left gives way");
         assert!(!next.exists());
-        assert_eq!(owner(&folder).await, (1, 2));
+        assert_eq!(owner(&directory).await, (1, 2));
     }
 
     #[tokio::test]
     async fn another_pools_domain_is_neither_read_nor_taken() {
-        let folder = made().await;
-        let domain = DomainRoot { pool: Uuid::from_u128(0xC), ..root(folder.path(), 1, 2) };
+        let directory = made().await;
+        let domain = DomainRoot { pool: Uuid::from_u128(0xC), ..root(directory.path(), 1, 2) };
         let order = AdoptDomain { domain, from: vec![Uuid::from_u128(OLD)], attempt: "2-9-0".to_owned() };
         let refused = adopt_domain(&FileStorage, &order).await.expect_err("another pool's");
         assert!(matches!(refused, DomainError::OtherPool { .. }), "{refused}");

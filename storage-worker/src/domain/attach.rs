@@ -1,7 +1,6 @@
-//! Taking over a domain that no pool has: one that was detached, or one that others made and gave up.
+//! Attaches a domain that belongs to no pool: one that sdm detached, or one that another program created and released.
 //!
-//! As with an adoption after a restore, the new mark is created under a name that only one can create; so of two
-//! clusters that attach one domain at the same moment, one gets it.
+//! As in `adopt`, the new mark is created under an exclusive name, so only one of two concurrent attaches wins.
 
 use crate::driver::Storage;
 use crate::order::AttachDomain;
@@ -20,7 +19,7 @@ use super::rename::change_metadata;
 use super::small_file::read_text;
 use crate::driver::EntryPath;
 
-/// Takes the domain; taken already is taken.
+/// Attaches the domain. Idempotent.
 ///
 /// # Errors
 /// When a pool has it, it is of a kind that cannot be taken, its path is to be a mount point and is none, or the
@@ -29,9 +28,9 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
     let root = &order.domain;
     let (domain, owner) = Domain::find(storage, root).await?;
     if owner.metadata.domain != root.domain {
-        return Err(corrupt(root, "its metadata names another domain than its folder".to_owned()));
+        return Err(corrupt(root, "the domain id in the metadata does not match the directory name".to_owned()));
     }
-    // Half taken or given up: what the cluster is about to believe of it must be what its last detach wrote.
+    // The catalog that the cluster has read must be the one that the last detach wrote.
     let named = owner.identity.as_ref().map(|identity| identity.catalog_blake3.as_str()).unwrap_or_default();
     let ours = is_ours(&owner, root);
     let released = owner.identity.as_ref().is_some_and(|identity| identity.released);
@@ -69,11 +68,11 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
         ("REMOTE_PATH", root.path.display().to_string()),
     ];
     change_metadata(domain.driver(), &changes, &order.token).await?;
-    // Somebody else's mark may have come in between.
+    // Another writer may have replaced the mark meanwhile.
     Domain::open(storage, root).await.map(|_| ())
 }
 
-/// An earlier try took it already, whichever attempt that was: the cluster has it.
+/// Whether an earlier attempt of this cluster has already attached the domain.
 fn is_ours(owner: &Owner, root: &DomainRoot) -> bool {
     owner.identity.as_ref().is_some_and(|identity| {
         !identity.released
@@ -84,7 +83,7 @@ fn is_ours(owner: &Owner, root: &DomainRoot) -> bool {
     })
 }
 
-/// Whether nobody has it; returns the pools that had it before.
+/// Verifies that no pool owns the domain, and returns its former pools.
 fn takeable(owner: &Owner, order: &AttachDomain) -> Result<Vec<uuid::Uuid>, DomainError> {
     let root = &order.domain;
     match &owner.identity {
@@ -101,14 +100,14 @@ fn takeable(owner: &Owner, order: &AttachDomain) -> Result<Vec<uuid::Uuid>, Doma
     }
 }
 
-/// Of the domains of others, those can be taken that need no leases of theirs.
+/// A foreign domain can be attached only if it needs no oVirt leases.
 fn require_kind(root: &DomainRoot, metadata: &str) -> Result<(), DomainError> {
     for (key, wanted) in [("VERSION", "5"), ("CLASS", "Data"), ("TYPE", "LOCALFS")] {
         let found = value(metadata, key);
         if found != wanted {
             return Err(corrupt(
                 root,
-                format!("{key} is `{}`, and only `{wanted}` can be taken", found.escape_debug()),
+                format!("{key} is `{}`, but only `{wanted}` is supported", found.escape_debug()),
             ));
         }
     }

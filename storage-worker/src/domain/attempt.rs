@@ -1,9 +1,9 @@
-//! One try at making a placement: a dot folder that becomes the placement by one rename.
+//! Builds a placement in a dot directory and publishes it with one rename.
 //!
 //! ```text
 //!  begin ──► files, .meta ──► mark (.sdm) ──► fsync all ──► rename ──► fsync images/
 //! ```
-//! A crash at any point leaves either the dot folder, which belongs to this token alone, or the whole placement.
+//! A crash at any point leaves either the dot directory, which only this token uses, or the complete placement.
 
 use std::collections::BTreeSet;
 
@@ -22,11 +22,11 @@ use crate::order::NewPlacement;
 use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
 
+use super::DIRECTORY_MODE;
 use super::Domain;
 use super::DomainError;
 use super::DotName;
 use super::FILE_MODE;
-use super::FOLDER_MODE;
 use super::Legality;
 use super::PlacementMark;
 use super::VolumeMetadata;
@@ -41,7 +41,7 @@ use super::small_file::write_unsynced;
 pub struct Attempt<'d, D> {
     domain: &'d Domain<D>,
     order: &'d NewPlacement,
-    folder: EntryPath,
+    directory: EntryPath,
     published: EntryPath,
 }
 
@@ -49,7 +49,7 @@ impl<D: DomainDriver> Domain<D> {
     /// Reads the mark of a published placement; `None` when no such placement is there.
     ///
     /// # Errors
-    /// When the folder is there without a mark that can be understood, or is no folder.
+    /// When the directory is there without a mark that can be understood, or is no directory.
     pub async fn placement_mark(&self, placement: Uuid) -> Result<Option<PlacementMark>, DomainError> {
         read_mark(self, &self.image(&placement.to_string())?).await
     }
@@ -58,55 +58,48 @@ impl<D: DomainDriver> Domain<D> {
     /// pool's and derives its own name.
     ///
     /// # Errors
-    /// When it is not there, or was made by somebody else.
+    /// When it is not there, or was made by another process.
     pub async fn require_placement(&self, placement: Uuid, token: &str) -> Result<PlacementMark, DomainError> {
-        let folder = self.image(&placement.to_string())?;
-        let mark = read_mark(self, &folder).await?;
-        let mark = mark.ok_or_else(|| DomainError::PlacementMissing(folder.to_string()))?;
+        let directory = self.image(&placement.to_string())?;
+        let mark = read_mark(self, &directory).await?;
+        let mark = mark.ok_or_else(|| DomainError::PlacementMissing(directory.to_string()))?;
         if token.is_empty() {
-            self.require_derived(&folder, &mark, placement)?;
+            self.require_derived(&directory, &mark, placement)?;
         } else {
-            require_origin(&folder, &mark, placement, token)?;
+            require_origin(&directory, &mark, placement, token)?;
         }
         Ok(mark)
     }
 
-    /// A token and the cluster whose log assigned it derive one placement's name, which nobody else can have.
-    fn require_derived(&self, folder: &EntryPath, mark: &PlacementMark, placement: Uuid) -> Result<(), DomainError> {
+    /// Verifies that the mark's token and cluster derive the placement's name, which is unique to them.
+    fn require_derived(&self, directory: &EntryPath, mark: &PlacementMark, placement: Uuid) -> Result<(), DomainError> {
         let derived = mark.token.parse::<Token>().ok().map(|token| token.placement(ClusterId::from_uuid(mark.cluster)));
         if self.knows_pool(mark.pool) && derived.is_some_and(|derived| derived.uuid() == placement) {
             return Ok(());
         }
         Err(DomainError::EvidenceMismatch {
-            entry: folder.to_string(),
-            expected: "one of this pool that derives its name".to_owned(),
+            entry: directory.to_string(),
+            expected: "a token of this pool that matches the directory name".to_owned(),
             found: format!("{} of cluster {} and pool {}", mark.token, mark.cluster, mark.pool),
         })
     }
 
     /// Opens a volume of a published placement for small changes in place.
-    ///
-    /// # Errors
-    /// What the storage answers; anything but a regular file is refused.
     pub async fn change_volume(&self, placement: Uuid, volume: Uuid) -> Result<D::File, DomainError> {
         let path = self.image(&placement.to_string())?.join(&volume.to_string())?;
         Ok(self.driver().open(&path, OpenHow::CHANGE_VOLUME).await?)
     }
 
     /// Opens a volume of a published placement for reading.
-    ///
-    /// # Errors
-    /// What the storage answers; anything but a regular file is refused.
     pub async fn open_volume(&self, placement: Uuid, volume: Uuid) -> Result<D::File, DomainError> {
         let path = self.image(&placement.to_string())?.join(&volume.to_string())?;
         Ok(self.driver().open(&path, OpenHow::READ_VOLUME).await?)
     }
 }
 
-/// A mark proves its folder ours when it names both the token and the placement that the token's name derives to:
-/// a token alone may come again after a restore from backup.
+/// Verifies both the token and the placement id in a mark, because a token alone can repeat after a restore.
 pub(super) fn require_origin(
-    folder: &EntryPath,
+    directory: &EntryPath,
     mark: &PlacementMark,
     placement: Uuid,
     token: &str,
@@ -115,7 +108,7 @@ pub(super) fn require_origin(
         return Ok(());
     }
     Err(DomainError::EvidenceMismatch {
-        entry: folder.to_string(),
+        entry: directory.to_string(),
         expected: token.to_owned(),
         found: if mark.token == token {
             format!("{token} of placement {}", mark.placement)
@@ -125,15 +118,15 @@ pub(super) fn require_origin(
     })
 }
 
-/// `None` when the folder is not there.
+/// `None` when the directory is not there.
 pub(super) async fn read_mark<D: DomainDriver>(
     domain: &Domain<D>,
-    folder: &EntryPath,
+    directory: &EntryPath,
 ) -> Result<Option<PlacementMark>, DomainError> {
-    if domain.driver().stat(folder).await?.is_none() {
+    if domain.driver().stat(directory).await?.is_none() {
         return Ok(None);
     }
-    let entry = folder.join(MARK)?;
+    let entry = directory.join(MARK)?;
     let text = read_text(domain.driver(), &entry).await?;
     let mark = serde_json::from_str(&text)
         .map_err(|error| DomainError::Corrupt { entry: entry.to_string(), reason: error.to_string() })?;
@@ -141,10 +134,10 @@ pub(super) async fn read_mark<D: DomainDriver>(
 }
 
 impl<'d, D: DomainDriver> Attempt<'d, D> {
-    /// Has this very attempt published already? Then its result, as it was recorded.
+    /// Returns the recorded result if this attempt has already published the placement.
     ///
     /// # Errors
-    /// When somebody else's placement lies under the name.
+    /// When another process's placement is under the name.
     pub async fn published_already(
         domain: &Domain<D>,
         order: &NewPlacement,
@@ -156,26 +149,23 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         Ok(Some(mark.volumes))
     }
 
-    /// Makes the dot folder, empty: what an earlier run of the same attempt left in it is taken away.
+    /// Creates the dot directory, or empties what an earlier run of the same attempt left.
     ///
     /// # Errors
-    /// When something that is not ours lies in it, or the storage fails.
+    /// When something that is not ours is in it, or the storage fails.
     pub async fn begin(domain: &'d Domain<D>, order: &'d NewPlacement) -> Result<Self, DomainError> {
         let attempt = Self::of(domain, order)?;
-        match domain.driver().make_folder(&attempt.folder, FOLDER_MODE).await {
+        match domain.driver().make_folder(&attempt.directory, DIRECTORY_MODE).await {
             Err(error) if error.is(StorageErrorKind::AlreadyExists) => {
-                remove_contents(domain.driver(), &attempt.folder).await?;
+                remove_contents(domain.driver(), &attempt.directory).await?;
             }
             answer => answer?,
         }
         Ok(attempt)
     }
 
-    /// Takes the dot folder as a dead process of the same attempt left it. `None` unless it holds the first `begun`
-    /// volumes and nothing else: that process had come further then, and its rename may still be on its way.
-    ///
-    /// # Errors
-    /// What the storage answers.
+    /// Reuses the dot directory of a dead process of the same attempt. Returns `None` unless it holds exactly the first
+    /// `begun` volumes: otherwise that process got further, and its rename may still be in flight.
     pub async fn resume(
         domain: &'d Domain<D>,
         order: &'d NewPlacement,
@@ -183,23 +173,20 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
     ) -> Result<Option<Self>, DomainError> {
         let attempt = Self::of(domain, order)?;
         let wanted: BTreeSet<String> = order.volumes.iter().take(begun).map(|spec| spec.volume.to_string()).collect();
-        let found = domain.driver().list(&attempt.folder).await?.into_iter().map(|entry| entry.name);
+        let found = domain.driver().list(&attempt.directory).await?.into_iter().map(|entry| entry.name);
         Ok((wanted == found.collect()).then_some(attempt))
     }
 
     fn of(domain: &'d Domain<D>, order: &'d NewPlacement) -> Result<Self, DomainError> {
         let dot: DotName = order.dot_name.parse()?;
-        let folder = domain.image(dot.as_str())?;
+        let directory = domain.image(dot.as_str())?;
         let published = domain.image(&order.placement.to_string())?;
-        Ok(Self { domain, order, folder, published })
+        Ok(Self { domain, order, directory, published })
     }
 
     /// Opens the volume that a dead process was writing, once nothing of that can reach the storage any more.
-    ///
-    /// # Errors
-    /// What the storage answers; anything but a regular file is refused.
     pub async fn resume_volume(&self, volume: Uuid) -> Result<D::File, DomainError> {
-        let path = self.folder.join(&volume.to_string())?;
+        let path = self.directory.join(&volume.to_string())?;
         let file = self.domain.driver().open(&path, OpenHow::RESUME_VOLUME).await?;
         // Over NFS direct writes outlive their process; a read through the page cache waits for them (Linux,
         // `nfs_start_io_read`). The sync waits for all others.
@@ -209,50 +196,37 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
     }
 
     /// Creates a small volume's file under its final name: one that is written through the page cache.
-    ///
-    /// # Errors
-    /// What the storage answers.
     pub async fn create_empty_volume(&self, volume: Uuid) -> Result<D::File, DomainError> {
-        let path = self.folder.join(&volume.to_string())?;
+        let path = self.directory.join(&volume.to_string())?;
         Ok(self.domain.driver().open(&path, OpenHow::create(FILE_MODE)).await?)
     }
 
     /// Opens a volume that was given its name here for small changes in place: they reach it under all its names.
-    ///
-    /// # Errors
-    /// What the storage answers; anything but a regular file is refused.
     pub async fn change_volume(&self, volume: Uuid) -> Result<D::File, DomainError> {
-        let path = self.folder.join(&volume.to_string())?;
+        let path = self.directory.join(&volume.to_string())?;
         Ok(self.domain.driver().open(&path, OpenHow::CHANGE_VOLUME).await?)
     }
 
     /// Creates a volume's file under its final name.
-    ///
-    /// # Errors
-    /// What the storage answers.
     pub async fn create_volume(&self, volume: Uuid) -> Result<D::File, DomainError> {
-        let path = self.folder.join(&volume.to_string())?;
+        let path = self.directory.join(&volume.to_string())?;
         Ok(self.domain.driver().open(&path, OpenHow::create_volume(FILE_MODE)).await?)
     }
 
-    /// Gives a volume of a published placement of this domain its name here too. `false`: links are lacking between these
-    /// two folders, or the file has too many names; nothing was done.
-    ///
-    /// # Errors
-    /// What the storage answers; anything but a regular file is refused.
+    /// Hard-links a volume of a published placement into this one. Returns `false` if the file system cannot link it.
     pub async fn link_volume(&self, from: Uuid, volume: Uuid) -> Result<bool, DomainError> {
         let source = self.domain.image(&from.to_string())?.join(&volume.to_string())?;
-        let target = self.folder.join(&volume.to_string())?;
+        let target = self.directory.join(&volume.to_string())?;
         match self.domain.driver().link(&source, &target).await {
             Ok(()) => {}
             Err(error) if error.is(StorageErrorKind::OtherFileSystem) || error.is(StorageErrorKind::TooManyLinks) => {
                 return Ok(false);
             }
-            // A retransmitted link can report EEXIST for its own success; nobody else makes names in this folder.
+            // A retransmitted link can report EEXIST for its own success; nobody else makes names in this directory.
             Err(error) if error.is(StorageErrorKind::AlreadyExists) => {}
             Err(error) => return Err(error.into()),
         }
-        // Somebody may have put something else in the source's place between the look at it and the link.
+        // Another process may have put something else in the source's place between the look at it and the link.
         match self.domain.driver().stat(&target).await? {
             Some(found) if found.kind == EntryKind::File => Ok(true),
             Some(found) => Err(DomainError::UnexpectedEntry { entry: target.to_string(), kind: found.kind }),
@@ -262,14 +236,11 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
 
     /// Writes the `.meta` of each volume and the mark, and makes everything durable. `unsynced`: files of the placement
     /// that are not durable yet.
-    ///
-    /// # Errors
-    /// What the storage answers.
     pub async fn complete(&self, volumes: &[VolumeReport], mut unsynced: Vec<D::File>) -> Result<(), DomainError> {
         let driver = self.domain.driver();
         for (spec, report) in self.order.volumes.iter().zip(volumes) {
             let text = self.metadata(spec, report).encode();
-            let path = self.folder.join(&format!("{}.meta", spec.volume))?;
+            let path = self.directory.join(&format!("{}.meta", spec.volume))?;
             unsynced.push(write_unsynced(driver, &path, text.as_bytes()).await?);
         }
         let root = self.domain.root();
@@ -286,15 +257,15 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         };
         let mark = serde_json::to_vec(&mark)
             .map_err(|error| DomainError::Corrupt { entry: MARK.to_owned(), reason: error.to_string() })?;
-        unsynced.push(write_unsynced(driver, &self.folder.join(MARK)?, &mark).await?);
+        unsynced.push(write_unsynced(driver, &self.directory.join(MARK)?, &mark).await?);
         // All are written before the first is synced: one commit of the file system's journal then serves them all.
         for file in unsynced {
             file.sync()?;
         }
-        Ok(driver.sync_folder(&self.folder).await?)
+        Ok(driver.sync_folder(&self.directory).await?)
     }
 
-    /// Gives the placement its name, which makes it visible. It is complete.
+    /// Publishes the completed placement by renaming it.
     ///
     /// # Errors
     /// What the storage answers. The placement may then be published and not durable: the same attempt, run again,
@@ -309,7 +280,7 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
 
     /// A retransmitted rename can report ENOENT for its own success; the mark under the new name tells.
     async fn rename(&self) -> Result<(), DomainError> {
-        match self.domain.driver().rename(&self.folder, &self.published).await {
+        match self.domain.driver().rename(&self.directory, &self.published).await {
             Err(error) if error.is(StorageErrorKind::NotFound) => {
                 let mark = self.domain.placement_mark(self.order.placement).await?;
                 if mark.is_some_and(|mark| mark.token == self.order.token) { Ok(()) } else { Err(error.into()) }
@@ -336,12 +307,9 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         }
     }
 
-    /// Takes the dot folder away: the order is refused, and what was made of it only takes room.
-    ///
-    /// # Errors
-    /// What the storage answers.
+    /// Deletes the dot directory of a refused order.
     pub async fn discard(self) -> Result<(), DomainError> {
-        remove_contents(self.domain.driver(), &self.folder).await?;
-        Ok(self.domain.driver().remove_folder(&self.folder).await?)
+        remove_contents(self.domain.driver(), &self.directory).await?;
+        Ok(self.domain.driver().remove_folder(&self.directory).await?)
     }
 }

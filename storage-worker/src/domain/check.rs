@@ -1,4 +1,4 @@
-//! Placements compared with what the catalog says of them. Reads only.
+//! Compares placements on storage with the catalog. Read-only.
 
 use uuid::Uuid;
 
@@ -33,7 +33,7 @@ use super::write_meta::read_metadata;
 /// Findings that one answer holds; a domain with more is beyond a list.
 const FINDINGS_MAX: usize = 1000;
 
-/// Compares; `None`: it was stopped.
+/// Returns the differences, or `None` if the check was cancelled.
 ///
 /// # Errors
 /// When the storage fails as a whole. What fails for one placement is a finding.
@@ -82,7 +82,7 @@ impl<D: DomainDriver> Check<'_, D> {
         match self.domain.require_placement(expected.placement, &expected.token).await {
             Ok(_) => {}
             Err(DomainError::PlacementMissing(entry)) => {
-                self.find(None, FindingReason::PlacementMissing, format!("there is no `{entry}`"));
+                self.find(None, FindingReason::PlacementMissing, format!("`{entry}` does not exist"));
                 return Ok(());
             }
             Err(error @ (DomainError::EvidenceMismatch { .. } | DomainError::Corrupt { .. })) => {
@@ -94,8 +94,8 @@ impl<D: DomainDriver> Check<'_, D> {
             Err(error) => return Err(error),
         }
         self.names().await?;
-        let folder = self.domain.image(&expected.placement.to_string())?;
-        let keeps_metadata = has_other_chain(self.domain.driver(), &folder, &expected.volumes).await?;
+        let directory = self.domain.image(&expected.placement.to_string())?;
+        let keeps_metadata = has_other_chain(self.domain.driver(), &directory, &expected.volumes).await?;
         let mut beneath = None;
         for spec in &expected.volumes {
             self.volume(spec, beneath).await?;
@@ -108,8 +108,8 @@ impl<D: DomainDriver> Check<'_, D> {
     }
 
     async fn names(&mut self) -> Result<(), DomainError> {
-        let folder = self.domain.image(&self.expected.placement.to_string())?;
-        for entry in self.domain.driver().list(&folder).await? {
+        let directory = self.domain.image(&self.expected.placement.to_string())?;
+        for entry in self.domain.driver().list(&directory).await? {
             let file = PlacementFile::of(&entry.name).filter(|_| entry.kind == EntryKind::File);
             let is_known = |id| self.expected.volumes.iter().any(|spec| spec.volume == id);
             if file.is_some() && volume_of(&entry.name).is_none_or(is_known) {
@@ -192,15 +192,15 @@ impl<D: DomainDriver> Check<'_, D> {
     }
 
     async fn metadata(&mut self, spec: &VolumeSpec) -> Result<(), DomainError> {
-        let folder = self.domain.image(&self.expected.placement.to_string())?;
-        let found = match read_metadata(self.domain.driver(), &folder, spec.volume).await {
+        let directory = self.domain.image(&self.expected.placement.to_string())?;
+        let found = match read_metadata(self.domain.driver(), &directory, spec.volume).await {
             Ok(found) => found,
             Err(error @ DomainError::Corrupt { .. }) => {
                 self.find(Some(spec.volume), FindingReason::MetadataWrong, error.to_string());
                 return Ok(());
             }
             Err(error) if error.is_storage(StorageErrorKind::NotFound) => {
-                self.find(Some(spec.volume), FindingReason::MetadataWrong, "its .meta is missing");
+                self.find(Some(spec.volume), FindingReason::MetadataWrong, "its .meta file is missing");
                 return Ok(());
             }
             Err(error) => return Err(error),
@@ -222,7 +222,7 @@ impl<D: DomainDriver> Check<'_, D> {
         ];
         let keys: Vec<&str> = differing.iter().filter(|(_, differs)| *differs).map(|(key, _)| *key).collect();
         if !keys.is_empty() {
-            let words = format!("its .meta says otherwise: {}", keys.join(", "));
+            let words = format!("its .meta file differs from the catalog in: {}", keys.join(", "));
             self.find(Some(spec.volume), FindingReason::MetadataWrong, words);
         }
         Ok(())

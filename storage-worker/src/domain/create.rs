@@ -1,4 +1,4 @@
-//! A new domain: built aside under a dot name, published by one rename.
+//! Creates a domain: builds it under a dot name and publishes it with one rename.
 
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
@@ -11,13 +11,13 @@ use crate::order::CreateDomain;
 use crate::order::DomainReport;
 use crate::order::DomainRoot;
 
+use super::DIRECTORY_MODE;
 use super::DomainError;
 use super::DomainIdentity;
 use super::DomainMetadata;
 use super::DotName;
 use super::FILE_MODE;
-use super::FOLDER_MODE;
-use super::delete_domain::remove_domain_folder;
+use super::delete_domain::remove_domain_directory;
 use super::metadata::DEFAULT_BLOCK_BYTES;
 use super::names::MARK;
 use super::open::Owner;
@@ -30,14 +30,16 @@ use super::small_file::write_new;
 /// vdsm's mailbox files: 4 KiB for each of 4096 hosts.
 const MAILBOX_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Files of `dom_md` besides `metadata` and the mark, with their sizes. A LOCALFS domain's `ids` and `leases` stay empty.
+/// Files of `dom_md` besides `metadata` and the mark, with their sizes. A LOCALFS domain's `ids` and `leases` stay
+/// empty.
 pub(super) const EMPTY_FILES: [(&str, u64); 4] =
     [("ids", 0), ("leases", 0), ("inbox", MAILBOX_BYTES), ("outbox", MAILBOX_BYTES)];
 
-/// Makes a domain. A repetition with the same token finds it made and answers the same.
+/// Creates a domain. Idempotent for the same token.
 ///
 /// # Errors
-/// When the path is missing, no folder, not writable, no mount point though one is required, or holds another domain.
+/// When the path is missing, no directory, not writable, no mount point though one is required, or holds another
+/// domain.
 pub async fn create_domain<S: Storage>(storage: &S, order: &CreateDomain) -> Result<DomainReport, DomainError> {
     let root = &order.domain;
     let dot: DotName = order.dot_name.parse()?;
@@ -48,46 +50,45 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateDomain) -> Res
     require_mounting(&driver, &root.path, order.mounting).await?;
     let is_made = refuse_other_domains(&driver, order).await?;
     if !is_made {
-        let aside = EntryPath::root().join(dot.as_str())?;
-        build(&driver, &aside, order).await?;
-        publish(&driver, &aside, order).await?;
+        let staged = EntryPath::root().join(dot.as_str())?;
+        build(&driver, &staged, order).await?;
+        publish(&driver, &staged, order).await?;
     }
     driver.sync_folder(&EntryPath::root()).await?;
     report(&driver).await
 }
 
-/// Gives the domain its name, and looks once more: another creation may have come in between, whose path to this very
-/// folder is spelled in another way, on this host or another. Of two that both published, each that looks after the
-/// other's rename sees it and withdraws; so at most one stays, and perhaps none. Which token is the smaller one cannot
-/// decide: the other may have looked before our rename, and be believed already.
-async fn publish<D: DomainDriver>(driver: &D, aside: &EntryPath, order: &CreateDomain) -> Result<(), DomainError> {
+/// Publishes the domain and then checks the path again, because a concurrent creation may reach the same directory by
+/// another path or host. Each creator that sees the other's domain withdraws, so at most one stays, and perhaps none.
+/// Comparing tokens cannot decide: the other creator may have checked before this rename and already reported success.
+async fn publish<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDomain) -> Result<(), DomainError> {
     let published = EntryPath::root().join(&order.domain.domain.to_string())?;
-    driver.rename(aside, &published).await?;
+    driver.rename(staged, &published).await?;
     driver.sync_folder(&EntryPath::root()).await?;
     let Err(rival) = refuse_other_domains(driver, order).await else { return Ok(()) };
-    driver.rename(&published, aside).await?;
+    driver.rename(&published, staged).await?;
     driver.sync_folder(&EntryPath::root()).await?;
-    // The cluster takes a refused creation for one that left nothing; only of a failed one the names are collected.
-    remove_domain_folder(driver, aside).await?;
+    // The cluster assumes that a refused creation left nothing, and collects garbage only after a failure.
+    remove_domain_directory(driver, staged).await?;
     driver.sync_folder(&EntryPath::root()).await?;
     Err(rival)
 }
 
-/// Looks at everything that lies at the path. Returns whether this very step made the domain already.
+/// Looks at everything that is at the path. Returns whether this very step made the domain already.
 async fn refuse_other_domains<D: DomainDriver>(driver: &D, order: &CreateDomain) -> Result<bool, DomainError> {
     let mut is_made = false;
     for entry in driver.list(&EntryPath::root()).await? {
-        if entry.kind != EntryKind::Folder || entry.name == order.dot_name {
+        if entry.kind != EntryKind::Directory || entry.name == order.dot_name {
             continue;
         }
-        let Ok(folder) = EntryPath::root().join(&entry.name) else { continue };
-        let is_aside = entry.name.parse::<DotName>().is_ok();
-        let owner = match read_owner(driver, &folder).await {
-            // Half made or half deleted. Whoever still publishes it looks once more, and withdraws.
-            Ok(Some(Owner { identity: None, .. })) | Err(DomainError::Corrupt { .. }) if is_aside => continue,
+        let Ok(directory) = EntryPath::root().join(&entry.name) else { continue };
+        let is_staging_name = entry.name.parse::<DotName>().is_ok();
+        let owner = match read_owner(driver, &directory).await {
+            // Partly created or partly deleted. If it is still published, its creator checks again and withdraws.
+            Ok(Some(Owner { identity: None, .. })) | Err(DomainError::Corrupt { .. }) if is_staging_name => continue,
             Ok(Some(owner)) => owner,
             Ok(None) => continue,
-            // A folder of somebody else's (`lost+found`), or another mount: no domain on this file system.
+            // A directory of another process's (`lost+found`), or another mount: no domain on this file system.
             Err(error) if error.is_storage(StorageErrorKind::AccessDenied) => continue,
             Err(DomainError::Storage(error)) if matches!(error.kind, StorageErrorKind::UnexpectedEntry(_)) => continue,
             Err(DomainError::Corrupt { .. }) => {
@@ -122,19 +123,19 @@ fn in_use(owner: &Owner, root: &DomainRoot) -> DomainError {
     }
 }
 
-async fn build<D: DomainDriver>(driver: &D, aside: &EntryPath, order: &CreateDomain) -> Result<(), DomainError> {
+async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDomain) -> Result<(), DomainError> {
     // What an interrupted try of this very step left.
-    remove_domain_folder(driver, aside).await?;
+    remove_domain_directory(driver, staged).await?;
     let root = &order.domain;
-    driver.make_folder(aside, FOLDER_MODE).await.map_err(|source| match source.kind {
+    driver.make_folder(staged, DIRECTORY_MODE).await.map_err(|source| match source.kind {
         StorageErrorKind::AccessDenied | StorageErrorKind::ReadOnly => {
             DomainError::NotWritable { path: root.path.clone(), source }
         }
         _ => DomainError::Storage(source),
     })?;
-    let dom_md = aside.join("dom_md")?;
-    driver.make_folder(&dom_md, FOLDER_MODE).await?;
-    driver.make_folder(&aside.join("images")?, FOLDER_MODE).await?;
+    let dom_md = staged.join("dom_md")?;
+    driver.make_folder(&dom_md, DIRECTORY_MODE).await?;
+    driver.make_folder(&staged.join("images")?, DIRECTORY_MODE).await?;
     let mut block_bytes = DEFAULT_BLOCK_BYTES;
     for (name, bytes) in EMPTY_FILES {
         let file = driver.open(&dom_md.join(name)?, OpenHow::create_volume(FILE_MODE)).await?;
@@ -165,8 +166,8 @@ async fn build<D: DomainDriver>(driver: &D, aside: &EntryPath, order: &CreateDom
     let identity = serde_json::to_vec(&identity)
         .map_err(|error| DomainError::Corrupt { entry: MARK.to_owned(), reason: error.to_string() })?;
     write_new(driver, &dom_md.join(MARK)?, &identity).await?;
-    for folder in [aside.join("images")?, dom_md, aside.clone()] {
-        driver.sync_folder(&folder).await?;
+    for directory in [staged.join("images")?, dom_md, staged.clone()] {
+        driver.sync_folder(&directory).await?;
     }
     Ok(())
 }
@@ -192,42 +193,42 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_withdrawal_that_leaves_its_folder_is_a_failure_and_no_refusal() {
+    async fn a_withdrawal_that_leaves_its_directory_is_a_failure_and_no_refusal() {
         const EIO: i32 = 5;
         let (storage, path) = (SimulatedStorage::new(), Path::new("/mnt/a"));
         storage.mount(path).expect("a mount point");
         let (driver, late) = (open_path(&storage, path).await.expect("it opens"), order(path, 2));
-        let aside = EntryPath::root().join(&late.dot_name).expect("a name");
-        build(&driver, &aside, &late).await.expect("it is built");
+        let staged = EntryPath::root().join(&late.dot_name).expect("a name");
+        build(&driver, &staged, &late).await.expect("it is built");
         create_domain(&storage, &order(path, 1)).await.expect("it comes first");
         storage.fail("unlink", 1, EIO);
-        let ended = publish(&driver, &aside, &late).await.expect_err("the folder is taken");
+        let ended = publish(&driver, &staged, &late).await.expect_err("the folder is taken");
         assert!(ended.is_storage(StorageErrorKind::Io), "{ended}");
     }
 
-    /// Two creations that both looked before either published, by two spellings of one folder.
+    /// Two creations that both looked before either published, by two spellings of one directory.
     #[tokio::test]
-    async fn of_two_creations_in_one_folder_the_second_withdraws_whatever_its_token() {
+    async fn of_two_creations_in_one_directory_the_second_withdraws_whatever_its_token() {
         for (first, second) in [(1, 2), (2, 1)] {
-            let folder = tempfile::tempdir().expect("a temporary folder");
-            let (path, other) = (folder.path().join("a"), folder.path().join("b"));
-            std::fs::create_dir(&path).expect("a folder");
+            let directory = tempfile::tempdir().expect("a temporary directory");
+            let (path, other) = (directory.path().join("a"), directory.path().join("b"));
+            std::fs::create_dir(&path).expect("a directory");
             std::os::unix::fs::symlink(&path, &other).expect("a link");
             let (first, second) = (order(&path, first), order(&other, second));
             let mut prepared = Vec::new();
             for order in [&first, &second] {
                 let driver = open_path(&FileStorage, &order.domain.path).await.expect("it opens");
                 assert!(!refuse_other_domains(&driver, order).await.expect("nobody is there yet"));
-                let aside = EntryPath::root().join(&order.dot_name).expect("a name");
-                build(&driver, &aside, order).await.expect("it is built");
-                prepared.push((driver, aside));
+                let staged = EntryPath::root().join(&order.dot_name).expect("a name");
+                build(&driver, &staged, order).await.expect("it is built");
+                prepared.push((driver, staged));
             }
-            let [(driver, aside), (other_driver, other_aside)] = &prepared[..] else { unreachable!() };
-            publish(driver, aside, &first).await.expect("it comes first");
+            let [(driver, staged), (other_driver, other_aside)] = &prepared[..] else { unreachable!() };
+            publish(driver, staged, &first).await.expect("it comes first");
             let refused = publish(other_driver, other_aside, &second).await.expect_err("the folder is taken");
             assert!(matches!(refused, DomainError::PathInUse { .. }), "{refused}");
             let left: Vec<_> =
-                std::fs::read_dir(&path).expect("a folder").map(|entry| entry.unwrap().file_name()).collect();
+                std::fs::read_dir(&path).expect("a directory").map(|entry| entry.unwrap().file_name()).collect();
             assert_eq!(left, [first.domain.domain.to_string().as_str()]);
         }
     }

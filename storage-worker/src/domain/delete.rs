@@ -1,12 +1,11 @@
-//! Deleting what one token made: the dot name first, then the published name.
+//! Deletes what one token created: first the dot name, then the published name.
 //!
-//! A late writer of that token may still publish while this runs. It renames its dot folder away either before the
-//! first half looks (then the second half finds the published name) or after (then its rename finds nothing).
-//! Each folder is renamed to a dot name of the deletion's own before anything in it is unlinked, so nobody ever
-//! sees half a placement under a name that means a whole one.
+//! A late writer with that token may still publish meanwhile. Its rename comes either before the first step, and then
+//! the second step finds the published name, or after it, and then the rename fails. Each directory is renamed to the
+//! deletion's own dot name before anything is unlinked, so a partly deleted placement is never visible.
 //!
-//! A directory is deleted whole or not at all. It stays if a process uses one of its volumes, or if it holds a volume
-//! that the order does not account for: that volume may be a newer leaf that needs the other files.
+//! A directory is deleted completely or not at all. It stays if a process uses one of its volumes, or if it holds a
+//! volume that the order does not list: that volume may be a newer leaf that needs the other files.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +34,7 @@ use super::open::images;
 /// How many unknown volumes a refusal names.
 const VOLUMES_NAMED_MAX: usize = 4;
 
-/// Deletes; done already is done.
+/// Deletes the placement. Idempotent.
 ///
 /// # Errors
 /// A directory's mark names another token, or the directory holds an unknown file or a volume in use (nothing is
@@ -45,63 +44,63 @@ pub async fn delete_placement<D: DomainDriver>(
     order: &DeletePlacement,
 ) -> Result<DeletionReport, DomainError> {
     let dot = domain.image(order.dot_name.parse::<DotName>()?.as_str())?;
-    let aside = domain.image(order.deletion_dot_name.parse::<DotName>()?.as_str())?;
+    let staged = domain.image(order.deletion_dot_name.parse::<DotName>()?.as_str())?;
     let published = order.placement.map(|placement| domain.image(&placement.to_string())).transpose()?;
     let mut report = DeletionReport::default();
     // What an interrupted run of this deletion had renamed already.
-    remove_folder(domain, &aside, order, &mut report).await?;
-    let folders = [Some((dot, Evidence::TheName)), published.map(|folder| (folder, Evidence::TheMark))];
-    for (folder, evidence) in folders.into_iter().flatten() {
-        if take_aside(domain, &folder, evidence, order, &aside).await? {
-            remove_folder(domain, &aside, order, &mut report).await?;
+    remove_folder(domain, &staged, order, &mut report).await?;
+    let directories = [Some((dot, Evidence::TheName)), published.map(|directory| (directory, Evidence::TheMark))];
+    for (directory, evidence) in directories.into_iter().flatten() {
+        if move_for_deletion(domain, &directory, evidence, order, &staged).await? {
+            remove_folder(domain, &staged, order, &mut report).await?;
         }
     }
     domain.driver().sync_folder(&images()).await?;
     Ok(report)
 }
 
-/// What proves that a folder is the token's.
+/// What proves that a directory is the token's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Evidence {
     /// A dot name is derived from its token; a mark, if one is there yet, must agree.
     TheName,
-    /// A published folder always has a mark.
+    /// A published directory always has a mark.
     TheMark,
 }
 
-/// Renames a folder to the deletion's own name once it proved to be what the order means. `false`: it is not there.
-async fn take_aside<D: DomainDriver>(
+/// Renames a directory to the deletion's own name once it proved to be what the order means. `false`: it is not there.
+async fn move_for_deletion<D: DomainDriver>(
     domain: &Domain<D>,
-    folder: &EntryPath,
+    directory: &EntryPath,
     evidence: Evidence,
     order: &DeletePlacement,
-    aside: &EntryPath,
+    staged: &EntryPath,
 ) -> Result<bool, DomainError> {
     let driver = domain.driver();
-    let Some(found) = driver.stat(folder).await? else { return Ok(false) };
-    if found.kind != EntryKind::Folder {
-        return Err(DomainError::UnexpectedEntry { entry: folder.to_string(), kind: found.kind });
+    let Some(found) = driver.stat(directory).await? else { return Ok(false) };
+    if found.kind != EntryKind::Directory {
+        return Err(DomainError::UnexpectedEntry { entry: directory.to_string(), kind: found.kind });
     }
-    let names = refuse_unknown(driver, folder).await?;
-    match read_mark(domain, folder).await {
+    let names = refuse_unknown(driver, directory).await?;
+    match read_mark(domain, directory).await {
         Ok(Some(mark)) => {
-            require_origin(folder, &mark, order.placement.unwrap_or(mark.placement), &order.token)?;
+            require_origin(directory, &mark, order.placement.unwrap_or(mark.placement), &order.token)?;
             let marked: Vec<Uuid> = mark.volumes.iter().map(|report| report.volume).collect();
-            refuse_unknown_volumes(folder, &names, if order.volumes.is_empty() { &marked } else { &order.volumes })?;
+            refuse_unknown_volumes(directory, &names, if order.volumes.is_empty() { &marked } else { &order.volumes })?;
         }
         // Gone or unfinished since.
         Ok(None) | Err(DomainError::Corrupt { .. }) if evidence == Evidence::TheName => {}
         Err(error) if evidence == Evidence::TheName && error.is_storage(StorageErrorKind::NotFound) => {}
         Ok(None) => return Ok(false),
-        Err(DomainError::Corrupt { reason, .. }) => return Err(mismatch(folder, &order.token, reason)),
+        Err(DomainError::Corrupt { reason, .. }) => return Err(mismatch(directory, &order.token, reason)),
         Err(error) if error.is_storage(StorageErrorKind::NotFound) => {
-            return Err(mismatch(folder, &order.token, format!("no `{MARK}` in it")));
+            return Err(mismatch(directory, &order.token, format!("no `{MARK}` file")));
         }
         Err(error) => return Err(error),
     }
     // Before the rename, so that a running guest keeps its paths.
-    refuse_in_use(driver, folder, &names, order).await?;
-    match driver.rename(folder, aside).await {
+    refuse_in_use(driver, directory, &names, order).await?;
+    match driver.rename(directory, staged).await {
         // Published or removed in the meantime, or done by a retransmission of this very call.
         Err(error) if error.is(StorageErrorKind::NotFound) => {}
         answer => answer?,
@@ -110,14 +109,14 @@ async fn take_aside<D: DomainDriver>(
     Ok(true)
 }
 
-fn refuse_unknown_volumes(folder: &EntryPath, names: &[String], known: &[Uuid]) -> Result<(), DomainError> {
+fn refuse_unknown_volumes(directory: &EntryPath, names: &[String], known: &[Uuid]) -> Result<(), DomainError> {
     let unknown: BTreeSet<Uuid> =
         names.iter().filter_map(|name| volume_of(name)).filter(|id| !known.contains(id)).collect();
     if unknown.is_empty() {
         return Ok(());
     }
     let named: Vec<String> = unknown.iter().take(VOLUMES_NAMED_MAX).map(Uuid::to_string).collect();
-    Err(DomainError::UnknownVolumes { entry: folder.to_string(), volumes: named.join(", ") })
+    Err(DomainError::UnknownVolumes { entry: directory.to_string(), volumes: named.join(", ") })
 }
 
 /// Refuses if a process holds QEMU's image locks on a volume, unless the file lives on under another name.
@@ -127,12 +126,12 @@ fn refuse_unknown_volumes(folder: &EntryPath, names: &[String], known: &[Uuid]) 
 /// being deleted right now. So the volume must also be live, where the order tells.
 async fn refuse_in_use<D: DomainDriver>(
     driver: &D,
-    folder: &EntryPath,
+    directory: &EntryPath,
     names: &[String],
     order: &DeletePlacement,
 ) -> Result<(), DomainError> {
     for name in names.iter().filter(|name| PlacementFile::of(name) == Some(PlacementFile::Volume)) {
-        let file = match driver.open(&folder.join(name)?, OpenHow::READ).await {
+        let file = match driver.open(&directory.join(name)?, OpenHow::READ).await {
             Err(error) if error.is(StorageErrorKind::NotFound) => continue,
             opened => opened?,
         };
@@ -144,31 +143,31 @@ async fn refuse_in_use<D: DomainDriver>(
     Ok(())
 }
 
-fn mismatch(folder: &EntryPath, token: &str, found: String) -> DomainError {
-    DomainError::EvidenceMismatch { entry: folder.to_string(), expected: token.to_owned(), found }
+fn mismatch(directory: &EntryPath, token: &str, found: String) -> DomainError {
+    DomainError::EvidenceMismatch { entry: directory.to_string(), expected: token.to_owned(), found }
 }
 
-/// Removes a folder that is ours, with its files; not there is fine.
+/// Removes a directory that is ours, with its files; not there is fine.
 async fn remove_folder<D: DomainDriver>(
     domain: &Domain<D>,
-    folder: &EntryPath,
+    directory: &EntryPath,
     order: &DeletePlacement,
     report: &mut DeletionReport,
 ) -> Result<(), DomainError> {
     let driver = domain.driver();
-    if driver.stat(folder).await?.is_none() {
+    if driver.stat(directory).await?.is_none() {
         return Ok(());
     }
     // Again, because a guest may have started between the first test and the rename. None can start now.
-    refuse_in_use(driver, folder, &refuse_unknown(driver, folder).await?, order).await?;
-    let removed = remove_contents(driver, folder).await?;
+    refuse_in_use(driver, directory, &refuse_unknown(driver, directory).await?, order).await?;
+    let removed = remove_contents(driver, directory).await?;
     report.files = report.files.saturating_add(removed.files);
     report.freed_bytes = report.freed_bytes.saturating_add(removed.freed_bytes);
-    match driver.remove_folder(folder).await {
+    match driver.remove_folder(directory).await {
         Err(error) if error.is(StorageErrorKind::NotFound) => Ok(()),
         // The NFS client keeps what is still open under a name of its own.
         Err(error) if error.is(StorageErrorKind::NotEmpty) => {
-            refuse_unknown(driver, folder).await?;
+            refuse_unknown(driver, directory).await?;
             Err(error.into())
         }
         answer => Ok(answer?),
@@ -176,10 +175,10 @@ async fn remove_folder<D: DomainDriver>(
 }
 
 /// Looks at every name before any is touched.
-async fn refuse_unknown<D: DomainDriver>(driver: &D, folder: &EntryPath) -> Result<Vec<String>, DomainError> {
+async fn refuse_unknown<D: DomainDriver>(driver: &D, directory: &EntryPath) -> Result<Vec<String>, DomainError> {
     let mut names = Vec::new();
-    for found in driver.list(folder).await? {
-        let entry = format!("{folder}/{}", found.name);
+    for found in driver.list(directory).await? {
+        let entry = format!("{directory}/{}", found.name);
         match (found.kind, PlacementFile::of(&found.name)) {
             (EntryKind::File, Some(PlacementFile::StillOpen)) => return Err(DomainError::StillOpen { entry }),
             (EntryKind::File, Some(_)) => names.push(found.name),
@@ -189,14 +188,14 @@ async fn refuse_unknown<D: DomainDriver>(driver: &D, folder: &EntryPath) -> Resu
     Ok(names)
 }
 
-/// Unlinks the files of a folder that is ours. Unlinks only: a file with another name elsewhere stays whole there.
+/// Unlinks the files of a directory that is ours. Unlinks only: a file with another name elsewhere stays whole there.
 pub(super) async fn remove_contents<D: DomainDriver>(
     driver: &D,
-    folder: &EntryPath,
+    directory: &EntryPath,
 ) -> Result<DeletionReport, DomainError> {
     let mut report = DeletionReport::default();
-    for name in refuse_unknown(driver, folder).await? {
-        let path = folder.join(&name)?;
+    for name in refuse_unknown(driver, directory).await? {
+        let path = directory.join(&name)?;
         let found = driver.stat(&path).await?;
         match driver.unlink(&path).await {
             Err(error) if error.is(StorageErrorKind::NotFound) => continue,

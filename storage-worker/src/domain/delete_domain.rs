@@ -1,4 +1,4 @@
-//! Deleting a whole domain's folder that a creation made which did not win: by evidence, and never with a placement in it.
+//! Deletes the directory of a domain whose creation failed. The mark must match, and the domain must hold no placement.
 
 use crate::driver::DomainDriver;
 use crate::driver::EntryKind;
@@ -11,7 +11,7 @@ use crate::order::DeletionReport;
 use super::DomainError;
 use super::DomainIdentity;
 use super::DotName;
-use super::atomic_replace::is_aside;
+use super::atomic_replace::is_staging_name;
 use super::create::EMPTY_FILES;
 use super::names::CATALOG;
 use super::names::DOMAIN_METADATA;
@@ -26,53 +26,53 @@ use super::open::require_mounting;
 /// Files of ours in `dom_md` besides those that vdsm knows.
 const OWN_FILES: [&str; 4] = [MARK, NEXT_MARK, CATALOG, NEXT_CATALOG];
 
-/// Deletes; done already is done. The order of its steps is that of a placement's deletion, for the same reason.
+/// Deletes the domain. Idempotent. The steps are in the same sequence as for a placement, for the same reason.
 ///
 /// # Errors
-/// When the path is no mount point though one is required (what was made lies on storage that is not there now), the
-/// folder was made by another token, holds a placement or anything unknown (nothing is touched then), or the
+/// When the path is no mount point though one is required (what was made is on storage that is not there now), the
+/// directory was made by another token, holds a placement or anything unknown (nothing is touched then), or the
 /// storage fails.
 pub async fn delete_domain<S: Storage>(storage: &S, order: &DeleteDomain) -> Result<DeletionReport, DomainError> {
     let driver = open_path(storage, &order.domain.path).await?;
     require_mounting(&driver, &order.domain.path, order.mounting).await?;
     let dot = EntryPath::root().join(order.dot_name.parse::<DotName>()?.as_str())?;
-    let aside = EntryPath::root().join(order.deletion_dot_name.parse::<DotName>()?.as_str())?;
+    let staged = EntryPath::root().join(order.deletion_dot_name.parse::<DotName>()?.as_str())?;
     let published = EntryPath::root().join(&order.domain.domain.to_string())?;
-    let mut files = remove_domain_folder(&driver, &aside).await?;
-    for (folder, evidence) in [(dot, Evidence::TheName), (published, Evidence::TheMark)] {
-        if driver.stat(&folder).await?.is_none() {
+    let mut files = remove_domain_directory(&driver, &staged).await?;
+    for (directory, evidence) in [(dot, Evidence::TheName), (published, Evidence::TheMark)] {
+        if driver.stat(&directory).await?.is_none() {
             continue;
         }
-        require_origin(&driver, &folder, evidence, order).await?;
-        refuse_unknown(&driver, &folder).await?;
-        match driver.rename(&folder, &aside).await {
+        require_origin(&driver, &directory, evidence, order).await?;
+        refuse_unknown(&driver, &directory).await?;
+        match driver.rename(&directory, &staged).await {
             // Published in the meantime, or done by a retransmission of this very call.
             Err(error) if error.is(StorageErrorKind::NotFound) => {}
             answer => answer?,
         }
         driver.sync_folder(&EntryPath::root()).await?;
-        files = files.saturating_add(remove_domain_folder(&driver, &aside).await?);
+        files = files.saturating_add(remove_domain_directory(&driver, &staged).await?);
     }
     driver.sync_folder(&EntryPath::root()).await?;
     Ok(DeletionReport { files, freed_bytes: 0 })
 }
 
-/// What proves that a folder is the token's.
+/// What proves that a directory is the token's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Evidence {
     /// A dot name is derived from its token; it may be half made.
     TheName,
-    /// A published folder says who made it.
+    /// A published directory says who made it.
     TheMark,
 }
 
 async fn require_origin<D: DomainDriver>(
     driver: &D,
-    folder: &EntryPath,
+    directory: &EntryPath,
     evidence: Evidence,
     order: &DeleteDomain,
 ) -> Result<(), DomainError> {
-    let identity = match read_owner(driver, folder).await {
+    let identity = match read_owner(driver, directory).await {
         Ok(owner) => owner.and_then(|owner| owner.identity),
         Err(DomainError::Corrupt { .. }) if evidence == Evidence::TheName => None,
         Err(error) => return Err(error),
@@ -85,7 +85,7 @@ async fn require_origin<D: DomainDriver>(
         Some(identity) if is_ours(&identity) => Ok(()),
         None if evidence == Evidence::TheName => Ok(()),
         found => Err(DomainError::EvidenceMismatch {
-            entry: folder.to_string(),
+            entry: directory.to_string(),
             expected: order.token.clone(),
             found: found.map_or_else(|| "no mark".to_owned(), |identity| identity.token),
         }),
@@ -93,21 +93,21 @@ async fn require_origin<D: DomainDriver>(
 }
 
 /// Looks at every name before any is touched: the files that a creation makes, and no placement.
-async fn refuse_unknown<D: DomainDriver>(driver: &D, folder: &EntryPath) -> Result<(), DomainError> {
-    for entry in driver.list(folder).await? {
-        let path = folder.join(&entry.name)?;
+async fn refuse_unknown<D: DomainDriver>(driver: &D, directory: &EntryPath) -> Result<(), DomainError> {
+    for entry in driver.list(directory).await? {
+        let path = directory.join(&entry.name)?;
         let is_known = |name: &str| match entry.name.as_str() {
             "dom_md" => {
                 name == DOMAIN_METADATA
-                    || is_aside(name, DOMAIN_METADATA)
-                    || is_aside(name, NEXT_MARK)
+                    || is_staging_name(name, DOMAIN_METADATA)
+                    || is_staging_name(name, NEXT_MARK)
                     || is_catalog_piece(name)
                     || OWN_FILES.contains(&name)
                     || EMPTY_FILES.iter().any(|(file, _)| *file == name)
             }
             _ => false,
         };
-        if entry.kind != EntryKind::Folder || !matches!(entry.name.as_str(), "dom_md" | "images") {
+        if entry.kind != EntryKind::Directory || !matches!(entry.name.as_str(), "dom_md" | "images") {
             return Err(DomainError::UnexpectedEntry { entry: path.to_string(), kind: entry.kind });
         }
         for file in driver.list(&path).await? {
@@ -120,15 +120,18 @@ async fn refuse_unknown<D: DomainDriver>(driver: &D, folder: &EntryPath) -> Resu
     Ok(())
 }
 
-/// Takes away a domain's folder that is ours and holds no placement; not there is fine. Returns how many files went.
-pub(super) async fn remove_domain_folder<D: DomainDriver>(driver: &D, folder: &EntryPath) -> Result<u32, DomainError> {
-    if driver.stat(folder).await?.is_none() {
+/// Takes away a domain's directory that is ours and holds no placement; not there is fine. Returns how many files went.
+pub(super) async fn remove_domain_directory<D: DomainDriver>(
+    driver: &D,
+    directory: &EntryPath,
+) -> Result<u32, DomainError> {
+    if driver.stat(directory).await?.is_none() {
         return Ok(0);
     }
-    refuse_unknown(driver, folder).await?;
+    refuse_unknown(driver, directory).await?;
     let mut files = 0_u32;
     for part in ["dom_md", "images"] {
-        let part = folder.join(part)?;
+        let part = directory.join(part)?;
         if driver.stat(&part).await?.is_none() {
             continue;
         }
@@ -138,6 +141,6 @@ pub(super) async fn remove_domain_folder<D: DomainDriver>(driver: &D, folder: &E
         }
         driver.remove_folder(&part).await?;
     }
-    driver.remove_folder(folder).await?;
+    driver.remove_folder(directory).await?;
     Ok(files)
 }

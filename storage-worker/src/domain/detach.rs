@@ -1,8 +1,8 @@
-//! Giving a domain up: its mark says released, its metadata names no pool. Its disks stay in it, and what the cluster
-//! knows of them may be written beside.
+//! Detaches a domain: marks it as released, clears the pool in its metadata, and optionally stores a catalog of its
+//! disks.
 //!
-//! The mark comes first: from then on no worker of this cluster opens the domain any more, and whoever goes on with a
-//! detach that was interrupted finds from the mark that it is one.
+//! The mark is written before the metadata. From then on no worker of this cluster opens the domain, and a retry
+//! recognizes the interrupted detach.
 
 use crate::driver::DomainDriver;
 use crate::driver::EntryPath;
@@ -33,11 +33,7 @@ use super::small_file::replace;
 /// Longest piece that is read: as long as its frame on the way back may be.
 const PIECE_BYTES_MAX: u64 = 200 << 10;
 
-/// Gives a domain up; given up already is given up. What an earlier detach of this cluster left half done is finished,
-/// with the catalog of this one.
-///
-/// # Errors
-/// When the domain is not ours and was not, or the storage fails.
+/// Detaches the domain. Idempotent; it also completes an interrupted detach of this cluster, with this order's catalog.
 pub async fn detach_domain<S: Storage>(storage: &S, order: &DetachDomain) -> Result<(), DomainError> {
     let (domain, owner) = Domain::find(storage, &order.domain).await?;
     let (driver, root) = (domain.driver(), &order.domain);
@@ -51,10 +47,7 @@ pub async fn detach_domain<S: Storage>(storage: &S, order: &DetachDomain) -> Res
     change_metadata(driver, &[("POOL_UUID", String::new())], &order.attempt).await
 }
 
-/// Writes a piece of a catalog whose head comes last. Until then it says nothing to anybody.
-///
-/// # Errors
-/// When the domain is not ours and was not, or the storage fails.
+/// Writes one piece of a catalog. It has no effect until the detach writes the head.
 pub async fn write_catalog_piece<S: Storage>(storage: &S, order: &WriteCatalog) -> Result<(), DomainError> {
     let (domain, owner) = Domain::find(storage, &order.domain).await?;
     ours(&owner, &order.domain)?;
@@ -74,7 +67,7 @@ pub async fn read_catalog_piece<S: Storage>(
     match read_text_up_to(domain.driver(), &path, PIECE_BYTES_MAX).await {
         Err(error) if error.is_storage(StorageErrorKind::NotFound) => Err(DomainError::Corrupt {
             entry: path.to_string(),
-            reason: "the catalog names it, and it is missing".into(),
+            reason: "the catalog refers to this file, but it is missing".into(),
         }),
         text => {
             let text = text?;
@@ -113,7 +106,7 @@ async fn write_catalog<D: DomainDriver>(driver: &D, name: &str, catalog: &str) -
         replace(driver, &path, &dom_md.join(&format!("{name}.new"))?, catalog.as_bytes()).await?;
         return Ok(driver.sync_folder(&dom_md).await?);
     }
-    // One of an earlier detach says nothing of now.
+    // The catalog of an earlier detach is out of date.
     Ok(remove(driver, &path).await?)
 }
 
@@ -129,7 +122,7 @@ pub(super) async fn write_mark<D: DomainDriver>(
     let bytes = serde_json::to_vec(identity)
         .map_err(|error| DomainError::Corrupt { entry: NEXT_MARK.to_owned(), reason: error.to_string() })?;
     create_next(driver, attempt, &bytes, |cluster| cluster == identity.cluster).await?;
-    // From here on nobody else replaces the mark; until here somebody may have.
+    // From here on, no other writer can replace the mark, but one may have done so already.
     let now = read_owner(driver, &EntryPath::root()).await;
     if now.as_ref().is_ok_and(|now| now.as_ref().is_some_and(|owner| owner.identity.as_ref() == read)) {
         driver.rename(&next, &dom_md.join(MARK)?).await?;
@@ -140,7 +133,7 @@ pub(super) async fn write_mark<D: DomainDriver>(
     Ok(driver.sync_folder(&dom_md).await?)
 }
 
-/// Whoever replaced the mark meanwhile was an earlier attempt at the same, whose rename came late.
+/// Accepts a changed mark only if a late rename of an earlier attempt wrote the same content.
 fn require_written(found: Option<DomainIdentity>, wanted: &DomainIdentity) -> Result<(), DomainError> {
     let domain = wanted.domain;
     match found {
@@ -161,10 +154,10 @@ mod tests {
 
     #[tokio::test]
     async fn of_two_that_read_the_same_mark_one_replaces_it() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let id = Uuid::from_u128;
         let domain =
-            DomainRoot { path: folder.path().to_owned(), domain: id(7), pool: id(0xA), cluster: id(0xB), epoch: 1 };
+            DomainRoot { path: directory.path().to_owned(), domain: id(7), pool: id(0xA), cluster: id(0xB), epoch: 1 };
         let order = CreateDomain {
             domain: domain.clone(),
             token: "1-5-0".to_owned(),
@@ -184,6 +177,6 @@ mod tests {
         assert!(matches!(&refused, DomainError::Taken { pool, .. } if *pool == id(1).to_string()), "{refused}");
         let owner = read_owner(driver, &EntryPath::root()).await.expect("readable").expect("a domain");
         assert_eq!(owner.identity, Some(taken_by(1)));
-        assert!(!folder.path().join(id(7).to_string()).join("dom_md").join(NEXT_MARK).exists());
+        assert!(!directory.path().join(id(7).to_string()).join("dom_md").join(NEXT_MARK).exists());
     }
 }

@@ -1,4 +1,4 @@
-//! What can be wrong with a domain or a placement.
+//! The errors of operations on domains and placements.
 
 use std::path::PathBuf;
 
@@ -26,54 +26,35 @@ pub enum DomainError {
     /// The path does not exist.
     #[error("the path `{}` does not exist", .0.display())]
     PathMissing(PathBuf),
-    /// The path is no folder.
-    #[error("the path `{}` is not a folder", .0.display())]
+    /// The path is no directory.
+    #[error("the path `{}` is not a directory", .0.display())]
     NotADirectory(PathBuf),
     /// The path cannot be written.
-    #[error("the path `{}` cannot be written by the storage worker", path.display())]
+    #[error("the storage worker cannot write to the path `{}`", path.display())]
     NotWritable {
-        /// The path.
         path: PathBuf,
         /// What the system answered.
         #[source]
         source: StorageError,
     },
     /// The path cannot stand in one line of `metadata`.
-    #[error("the path `{}` holds characters that a domain's metadata cannot hold", .0.display())]
+    #[error("the path `{}` contains characters that cannot be stored in a domain's metadata", .0.display())]
     PathUnprintable(PathBuf),
     /// The path is no mount point.
     #[error("the path `{}` is not a mount point", .0.display())]
     NotAMountPoint(PathBuf),
     /// Another domain of our pool is there.
     #[error("the path `{}` already holds the domain {domain} of this pool", path.display())]
-    PathInUse {
-        /// The path.
-        path: PathBuf,
-        /// The domain found.
-        domain: String,
-    },
+    PathInUse { path: PathBuf, domain: String },
     /// A domain of another sdm pool is there.
     #[error("the path `{}` holds the domain {domain} of another pool ({pool})", path.display())]
-    OtherPool {
-        /// The path.
-        path: PathBuf,
-        /// The domain found.
-        domain: String,
-        /// Its pool.
-        pool: Uuid,
-    },
+    OtherPool { path: PathBuf, domain: String, pool: Uuid },
     /// A domain that sdm did not make is there.
-    #[error("the path `{}` holds the domain {domain}, which sdm did not make", path.display())]
-    Foreign {
-        /// The path.
-        path: PathBuf,
-        /// The domain found.
-        domain: String,
-    },
+    #[error("the path `{}` holds the domain {domain}, which sdm did not create", path.display())]
+    Foreign { path: PathBuf, domain: String },
     /// The domain belongs to another cluster, or to another epoch of this one.
     #[error("the domain {domain} belongs to cluster {cluster} in epoch {epoch}, not to this one")]
     OtherCluster {
-        /// The domain.
         domain: Uuid,
         /// The cluster that it says it belongs to.
         cluster: Uuid,
@@ -81,53 +62,45 @@ pub enum DomainError {
         epoch: u64,
     },
     /// Another cluster is taking the domain, or ended while it did.
-    #[error("`{entry}` is there: {taker} is taking the domain, or ended while it did; nothing was changed")]
+    #[error(
+        "`{entry}` exists: {taker} is taking the domain over, or was interrupted while doing so; nothing was changed"
+    )]
     BeingAdopted {
-        /// The file.
         entry: String,
         /// Who, as far as that can be read.
         taker: String,
     },
     /// The path is there, the domain is not.
-    #[error("domain {domain} is not at {}: nothing there says that it is this one", path.display())]
+    #[error("domain {domain} is not at {}: its metadata was not found there", path.display())]
     DomainMissing {
-        /// The path.
         path: PathBuf,
         /// The domain looked for.
         domain: Uuid,
     },
     /// A small file of ours cannot be understood.
-    #[error("`{entry}` cannot be understood: {reason}")]
+    #[error("`{entry}` is not valid: {reason}")]
     Corrupt {
-        /// The file.
         entry: String,
         /// What is wrong with it.
         reason: String,
     },
     /// A name that must not be there. Nothing was touched.
-    #[error("`{entry}` is {kind} that must not be there; nothing was changed")]
-    UnexpectedEntry {
-        /// The entry.
-        entry: String,
-        /// What it is.
-        kind: EntryKind,
-    },
+    #[error("unexpected entry `{entry}` ({kind}); nothing was changed")]
+    UnexpectedEntry { entry: String, kind: EntryKind },
     /// Garbage holds volumes that its row does not list. Nothing was deleted.
     #[error("`{entry}` holds files of volumes that sdm did not create ({volumes}); nothing was deleted")]
     UnknownVolumes {
-        /// The directory.
         entry: String,
         /// The first few of those volumes.
         volumes: String,
     },
-    /// A placement that somebody else made lies under the name. Nothing was touched.
-    #[error("the placement `{entry}` was made under the token `{found}`, not `{expected}`; nothing was changed")]
+    /// A placement that another process made is under the name. Nothing was touched.
+    #[error("the placement `{entry}` was created with the token `{found}`, not `{expected}`; nothing was changed")]
     EvidenceMismatch {
-        /// The folder.
         entry: String,
         /// The token in the order.
         expected: String,
-        /// The token in the folder's mark, or what is there instead.
+        /// The token in the directory's mark, or what is there instead.
         found: String,
     },
     /// A deleted file is still open on an NFS client.
@@ -137,37 +110,30 @@ pub enum DomainError {
         entry: String,
     },
     /// The domain was given up by a detach.
-    #[error("the domain {domain} was detached: no pool has it")]
-    Released {
-        /// The domain.
-        domain: Uuid,
-    },
-    /// The domain is somebody's, and is to be taken.
+    #[error("the domain {domain} was detached and belongs to no pool")]
+    Released { domain: Uuid },
+    /// The domain is another process's, and is to be taken.
     #[error("the domain {domain} belongs to the pool {pool}")]
     Taken {
-        /// The domain.
         domain: Uuid,
         /// Its pool, as it says.
         pool: String,
     },
     /// The domain's mark names another catalog than the one that was read before.
-    #[error("the domain {domain} was attached or detached by somebody since its catalog was read")]
-    CatalogChanged {
-        /// The domain.
-        domain: Uuid,
-    },
-    /// Names lie in the domain of which the cluster knows nothing: to it the domain is empty.
+    #[error("the domain {domain} has been attached or detached since its catalog was read")]
+    CatalogChanged { domain: Uuid },
+    /// Names are in the domain of which the cluster knows nothing: to it the domain is empty.
     #[error(
-        "{count} names lie beneath images/ of which the catalog knows nothing, such as `{examples}`; nothing was changed"
+        "images/ contains entries that the catalog does not know ({count} in total), such as `{examples}`; \
+             nothing was changed"
     )]
     UnknownNames {
-        /// How many.
         count: u64,
         /// The first few of them.
         examples: String,
     },
     /// The placement is not there.
-    #[error("there is no placement `{0}`")]
+    #[error("the placement `{0}` does not exist")]
     PlacementMissing(String),
 }
 

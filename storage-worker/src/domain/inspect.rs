@@ -1,5 +1,4 @@
-//! Reading a domain (after a restore from a backup, before an attach, for an audit): whose it is, and what lies in it, a
-//! page at a time. What the names mean to the catalog is not known here.
+//! Reads a domain's owner and lists its contents, page by page: after a restore, before an attach, and for an audit.
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::token::Token;
@@ -146,20 +145,20 @@ async fn kind_of<D: DomainDriver>(
     order: &InspectDomain,
     state: DomainState,
 ) -> Result<FoundKind, DomainError> {
-    if entry.kind != EntryKind::Folder {
+    if entry.kind != EntryKind::Directory {
         return Ok(FoundKind::Other(entry.kind.to_string()));
     }
     if entry.name.parse::<DotName>().is_ok() {
         return Ok(FoundKind::DotName);
     }
     if !is_plain_uuid(&entry.name) {
-        return Ok(FoundKind::Other("a folder whose name is none of ours".to_owned()));
+        return Ok(FoundKind::Other("a directory with a name that sdm does not use".to_owned()));
     }
     let details = if order.volumes { Details::Yes } else { Details::No };
     let found = match placement(domain, &entry.name, details).await {
         Err(error) if error.is_storage(StorageErrorKind::NotFound) && state == DomainState::Free => {
-            let folder = domain.image(&entry.name)?;
-            volumes_of(domain, &folder, details).await.map(|(_, details)| FoundKind::Image { details })
+            let directory = domain.image(&entry.name)?;
+            volumes_of(domain, &directory, details).await.map(|(_, details)| FoundKind::Image { details })
         }
         found => found,
     };
@@ -178,15 +177,15 @@ async fn placement<D: DomainDriver>(
     name: &str,
     details: Details,
 ) -> Result<FoundKind, DomainError> {
-    let folder = domain.image(name)?;
-    let Some(mark) = read_mark(domain, &folder).await? else {
-        return Ok(FoundKind::Other("it went away while it was read".to_owned()));
+    let directory = domain.image(name)?;
+    let Some(mark) = read_mark(domain, &directory).await? else {
+        return Ok(FoundKind::Other("the directory disappeared while it was being read".to_owned()));
     };
     let derived = mark.token.parse::<Token>().ok().map(|token| token.placement(ClusterId::from_uuid(mark.cluster)));
     if !domain.knows_pool(mark.pool) || derived.is_none_or(|derived| derived.to_string() != name) {
-        return Ok(FoundKind::Other(format!("a folder whose mark is of pool {} and token {}", mark.pool, mark.token)));
+        return Ok(FoundKind::Other(format!("a directory with a mark of pool {} and token {}", mark.pool, mark.token)));
     }
-    let (volumes, details) = volumes_of(domain, &folder, details).await?;
+    let (volumes, details) = volumes_of(domain, &directory, details).await?;
     Ok(FoundKind::Placement {
         cluster: mark.cluster,
         token: mark.token,
@@ -198,13 +197,13 @@ async fn placement<D: DomainDriver>(
     })
 }
 
-/// The volumes in a folder, and, where asked for, their files and `.meta`, base first.
+/// The volumes in a directory, and, where asked for, their files and `.meta`, base first.
 pub(super) async fn volumes_of<D: DomainDriver>(
     domain: &Domain<D>,
-    folder: &EntryPath,
+    directory: &EntryPath,
     details: Details,
 ) -> Result<(Vec<Uuid>, Vec<FoundVolume>), DomainError> {
-    let names = domain.driver().list(folder).await?;
+    let names = domain.driver().list(directory).await?;
     let is_volume =
         |entry: &&Entry| entry.kind == EntryKind::File && PlacementFile::of(&entry.name) == Some(PlacementFile::Volume);
     let volumes: Vec<Uuid> =
@@ -212,10 +211,10 @@ pub(super) async fn volumes_of<D: DomainDriver>(
     let mut found = Vec::new();
     for volume in volumes.iter().filter(|_| details == Details::Yes) {
         // One that went away meanwhile is being deleted.
-        let path = folder.join(&volume.to_string())?;
+        let path = directory.join(&volume.to_string())?;
         if let Some(stat) = domain.driver().stat(&path).await? {
             let image_bytes = image_bytes(domain.driver(), &path).await?;
-            let metadata = found_metadata(domain, folder, *volume).await?;
+            let metadata = found_metadata(domain, directory, *volume).await?;
             found.push(FoundVolume {
                 volume: *volume,
                 file_bytes: stat.bytes,
@@ -244,10 +243,10 @@ async fn image_bytes<D: DomainDriver>(driver: &D, path: &EntryPath) -> Result<u6
 
 async fn found_metadata<D: DomainDriver>(
     domain: &Domain<D>,
-    folder: &EntryPath,
+    directory: &EntryPath,
     volume: Uuid,
 ) -> Result<Result<FoundMetadata, String>, DomainError> {
-    match read_metadata(domain.driver(), folder, volume).await {
+    match read_metadata(domain.driver(), directory, volume).await {
         Ok(metadata) => Ok(Ok(FoundMetadata {
             format: metadata.format,
             virtual_bytes: metadata.virtual_bytes,
@@ -260,7 +259,7 @@ async fn found_metadata<D: DomainDriver>(
             disk_description: metadata.disk_description,
         })),
         Err(DomainError::Corrupt { reason, .. }) => Ok(Err(reason)),
-        Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(Err("its .meta is missing".to_owned())),
+        Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(Err("its .meta file is missing".to_owned())),
         Err(error) => Err(error),
     }
 }

@@ -1,4 +1,4 @@
-//! `dom_md/metadata`: the file by which vdsm knows a domain. One `KEY=VALUE` per line, sorted, with a checksum.
+//! Encodes and decodes `dom_md/metadata`, vdsm's domain file: sorted `KEY=VALUE` lines and a checksum.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,6 @@ pub struct DomainMetadata {
 pub struct InvalidMetadata(String);
 
 impl DomainMetadata {
-    /// The file's text.
     pub fn encode(&self) -> String {
         let pool = self.pool.map(|pool| pool.to_string()).unwrap_or_default();
         let description = one_line(&self.description, DESCRIPTION_BYTES_MAX);
@@ -72,13 +71,13 @@ impl DomainMetadata {
         if let Some(stated) = keys.get(CHECKSUM) {
             let found = checksum(lines.iter().copied().filter(|line| !line.starts_with(CHECKSUM)));
             if *stated != found {
-                return Err(InvalidMetadata(format!("its checksum is {found}, but it states {stated}")));
+                return Err(InvalidMetadata(format!("the checksum is {found}, but the file records {stated}")));
             }
         }
         let value = |key| keys.get(key).copied().unwrap_or_default();
         let id = |key| Uuid::parse_str(value(key)).ok();
         Ok(Self {
-            domain: id("SDUUID").ok_or_else(|| InvalidMetadata("SDUUID is missing or no UUID".to_owned()))?,
+            domain: id("SDUUID").ok_or_else(|| InvalidMetadata("SDUUID is missing or not a UUID".to_owned()))?,
             pool: id("POOL_UUID"),
             description: value("DESCRIPTION").to_owned(),
             remote_path: value("REMOTE_PATH").to_owned(),
@@ -88,9 +87,6 @@ impl DomainMetadata {
 }
 
 /// The text with some keys changed; all other keys stay, whoever wrote them.
-///
-/// # Errors
-/// When the text is no domain's metadata.
 pub(super) fn edited(text: &str, changes: &[(&str, String)]) -> Result<String, InvalidMetadata> {
     DomainMetadata::decode(text)?;
     let mut keys: BTreeMap<&str, String> = text

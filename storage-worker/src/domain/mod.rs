@@ -1,4 +1,4 @@
-//! A storage domain of oVirt's layout, version 5, as TYPE=LOCALFS, and the placements in it.
+//! Storage domains in oVirt's version 5 file layout (TYPE=LOCALFS), and the placements in them.
 //!
 //! ```text
 //! <path>/<domain>/dom_md/{metadata,ids,leases,inbox,outbox,.sdm}
@@ -6,9 +6,14 @@
 //!                /images/<placement>/{<volume>,<volume>.meta,.sdm}
 //! ```
 //!
-//! This module knows names, small files and the order of calls that keeps them whole after a power cut. It derives
-//! no name and no token (they come in), reads no volume's bytes, and decides nothing: evidence that does not fit is
-//! an error that names it.
+//! This module owns the names, the small files, and the call sequences that keep them consistent after a power failure.
+//! It derives no names or tokens. A mark that does not match an order is an error.
+//!
+//! - `create`, `rename`, `attach`, `detach`, `adopt`, `format`, `delete_domain`: a domain's life cycle.
+//! - `attempt`, `write_meta`, `delete`: create, describe and delete a placement.
+//! - `open`, `inspect`, `check`, `catalog_comparison`: read a domain and compare it with a catalog.
+//! - `metadata`, `volume_metadata`, `identity`, `placement_mark`, `names`: file formats and names.
+//! - `small_file`, `atomic_replace`, `error`: shared helpers.
 
 mod adopt;
 mod atomic_replace;
@@ -57,10 +62,10 @@ pub use rename::rename_domain;
 pub use volume_metadata::InvalidVolumeMetadata;
 pub use volume_metadata::Legality;
 pub use volume_metadata::VolumeMetadata;
-pub use write_meta::Placed;
+pub use write_meta::MetaTarget;
 pub use write_meta::project_placement;
 
 /// Mode of files, as vdsm makes them.
 pub const FILE_MODE: u32 = 0o660;
-/// Mode of folders.
-pub const FOLDER_MODE: u32 = 0o755;
+/// Mode of directories.
+pub const DIRECTORY_MODE: u32 = 0o755;

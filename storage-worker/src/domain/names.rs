@@ -1,13 +1,13 @@
-//! Names that this project gives to what it keeps in a domain.
+//! The names of the files and directories that sdm keeps in a domain.
 
 use std::fmt;
 use std::str::FromStr;
 
 use uuid::Uuid;
 
-use super::atomic_replace::is_aside;
+use super::atomic_replace::is_staging_name;
 
-/// What every name of a folder that is being built or deleted begins with. oVirt's globs skip it.
+/// What every name of a directory that is being built or deleted begins with. oVirt's globs skip it.
 const DOT_PREFIX: &str = ".sdm-";
 
 /// Longest rest of a dot name: three 64-bit numbers with dashes fit.
@@ -41,13 +41,13 @@ pub(crate) fn is_catalog_piece(name: &str) -> bool {
     !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// A folder name derived from a token: `.sdm-1-4711-0`.
+/// A directory name derived from a token: `.sdm-1-4711-0`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DotName(String);
 
 /// The text is no dot name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{}` is not a dot name: `.sdm-` and letters, digits or dashes are wanted", .0.escape_debug())]
+#[error("`{}` is not a dot name: expected `.sdm-` followed by letters, digits or dashes", .0.escape_debug())]
 pub struct InvalidDotName(String);
 
 impl DotName {
@@ -74,10 +74,9 @@ impl fmt::Display for DotName {
     }
 }
 
-/// A name that may lie in a placement.
+/// A name that may be in a placement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PlacementFile {
-    /// A volume's bytes.
     Volume,
     /// `<volume>.meta`.
     Metadata,
@@ -87,7 +86,7 @@ pub(crate) enum PlacementFile {
     Lease,
     /// `.sdm`.
     Mark,
-    /// `.nfsXXXX`: the NFS client keeps a deleted file that somebody has open.
+    /// `.nfsXXXX`: the NFS client keeps a deleted file that another process has open.
     StillOpen,
 }
 
@@ -101,7 +100,7 @@ impl PlacementFile {
             return Some(Self::StillOpen);
         }
         if let Some((stem, _)) = name.split_once(".meta.") {
-            let is_next = is_plain_uuid(stem) && is_aside(name, &format!("{stem}.meta"));
+            let is_next = is_plain_uuid(stem) && is_staging_name(name, &format!("{stem}.meta"));
             return is_next.then_some(Self::NextMetadata);
         }
         let (stem, file) = match name.rsplit_once('.') {

@@ -1,4 +1,4 @@
-//! An existing domain, opened: its path walked once, its identity checked through that descriptor.
+//! Opens an existing domain: resolves its path once, and verifies its identity through that descriptor.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ use super::metadata::value;
 use super::names::MARK;
 use super::small_file::read_text;
 
-/// A domain that proved to be the one meant. Everything is reached beneath its own folder.
+/// A domain whose identity has been verified. All access is relative to its directory.
 #[derive(Debug)]
 pub struct Domain<D> {
     driver: D,
@@ -29,7 +29,7 @@ pub struct Domain<D> {
 }
 
 impl<D: DomainDriver> Domain<D> {
-    /// Opens the domain's folder and checks who it belongs to.
+    /// Opens the domain's directory and checks who it belongs to.
     ///
     /// # Errors
     /// When it is not there, cannot be read, or is not this pool's, this cluster's and this epoch's.
@@ -42,15 +42,15 @@ impl<D: DomainDriver> Domain<D> {
         Ok(domain)
     }
 
-    /// Opens the domain's folder and reads whose it is, whoever that may be.
+    /// Opens the domain's directory and reads whose it is, whoever that may be.
     pub(super) async fn find<S>(storage: &S, root: &DomainRoot) -> Result<(Self, Owner), DomainError>
     where
         S: Storage<Driver = D>,
     {
         let path = open_path(storage, &root.path).await?;
         let missing = || DomainError::DomainMissing { path: root.path.clone(), domain: root.domain };
-        let folder = EntryPath::root().join(&root.domain.to_string())?;
-        let driver = match path.beneath(&folder).await {
+        let directory = EntryPath::root().join(&root.domain.to_string())?;
+        let driver = match path.beneath(&directory).await {
             Err(error) if error.is(StorageErrorKind::NotFound) => return Err(missing()),
             answer => answer?,
         };
@@ -59,7 +59,7 @@ impl<D: DomainDriver> Domain<D> {
         Ok((Self { driver, root: root.clone(), former_pools }, owner))
     }
 
-    /// The driver, rooted at the domain's own folder.
+    /// The driver, rooted at the domain's own directory.
     pub fn driver(&self) -> &D {
         &self.driver
     }
@@ -70,9 +70,6 @@ impl<D: DomainDriver> Domain<D> {
     }
 
     /// Whether it still is this cluster's, as its own files say now.
-    ///
-    /// # Errors
-    /// It is not, or cannot be read.
     pub(super) async fn require_ours(&self) -> Result<(), DomainError> {
         let missing = || DomainError::DomainMissing { path: self.root.path.clone(), domain: self.root.domain };
         read_owner(&self.driver, &EntryPath::root()).await?.ok_or_else(missing)?.require(&self.root)
@@ -84,9 +81,6 @@ impl<D: DomainDriver> Domain<D> {
     }
 
     /// Its room and traits.
-    ///
-    /// # Errors
-    /// What the storage answers.
     pub async fn report(&self) -> Result<DomainReport, DomainError> {
         report(&self.driver).await
     }
@@ -97,7 +91,7 @@ impl<D: DomainDriver> Domain<D> {
     }
 }
 
-/// The folder of all placements.
+/// The directory of all placements.
 pub(super) fn images() -> EntryPath {
     // One plain name is always a path.
     EntryPath::parse("images").unwrap_or_default()
@@ -117,13 +111,13 @@ pub(super) async fn report<D: DomainDriver>(driver: &D) -> Result<DomainReport, 
 pub(super) async fn open_path<S: Storage>(storage: &S, path: &Path) -> Result<S::Driver, DomainError> {
     storage.open_root(path).await.map_err(|source: StorageError| match source.kind {
         StorageErrorKind::NotFound => DomainError::PathMissing(path.to_owned()),
-        StorageErrorKind::NotAFolder => DomainError::NotADirectory(path.to_owned()),
+        StorageErrorKind::NotADirectory => DomainError::NotADirectory(path.to_owned()),
         StorageErrorKind::AccessDenied => DomainError::NotWritable { path: path.to_owned(), source },
         _ => DomainError::Storage(source),
     })
 }
 
-/// Whether the storage that was meant is there: without it the path is a plain folder, in which nothing says anything.
+/// Verifies that the storage is mounted. An unmounted path is an empty directory that proves nothing.
 pub(super) async fn require_mounting<D: DomainDriver>(
     driver: &D,
     path: &Path,
@@ -135,7 +129,7 @@ pub(super) async fn require_mounting<D: DomainDriver>(
     Ok(())
 }
 
-/// What a domain's folder says of itself.
+/// What a domain's directory says of itself.
 #[derive(Debug)]
 pub(super) struct Owner {
     pub metadata: DomainMetadata,
@@ -145,9 +139,12 @@ pub(super) struct Owner {
     pools: String,
 }
 
-/// Reads who a folder belongs to; `None` when it is no domain.
-pub(super) async fn read_owner<D: DomainDriver>(driver: &D, folder: &EntryPath) -> Result<Option<Owner>, DomainError> {
-    let dom_md = folder.join("dom_md")?;
+/// Reads who a directory belongs to; `None` when it is no domain.
+pub(super) async fn read_owner<D: DomainDriver>(
+    driver: &D,
+    directory: &EntryPath,
+) -> Result<Option<Owner>, DomainError> {
+    let dom_md = directory.join("dom_md")?;
     let file = dom_md.join("metadata")?;
     let text = match read_text(driver, &file).await {
         Err(error) if is_absent(&error) => return Ok(None),
@@ -165,7 +162,7 @@ pub(super) async fn read_owner<D: DomainDriver>(driver: &D, folder: &EntryPath) 
 }
 
 fn is_absent(error: &DomainError) -> bool {
-    error.is_storage(StorageErrorKind::NotFound) || error.is_storage(StorageErrorKind::NotAFolder)
+    error.is_storage(StorageErrorKind::NotFound) || error.is_storage(StorageErrorKind::NotADirectory)
 }
 
 impl Owner {
@@ -211,7 +208,7 @@ impl Owner {
         {
             return Err(DomainError::Corrupt {
                 entry: format!("{}/{}/dom_md", path.display(), root.domain),
-                reason: "its files name another domain or pool than its folder".to_owned(),
+                reason: "the domain or pool id in its files does not match the directory".to_owned(),
             });
         }
         Ok(identity)

@@ -1,4 +1,4 @@
-//! Changing what `dom_md/metadata` says: a name, or the pool.
+//! Changes the name or the pool in `dom_md/metadata`.
 
 use crate::driver::DomainDriver;
 use crate::driver::EntryPath;
@@ -7,25 +7,22 @@ use crate::order::RenameDomain;
 
 use super::Domain;
 use super::DomainError;
-use super::atomic_replace::Aside;
+use super::atomic_replace::StagedFile;
 use super::atomic_replace::clear;
-use super::atomic_replace::is_aside;
+use super::atomic_replace::is_staging_name;
 use super::metadata::edited;
 use super::names::DOMAIN_METADATA;
 use super::small_file::read_text;
 
-/// Writes a domain's name; written already is written.
-///
-/// # Errors
-/// When the domain is not ours, or the storage fails.
+/// Writes a domain's name. Idempotent.
 pub async fn rename_domain<S: Storage>(storage: &S, order: &RenameDomain) -> Result<(), DomainError> {
     let domain = Domain::open(storage, &order.domain).await?;
     let changes = [("DESCRIPTION", order.description.clone())];
-    let Some(aside) = write_aside(domain.driver(), &changes, &order.attempt).await? else {
+    let Some(staged) = stage_metadata(domain.driver(), &changes, &order.attempt).await? else {
         return synced(domain.driver()).await;
     };
-    // What was read may be that of a domain which somebody gave up or took over meanwhile.
-    aside.publish(domain.driver(), domain.require_ours().await).await?;
+    // The domain may have been detached or adopted since it was read.
+    staged.publish(domain.driver(), domain.require_ours().await).await?;
     synced(domain.driver()).await
 }
 
@@ -35,33 +32,33 @@ pub(super) async fn change_metadata<D: DomainDriver>(
     changes: &[(&str, String)],
     attempt: &str,
 ) -> Result<(), DomainError> {
-    if let Some(aside) = write_aside(driver, changes, attempt).await? {
-        aside.publish(driver, Ok(())).await?;
+    if let Some(staged) = stage_metadata(driver, changes, attempt).await? {
+        staged.publish(driver, Ok(())).await?;
     }
     synced(driver).await
 }
 
 /// Writes the metadata file with these keys changed aside; none when it says so already.
-async fn write_aside<D: DomainDriver>(
+async fn stage_metadata<D: DomainDriver>(
     driver: &D,
     changes: &[(&str, String)],
     attempt: &str,
-) -> Result<Option<Aside>, DomainError> {
+) -> Result<Option<StagedFile>, DomainError> {
     let dom_md = EntryPath::root().join("dom_md")?;
     let path = dom_md.join(DOMAIN_METADATA)?;
-    clear(driver, &dom_md, |name| is_aside(name, DOMAIN_METADATA)).await?;
+    clear(driver, &dom_md, |name| is_staging_name(name, DOMAIN_METADATA)).await?;
     let text = read_text(driver, &path).await?;
     let changed = edited(&text, changes)
         .map_err(|error| DomainError::Corrupt { entry: path.to_string(), reason: error.to_string() })?;
     if changed == text {
         return Ok(None);
     }
-    let aside = Aside::of(&dom_md, DOMAIN_METADATA, attempt)?;
-    aside.write(driver, changed.as_bytes()).await?;
-    Ok(Some(aside))
+    let staged = StagedFile::of(&dom_md, DOMAIN_METADATA, attempt)?;
+    staged.write(driver, changed.as_bytes()).await?;
+    Ok(Some(staged))
 }
 
-/// Also when nothing was to be written: what was found may have been renamed by a call that did not live to sync.
+/// Needed even if nothing was written: an earlier call may have died between its rename and its sync.
 async fn synced<D: DomainDriver>(driver: &D) -> Result<(), DomainError> {
     Ok(driver.sync_folder(&EntryPath::root().join("dom_md")?).await?)
 }

@@ -1,4 +1,4 @@
-//! Small files of a domain: written whole and synced, read whole and bounded.
+//! Reads and writes a domain's small files in one piece, with a size limit.
 
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
@@ -13,14 +13,14 @@ use super::FILE_MODE;
 /// Longest small file that is read: `metadata` and marks are a few hundred bytes, a mark's volumes a few KiB.
 const SMALL_FILE_BYTES_MAX: u64 = 256 * 1024;
 
-/// Writes a new file and syncs it. Its name is durable only once its folder is synced.
+/// Writes a new file and syncs it. Its name is durable only once its directory is synced.
 pub(super) async fn write_new<D: DomainDriver>(driver: &D, path: &EntryPath, bytes: &[u8]) -> Result<(), StorageError> {
     let file = driver.open(path, OpenHow::create(FILE_MODE)).await?;
     file.write_at(bytes, 0)?;
     file.sync()
 }
 
-/// Writes a new file; the caller syncs it, and its folder.
+/// Writes a new file; the caller syncs it, and its directory.
 pub(super) async fn write_unsynced<D: DomainDriver>(
     driver: &D,
     path: &EntryPath,
@@ -32,26 +32,26 @@ pub(super) async fn write_unsynced<D: DomainDriver>(
     Ok(file)
 }
 
-/// Puts a new content in a file's place: whoever reads it finds the old or the new one, whole. `aside` is a name beside
-/// it that only this uses; what an interrupted call left there gives way. Its folder is the caller's to sync.
+/// Puts a new content in a file's place: whoever reads it finds the old or the new one, whole. `staged` is a name
+/// beside it that only this uses; what an interrupted call left there gives way. Its directory is the caller's to sync.
 pub(super) async fn replace<D: DomainDriver>(
     driver: &D,
     path: &EntryPath,
-    aside: &EntryPath,
+    staged: &EntryPath,
     bytes: &[u8],
 ) -> Result<(), StorageError> {
-    let written = match write_new(driver, aside, bytes).await {
+    let written = match write_new(driver, staged, bytes).await {
         Err(error) if error.is(StorageErrorKind::AlreadyExists) => {
-            driver.unlink(aside).await?;
-            write_new(driver, aside, bytes).await
+            driver.unlink(staged).await?;
+            write_new(driver, staged, bytes).await
         }
         written => written,
     };
     written?;
-    driver.rename(aside, path).await
+    driver.rename(staged, path).await
 }
 
-/// Takes a file away; gone already is gone.
+/// Removes a file if it exists.
 pub(super) async fn remove<D: DomainDriver>(driver: &D, path: &EntryPath) -> Result<(), StorageError> {
     match driver.unlink(path).await {
         Err(error) if error.is(StorageErrorKind::NotFound) => Ok(()),
@@ -74,11 +74,11 @@ pub(super) async fn read_text_up_to<D: DomainDriver>(
     let corrupt = |reason: &str| DomainError::Corrupt { entry: file.entry().to_owned(), reason: reason.to_owned() };
     let bytes = file.stat()?.bytes;
     if bytes > bytes_max {
-        return Err(corrupt("it is far larger than such a file can be"));
+        return Err(corrupt("the file exceeds the size limit"));
     }
-    let length = usize::try_from(bytes).map_err(|_| corrupt("its size is not possible"))?;
+    let length = usize::try_from(bytes).map_err(|_| corrupt("the file has an invalid size"))?;
     let mut buffer = vec![0; length];
     let read = file.read_at(&mut buffer, 0)?;
     buffer.truncate(read);
-    String::from_utf8(buffer).map_err(|_| corrupt("it is not UTF-8 text"))
+    String::from_utf8(buffer).map_err(|_| corrupt("the file is not UTF-8 text"))
 }

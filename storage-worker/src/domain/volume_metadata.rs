@@ -1,6 +1,6 @@
-//! `<volume>.meta`: a volume as vdsm sees it. A projection of the catalog, never read to decide.
+//! Encodes and decodes `<volume>.meta`, vdsm's volume file. sdm derives it from the catalog.
 //!
-//! Thirteen keys, sorted, `EOF`, at most 512 bytes so that vdsm can write it atomically.
+//! It has thirteen sorted keys and `EOF`, in at most 512 bytes so that vdsm can write it atomically.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -18,7 +18,6 @@ const DESCRIPTION_BYTES_MAX: usize = 210;
 /// LEGALITY: may the volume be used?
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Legality {
-    /// It may.
     Legal,
     /// It may not: it is in the trash, or a merge left it behind.
     Illegal,
@@ -41,7 +40,7 @@ pub struct VolumeMetadata {
     pub format: VolumeFormat,
     /// GEN: vdsm's operation counter, 0..999.
     pub generation: u16,
-    /// IMAGE: the folder's name.
+    /// IMAGE: the directory's name.
     pub image: Uuid,
     /// LEGALITY.
     pub legality: Legality,
@@ -62,18 +61,17 @@ const GENERATION_MAX: u16 = 999;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidVolumeMetadata {
     /// Longer than vdsm reads.
-    #[error("it has {0} bytes, more than {RECORD_BYTES_MAX}")]
+    #[error("the file has {0} bytes, more than {RECORD_BYTES_MAX}")]
     TooLong(usize),
     /// Its end is missing.
-    #[error("it does not end with EOF")]
+    #[error("the file does not end with EOF")]
     NoEnd,
     /// A key is missing or has a value that it cannot have.
-    #[error("{0} is missing or has a value that it cannot have")]
+    #[error("{0} is missing or has an invalid value")]
     Key(&'static str),
 }
 
 impl VolumeMetadata {
-    /// The file's text.
     pub fn encode(&self) -> String {
         let fixed = self.record("");
         let room = RECORD_BYTES_MAX.saturating_sub(fixed.len()).min(DESCRIPTION_BYTES_MAX);
@@ -178,8 +176,8 @@ fn description(name: &str, words: &str, bytes_max: usize) -> String {
     format!("{BEFORE}{name}{BETWEEN}{words}{AFTER}")
 }
 
-/// The inside of a JSON string of at most so many bytes. All but printable ASCII is escaped: some of the rest would end a
-/// line for a reader in Python.
+/// The inside of a JSON string of at most so many bytes. All but printable ASCII is escaped: some of the rest would end
+/// a line for a reader in Python.
 fn escaped(text: &str, bytes_max: usize) -> String {
     let mut escaped = String::new();
     for character in text.chars() {

@@ -1,4 +1,4 @@
-//! The `.meta` files of a published placement, written anew when a name, a size or a legality changed.
+//! Rewrites the `.meta` files of a published placement after a change of name, size or legality.
 
 use uuid::Uuid;
 
@@ -12,31 +12,31 @@ use super::Domain;
 use super::DomainError;
 use super::Legality;
 use super::VolumeMetadata;
-use super::atomic_replace::Aside;
+use super::atomic_replace::StagedFile;
 use super::atomic_replace::clear;
 use super::names::PlacementFile;
 use super::names::volume_of;
 use super::small_file::read_text;
 
-/// Writes them; written already is written. Each is replaced whole.
+/// Replaces each `.meta` file that differs from the order, atomically. Idempotent.
 ///
 /// # Errors
-/// When the placement is not there or somebody else's, or the storage fails.
+/// When the placement is not there or another process's, or the storage fails.
 pub async fn project_placement<D: DomainDriver>(
     domain: &Domain<D>,
     order: &ProjectPlacement,
 ) -> Result<(), DomainError> {
     domain.require_placement(order.placement, &order.token).await?;
-    let folder = domain.image(&order.placement.to_string())?;
-    if has_other_chain(domain.driver(), &folder, &order.volumes).await? {
+    let directory = domain.image(&order.placement.to_string())?;
+    if has_other_chain(domain.driver(), &directory, &order.volumes).await? {
         tracing::warn!(placement = %order.placement, "another program changed the chain; its .meta files are kept");
         return Ok(());
     }
-    clear(domain.driver(), &folder, |name| PlacementFile::of(name) == Some(PlacementFile::NextMetadata)).await?;
-    let placed = Placed { placement: order.placement, made_by: &order.token, attempt: &order.attempt };
+    clear(domain.driver(), &directory, |name| PlacementFile::of(name) == Some(PlacementFile::NextMetadata)).await?;
+    let placed = MetaTarget { placement: order.placement, made_by: &order.token, attempt: &order.attempt };
     for spec in &order.volumes {
         // When it was made, and how many operations vdsm counted, is written nowhere else.
-        let known = match read_metadata(domain.driver(), &folder, spec.volume).await {
+        let known = match read_metadata(domain.driver(), &directory, spec.volume).await {
             Ok(known) => Some(known),
             Err(DomainError::Corrupt { .. }) => None,
             Err(error) if error.is_storage(StorageErrorKind::NotFound) => None,
@@ -47,18 +47,18 @@ pub async fn project_placement<D: DomainDriver>(
             domain.write_metadata(&placed, spec.volume, &metadata).await?;
         }
     }
-    // Also when nothing was to be written: what was found may have been renamed by a call that did not live to sync.
-    Ok(domain.driver().sync_folder(&folder).await?)
+    // Sync even if nothing was written: an earlier call may have died between its rename and its sync.
+    Ok(domain.driver().sync_folder(&directory).await?)
 }
 
 /// Whether another program has added a volume or merged the leaf away. The `.meta` files are then the only record of
 /// the real chain, and must not be rewritten from the catalog.
 pub(super) async fn has_other_chain<D: DomainDriver>(
     driver: &D,
-    folder: &EntryPath,
+    directory: &EntryPath,
     chain: &[VolumeSpec],
 ) -> Result<bool, DomainError> {
-    let entries = driver.list(folder).await?;
+    let entries = driver.list(directory).await?;
     let found: Vec<Uuid> = entries.iter().filter_map(|entry| volume_of(&entry.name)).collect();
     let is_foreign = |id: &Uuid| chain.iter().all(|spec| spec.volume != *id);
     Ok(found.iter().any(is_foreign) || chain.last().is_some_and(|leaf| !found.contains(&leaf.volume)))
@@ -87,26 +87,26 @@ fn metadata<D: DomainDriver>(
     }
 }
 
-fn path(folder: &EntryPath, volume: Uuid, suffix: &str) -> Result<EntryPath, DomainError> {
-    Ok(folder.join(&format!("{volume}{suffix}"))?)
+fn path(directory: &EntryPath, volume: Uuid, suffix: &str) -> Result<EntryPath, DomainError> {
+    Ok(directory.join(&format!("{volume}{suffix}"))?)
 }
 
 /// Reads a volume's `.meta`.
 pub(super) async fn read_metadata<D: DomainDriver>(
     driver: &D,
-    folder: &EntryPath,
+    directory: &EntryPath,
     volume: Uuid,
 ) -> Result<VolumeMetadata, DomainError> {
-    let path = path(folder, volume, ".meta")?;
+    let path = path(directory, volume, ".meta")?;
     let text = read_text(driver, &path).await?;
     VolumeMetadata::decode(&text)
         .map_err(|error| DomainError::Corrupt { entry: path.to_string(), reason: error.to_string() })
 }
 
-/// A published placement, and who writes in it.
+/// A published placement, and the attempt that writes to it.
 #[derive(Debug, Clone, Copy)]
-pub struct Placed<'o> {
-    /// The folder's name under `images/`.
+pub struct MetaTarget<'o> {
+    /// The directory's name under `images/`.
     pub placement: Uuid,
     /// The token that its `.sdm` must carry.
     pub made_by: &'o str,
@@ -116,15 +116,17 @@ pub struct Placed<'o> {
 
 impl<D: DomainDriver> Domain<D> {
     /// After a volume grew in place: its `.meta` says so too. One that cannot be understood is left to the projection.
-    ///
-    /// # Errors
-    /// What the storage answers.
-    pub async fn record_growth(&self, placed: Placed<'_>, volume: Uuid, virtual_bytes: u64) -> Result<(), DomainError> {
-        let folder = self.image(&placed.placement.to_string())?;
-        let mut metadata = match read_metadata(self.driver(), &folder, volume).await {
+    pub async fn record_growth(
+        &self,
+        placed: MetaTarget<'_>,
+        volume: Uuid,
+        virtual_bytes: u64,
+    ) -> Result<(), DomainError> {
+        let directory = self.image(&placed.placement.to_string())?;
+        let mut metadata = match read_metadata(self.driver(), &directory, volume).await {
             Ok(metadata) => metadata,
             Err(DomainError::Corrupt { entry, reason }) => {
-                tracing::warn!(entry, reason, "a volume's .meta cannot be understood; the projection writes it anew");
+                tracing::warn!(entry, reason, "a volume's .meta file is corrupt and will be rewritten");
                 return Ok(());
             }
             Err(error) => return Err(error),
@@ -134,24 +136,24 @@ impl<D: DomainDriver> Domain<D> {
             metadata.count_operation();
             self.write_metadata(&placed, volume, &metadata).await?;
         }
-        Ok(self.driver().sync_folder(&folder).await?)
+        Ok(self.driver().sync_folder(&directory).await?)
     }
 
-    /// Replaces a volume's `.meta`; its folder is the caller's to sync.
+    /// Replaces a volume's `.meta`; its directory is the caller's to sync.
     async fn write_metadata(
         &self,
-        placed: &Placed<'_>,
+        placed: &MetaTarget<'_>,
         volume: Uuid,
         metadata: &VolumeMetadata,
     ) -> Result<(), DomainError> {
-        let folder = self.image(&placed.placement.to_string())?;
-        let aside = Aside::of(&folder, &format!("{volume}.meta"), placed.attempt)?;
-        aside.write(self.driver(), metadata.encode().as_bytes()).await?;
-        // The folder or the domain may be somebody else's by now.
+        let directory = self.image(&placed.placement.to_string())?;
+        let staged = StagedFile::of(&directory, &format!("{volume}.meta"), placed.attempt)?;
+        staged.write(self.driver(), metadata.encode().as_bytes()).await?;
+        // The directory or the domain may be another process's by now.
         let allowed = match self.require_ours().await {
             Ok(()) => self.require_placement(placed.placement, placed.made_by).await.map(|_| ()),
             other => other,
         };
-        aside.publish(self.driver(), allowed).await
+        staged.publish(self.driver(), allowed).await
     }
 }

@@ -1,4 +1,4 @@
-//! Two system calls that `rustix` does not have: shared blocks (`FICLONERANGE`) and an early beginning of write-back.
+//! Two system calls that `rustix` lacks: reflinks (`FICLONERANGE`) and early writeback (`sync_file_range`).
 
 use std::os::fd::AsRawFd;
 use std::os::fd::BorrowedFd;

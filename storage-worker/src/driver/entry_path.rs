@@ -1,4 +1,4 @@
-//! A path beneath a driver's root: parts that are plain names, nothing else.
+//! A validated relative path below a driver's root.
 
 use std::fmt;
 
@@ -11,11 +11,10 @@ pub struct EntryPath(String);
 
 /// A name that may not stand in an [`EntryPath`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{}` is not a name for a file or folder", .0.escape_debug())]
+#[error("`{}` is not a valid file or directory name", .0.escape_debug())]
 pub struct InvalidEntryPath(String);
 
 impl EntryPath {
-    /// The root itself.
     pub fn root() -> Self {
         Self::default()
     }
@@ -37,9 +36,6 @@ impl EntryPath {
     }
 
     /// Parses names separated by slashes.
-    ///
-    /// # Errors
-    /// When any of them is not a plain name.
     pub fn parse(text: &str) -> Result<Self, InvalidEntryPath> {
         text.split('/').try_fold(Self::root(), |path, name| path.join(name))
     }
@@ -49,7 +45,7 @@ impl EntryPath {
         &self.0
     }
 
-    /// The folder that holds this entry, and its name there; `None` for the root.
+    /// The directory that holds this entry, and its name there; `None` for the root.
     pub fn split_last(&self) -> Option<(EntryPath, &str)> {
         match self.0.rsplit_once('/') {
             Some((parent, name)) => Some((Self(parent.to_owned()), name)),

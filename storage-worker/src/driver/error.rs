@@ -1,4 +1,4 @@
-//! What a call to the storage can answer besides success.
+//! The errors of storage calls.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -15,7 +15,7 @@ use super::EntryKind;
 pub struct StorageError {
     /// The call: `open`, `write`, `fsync`, ...
     pub operation: &'static str,
-    /// The file or folder.
+    /// The file or directory.
     pub entry: String,
     /// The reason, sorted into what callers tell apart.
     pub kind: StorageErrorKind,
@@ -31,7 +31,7 @@ pub enum StorageErrorKind {
     #[error("no space is left on the file system")]
     NoSpace,
     /// EDQUOT.
-    #[error("the disk quota is used up")]
+    #[error("the disk quota is exceeded")]
     Quota,
     /// EFBIG.
     #[error("the file system does not allow files of that size")]
@@ -52,31 +52,31 @@ pub enum StorageErrorKind {
     #[error("it does not exist")]
     NotFound,
     /// EEXIST.
-    #[error("it exists already")]
+    #[error("it already exists")]
     AlreadyExists,
     /// ENOTDIR.
-    #[error("it is not a folder")]
-    NotAFolder,
+    #[error("it is not a directory")]
+    NotADirectory,
     /// ENOTEMPTY.
-    #[error("the folder is not empty")]
+    #[error("the directory is not empty")]
     NotEmpty,
     /// EXDEV for a rename or link.
-    #[error("the two names lie on different file systems")]
+    #[error("the two paths are on different file systems")]
     OtherFileSystem,
     /// EMLINK: the file has as many names as the file system allows.
-    #[error("the file has too many names already")]
+    #[error("the file has too many hard links")]
     TooManyLinks,
-    /// Something that must not lie there.
-    #[error("it is {0}, which must not be there")]
+    /// Something that must not be there.
+    #[error("it is {0}, which is not allowed there")]
     UnexpectedEntry(EntryKind),
     /// A lock of another process.
     #[error("another process uses it")]
     InUse,
-    /// More names in a folder than anyone of ours makes.
-    #[error("the folder holds too many names")]
+    /// More names in a directory than anyone of ours makes.
+    #[error("the directory has too many entries")]
     TooManyEntries,
     /// Whatever else.
-    #[error("the system refused it")]
+    #[error("the system returned an error")]
     Other,
 }
 
@@ -125,7 +125,7 @@ fn kind_of(error: &io::Error) -> StorageErrorKind {
         }
         Errno::NOENT => StorageErrorKind::NotFound,
         Errno::EXIST => StorageErrorKind::AlreadyExists,
-        Errno::NOTDIR => StorageErrorKind::NotAFolder,
+        Errno::NOTDIR => StorageErrorKind::NotADirectory,
         Errno::NOTEMPTY => StorageErrorKind::NotEmpty,
         Errno::XDEV => StorageErrorKind::OtherFileSystem,
         Errno::MLINK => StorageErrorKind::TooManyLinks,

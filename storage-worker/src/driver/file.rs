@@ -1,6 +1,5 @@
-//! The real driver: a folder of a mounted file system, held open, everything else reached beneath it by `openat2`.
-//!
-//! Blocks inside its futures. What a descriptor then does is `file_handle.rs`.
+//! The real driver: holds a directory open and resolves every path below it with `openat2`. Its futures block.
+//! `file_handle` implements the calls on open files.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -45,7 +44,7 @@ const BENEATH: ResolveFlags = ResolveFlags::BENEATH
 /// `openat2` answers EAGAIN when a rename elsewhere raced with its check; it settles at once.
 const OPEN_TRIES: usize = 16;
 
-/// Most names that a folder may hold: far above what one domain has placements, and it bounds the memory of a list.
+/// Most names that a directory may hold: far above what one domain has placements, and it bounds the memory of a list.
 const ENTRIES_MAX: usize = 1_000_000;
 
 /// Threads for the copies of one order: with two the disk is already busy, four hide the hashing.
@@ -66,7 +65,7 @@ impl Storage for FileStorage {
     }
 }
 
-/// A folder held open.
+/// A directory held open.
 #[derive(Debug, Clone)]
 pub struct FileDriver {
     root: Arc<OwnedFd>,
@@ -93,7 +92,7 @@ pub(super) fn kind_of(stat: &Stat) -> EntryKind {
 fn kind_of_type(file_type: FileType) -> EntryKind {
     match file_type {
         FileType::RegularFile => EntryKind::File,
-        FileType::Directory => EntryKind::Folder,
+        FileType::Directory => EntryKind::Directory,
         FileType::Symlink => EntryKind::SymbolicLink,
         FileType::Fifo => EntryKind::Fifo,
         FileType::BlockDevice | FileType::CharacterDevice => EntryKind::Device,
@@ -118,35 +117,35 @@ impl FileDriver {
         if path.as_str().is_empty() { self.display.clone() } else { format!("{}/{path}", self.display) }
     }
 
-    /// Opens what lies beneath; before it calls that missing, the storage is asked.
+    /// Opens a path below the root. Before it reports `NotFound`, it revalidates the NFS client's cache.
     fn open_beneath(&self, path: &EntryPath, flags: OFlags, mode: Mode) -> Result<OwnedFd, StorageError> {
-        match self.open_remembered(path, flags, mode) {
+        match self.open_cached(path, flags, mode) {
             Err(error) if error.is(StorageErrorKind::NotFound) => {
-                self.ask_anew(path)?;
-                self.open_remembered(path, flags, mode)
+                self.revalidate_parent(path)?;
+                self.open_cached(path, flags, mode)
             }
             answer => answer,
         }
     }
 
-    /// Over NFS a host goes on believing that a name is missing, for a minute as most are mounted, unless it sees that the
-    /// folder has changed (`nfs_getattr` and `nfs_neg_need_reval` in Linux): this has it look.
-    fn ask_anew(&self, path: &EntryPath) -> Result<(), StorageError> {
-        let Some((folder, _)) = path.split_last() else { return Ok(()) };
+    /// An NFS client caches a missing name, typically for a minute, unless it sees that the directory has changed
+    /// (`nfs_getattr` and `nfs_neg_need_reval` in Linux). This forces it to check.
+    fn revalidate_parent(&self, path: &EntryPath) -> Result<(), StorageError> {
+        let Some((directory, _)) = path.split_last() else { return Ok(()) };
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW;
-        match self.open_remembered(&folder, flags, Mode::empty()) {
+        match self.open_cached(&directory, flags, Mode::empty()) {
             Ok(opened) => {
                 let how = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
                 let look = || rustix::fs::statx(&opened, "", how, StatxFlags::BASIC_STATS);
-                call("storage.stat", &self.name(&folder), look).map(|_| ())
+                call("storage.stat", &self.name(&directory), look).map(|_| ())
             }
-            Err(error) if error.is(StorageErrorKind::NotFound) => self.ask_anew(&folder),
+            Err(error) if error.is(StorageErrorKind::NotFound) => self.revalidate_parent(&directory),
             Err(error) => Err(error),
         }
     }
 
     /// `open_beneath` by what this host remembers of names.
-    fn open_remembered(&self, path: &EntryPath, flags: OFlags, mode: Mode) -> Result<OwnedFd, StorageError> {
+    fn open_cached(&self, path: &EntryPath, flags: OFlags, mode: Mode) -> Result<OwnedFd, StorageError> {
         let name = self.name(path);
         let text = if path.as_str().is_empty() { "." } else { path.as_str() };
         let mut tries = OPEN_TRIES;
@@ -167,16 +166,16 @@ impl FileDriver {
         })
     }
 
-    fn open_folder(&self, path: &EntryPath) -> Result<OwnedFd, StorageError> {
+    fn open_directory(&self, path: &EntryPath) -> Result<OwnedFd, StorageError> {
         self.open_beneath(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW, Mode::empty())
     }
 
-    /// The folder that holds an entry, opened, and the entry's name there.
+    /// The directory that holds an entry, opened, and the entry's name there.
     fn parent<'p>(&self, path: &'p EntryPath) -> Result<(OwnedFd, &'p str), StorageError> {
-        let (folder, name) =
+        let (directory, name) =
             path.split_last().ok_or_else(|| StorageError::of_kind("open", self.name(path), StorageErrorKind::Other))?;
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW;
-        Ok((self.open_beneath(&folder, flags, Mode::empty())?, name))
+        Ok((self.open_beneath(&directory, flags, Mode::empty())?, name))
     }
 
     /// A descriptor that can do nothing but be asked what it is: refuses all but regular files.
@@ -234,13 +233,13 @@ impl FileDriver {
         Ok(Some(direct))
     }
 
-    /// Somebody who swaps the entry between two opens gets an error, not two different files under one handle.
+    /// Fails if the entry was replaced between two opens, so that one handle never refers to two files.
     fn require_same(&self, expected: &Stat, file: BorrowedFd<'_>, path: &EntryPath) -> Result<(), StorageError> {
         let found = self.stat_regular(file, path)?;
         if (found.st_dev, found.st_ino) == (expected.st_dev, expected.st_ino) {
             return Ok(());
         }
-        let source = io::Error::other("it was replaced while it was opened");
+        let source = io::Error::other("the file was replaced while it was being opened");
         Err(StorageError::new("open", self.name(path), source))
     }
 }
@@ -260,7 +259,7 @@ impl DomainDriver for FileDriver {
     }
 
     async fn beneath(&self, path: &EntryPath) -> Result<Self, StorageError> {
-        Ok(Self { root: Arc::new(self.open_folder(path)?), display: self.name(path) })
+        Ok(Self { root: Arc::new(self.open_directory(path)?), display: self.name(path) })
     }
 
     async fn make_folder(&self, path: &EntryPath, mode: u32) -> Result<(), StorageError> {
@@ -268,9 +267,9 @@ impl DomainDriver for FileDriver {
         let display = self.name(path);
         let mode = Mode::from_raw_mode(mode);
         call("storage.mkdir", &display, || rustix::fs::mkdirat(&parent, name, mode))?;
-        let folder = self.open_folder(path)?;
+        let directory = self.open_directory(path)?;
         // The umask may have taken bits away.
-        call("storage.chmod", &display, || rustix::fs::fchmod(&folder, mode))
+        call("storage.chmod", &display, || rustix::fs::fchmod(&directory, mode))
     }
 
     async fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<(), StorageError> {
@@ -301,9 +300,9 @@ impl DomainDriver for FileDriver {
     }
 
     async fn list(&self, path: &EntryPath) -> Result<Vec<Entry>, StorageError> {
-        let folder = self.open_folder(path)?;
+        let directory = self.open_directory(path)?;
         let name = self.name(path);
-        let mut reader = call("storage.list", &name, || rustix::fs::Dir::read_from(&folder))?;
+        let mut reader = call("storage.list", &name, || rustix::fs::Dir::read_from(&directory))?;
         let mut entries = Vec::new();
         loop {
             failpoint::hit("storage.readdir").map_err(|error| StorageError::new("list", &name, error))?;
@@ -319,7 +318,7 @@ impl DomainDriver for FileDriver {
             let kind = match kind_of_type(item.file_type()) {
                 // Not every file system says what an entry is while it lists.
                 EntryKind::Unknown => {
-                    let stat = || rustix::fs::statat(&folder, file_name, AtFlags::SYMLINK_NOFOLLOW);
+                    let stat = || rustix::fs::statat(&directory, file_name, AtFlags::SYMLINK_NOFOLLOW);
                     match call("storage.stat", &name, stat) {
                         Ok(stat) => kind_of(&stat),
                         Err(error) if error.is(StorageErrorKind::NotFound) => continue,
@@ -345,12 +344,12 @@ impl DomainDriver for FileDriver {
     }
 
     async fn sync_folder(&self, path: &EntryPath) -> Result<(), StorageError> {
-        let folder = self.open_folder(path)?;
+        let directory = self.open_directory(path)?;
         let name = self.name(path);
-        let stat = call("storage.stat", &name, || rustix::fs::fstat(&folder))?;
-        let sync = || call("storage.fsync", &name, || rustix::fs::fsync(&folder));
+        let stat = call("storage.stat", &name, || rustix::fs::fstat(&directory))?;
+        let sync = || call("storage.fsync", &name, || rustix::fs::fsync(&directory));
         shared_sync::sync((stat.st_dev, stat.st_ino), &name, sync)?;
-        folder_is_served(&folder).map_err(|error| StorageError::new("fsync", &name, error))
+        folder_is_served(&directory).map_err(|error| StorageError::new("fsync", &name, error))
     }
 
     async fn space(&self) -> Result<Space, StorageError> {

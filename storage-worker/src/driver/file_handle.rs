@@ -1,7 +1,7 @@
-//! An open regular file of a real domain: positional reads and writes, past the page cache where that is possible.
+//! Positional reads and writes on an open regular file, with direct I/O where possible.
 //!
-//! It has two descriptors of one file. Aligned parts go through the O_DIRECT one, the unaligned rest (a file's tail)
-//! through the other; `sync` syncs both, because only the descriptor that wrote is told of a failed write-back.
+//! A handle has two descriptors. Aligned parts use the O_DIRECT one, and the unaligned tail uses the other. `sync`
+//! syncs both, because only the descriptor that wrote learns of a failed writeback.
 
 use std::io;
 use std::ops::Range;
@@ -191,7 +191,7 @@ impl DomainFile for FileHandle {
         // reserved first, behind its end. (NFS cannot; whoever gets an error looks at the length.)
         self.allocate(range.clone())?;
         // Mode 0 makes the file as long as the range's end where it is shorter, and does nothing to its size where it
-        // is longer. `ftruncate` would cut it if somebody made it longer since it was looked at.
+        // is longer. `ftruncate` would cut it if another process made it longer since it was looked at.
         let length = range.end - range.start;
         let grown = call("storage.fallocate", &self.name, || {
             rustix::fs::fallocate(&self.buffered, FallocateFlags::empty(), range.start, length)
@@ -228,8 +228,8 @@ impl DomainFile for FileHandle {
             served => served.map_err(|error| StorageError::new("fsync", &self.name, error))?,
         }
         if self.caching == Caching::ReadPastCache {
-            // What an earlier sync failed to write looks clean: parts of a page must not be written over it. No promise,
-            // so no error; reads do not rely on it where there is direct I/O.
+            // What an earlier sync failed to write looks clean: parts of a page must not be written over it. No
+            // promise, so no error; reads do not rely on it where there is direct I/O.
             let _ = rustix::fs::fadvise(&self.buffered, 0, None, Advice::DontNeed);
         }
         Ok(())

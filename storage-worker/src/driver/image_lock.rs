@@ -1,9 +1,8 @@
-//! The byte-range locks with which QEMU tells who uses an image, as its `file-posix` driver takes them.
+//! QEMU's image locks, as its `file-posix` driver takes them.
 //!
-//! For each permission that a user holds, the byte `100 + bit` is locked; for each that it does not bear in
-//! others, the byte `200 + bit`. All locks are shared ones; a conflict is found by asking whether the other
-//! byte could be locked exclusively. They are open-file-description locks: they belong to the descriptor and
-//! go with it.
+//! A user locks byte `100 + bit` for each permission that it holds, and byte `200 + bit` for each that it denies to
+//! others. All locks are shared; a conflict is detected by testing whether the other byte could be locked exclusively.
+//! They are open file description locks, so they end when the descriptor is closed.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -57,10 +56,10 @@ pub fn is_lock_conflict(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EACCES))
 }
 
-/// Marks the descriptor's owner as a writer that changes the size too and bears no other writer beside it.
+/// Marks the descriptor's owner as a writer that changes the size too and excludes any other writer beside it.
 ///
 /// # Errors
-/// EAGAIN when another open file description holds what excludes that, or bears no writer.
+/// EAGAIN when another open file description holds what excludes that, or excludes any writer.
 pub(super) fn lock_as_writer(file: BorrowedFd<'_>) -> io::Result<()> {
     let held = [CONSISTENT_READ, WRITE, RESIZE];
     let refused = [WRITE, RESIZE];
@@ -103,12 +102,12 @@ mod tests {
     use super::*;
 
     fn two_descriptors() -> (tempfile::TempDir, std::fs::File, std::fs::File) {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("image");
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("image");
         std::fs::write(&path, b"x").expect("a file");
         let open = || std::fs::OpenOptions::new().read(true).write(true).open(&path).expect("it opens");
         let (a, b) = (open(), open());
-        (folder, a, b)
+        (directory, a, b)
     }
 
     #[test]

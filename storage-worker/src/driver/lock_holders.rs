@@ -12,8 +12,8 @@ use std::path::Path;
 const HOLDERS_MAX: usize = 4;
 const NAME_CHARS_MAX: usize = 64;
 
-/// Returns some of the other processes that hold a lock on the file, such as `qemu-system-x86 (pid 4711, guest web-01)`.
-/// Processes of other hosts, other users and other PID namespaces are usually not visible.
+/// Returns some of the other processes that hold a lock on the file, such as `qemu-system-x86 (pid 4711, guest
+/// web-01)`. Processes of other hosts, other users and other PID namespaces are usually not visible.
 #[must_use]
 pub fn holders(file: BorrowedFd<'_>) -> Vec<String> {
     let (Some(key), Ok(processes)) = (lock_key(file), fs::read_dir("/proc")) else { return Vec::new() };

@@ -1,20 +1,24 @@
-//! The domain driver: the one seam through which a domain's storage is touched.
+//! The domain driver: the only interface through which a domain's storage is accessed.
 //!
-//! A driver is opened on one folder (a domain's path or the domain's own folder) and reaches everything else
-//! beneath it, by names that [`EntryPath`] has checked; it never follows a link out. It knows nothing of
-//! domains, placements or formats: that is `domain/` and `volume/`. The real side is [`FileDriver`] (a folder,
-//! local or NFS), the simulated one [`SimulatedStorage`], which forgets what was not synced.
+//! A driver is opened on one directory and reaches everything below it by a validated [`EntryPath`]. It never follows a
+//! link out, and knows nothing of domains, placements or formats.
 //!
-//! Contract of every driver:
-//! * A call that returned `Ok` took effect; it is durable only after `sync` of the file, or `sync_folder` of
-//!   each folder whose names it changed.
-//! * After a failed `sync` nothing written through that file since the last good one may be believed.
-//! * Only regular files are opened and only folders are walked. Anything else is `UnexpectedEntry`, and is not
-//!   opened at all: a FIFO must not block, and opening a device may already do something to it.
-//! * What `open`, `beneath`, `list` and `stat` call missing is so on the storage now. Over NFS a host may remember a name as
-//!   missing that somebody else has made since, and whoever deletes would take that for done. Calls that change names
-//!   still go by what the host remembers: look first.
-//! * Calls may block for as long as the storage likes. They belong into a process that may hang.
+//! - `file`, `file_handle`: the real driver, for local and NFS directories, with `clone_range` and `shared_sync`.
+//! - `image_lock`, `lock_holders`: QEMU's image locks.
+//! - `simulated`, `simulated_tree`: [`SimulatedStorage`], which loses unsynced data in a crash.
+//! - `entry_path`, `error`: shared types.
+//!
+//! # Contract
+//!
+//! - A call that returned `Ok` took effect. It is durable only after a sync of the file, or of each directory whose
+//!   entries it changed.
+//! - After a failed `sync`, nothing written through that file since the last good one can be trusted.
+//! - Only regular files are opened and only directories are traversed. Anything else is `UnexpectedEntry` and is not
+//!   opened: a FIFO could block, and opening a device can have side effects.
+//! - If `open`, `beneath`, `list` or `stat` reports a name as missing, it is missing on the storage now. An NFS client
+//!   caches missing names, which a deletion would mistake for success. Calls that change names still use that cache, so
+//!   look the name up first.
+//! - Calls may block indefinitely, so they must run in a process that is allowed to hang.
 
 mod clone_range;
 mod entry_path;
@@ -57,14 +61,14 @@ pub trait Storage: Send + Sync + 'static {
     /// What its roots are reached through.
     type Driver: DomainDriver;
 
-    /// Opens a folder as the root of a driver. Symbolic links in `path` itself are followed: the operator named it.
+    /// Opens a directory as the root of a driver. Symbolic links in `path` itself are followed: the operator named it.
     ///
     /// # Errors
-    /// `NotFound`, `NotAFolder`, `AccessDenied` and whatever else the storage answers.
+    /// `NotFound`, `NotADirectory`, `AccessDenied` and whatever else the storage answers.
     fn open_root(&self, path: &Path) -> impl Future<Output = Result<Self::Driver, StorageError>> + Send;
 }
 
-/// A root folder and all that is reached beneath it. Every error names the call and the entry.
+/// A root directory and all that is reached beneath it. Every error names the call and the entry.
 pub trait DomainDriver: Send + Sync + 'static {
     /// An open regular file.
     type File: DomainFile;
@@ -72,15 +76,15 @@ pub trait DomainDriver: Send + Sync + 'static {
     /// Opens or creates a regular file.
     fn open(&self, path: &EntryPath, how: OpenHow) -> impl Future<Output = Result<Self::File, StorageError>> + Send;
 
-    /// Opens a folder beneath as a root of its own.
+    /// Opens a directory beneath as a root of its own.
     fn beneath(&self, path: &EntryPath) -> impl Future<Output = Result<Self, StorageError>> + Send
     where
         Self: Sized;
 
-    /// Creates a folder with exactly this mode.
+    /// Creates a directory with exactly this mode.
     fn make_folder(&self, path: &EntryPath, mode: u32) -> impl Future<Output = Result<(), StorageError>> + Send;
 
-    /// Renames. A folder never replaces one that has content.
+    /// Renames. A directory never replaces one that has content.
     fn rename(&self, from: &EntryPath, to: &EntryPath) -> impl Future<Output = Result<(), StorageError>> + Send;
 
     /// Gives a regular file a second name.
@@ -89,16 +93,16 @@ pub trait DomainDriver: Send + Sync + 'static {
     /// Removes a file's name.
     fn unlink(&self, path: &EntryPath) -> impl Future<Output = Result<(), StorageError>> + Send;
 
-    /// Removes an empty folder.
+    /// Removes an empty directory.
     fn remove_folder(&self, path: &EntryPath) -> impl Future<Output = Result<(), StorageError>> + Send;
 
-    /// Lists a folder, sorted by name, without `.` and `..`. Past a limit it is refused.
+    /// Lists a directory, sorted by name, without `.` and `..`. Past a limit it is refused.
     fn list(&self, path: &EntryPath) -> impl Future<Output = Result<Vec<Entry>, StorageError>> + Send;
 
-    /// What lies under a name; links are not followed. `None` when nothing does.
+    /// What is under a name; links are not followed. `None` when nothing does.
     fn stat(&self, path: &EntryPath) -> impl Future<Output = Result<Option<EntryStat>, StorageError>> + Send;
 
-    /// Makes the names in a folder durable.
+    /// Makes the names in a directory durable.
     fn sync_folder(&self, path: &EntryPath) -> impl Future<Output = Result<(), StorageError>> + Send;
 
     /// Room and traits of the root's file system.
@@ -117,27 +121,15 @@ pub trait DomainFile: Send + Sync + 'static {
     fn entry(&self) -> &str;
 
     /// Its size and its blocks as they are now.
-    ///
-    /// # Errors
-    /// What the storage answers.
     fn stat(&self) -> Result<EntryStat, StorageError>;
 
     /// Reads until the buffer is full or the file ends; returns how much it read.
-    ///
-    /// # Errors
-    /// What the storage answers.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError>;
 
     /// Writes all of `bytes`.
-    ///
-    /// # Errors
-    /// What the storage answers.
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError>;
 
     /// Makes the file at least so long; never cuts.
-    ///
-    /// # Errors
-    /// What the storage answers.
     fn extend_to(&self, bytes: u64) -> Result<(), StorageError>;
 
     /// Reserves blocks inside the file's size where the storage can; does nothing where it cannot.
@@ -153,8 +145,8 @@ pub trait DomainFile: Send + Sync + 'static {
     /// `NoSpace` and whatever else the storage answers; the file may then be longer than before.
     fn grow(&self, range: Range<u64>) -> Result<bool, StorageError>;
 
-    /// Shares blocks of another file instead of copying them: `length` bytes from `from` in `source` to `to` in this one.
-    /// `false`: the file system cannot, or not there; nothing was done.
+    /// Shares blocks of another file instead of copying them: `length` bytes from `from` in `source` to `to` in this
+    /// one. `false`: the file system cannot, or not there; nothing was done.
     ///
     /// # Errors
     /// `NoSpace` and whatever else the storage answers.
@@ -171,16 +163,10 @@ pub trait DomainFile: Send + Sync + 'static {
     fn sync(&self) -> Result<(), StorageError>;
 
     /// The first run of data at or after `offset`; `None` when only a hole follows. Sync the file before asking.
-    ///
-    /// # Errors
-    /// What the storage answers.
     fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError>;
 
     /// Finds the smallest block that direct writes may have, 512 or 4096, by writing zeros over the file's beginning:
     /// only for a new file. `None` where the file system has no direct I/O.
-    ///
-    /// # Errors
-    /// What the storage answers.
     fn probe_block_bytes(&self) -> Result<Option<u32>, StorageError>;
 
     /// Takes the locks that keep QEMU from writing or resizing the image. They are held until the file is closed.
@@ -189,8 +175,8 @@ pub trait DomainFile: Send + Sync + 'static {
     /// `InUse` when another process uses the image in a way that excludes this.
     fn lock_against_writers(&self) -> Result<(), StorageError>;
 
-    /// Takes the locks with which QEMU marks a writer that bears no writer and no reader of a changing size beside it.
-    /// Held until the file is closed.
+    /// Takes the locks with which QEMU marks a writer that excludes any writer and no reader of a changing size beside
+    /// it. Held until the file is closed.
     ///
     /// # Errors
     /// `InUse` when another process uses the image.
@@ -215,7 +201,6 @@ pub enum ImageUsers {
 /// How a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpenHow {
-    /// What for.
     pub access: Access,
     /// Past the page cache or through it.
     pub caching: Caching,
@@ -261,29 +246,24 @@ pub enum Access {
 /// Whether aligned reads and writes bypass the page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caching {
-    /// They do not.
     Buffered,
     /// They do where the file system can. A range must not be used both aligned and unaligned without a sync.
     DirectIfPossible,
-    /// Writes go through the page cache; reads see what the storage has, where the file system can, and a sync lets go of
-    /// what the cache holds. A sync that failed may have left bytes there that look written: a later one says Ok.
+    /// Writes go through the page cache; reads see what the storage has, where the file system can, and a sync lets go
+    /// of what the cache holds. A sync that failed may have left bytes there that look written: a later one says Ok.
     ReadPastCache,
 }
 
-/// What kind of thing lies under a name.
+/// What kind of thing is under a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryKind {
-    /// A regular file.
     File,
-    /// A folder.
-    Folder,
-    /// A symbolic link.
+    Directory,
     SymbolicLink,
     /// A FIFO.
     Fifo,
     /// A block or character device.
     Device,
-    /// A socket.
     Socket,
     /// The top of another file system, or a way out of the root.
     OtherFileSystem,
@@ -295,30 +275,28 @@ impl std::fmt::Display for EntryKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::File => "a regular file",
-            Self::Folder => "a folder",
+            Self::Directory => "a directory",
             Self::SymbolicLink => "a symbolic link",
             Self::Fifo => "a FIFO",
             Self::Device => "a device",
             Self::Socket => "a socket",
-            Self::OtherFileSystem => "a way into another file system",
-            Self::Unknown => "neither a file nor a folder",
+            Self::OtherFileSystem => "a mount point of another file system",
+            Self::Unknown => "neither a file nor a directory",
         })
     }
 }
 
-/// One name in a folder.
+/// One name in a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// The name; bytes that are no UTF-8 are replaced, so such a name matches nothing of ours.
     pub name: String,
-    /// What it names.
     pub kind: EntryKind,
 }
 
 /// What is known of an entry without opening it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryStat {
-    /// What it is.
     pub kind: EntryKind,
     /// Size in bytes.
     pub bytes: u64,
@@ -333,12 +311,10 @@ pub struct EntryStat {
 /// Room and traits of a file system.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Space {
-    /// Its size.
     pub total_bytes: u64,
     /// What is left for an unprivileged writer.
     pub free_bytes: u64,
     /// Same text, same file system.
     pub file_system: String,
-    /// Its allocation unit.
     pub block_bytes: u32,
 }

@@ -1,5 +1,5 @@
-//! One sync of a folder for all who wait for it: a domain's `images/` is synced by every step that publishes something,
-//! and one sync that begins after their renames makes all of them durable.
+//! Batches concurrent syncs of one directory. Every step that publishes syncs `images/`, and one sync that starts after
+//! their renames makes them all durable.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,11 +11,11 @@ use std::sync::PoisonError;
 
 use super::StorageError;
 
-/// A folder, by its device and inode.
-pub(super) type FolderKey = (u64, u64);
+/// A directory, by its device and inode.
+pub(super) type DirectoryKey = (u64, u64);
 
-/// Folders that are being synced in this process right now.
-static GROUPS: Mutex<BTreeMap<FolderKey, Arc<Group>>> = Mutex::new(BTreeMap::new());
+/// Directories that are being synced in this process right now.
+static GROUPS: Mutex<BTreeMap<DirectoryKey, Arc<Group>>> = Mutex::new(BTreeMap::new());
 
 #[derive(Debug, Default)]
 struct Group {
@@ -23,7 +23,7 @@ struct Group {
     ended: Condvar,
 }
 
-/// Syncs of one folder, one after the other.
+/// Syncs of one directory, one after the other.
 #[derive(Debug, Default)]
 struct Rounds {
     started: u64,
@@ -37,9 +37,9 @@ fn held<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
     lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns when a sync of the folder that began after this call has ended. `sync` is run by one of those who wait.
+/// Returns when a sync of the directory that began after this call has ended. `sync` is run by one of those who wait.
 pub(super) fn sync(
-    key: FolderKey,
+    key: DirectoryKey,
     entry: &str,
     sync: impl FnOnce() -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {

@@ -1,4 +1,4 @@
-//! The simulated driver: file systems in memory that forget, at `crash`, whatever was not synced.
+//! The simulated driver: in-memory file systems that lose unsynced data at `crash`.
 //!
 //! For tests of this and other crates. Several drivers (processes) may share one storage. Deterministic: no threads,
 //! no clock, sorted names. Faults are planted by operation name: `open`, `read`, `write`, `fsync`, `mkdir`, `rename`,
@@ -74,7 +74,6 @@ impl Default for SimulatedStorage {
 }
 
 impl SimulatedStorage {
-    /// An empty one.
     pub fn new() -> Self {
         Self(Arc::new(Mutex::new(State {
             tree: Tree::new(),
@@ -97,18 +96,15 @@ impl SimulatedStorage {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes a durable mount point, with the folders above it.
-    ///
-    /// # Errors
-    /// When something else than a folder lies there.
+    /// Makes a durable mount point, with the directories above it.
     pub fn mount(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state();
         let mut at = ROOT;
         for name in path.to_string_lossy().split('/').filter(|name| !name.is_empty()) {
-            let found = state.tree.folder(at)?.get(name).copied();
+            let found = state.tree.directory(at)?.get(name).copied();
             let next = match found {
                 Some(id) => id,
-                None => state.tree.add(at, name, Node::Folder(BTreeMap::new()))?,
+                None => state.tree.add(at, name, Node::Directory(BTreeMap::new()))?,
             };
             state.tree.sync(at)?;
             at = next;
@@ -126,16 +122,16 @@ impl SimulatedStorage {
         state.cut_at = None;
     }
 
-    /// Cuts the power as [`Self::crash`] does, but for what a seed chooses of all that was not synced: pages of files, and
-    /// half of the time every name, which may then lead to less than what was there.
+    /// Cuts the power as [`Self::crash`] does, but for what a seed chooses of all that was not synced: pages of files,
+    /// and half of the time every name, which may then lead to less than what was there.
     pub fn crash_torn(&self, seed: u64) {
         self.state().tree.write_out_some(seed);
         self.crash();
     }
 
-    /// The power is cut just before the call with this number from now on, counted from 1. Whoever called gets an error,
-    /// as does every later call of this boot. With a seed, some of what was not synced is there all the same afterwards,
-    /// as after [`Self::crash_torn`]: a system writes out when and what it likes.
+    /// The power is cut just before the call with this number from now on, counted from 1. Whoever called gets an
+    /// error, as does every later call of this boot. With a seed, some of what was not synced is there all the same
+    /// afterwards, as after [`Self::crash_torn`]: a system writes out when and what it likes.
     pub fn cut_power_at(&self, call: u64, seed: Option<u64>) {
         let mut state = self.state();
         state.cut_at = Some((state.calls.saturating_add(call), seed));
@@ -176,8 +172,8 @@ impl SimulatedStorage {
         self.state().faults.insert(operation.to_owned(), (after, errno));
     }
 
-    /// The sync of a file with this number from now on, counted from 1, fails: what it was to write is lost, looks clean,
-    /// and later syncs say Ok. The storage's other syncs pass.
+    /// The sync of a file with this number from now on, counted from 1, fails: what it was to write is lost, looks
+    /// clean, and later syncs say Ok. The storage's other syncs pass.
     pub fn lose_at_sync(&self, number: u64) {
         self.state().loses_after = Some(number.saturating_sub(1));
     }
@@ -192,22 +188,16 @@ impl SimulatedStorage {
         self.state().faults.clear();
     }
 
-    /// Plants something that is neither file nor folder.
-    ///
-    /// # Errors
-    /// When the folder is missing or the name taken.
+    /// Plants something that is neither file nor directory.
     pub fn plant(&self, path: &Path, kind: EntryKind) -> io::Result<()> {
         let text = path.to_string_lossy();
-        let (folder, name) = text.rsplit_once('/').ok_or_else(|| errno(Errno::NOENT))?;
+        let (directory, name) = text.rsplit_once('/').ok_or_else(|| errno(Errno::NOENT))?;
         let mut state = self.state();
-        let folder = state.tree.walk(ROOT, folder)?;
-        state.tree.add(folder, name, Node::Special(kind)).map(|_| ())
+        let directory = state.tree.walk(ROOT, directory)?;
+        state.tree.add(directory, name, Node::Special(kind)).map(|_| ())
     }
 
     /// Marks a file as used by a writer, as a running QEMU would.
-    ///
-    /// # Errors
-    /// When it is missing.
     pub fn use_image(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state();
         let id = state.tree.walk(ROOT, &path.to_string_lossy())?;
@@ -268,7 +258,7 @@ impl Storage for SimulatedStorage {
         let mut state = self.state();
         let found = state.pass("open").and_then(|()| {
             let id = state.tree.walk(ROOT, &display)?;
-            state.tree.folder(id)?;
+            state.tree.directory(id)?;
             Ok(id)
         });
         let root = found.map_err(|error| StorageError::new("open", &display, error))?;
@@ -276,7 +266,7 @@ impl Storage for SimulatedStorage {
     }
 }
 
-/// A folder of a simulated storage, held open.
+/// A directory of a simulated storage, held open.
 #[derive(Debug, Clone)]
 pub struct SimulatedDriver {
     storage: SimulatedStorage,
@@ -310,8 +300,8 @@ impl SimulatedDriver {
     }
 
     fn parent<'p>(&self, state: &State, path: &'p EntryPath) -> io::Result<(NodeId, &'p str)> {
-        let (folder, name) = path.split_last().ok_or_else(|| errno(Errno::INVAL))?;
-        Ok((self.find(state, &folder)?, name))
+        let (directory, name) = path.split_last().ok_or_else(|| errno(Errno::INVAL))?;
+        Ok((self.find(state, &directory)?, name))
     }
 }
 
@@ -322,8 +312,8 @@ impl DomainDriver for SimulatedDriver {
         let node = self.call("open", path, |state| match how.access {
             Access::Read | Access::Change => self.find(state, path),
             Access::Create { .. } => {
-                let (folder, name) = self.parent(state, path)?;
-                state.tree.add(folder, name, Node::File(Content::default()))
+                let (directory, name) = self.parent(state, path)?;
+                state.tree.add(directory, name, Node::File(Content::default()))
             }
         })?;
         let kind = self.call("stat", path, |state| state.tree.stat(node))?.kind;
@@ -338,7 +328,7 @@ impl DomainDriver for SimulatedDriver {
     async fn beneath(&self, path: &EntryPath) -> Result<Self, StorageError> {
         let root = self.call("open", path, |state| {
             let id = self.find(state, path)?;
-            state.tree.folder(id)?;
+            state.tree.directory(id)?;
             Ok(id)
         })?;
         Ok(Self { storage: self.storage.clone(), root, boot: self.boot, display: self.name(path) })
@@ -346,8 +336,8 @@ impl DomainDriver for SimulatedDriver {
 
     async fn make_folder(&self, path: &EntryPath, _mode: u32) -> Result<(), StorageError> {
         self.call("mkdir", path, |state| {
-            let (folder, name) = self.parent(state, path)?;
-            state.tree.add(folder, name, Node::Folder(BTreeMap::new())).map(|_| ())
+            let (directory, name) = self.parent(state, path)?;
+            state.tree.add(directory, name, Node::Directory(BTreeMap::new())).map(|_| ())
         })
     }
 
@@ -362,28 +352,28 @@ impl DomainDriver for SimulatedDriver {
         self.call("link", from, |state| {
             let node = self.find(state, from)?;
             state.tree.content(node)?;
-            let (folder, name) = self.parent(state, to)?;
-            state.tree.link(node, folder, name)
+            let (directory, name) = self.parent(state, to)?;
+            state.tree.link(node, directory, name)
         })
     }
 
     async fn unlink(&self, path: &EntryPath) -> Result<(), StorageError> {
         self.call("unlink", path, |state| {
-            let (folder, name) = self.parent(state, path)?;
-            state.tree.remove(folder, name, EntryKind::File)
+            let (directory, name) = self.parent(state, path)?;
+            state.tree.remove(directory, name, EntryKind::File)
         })
     }
 
     async fn remove_folder(&self, path: &EntryPath) -> Result<(), StorageError> {
         self.call("rmdir", path, |state| {
-            let (folder, name) = self.parent(state, path)?;
-            state.tree.remove(folder, name, EntryKind::Folder)
+            let (directory, name) = self.parent(state, path)?;
+            state.tree.remove(directory, name, EntryKind::Directory)
         })
     }
 
     async fn list(&self, path: &EntryPath) -> Result<Vec<Entry>, StorageError> {
         self.call("list", path, |state| {
-            let names = state.tree.folder(self.find(state, path)?)?;
+            let names = state.tree.directory(self.find(state, path)?)?;
             names.iter().map(|(name, id)| Ok(Entry { name: name.clone(), kind: state.tree.stat(*id)?.kind })).collect()
         })
     }
@@ -399,7 +389,7 @@ impl DomainDriver for SimulatedDriver {
     async fn sync_folder(&self, path: &EntryPath) -> Result<(), StorageError> {
         self.call("fsync", path, |state| {
             let id = self.find(state, path)?;
-            state.tree.folder(id)?;
+            state.tree.directory(id)?;
             state.sync(id)
         })
     }

@@ -1,6 +1,5 @@
-//! The tree of a simulated file system: what processes see now, and what would be left after a power cut.
-//!
-//! Pure memory without faults of its own; `simulated.rs` adds those and the driver's calls.
+//! The tree of a simulated file system: its current state, and the state that would survive a power failure.
+//! `simulated` adds fault injection and the driver's calls.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -18,7 +17,7 @@ pub(super) const PAGE_BYTES: usize = 4096;
 pub(super) type NodeId = u64;
 type Page = Arc<[u8]>;
 
-/// The root folder's node.
+/// The root directory's node.
 pub(super) const ROOT: NodeId = 0;
 
 /// Content of a file: pages that were written, everything else is a hole.
@@ -80,7 +79,7 @@ impl Content {
 #[derive(Debug, Clone)]
 pub(super) enum Node {
     File(Content),
-    Folder(BTreeMap<String, NodeId>),
+    Directory(BTreeMap<String, NodeId>),
     Special(EntryKind),
 }
 
@@ -106,7 +105,7 @@ pub(super) fn errno(errno: Errno) -> io::Error {
 
 impl Tree {
     pub fn new() -> Self {
-        let root = Node::Folder(BTreeMap::new());
+        let root = Node::Directory(BTreeMap::new());
         Self {
             nodes: BTreeMap::from([(ROOT, root.clone())]),
             durable: BTreeMap::from([(ROOT, root)]),
@@ -117,22 +116,22 @@ impl Tree {
 
     /// Forgets what was not synced.
     pub fn crash(&mut self) {
-        self.empty_unreachable_folders();
+        self.empty_unreachable_directories();
         self.nodes = self.durable.clone();
         self.lost.clear();
     }
 
-    /// No file system counts links in a folder that is gone, whatever was in it when it was synced last.
-    fn empty_unreachable_folders(&mut self) {
+    /// No file system counts links in a directory that is gone, whatever was in it when it was synced last.
+    fn empty_unreachable_directories(&mut self) {
         let mut reached = BTreeSet::from([ROOT]);
         let mut ahead = vec![ROOT];
         while let Some(id) = ahead.pop() {
-            if let Some(Node::Folder(names)) = self.durable.get(&id) {
+            if let Some(Node::Directory(names)) = self.durable.get(&id) {
                 ahead.extend(names.values().filter(|child| reached.insert(**child)));
             }
         }
         for (id, node) in &mut self.durable {
-            if let (Node::Folder(names), false) = (node, reached.contains(id)) {
+            if let (Node::Directory(names), false) = (node, reached.contains(id)) {
                 names.clear();
             }
         }
@@ -212,27 +211,27 @@ impl Tree {
 
     /// All names as they are now, whether or not what they lead to is durable: as a journal that was written out.
     fn write_out_names(&mut self) {
-        let folders: Vec<NodeId> =
-            self.nodes.iter().filter(|(_, node)| matches!(node, Node::Folder(_))).map(|(id, _)| *id).collect();
-        for id in folders {
+        let directories: Vec<NodeId> =
+            self.nodes.iter().filter(|(_, node)| matches!(node, Node::Directory(_))).map(|(id, _)| *id).collect();
+        for id in directories {
             // It is one of the nodes.
             _ = self.sync(id);
         }
     }
 
-    /// Makes a node's present state durable: a file's content, or a folder's names.
+    /// Makes a node's present state durable: a file's content, or a directory's names.
     pub fn sync(&mut self, id: NodeId) -> io::Result<()> {
         let mut node = self.nodes.get(&id).ok_or_else(|| errno(Errno::STALE))?.clone();
         if let Node::File(content) = &mut node {
             *content = self.beneath_cache(id)?;
         }
-        if let Node::Folder(names) = &node {
-            // A durable name leads to something: what was never synced itself is then an empty file or folder.
+        if let Node::Directory(names) = &node {
+            // A durable name leads to something: what was never synced itself is then an empty file or directory.
             for child in names.values() {
                 if let (false, Some(found)) = (self.durable.contains_key(child), self.nodes.get(child)) {
                     let empty = match found {
                         Node::File(_) => Node::File(Content::default()),
-                        Node::Folder(_) => Node::Folder(BTreeMap::new()),
+                        Node::Directory(_) => Node::Directory(BTreeMap::new()),
                         Node::Special(kind) => Node::Special(*kind),
                     };
                     self.durable.insert(*child, empty);
@@ -261,18 +260,18 @@ impl Tree {
         }
     }
 
-    pub fn folder(&self, id: NodeId) -> io::Result<&BTreeMap<String, NodeId>> {
+    pub fn directory(&self, id: NodeId) -> io::Result<&BTreeMap<String, NodeId>> {
         match self.node(id)? {
-            Node::Folder(names) => Ok(names),
+            Node::Directory(names) => Ok(names),
             Node::Special(EntryKind::SymbolicLink) => Err(errno(Errno::LOOP)),
             _ => Err(errno(Errno::NOTDIR)),
         }
     }
 
-    fn folder_mut(&mut self, id: NodeId) -> io::Result<&mut BTreeMap<String, NodeId>> {
-        self.folder(id)?;
+    fn directory_mut(&mut self, id: NodeId) -> io::Result<&mut BTreeMap<String, NodeId>> {
+        self.directory(id)?;
         match self.nodes.get_mut(&id) {
-            Some(Node::Folder(names)) => Ok(names),
+            Some(Node::Directory(names)) => Ok(names),
             _ => Err(errno(Errno::NOTDIR)),
         }
     }
@@ -281,22 +280,22 @@ impl Tree {
     pub fn walk(&self, from: NodeId, text: &str) -> io::Result<NodeId> {
         text.split('/')
             .filter(|name| !name.is_empty())
-            .try_fold(from, |at, name| self.folder(at)?.get(name).copied().ok_or_else(|| errno(Errno::NOENT)))
+            .try_fold(from, |at, name| self.directory(at)?.get(name).copied().ok_or_else(|| errno(Errno::NOENT)))
     }
 
-    pub fn add(&mut self, folder: NodeId, name: &str, node: Node) -> io::Result<NodeId> {
-        if self.folder(folder)?.contains_key(name) {
+    pub fn add(&mut self, directory: NodeId, name: &str, node: Node) -> io::Result<NodeId> {
+        if self.directory(directory)?.contains_key(name) {
             return Err(errno(Errno::EXIST));
         }
         let id = self.next;
         self.next += 1;
         self.nodes.insert(id, node);
-        self.folder_mut(folder)?.insert(name.to_owned(), id);
+        self.directory_mut(directory)?.insert(name.to_owned(), id);
         Ok(id)
     }
 
-    pub fn link(&mut self, node: NodeId, folder: NodeId, name: &str) -> io::Result<()> {
-        match self.folder_mut(folder)?.entry(name.to_owned()) {
+    pub fn link(&mut self, node: NodeId, directory: NodeId, name: &str) -> io::Result<()> {
+        match self.directory_mut(directory)?.entry(name.to_owned()) {
             std::collections::btree_map::Entry::Occupied(_) => Err(errno(Errno::EXIST)),
             std::collections::btree_map::Entry::Vacant(entry) => {
                 entry.insert(node);
@@ -306,45 +305,45 @@ impl Tree {
     }
 
     /// Takes a name away. A node without names stays: open handles still use it.
-    pub fn remove(&mut self, folder: NodeId, name: &str, wanted: EntryKind) -> io::Result<()> {
-        let id = self.folder(folder)?.get(name).copied().ok_or_else(|| errno(Errno::NOENT))?;
+    pub fn remove(&mut self, directory: NodeId, name: &str, wanted: EntryKind) -> io::Result<()> {
+        let id = self.directory(directory)?.get(name).copied().ok_or_else(|| errno(Errno::NOENT))?;
         match (self.node(id)?, wanted) {
-            (Node::Folder(names), EntryKind::Folder) if !names.is_empty() => return Err(errno(Errno::NOTEMPTY)),
-            (Node::Folder(_), EntryKind::Folder) => {}
-            (Node::Folder(_), _) => return Err(errno(Errno::ISDIR)),
-            (_, EntryKind::Folder) => return Err(errno(Errno::NOTDIR)),
+            (Node::Directory(names), EntryKind::Directory) if !names.is_empty() => return Err(errno(Errno::NOTEMPTY)),
+            (Node::Directory(_), EntryKind::Directory) => {}
+            (Node::Directory(_), _) => return Err(errno(Errno::ISDIR)),
+            (_, EntryKind::Directory) => return Err(errno(Errno::NOTDIR)),
             _ => {}
         }
-        self.folder_mut(folder)?.remove(name);
+        self.directory_mut(directory)?.remove(name);
         Ok(())
     }
 
     pub fn rename(&mut self, from: (NodeId, &str), to: (NodeId, &str)) -> io::Result<()> {
-        let id = self.folder(from.0)?.get(from.1).copied().ok_or_else(|| errno(Errno::NOENT))?;
-        if let Some(target) = self.folder(to.0)?.get(to.1).copied() {
+        let id = self.directory(from.0)?.get(from.1).copied().ok_or_else(|| errno(Errno::NOENT))?;
+        if let Some(target) = self.directory(to.0)?.get(to.1).copied() {
             match (self.node(id)?, self.node(target)?) {
-                (Node::Folder(_), Node::Folder(names)) if names.is_empty() => {}
-                (Node::Folder(_), Node::Folder(_)) => return Err(errno(Errno::NOTEMPTY)),
-                (Node::Folder(_), _) => return Err(errno(Errno::NOTDIR)),
-                (_, Node::Folder(_)) => return Err(errno(Errno::ISDIR)),
+                (Node::Directory(_), Node::Directory(names)) if names.is_empty() => {}
+                (Node::Directory(_), Node::Directory(_)) => return Err(errno(Errno::NOTEMPTY)),
+                (Node::Directory(_), _) => return Err(errno(Errno::NOTDIR)),
+                (_, Node::Directory(_)) => return Err(errno(Errno::ISDIR)),
                 // Two links of one inode: the rename does nothing, and says so to nobody.
                 _ if target == id => return Ok(()),
                 _ => {}
             }
         }
-        self.folder_mut(from.0)?.remove(from.1);
-        self.folder_mut(to.0)?.insert(to.1.to_owned(), id);
+        self.directory_mut(from.0)?.remove(from.1);
+        self.directory_mut(to.0)?.insert(to.1.to_owned(), id);
         Ok(())
     }
 
     pub fn stat(&self, id: NodeId) -> io::Result<EntryStat> {
         let (kind, bytes, pages) = match self.node(id)? {
             Node::File(content) => (EntryKind::File, content.bytes, content.pages.len()),
-            Node::Folder(_) => (EntryKind::Folder, 0, 0),
+            Node::Directory(_) => (EntryKind::Directory, 0, 0),
             Node::Special(kind) => (*kind, 0, 0),
         };
         let names = self.nodes.values().map(|node| match node {
-            Node::Folder(names) => names.values().filter(|child| **child == id).count() as u64,
+            Node::Directory(names) => names.values().filter(|child| **child == id).count() as u64,
             _ => 0,
         });
         let modified = self.content(id).map_or(0, |content| content.writes);
@@ -366,15 +365,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_comes_back_after_a_power_cut_only_with_its_folder() -> io::Result<()> {
+    fn a_name_comes_back_after_a_power_cut_only_with_its_directory() -> io::Result<()> {
         for (is_removal_synced, links) in [(false, 2), (true, 1)] {
             let mut tree = Tree::new();
             let file = tree.add(ROOT, "file", Node::File(Content::default()))?;
-            let folder = tree.add(ROOT, "folder", Node::Folder(BTreeMap::new()))?;
-            tree.link(file, folder, "link")?;
+            let directory = tree.add(ROOT, "folder", Node::Directory(BTreeMap::new()))?;
+            tree.link(file, directory, "link")?;
             tree.write_out_names();
-            tree.remove(folder, "link", EntryKind::File)?;
-            tree.remove(ROOT, "folder", EntryKind::Folder)?;
+            tree.remove(directory, "link", EntryKind::File)?;
+            tree.remove(ROOT, "folder", EntryKind::Directory)?;
             if is_removal_synced {
                 tree.sync(ROOT)?;
             }

@@ -1,19 +1,18 @@
-//! Builds a placement from bytes that exist elsewhere: a pull, an import, or what `local_copy` does.
+//! Builds a placement from existing files: a pull, an import, or a local copy (see `local_copy`).
 
 use std::sync::Arc;
 use std::sync::OnceLock;
 
-use super::chain::Made;
-use super::classify_error::Unfinished;
+use super::chain::BuiltVolumes;
+use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::local_copy::copy_placement;
 use super::repair::prepare_template;
 use super::run::finish;
-use super::run::require_sound;
+use super::run::validate_placement;
 use crate::copy::CopyPorts;
 use crate::copy::HeadGate;
-use crate::copy::Prefix;
-use crate::copy::Receiving;
+use crate::copy::ReceiveOptions;
 use crate::copy::receive_file;
 use crate::domain::Attempt;
 use crate::domain::Domain;
@@ -24,9 +23,9 @@ use crate::order::BuildPlacement;
 use crate::order::Checkpoint;
 use crate::order::FileHash;
 use crate::order::Ports;
+use crate::order::Prefix;
 use crate::order::Progress;
 use crate::order::Qcow2Facts;
-use crate::order::RefusalCode;
 use crate::order::Source;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
@@ -37,15 +36,16 @@ use crate::volume::create_raw_preallocated;
 use crate::volume::qcow2;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::HeadImage;
+use sdm_proto::reason::Reason;
 
 /// Progress of an order over all its volumes.
-pub(crate) struct Advance {
+pub(crate) struct ProgressTracker {
     sink: Arc<dyn Fn(Progress) + Send + Sync>,
     done_bytes: u64,
     total_bytes: u64,
 }
 
-impl Advance {
+impl ProgressTracker {
     pub fn new(ports: &Ports, total_bytes: u64) -> Self {
         Self { sink: ports.progress.clone(), done_bytes: 0, total_bytes }
     }
@@ -68,9 +68,9 @@ pub(crate) async fn build_placement<S: Storage>(
     storage: &S,
     order: &BuildPlacement,
     ports: &mut Ports,
-) -> Result<Vec<VolumeReport>, Unfinished> {
+) -> Result<Vec<VolumeReport>, OrderError> {
     let placement = &order.placement;
-    require_sound(placement)?;
+    validate_placement(placement)?;
     let domain = Domain::open(storage, &placement.domain).await?;
     if let Some(volumes) = Attempt::published_already(&domain, placement).await? {
         return Ok(volumes);
@@ -80,28 +80,27 @@ pub(crate) async fn build_placement<S: Storage>(
         Source::Pull | Source::PullCopy | Source::Import => {
             let attempt = Attempt::begin(&domain, placement).await?;
             let received = receive_volumes(&domain, &attempt, order, ports).await;
-            finish(attempt, received.map(Made::durable)).await
+            finish(attempt, received.map(BuiltVolumes::durable)).await
         }
     }
 }
 
-/// A new file for the volume, before anything is written to it: with all its blocks where it is a preallocated one. What
-/// is copied there afterwards leaves out holes, and unwritten blocks look like those. Where zeros have to be written for
-/// that, `progress` is told each time that nothing of the content is done yet, and so that something moves.
+/// Creates a volume's file and preallocates it if requested. That must happen first, because the copy skips holes. If
+/// preallocation has to write zeros, `progress` is called with 0 bytes done, as a heartbeat.
 pub(crate) async fn new_volume<D: DomainDriver>(
     attempt: &Attempt<'_, D>,
     spec: &VolumeSpec,
     ports: &Ports,
     progress: &(impl Fn(u64, u64) + Send + Sync),
-) -> Result<Arc<D::File>, Unfinished> {
+) -> Result<Arc<D::File>, OrderError> {
     let target = attempt.create_volume(spec.volume).await?;
     if let Some(bytes) = spec.virtual_bytes.filter(|_| spec.preallocated && spec.format == VolumeFormat::Raw) {
-        create_raw_preallocated(&target, bytes, &ports.cancel, |_| progress(0, bytes))?.ok_or(Unfinished::Stopped)?;
+        create_raw_preallocated(&target, bytes, &ports.cancel, |_| progress(0, bytes))?.ok_or(OrderError::Stopped)?;
     }
     Ok(Arc::new(target))
 }
 
-/// Tells of checkpoints from which nobody goes on.
+/// Reports checkpoints that cannot be resumed from.
 pub(crate) fn checkpoint_of(spec: &VolumeSpec, ports: &Ports) -> impl Fn(u64, Option<Prefix>) + Send + Sync + use<> {
     let (sink, volume) = (ports.checkpoint.clone(), spec.volume);
     move |durable_bytes, _| sink(Checkpoint { volume, durable_bytes, resume: None })
@@ -112,25 +111,25 @@ async fn receive_volumes<D: DomainDriver>(
     attempt: &Attempt<'_, D>,
     order: &BuildPlacement,
     ports: &mut Ports,
-) -> Result<Vec<VolumeReport>, Unfinished> {
+) -> Result<Vec<VolumeReport>, OrderError> {
     let Some(mut incoming) = ports.incoming.take() else {
-        return Err(refused(RefusalCode::InvalidOrder, "there is no port to receive from", ""));
+        return Err(refused(Reason::InvalidOrder, "the order has no incoming stream", ""));
     };
     let is_import = order.source == Source::Import;
-    let mut advance = Advance::new(ports, 0);
+    let mut advance = ProgressTracker::new(ports, 0);
     let mut reports = Vec::new();
     for (ordinal, spec) in (0_u32..).zip(&order.placement.volumes) {
         let (progress, checkpoint) = (advance.progress(), checkpoint_of(spec, ports));
         let target = new_volume(attempt, spec, ports, &progress).await?;
         let is_rounded = is_import && spec.format == VolumeFormat::Raw;
         let is_judged = is_import && spec.format == VolumeFormat::Qcow2;
-        // A stranger's header is looked at as soon as it is here: the rest may be a terabyte.
+        // Check an imported header as soon as it arrives: the rest may be a terabyte.
         let refused_head = OnceLock::new();
         let is_wanted = |head: &[u8], file_bytes: u64| match qcow2::Header::read(&HeadImage::new(head, file_bytes)) {
             Ok(_) => true,
             Err(error) => refused_head.set(error).is_err(),
         };
-        let receiving = Receiving {
+        let receiving = ReceiveOptions {
             ordinal,
             round_to: if is_rounded { RAW_ALIGNMENT } else { 1 },
             bytes_max: VOLUME_BYTES_MAX,
@@ -151,7 +150,7 @@ async fn receive_volumes<D: DomainDriver>(
         }
         let received = received?;
         advance.add(received.bytes);
-        // A stranger's image is judged before anything of it gets a name that counts.
+        // An imported image is fully checked before it is published.
         let facts = match spec.format {
             VolumeFormat::Qcow2 if is_judged => Some(qcow2::check(&FileImage::new(target.as_ref())?, &ports.cancel)?),
             _ => None,
@@ -177,7 +176,7 @@ pub(crate) fn report<F: DomainFile>(
     true_bytes: Option<u64>,
     hash: FileHash,
     qcow2: Option<Qcow2Facts>,
-) -> Result<VolumeReport, Unfinished> {
+) -> Result<VolumeReport, OrderError> {
     let stat = file.stat()?;
     let virtual_bytes = match (spec.format, &qcow2, spec.virtual_bytes) {
         (VolumeFormat::Raw, ..) => stat.bytes,

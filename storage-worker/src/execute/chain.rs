@@ -1,14 +1,14 @@
-//! Builds a placement layer by layer: links, new volumes, copies of bytes, and layers flattened into one.
+//! Builds a placement layer by layer from hard links, new volumes, byte copies and flattened layers.
 
 use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::build::Advance;
+use super::build::ProgressTracker;
 use super::build::checkpoint_of;
 use super::build::new_volume;
 use super::build::report;
-use super::classify_error::Unfinished;
+use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
 use super::merge::format_name;
@@ -18,7 +18,7 @@ use super::repair::prepare_template;
 use super::repair::repair_source;
 use super::run::finish;
 use super::run::open_volume;
-use super::run::require_sound;
+use super::run::validate_placement;
 use super::verify::verify_source;
 use crate::copy::CopyPorts;
 use crate::copy::copy_file;
@@ -36,7 +36,6 @@ use crate::flatten::flatten_to_raw;
 use crate::order::BuildChain;
 use crate::order::LayerSource;
 use crate::order::Ports;
-use crate::order::RefusalCode;
 use crate::order::SourceChain;
 use crate::order::SourceVolume;
 use crate::order::VolumeFormat;
@@ -51,15 +50,15 @@ use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Header;
 use crate::volume::qcow2::check_layer;
 use crate::volume::qcow2::create_empty;
+use sdm_proto::reason::Reason;
 
-/// What was made of a placement: its volumes' facts, and files that are not durable yet.
-pub(crate) struct Made<F> {
+/// The reports of the built volumes, and the files that still need a sync.
+pub(crate) struct BuiltVolumes<F> {
     pub reports: Vec<VolumeReport>,
     pub unsynced: Vec<F>,
 }
 
-impl<F> Made<F> {
-    /// Everything is durable.
+impl<F> BuiltVolumes<F> {
     pub fn durable(reports: Vec<VolumeReport>) -> Self {
         Self { reports, unsynced: Vec::new() }
     }
@@ -69,17 +68,17 @@ pub(crate) async fn build_chain<S: Storage>(
     storage: &S,
     order: &BuildChain,
     ports: &Ports,
-) -> Result<Vec<VolumeReport>, Unfinished> {
+) -> Result<Vec<VolumeReport>, OrderError> {
     match (order.rebase, build(storage, order, ports).await) {
-        (Some(volume), Err(Unfinished::Refused(refusal))) => {
+        (Some(volume), Err(OrderError::Refused(refusal))) => {
             Err(refused_to_rebase(storage, order, volume, refusal).await)
         }
         (_, built) => built,
     }
 }
 
-async fn build<S: Storage>(storage: &S, order: &BuildChain, ports: &Ports) -> Result<Vec<VolumeReport>, Unfinished> {
-    require_sound(&order.placement)?;
+async fn build<S: Storage>(storage: &S, order: &BuildChain, ports: &Ports) -> Result<Vec<VolumeReport>, OrderError> {
+    validate_placement(&order.placement)?;
     require_chain(order)?;
     let domain = Domain::open(storage, &order.placement.domain).await?;
     if let Some(volumes) = Attempt::published_already(&domain, &order.placement).await? {
@@ -93,9 +92,9 @@ async fn build<S: Storage>(storage: &S, order: &BuildChain, ports: &Ports) -> Re
         None => None,
     };
     let attempt = Attempt::begin(&domain, &order.placement).await?;
-    let made = Building { domain: &domain, attempt: &attempt, order, sources: sources.as_ref(), ports }.all().await;
+    let made = ChainBuild { domain: &domain, attempt: &attempt, order, sources: sources.as_ref(), ports }.all().await;
     if let Some(volume) = order.rebase {
-        // Their locks are those of a reader, and bear no writer.
+        // The sources' read locks would block the rebase.
         drop(sources);
         return finish_rebased(attempt, made, order, volume).await;
     }
@@ -103,16 +102,16 @@ async fn build<S: Storage>(storage: &S, order: &BuildChain, ports: &Ports) -> Re
     finish(attempt, made).await
 }
 
-/// Publishes a chain in which a volume is to lie over another one than before. Its header is changed when everything that
-/// takes space is written: from there on nothing but the storage's failure can be in the way, and there is no way back.
+/// Publishes a chain in which one volume gets a new backing file. The header change cannot be undone, so it comes after
+/// every write that needs space.
 async fn finish_rebased<D: DomainDriver>(
     attempt: Attempt<'_, D>,
-    made: Result<Made<D::File>, Unfinished>,
+    made: Result<BuiltVolumes<D::File>, OrderError>,
     order: &BuildChain,
     volume: Uuid,
-) -> Result<Vec<VolumeReport>, Unfinished> {
+) -> Result<Vec<VolumeReport>, OrderError> {
     let rebased = async {
-        let Made { mut reports, unsynced } = made?;
+        let BuiltVolumes { mut reports, unsynced } = made?;
         for report in reports.iter_mut().filter(|report| report.volume == volume) {
             report.hash = None;
         }
@@ -129,33 +128,37 @@ async fn finish_rebased<D: DomainDriver>(
     }
 }
 
-fn invalid(message: impl Into<String>) -> Unfinished {
-    refused(RefusalCode::InvalidOrder, message, "")
+fn invalid(message: impl Into<String>) -> OrderError {
+    refused(Reason::InvalidOrder, message, "")
 }
 
-/// Each volume lies over the one before it, and each has a source.
-fn require_chain(order: &BuildChain) -> Result<(), Unfinished> {
+/// Verifies that each volume's parent is the previous volume, and that each volume has a source.
+fn require_chain(order: &BuildChain) -> Result<(), OrderError> {
     let volumes = &order.placement.volumes;
     if volumes.len() != order.layers.len() {
-        return Err(invalid(format!("{} volumes, but {} sources of them", volumes.len(), order.layers.len())));
+        return Err(invalid(format!(
+            "the order has {} volumes but {} layer sources",
+            volumes.len(),
+            order.layers.len()
+        )));
     }
     let mut beneath: Option<&VolumeSpec> = None;
     for spec in volumes {
         if spec.parent != beneath.map(|beneath| beneath.volume) {
-            return Err(invalid(format!("the volume {} does not lie over the one before it", spec.volume)));
+            return Err(invalid(format!(
+                "the parent of volume {} is not the previous volume in the chain",
+                spec.volume
+            )));
         }
         if spec.parent.is_some() && spec.format == VolumeFormat::Raw {
-            return Err(invalid(format!("the raw volume {} cannot lie over another one", spec.volume)));
+            return Err(invalid(format!("raw volume {} cannot have a backing file", spec.volume)));
         }
         if let (Some(child), Some(parent)) = (spec.virtual_bytes, beneath.and_then(|beneath| beneath.virtual_bytes))
             && child < parent
         {
-            let message = format!("the volume {} of {child} bytes would lie over one of {parent} bytes", spec.volume);
-            return Err(refused(
-                RefusalCode::SizeInvalid,
-                message,
-                "a layer is at least as large as what it lies over",
-            ));
+            let message =
+                format!("volume {} ({child} bytes) would be smaller than its parent ({parent} bytes)", spec.volume);
+            return Err(refused(Reason::SizeInvalid, message, "a layer must be at least as large as its parent"));
         }
         beneath = Some(spec);
     }
@@ -181,7 +184,7 @@ impl<'o, F: DomainFile> Sources<'o, F> {
         chain: &'o SourceChain,
         order: &BuildChain,
         ports: &Ports,
-    ) -> Result<Self, Unfinished>
+    ) -> Result<Self, OrderError>
     where
         S: Storage<Driver = D>,
         D: DomainDriver<File = F>,
@@ -197,7 +200,7 @@ impl<'o, F: DomainFile> Sources<'o, F> {
             }
             match open_volume(&domain, chain.at.placement, volume.volume).await {
                 // A revert is how an operator recovers from a lost leaf.
-                Err(Unfinished::Refused(refusal)) if !is_needed && refusal.code == RefusalCode::VolumeMissing => {
+                Err(OrderError::Refused(refusal)) if !is_needed && refusal.code == Reason::VolumeMissing => {
                     files.push(None);
                 }
                 opened => {
@@ -214,7 +217,7 @@ impl<'o, F: DomainFile> Sources<'o, F> {
     }
 
     /// Refuses to freeze a leaf that is dirty or damaged: no guest opens a frozen volume for writing and repairs it.
-    fn check_frozen_leaf(&self, order: &BuildChain, ports: &Ports) -> Result<(), Unfinished> {
+    fn check_frozen_leaf(&self, order: &BuildChain, ports: &Ports) -> Result<(), OrderError> {
         let Some((leaf, beneath)) = self.chain.volumes.split_last() else { return Ok(()) };
         let is_frozen = order.placement.volumes.last().is_some_and(|top| top.parent == Some(leaf.volume));
         if is_frozen && leaf.format == VolumeFormat::Qcow2 {
@@ -225,11 +228,11 @@ impl<'o, F: DomainFile> Sources<'o, F> {
         Ok(())
     }
 
-    fn position(&self, volume: Uuid) -> Result<usize, Unfinished> {
+    fn position(&self, volume: Uuid) -> Result<usize, OrderError> {
         position(self.chain, volume)
     }
 
-    fn get(&self, volume: Uuid) -> Result<(&'o SourceVolume, &OpenVolume<F>), Unfinished> {
+    fn get(&self, volume: Uuid) -> Result<(&'o SourceVolume, &OpenVolume<F>), OrderError> {
         let position = self.position(volume)?;
         match (self.chain.volumes.get(position), self.files.get(position)) {
             (Some(known), Some(Some(open))) => Ok((known, open)),
@@ -238,14 +241,14 @@ impl<'o, F: DomainFile> Sources<'o, F> {
     }
 }
 
-fn position(chain: &SourceChain, volume: Uuid) -> Result<usize, Unfinished> {
+fn position(chain: &SourceChain, volume: Uuid) -> Result<usize, OrderError> {
     let found = chain.volumes.iter().position(|known| known.volume == volume);
     found.ok_or_else(|| invalid(format!("the source has no volume {volume}")))
 }
 
-/// Which volumes of the source are read or linked. A flatten reads what lies beneath its layers too: where a layer has
-/// smaller clusters than the target, what shows beneath them is written with them.
-fn needed(chain: &SourceChain, order: &BuildChain) -> Result<Vec<bool>, Unfinished> {
+/// Which source volumes are read or linked. A flatten also reads the lower layers: if a layer has smaller clusters than
+/// the target, the backing data fills the rest of the target cluster.
+fn needed(chain: &SourceChain, order: &BuildChain) -> Result<Vec<bool>, OrderError> {
     let mut needed = vec![false; chain.volumes.len()];
     let mut mark = |range: std::ops::RangeInclusive<usize>| {
         needed.get_mut(range).unwrap_or_default().fill(true);
@@ -262,7 +265,7 @@ fn needed(chain: &SourceChain, order: &BuildChain) -> Result<Vec<bool>, Unfinish
                 mark(at..=at);
             }
             LayerSource::Flatten { volumes } => {
-                let last = volumes.last().ok_or_else(|| invalid("a flatten of no volumes"))?;
+                let last = volumes.last().ok_or_else(|| invalid("a flatten needs at least one volume"))?;
                 mark(0..=position(chain, *last)?);
             }
         }
@@ -271,7 +274,7 @@ fn needed(chain: &SourceChain, order: &BuildChain) -> Result<Vec<bool>, Unfinish
 }
 
 /// A placement's layers, while they are built.
-struct Building<'b, D: DomainDriver> {
+struct ChainBuild<'b, D: DomainDriver> {
     domain: &'b Domain<D>,
     attempt: &'b Attempt<'b, D>,
     order: &'b BuildChain,
@@ -279,10 +282,10 @@ struct Building<'b, D: DomainDriver> {
     ports: &'b Ports,
 }
 
-impl<D: DomainDriver> Building<'_, D> {
-    async fn all(&self) -> Result<Made<D::File>, Unfinished> {
-        let mut advance = Advance::new(self.ports, self.total_bytes());
-        let mut made = Made::durable(Vec::new());
+impl<D: DomainDriver> ChainBuild<'_, D> {
+    async fn all(&self) -> Result<BuiltVolumes<D::File>, OrderError> {
+        let mut advance = ProgressTracker::new(self.ports, self.total_bytes());
+        let mut made = BuiltVolumes::durable(Vec::new());
         for (index, (spec, layer)) in self.order.placement.volumes.iter().zip(&self.order.layers).enumerate() {
             let report = match layer {
                 LayerSource::Fresh => self.fresh(index, spec, &mut made, &advance).await?,
@@ -308,8 +311,8 @@ impl<D: DomainDriver> Building<'_, D> {
         self.order.placement.volumes.iter().zip(&self.order.layers).map(of).fold(0, u64::saturating_add)
     }
 
-    fn sources(&self) -> Result<&Sources<'_, D::File>, Unfinished> {
-        self.sources.ok_or_else(|| invalid("there is no source"))
+    fn sources(&self) -> Result<&Sources<'_, D::File>, OrderError> {
+        self.sources.ok_or_else(|| invalid("the order has no source"))
     }
 
     /// The layer beneath, as a header names it.
@@ -322,11 +325,11 @@ impl<D: DomainDriver> Building<'_, D> {
         &self,
         index: usize,
         spec: &VolumeSpec,
-        made: &mut Made<D::File>,
-        advance: &Advance,
-    ) -> Result<VolumeReport, Unfinished> {
+        made: &mut BuiltVolumes<D::File>,
+        advance: &ProgressTracker,
+    ) -> Result<VolumeReport, OrderError> {
         let file = self.attempt.create_empty_volume(spec.volume).await?;
-        let seen = self.seen_beneath(index)?;
+        let seen = self.backing_virtual_bytes(index)?;
         let is_cut = spec.virtual_bytes.is_some_and(|asked| seen > asked.next_multiple_of(RAW_ALIGNMENT));
         let spec = VolumeSpec { virtual_bytes: if is_cut { Some(seen) } else { spec.virtual_bytes }, ..spec.clone() };
         let report = fresh_volume(&file, &spec, self.backing(index).as_ref(), self.ports, advance)?;
@@ -334,10 +337,9 @@ impl<D: DomainDriver> Building<'_, D> {
         Ok(report)
     }
 
-    /// What a guest sees of the layer beneath, which may be more than the catalog knows: a growth was given up whose worker
-    /// had made the file larger, and nobody was there to look. A smaller layer over it would cut off the end. 0 where it
-    /// is not linked.
-    fn seen_beneath(&self, index: usize) -> Result<u64, Unfinished> {
+    /// The actual virtual size of the linked parent, or 0 if it is not linked. It can exceed the catalog's size after
+    /// an abandoned resize, and a smaller layer on top would hide the end.
+    fn backing_virtual_bytes(&self, index: usize) -> Result<u64, OrderError> {
         let layer = |down: usize| index.checked_sub(down).and_then(|index| self.order.placement.volumes.get(index));
         let linked = layer(1).and_then(|spec| self.sources?.get(spec.volume).ok());
         let Some((known, open)) = linked else { return Ok(0) };
@@ -349,11 +351,11 @@ impl<D: DomainDriver> Building<'_, D> {
         Ok(Header::read_layer(&FileImage::new(open.file.as_ref())?, backing)?.virtual_bytes)
     }
 
-    async fn link(&self, spec: &VolumeSpec, advance: &mut Advance) -> Result<VolumeReport, Unfinished> {
+    async fn link(&self, spec: &VolumeSpec, advance: &mut ProgressTracker) -> Result<VolumeReport, OrderError> {
         let sources = self.sources()?;
         let (known, open) = sources.get(spec.volume)?;
         if known.format != spec.format {
-            return Err(invalid(format!("the volume {} cannot change its format by a link", spec.volume)));
+            return Err(invalid(format!("cannot change the format of volume {} with a hard link", spec.volume)));
         }
         let same_domain = sources.chain.at.domain.domain == self.domain.root().domain;
         if !same_domain || !self.attempt.link_volume(sources.chain.at.placement, spec.volume).await? {
@@ -365,16 +367,21 @@ impl<D: DomainDriver> Building<'_, D> {
             allocated_bytes: open.stat.allocated_bytes,
             virtual_bytes: spec.virtual_bytes.unwrap_or(open.stat.bytes),
             true_bytes: spec.true_bytes,
-            // It is the same file: what was known of it stays true.
+            // A link is the same file, so the recorded hash still holds.
             hash: known.expected_hash,
             qcow2: None,
         })
     }
 
-    async fn bytes(&self, spec: &VolumeSpec, volume: Uuid, advance: &mut Advance) -> Result<VolumeReport, Unfinished> {
+    async fn bytes(
+        &self,
+        spec: &VolumeSpec,
+        volume: Uuid,
+        advance: &mut ProgressTracker,
+    ) -> Result<VolumeReport, OrderError> {
         let (known, open) = self.sources()?.get(volume)?;
         if known.format != spec.format {
-            return Err(invalid(format!("the bytes of {volume} are of another format")));
+            return Err(invalid(format!("cannot change the format of volume {volume} with a byte copy")));
         }
         let (progress, checkpoint) = (advance.progress(), checkpoint_of(spec, self.ports));
         let target = new_volume(self.attempt, spec, self.ports, &progress).await?;
@@ -402,8 +409,8 @@ impl<D: DomainDriver> Building<'_, D> {
         index: usize,
         spec: &VolumeSpec,
         volumes: &[Uuid],
-        advance: &mut Advance,
-    ) -> Result<VolumeReport, Unfinished> {
+        advance: &mut ProgressTracker,
+    ) -> Result<VolumeReport, OrderError> {
         let sources = self.sources()?;
         let beneath = self.beneath(index, volumes, sources)?;
         let mut builder = ChainBuilder::default();
@@ -429,8 +436,11 @@ impl<D: DomainDriver> Building<'_, D> {
         let granularity = if spec.format == VolumeFormat::Raw { RAW_ALIGNMENT } else { 512 };
         let virtual_bytes = asked.next_multiple_of(granularity);
         if virtual_bytes < chain.virtual_bytes() {
-            let message = format!("{virtual_bytes} bytes are less than the {} of its source", chain.virtual_bytes());
-            return Err(refused(RefusalCode::SizeInvalid, message, "a copy is at least as large as its source"));
+            let message = format!(
+                "the requested size of {virtual_bytes} bytes is smaller than the source ({} bytes)",
+                chain.virtual_bytes()
+            );
+            return Err(refused(Reason::SizeInvalid, message, "a copy must be at least as large as its source"));
         }
         let (progress, threads) = (advance.progress(), self.domain.driver().io_threads());
         for volume in volumes {
@@ -454,13 +464,14 @@ impl<D: DomainDriver> Building<'_, D> {
         report(&spec, target.as_ref(), true_bytes, written.hash, None)
     }
 
-    /// How many layers of the source lie beneath the flattened ones: they must be those that lie beneath the target.
-    fn beneath(&self, index: usize, volumes: &[Uuid], sources: &Sources<'_, D::File>) -> Result<usize, Unfinished> {
-        let first = volumes.first().ok_or_else(|| invalid("a flatten of no volumes"))?;
+    /// Returns how many source layers are below the flattened ones, and verifies that the target has the same lower
+    /// layers.
+    fn beneath(&self, index: usize, volumes: &[Uuid], sources: &Sources<'_, D::File>) -> Result<usize, OrderError> {
+        let first = volumes.first().ok_or_else(|| invalid("a flatten needs at least one volume"))?;
         let start = sources.position(*first)?;
         let found = sources.chain.volumes.iter().skip(start).map(|known| known.volume);
         if !found.take(volumes.len()).eq(volumes.iter().copied()) {
-            return Err(invalid("the volumes of a flatten are no neighbours in their chain"));
+            return Err(invalid("the volumes to flatten are not adjacent in their chain"));
         }
         let lower = self.order.placement.volumes.iter().zip(&self.order.layers).take(index);
         // Which volumes of the source a guest sees through them, one after the other.
@@ -469,13 +480,13 @@ impl<D: DomainDriver> Building<'_, D> {
                 LayerSource::Link => std::slice::from_ref(&spec.volume),
                 LayerSource::Bytes { volume } => std::slice::from_ref(volume),
                 LayerSource::Flatten { volumes } => volumes,
-                // Of what is new nothing is known, and nothing that is flattened lies over it.
+                // A new volume matches no source volume, so the comparison fails.
                 LayerSource::Fresh => std::slice::from_ref(&spec.volume),
             })
             .copied()
             .collect();
         if !lower.iter().copied().eq(sources.chain.volumes.iter().take(start).map(|known| known.volume)) {
-            return Err(invalid(format!("what lies beneath {first} is not what lies beneath its new volume")));
+            return Err(invalid(format!("the backing chain of {first} differs from that of its new volume")));
         }
         Ok(start)
     }
@@ -487,8 +498,8 @@ pub(crate) fn fresh_volume<F: DomainFile>(
     spec: &VolumeSpec,
     backing: Option<&BackingFile>,
     ports: &Ports,
-    advance: &Advance,
-) -> Result<VolumeReport, Unfinished> {
+    advance: &ProgressTracker,
+) -> Result<VolumeReport, OrderError> {
     let asked = spec.virtual_bytes.unwrap_or(0);
     require_size(asked)?;
     let virtual_bytes = match (spec.format, spec.preallocated) {
@@ -497,7 +508,7 @@ pub(crate) fn fresh_volume<F: DomainFile>(
             let progress = advance.progress();
             let total = asked.next_multiple_of(RAW_ALIGNMENT);
             let made = create_raw_preallocated(file, asked, &ports.cancel, |done| progress(done, total))?;
-            made.ok_or(Unfinished::Stopped)?
+            made.ok_or(OrderError::Stopped)?
         }
         (VolumeFormat::Qcow2, false) => {
             // Sectors are the least that a guest can address.
@@ -506,8 +517,8 @@ pub(crate) fn fresh_volume<F: DomainFile>(
             bytes
         }
         (VolumeFormat::Qcow2, true) => {
-            let hint = "choose raw for a preallocated disk, or leave the preallocation out";
-            return Err(refused(RefusalCode::InvalidOrder, "a preallocated qcow2 volume cannot be made", hint));
+            let hint = "use the raw format for a preallocated disk, or omit preallocation";
+            return Err(refused(Reason::InvalidOrder, "preallocated qcow2 volumes are not supported", hint));
         }
     };
     let stat = file.stat()?;

@@ -1,4 +1,5 @@
-//! From errors to outcomes: what is definite is refused with its code and a hint, what may pass has failed.
+//! Maps errors to outcomes. A permanent error becomes a refusal with a reason code and a hint; a transient one becomes
+//! a failure.
 
 use std::error::Error;
 
@@ -11,38 +12,37 @@ use crate::flatten::FlattenError;
 use crate::order::Failure;
 use crate::order::Outcome;
 use crate::order::Refusal;
-use crate::order::RefusalCode;
 use crate::volume::VOLUME_BYTES_MAX;
 use crate::volume::qcow2::Qcow2Error;
+use sdm_proto::reason::Reason;
 
-/// Why an order did not come to its end.
+/// Why an order did not complete.
 #[derive(Debug)]
-pub(crate) enum Unfinished {
+pub(crate) enum OrderError {
     Refused(Refusal),
     Failed(Failure),
     Stopped,
 }
 
-impl From<Unfinished> for Outcome {
-    fn from(unfinished: Unfinished) -> Self {
+impl From<OrderError> for Outcome {
+    fn from(unfinished: OrderError) -> Self {
         match unfinished {
-            Unfinished::Refused(refusal) => Self::Refused(refusal),
-            Unfinished::Failed(failure) => Self::Failed(failure),
-            Unfinished::Stopped => Self::Stopped,
+            OrderError::Refused(refusal) => Self::Refused(refusal),
+            OrderError::Failed(failure) => Self::Failed(failure),
+            OrderError::Stopped => Self::Stopped,
         }
     }
 }
 
-/// A refusal that no error stands behind.
-pub(crate) fn refused(code: RefusalCode, message: impl Into<String>, hint: impl Into<String>) -> Unfinished {
-    Unfinished::Refused(Refusal { code, message: message.into(), hint: hint.into(), missing_bytes: None })
+pub(crate) fn refused(code: Reason, message: impl Into<String>, hint: impl Into<String>) -> OrderError {
+    OrderError::Refused(Refusal { code, message: message.into(), hint: hint.into(), missing_bytes: None })
 }
 
-fn failed(error: &dyn Error, hint: &str) -> Unfinished {
-    Unfinished::Failed(Failure { message: chain(error), hint: hint.to_owned() })
+fn failed(error: &dyn Error, hint: &str) -> OrderError {
+    OrderError::Failed(Failure { message: chain(error), hint: hint.to_owned() })
 }
 
-impl From<StorageError> for Unfinished {
+impl From<StorageError> for OrderError {
     fn from(error: StorageError) -> Self {
         match storage_refusal(&error) {
             Some((code, hint)) => refused(code, chain(&error), hint),
@@ -51,18 +51,18 @@ impl From<StorageError> for Unfinished {
     }
 }
 
-/// Storage errors that a repetition would meet again.
-fn storage_refusal(error: &StorageError) -> Option<(RefusalCode, &'static str)> {
+/// Storage errors that a retry would meet again.
+fn storage_refusal(error: &StorageError) -> Option<(Reason, &'static str)> {
     Some(match error.kind {
-        StorageErrorKind::NoSpace => (RefusalCode::NoSpace, "free some space on it, or choose another domain"),
-        StorageErrorKind::Quota => (RefusalCode::NoSpace, "raise the quota, or choose another domain"),
-        StorageErrorKind::TooLarge => (RefusalCode::SizeInvalid, "choose a smaller size or another file system"),
-        StorageErrorKind::ReadOnly => (RefusalCode::NotWritable, "mount it writable on the worker's host"),
+        StorageErrorKind::NoSpace => (Reason::NoSpace, "free some space on the file system, or choose another domain"),
+        StorageErrorKind::Quota => (Reason::NoSpace, "raise the quota, or choose another domain"),
+        StorageErrorKind::TooLarge => (Reason::SizeInvalid, "choose a smaller size or another file system"),
+        StorageErrorKind::ReadOnly => (Reason::NotWritable, "mount the file system read-write on the worker's host"),
         StorageErrorKind::UnexpectedEntry(_) => {
-            (RefusalCode::UnexpectedEntry, "find out who put it there and remove it by hand; sdm does not touch it")
+            (Reason::UnexpectedEntry, "find out what created the entry and remove it manually; sdm does not touch it")
         }
         StorageErrorKind::InUse => {
-            (RefusalCode::VolumeInUse, "stop the virtual machine or program that has the image open, then try again")
+            (Reason::VolumeInUse, "stop the virtual machine or program that has the image open, then try again")
         }
         _ => return None,
     })
@@ -70,92 +70,96 @@ fn storage_refusal(error: &StorageError) -> Option<(RefusalCode, &'static str)> 
 
 fn storage_hint(kind: StorageErrorKind) -> &'static str {
     match kind {
-        StorageErrorKind::Stale => "the NFS server no longer knows the file; it is opened anew with the next try",
-        StorageErrorKind::Io => "look at the storage and at the kernel's log on the worker's host",
-        StorageErrorKind::AccessDenied => "see that the storage worker's user may read and write the domain",
+        StorageErrorKind::Stale => "the NFS file handle is stale; the next attempt reopens the file",
+        StorageErrorKind::Io => "check the storage and the kernel log on the worker's host",
+        StorageErrorKind::AccessDenied => "give the storage worker's user read and write access to the domain",
         _ => "",
     }
 }
 
-/// Who took a file away nobody here can know.
-pub(crate) const FILE_GONE: &str = "`sdm domain check` says what lies there instead; put the file back, then repeat";
+pub(crate) const FILE_GONE: &str = "run `sdm domain check` to see what is on the storage; restore the file, then retry";
 
-impl From<DomainError> for Unfinished {
+impl From<DomainError> for OrderError {
     fn from(error: DomainError) -> Self {
         let (code, hint) = match error {
             DomainError::Storage(error) => return error.into(),
-            DomainError::StillOpen { .. } => return failed(&error, "it goes away when that host closes the file"),
-            DomainError::DotName(_) | DomainError::Path(_) => (RefusalCode::InvalidOrder, ""),
+            DomainError::StillOpen { .. } => return failed(&error, "the file disappears when that host closes it"),
+            DomainError::DotName(_) | DomainError::Path(_) => (Reason::InvalidOrder, ""),
             DomainError::PathMissing(_) => {
-                (RefusalCode::PathMissing, "create or mount it on every host whose worker is to reach it")
+                (Reason::PathMissing, "create or mount the path on every host that needs the domain")
             }
-            DomainError::NotADirectory(_) => (RefusalCode::NotADirectory, "give the folder of a mounted file system"),
+            DomainError::NotADirectory(_) => (Reason::NotADirectory, "specify a directory on a mounted file system"),
             DomainError::NotWritable { .. } => {
-                (RefusalCode::NotWritable, "see that the storage worker's user may write there")
+                (Reason::NotWritable, "give the storage worker's user write access to the path")
             }
-            DomainError::PathUnprintable(_) => (RefusalCode::InvalidOrder, "choose a path of printable characters"),
+            DomainError::PathUnprintable(_) => (Reason::InvalidOrder, "choose a path of printable characters"),
             DomainError::NotAMountPoint(_) => {
-                (RefusalCode::NotAMountPoint, "mount the storage there, or say `--local` if a plain folder is meant")
+                (Reason::NotAMountPoint, "mount the storage there, or pass `--local` to use a plain directory")
             }
-            DomainError::PathInUse { .. } => (RefusalCode::DomainPathInUse, "give each domain a path of its own"),
+            DomainError::PathInUse { .. } => (Reason::DomainPathInUse, "give each domain a path of its own"),
             DomainError::OtherPool { .. } => {
-                (RefusalCode::OtherPoolsDomain, "one path belongs to one pool: choose another path")
+                (Reason::OtherPoolsDomain, "a path can belong to only one pool; choose another path")
             }
             DomainError::Foreign { .. } => {
-                (RefusalCode::ForeignDomain, "choose another path; a domain of oVirt cannot be taken over yet")
+                (Reason::ForeignDomain, "choose another path; an oVirt domain cannot be taken over yet")
             }
             DomainError::OtherCluster { .. } => (
-                RefusalCode::OtherClustersDomain,
-                "nothing was changed: after a restore from a backup, `sdm backup reconcile` takes the domain over",
+                Reason::OtherClustersDomain,
+                "nothing was changed; after a restore from a backup, run `sdm backup reconcile` to take the \
+                     domain over",
             ),
             DomainError::BeingAdopted { .. } => (
-                RefusalCode::OtherClustersDomain,
-                "make sure that no other cluster was restored from the same backup; then remove that file by hand and repeat",
+                Reason::OtherClustersDomain,
+                "make sure that no other cluster was restored from the same backup, then remove that file \
+                     manually and retry",
             ),
             DomainError::DomainMissing { .. } => (
-                RefusalCode::DomainMissing,
-                "mount its storage there on that worker's host; where that is lost for good: `sdm domain forget`",
+                Reason::DomainMissing,
+                "mount the domain's storage on that worker's host; if the storage is permanently lost, run \
+                     `sdm domain forget`",
             ),
-            DomainError::Corrupt { .. } => (RefusalCode::DomainCorrupt, "restore the file from a good copy"),
-            DomainError::UnexpectedEntry { .. } => {
-                (RefusalCode::UnexpectedEntry, "find out who put it there and remove it by hand; sdm does not touch it")
-            }
+            DomainError::Corrupt { .. } => (Reason::DomainCorrupt, "restore the file from a good copy"),
+            DomainError::UnexpectedEntry { .. } => (
+                Reason::UnexpectedEntry,
+                "find out what created the entry and remove it manually; sdm does not touch it",
+            ),
             DomainError::UnknownVolumes { .. } => (
-                RefusalCode::UnexpectedEntry,
+                Reason::UnexpectedEntry,
                 "another program, such as oVirt, may have extended the chain; save its data with `qemu-img convert` if it \
                  is needed, then remove those volumes and their .meta files by hand",
             ),
             DomainError::EvidenceMismatch { .. } => {
-                (RefusalCode::EvidenceMismatch, "somebody else wrote to the domain; nothing was changed")
+                (Reason::EvidenceMismatch, "another program or cluster wrote to the domain; nothing was changed")
             }
-            DomainError::Released { .. } => (RefusalCode::DomainReleased, "attach it again: `sdm domain attach`"),
-            DomainError::Taken { .. } => (
-                RefusalCode::DomainTaken,
-                "detach the domain from that pool first, in oVirt or in sdm; nothing was changed",
-            ),
+            DomainError::Released { .. } => (Reason::DomainReleased, "attach it again: `sdm domain attach`"),
+            DomainError::Taken { .. } => {
+                (Reason::DomainTaken, "detach the domain from that pool first, in oVirt or in sdm; nothing was changed")
+            }
             DomainError::CatalogChanged { .. } => (
-                RefusalCode::CatalogChanged,
-                "nothing was changed: repeat the attach under a new request id, then its catalog is read again",
+                Reason::CatalogChanged,
+                "nothing was changed; repeat the attach with a new request id to read the catalog again",
             ),
             DomainError::UnknownNames { .. } => (
-                RefusalCode::UnexpectedEntry,
-                "find out whose they are (their .sdm marks and .meta files say) and move them away by hand; the deletion is tried again",
+                Reason::UnexpectedEntry,
+                "identify their owner from the .sdm marks and .meta files, and move them away manually; the \
+                     deletion will be retried",
             ),
-            DomainError::PlacementMissing(_) => {
-                (RefusalCode::PlacementMissing, "somebody else deleted it, or another file system is mounted there")
-            }
+            DomainError::PlacementMissing(_) => (
+                Reason::PlacementMissing,
+                "the placement was deleted outside sdm, or another file system is mounted there",
+            ),
         };
         refused(code, chain(&error), hint)
     }
 }
 
-impl From<CopyError> for Unfinished {
+impl From<CopyError> for OrderError {
     fn from(error: CopyError) -> Self {
         let message = chain(&error);
         match error {
             CopyError::Cancelled => Self::Stopped,
             CopyError::NoSpace { missing_bytes, .. } => Self::Refused(Refusal {
-                code: RefusalCode::NoSpace,
+                code: Reason::NoSpace,
                 message,
                 hint: "free some space on the target, or choose another domain".to_owned(),
                 missing_bytes: Some(missing_bytes),
@@ -165,27 +169,29 @@ impl From<CopyError> for Unfinished {
                 None => failed(&error, storage_hint(source.kind)),
             },
             CopyError::HashMismatch { .. } => refused(
-                RefusalCode::HashMismatch,
+                Reason::HashMismatch,
                 message,
-                "the bytes changed since they were hashed: check the storage and its network",
+                "the data changed after it was hashed; check the storage and its network",
             ),
-            CopyError::Stream(_) => refused(RefusalCode::StreamInvalid, message, "sender and receiver must agree"),
-            CopyError::Empty => refused(RefusalCode::ImageEmpty, message, "give a file that holds an image"),
-            CopyError::TooLarge { .. } => refused(RefusalCode::SizeInvalid, message, ""),
+            CopyError::Stream(_) => {
+                refused(Reason::StreamInvalid, message, "the sender and the receiver must use the same stream format")
+            }
+            CopyError::Empty => refused(Reason::ImageEmpty, message, "specify a file that contains an image"),
+            CopyError::TooLarge { .. } => refused(Reason::SizeInvalid, message, ""),
             CopyError::OtherSize { .. } => refused(
-                RefusalCode::SizeMismatch,
+                Reason::SizeMismatch,
                 message,
-                "the file changed since the command looked at it: start the import again when nobody writes to it",
+                "the file changed during the import; stop writing to it and start the import again",
             ),
-            CopyError::HeadRefused => refused(RefusalCode::StreamInvalid, message, ""),
-            CopyError::SourceCut { .. } => failed(&error, "see who writes to the domain besides sdm"),
+            CopyError::HeadRefused => refused(Reason::StreamInvalid, message, ""),
+            CopyError::SourceCut { .. } => failed(&error, "check which other programs write to the domain"),
             CopyError::SenderGone { .. } => failed(&error, "start the command again with the same request id"),
             CopyError::ReceiverGone | CopyError::ThreadLost => failed(&error, ""),
         }
     }
 }
 
-impl From<FlattenError> for Unfinished {
+impl From<FlattenError> for OrderError {
     fn from(error: FlattenError) -> Self {
         let message = chain(&error);
         match error {
@@ -195,17 +201,17 @@ impl From<FlattenError> for Unfinished {
                 None => failed(&source, source.hint()),
             },
             FlattenError::NoRoom { needed, free } => Self::Refused(Refusal {
-                code: RefusalCode::NoSpace,
+                code: Reason::NoSpace,
                 message,
                 hint: "free some space there (`sdm gc run`); nothing was written".to_owned(),
                 missing_bytes: Some(needed.saturating_sub(free)),
             }),
-            FlattenError::Order(_) => refused(RefusalCode::InvalidOrder, message, ""),
+            FlattenError::Order(_) => refused(Reason::InvalidOrder, message, ""),
         }
     }
 }
 
-impl From<Qcow2Error> for Unfinished {
+impl From<Qcow2Error> for OrderError {
     fn from(error: Qcow2Error) -> Self {
         match (error.code(), error) {
             (_, Qcow2Error::Cancelled) => Self::Stopped,
@@ -217,13 +223,15 @@ impl From<Qcow2Error> for Unfinished {
 }
 
 /// A size that a volume may have.
-pub(crate) fn require_size(bytes: u64) -> Result<(), Unfinished> {
+pub(crate) fn require_size(bytes: u64) -> Result<(), OrderError> {
     match bytes {
-        0 => Err(refused(RefusalCode::SizeInvalid, "a volume of 0 bytes is not possible", "give a size above 0")),
+        0 => {
+            Err(refused(Reason::SizeInvalid, "a volume cannot have a size of 0 bytes", "specify a size greater than 0"))
+        }
         1..=VOLUME_BYTES_MAX => Ok(()),
         _ => {
             let message = format!("a volume of {bytes} bytes is larger than the limit of {VOLUME_BYTES_MAX} bytes");
-            Err(refused(RefusalCode::SizeInvalid, message, ""))
+            Err(refused(Reason::SizeInvalid, message, ""))
         }
     }
 }

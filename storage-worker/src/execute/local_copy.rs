@@ -1,19 +1,18 @@
-//! Copies a placement that this host reaches, volume by volume, from its beginning or from the checkpoint of a process that
-//! died. The bytes are `copy/`'s business; that the earlier process is gone, the supervisor's.
+//! Copies a placement on this host, from the start or from the checkpoint of a process that died. The supervisor
+//! guarantees that the earlier process has been reaped.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 
-use super::build::Advance;
+use super::build::ProgressTracker;
 use super::build::new_volume;
 use super::build::report;
-use super::chain::Made;
-use super::classify_error::Unfinished;
+use super::chain::BuiltVolumes;
+use super::classify_error::OrderError;
 use super::run::finish;
 use super::run::open_volume;
 use crate::copy::CopyPorts;
-use crate::copy::Prefix;
 use crate::copy::copy_file;
 use crate::domain::Attempt;
 use crate::domain::Domain;
@@ -25,6 +24,7 @@ use crate::order::Checkpoint;
 use crate::order::Failure;
 use crate::order::LocalPlacement;
 use crate::order::Ports;
+use crate::order::Prefix;
 use crate::order::ResumePoint;
 use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
@@ -35,32 +35,32 @@ pub(crate) async fn copy_placement<S: Storage>(
     order: &BuildPlacement,
     from: &LocalPlacement,
     ports: &Ports,
-) -> Result<Vec<VolumeReport>, Unfinished> {
+) -> Result<Vec<VolumeReport>, OrderError> {
     let placement = &order.placement;
     // They stay locked until the copy is published.
     let sources = Sources::open(storage, from, &placement.volumes).await?;
     let attempt = match &order.resume {
         None => Attempt::begin(domain, placement).await?,
         Some(point) if point.sources != sources.stamps => {
-            return Err(not_resumed("somebody has written to its source"));
+            return Err(not_resumed("its source has been modified"));
         }
         Some(point) => Attempt::resume(domain, placement, point.finished.len() + 1)
             .await?
-            .ok_or_else(|| not_resumed("its folder holds other files than at its last checkpoint"))?,
+            .ok_or_else(|| not_resumed("its directory holds other files than at the last checkpoint"))?,
     };
     let is_resumable = AtomicBool::new(false);
     match copy_volumes(domain, &attempt, &sources, order, ports, &is_resumable).await {
-        // Left to the collector: were this process killed while it takes the files away, its unlink could come after the
-        // next one has published them.
+        // Leave the files to the collector. If this process were killed while deleting them, a late unlink could land
+        // after the next process has published them.
         Err(unfinished) if is_resumable.load(Ordering::Relaxed) => Err(unfinished),
-        copied => finish(attempt, copied.map(Made::durable)).await,
+        copied => finish(attempt, copied.map(BuiltVolumes::durable)).await,
     }
 }
 
-fn not_resumed(why: &str) -> Unfinished {
-    Unfinished::Failed(Failure {
-        message: format!("the I/O process of the copy died, and {why}"),
-        hint: "the next attempt begins anew; the worker's log says how the process ended".to_owned(),
+fn not_resumed(why: &str) -> OrderError {
+    OrderError::Failed(Failure {
+        message: format!("cannot resume the copy after its I/O process died: {why}"),
+        hint: "the next attempt starts from the beginning; the worker's log shows how the process exited".to_owned(),
     })
 }
 
@@ -73,7 +73,7 @@ struct Sources<F> {
 }
 
 impl<F: DomainFile> Sources<F> {
-    async fn open<S, D>(storage: &S, from: &LocalPlacement, specs: &[VolumeSpec]) -> Result<Self, Unfinished>
+    async fn open<S, D>(storage: &S, from: &LocalPlacement, specs: &[VolumeSpec]) -> Result<Self, OrderError>
     where
         S: Storage<Driver = D>,
         D: DomainDriver<File = F>,
@@ -99,10 +99,10 @@ async fn copy_volumes<D: DomainDriver>(
     order: &BuildPlacement,
     ports: &Ports,
     is_resumable: &AtomicBool,
-) -> Result<Vec<VolumeReport>, Unfinished> {
+) -> Result<Vec<VolumeReport>, OrderError> {
     let mut reports = order.resume.as_ref().map(|point| point.finished.clone()).unwrap_or_default();
     let mut done = order.resume.as_ref().map(|point| &point.prefix);
-    let mut advance = Advance::new(ports, sources.bytes);
+    let mut advance = ProgressTracker::new(ports, sources.bytes);
     reports.iter().for_each(|report| advance.add(report.file_bytes));
     for (spec, source) in order.placement.volumes.iter().zip(&sources.files).skip(reports.len()) {
         let progress = advance.progress();

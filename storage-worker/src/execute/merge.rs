@@ -1,16 +1,16 @@
-//! Merges in place: the layers of a published placement opened, the upper one to be changed; and its header's backing
-//! file, when the placement is built without the layer that it lay over.
+//! Merges a layer into its child in place, and changes the child's backing file when the placement is rebuilt without
+//! the merged layer.
 
 use uuid::Uuid;
 
-use super::build::Advance;
-use super::classify_error::Unfinished;
+use super::build::ProgressTracker;
+use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::repair::repair_if_dirty;
-use super::resize::not_settled;
 use super::resize::open_to_change;
-use super::resize::require_alone;
+use super::resize::require_single_link;
 use super::resize::settle;
+use super::resize::sync_failed;
 use super::run::open_volume;
 use super::verify::verify_source;
 use crate::domain::Attempt;
@@ -28,7 +28,6 @@ use crate::order::MergeInPlace;
 use crate::order::PlacementReport;
 use crate::order::Ports;
 use crate::order::Refusal;
-use crate::order::RefusalCode;
 use crate::order::SourceVolume;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
@@ -38,9 +37,10 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::BackingFile;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Header;
+use sdm_proto::reason::Reason;
 
-fn invalid(message: impl Into<String>) -> Unfinished {
-    refused(RefusalCode::InvalidOrder, message, "")
+fn invalid(message: impl Into<String>) -> OrderError {
+    refused(Reason::InvalidOrder, message, "")
 }
 
 pub(crate) fn format_name(format: VolumeFormat) -> &'static str {
@@ -54,12 +54,12 @@ pub(crate) async fn merge_in_place<S: Storage>(
     storage: &S,
     order: &MergeInPlace,
     ports: &Ports,
-) -> Result<PlacementReport, Unfinished> {
+) -> Result<PlacementReport, OrderError> {
     let [beneath @ .., gone, child] = &order.volumes[..] else {
-        return Err(invalid("a merge of fewer than two volumes"));
+        return Err(invalid("a merge needs at least two volumes"));
     };
     if child.format != VolumeFormat::Qcow2 {
-        return Err(invalid(format!("the raw volume {} lies over another one", child.volume)));
+        return Err(invalid(format!("raw volume {} cannot have a backing file", child.volume)));
     }
     let domain = Domain::open(storage, &order.domain).await?;
     domain.require_placement(order.placement, &order.token).await?;
@@ -68,17 +68,17 @@ pub(crate) async fn merge_in_place<S: Storage>(
         return report(&file, child.volume);
     }
     let file = open_to_change(&domain, order.placement, child.volume).await?;
-    require_alone(&file, child.volume, "delete the snapshot without --in-place")?;
-    let is_merged = lies_over(&file, beneath.last())?;
+    require_single_link(&file, child.volume, "delete the snapshot without --in-place")?;
+    let is_merged = has_backing(&file, beneath.last())?;
     let parent = if is_merged { beneath.last() } else { Some(gone) };
     repair_if_dirty(&file, parent.map(|known| known.volume), ports)?;
     if !is_merged {
-        // Whatever would refuse the second half, from which there is no way back, does so before a byte is written.
+        // The rebase cannot be undone, so check that it will succeed before writing anything.
         let below = beneath.last().map(|known| backing_file(known.volume, known.format));
         qcow2::check_rebase(&file, Backing::Named(&gone.volume.to_string()), below.as_ref())?;
         let merged = merge_into(&domain, order.placement, (beneath, gone), &file, child.volume, ports).await;
         if merged.is_err() {
-            // Whatever ends it here, nothing of it may reach the storage after others were told so.
+            // No write may reach the storage after the error has been reported.
             settle(&file)?;
         }
         merged?;
@@ -86,8 +86,8 @@ pub(crate) async fn merge_in_place<S: Storage>(
     report(&file, child.volume)
 }
 
-/// Whether an image names this layer beneath it, so that it was merged before.
-fn lies_over<F: DomainFile>(file: &F, beneath: Option<&SourceVolume>) -> Result<bool, Unfinished> {
+/// Whether the image's backing file is `beneath`, which means that it was already merged.
+fn has_backing<F: DomainFile>(file: &F, beneath: Option<&SourceVolume>) -> Result<bool, OrderError> {
     let name = beneath.map(|beneath| beneath.volume.to_string());
     let backing = name.as_deref().map_or(Backing::None, Backing::Named);
     match Header::read_layer(&FileImage::new(file)?, backing) {
@@ -104,7 +104,7 @@ async fn merge_into<D: DomainDriver>(
     child: &D::File,
     volume: Uuid,
     ports: &Ports,
-) -> Result<(), Unfinished> {
+) -> Result<(), OrderError> {
     let mut builder = ChainBuilder::default();
     let mut below: Option<String> = None;
     for known in beneath.iter().chain([gone]) {
@@ -117,21 +117,21 @@ async fn merge_into<D: DomainDriver>(
             builder.beneath(file, format, &ports.cancel)?;
         } else {
             builder.flattened(file.clone(), format, &ports.cancel)?;
-            let progress = Advance::new(ports, 0).progress();
+            let progress = ProgressTracker::new(ports, 0).progress();
             verify_source(&file, known, domain.driver().io_threads(), ports, || progress(0, 0)).await?;
         }
         below = Some(known.volume.to_string());
     }
     let reader = domain.open_volume(placement, volume).await?;
     let chain = builder.finish(beneath.len());
-    let advance = Advance::new(ports, chain.virtual_bytes());
+    let advance = ProgressTracker::new(ports, chain.virtual_bytes());
     let progress = advance.progress();
     let free_bytes = domain.driver().space().await.map_err(DomainError::Storage)?.free_bytes;
     let ports = MergePorts { progress: &progress, cancel: &ports.cancel, free_bytes };
     Ok(pull(chain, child, &reader, &gone.volume.to_string(), ports)?)
 }
 
-fn report<F: DomainFile>(file: &F, volume: Uuid) -> Result<PlacementReport, Unfinished> {
+fn report<F: DomainFile>(file: &F, volume: Uuid) -> Result<PlacementReport, OrderError> {
     let stat = file.stat()?;
     let mut head = vec![0; 32];
     file.read_at(&mut head, 0)?;
@@ -149,25 +149,25 @@ fn report<F: DomainFile>(file: &F, volume: Uuid) -> Result<PlacementReport, Unfi
     })
 }
 
-/// Which volume of the source lies beneath another one, and which one is to in the placement to be.
-fn layers_beneath(order: &BuildChain, volume: Uuid) -> Result<(&SourceVolume, Option<&VolumeSpec>), Unfinished> {
-    let source = order.source.as_ref().ok_or_else(|| invalid("there is no source"))?;
+/// Returns a volume's parent in the source and its parent in the new placement.
+fn layers_beneath(order: &BuildChain, volume: Uuid) -> Result<(&SourceVolume, Option<&VolumeSpec>), OrderError> {
+    let source = order.source.as_ref().ok_or_else(|| invalid("the order has no source"))?;
     let at = source.volumes.iter().position(|known| known.volume == volume);
     let from = at.and_then(|at| source.volumes.get(at.checked_sub(1)?));
-    let from = from.ok_or_else(|| invalid(format!("the volume {volume} lies over nothing in its source")))?;
+    let from = from.ok_or_else(|| invalid(format!("volume {volume} has no parent in the source")))?;
     let specs = &order.placement.volumes;
     let to = specs.iter().position(|spec| spec.volume == volume);
-    let to = to.ok_or_else(|| invalid(format!("the volume {volume} is not in the placement to be")))?;
+    let to = to.ok_or_else(|| invalid(format!("volume {volume} is not part of the new placement")))?;
     Ok((from, to.checked_sub(1).and_then(|to| specs.get(to))))
 }
 
-/// Has a volume of a placement that is being built lie over what lies beneath it there. A link is the same file as in the
-/// source: from here on there is no way back. Done already is done.
+/// Sets a volume's backing file to its parent in the new placement. The volume is a hard link, so this changes the
+/// source too and cannot be undone. Idempotent.
 pub(crate) async fn rebase_in_attempt<D: DomainDriver>(
     attempt: &Attempt<'_, D>,
     order: &BuildChain,
     volume: Uuid,
-) -> Result<(), Unfinished> {
+) -> Result<(), OrderError> {
     let (from, to) = layers_beneath(order, volume)?;
     let to = to.map(|spec| backing_file(spec.volume, spec.format));
     let file = attempt.change_volume(volume).await?;
@@ -175,38 +175,41 @@ pub(crate) async fn rebase_in_attempt<D: DomainDriver>(
     file.lock_as_writer()?;
     let name = from.volume.to_string();
     match qcow2::rebase(&file, Backing::Named(&name), to.as_ref()) {
-        // Nobody knows what is on the storage then.
-        Err(qcow2::Qcow2Error::Storage(error)) => Err(not_settled(&error)),
+        // The state on the storage is unknown.
+        Err(qcow2::Qcow2Error::Storage(error)) => Err(sync_failed(&error)),
         answer => Ok(answer.map(drop)?),
     }
 }
 
-/// A chain without one of its layers was refused. Where the volume above that one still lies over it, nothing of the chain
-/// was changed by this attempt or an earlier one, and that is what is said.
+/// Turns the refusal into `NOT_REBASED` if the volume still has its old backing file, which proves that no attempt
+/// changed the chain. The original code stays in the message, where older members search for it.
 pub(crate) async fn refused_to_rebase<S: Storage>(
     storage: &S,
     order: &BuildChain,
     volume: Uuid,
     refusal: Refusal,
-) -> Unfinished {
+) -> OrderError {
     match is_rebased(storage, order, volume).await {
-        Ok(false) => Unfinished::Refused(Refusal {
-            code: RefusalCode::NotRebased,
-            message: format!("{} [{}]; volume {volume} lies over what it lay over", refusal.message, refusal.code),
+        Ok(false) => OrderError::Refused(Refusal {
+            code: Reason::NotRebased,
+            message: format!(
+                "{} [{}]; the backing file of volume {volume} is unchanged",
+                refusal.message, refusal.code
+            ),
             ..refusal
         }),
-        Ok(true) => Unfinished::Refused(refusal),
-        // Nothing says that all is settled: whoever tries next does so here.
+        Ok(true) => OrderError::Refused(refusal),
+        // Earlier writes may not be durable, so the next attempt must run on this host.
         Err(error) => {
-            tracing::warn!(%volume, %refusal, "nobody could see what a volume lies over");
+            tracing::warn!(%volume, %refusal, "cannot read a volume's backing file name");
             error
         }
     }
 }
 
-async fn is_rebased<S: Storage>(storage: &S, order: &BuildChain, volume: Uuid) -> Result<bool, Unfinished> {
+async fn is_rebased<S: Storage>(storage: &S, order: &BuildChain, volume: Uuid) -> Result<bool, OrderError> {
     let (_, to) = layers_beneath(order, volume)?;
-    let source = order.source.as_ref().ok_or_else(|| invalid("there is no source"))?;
+    let source = order.source.as_ref().ok_or_else(|| invalid("the order has no source"))?;
     let domain = Domain::open(storage, &source.at.domain).await?;
     domain.require_placement(source.at.placement, &source.at.token).await?;
     let file = domain.change_volume(source.at.placement, volume).await?;

@@ -1,4 +1,10 @@
-//! The execute modules.
+//! Runs one order inside an I/O process.
+//!
+//! - `run`: dispatches on the order type; creates empty disks and sends placements.
+//! - `build`, `local_copy`, `chain`: build a placement from a stream, from a local placement, or layer by layer.
+//! - `resize`, `merge`, `repair`: change published volumes in place.
+//! - `verify`: checks volumes against their recorded hashes.
+//! - `classify_error`: maps errors to refusals and failures.
 
 mod build;
 mod chain;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::classify_error::Unfinished;
-use super::resize::not_settled;
+use super::classify_error::OrderError;
 use super::resize::open_to_change;
 use super::resize::settle;
+use super::resize::sync_failed;
 use crate::copy::hash_file;
 use crate::domain::Attempt;
 use crate::domain::Domain;
@@ -29,12 +29,12 @@ pub(crate) fn repair_if_dirty<F: DomainFile>(
     file: &F,
     parent: Option<Uuid>,
     ports: &Ports,
-) -> Result<bool, Unfinished> {
+) -> Result<bool, OrderError> {
     let parent = parent.as_ref().map(Uuid::to_string);
     let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
     match qcow2::rebuild_refcounts(file, backing, &ports.cancel) {
         Ok(was_dirty) => Ok(was_dirty),
-        Err(Qcow2Error::Storage(error)) if error.operation == "fsync" => Err(not_settled(&error)),
+        Err(Qcow2Error::Storage(error)) if error.operation == "fsync" => Err(sync_failed(&error)),
         Err(error) => {
             // No write may reach the storage after the cluster was told that the attempt is over.
             settle(file)?;
@@ -49,7 +49,7 @@ pub(crate) async fn repair_source<D: DomainDriver>(
     source: &SourceChain,
     volume: Uuid,
     ports: &Ports,
-) -> Result<(), Unfinished> {
+) -> Result<(), OrderError> {
     domain.require_placement(source.at.placement, &source.at.token).await?;
     let file = open_to_change(domain, source.at.placement, volume).await?;
     let parent = source.volumes.iter().map(|known| known.volume).take_while(|id| *id != volume).last();
@@ -65,7 +65,7 @@ pub(crate) async fn prepare_template<D: DomainDriver>(
     report: VolumeReport,
     ports: &Ports,
     heartbeat: impl Fn(),
-) -> Result<VolumeReport, Unfinished> {
+) -> Result<VolumeReport, OrderError> {
     if spec.role != VolumeRole::Shared || spec.format != VolumeFormat::Qcow2 {
         return Ok(report);
     }

@@ -1,15 +1,14 @@
-//! Grows the leaf of a published placement in place: what cannot be done in new files, so it is done with everything
-//! checked that could make it hurt somebody else.
+//! Grows the leaf of a published placement in place, after checking that no other placement or process uses the file.
 
 use uuid::Uuid;
 
-use super::classify_error::Unfinished;
+use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
 use super::repair::repair_if_dirty;
 use crate::domain::Domain;
 use crate::domain::DomainError;
-use crate::domain::Placed;
+use crate::domain::MetaTarget;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::Storage;
@@ -19,7 +18,6 @@ use crate::driver::chain;
 use crate::order::Failure;
 use crate::order::PlacementReport;
 use crate::order::Ports;
-use crate::order::RefusalCode;
 use crate::order::ResizeVolume;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
@@ -27,19 +25,20 @@ use crate::volume::RAW_ALIGNMENT;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::Qcow2Error;
+use sdm_proto::reason::Reason;
 
 pub(crate) async fn resize_volume<S: Storage>(
     storage: &S,
     order: &ResizeVolume,
     ports: &Ports,
-) -> Result<PlacementReport, Unfinished> {
+) -> Result<PlacementReport, OrderError> {
     let domain = Domain::open(storage, &order.domain).await?;
     domain.require_placement(order.placement, &order.token).await?;
     let file = open_to_change(&domain, order.placement, order.volume).await?;
     require_size(order.virtual_bytes)?;
     // What is large enough is not written. An earlier attempt may have made it so, and the catalog must learn that.
     if let Err(shared) =
-        require_alone(&file, order.volume, "make a snapshot first, which gives the disk a volume of its own")
+        require_single_link(&file, order.volume, "create a snapshot first, which gives the disk a volume of its own")
         && !is_large_enough(&file, order)?
     {
         return Err(shared);
@@ -54,23 +53,23 @@ pub(crate) async fn resize_volume<S: Storage>(
             let parent = order.parent.map(|parent| parent.to_string());
             let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
             qcow2::grow(&file, backing, wanted_bytes(order), &ports.cancel).map_err(|error| match error {
-                Qcow2Error::Storage(error) if error.operation == "fsync" => not_settled(&error),
+                Qcow2Error::Storage(error) if error.operation == "fsync" => sync_failed(&error),
                 error => error.into(),
             })
         }
     };
     if grown.is_err() {
-        // Whatever ends it here, nothing of it may reach the storage after others were told so.
+        // No write may reach the storage after the error has been reported.
         settle(&file)?;
     }
     let virtual_bytes = grown?;
     let stat = file.stat()?;
-    let placed = Placed { placement: order.placement, made_by: &order.token, attempt: &order.attempt };
+    let placed = MetaTarget { placement: order.placement, made_by: &order.token, attempt: &order.attempt };
     match domain.record_growth(placed, order.volume, virtual_bytes).await {
-        // The volume is larger now, whatever is written beside it: to refuse for want of space would leave the catalog with
-        // the old size. The projection, which follows every growth, writes it when it can.
+        // The volume has grown, so a refusal would leave the old size in the catalog. The projection that follows every
+        // resize writes the `.meta` file later.
         Err(DomainError::Storage(error)) if is_full(error.kind) => {
-            tracing::warn!(volume = %order.volume, error = chain(&error), "the .meta of a grown volume is left to the projection");
+            tracing::warn!(volume = %order.volume, error = chain(&error), "no space to update the .meta file of a resized volume; it will be rewritten later");
         }
         answer => answer?,
     }
@@ -114,72 +113,74 @@ fn is_full(kind: StorageErrorKind) -> bool {
     matches!(kind, StorageErrorKind::NoSpace | StorageErrorKind::Quota)
 }
 
-/// Refuses a volume that has another name.
-pub(crate) fn require_alone<F: DomainFile>(file: &F, volume: Uuid, instead: &str) -> Result<(), Unfinished> {
+/// Refuses a volume that has another hard link.
+pub(crate) fn require_single_link<F: DomainFile>(file: &F, volume: Uuid, instead: &str) -> Result<(), OrderError> {
     let links = file.stat()?.links;
     if links != 1 {
-        let message = format!("the volume {volume} has {links} names: another placement uses it too");
-        let hint =
-            format!("a superseded placement of the disk may still have to be collected: `sdm gc status`; or {instead}");
-        return Err(refused(RefusalCode::VolumeShared, message, hint));
+        let message = format!("volume {volume} has {links} hard links: another placement also uses it");
+        let hint = format!(
+            "a superseded placement of the disk may be waiting for garbage collection (check `sdm gc \
+                 status`); or {instead}"
+        );
+        return Err(refused(Reason::VolumeShared, message, hint));
     }
     Ok(())
 }
 
-/// Makes durable what was written. A failure is never a refusal, whatever the reason: nobody knows what is on the storage
-/// then, so the next attempt is made on this host, where it is read again.
-pub(crate) fn settle<F: DomainFile>(file: &F) -> Result<(), Unfinished> {
-    file.sync().map_err(|error| not_settled(&error))
+/// Syncs the file. An error is always a failure, never a refusal: the state on the storage is unknown, so the next
+/// attempt must run on this host and read it again.
+pub(crate) fn settle<F: DomainFile>(file: &F) -> Result<(), OrderError> {
+    file.sync().map_err(|error| sync_failed(&error))
 }
 
-pub(crate) fn not_settled(error: &StorageError) -> Unfinished {
-    let hint = "look at the storage; the next attempt reads what is there and writes what is missing";
-    Unfinished::Failed(Failure { message: chain(error), hint: hint.to_owned() })
+pub(crate) fn sync_failed(error: &StorageError) -> OrderError {
+    let hint = "check the storage; the next attempt verifies the file and writes what is missing";
+    OrderError::Failed(Failure { message: chain(error), hint: hint.to_owned() })
 }
 
-/// Opens a volume that nobody else uses, what earlier attempts wrote made durable.
+/// Opens a volume for exclusive writing, after syncing what earlier attempts wrote.
 pub(crate) async fn open_to_change<D: DomainDriver>(
     domain: &Domain<D>,
     placement: Uuid,
     volume: Uuid,
-) -> Result<D::File, Unfinished> {
+) -> Result<D::File, OrderError> {
     let file = match domain.change_volume(placement, volume).await {
         Err(error @ DomainError::Storage(_)) if error.is_storage(StorageErrorKind::NotFound) => {
-            let message = format!("the volume {volume} is not in its placement {placement}");
-            return Err(refused(RefusalCode::VolumeMissing, message, super::classify_error::FILE_GONE));
+            let message = format!("volume {volume} is missing from placement {placement}");
+            return Err(refused(Reason::VolumeMissing, message, super::classify_error::FILE_GONE));
         }
         answer => answer?,
     };
-    // An earlier attempt on this host may have died before it synced what it wrote. Before anything can refuse: from here
-    // on a refusal says that nothing of that comes late any more.
+    // An earlier attempt on this host may have died before its sync. Sync before any refusal, because a refusal tells
+    // the cluster that no earlier write can still arrive.
     settle(&file)?;
     file.lock_as_writer()?;
     Ok(file)
 }
 
-/// What a growth ends with that had an error: a refusal says that the file is as it was, which is looked at.
-fn longer_all_the_same<F: DomainFile>(file: &F, before: u64, error: StorageError) -> Unfinished {
+/// A refusal promises that the file is unchanged, so this returns a failure unless the size proves that.
+fn classify_grow_error<F: DomainFile>(file: &F, before: u64, error: StorageError) -> OrderError {
     match file.stat() {
         Ok(stat) if stat.bytes <= before => error.into(),
-        _ => Unfinished::Failed(Failure {
-            message: format!("{}; the file is longer than before all the same", chain(&error)),
-            hint: "free some space: the next attempt goes on from there".to_owned(),
+        _ => OrderError::Failed(Failure {
+            message: format!("{}; the file has grown partially", chain(&error)),
+            hint: "free some space; the next attempt continues the resize".to_owned(),
         }),
     }
 }
 
-/// Makes a raw file longer, by a call that can only lengthen: one that hangs and takes effect when a later resize made
-/// the file longer still must not cut it. For a sparse volume the last block alone is reserved.
-fn grow_raw<F: DomainFile>(file: &F, order: &ResizeVolume) -> Result<u64, Unfinished> {
+/// Extends a raw file with a call that cannot truncate, because a hung call may take effect after a later resize. For a
+/// sparse volume only the last block is allocated.
+fn grow_raw<F: DomainFile>(file: &F, order: &ResizeVolume) -> Result<u64, OrderError> {
     let wanted = wanted_bytes(order);
     let present = file.stat()?.bytes;
     if present < wanted {
         let from = if order.preallocated { present } else { wanted.saturating_sub(RAW_ALIGNMENT).max(present) };
-        let grown = file.grow(from..wanted).map_err(|error| longer_all_the_same(file, present, error))?;
+        let grown = file.grow(from..wanted).map_err(|error| classify_grow_error(file, present, error))?;
         if !grown {
-            let message = "the file system cannot lengthen a file without the risk of cutting it".to_owned();
-            let hint = "NFS can from version 4.2 on: mount it so; or copy the disk to another domain with its new size";
-            return Err(refused(RefusalCode::StorageUnsupported, message, hint));
+            let message = "the file system cannot extend a file without the risk of truncating it".to_owned();
+            let hint = "mount NFS with version 4.2 or later, or copy the disk to another domain with the new size";
+            return Err(refused(Reason::StorageUnsupported, message, hint));
         }
     }
     // Also when it is long enough: the call that made it so may not have lived to sync.

@@ -1,13 +1,13 @@
-//! Executes orders.
+//! Dispatches an order to its implementation, and implements disk creation and sending.
 
 use std::sync::Arc;
 
-use super::build::Advance;
+use super::build::ProgressTracker;
 use super::build::build_placement;
-use super::chain::Made;
+use super::chain::BuiltVolumes;
 use super::chain::build_chain;
 use super::chain::fresh_volume;
-use super::classify_error::Unfinished;
+use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
 use super::merge::merge_in_place;
@@ -15,7 +15,7 @@ use super::resize::resize_volume;
 use super::verify::hash_volume;
 use super::verify::verify_source;
 use crate::copy::CopyPorts;
-use crate::copy::Sending;
+use crate::copy::SendOptions;
 use crate::copy::send_file;
 use crate::domain::Attempt;
 use crate::domain::Domain;
@@ -51,16 +51,16 @@ use crate::order::Outcome;
 use crate::order::Piece;
 use crate::order::PlacementReport;
 use crate::order::Ports;
-use crate::order::RefusalCode;
 use crate::order::SendPlacement;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
+use sdm_proto::reason::Reason;
 
-/// Longest chain that one placement holds: QEMU copes with more, backups and people do not.
+/// The longest chain that a placement may hold.
 const VOLUMES_MAX: usize = 64;
 
-/// Executes an order on this host's file systems. Blocks the calling thread: for a process of its own.
+/// Runs an order on this host's file systems. It blocks the calling thread, so call it only in an I/O process.
 pub async fn run(order: Order, ports: Ports) -> Outcome {
     run_on(&FileStorage, order, ports).await
 }
@@ -109,27 +109,26 @@ fn placed(volumes: Vec<VolumeReport>) -> Done {
     Done::Placed(PlacementReport { volumes })
 }
 
-fn changed(answer: Result<(), DomainError>) -> Result<Done, Unfinished> {
+fn changed(answer: Result<(), DomainError>) -> Result<Done, OrderError> {
     answer.map(|()| Done::DomainChanged).map_err(Into::into)
 }
 
-async fn check_expected<S: Storage>(storage: &S, order: &CheckPlacements, ports: &Ports) -> Result<Done, Unfinished> {
+async fn check_expected<S: Storage>(storage: &S, order: &CheckPlacements, ports: &Ports) -> Result<Done, OrderError> {
     let domain = Domain::open(storage, &order.domain).await?;
     let findings = check_placements(&domain, order, ports).await?;
-    findings.map(Done::Checked).ok_or(Unfinished::Stopped)
+    findings.map(Done::Checked).ok_or(OrderError::Stopped)
 }
 
-async fn probe_domain<S: Storage>(storage: &S, root: &crate::order::DomainRoot) -> Result<Done, Unfinished> {
+async fn probe_domain<S: Storage>(storage: &S, root: &crate::order::DomainRoot) -> Result<Done, OrderError> {
     let domain = Domain::open(storage, root).await?;
     Ok(Done::DomainProbed(domain.report().await?))
 }
 
-/// What every order that makes a placement must say.
-pub(crate) fn require_sound(placement: &NewPlacement) -> Result<(), Unfinished> {
+pub(crate) fn validate_placement(placement: &NewPlacement) -> Result<(), OrderError> {
     let volumes = &placement.volumes;
-    let invalid = |message: &str| Err(refused(RefusalCode::InvalidOrder, message, ""));
+    let invalid = |message: &str| Err(refused(Reason::InvalidOrder, message, ""));
     if volumes.is_empty() || volumes.len() > VOLUMES_MAX {
-        return invalid(&format!("a placement of {} volumes is not possible", volumes.len()));
+        return invalid(&format!("a placement cannot have {} volumes", volumes.len()));
     }
     let mut ids: Vec<_> = volumes.iter().map(|spec| spec.volume).collect();
     ids.sort_unstable();
@@ -144,12 +143,12 @@ async fn create_disk<S: Storage>(
     storage: &S,
     order: &CreateDisk,
     ports: &Ports,
-) -> Result<Vec<VolumeReport>, Unfinished> {
+) -> Result<Vec<VolumeReport>, OrderError> {
     let placement = &order.placement;
-    require_sound(placement)?;
+    validate_placement(placement)?;
     for spec in &placement.volumes {
         if spec.parent.is_some() {
-            return Err(refused(RefusalCode::InvalidOrder, "an empty volume with a parent is made as a layer", ""));
+            return Err(refused(Reason::InvalidOrder, "a new empty disk cannot have a parent volume", ""));
         }
         require_size(spec.virtual_bytes.unwrap_or(0))?;
     }
@@ -166,10 +165,10 @@ async fn create_volumes<D: DomainDriver>(
     attempt: &Attempt<'_, D>,
     specs: &[VolumeSpec],
     ports: &Ports,
-) -> Result<Made<D::File>, Unfinished> {
+) -> Result<BuiltVolumes<D::File>, OrderError> {
     let total = specs.iter().filter_map(|spec| spec.virtual_bytes).fold(0, u64::saturating_add);
-    let advance = Advance::new(ports, total);
-    let mut made = Made::durable(Vec::new());
+    let advance = ProgressTracker::new(ports, total);
+    let mut made = BuiltVolumes::durable(Vec::new());
     for spec in specs {
         let file = attempt.create_empty_volume(spec.volume).await?;
         made.reports.push(fresh_volume(&file, spec, None, ports, &advance)?);
@@ -178,21 +177,21 @@ async fn create_volumes<D: DomainDriver>(
     Ok(made)
 }
 
-/// Publishes what was made, or takes away what will never be wanted.
+/// Publishes the built volumes, or discards them if the order was refused.
 pub(crate) async fn finish<D: DomainDriver>(
     attempt: Attempt<'_, D>,
-    made: Result<Made<D::File>, Unfinished>,
-) -> Result<Vec<VolumeReport>, Unfinished> {
+    made: Result<BuiltVolumes<D::File>, OrderError>,
+) -> Result<Vec<VolumeReport>, OrderError> {
     match made {
-        Ok(Made { reports, unsynced }) => {
+        Ok(BuiltVolumes { reports, unsynced }) => {
             attempt.complete(&reports, unsynced).await?;
             attempt.publish().await?;
             Ok(reports)
         }
-        Err(refusal @ Unfinished::Refused(_)) => {
-            // The names are garbage to the catalog anyway; this only gives the room back sooner.
+        Err(refusal @ OrderError::Refused(_)) => {
+            // The collector would delete the directory anyway; this only frees the space sooner.
             if let Err(error) = attempt.discard().await {
-                tracing::debug!(error = %error, "a refused attempt's folder stays for the collector");
+                tracing::debug!(error = %error, "leaving a refused attempt's directory to the garbage collector");
             }
             Err(refusal)
         }
@@ -200,16 +199,16 @@ pub(crate) async fn finish<D: DomainDriver>(
     }
 }
 
-/// A volume that is not where the catalog says is no reason to try again.
+/// Opens a volume for reading and locks out writers. A missing volume is a refusal, because a retry cannot help.
 pub(crate) async fn open_volume<D: DomainDriver>(
     domain: &Domain<D>,
     placement: uuid::Uuid,
     volume: uuid::Uuid,
-) -> Result<Arc<D::File>, Unfinished> {
+) -> Result<Arc<D::File>, OrderError> {
     let file = match domain.open_volume(placement, volume).await {
         Err(error @ DomainError::Storage(_)) if error.is_storage(StorageErrorKind::NotFound) => {
-            let message = format!("the volume {volume} is not in its placement {placement}");
-            return Err(refused(RefusalCode::VolumeMissing, message, super::classify_error::FILE_GONE));
+            let message = format!("volume {volume} is missing from placement {placement}");
+            return Err(refused(Reason::VolumeMissing, message, super::classify_error::FILE_GONE));
         }
         answer => answer?,
     };
@@ -221,9 +220,9 @@ async fn send_placement<S: Storage>(
     storage: &S,
     order: &SendPlacement,
     ports: &mut Ports,
-) -> Result<PlacementReport, Unfinished> {
+) -> Result<PlacementReport, OrderError> {
     let Some(outgoing) = ports.outgoing.take() else {
-        return Err(refused(RefusalCode::InvalidOrder, "there is no port to send through", ""));
+        return Err(refused(Reason::InvalidOrder, "the order has no outgoing stream", ""));
     };
     let domain = Domain::open(storage, &order.domain).await?;
     let mark = domain.require_placement(order.placement, &order.token).await?;
@@ -238,10 +237,10 @@ async fn send_placement<S: Storage>(
         total = total.saturating_add(stat.bytes);
         files.push((sent, file, stat));
     }
-    let mut advance = Advance::new(ports, total);
+    let mut advance = ProgressTracker::new(ports, total);
     let mut volumes = Vec::new();
     for (ordinal, (sent, file, stat)) in (0_u32..).zip(files) {
-        let sending = Sending {
+        let sending = SendOptions {
             ordinal,
             true_bytes: sent.true_bytes,
             expected: sent.expected_hash,
@@ -270,15 +269,15 @@ async fn send_placement<S: Storage>(
     Ok(PlacementReport { volumes })
 }
 
-/// Sends what a guest sees through a chain as a raw image.
+/// Sends the guest data of a chain as one raw image.
 async fn send_chain<D: DomainDriver>(
     domain: &Domain<D>,
     order: &SendPlacement,
     outgoing: &tokio::sync::mpsc::Sender<Piece>,
     ports: &Ports,
-) -> Result<PlacementReport, Unfinished> {
+) -> Result<PlacementReport, OrderError> {
     let [sent] = &order.volumes[..] else {
-        return Err(refused(RefusalCode::InvalidOrder, "a chain becomes one image", ""));
+        return Err(refused(Reason::InvalidOrder, "a flattened chain must be sent as exactly one image", ""));
     };
     let mut builder = ChainBuilder::default();
     let mut below: Option<String> = None;
@@ -294,7 +293,7 @@ async fn send_chain<D: DomainDriver>(
         below = Some(known.volume.to_string());
     }
     let chain = builder.finish(0);
-    let advance = Advance::new(ports, chain.virtual_bytes());
+    let advance = ProgressTracker::new(ports, chain.virtual_bytes());
     let progress = advance.progress();
     let flatten_ports = FlattenPorts { progress: &progress, cancel: &ports.cancel };
     let answer = send_flattened(chain, 0, outgoing, domain.driver().io_threads(), flatten_ports).await?;

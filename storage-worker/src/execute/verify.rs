@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::build::Advance;
-use super::classify_error::Unfinished;
+use super::build::ProgressTracker;
+use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::run::open_volume;
 use crate::copy::hash_file;
@@ -17,18 +17,18 @@ use crate::order::FileHash;
 use crate::order::HashVolume;
 use crate::order::PlacementReport;
 use crate::order::Ports;
-use crate::order::RefusalCode;
 use crate::order::SourceVolume;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::FileImage;
+use sdm_proto::reason::Reason;
 
-fn require_recorded(known: &SourceVolume, found: FileHash) -> Result<(), Unfinished> {
+fn require_recorded(known: &SourceVolume, found: FileHash) -> Result<(), OrderError> {
     let Some(expected) = known.expected_hash.filter(|expected| *expected != found) else { return Ok(()) };
     let message = format!("volume {} has the hash {found}, but {expected} was recorded", known.volume);
-    Err(refused(RefusalCode::HashMismatch, message, "the file was changed outside sdm, or the storage is damaged"))
+    Err(refused(Reason::HashMismatch, message, "the file was changed outside sdm, or the storage is damaged"))
 }
 
 /// Verifies a volume whose data is about to be rewritten into another file, which would hide a mismatch for good.
@@ -39,7 +39,7 @@ pub(crate) async fn verify_source<F: DomainFile>(
     threads: usize,
     ports: &Ports,
     heartbeat: impl Fn(),
-) -> Result<(), Unfinished> {
+) -> Result<(), OrderError> {
     if known.expected_hash.is_none() {
         return Ok(());
     }
@@ -50,7 +50,7 @@ pub(crate) async fn hash_volume<S: Storage>(
     storage: &S,
     order: &HashVolume,
     ports: &Ports,
-) -> Result<PlacementReport, Unfinished> {
+) -> Result<PlacementReport, OrderError> {
     let HashVolume { at, volume: known, parent } = order;
     let domain = Domain::open(storage, &at.domain).await?;
     domain.require_placement(at.placement, &at.token).await?;
@@ -65,7 +65,7 @@ pub(crate) async fn hash_volume<S: Storage>(
             qcow2::check_layer_for_reading(&image, backing, &ports.cancel)?.0.virtual_bytes
         }
     };
-    let progress = Advance::new(ports, stat.bytes).progress();
+    let progress = ProgressTracker::new(ports, stat.bytes).progress();
     let hash = hash_file(&file, domain.driver().io_threads(), &ports.cancel, progress).await?;
     require_recorded(known, hash)?;
     Ok(PlacementReport {

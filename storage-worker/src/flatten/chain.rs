@@ -1,4 +1,4 @@
-//! The layers of a chain, opened one by one and checked before they are believed, and what a guest sees through them.
+//! Opens and checks the layers of a chain, and maps guest addresses through them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,13 +21,10 @@ pub enum LayerFormat<'n> {
     /// The guest's bytes. Only the lowest layer can be raw.
     Raw,
     /// qcow2, whose header must name the layer beneath it like this, or nothing when it is the lowest.
-    Qcow2 {
-        /// The bare name.
-        backing: Option<&'n str>,
-    },
+    Qcow2 { backing: Option<&'n str> },
 }
 
-/// What lies behind a stretch of the guest's address space, and in which layer.
+/// What is behind a stretch of the guest's address space, and in which layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Piece {
     /// No layer that was asked holds it.
@@ -45,12 +42,11 @@ pub(super) enum Piece {
 pub(super) struct LayerBytes<F> {
     pub file: Arc<F>,
     file_bytes: u64,
-    /// Of compressed clusters.
     compression: Compression,
     cluster_bytes: usize,
 }
 
-/// Where a layer's bytes lie.
+/// Where a layer's bytes are.
 #[derive(Debug)]
 enum Mapping {
     /// The run of data that the walk is in or before, and from where on that is known: an empty run at 0 for nowhere,
@@ -83,7 +79,7 @@ impl<F: DomainFile> Default for ChainBuilder<F> {
     }
 }
 
-/// Whether a layer is to be flattened, or lies beneath those that are.
+/// Whether a layer is to be flattened, or is beneath those that are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
     Beneath,
@@ -92,9 +88,6 @@ enum Part {
 
 impl<F: DomainFile> ChainBuilder<F> {
     /// Adds a layer that stays beneath the target.
-    ///
-    /// # Errors
-    /// When it is not a sound image of this format.
     pub fn beneath(&mut self, file: Arc<F>, format: LayerFormat<'_>, cancel: &CancelFlag) -> Result<(), FlattenError> {
         self.add(file, format, Part::Beneath, cancel)
     }
@@ -125,7 +118,7 @@ impl<F: DomainFile> ChainBuilder<F> {
         let (mut compression, mut cluster_bytes) = (Compression::Zlib, 0);
         let (virtual_bytes, mapping) = match format {
             LayerFormat::Raw if !self.layers.is_empty() => {
-                return Err(FlattenError::Order(format!("the raw volume `{}` lies over another one", file.entry())));
+                return Err(FlattenError::Order(format!("raw volume `{}` cannot have a backing file", file.entry())));
             }
             LayerFormat::Raw => (file_bytes, Mapping::Raw { known_from: 0, run: Some(0..0) }),
             LayerFormat::Qcow2 { backing } => {
@@ -170,14 +163,14 @@ fn checked_header<F: DomainFile>(
     let (header, facts) = qcow2::check_layer_for_reading(&image, backing, cancel).map_err(layer)?;
     if part == Part::Flattened && facts.bitmaps > 0 {
         return Err(layer(qcow2::Qcow2Error::WouldBeLost {
-            what: format!("{} dirty bitmaps", facts.bitmaps),
-            hint: "take them away with `qemu-img bitmap --remove FILE NAME` if no backup needs them",
+            what: qcow2::counted(facts.bitmaps, "dirty bitmap"),
+            hint: "remove them with `qemu-img bitmap --remove FILE NAME` if no backup needs them",
         }));
     }
     if part == Part::Flattened && facts.snapshots > 0 {
         return Err(layer(qcow2::Qcow2Error::WouldBeLost {
-            what: format!("{} internal snapshots", facts.snapshots),
-            hint: "take them away with `qemu-img snapshot -d NAME FILE`, or copy the image without changing its format",
+            what: qcow2::counted(facts.snapshots, "internal snapshot"),
+            hint: "remove them with `qemu-img snapshot -d NAME FILE`, or copy the image without changing its format",
         }));
     }
     Ok(header)
@@ -198,7 +191,7 @@ impl<F: DomainFile> Chain<F> {
         self.bytes.clone()
     }
 
-    /// Does anything lie beneath the target?
+    /// Does anything are beneath the target?
     pub(super) fn has_beneath(&self) -> bool {
         self.beneath > 0
     }
@@ -223,7 +216,7 @@ impl<F: DomainFile> Chain<F> {
         let shown_beneath = self.layers.get(..lowest).unwrap_or_default().iter().map(|layer| layer.virtual_bytes).max();
         for (number, layer) in self.layers.iter_mut().enumerate().skip(lowest).rev() {
             if offset >= layer.virtual_bytes {
-                // Behind the end of a layer whoever lies over it sees zeros, whatever lies deeper.
+                // Past the end of a layer, the layers above read zeros, whatever the deeper layers hold.
                 return Ok(match shown_beneath {
                     Some(bytes) if offset < bytes => (Piece::Zero, limit.min(bytes - offset)),
                     _ => (Piece::Unallocated, limit),

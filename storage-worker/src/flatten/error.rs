@@ -1,4 +1,4 @@
-//! Why layers were not flattened.
+//! The errors of flattening and merging.
 
 use crate::copy::CopyError;
 use crate::driver::StorageError;
@@ -10,7 +10,6 @@ pub enum FlattenError {
     /// A layer is not what it must be.
     #[error("the layer `{entry}` cannot be used")]
     Layer {
-        /// Its file.
         entry: String,
         /// What is wrong with it.
         #[source]
@@ -20,13 +19,8 @@ pub enum FlattenError {
     #[error(transparent)]
     Copy(#[from] CopyError),
     /// What it takes is not there.
-    #[error("it takes up to {needed} bytes, and {free} are free")]
-    NoRoom {
-        /// Bytes.
-        needed: u64,
-        /// Bytes.
-        free: u64,
-    },
+    #[error("the operation needs up to {needed} bytes, but only {free} are free")]
+    NoRoom { needed: u64, free: u64 },
     /// The layers do not fit together, or not to the target.
     #[error("{0}")]
     Order(String),

@@ -1,14 +1,17 @@
-//! Several layers of a chain read as one and written anew: the engine of merges, collapses and changes of format.
+//! Reads several layers of a chain as one and writes a new image. Merges, collapses and format conversions use it.
 //!
 //! ```text
 //!  layers ──► plan a MiB of the guest ──┬► read, decompress, find zeros ─┐      ┌► hash, write ─┐
 //!  (tables)   (one thread)              └► read, decompress, find zeros ─┴► pack└► hash, write ─┴─► header last
 //! ```
-//! A cluster that any layer holds, as data or as zeros, hides what lies beneath it; the uppermost wins. What no layer
-//! holds stays unallocated over what lies beneath the target, and reads as zeros where nothing does. Explicit zeros over
-//! something stay explicit zeros. Memory is bounded by the units in flight, whatever the image says.
+//! The topmost layer that holds a cluster, as data or as zeros, wins. A cluster that no layer holds stays unallocated,
+//! and explicit zeros over a backing file stay explicit. Memory use is bounded by the units in flight, whatever the
+//! image claims. Backing file names are never followed: the caller opens every layer.
 //!
-//! Who gives the layers, and where the target lies, is `work/`'s business; nothing here follows a name.
+//! - `chain`, `view`: open and check the layers, and look up guest addresses.
+//! - `plan`, `units`: plan and read one unit.
+//! - `raw_target`, `qcow2_target`, `stream`, `sender`: write or send the result.
+//! - `error`: [`FlattenError`].
 
 mod chain;
 mod error;
@@ -32,12 +35,12 @@ pub use sender::send_flattened;
 use crate::order::CancelFlag;
 use crate::order::FileHash;
 
-/// What a flatten speaks through.
+/// The callbacks of a running flatten.
 #[derive(Clone, Copy)]
 pub struct FlattenPorts<'p> {
     /// Bytes of the guest's address space that are done, and all of them.
     pub progress: &'p (dyn Fn(u64, u64) + Send + Sync),
-    /// Looked at before each unit.
+    /// Checked before each unit.
     pub cancel: &'p CancelFlag,
 }
 

@@ -1,4 +1,4 @@
-//! What is to be read for one unit of the guest's address space, found from the tables alone.
+//! Plans the reads for one unit of the guest's address space, from the tables alone.
 
 use std::ops::Range;
 
@@ -18,9 +18,9 @@ pub(super) const GRAINS: usize = UNIT_BYTES / GRAIN_BYTES;
 /// What a grain of the target becomes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Grain {
-    /// Nothing: what lies beneath the target shows, or zeros.
+    /// Nothing: what is beneath the target shows, or zeros.
     Unallocated,
-    /// Zeros over whatever lies beneath.
+    /// Zeros over whatever is beneath.
     Zero,
     /// Bytes, as far as they turn out not to be zeros.
     Data,
@@ -107,7 +107,7 @@ impl<F: DomainFile> Planner<F> {
             let length = usize::try_from(length).unwrap_or(UNIT_BYTES).clamp(1, grain.end - at);
             match (piece, plan.reads.last_mut()) {
                 (Piece::Unallocated | Piece::Zero, _) => {}
-                (piece, Some((range, last))) if range.end == at && goes_on(*last, piece, range.len()) => {
+                (piece, Some((range, last))) if range.end == at && is_contiguous(*last, piece, range.len()) => {
                     range.end += length;
                 }
                 (piece, _) => plan.reads.push((at..at + length, piece)),
@@ -119,7 +119,7 @@ impl<F: DomainFile> Planner<F> {
 }
 
 /// Whether a piece begins in the same file where the one before ends.
-fn goes_on(last: Piece, piece: Piece, length: usize) -> bool {
+fn is_contiguous(last: Piece, piece: Piece, length: usize) -> bool {
     match (last, piece) {
         (Piece::Data { layer, offset }, Piece::Data { layer: same, offset: next }) => {
             layer == same && offset + length as u64 == next

@@ -1,7 +1,7 @@
-//! Layers written as a qcow2 image: data and tables one after the other as they come, refcounts at the end, the header
-//! when all that is durable.
+//! Writes flattened layers as a qcow2 image: data and tables sequentially, then the refcounts, and the header after a
+//! sync.
 //!
-//! Each cluster up to the file's end is used exactly once, so refcounts are computed from the number of clusters alone.
+//! Every cluster of the file is used exactly once, so the refcounts follow from the number of clusters.
 
 use std::sync::Arc;
 
@@ -37,7 +37,9 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
     ports: FlattenPorts<'_>,
 ) -> Result<Flattened, FlattenError> {
     if chain.has_beneath() != backing.is_some() {
-        return Err(FlattenError::Order("what lies beneath the target is not what lies beneath its layers".to_owned()));
+        return Err(FlattenError::Order(
+            "the target's backing chain differs from that of the flattened layers".to_owned(),
+        ));
     }
     let (layers, pool) = (chain.bytes(), BufferPool::default());
     let zeros = if backing.is_some() { Zeros::Zero } else { Zeros::Unallocated };

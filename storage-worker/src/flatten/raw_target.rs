@@ -1,4 +1,4 @@
-//! Layers written as a raw volume: the guest's bytes at their places, zeros left out.
+//! Writes flattened layers as a sparse raw volume.
 
 use std::sync::Arc;
 
@@ -41,14 +41,14 @@ pub async fn flatten_to_raw<F: DomainFile>(
     ports: FlattenPorts<'_>,
 ) -> Result<Flattened, FlattenError> {
     if chain.has_beneath() {
-        return Err(FlattenError::Order("a raw volume cannot lie over another one".to_owned()));
+        return Err(FlattenError::Order("a raw volume cannot have a backing file".to_owned()));
     }
     target.extend_to(bytes).map_err(|error| FlattenError::target(error, bytes))?;
     let (layers, sharing) = (chain.bytes(), Sharing::default());
     if is_reserved {
         sharing.refuse();
     }
-    let mut writing = Writing {
+    let mut writing = UnitWriter {
         planner: Planner::new(chain, bytes),
         pipeline: Pipeline::new(threads),
         tree: TreeHash::new(bytes),
@@ -76,13 +76,13 @@ pub async fn flatten_to_raw<F: DomainFile>(
     }
     writing.hash_holes(unit_count(bytes)).await?;
     while writing.take_result().await? {}
-    let Writing { pipeline, tree, .. } = writing;
+    let UnitWriter { pipeline, tree, .. } = writing;
     drop(pipeline);
     target.sync().map_err(|error| FlattenError::target(error, 0))?;
     Ok(Flattened { file_bytes: bytes, hash: tree.finish().ok_or(CopyError::ThreadLost)? })
 }
 
-struct Writing<'p, F> {
+struct UnitWriter<'p, F> {
     planner: Planner<F>,
     pipeline: Pipeline<Result<(u64, UnitHash), FlattenError>>,
     tree: TreeHash,
@@ -92,7 +92,7 @@ struct Writing<'p, F> {
     ports: FlattenPorts<'p>,
 }
 
-impl<F: DomainFile> Writing<'_, F> {
+impl<F: DomainFile> UnitWriter<'_, F> {
     /// Hands the units below `index` on that hold nothing: the hash counts their zeros too.
     async fn hash_holes(&mut self, index: u64) -> Result<(), FlattenError> {
         while self.hashed < index {

@@ -1,4 +1,4 @@
-//! Layers sent as a raw image: the guest's bytes as a stream of pieces, zeros left out.
+//! Sends flattened layers as a raw image, in a stream of pieces that omits zeros.
 
 use std::ops::Range;
 
@@ -40,7 +40,7 @@ pub async fn send_flattened<F: DomainFile>(
     ports: FlattenPorts<'_>,
 ) -> Result<Sent, FlattenError> {
     if chain.has_beneath() {
-        return Err(FlattenError::Order("an image is sent whole, or not at all".to_owned()));
+        return Err(FlattenError::Order("only a complete chain can be sent as an image".to_owned()));
     }
     let (bytes, layers, pool) = (chain.virtual_bytes(), chain.bytes(), BufferPool::default());
     let units = unit_count(bytes);

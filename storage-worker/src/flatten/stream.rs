@@ -1,5 +1,5 @@
-//! A new file written from its beginning to its end: what comes is packed into units of 1 MiB, which are hashed and
-//! written on several threads. The first unit is kept back, because the header in it is known last.
+//! Writes a new file sequentially in units of 1 MiB, which several threads hash and write. The first unit is held back,
+//! because its header is known last.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl Sharing {
     }
 }
 
-/// Writes a part of a unit that begins at `base` of the target: what lies in a layer just so shares its blocks where that
+/// Writes a part of a unit that begins at `base` of the target: what is in a layer just so shares its blocks where that
 /// is possible, the rest is written.
 pub(super) fn write_run<F: DomainFile>(
     target: &F,
@@ -90,7 +90,7 @@ fn write_plain<F: DomainFile>(target: &F, unit: &[u8], run: Range<usize>, base: 
 }
 
 /// A unit of the file that is being filled.
-struct Filling {
+struct UnitBuffer {
     buffer: Buffer,
     filled: usize,
     origins: Vec<Origin>,
@@ -106,15 +106,15 @@ pub(super) struct Stream<F> {
     tree: TreeHash,
     /// Units before this one were handed on; the first one is kept.
     index: u64,
-    filling: Filling,
-    first: Option<Filling>,
+    filling: UnitBuffer,
+    first: Option<UnitBuffer>,
 }
 
 impl<F: DomainFile> Stream<F> {
     /// Begins with nothing.
     pub fn new(target: Arc<F>, layers: Arc<Vec<LayerBytes<F>>>, threads: usize) -> Self {
         let pool = BufferPool::default();
-        let filling = Filling { buffer: pool.take(), filled: 0, origins: Vec::new() };
+        let filling = UnitBuffer { buffer: pool.take(), filled: 0, origins: Vec::new() };
         Self {
             target,
             layers,
@@ -133,11 +133,11 @@ impl<F: DomainFile> Stream<F> {
         self.index * UNIT_BYTES as u64 + self.filling.filled as u64
     }
 
-    /// Appends a whole grain, filled up with zeros; returns where it lies. `from`: the layer and the offset where all
-    /// these bytes lie just so.
+    /// Appends a whole grain, filled up with zeros; returns where it is. `from`: the layer and the offset where all
+    /// these bytes are just so.
     pub async fn append(&mut self, bytes: &[u8], from: Option<(usize, u64)>) -> Result<u64, FlattenError> {
         if self.filling.filled >= UNIT_BYTES {
-            self.hand_on().await?;
+            self.submit_unit().await?;
         }
         let offset = self.position();
         let start = self.filling.filled;
@@ -173,8 +173,8 @@ impl<F: DomainFile> Stream<F> {
         Ok(first.unwrap_or_else(|| self.position()))
     }
 
-    async fn hand_on(&mut self) -> Result<(), FlattenError> {
-        let next = Filling { buffer: self.pool.take(), filled: 0, origins: Vec::new() };
+    async fn submit_unit(&mut self) -> Result<(), FlattenError> {
+        let next = UnitBuffer { buffer: self.pool.take(), filled: 0, origins: Vec::new() };
         let filling = std::mem::replace(&mut self.filling, next);
         let index = self.index;
         self.index += 1;
@@ -189,10 +189,10 @@ impl<F: DomainFile> Stream<F> {
         Ok(())
     }
 
-    fn push(&mut self, index: u64, filling: Filling, file_bytes: u64) {
+    fn push(&mut self, index: u64, filling: UnitBuffer, file_bytes: u64) {
         let (target, layers, sharing) = (self.target.clone(), self.layers.clone(), self.sharing.clone());
         self.pipeline.push(move || {
-            let Filling { buffer, filled, origins } = filling;
+            let UnitBuffer { buffer, filled, origins } = filling;
             let unit = buffer.bytes().get(..filled).unwrap_or_default();
             let base = index * UNIT_BYTES as u64;
             write_run(target.as_ref(), &layers, unit, 0..filled, base, &origins, &sharing)?;
@@ -211,7 +211,7 @@ impl<F: DomainFile> Stream<F> {
     /// Writes the rest, and, when all else is durable, the header at the file's beginning.
     pub async fn finish(mut self, header: &[u8]) -> Result<Flattened, FlattenError> {
         let file_bytes = self.position();
-        let empty = Filling { buffer: self.pool.take(), filled: 0, origins: Vec::new() };
+        let empty = UnitBuffer { buffer: self.pool.take(), filled: 0, origins: Vec::new() };
         let last = std::mem::replace(&mut self.filling, empty);
         let (index, mut first) = match self.first.take() {
             Some(first) => {

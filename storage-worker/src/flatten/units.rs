@@ -1,4 +1,4 @@
-//! A planned unit, read: its bytes, decompressed where they were compressed, and which grains are only zeros.
+//! Reads and decompresses a planned unit, and finds the grains that hold only zeros.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::plan::GRAIN_BYTES;
 use super::plan::Grain;
 use super::plan::UnitPlan;
 
-/// Bytes of a unit that lie in a layer's file just so: their blocks can be shared instead of written.
+/// Bytes of a unit that are in a layer's file just so: their blocks can be shared instead of written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Origin {
     /// Counted from the unit's start.
@@ -39,7 +39,7 @@ impl UnitRead {
         self.buffer.bytes().get(number * GRAIN_BYTES..end).unwrap_or_default()
     }
 
-    /// Which parts lie in a layer's file just so.
+    /// Which parts are in a layer's file just so.
     pub fn origins(&self) -> impl Iterator<Item = Origin> + '_ {
         self.plan.reads.iter().filter_map(|(range, piece)| match piece {
             Piece::Data { layer, offset } => Some(Origin { range: range.clone(), layer: *layer, offset: *offset }),

@@ -1,4 +1,4 @@
-//! A chain looked at piece by piece: what some of its guest's addresses become, and what a guest reads there.
+//! Classifies and reads arbitrary ranges of a chain's guest addresses.
 
 use std::ops::Range;
 
@@ -17,8 +17,8 @@ impl<F: DomainFile> Chain<F> {
         Ok(if piece == Piece::Unallocated { length } else { 0 })
     }
 
-    /// What becomes of a range that is written as one. Where layers have smaller clusters, part of it may be held and part
-    /// not: then all of it is written, with what shows from beneath.
+    /// What becomes of a range that is written as one. Where layers have smaller clusters, part of it may be held and
+    /// part not: then all of it is written, with what shows from beneath.
     pub(crate) fn grain(&mut self, range: Range<u64>) -> Result<Grain, FlattenError> {
         let (mut at, mut has_zero, mut has_nothing) = (range.start, false, false);
         while at < range.end {

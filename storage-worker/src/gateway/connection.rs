@@ -1,18 +1,17 @@
-//! The gateway's loop: one connection after another, one lease, one sequence of sets.
+//! The gateway's loop: reconnects to members and keeps one lease and one sequence of assignment sets.
 //!
-//! A set counts only while the lease holds. Where the cluster says something that was overtaken (a
-//! set older than the last one, or than the entry that opened the session), it is ignored.
+//! A set is valid only while the lease holds. A set older than the last one, or than the session, is ignored.
 
-use super::desired_state::Mandate;
+use super::desired_state::DesiredState;
 use super::desired_state::SessionFacts;
 use super::endpoints::Endpoints;
 use super::lease::Lease;
 use super::link::Link;
 use super::link::LinkEvent;
 use super::outbox::Outbox;
-use crate::data_dir::FolderError;
+use crate::data_dir::DataDir;
+use crate::data_dir::DataDirError;
 use crate::data_dir::Membership;
-use crate::data_dir::WorkerFolder;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::OwnIdentity;
@@ -46,7 +45,7 @@ const TTL_MS: std::ops::RangeInclusive<u64> = 100..=600_000;
 const WELCOME_WAIT_MS: u64 = limits::LEADER_WAIT.as_millis() as u64 + 2_000;
 
 /// How long a worker that ends waits until its member took the goodbye. Without it the lease runs out.
-const FAREWELL_WAIT: Duration = Duration::from_secs(1);
+const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why the gateway gave up.
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +55,7 @@ pub(crate) enum GatewayError {
     Refused(#[from] Refusal),
     /// The membership cannot be remembered.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] DataDirError),
 }
 
 /// What a gateway needs.
@@ -67,7 +66,7 @@ pub(crate) struct GatewaySettings {
     pub(crate) coordinators: Vec<String>,
     pub(crate) secret: ClusterSecret,
     pub(crate) identity: OwnIdentity,
-    pub(crate) folder: Arc<dyn WorkerFolder>,
+    pub(crate) data_dir: Arc<dyn DataDir>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) pool: BlockingPool,
@@ -80,7 +79,6 @@ struct Session {
     facts: Arc<SessionFacts>,
 }
 
-/// The gateway.
 pub(crate) struct Gateway {
     settings: GatewaySettings,
     endpoints: Endpoints,
@@ -89,12 +87,12 @@ pub(crate) struct Gateway {
     connect_at_ms: u64,
     session: Option<Session>,
     lease: Lease,
-    /// Whether the mandate shows the lease as running.
-    mandated: bool,
+    /// Whether the desired state shows the lease as valid.
+    is_active: bool,
     newest_set: (u64, u64),
     set: Option<Arc<Assignments>>,
     outbox: Outbox,
-    mandate: watch::Sender<Mandate>,
+    desired: watch::Sender<DesiredState>,
 }
 
 enum Event {
@@ -104,19 +102,19 @@ enum Event {
 }
 
 /// A cluster that was restored from a backup is another one, and only the operator can say so.
-fn told_how_to_be_readmitted(refusal: Refusal) -> Refusal {
-    if refusal.reason != "WRONG_CLUSTER" {
+fn with_readmit_hint(refusal: Refusal) -> Refusal {
+    if refusal.reason != Reason::WrongCluster {
         return refusal;
     }
     refusal.hint(
-        "check --coordinators; if that cluster was restored from a backup of this worker's own, admit the worker anew: \
-         its usual command with --readmit CLUSTER_ID (`sdm status` there shows the id)",
+        "check --coordinators; if that cluster was restored from a backup of this worker's cluster, restart \
+             the worker with --readmit CLUSTER_ID (`sdm status` on that cluster shows the id)",
     )
 }
 
 /// Whether trying again, here or elsewhere, would change nothing.
 fn is_definite(refusal: &Refusal) -> bool {
-    let ours = refusal.reason != "RPC_FAILED" && refusal.reason != "UNREACHABLE";
+    let ours = refusal.reason != Reason::RpcFailed && refusal.reason != Reason::Unreachable;
     let lasting = matches!(
         refusal.class,
         Class::Denied | Class::Invalid | Class::Conflict | Class::Precondition | Class::NotFound | Class::Unsupported
@@ -125,9 +123,8 @@ fn is_definite(refusal: &Refusal) -> bool {
 }
 
 impl Gateway {
-    /// A gateway that is not connected yet, and the mandate that it keeps.
-    pub(crate) fn new(settings: GatewaySettings, outbox: Outbox) -> (Self, watch::Receiver<Mandate>) {
-        let (mandate, mandate_seen) = watch::channel(Mandate::default());
+    pub(crate) fn new(settings: GatewaySettings, outbox: Outbox) -> (Self, watch::Receiver<DesiredState>) {
+        let (desired, desired_receiver) = watch::channel(DesiredState::default());
         let endpoints = Endpoints::new(settings.coordinators.clone());
         let gateway = Self {
             settings,
@@ -136,13 +133,13 @@ impl Gateway {
             connect_at_ms: 0,
             session: None,
             lease: Lease::default(),
-            mandated: false,
+            is_active: false,
             newest_set: (0, 0),
             set: None,
             outbox,
-            mandate,
+            desired,
         };
-        (gateway, mandate_seen)
+        (gateway, desired_receiver)
     }
 
     /// Runs until the cluster definitely refuses this worker.
@@ -153,24 +150,24 @@ impl Gateway {
             if let Event::Link(LinkEvent::Message(message)) = &event
                 && let Some(gateway_message::Message::Welcome(welcome)) = &message.message
             {
-                // Before anything is done for a cluster, the folder knows that it is the only one.
+                // Record the cluster durably before doing any work for it.
                 self.remember(welcome).await?;
             }
             self.on_event(event)?;
         }
     }
 
-    /// Ends the session in order, so that nobody has to wait until its lease has run out. Only for a
-    /// worker of whose attempts nothing runs any more. A member that does not hear it loses nothing.
-    pub(crate) async fn farewell(&mut self) {
+    /// Ends the session, so that the cluster need not wait for the lease to expire. Call it only when no attempt runs
+    /// any more.
+    pub(crate) async fn close_session(&mut self) {
         let Some(link) = self.link.take().filter(|link| link.welcomed) else { return };
         for message in self.outbox.due(self.settings.clock.now_ms(), link.room()) {
             link.send(message);
         }
         if link.send(WorkerMessage { message: Some(Message::Goodbye(Goodbye {})) })
-            && tokio::time::timeout(FAREWELL_WAIT, link.close()).await.is_err()
+            && tokio::time::timeout(GOODBYE_TIMEOUT, link.close()).await.is_err()
         {
-            tracing::debug!("no member took the goodbye in time");
+            tracing::debug!("timed out closing the session");
         }
     }
 
@@ -191,12 +188,12 @@ impl Gateway {
     }
 
     fn next_timer_ms(&self) -> u64 {
-        let lease = if self.mandated { self.lease.until_ms() } else { u64::MAX };
+        let lease = if self.is_active { self.lease.until_ms() } else { u64::MAX };
         let link = match &self.link {
             None => self.connect_at_ms,
             Some(link) if !link.welcomed => link.heard_ms + self.welcome_wait_ms(),
             Some(link) => {
-                let silent = link.heard_ms + self.lease.patience_ms();
+                let silent = link.heard_ms + self.lease.timeout_ms();
                 // A full link is looked at again with the next ping.
                 let report = self.outbox.next_due_ms().filter(|_| link.room() > 0).unwrap_or(u64::MAX);
                 silent.min(link.ping_at_ms).min(report)
@@ -206,7 +203,7 @@ impl Gateway {
     }
 
     fn welcome_wait_ms(&self) -> u64 {
-        if self.session.is_some() { self.lease.patience_ms().max(1_000) } else { WELCOME_WAIT_MS }
+        if self.session.is_some() { self.lease.timeout_ms().max(1_000) } else { WELCOME_WAIT_MS }
     }
 
     fn on_event(&mut self, event: Event) -> Result<(), GatewayError> {
@@ -218,7 +215,7 @@ impl Gateway {
                 Some(gateway_message::Message::Assignments(set)) => self.on_set(set),
                 Some(gateway_message::Message::Members(members)) => self.endpoints.learn(members.addresses),
                 Some(gateway_message::Message::SessionEnded(ended)) => {
-                    tracing::warn!(why = ended.message, "the session is over; everything stops");
+                    tracing::warn!(why = ended.message, "the session has ended; stopping all work");
                     self.end_session();
                     self.link = None;
                     self.connect_at_ms = now_ms + self.endpoints.failed();
@@ -229,21 +226,21 @@ impl Gateway {
             Event::Link(LinkEvent::Broken(status)) => self.on_broken(&status, now_ms)?,
             Event::Timer | Event::OutboxFilled => {}
         }
-        self.keep_up(now_ms);
+        self.on_tick(now_ms);
         Ok(())
     }
 
     /// Everything that depends on time alone.
-    fn keep_up(&mut self, now_ms: u64) {
-        if self.mandated && !self.lease.holds(now_ms) {
-            tracing::error!("no member acknowledged the lease in time; everything stops until one does");
+    fn on_tick(&mut self, now_ms: u64) {
+        if self.is_active && !self.lease.holds(now_ms) {
+            tracing::error!("the lease expired; stopping all work until a member renews it");
             self.stop_everything();
         }
-        let patience_ms = self.lease.patience_ms();
+        let timeout_ms = self.lease.timeout_ms();
         let welcome_wait_ms = self.welcome_wait_ms();
-        let overdue = |link: &Link| now_ms >= link.heard_ms + if link.welcomed { patience_ms } else { welcome_wait_ms };
+        let overdue = |link: &Link| now_ms >= link.heard_ms + if link.welcomed { timeout_ms } else { welcome_wait_ms };
         if self.link.as_ref().is_some_and(overdue) {
-            self.give_link_up("it was silent for too long", now_ms);
+            self.drop_link("the member timed out", now_ms);
         }
         if self.link.is_none() && now_ms >= self.connect_at_ms {
             self.connect(now_ms);
@@ -263,13 +260,13 @@ impl Gateway {
             taken &= link.send(message);
         }
         if !taken {
-            self.give_link_up("it takes no messages", now_ms);
+            self.drop_link("the member accepts no messages", now_ms);
         }
     }
 
     fn connect(&mut self, now_ms: u64) {
         let endpoint = self.endpoints.draw();
-        let identity = self.settings.folder.identity();
+        let identity = self.settings.data_dir.identity();
         let (session_id, session_epoch) =
             self.session.as_ref().map_or((String::new(), 0), |session| (session.id.clone(), session.epoch));
         let hello = Hello {
@@ -281,20 +278,20 @@ impl Gateway {
             boot_id: identity.boot_id.clone(),
             process_nonce: identity.process_nonce.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            cluster_id: self.settings.folder.membership().map(|of| of.cluster_id).unwrap_or_default(),
+            cluster_id: self.settings.data_dir.membership().map(|of| of.cluster_id).unwrap_or_default(),
             session_id,
             session_epoch,
         };
         let credentials =
             CallCredentials::internal(self.settings.secret.clone(), self.settings.identity.clone(), String::new());
         let hello = WorkerMessage { message: Some(Message::Hello(hello)) };
-        tracing::debug!(endpoint, "saying hello");
+        tracing::debug!(endpoint, "connecting to a member");
         self.link = Some(Link::open(&self.settings.transport, credentials, endpoint, hello, now_ms));
     }
 
-    fn give_link_up(&mut self, why: &str, now_ms: u64) {
+    fn drop_link(&mut self, why: &str, now_ms: u64) {
         if let Some(link) = self.link.take() {
-            tracing::warn!(endpoint = link.endpoint, why, "leaving a member for another");
+            tracing::warn!(endpoint = link.endpoint, why, "switching to another member");
         }
         self.connect_at_ms = now_ms + self.endpoints.failed();
     }
@@ -302,37 +299,40 @@ impl Gateway {
     fn on_broken(&mut self, status: &Status, now_ms: u64) -> Result<(), GatewayError> {
         let refusal = from_status(status);
         let welcomed = self.link.as_ref().is_some_and(|link| link.welcomed);
-        // Where a member was once, somebody else may be now; only what the operator named has the last word.
+        // A learned address may belong to another cluster by now, so only a configured member's refusal is final.
         let named = self.link.as_ref().is_some_and(|link| self.settings.coordinators.contains(&link.endpoint));
         if !welcomed && named && is_definite(&refusal) {
             if self.session.is_none() {
-                return Err(told_how_to_be_readmitted(refusal).into());
+                return Err(with_readmit_hint(refusal).into());
             }
-            // Perhaps only the session is unknown there; a hello without one tells.
-            tracing::warn!(%refusal, "the session cannot go on; everything stops");
+            // The member may only have lost the session; a hello without a session finds out.
+            tracing::warn!(%refusal, "cannot resume the session; stopping all work");
             self.end_session();
         }
-        self.give_link_up(refusal.message.as_str(), now_ms);
+        self.drop_link(refusal.message.as_str(), now_ms);
         Ok(())
     }
 
-    /// Writes the membership down and becomes known under it.
+    /// Stores the membership durably and uses it as this worker's identity.
     async fn remember(&mut self, welcome: &Welcome) -> Result<(), GatewayError> {
         let membership = Membership { cluster_id: welcome.cluster_id.clone(), epoch: welcome.epoch };
-        let folder = Arc::clone(&self.settings.folder);
-        if let Some(of) = folder.membership().filter(|of| of.cluster_id != membership.cluster_id) {
+        let data_dir = Arc::clone(&self.settings.data_dir);
+        if let Some(of) = data_dir.membership().filter(|of| of.cluster_id != membership.cluster_id) {
             let message = format!("this worker belongs to cluster {}, not to {}", of.cluster_id, membership.cluster_id);
             return Err(Refusal::new(Class::Denied, Reason::WrongCluster, message)
-                .hint("check --coordinators; to serve a cluster that was restored from a backup: the usual command with --readmit CLUSTER_ID")
+                .hint(
+                    "check --coordinators; to join a cluster that was restored from a backup, restart the worker \
+                     with --readmit CLUSTER_ID",
+                )
                 .into());
         }
-        let name = format!("worker/{}", folder.identity().worker);
+        let name = format!("worker/{}", data_dir.identity().worker);
         let joined = membership.clone();
         self.settings
             .pool
-            .run(move || folder.join(&joined))
+            .run(move || data_dir.join(&joined))
             .await
-            .unwrap_or_else(|source| Err(FolderError::Io { action: "write", path: "worker.json".into(), source }))?;
+            .unwrap_or_else(|source| Err(DataDirError::Io { action: "write", path: "worker.json".into(), source }))?;
         let Membership { cluster_id, epoch } = membership;
         self.settings.identity.set(PeerIdentity { cluster_id, epoch, name });
         Ok(())
@@ -340,7 +340,7 @@ impl Gateway {
 
     fn on_welcome(&mut self, welcome: &Welcome, now_ms: u64) {
         let (Ok(cluster), Ok(pool)) = (welcome.cluster_id.parse(), welcome.pool_id.parse()) else {
-            return self.give_link_up("its welcome names no cluster and pool", now_ms);
+            return self.drop_link("the member's welcome has no valid cluster and pool id", now_ms);
         };
         let Some(link) = &mut self.link else { return };
         link.welcomed = true;
@@ -349,7 +349,12 @@ impl Gateway {
         let ttl_ms = welcome.ttl_ms.clamp(*TTL_MS.start(), *TTL_MS.end());
         let known = self.session.as_ref().map(|session| (session.id.as_str(), session.epoch));
         let hello_ms = link.hello_ms;
-        tracing::info!(member = welcome.member, endpoint = link.endpoint, session = welcome.session_id, "welcomed");
+        tracing::info!(
+            member = welcome.member,
+            endpoint = link.endpoint,
+            session = welcome.session_id,
+            "connected to a member"
+        );
         if known == Some((&welcome.session_id, welcome.session_epoch)) {
             self.lease.reconnected(ttl_ms);
         } else {
@@ -378,7 +383,7 @@ impl Gateway {
         let Some(session) = &self.session else { return };
         let order = (set.epoch, set.applied_index);
         if order < self.newest_set || order < (session.facts.epoch, session.epoch) {
-            tracing::debug!(epoch = set.epoch, index = set.applied_index, "ignoring a set that was overtaken");
+            tracing::debug!(epoch = set.epoch, index = set.applied_index, "ignoring an outdated assignment set");
             return;
         }
         self.newest_set = order;
@@ -392,29 +397,29 @@ impl Gateway {
         if !self.lease.holds(now_ms) {
             return;
         }
-        self.mandated = true;
+        self.is_active = true;
         let (facts, set) = (Arc::clone(&session.facts), self.set.clone());
-        self.mandate.send_if_modified(|mandate| {
-            let same_set = match (&mandate.assignments, &set) {
+        self.desired.send_if_modified(|desired| {
+            let same_set = match (&desired.assignments, &set) {
                 (Some(shown), Some(set)) => Arc::ptr_eq(shown, set),
                 (None, None) => true,
                 _ => false,
             };
-            if same_set && mandate.session.as_ref() == Some(&facts) {
+            if same_set && desired.session.as_ref() == Some(&facts) {
                 return false;
             }
-            mandate.session = Some(facts);
-            mandate.assignments = set;
+            desired.session = Some(facts);
+            desired.assignments = set;
             true
         });
     }
 
     /// Nothing may run until the lease holds again.
     fn stop_everything(&mut self) {
-        self.mandated = false;
-        self.mandate.send_modify(|mandate| {
-            mandate.tenure += 1;
-            mandate.assignments = None;
+        self.is_active = false;
+        self.desired.send_modify(|desired| {
+            desired.tenure += 1;
+            desired.assignments = None;
         });
     }
 
@@ -422,6 +427,6 @@ impl Gateway {
         self.session = None;
         self.set = None;
         self.stop_everything();
-        self.mandate.send_modify(|mandate| mandate.session = None);
+        self.desired.send_modify(|desired| desired.session = None);
     }
 }

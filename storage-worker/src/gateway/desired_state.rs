@@ -1,4 +1,5 @@
-//! What the cluster wants of this worker now. Only the latest state counts, so it travels in a watch.
+//! The work that the cluster currently assigns to this worker. Only the latest value matters, so it is sent through a
+//! watch channel.
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PoolId;
@@ -8,19 +9,16 @@ use std::sync::Arc;
 /// The session under which assignments are given.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SessionFacts {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// Its pool.
     pub pool: PoolId,
-    /// Its epoch.
     pub epoch: u64,
 }
 
 /// What is to run.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Mandate {
-    /// Rises whenever everything that runs has to stop: the lease ran out or the session ended.
-    /// What was started under an earlier tenure is over, even if a newer set names it again.
+pub(crate) struct DesiredState {
+    /// Increases when all work must stop because the lease expired or the session ended. An attempt from an earlier
+    /// tenure is over, even if a newer set names it again.
     pub tenure: u64,
     /// The session, once there is one.
     pub session: Option<Arc<SessionFacts>>,

@@ -1,4 +1,4 @@
-//! Which member to try next, and how long to wait before.
+//! Chooses the member to try next, and the backoff before that.
 
 use rand::RngExt;
 
@@ -27,7 +27,7 @@ impl Endpoints {
         Self { given: addresses.len(), addresses, next, failures: 0 }
     }
 
-    /// A member says where all of them are: whoever was given one alone finds the others when that is gone.
+    /// Adds the members that a member announced, so that a worker with one configured address can fail over.
     pub(super) fn learn(&mut self, members: Vec<String>) {
         let count = self.addresses.len().max(1);
         let drawn = self.addresses.get((self.next + count - 1) % count).cloned();
@@ -42,7 +42,6 @@ impl Endpoints {
         self.next = at.map_or(0, |at| at + 1) % self.addresses.len().max(1);
     }
 
-    /// The next one.
     pub(super) fn draw(&mut self) -> String {
         let address = self.addresses.get(self.next).cloned().unwrap_or_default();
         self.next = (self.next + 1) % self.addresses.len().max(1);
@@ -54,7 +53,7 @@ impl Endpoints {
         self.failures = 0;
     }
 
-    /// One of them failed; answers with how long to wait, in milliseconds. Each member is tried
+    /// One of them failed; returns how long to wait, in milliseconds. Each member is tried
     /// once without waiting.
     pub(super) fn failed(&mut self) -> u64 {
         self.failures = self.failures.saturating_add(1);

@@ -1,5 +1,5 @@
-//! The worker's lease, in plain numbers: it counts from the moment an acknowledged ping was *sent*,
-//! on the boot-time clock, so it is over here before it is over in the cluster.
+//! The worker's lease. It counts from the time an acknowledged ping was *sent*, on the boot-time clock, so it expires
+//! on the worker before it expires in the cluster.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +67,7 @@ impl Lease {
     }
 
     /// Time without an answer after which another member is tried.
-    pub(super) fn patience_ms(&self) -> u64 {
+    pub(super) fn timeout_ms(&self) -> u64 {
         (self.ttl_ms / 3).max(1)
     }
 }

@@ -1,5 +1,4 @@
-//! One connection to one member: being opened, open, or waited for. It carries messages; what they
-//! mean is the gateway's affair.
+//! One gRPC stream to one member. It carries messages and does not interpret them.
 
 use futures_util::future::BoxFuture;
 use sdm_proto::auth::CallCredentials;
@@ -20,7 +19,6 @@ const TO_MEMBER_MAX: usize = 2 * limits::ASSIGNMENTS_MAX;
 
 /// What a link says.
 pub(super) enum LinkEvent {
-    /// A message came.
     Message(Box<GatewayMessage>),
     /// The connection could not be made, was refused, or broke.
     Broken(Status),
@@ -31,11 +29,9 @@ enum State {
     Open(Box<Streaming<GatewayMessage>>),
 }
 
-/// A connection.
 pub(super) struct Link {
     state: State,
     to_member: mpsc::Sender<WorkerMessage>,
-    /// The member's address.
     pub(super) endpoint: String,
     /// When the hello was sent.
     pub(super) hello_ms: u64,

@@ -1,15 +1,16 @@
-//! The worker's connection to the cluster: says hello to any member, keeps the lease, takes sets of
-//! assignments in order, and repeats reports until a set no longer names them.
+//! The worker's connection to the cluster: opens a session at any member, renews the lease, receives assignment sets in
+//! order, and repeats reports until a set no longer names them.
 //!
 //! ```text
-//!            hello, pings, reports                 Mandate (watch)
+//!            hello, pings, reports                 DesiredState (watch)
 //!  member ◄────────────────────────── Gateway ─────────────────────► supervisor
 //!         ──────────────────────────►         ◄─────────────────────
 //!            welcome, pongs, sets                  Outbox (reports)
 //! ```
 //!
-//! It runs nothing and decides nothing about attempts: a set or the end of the lease changes the
-//! mandate, and the supervisor makes what runs equal to it.
+//! - `connection`: the main loop, which publishes the `desired_state` for the supervisor.
+//! - `link`, `endpoints`: one gRPC stream, and the choice of the next member.
+//! - `lease`, `outbox`: the lease timer, and the reports to send.
 
 mod connection;
 mod desired_state;
@@ -21,6 +22,6 @@ mod outbox;
 pub(crate) use connection::Gateway;
 pub(crate) use connection::GatewayError;
 pub(crate) use connection::GatewaySettings;
-pub(crate) use desired_state::Mandate;
+pub(crate) use desired_state::DesiredState;
 pub(crate) use desired_state::SessionFacts;
 pub(crate) use outbox::Outbox;

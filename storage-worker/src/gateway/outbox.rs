@@ -1,6 +1,5 @@
-//! Reports and domain states that the cluster is to learn. Only the newest of each kind counts. A
-//! token's last word is repeated until the supervisor forgets the token, which it does when a set no
-//! longer names it.
+//! The reports and domain states to send to the cluster. Only the newest of each kind is kept. A final report is
+//! repeated until an assignment set no longer names its token.
 
 use sdm_proto::wire::internal::v1::DomainReport;
 use sdm_proto::wire::internal::v1::DomainReports;
@@ -18,21 +17,21 @@ use tokio::sync::Notify;
 /// A report may be lost with its member or its leader; this often it is sent again.
 const REPEAT_MS: u64 = 2_000;
 
-/// States that are not the last word are repeated less often: they change nothing that waits.
+/// Intermediate states are repeated less often, because nothing waits for them.
 const REPEAT_STATE_MS: u64 = 10_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Slot {
     Checkpoint,
     Sender,
-    LastWord,
+    Final,
 }
 
 fn slot_of(outcome: &Outcome) -> Slot {
     match outcome {
         Outcome::Checkpoint(_) => Slot::Checkpoint,
         Outcome::Sender(_) => Slot::Sender,
-        Outcome::Done(_) | Outcome::Refused(_) | Outcome::Failed(_) | Outcome::Stopped(_) => Slot::LastWord,
+        Outcome::Done(_) | Outcome::Refused(_) | Outcome::Failed(_) | Outcome::Stopped(_) => Slot::Final,
     }
 }
 
@@ -44,7 +43,7 @@ struct Pending {
 
 impl Pending {
     fn due_ms(&self, slot: Slot) -> u64 {
-        let repeat = if slot == Slot::LastWord { REPEAT_MS } else { REPEAT_STATE_MS };
+        let repeat = if slot == Slot::Final { REPEAT_MS } else { REPEAT_STATE_MS };
         self.sent_ms.map_or(0, |sent| sent + repeat)
     }
 }
@@ -59,7 +58,7 @@ struct Content {
 
 impl Content {
     fn forget(&mut self, token: &str) {
-        for slot in [Slot::Checkpoint, Slot::Sender, Slot::LastWord] {
+        for slot in [Slot::Checkpoint, Slot::Sender, Slot::Final] {
             self.reports.remove(&(token.to_owned(), slot));
         }
     }
@@ -77,12 +76,12 @@ impl Outbox {
         self.content.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has this reported. A last word replaces everything said before about the token.
+    /// Queues a report. A final report replaces all earlier ones for the token.
     pub(crate) fn report(&self, token: &str, outcome: Outcome) {
         let mut content = self.content();
         content.sequence += 1;
         let slot = slot_of(&outcome);
-        if slot == Slot::LastWord {
+        if slot == Slot::Final {
             content.forget(token);
         }
         let report = Report { token: token.to_owned(), sequence: content.sequence, outcome: Some(outcome) };
@@ -114,7 +113,7 @@ impl Outbox {
         content.domains_to_send.remove(domain_id);
     }
 
-    /// Everything counts as unsent: another member listens now.
+    /// Marks everything as unsent, after a switch to another member.
     pub(super) fn rewind(&self) {
         let mut content = self.content();
         content.reports.values_mut().for_each(|pending| pending.sent_ms = None);

@@ -1,4 +1,5 @@
-//! Pulls what one layer holds up into the layer above it, batch by batch, each read back before anything leads to it.
+//! Copies a layer's clusters into its child in batches. Each batch is synced and read back before any table refers to
+//! it.
 
 use crate::copy::CopyError;
 use crate::copy::is_zero;
@@ -8,11 +9,11 @@ use crate::flatten::Chain;
 use crate::flatten::FlattenError;
 use crate::flatten::Grain;
 use crate::order::CancelFlag;
-use crate::volume::qcow2::Additions;
 use crate::volume::qcow2::Backing;
+use crate::volume::qcow2::ClusterAllocator;
 use crate::volume::qcow2::Qcow2Error;
 
-/// Data that is written before it is synced and entered: what a power cut leaves unused at most.
+/// Data that is written before it is synced and entered: what a power failure leaves unused at most.
 const BATCH_BYTES: u64 = 32 << 20;
 /// The same in clusters: small ones are small files' ones.
 const BATCH_CLUSTERS: u64 = 512;
@@ -20,14 +21,14 @@ const BATCH_CLUSTERS: u64 = 512;
 /// and a table for each where no two share one.
 const BATCH_ENTRIES: u64 = 1 << 15;
 
-/// What a merge speaks through.
+/// The callbacks of a running merge.
 #[derive(Clone, Copy)]
 pub struct MergePorts<'p> {
     /// Bytes of the guest's address space that are done, and all of them.
     pub progress: &'p (dyn Fn(u64, u64) + Send + Sync),
-    /// Looked at before each cluster.
+    /// Checked before each cluster.
     pub cancel: &'p CancelFlag,
-    /// What is free where the layer above lies: without room for all of it nothing is begun.
+    /// What is free where the layer above is: without room for all of it nothing is begun.
     pub free_bytes: u64,
 }
 
@@ -37,10 +38,10 @@ struct Written {
     hash: blake3::Hash,
 }
 
-/// A merge that goes on.
+/// A merge that continues.
 struct Pull<'m, 'f, F> {
     chain: Chain<F>,
-    additions: Additions<'f, F>,
+    allocator: ClusterAllocator<'f, F>,
     /// The same file, read past the page cache where that is possible.
     reader: &'m F,
     ports: MergePorts<'m>,
@@ -51,11 +52,11 @@ struct Pull<'m, 'f, F> {
     batch_entries: u64,
 }
 
-/// Gives `child`, which lies over `backing`, whatever the flattened layer of `chain` holds and it does not. Begun again,
-/// it goes on. `reader` is the same file as `child`. The caller bears no other user of it.
+/// Copies into `child` the clusters that only the flattened layer of `chain` holds. It can be restarted. `reader` is
+/// the same file as `child`, and the caller must hold the file's write lock.
 ///
 /// # Errors
-/// When an image is not sound or not of our own making, what was written does not read back, it was stopped, or the
+/// When an image is not sound or not created by sdm, what was written does not read back, it was stopped, or the
 /// storage fails. What a guest sees is the same as before, in any case.
 pub fn pull<F: DomainFile>(
     chain: Chain<F>,
@@ -65,15 +66,15 @@ pub fn pull<F: DomainFile>(
     ports: MergePorts<'_>,
 ) -> Result<(), FlattenError> {
     let open = || {
-        Additions::new(child, Backing::Named(backing), ports.cancel)
+        ClusterAllocator::new(child, Backing::Named(backing), ports.cancel)
             .map_err(|error| FlattenError::of_layer(child.entry(), error))
     };
-    let additions = open()?;
-    if additions.virtual_bytes() < chain.virtual_bytes() {
-        let text = format!("the layer `{}` is smaller than the one beneath it", child.entry());
+    let allocator = open()?;
+    if allocator.virtual_bytes() < chain.virtual_bytes() {
+        let text = format!("the layer `{}` is smaller than its backing file", child.entry());
         return Err(FlattenError::Order(text));
     }
-    let mut pull = Pull { chain, additions, reader, ports, written: Vec::new(), batch_bytes: 0, batch_entries: 0 };
+    let mut pull = Pull { chain, allocator, reader, ports, written: Vec::new(), batch_bytes: 0, batch_entries: 0 };
     let mut clusters = pull.count_missing(Zeros::Taken)?;
     if clusters > 0 && pull.require_free(clusters).is_err() {
         // Where a file system does not tell its holes, zeros are counted as data until they are read.
@@ -81,14 +82,14 @@ pub fn pull<F: DomainFile>(
         pull.require_free(clusters)?;
     }
     if clusters > 0 {
-        pull.additions.make_room(clusters).map_err(|error| pull.failed(error))?;
+        pull.allocator.make_room(clusters).map_err(|error| pull.failed(error))?;
     }
     pull.all()?;
-    let Pull { chain, additions, .. } = pull;
-    additions.finish().map_err(|error| FlattenError::of_layer(child.entry(), error))?;
+    let Pull { chain, allocator, .. } = pull;
+    allocator.finish().map_err(|error| FlattenError::of_layer(child.entry(), error))?;
     // Its tables are checked from the beginning, and nothing may be missing now.
-    let additions = open()?;
-    let mut again = Pull { chain, additions, reader, ports, written: Vec::new(), batch_bytes: 0, batch_entries: 0 };
+    let allocator = open()?;
+    let mut again = Pull { chain, allocator, reader, ports, written: Vec::new(), batch_bytes: 0, batch_entries: 0 };
     match again.next_missing(0)? {
         None => Ok(()),
         Some((at, _)) => Err(FlattenError::Order(format!("byte {at} is still missing after the merge"))),
@@ -107,14 +108,14 @@ enum Zeros {
 impl<F: DomainFile> Pull<'_, '_, F> {
     fn failed(&self, error: Qcow2Error) -> FlattenError {
         match error {
-            Qcow2Error::Storage(error) => FlattenError::Copy(CopyError::target(error, self.additions.cluster_bytes())),
+            Qcow2Error::Storage(error) => FlattenError::Copy(CopyError::target(error, self.allocator.cluster_bytes())),
             error => FlattenError::of_layer(self.reader.entry(), error),
         }
     }
 
     /// The next cluster from `at` on, itself the beginning of one, that has to be entered above, and as what.
     fn next_missing(&mut self, mut at: u64) -> Result<Option<(u64, Grain)>, FlattenError> {
-        let (bytes, cluster) = (self.additions.virtual_bytes(), self.additions.cluster_bytes());
+        let (bytes, cluster) = (self.allocator.virtual_bytes(), self.allocator.cluster_bytes());
         while at < bytes {
             if self.ports.cancel.is_set() {
                 return Err(CopyError::Cancelled.into());
@@ -126,7 +127,7 @@ impl<F: DomainFile> Pull<'_, '_, F> {
                 continue;
             }
             let end = (at + cluster).min(bytes);
-            if !self.additions.holds(at).map_err(|error| self.failed(error))? {
+            if !self.allocator.holds(at).map_err(|error| self.failed(error))? {
                 let grain = self.chain.grain(at..end)?;
                 if grain != Grain::Unallocated {
                     return Ok(Some((at, grain)));
@@ -140,24 +141,24 @@ impl<F: DomainFile> Pull<'_, '_, F> {
     /// Clusters that are taken at most: data, and L2 tables that are lacking.
     fn count_missing(&mut self, zeros: Zeros) -> Result<u64, FlattenError> {
         let (mut clusters, mut counted, mut at) = (0_u64, None, 0);
-        let mut buffer = vec![0; usize::try_from(self.additions.cluster_bytes()).unwrap_or(0)];
+        let mut buffer = vec![0; usize::try_from(self.allocator.cluster_bytes()).unwrap_or(0)];
         while let Some((guest, grain)) = self.next_missing(at)? {
-            let table = self.additions.table_of(guest);
-            if counted != Some(table) && !self.additions.has_table(table) {
+            let table = self.allocator.table_of(guest);
+            if counted != Some(table) && !self.allocator.has_table(table) {
                 clusters += 1;
                 counted = Some(table);
             }
             clusters += u64::from(
                 grain == Grain::Data && (zeros == Zeros::Taken || !is_zero(self.read_cluster(guest, &mut buffer)?)),
             );
-            at = guest + self.additions.cluster_bytes();
+            at = guest + self.allocator.cluster_bytes();
         }
         Ok(clusters)
     }
 
     /// What a guest sees beneath, zeros behind its end.
     fn read_cluster<'b>(&mut self, guest: u64, buffer: &'b mut [u8]) -> Result<&'b [u8], FlattenError> {
-        let left = self.additions.virtual_bytes().saturating_sub(guest);
+        let left = self.allocator.virtual_bytes().saturating_sub(guest);
         let seen = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
         buffer.fill(0);
         self.chain.read(buffer.get_mut(..seen).unwrap_or_default(), guest)?;
@@ -167,15 +168,15 @@ impl<F: DomainFile> Pull<'_, '_, F> {
     /// Refuses at the beginning what would end without space after all the rest was written. What an earlier run left
     /// behind the last cluster in use is taken first, and has its space already.
     fn require_free(&self, clusters: u64) -> Result<(), FlattenError> {
-        let needed = self.additions.bytes_for(clusters);
+        let needed = self.allocator.bytes_for(clusters);
         let stat = self.reader.stat().map_err(CopyError::Target)?;
-        let left_over = stat.allocated_bytes.saturating_sub(self.additions.bytes_in_use());
+        let left_over = stat.allocated_bytes.saturating_sub(self.allocator.bytes_in_use());
         let free = self.ports.free_bytes.saturating_add(left_over);
         if needed > free { Err(FlattenError::NoRoom { needed, free }) } else { Ok(()) }
     }
 
     fn all(&mut self) -> Result<(), FlattenError> {
-        let (bytes, cluster) = (self.additions.virtual_bytes(), self.additions.cluster_bytes());
+        let (bytes, cluster) = (self.allocator.virtual_bytes(), self.allocator.cluster_bytes());
         let mut buffer = vec![0; usize::try_from(cluster).unwrap_or(0)];
         let mut at = 0;
         while let Some((guest, grain)) = self.next_missing(at)? {
@@ -186,9 +187,9 @@ impl<F: DomainFile> Pull<'_, '_, F> {
             }
             self.batch_entries += 1;
             if is_zero(&buffer) {
-                self.additions.zero(guest).map_err(|error| self.failed(error))?;
+                self.allocator.zero(guest).map_err(|error| self.failed(error))?;
             } else {
-                let offset = self.additions.put(guest, &buffer).map_err(|error| self.failed(error))?;
+                let offset = self.allocator.put(guest, &buffer).map_err(|error| self.failed(error))?;
                 self.written.push(Written { offset, hash: blake3::hash(&buffer) });
                 self.batch_bytes += cluster;
             }
@@ -203,10 +204,10 @@ impl<F: DomainFile> Pull<'_, '_, F> {
         Ok(())
     }
 
-    /// Durable, read back, then led to.
+    /// Syncs the batch, verifies it by reading it back, and then links it into the tables.
     fn enter_batch(&mut self) -> Result<(), FlattenError> {
-        self.additions.settle().map_err(|error| self.failed(error))?;
-        let cluster = usize::try_from(self.additions.cluster_bytes()).unwrap_or(0);
+        self.allocator.settle().map_err(|error| self.failed(error))?;
+        let cluster = usize::try_from(self.allocator.cluster_bytes()).unwrap_or(0);
         let mut memory = vec![0; cluster + DIRECT_ALIGNMENT];
         let skew = memory.as_ptr().align_offset(DIRECT_ALIGNMENT).min(DIRECT_ALIGNMENT);
         let buffer = memory.get_mut(skew..skew + cluster).unwrap_or_default();
@@ -218,6 +219,6 @@ impl<F: DomainFile> Pull<'_, '_, F> {
             }
         }
         (self.batch_bytes, self.batch_entries) = (0, 0);
-        self.additions.enter().map_err(|error| self.failed(error))
+        self.allocator.enter().map_err(|error| self.failed(error))
     }
 }

@@ -1,6 +1,5 @@
-//! The hash of a volume's file: BLAKE3 of its bytes from 0 to its size, holes read as zeros.
-//!
-//! It says nothing about what a guest sees (a qcow2 file rewritten with the same content hashes differently).
+//! The hash of a volume's file: BLAKE3 of all its bytes, with holes read as zeros. Two qcow2 files with the same guest
+//! data can have different hashes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,7 +15,7 @@ pub struct FileHash(pub [u8; 32]);
 
 /// The text is not 64 hex digits.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a file hash: 64 hex digits are wanted")]
+#[error("`{0}` is not a file hash: expected 64 hex digits")]
 pub struct ParseFileHashError(String);
 
 impl From<blake3::Hash> for FileHash {

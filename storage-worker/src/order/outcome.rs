@@ -1,9 +1,9 @@
-//! What becomes of an order.
-//!
-//! [`Outcome::Refused`] is definite: a repetition meets the same. [`Outcome::Failed`] may well succeed when tried again.
+//! The result of an order. [`Outcome::Refused`] is final: a retry gets the same answer. [`Outcome::Failed`] may succeed
+//! on a retry.
 
 use std::fmt;
 
+use sdm_proto::reason::Reason;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -19,11 +19,10 @@ pub enum Outcome {
     Refused(Refusal),
     /// Not done; may be tried again.
     Failed(Failure),
-    /// The cancel flag was seen. What was made so far lies under the attempt's dot name.
+    /// The order was cancelled. Its partial output stays under the attempt's dot name.
     Stopped,
 }
 
-/// What was done.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Done {
     /// The domain was found to be ours.
@@ -36,7 +35,7 @@ pub enum Done {
     Sent(PlacementReport),
     /// Neither the dot name nor the published name exists any more.
     Deleted(DeletionReport),
-    /// A page of what lies in the domain.
+    /// A page of what is in the domain.
     Inspected(InspectionPage),
     /// The domain carries the order's cluster and epoch, durably.
     Adopted,
@@ -56,28 +55,26 @@ pub enum Done {
     Checked(Vec<Finding>),
 }
 
-/// Whose a domain is that was inspected.
+/// The ownership of an inspected domain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DomainState {
     /// Of the pool asked for.
     #[default]
     Ours,
-    /// Nobody's: sdm gave it up.
+    /// Detached by sdm, and in no pool.
     Released,
-    /// Nobody's, and made by others.
+    /// Created by another program, and in no pool.
     Free,
 }
 
-/// One thing that is not as the catalog says.
+/// One difference between the storage and the catalog.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// The placement.
     pub placement: Uuid,
     /// The volume, when it is about one.
     pub volume: Option<Uuid>,
     /// What kind of thing.
     pub reason: FindingReason,
-    /// In words.
     pub words: String,
 }
 
@@ -85,29 +82,28 @@ pub struct Finding {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum FindingReason {
-    /// No such folder.
+    /// No such directory.
     PlacementMissing,
-    /// The folder's mark is missing, or another's.
+    /// The directory's mark is missing, or another's.
     MarkWrong,
     /// No such file.
     VolumeMissing,
     /// The file, or what its header says, is smaller than the catalog says.
     SizeWrong,
-    /// The `.meta` file is missing or says something else: a projection mends it.
+    /// The `.meta` file is missing or differs from the catalog. A projection fixes it.
     MetadataWrong,
     /// The file is not what its format says, or damaged.
     FormatWrong,
-    /// Whoever wrote the image last did not close it: QEMU repairs it when it opens it.
+    /// The image is dirty. QEMU repairs it on the next read-write open.
     NotClosed,
     /// The file's bytes are not those whose hash is known.
     HashWrong,
-    /// Something else lies in the folder.
+    /// Something else is in the directory.
     UnknownName,
     /// A volume that the catalog does not know is in the directory. Users see it as `UNKNOWN_NAME`.
     UnknownVolume,
     /// A process holds QEMU's image locks on the volume.
     InUse,
-    /// The storage failed.
     Unreadable,
 }
 
@@ -130,20 +126,20 @@ impl FindingReason {
     }
 }
 
-/// A domain's room and traits.
+/// A domain's capacity and file system.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DomainReport {
     /// Size of its file system.
     pub total_bytes: u64,
     /// What an unprivileged writer can still use of it.
     pub free_bytes: u64,
-    /// Same text, same file system (on one host): two domains on one disk count its space once.
+    /// Identifies the file system on this host, so that the space of two domains on one disk is counted once.
     pub file_system: String,
     /// Allocation unit of the file system.
     pub block_bytes: u32,
 }
 
-/// Whose a domain is, and a page of the names under its `images/`.
+/// A domain's owner, and one page of the entries under its `images/`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InspectionPage {
     /// The cluster that has it.
@@ -152,13 +148,13 @@ pub struct InspectionPage {
     pub epoch: u64,
     /// Names in their order.
     pub images: Vec<FoundImage>,
-    /// Ask on after this name; none: that was all.
+    /// Where the next page starts; `None` on the last page.
     pub next_after: Option<String>,
     /// Whose it is.
     pub state: DomainState,
     /// What it calls itself.
     pub description: String,
-    /// What the last detach wrote of its disks; on the first page only.
+    /// The catalog that the last detach wrote; on the first page only.
     pub catalog: String,
     /// If requested: the placements of that catalog that differ from the storage.
     pub catalog_findings: Vec<Finding>,
@@ -167,22 +163,18 @@ pub struct InspectionPage {
 /// A name under `images/`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundImage {
-    /// The name.
     pub name: String,
-    /// What it names.
     pub kind: FoundKind,
 }
 
 /// What a name under `images/` names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FoundKind {
-    /// A placement that proves to be a cluster's of this pool: its mark derives its very name.
+    /// A placement of this pool: its mark derives the directory's name.
     Placement {
-        /// That cluster.
         cluster: Uuid,
         /// Token of the attempt that made it.
         token: String,
-        /// Its transaction.
         transaction: String,
         /// Volumes whose files are there.
         volumes: Vec<Uuid>,
@@ -193,21 +185,20 @@ pub enum FoundKind {
         /// Where asked for: the volumes in detail, base first.
         details: Vec<FoundVolume>,
     },
-    /// A folder of others whose volumes have `.meta` files; only in a domain that no pool has.
+    /// Another program's image directory; reported only in a domain that belongs to no pool.
     Image {
         /// The volumes, base first.
         details: Vec<FoundVolume>,
     },
-    /// Being built or deleted, or left by that.
+    /// A placement that is being built or deleted, or a leftover of either.
     DotName,
-    /// Neither; in words.
+    /// Anything else, with a description.
     Other(String),
 }
 
 /// A volume's file and its `.meta`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundVolume {
-    /// Its file name.
     pub volume: Uuid,
     /// Size of its file.
     pub file_bytes: u64,
@@ -246,23 +237,21 @@ pub struct FoundMetadata {
     pub disk_description: String,
 }
 
-/// The volumes of a placement that was made or sent, in the order's order.
+/// The volumes of a placement that was created or sent, in the same sequence as in the order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementReport {
     /// One per volume of the order.
     pub volumes: Vec<VolumeReport>,
 }
 
-/// A volume's facts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeReport {
-    /// Its file name.
     pub volume: Uuid,
     /// Size of its file.
     pub file_bytes: u64,
     /// What its file takes on the file system (blocks of an open extent included).
     pub allocated_bytes: u64,
-    /// What a guest sees.
+    /// The virtual size in bytes.
     pub virtual_bytes: u64,
     /// For a raw volume that was rounded up: its size before.
     pub true_bytes: Option<u64>,
@@ -277,7 +266,7 @@ pub struct VolumeReport {
 pub struct Qcow2Facts {
     /// 2 or 3.
     pub version: u32,
-    /// What a guest sees.
+    /// The virtual size in bytes.
     pub virtual_bytes: u64,
     /// Size of a cluster.
     pub cluster_bytes: u64,
@@ -307,8 +296,7 @@ pub struct DeletionReport {
 /// Why an order was refused, for people (`message`, `hint`) and for programs (`code`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
-    /// The reason.
-    pub code: RefusalCode,
+    pub code: Reason,
     /// What was found, where.
     pub message: String,
     /// What to do about it. May be empty.
@@ -343,146 +331,5 @@ impl fmt::Display for Failure {
             write!(f, " ({})", self.hint)?;
         }
         Ok(())
-    }
-}
-
-/// Reasons for a refusal. Their texts are part of the interface.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum RefusalCode {
-    /// The order contradicts itself or names something impossible.
-    InvalidOrder,
-    /// The domain's path does not exist.
-    PathMissing,
-    /// The domain's path is no folder.
-    NotADirectory,
-    /// The domain's path cannot be written by the worker.
-    NotWritable,
-    /// The domain's path is no mount point, and `--local` was not given.
-    NotAMountPoint,
-    /// Another domain of this pool lies at the path.
-    DomainPathInUse,
-    /// A domain of another pool of sdm lies at the path.
-    OtherPoolsDomain,
-    /// A domain of oVirt lies at the path.
-    ForeignDomain,
-    /// The domain belongs to another cluster or another epoch of this pool.
-    OtherClustersDomain,
-    /// The path is there but the domain is not.
-    DomainMissing,
-    /// The domain's own files cannot be understood.
-    DomainCorrupt,
-    /// The placement to be read is not there.
-    PlacementMissing,
-    /// The volume to be read is not there.
-    VolumeMissing,
-    /// The placement is there, but made by another token than the order says.
-    EvidenceMismatch,
-    /// Something lies in the domain that must not be there: a symbolic link, a FIFO, a device, an unknown name.
-    UnexpectedEntry,
-    /// Another process uses the volume.
-    VolumeInUse,
-    /// The volume has another name too: it must not be changed in place.
-    VolumeShared,
-    /// A volume still lies over the layer that was to be left out: nothing of the chain was changed.
-    NotRebased,
-    /// The file system cannot do what the order needs.
-    StorageUnsupported,
-    /// The domain was given up: no pool has it.
-    DomainReleased,
-    /// The domain belongs to a pool, and cannot be taken.
-    DomainTaken,
-    /// The domain was detached anew since its catalog was read.
-    CatalogChanged,
-    /// The file system has no room left.
-    NoSpace,
-    /// What was read is not what it should be.
-    HashMismatch,
-    /// The stream of pieces breaks its own rules.
-    StreamInvalid,
-    /// The size is not possible: zero, or past the limit.
-    SizeInvalid,
-    /// The stream announces another size than its transaction did.
-    SizeMismatch,
-    /// An import of nothing.
-    ImageEmpty,
-    /// Not a qcow2 file, or one that breaks the format's rules.
-    Qcow2Invalid,
-    /// A qcow2 feature or size that cannot be verified.
-    Qcow2Unsupported,
-    /// The qcow2 file names a backing file.
-    Qcow2BackingFile,
-    /// The qcow2 file keeps its data in another file.
-    Qcow2DataFile,
-    /// The qcow2 file is encrypted.
-    Qcow2Encrypted,
-    /// Tables or clusters lie outside the qcow2 file.
-    Qcow2Truncated,
-    /// The qcow2 file was not closed properly.
-    Qcow2Dirty,
-    /// The qcow2 file is marked corrupt, or its tables contradict each other.
-    Qcow2Corrupt,
-}
-
-impl RefusalCode {
-    /// The code as it stands in messages and JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::InvalidOrder => "INVALID_ORDER",
-            Self::PathMissing => "PATH_MISSING",
-            Self::NotADirectory => "NOT_A_DIRECTORY",
-            Self::NotWritable => "NOT_WRITABLE",
-            Self::NotAMountPoint => "NOT_A_MOUNT_POINT",
-            Self::DomainPathInUse => "DOMAIN_PATH_IN_USE",
-            Self::OtherPoolsDomain => "OTHER_POOLS_DOMAIN",
-            Self::ForeignDomain => "FOREIGN_DOMAIN",
-            Self::OtherClustersDomain => "OTHER_CLUSTERS_DOMAIN",
-            Self::DomainMissing => "DOMAIN_MISSING",
-            Self::DomainCorrupt => "DOMAIN_CORRUPT",
-            Self::PlacementMissing => "PLACEMENT_MISSING",
-            Self::VolumeMissing => "VOLUME_MISSING",
-            Self::EvidenceMismatch => "EVIDENCE_MISMATCH",
-            Self::UnexpectedEntry => "UNEXPECTED_ENTRY",
-            Self::VolumeInUse => "VOLUME_IN_USE",
-            Self::VolumeShared => "VOLUME_SHARED",
-            Self::NotRebased => "NOT_REBASED",
-            Self::StorageUnsupported => "STORAGE_UNSUPPORTED",
-            Self::DomainReleased => "DOMAIN_RELEASED",
-            Self::DomainTaken => "DOMAIN_TAKEN",
-            Self::CatalogChanged => "CATALOG_CHANGED",
-            Self::NoSpace => "NO_SPACE",
-            Self::HashMismatch => "HASH_MISMATCH",
-            Self::StreamInvalid => "STREAM_INVALID",
-            Self::SizeInvalid => "SIZE_INVALID",
-            Self::SizeMismatch => "SIZE_MISMATCH",
-            Self::ImageEmpty => "IMAGE_EMPTY",
-            Self::Qcow2Invalid => "QCOW2_INVALID",
-            Self::Qcow2Unsupported => "QCOW2_UNSUPPORTED",
-            Self::Qcow2BackingFile => "QCOW2_BACKING_FILE",
-            Self::Qcow2DataFile => "QCOW2_DATA_FILE",
-            Self::Qcow2Encrypted => "QCOW2_ENCRYPTED",
-            Self::Qcow2Truncated => "QCOW2_TRUNCATED",
-            Self::Qcow2Dirty => "QCOW2_DIRTY",
-            Self::Qcow2Corrupt => "QCOW2_CORRUPT",
-        }
-    }
-}
-
-impl fmt::Display for RefusalCode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_refusals_code_has_one_text_in_messages_and_in_json() {
-        for code in [RefusalCode::NotAMountPoint, RefusalCode::Qcow2BackingFile, RefusalCode::OtherPoolsDomain] {
-            let json = serde_json::to_string(&code).expect("a code serializes");
-            assert_eq!(json, format!("\"{}\"", code.as_str()));
-        }
     }
 }

@@ -1,7 +1,7 @@
-//! A piece of a volume's bytes on its way between two processes.
+//! The elements of a volume stream between two processes.
 //!
-//! The rules of a stream, checked by whoever receives it: for each volume in the order's order one `Open`, then
-//! `Data` and `Hole` in rising offsets without overlap (what lies between them is a hole too), then one `End`.
+//! The receiver enforces the sequence: for each volume one `Open`, then `Data` and `Hole` at ascending offsets without
+//! overlap (gaps are holes too), then one `End`.
 
 use bytes::Bytes;
 
@@ -25,12 +25,10 @@ pub enum Piece {
     Data {
         /// Where they belong, counted from the volume's beginning.
         offset: u64,
-        /// The bytes.
         bytes: Bytes,
     },
     /// A run of zeros that need no storage. Never empty.
     Hole {
-        /// Where it begins.
         offset: u64,
         /// Its length in bytes.
         length: u64,

@@ -1,4 +1,4 @@
-//! How a running order speaks with whoever started it.
+//! The channels between a running order and its caller: progress, checkpoints, cancellation and streams.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -11,12 +11,11 @@ use uuid::Uuid;
 
 use super::Piece;
 use super::VolumeReport;
-use crate::copy::Prefix;
 
 /// Pieces that a channel between an order and its carrier should hold: a few MiB, enough to keep both sides busy.
 pub const PIECES_IN_FLIGHT: usize = 4;
 
-/// How far an order is. Sent often (after each MiB or so); whoever receives it thins it out.
+/// An order's progress. It is sent about once per MiB, and the receiver throttles it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// Bytes dealt with over all volumes, holes included.
@@ -25,27 +24,38 @@ pub struct Progress {
     pub total_bytes: u64,
 }
 
-/// What of a volume is durable: everything below an offset.
+/// Reports that a volume is durable up to an offset.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// The volume.
     pub volume: Uuid,
     /// All bytes below this offset were written and fdatasynced on the descriptor that wrote them.
     pub durable_bytes: u64,
-    /// Where the order is one that can be resumed.
+    /// Set if the order can be resumed from here.
     pub resume: Option<ResumePoint>,
 }
 
-/// All that another process needs to go on with a copy from a checkpoint (docs/adr/0024).
+/// The state that a new process needs to resume a copy from a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResumePoint {
-    /// The order's first volumes, which are whole and durable.
+    /// The volumes that are complete and durable.
     pub finished: Vec<VolumeReport>,
     /// What is durable of the next one.
     pub prefix: Prefix,
-    /// Size and time of modification of each source when the copy began: between two processes nobody holds their locks.
+    /// Size and modification time of each source when the copy began. The sources are not locked between two processes.
     pub sources: Vec<(u64, u64)>,
 }
+
+/// The copied and durable start of a file, with its partial hash, so that a resumed copy need not read it again.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Prefix {
+    pub(crate) units: u64,
+    /// Bytes of data in those units; the rest is holes.
+    pub(crate) data_bytes: u64,
+    pub(crate) subtrees: Vec<Subtree>,
+}
+
+/// A complete BLAKE3 subtree: its level, its index within the level, and its hash.
+pub(crate) type Subtree = ((u32, u64), blake3::hazmat::ChainingValue);
 
 /// Set from outside to stop an order; seen between two pieces, so within about a MiB of I/O.
 #[derive(Debug, Clone, Default)]
@@ -57,7 +67,7 @@ impl CancelFlag {
         Self::default()
     }
 
-    /// Ask the order to stop. Whoever carries pieces also closes their channels, to wake an order that waits.
+    /// Asks the order to stop. The caller must also close the piece channels, to wake an order that waits on them.
     pub fn set(&self) {
         self.0.store(true, Ordering::Release);
     }
@@ -68,7 +78,7 @@ impl CancelFlag {
     }
 }
 
-/// Everything an order may speak through.
+/// The callbacks and channels of a running order.
 pub struct Ports {
     /// Called with the order's progress, from any thread; must not block for long.
     pub progress: Arc<dyn Fn(Progress) + Send + Sync>,
@@ -80,12 +90,12 @@ pub struct Ports {
     pub cancel: CancelFlag,
     /// Pieces for `Source::Pull` and `Source::Import`. Closed before the last volume's `End`: the sender is gone.
     pub incoming: Option<mpsc::Receiver<Piece>>,
-    /// Pieces of `Order::SendPlacement`. Closed by its receiver: nobody wants them any more.
+    /// Pieces of `Order::SendPlacement`. The receiver closes the channel to end the transfer.
     pub outgoing: Option<mpsc::Sender<Piece>>,
 }
 
 impl Ports {
-    /// Ports that nobody listens to, for orders without streams; their clock stands still.
+    /// Ports that discard everything, for orders without streams. Their clock does not advance.
     pub fn silent() -> Self {
         Self {
             progress: Arc::new(|_| {}),

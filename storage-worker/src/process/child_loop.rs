@@ -1,6 +1,5 @@
-//! What an I/O process does all its life: takes orders from its stream, runs each beside the others,
-//! carries their pieces, and says how each ended. It returns when the stream ends; the real process
-//! exits then, whatever still runs in it.
+//! The main loop of an I/O process: reads orders from its stream, runs them concurrently, carries their pieces and
+//! reports their outcomes. When the stream ends, the process exits even if orders are still running.
 
 use super::frame;
 use super::frame::FromChild;
@@ -51,18 +50,18 @@ pub trait OrderRunner: Send + Sync + 'static {
 
 /// Runs each order on a thread of its own, because storage calls block. A thread that is done waits for the next order.
 #[derive(Debug, Clone, Default)]
-pub struct Threads(Arc<Mutex<Vec<Hand>>>);
+pub struct Threads(Arc<Mutex<Vec<OrderThread>>>);
 
 /// A thread that waits for an order. Dropped, it ends.
 #[derive(Debug)]
-struct Hand(std::sync::mpsc::Sender<Job>);
+struct OrderThread(std::sync::mpsc::Sender<Job>);
 
 /// An order on its way to a thread, with that thread's own handle for afterwards.
 struct Job {
     order: Order,
     ports: Ports,
     end: oneshot::Sender<Outcome>,
-    hand: Hand,
+    thread: OrderThread,
 }
 
 fn failure(message: impl Into<String>) -> Outcome {
@@ -70,46 +69,46 @@ fn failure(message: impl Into<String>) -> Outcome {
 }
 
 impl Threads {
-    fn idle(&self) -> MutexGuard<'_, Vec<Hand>> {
+    fn idle(&self) -> MutexGuard<'_, Vec<OrderThread>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// An idle thread, or a new one.
-    fn hand(&self) -> io::Result<Hand> {
-        if let Some(hand) = self.idle().pop() {
-            return Ok(hand);
+    fn thread(&self) -> io::Result<OrderThread> {
+        if let Some(thread) = self.idle().pop() {
+            return Ok(thread);
         }
-        let (hand, jobs) = std::sync::mpsc::channel::<Job>();
+        let (thread, jobs) = std::sync::mpsc::channel::<Job>();
         let idle = Arc::downgrade(&self.0);
         std::thread::Builder::new().name("order".into()).stack_size(STACK_BYTES).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-            for Job { order, ports, end, hand } in jobs {
+            for Job { order, ports, end, thread } in jobs {
                 let outcome = match &runtime {
                     Ok(runtime) => runtime.block_on(execute::run(order, ports)),
-                    Err(error) => failure(format!("the order's runtime cannot start: {error}")),
+                    Err(error) => failure(format!("cannot start the order's runtime: {error}")),
                 };
                 if let Some(idle) = idle.upgrade() {
-                    idle.lock().unwrap_or_else(PoisonError::into_inner).push(hand);
+                    idle.lock().unwrap_or_else(PoisonError::into_inner).push(thread);
                 }
                 let _ = end.send(outcome);
             }
         })?;
-        Ok(Hand(hand))
+        Ok(OrderThread(thread))
     }
 }
 
 impl OrderRunner for Threads {
     fn run(&self, order: Order, ports: Ports) -> BoxFuture<'static, Outcome> {
         let (end, ended) = oneshot::channel();
-        let given = self.hand().and_then(|hand| {
-            let to = hand.0.clone();
-            to.send(Job { order, ports, end, hand }).map_err(|_| io::Error::other("it ended"))
+        let given = self.thread().and_then(|thread| {
+            let to = thread.0.clone();
+            to.send(Job { order, ports, end, thread }).map_err(|_| io::Error::other("the thread exited"))
         });
         Box::pin(async move {
             if let Err(error) = given {
-                return failure(format!("the order's thread cannot start: {error}"));
+                return failure(format!("cannot start the order's thread: {error}"));
             }
-            ended.await.unwrap_or_else(|_| failure("the order's thread ended in a panic, which is a defect of sdm"))
+            ended.await.unwrap_or_else(|_| failure("the order's thread panicked; this is a bug in sdm"))
         })
     }
 }
@@ -124,9 +123,6 @@ struct Running {
 type Frames = mpsc::Sender<(FromChild, Bytes)>;
 
 /// Serves one stream until its end.
-///
-/// # Errors
-/// The stream broke, or what came over it is no frame.
 pub async fn serve<S>(stream: S, runner: Arc<dyn OrderRunner>) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
@@ -147,7 +143,7 @@ where
             ToChild::Order { id, order } => {
                 orders.retain(|_, order| !order.task.is_finished());
                 if orders.len() >= ORDERS_MAX {
-                    let outcome = Box::new(failure(format!("the I/O process runs {ORDERS_MAX} orders already")));
+                    let outcome = Box::new(failure(format!("the I/O process already runs {ORDERS_MAX} orders")));
                     let _ = frames.send((FromChild::Ended { id, outcome }, Bytes::new())).await;
                     continue;
                 }
@@ -213,7 +209,7 @@ fn prepare(incoming: mpsc::Receiver<Piece>) -> OrderPorts {
 async fn run(id: OrderId, order: Order, ports: OrderPorts, runner: Arc<dyn OrderRunner>, frames: Frames) {
     let OrderPorts { ports, state, mut outgoing } = ports;
     let last_state = state.clone();
-    let telling = tokio::spawn(tell_state(id, state, frames.clone()));
+    let telling = tokio::spawn(send_state(id, state, frames.clone()));
     let pieces = async {
         while let Some(piece) = outgoing.recv().await {
             let (piece, payload) = frame::part(piece);
@@ -229,7 +225,7 @@ async fn run(id: OrderId, order: Order, ports: OrderPorts, runner: Arc<dyn Order
     let _ = frames.send((FromChild::Ended { id, outcome: Box::new(outcome) }, Bytes::new())).await;
 }
 
-async fn tell_state(id: OrderId, mut state: watch::Receiver<OrderState>, frames: Frames) {
+async fn send_state(id: OrderId, mut state: watch::Receiver<OrderState>, frames: Frames) {
     while state.changed().await.is_ok() {
         let now = state.borrow_and_update().clone();
         if frames.send((FromChild::State { id, state: now }, Bytes::new())).await.is_err() {

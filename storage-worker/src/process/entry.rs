@@ -1,6 +1,6 @@
-//! The entry of the real I/O process: what the hidden subcommand `io-process` calls. Its standard
-//! input is the socket to the supervisor, its standard output the supervisor's lock file, which it
-//! only holds open (a shared lock on an inherited description lasts until the last holder is gone).
+//! The entry point of the hidden `io-process` subcommand. Standard input is the socket to the supervisor. Standard
+//! output is the supervisor's lock file, which the process only holds open: an inherited shared lock lasts until its
+//! last holder exits.
 
 use super::child_loop;
 use super::child_loop::Threads;
@@ -16,14 +16,14 @@ const PROCESS_NAME: &CStr = c"sdm-io";
 /// Exit code when the process was not started by a supervisor.
 const NOT_A_CHILD: i32 = 64;
 
-/// Runs an I/O process until its supervisor is gone or done with it; answers with the exit code.
+/// Runs an I/O process until its supervisor is gone or done with it; returns the exit code.
 /// The caller exits with it at once, without waiting for threads that may hang.
 #[must_use]
 pub fn io_process_main() -> i32 {
     match run() {
         Ok(()) => 0,
         Err(error) => {
-            tracing::error!(%error, "the I/O process cannot serve; it is started by `sdm worker` only");
+            tracing::error!(%error, "the I/O process cannot run; only `sdm worker` can start it");
             NOT_A_CHILD
         }
     }

@@ -1,6 +1,5 @@
-//! Frames between a supervisor and its I/O process: two lengths, a header (MessagePack), and the raw
-//! bytes of a piece, which are never copied into or out of the header. Both ends are one program, so
-//! the form needs no versions; lengths are checked all the same.
+//! The frames between a supervisor and its I/O process: two lengths, a MessagePack header, and a piece's raw bytes.
+//! Both ends are the same binary, so the format has no version.
 
 use crate::order::Checkpoint;
 use crate::order::FileHash;
@@ -42,7 +41,7 @@ pub struct OrderState {
     pub total_bytes: u64,
     /// Durable bytes of each volume.
     pub durable: BTreeMap<Uuid, u64>,
-    /// From where another process could go on.
+    /// From where another process could continue.
     pub resume: Option<ResumePoint>,
 }
 
@@ -55,7 +54,7 @@ impl OrderState {
     pub(super) fn record(&mut self, checkpoint: Checkpoint) {
         let durable = self.durable.entry(checkpoint.volume).or_default();
         *durable = (*durable).max(checkpoint.durable_bytes);
-        // An earlier process may have made these: the sum must not fall below what that one told.
+        // An earlier process may have written these volumes, and the total must not fall below what it reported.
         let finished = checkpoint.resume.iter().flat_map(|point| &point.finished);
         self.durable.extend(finished.map(|report| (report.volume, report.file_bytes)));
         self.resume = checkpoint.resume;
@@ -108,14 +107,14 @@ pub(super) enum FromChild {
         id: OrderId,
         piece: PieceHeader,
     },
-    /// The last word on an order.
+    /// The last frame of an order.
     Ended {
         id: OrderId,
         outcome: Box<Outcome>,
     },
 }
 
-/// Parts a piece into what stands in the header and its bytes.
+/// Splits a piece into its header and its payload.
 pub(super) fn part(piece: Piece) -> (PieceHeader, Bytes) {
     match piece {
         Piece::Open { ordinal, bytes } => (PieceHeader::Open { ordinal, bytes }, Bytes::new()),
@@ -141,15 +140,12 @@ fn broken(message: String) -> io::Error {
 
 fn checked(header: usize, payload: usize) -> io::Result<()> {
     if header > HEADER_BYTES_MAX || payload > PIECE_BYTES_MAX {
-        return Err(broken(format!("a frame of {header} + {payload} bytes is past the limit")));
+        return Err(broken(format!("a frame of {header} + {payload} bytes exceeds the limit")));
     }
     Ok(())
 }
 
 /// Writes one frame.
-///
-/// # Errors
-/// The other end is gone, or the frame is past the limits.
 pub(super) async fn write<W, H>(writer: &mut W, header: &H, payload: Bytes) -> io::Result<()>
 where
     W: AsyncWrite + Unpin,
@@ -168,9 +164,6 @@ where
 }
 
 /// Reads one frame; `None` at the stream's end between two frames.
-///
-/// # Errors
-/// The stream broke inside a frame, or what came is no frame.
 pub(super) async fn read<R, H>(reader: &mut R) -> io::Result<Option<(H, Bytes)>>
 where
     R: AsyncRead + Unpin,

@@ -1,6 +1,5 @@
-//! The simulated side: I/O processes that are tasks of this process. They run the same child loop
-//! over memory. A test hangs the storage of a domain, and freezes processes so that a kill does not
-//! end them, as a call stuck in the kernel would.
+//! Simulated I/O processes, which run the real child loop as tokio tasks. A test can hang a domain's storage, and
+//! freeze processes so that a kill does not end them, like a call stuck in the kernel.
 
 use super::Child;
 use super::Exit;
@@ -28,7 +27,7 @@ const PIPE_BYTES: usize = 256 << 10;
 
 /// What a test does to the storage and the processes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Weather {
+struct Faults {
     hung: BTreeSet<Uuid>,
     frozen: bool,
 }
@@ -37,7 +36,7 @@ struct Weather {
 #[derive(Clone)]
 pub struct InProcess {
     runner: Arc<dyn OrderRunner>,
-    weather: watch::Sender<Weather>,
+    faults: watch::Sender<Faults>,
     living: watch::Sender<usize>,
     dying: watch::Sender<usize>,
     kills: Arc<Mutex<Vec<CancellationToken>>>,
@@ -61,7 +60,7 @@ impl InProcess {
     pub fn new(runner: Arc<dyn OrderRunner>) -> Self {
         Self {
             runner,
-            weather: watch::Sender::new(Weather::default()),
+            faults: watch::Sender::new(Faults::default()),
             living: watch::Sender::new(0),
             dying: watch::Sender::new(0),
             kills: Arc::default(),
@@ -70,26 +69,26 @@ impl InProcess {
 
     /// From now on orders on this domain hang before their first call.
     pub fn hang(&self, domain: Uuid) {
-        self.weather.send_modify(|weather| {
-            weather.hung.insert(domain);
+        self.faults.send_modify(|faults| {
+            faults.hung.insert(domain);
         });
     }
 
-    /// The domain answers again; what hung goes on.
+    /// The domain answers again; what hung continues.
     pub fn unhang(&self, domain: Uuid) {
-        self.weather.send_modify(|weather| {
-            weather.hung.remove(&domain);
+        self.faults.send_modify(|faults| {
+            faults.hung.remove(&domain);
         });
     }
 
     /// From now on a killed process is not reaped.
     pub fn freeze(&self) {
-        self.weather.send_modify(|weather| weather.frozen = true);
+        self.faults.send_modify(|faults| faults.frozen = true);
     }
 
     /// Killed processes end.
     pub fn thaw(&self) {
-        self.weather.send_modify(|weather| weather.frozen = false);
+        self.faults.send_modify(|faults| faults.frozen = false);
     }
 
     /// Kills every process from outside, as an out-of-memory killer would.
@@ -113,23 +112,23 @@ impl InProcess {
 }
 
 /// One process's view: holds orders on hung domains back, and knows when all orders have ended.
-struct Weathered {
+struct FaultyRunner {
     inner: Arc<dyn OrderRunner>,
-    weather: watch::Receiver<Weather>,
+    faults: watch::Receiver<Faults>,
     killed: CancellationToken,
     orders: TaskTracker,
 }
 
-impl OrderRunner for Weathered {
+impl OrderRunner for FaultyRunner {
     fn run(&self, order: Order, ports: Ports) -> BoxFuture<'static, Outcome> {
         let domain = order.domain().domain;
-        let mut weather = self.weather.clone();
+        let mut faults = self.faults.clone();
         let killed = self.killed.clone();
         let inner = Arc::clone(&self.inner);
         let cancel = ports.cancel.clone();
         let running = self.orders.spawn(async move {
             tokio::select! {
-                _ = weather.wait_for(|weather| !weather.hung.contains(&domain)) => {}
+                _ = faults.wait_for(|faults| !faults.hung.contains(&domain)) => {}
                 () = killed.cancelled() => return Outcome::Stopped,
             }
             let mut running = inner.run(order, ports);
@@ -154,14 +153,14 @@ impl IoProcesses for InProcess {
         self.kills.lock().unwrap_or_else(PoisonError::into_inner).push(killed.clone());
         self.living.send_modify(|living| *living += 1);
         let orders = TaskTracker::new();
-        let runner = Weathered {
+        let runner = FaultyRunner {
             inner: Arc::clone(&self.runner),
-            weather: self.weather.subscribe(),
+            faults: self.faults.subscribe(),
             killed: killed.clone(),
             orders: orders.clone(),
         };
         let (living, dying) = (self.living.clone(), self.dying.clone());
-        let (mut weather, kill) = (self.weather.subscribe(), killed.clone());
+        let (mut faults, kill) = (self.faults.subscribe(), killed.clone());
         Box::pin(async move {
             tokio::spawn(async move {
                 let mut serving = tokio::spawn(child_loop::serve(theirs, Arc::new(runner)));
@@ -174,7 +173,7 @@ impl IoProcesses for InProcess {
                 serving.abort();
                 orders.close();
                 orders.wait().await;
-                let _ = weather.wait_for(|weather| !weather.frozen).await;
+                let _ = faults.wait_for(|faults| !faults.frozen).await;
                 dying.send_modify(|dying| *dying -= 1);
                 living.send_modify(|living| *living -= 1);
                 exit.send_replace(Some(Exit(how.to_owned())));

@@ -1,6 +1,5 @@
-//! The supervisor's end of one I/O process: hands orders in, carries their pieces, and tells how each
-//! ended. An order whose process went away ends only when that process was reaped, so that "ended"
-//! always means "writes no more". Which process gets which order is decided elsewhere.
+//! The supervisor's side of one I/O process: submits orders, carries their pieces and returns their outcomes. If the
+//! process dies, its orders end only after it has been reaped, so "ended" always means "writes no more".
 
 use super::Child;
 use super::Exit;
@@ -108,15 +107,14 @@ pub struct PieceSender {
 
 /// The order's process takes no more pieces; the order's end says why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the I/O process takes no more pieces")]
+#[error("the I/O process accepts no more pieces")]
 pub struct NotTaken;
 
 /// Waits until a process was reaped.
 pub(super) async fn reaped(mut exit: watch::Receiver<Option<Exit>>) -> Exit {
     match exit.wait_for(Option::is_some).await.map(|exit| exit.clone()) {
         Ok(Some(exit)) => exit,
-        // The waiter went away without a word, which only happens while the whole runtime ends.
-        // Nothing was proved, so nobody may go on as if it were.
+        // The watcher only vanishes when the runtime shuts down. The exit is not proven, so never return.
         _ => std::future::pending().await,
     }
 }
@@ -139,7 +137,7 @@ impl IoProcess {
         Self { shared, frames }
     }
 
-    /// Hands an order in. Does not wait for a child that takes nothing: whoever watches it must go on.
+    /// Submits an order. It does not block on a hung child, so that the caller can still detect the hang.
     pub async fn submit(&self, order: Order) -> RunningOrder {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (state, state_seen) = watch::channel(OrderState::default());
@@ -217,7 +215,7 @@ impl RunningOrder {
         self.state.clone()
     }
 
-    /// Asks the order to stop; it answers with its end. May be dropped and asked again.
+    /// Asks the order to stop; it returns its end. May be dropped and asked again.
     pub async fn cancel(&self) {
         let _ = self.frames.send((ToChild::Cancel { id: self.id }, Bytes::new())).await;
     }
@@ -234,9 +232,6 @@ impl RunningOrder {
 
 impl PieceSender {
     /// Hands a piece in; waits while the child is busy with earlier ones.
-    ///
-    /// # Errors
-    /// The process is gone.
     pub async fn send(&self, piece: Piece) -> Result<(), NotTaken> {
         let (piece, payload) = frame::part(piece);
         self.frames.send((ToChild::Piece { id: self.id, piece }, payload)).await.map_err(|_| NotTaken)
@@ -264,7 +259,7 @@ async fn read_frames(mut reader: impl tokio::io::AsyncRead + Unpin, shared: Arc<
             Ok(Some((header, payload))) => take(&shared, header, payload).await,
             Ok(None) => break,
             Err(error) => {
-                tracing::debug!(pid = shared.pid, %error, "an I/O process's stream broke");
+                tracing::debug!(pid = shared.pid, %error, "the connection to an I/O process broke");
                 break;
             }
         }

@@ -1,6 +1,4 @@
-//! I/O processes: children of the supervisor that touch storage in its place, because a hung mount
-//! must not hang a host. Real ones are this program again ([`SpawnedProcesses`]); the simulated ones
-//! run the same child loop as tasks ([`InProcess`]).
+//! I/O processes: children that do all storage I/O for the supervisor, so that a hung mount cannot hang the worker.
 //!
 //! ```text
 //!  supervisor                         I/O process
@@ -10,7 +8,10 @@
 //!  kill + exit       ── SIGKILL, reaped by a waiter
 //! ```
 //!
-//! What an order means stands in `work`; which orders run, and for how long, in `supervisor`.
+//! - `spawned`, `in_process`: start real child processes, or tokio tasks for tests.
+//! - `io_process`: the supervisor's side of a child.
+//! - `entry`, `child_loop`: the child's side.
+//! - `frame`: the protocol between the two.
 
 mod child_loop;
 mod entry;
@@ -58,7 +59,7 @@ pub struct Child {
     pub stream: Box<dyn ChildStream>,
     /// Sends SIGKILL. Returns at once; the child may outlive it in an uninterruptible call.
     pub kill: Arc<dyn Fn() + Send + Sync>,
-    /// Set once the child was reaped: from then on, and not before, it does nothing any more.
+    /// Set when the child has been reaped. Only then is it certain that the child does no more I/O.
     pub exit: watch::Receiver<Option<Exit>>,
 }
 

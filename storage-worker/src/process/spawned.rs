@@ -1,7 +1,7 @@
-//! Real I/O processes: this program again, with the hidden subcommand.
+//! Starts real I/O processes by running this binary with a hidden subcommand.
 //!
-//! Each child asks the kernel to kill it when its parent dies. The kernel means the *thread* that
-//! made it, so one thread of its own, which lives as long as the supervisor, makes all children.
+//! Each child asks the kernel to kill it when its parent dies. The kernel means the parent *thread*, so one dedicated
+//! thread, which lives as long as the supervisor, starts all children.
 
 use super::Child;
 use super::Exit;
@@ -30,7 +30,6 @@ use tokio::sync::watch;
 /// The running program's own file, also after an upgrade replaced it under its name.
 const THIS_PROGRAM: &str = "/proc/self/exe";
 
-/// The hidden subcommand.
 const SUBCOMMAND: &str = "io-process";
 
 struct Started {
@@ -149,10 +148,10 @@ async fn reap(mut process: std::process::Child, pidfd: Arc<AsyncFd<OwnedFd>>, ex
             }
             Ok(None) => match readiness {
                 Ok(mut guard) => guard.clear_ready(),
-                Err(error) => tracing::warn!(pid = process.id(), %error, "an I/O process cannot be watched"),
+                Err(error) => tracing::warn!(pid = process.id(), %error, "cannot watch an I/O process"),
             },
             Err(error) => {
-                // Somebody else reaped it, so it did end.
+                // Another process reaped it, so it did end.
                 exit.send_replace(Some(Exit(format!("unknown ({error})"))));
                 return;
             }
@@ -164,7 +163,7 @@ impl IoProcesses for SpawnedProcesses {
     fn start(&self, lock: ChildrenLock) -> BoxFuture<'static, io::Result<Child>> {
         let spawner = self.spawner();
         Box::pin(async move {
-            let gone = || io::Error::other("the thread that starts I/O processes is gone");
+            let gone = || io::Error::other("the thread that starts I/O processes has exited");
             let (answer, answered) = oneshot::channel();
             spawner?.send(Request { lock, answer }).map_err(|_| gone())?;
             watch(answered.await.map_err(|_| gone())??)

@@ -1,16 +1,16 @@
-//! One attempt, from its task to its answer, as a task of its own. It ends its process and waits
-//! until that was reaped before it says anything that could let another attempt begin (`stall` has the one exception).
+//! Runs one attempt in its own tokio task. The attempt's process is reaped before any report that could let another
+//! attempt start; `stall` has the one exception.
 
 use super::domain_process::DomainProcess;
 use super::streams;
 use super::unreaped::Unreaped;
-use super::write_queue::Place;
-use super::write_queue::Turn;
-use super::write_queue::Turns;
+use super::write_queue::WritePermit;
+use super::write_queue::WriteQueue;
+use super::write_queue::WriteTarget;
 use crate::convert::report;
 use crate::convert::report::Stopped;
+use crate::convert::task::Stream;
 use crate::convert::task::Task;
-use crate::convert::task::Way;
 use crate::data_dir::ChildrenLock;
 use crate::order::BuildPlacement;
 use crate::order::Order;
@@ -23,6 +23,7 @@ use crate::transfer::ProgressBoard;
 use crate::transfer::ProgressRow;
 use crate::transfer::PullClient;
 use crate::transfer::Tickets;
+use sdm_proto::reason::Reason;
 use sdm_proto::runtime::Clock;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
@@ -32,118 +33,117 @@ use tokio_util::sync::CancellationToken;
 
 /// What all attempts share.
 #[derive(Clone)]
-pub(crate) struct Workshop {
+pub(crate) struct AttemptContext {
     pub(crate) processes: Arc<dyn IoProcesses>,
     pub(crate) lock: ChildrenLock,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) tickets: Tickets,
     pub(crate) progress: ProgressBoard,
     pub(crate) pull: PullClient,
-    /// What people call this worker, for messages about its host.
+    /// The worker's name, for host-specific messages.
     pub(crate) name: Arc<str>,
     pub(crate) unreaped: Unreaped,
-    pub(crate) turns: Turns,
+    pub(crate) write_queue: WriteQueue,
 }
 
-/// What an attempt tells the supervisor.
+/// A message from an attempt to the supervisor.
 #[derive(Debug)]
-pub(super) struct Word {
+pub(super) struct AttemptMessage {
     pub(super) token: String,
-    /// Which start of the token it is about.
+    /// Distinguishes several starts of the same token.
     pub(super) incarnation: u64,
-    pub(super) said: Said,
+    pub(super) event: AttemptEvent,
 }
 
 #[derive(Debug)]
-pub(super) enum Said {
-    /// To be reported; the last word unless it is a checkpoint or a sender's state.
+pub(super) enum AttemptEvent {
+    /// A report for the cluster. It is final unless it is a checkpoint or a sender's state.
     Answer(Answer),
-    /// The task is over and its process, if it had one, reaped.
+    /// The attempt has ended, and its process, if any, has been reaped.
     Over,
 }
 
 /// One attempt while it runs.
 pub(super) struct Attempt {
-    pub(super) workshop: Workshop,
+    pub(super) context: AttemptContext,
     pub(super) task: Task,
     pub(super) incarnation: u64,
     pub(super) stop: CancellationToken,
-    pub(super) words: mpsc::Sender<Word>,
+    pub(super) messages: mpsc::Sender<AttemptMessage>,
 }
 
-/// A process of its own and the order in it.
-pub(super) struct Own {
+/// An I/O process that runs a single order.
+pub(super) struct DedicatedProcess {
     pub(super) process: IoProcess,
     pub(super) order: RunningOrder,
 }
 
-/// How an order was left.
-pub(super) enum Driven {
-    /// It has ended.
+pub(super) enum DriveEnd {
     Ended(OrderEnd),
-    /// The attempt was told to stop, and the order's own process was killed. It may take its time to
-    /// end: nothing but the process may be held meanwhile.
+    /// The attempt was stopped and its process killed. The process may take long to exit, so the caller must release
+    /// everything else before it waits.
     Killed,
 }
 
 impl Attempt {
-    /// Runs it to its end. `domain` is the process of the domain that steps run in.
+    /// Runs the attempt to its end. Short orders run in `domain`.
     pub(super) async fn run(self, domain: DomainProcess) {
-        let phase = match &self.task.way {
-            Way::Step(_) => "step",
-            Way::Build(_) => "copy",
-            Way::Pull { .. } => "pull",
-            Way::Receive { .. } => "waiting for sender",
-            Way::Send { .. } | Way::Serve { .. } => "waiting for reader",
+        let Task { token, attempt, total_bytes, order, stream } = &self.task;
+        let phase = match stream {
+            None if order.is_short() => "step",
+            None => "copy",
+            Some(Stream::Pull(_)) => "pull",
+            Some(Stream::Upload { .. }) => "waiting for sender",
+            Some(Stream::Download { .. } | Stream::Serve { .. }) => "waiting for reader",
         };
-        let Task { token, attempt, total_bytes, .. } = &self.task;
-        let row = self.workshop.progress.row(token, *attempt, *total_bytes, phase);
-        let way = self.task.way.clone();
-        match way {
-            Way::Step(order) => self.step(&domain, order, &row).await,
-            Way::Build(order) => self.build(order, &row).await,
-            Way::Pull { order, address, ticket, volumes } => {
-                let source = streams::PullSource { address, ticket, volumes };
-                streams::pull(&self, order, &source, &row).await;
+        let row = self.context.progress.row(token, *attempt, *total_bytes, phase);
+        let order = order.clone();
+        match stream {
+            None if order.is_short() => self.step(&domain, order, &row).await,
+            None => self.build(order, &row).await,
+            Some(Stream::Pull(source)) => streams::pull(&self, order, source, &row).await,
+            Some(Stream::Upload { ticket }) => streams::receive(&self, order, ticket, &row).await,
+            Some(Stream::Download { ticket }) => streams::send(&self, order, ticket, &row).await,
+            Some(Stream::Serve { ticket, volumes }) => {
+                streams::serve(&self, order, ticket, volumes.clone(), &row).await
             }
-            Way::Receive { order, ticket } => streams::receive(&self, order, &ticket, &row).await,
-            Way::Send { order, ticket } => streams::send(&self, order, &ticket, &row).await,
-            Way::Serve { order, ticket, volumes } => streams::serve(&self, order, &ticket, volumes, &row).await,
         }
         // The same token may begin again at once, with a row of its own.
         drop(row);
-        self.say(Said::Over).await;
+        self.notify(AttemptEvent::Over).await;
     }
 
     async fn step(&self, domain: &DomainProcess, order: Order, row: &ProgressRow) {
         // Held until the order has ended, however long a killed process takes for that.
-        let (_turn, _slot) = tokio::select! {
-            places = async { (self.turn(&order).await, domain.slot().await) } => places,
+        let (_permit, _slot) = tokio::select! {
+            places = async { (self.write_permit(&order).await, domain.slot().await) } => places,
             () = self.stop.cancelled() => return,
         };
         let answer = match domain.run(order.clone()).await {
             Ok(mut running) => {
                 let end = match self.drive(&mut running, None, row).await {
-                    Driven::Ended(end) => end,
-                    Driven::Killed => running.ended().await,
+                    DriveEnd::Ended(end) => end,
+                    DriveEnd::Killed => running.ended().await,
                 };
                 self.answer_of(&order, end)
             }
-            Err(error) => report::failed("DOMAIN_UNREACHABLE", error.to_string(), "the domain is probed meanwhile"),
+            Err(error) => {
+                report::failed(Reason::DomainUnreachable, error.to_string(), "the worker keeps probing the domain")
+            }
         };
         self.report(answer).await;
     }
 
-    async fn turn(&self, order: &Order) -> Option<Turn> {
-        match Place::of(order) {
-            Some(place) => Some(self.workshop.turns.take(place, &self.task.paths()).await),
+    async fn write_permit(&self, order: &Order) -> Option<WritePermit> {
+        match WriteTarget::of(order) {
+            Some(place) => Some(self.context.write_queue.take(place, &self.task.paths()).await),
             None => None,
         }
     }
 
     async fn build(&self, mut order: Order, row: &ProgressRow) {
-        let _turn = tokio::select! {
-            turn = self.turn(&order) => turn,
+        let _permit = tokio::select! {
+            write_permit = self.write_permit(&order) => write_permit,
             () = self.stop.cancelled() => return,
         };
         let answer = loop {
@@ -156,7 +156,7 @@ impl Attempt {
                 driven = self.drive(&mut own.order, Some(&own.process), row) => driven,
                 () = stalled => return self.give_up(&own.process).await,
             };
-            let Driven::Ended(end) = driven else { break self.bury(own, &order).await };
+            let DriveEnd::Ended(end) = driven else { break self.reap_killed(own, &order).await };
             match self.resumed(&order, &own.order, &end) {
                 Some(rest) => order = rest,
                 None => break self.conclude(&own.process, &order, end).await,
@@ -165,8 +165,8 @@ impl Attempt {
         self.report(answer).await;
     }
 
-    /// The order for another process, where this one died and was reaped. Only after a checkpoint of its own: what
-    /// kills each process at the same place ends the attempt.
+    /// Returns the order with which a new process resumes the copy of one that died and was reaped. The dead process
+    /// must have reached a checkpoint of its own, so a crash that always happens at the same offset ends the attempt.
     fn resumed(&self, order: &Order, running: &RunningOrder, end: &OrderEnd) -> Option<Order> {
         let (Order::BuildPlacement(order), OrderEnd::ProcessGone(exit)) = (order, end) else { return None };
         let state = running.state().borrow().clone();
@@ -176,52 +176,57 @@ impl Attempt {
             token = self.task.token,
             exit = exit.0,
             durable_bytes,
-            "an I/O process died: another resumes its copy"
+            "an I/O process died; resuming its copy in a new process"
         );
         Some(Order::BuildPlacement(BuildPlacement { resume: Some(point), ..order.clone() }))
     }
 
-    /// Starts a process and an order in it; waits while too many on the same paths do not end.
-    pub(super) async fn start(&self, order: Order) -> Result<Own, Answer> {
+    /// Starts a process that runs `order`. Waits first while too many killed processes on the same paths have not
+    /// exited.
+    pub(super) async fn start(&self, order: Order) -> Result<DedicatedProcess, Answer> {
         let paths = self.task.paths();
         tokio::select! {
-            () = self.workshop.unreaped.room(&paths) => {}
+            () = self.context.unreaped.wait_for_slot(&paths) => {}
             () = self.stop.cancelled() => return Err(Answer::Stopped(wire::Stopped {})),
-            () = self.is_kept_waiting() => {
-                let message = "too many processes on these paths were killed and do not end";
-                return Err(report::failed("STALLED", message, "their storage hangs: see its log and the kernel's"));
+            () = self.start_timed_out() => {
+                let message = "too many killed I/O processes on these paths have not exited";
+                return Err(super::stall::stalled(message, "the storage hangs; check its log and the kernel log"));
             }
         }
-        let child = self.workshop.processes.start(self.workshop.lock.serving(&paths)).await.map_err(|error| {
-            let message = format!("no I/O process can be started: {error}");
-            report::failed("NO_PROCESS", message, "see the limits on processes and memory of the worker's host")
+        let child = self.context.processes.start(self.context.lock.serving(&paths)).await.map_err(|error| {
+            let message = format!("cannot start an I/O process: {error}");
+            report::failed(Reason::NoProcess, message, "check the process and memory limits on the worker's host")
         })?;
         let process = IoProcess::new(child);
-        tracing::debug!(token = self.task.token, pid = process.pid(), "an I/O process runs the attempt");
+        tracing::debug!(token = self.task.token, pid = process.pid(), "started an I/O process for the attempt");
         let order = process.submit(order).await;
-        Ok(Own { process, order })
+        Ok(DedicatedProcess { process, order })
     }
 
-    /// Waits for an order's end, telling how far it is, and stops it when the attempt is to stop: by
-    /// killing its process where it has one of its own, else by asking. A killed one is not waited
-    /// for here.
-    pub(super) async fn drive(&self, running: &mut RunningOrder, own: Option<&IoProcess>, row: &ProgressRow) -> Driven {
+    /// Waits for an order's end and publishes its progress. If the attempt is stopped, a dedicated process is killed
+    /// (and not waited for), and an order in a shared process is cancelled.
+    pub(super) async fn drive(
+        &self,
+        running: &mut RunningOrder,
+        own: Option<&IoProcess>,
+        row: &ProgressRow,
+    ) -> DriveEnd {
         let mut state = running.state();
         let mut asked = false;
-        let mut told_bytes = 0;
+        let mut reported_bytes = 0;
         loop {
             tokio::select! {
-                end = running.ended() => return Driven::Ended(end),
+                end = running.ended() => return DriveEnd::Ended(end),
                 Ok(()) = state.changed() => {
                     let now = state.borrow_and_update().clone();
-                    self.tell(&now, &mut told_bytes, row).await;
+                    self.publish_progress(&now, &mut reported_bytes, row).await;
                 }
                 () = self.stop.cancelled(), if !asked => {
                     asked = true;
                     match own {
                         Some(process) => {
                             process.kill();
-                            return Driven::Killed;
+                            return DriveEnd::Killed;
                         }
                         None => running.cancel().await,
                     }
@@ -230,11 +235,11 @@ impl Attempt {
         }
     }
 
-    async fn tell(&self, state: &OrderState, told_bytes: &mut u64, row: &ProgressRow) {
-        row.advance(state, self.workshop.clock.now_ms());
+    async fn publish_progress(&self, state: &OrderState, reported_bytes: &mut u64, row: &ProgressRow) {
+        row.advance(state, self.context.clock.now_ms());
         let durable_bytes = state.durable_bytes();
-        if durable_bytes > *told_bytes {
-            *told_bytes = durable_bytes;
+        if durable_bytes > *reported_bytes {
+            *reported_bytes = durable_bytes;
             self.report(Answer::Checkpoint(wire::Checkpoint { durable_bytes })).await;
         }
     }
@@ -242,24 +247,24 @@ impl Attempt {
     /// The answer to an order's end.
     pub(super) fn answer_of(&self, order: &Order, end: OrderEnd) -> Answer {
         let stopped = if self.stop.is_cancelled() { Stopped::Yes } else { Stopped::No };
-        let answer = report::at_worker(report::answer(order, end, stopped), &self.workshop.name);
-        if report::is_hosts_affair(order, &answer) { report::as_failure(answer) } else { answer }
+        let answer = report::at_worker(report::answer(order, end, stopped), &self.context.name);
+        if report::is_host_specific(order, &answer) { report::as_failure(answer) } else { answer }
     }
 
-    /// Waits for the end of a killed process, however long the kernel takes, and answers for its
-    /// order. The caller has let go of everything else: streams, tickets, whoever waits for an answer.
-    pub(super) async fn bury(&self, own: Own, order: &Order) -> Answer {
-        let Own { process, order: mut running } = own;
+    /// Waits for a killed process to exit, however long that takes, and returns the order's answer. The caller must
+    /// have released its streams and tickets.
+    pub(super) async fn reap_killed(&self, own: DedicatedProcess, order: &Order) -> Answer {
+        let DedicatedProcess { process, order: mut running } = own;
         if !process.is_reaped() {
-            tracing::debug!(token = self.task.token, pid = process.pid(), "waiting until a killed process has ended");
+            tracing::debug!(token = self.task.token, pid = process.pid(), "waiting for a killed process to exit");
         }
-        let counted = self.workshop.unreaped.count(self.task.paths());
+        let counted = self.context.unreaped.count(self.task.paths());
         let end = running.ended().await;
         drop(counted);
         self.conclude(&process, order, end).await
     }
 
-    /// The answer to an order's end, once nothing of it can run any more.
+    /// Returns the order's answer after its process has been reaped.
     pub(super) async fn conclude(&self, process: &IoProcess, order: &Order, end: OrderEnd) -> Answer {
         let answer = self.answer_of(order, end);
         self.end(process).await;
@@ -269,22 +274,22 @@ impl Attempt {
     /// Kills a process and waits until it was reaped.
     pub(super) async fn end(&self, process: &IoProcess) {
         process.kill();
-        let counted = self.workshop.unreaped.count(self.task.paths());
+        let counted = self.context.unreaped.count(self.task.paths());
         process.reaped().await;
         drop(counted);
     }
 
     pub(super) async fn report(&self, answer: Answer) {
-        self.say(Said::Answer(answer)).await;
+        self.notify(AttemptEvent::Answer(answer)).await;
     }
 
     pub(super) async fn sender(&self, connected: bool) {
         self.report(Answer::Sender(wire::SenderState { connected })).await;
     }
 
-    async fn say(&self, said: Said) {
-        let word = Word { token: self.task.token.clone(), incarnation: self.incarnation, said };
-        // Fails only when the supervisor is gone, and with it everybody who could want to know.
-        let _ = self.words.send(word).await;
+    async fn notify(&self, event: AttemptEvent) {
+        let message = AttemptMessage { token: self.task.token.clone(), incarnation: self.incarnation, event };
+        // This fails only when the supervisor is gone.
+        let _ = self.messages.send(message).await;
     }
 }

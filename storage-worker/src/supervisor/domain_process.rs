@@ -1,6 +1,5 @@
-//! One domain's process: a child for its probes and short steps, watched for hangs. A child that
-//! does not answer a probe in time is given up (killed), and another takes its place as long as not
-//! too many of those given up are still unreaped. Only this domain is touched by all that.
+//! Manages one domain's I/O process, which runs probes and short steps. A process that misses a probe deadline is
+//! killed and replaced, unless too many killed ones have not exited. Other domains are not affected.
 
 use super::reachability::Probe;
 use super::reachability::Reachability;
@@ -15,6 +14,7 @@ use crate::process::IoProcesses;
 use crate::process::ORDERS_MAX;
 use crate::process::OrderEnd;
 use crate::process::RunningOrder;
+use sdm_proto::reason::Reason;
 use sdm_proto::runtime::Clock;
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -33,8 +33,7 @@ const CONFIRM_MS: u64 = 500;
 /// How long a probe may take. A busy disk takes a second; an NFS server that restarts is noticed.
 const PROBE_DEADLINE_MS: u64 = 6_000;
 
-/// Children of one domain that live or wait to be reaped. More would pile up behind a mount that
-/// hangs in a way that no signal ends.
+/// The limit for live and unreaped processes of one domain. More would pile up behind an uninterruptible mount.
 pub(crate) const CHILDREN_MAX: usize = 3;
 
 /// Steps that a child runs at once, beside a probe.
@@ -47,12 +46,12 @@ const STEPS_WAITING_MAX: usize = 16;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum NotStarted {
     /// Too many processes of the domain do not end.
-    #[error("the domain's I/O hangs: {CHILDREN_MAX} processes that were killed did not end")]
+    #[error("the domain's I/O hangs: {CHILDREN_MAX} killed processes have not exited")]
     Hung,
     /// The system gives no process.
-    #[error("no I/O process can be started: {0}")]
+    #[error("cannot start an I/O process: {0}")]
     NoProcess(String),
-    /// The domain is not this worker's affair any more.
+    /// The worker no longer serves the domain.
     #[error("the domain's process is being stopped")]
     Ending,
 }
@@ -111,21 +110,18 @@ impl DomainProcesses {
 impl DomainProcess {
     /// Waits until the child can take a step, and keeps the place for as long as the answer lives.
     pub(super) async fn slot(&self) -> Slot {
-        // Nobody closes the semaphore.
+        // The semaphore is never closed.
         Slot(Arc::clone(&self.slots).acquire_owned().await.ok())
     }
 
     /// Starts a step.
-    ///
-    /// # Errors
-    /// No process can be had for it now.
     pub(super) async fn run(&self, order: Order) -> Result<RunningOrder, NotStarted> {
         let (answer, answered) = oneshot::channel();
         self.steps.send(Step { order, answer }).await.map_err(|_| NotStarted::Ending)?;
         answered.await.map_err(|_| NotStarted::Ending)?
     }
 
-    /// Kills the child, and with it all its steps. Probes go on in another.
+    /// Kills the child, and with it all its steps. Probes continue in another.
     pub(super) fn kill(&self) {
         self.killing.notify_one();
     }
@@ -221,7 +217,7 @@ impl WatchedDomain {
         let lock = self.from.lock.serving(std::slice::from_ref(&self.root.path));
         let child = self.from.processes.start(lock).await;
         let process = IoProcess::new(child.map_err(|error| NotStarted::NoProcess(error.to_string()))?);
-        tracing::debug!(domain = self.id, pid = process.pid(), "an I/O process serves the domain");
+        tracing::debug!(domain = self.id, pid = process.pid(), "started an I/O process for the domain");
         let exit = process.exit();
         tokio::spawn(async move {
             exit.reaped().await;
@@ -235,7 +231,7 @@ impl WatchedDomain {
         Ok(self.process().await?.submit(order).await)
     }
 
-    /// Kills the child and forgets it; whoever waits for its orders learns when it was reaped.
+    /// Kills the process. Its orders end when it has been reaped.
     fn give_up(&mut self) {
         self.probe = None;
         if let Some(process) = self.process.take() {
@@ -246,7 +242,7 @@ impl WatchedDomain {
     async fn on_timer(&mut self) {
         if self.probe.take().is_some() {
             let message = format!("the domain's I/O hangs: a probe took more than {} s", PROBE_DEADLINE_MS / 1000);
-            tracing::warn!(domain = self.id, "a probe hangs; its process is given up");
+            tracing::warn!(domain = self.id, "a domain probe timed out; killing its process");
             self.give_up();
             return self.on_probe(Probe::Hung { message });
         }
@@ -256,7 +252,7 @@ impl WatchedDomain {
                 self.probe = Some((probe, self.from.clock.now_ms() + PROBE_DEADLINE_MS));
             }
             Err(error @ NotStarted::Hung) => self.on_probe(Probe::Hung { message: error.to_string() }),
-            Err(error) => self.on_probe(Probe::Bad { reason: "NO_PROCESS".to_owned(), message: error.to_string() }),
+            Err(error) => self.on_probe(Probe::Bad { reason: Reason::NoProcess.into(), message: error.to_string() }),
         }
     }
 
@@ -291,12 +287,14 @@ impl WatchedDomain {
 }
 
 fn found(end: OrderEnd) -> Probe {
-    let bad = |reason: &str, message: String| Probe::Bad { reason: reason.to_owned(), message };
+    let bad = |reason: Reason, message: String| Probe::Bad { reason: reason.into(), message };
     match end {
         OrderEnd::Outcome(Outcome::Done(order::Done::DomainProbed(report))) => Probe::Good(report),
-        OrderEnd::Outcome(Outcome::Refused(refusal)) => bad(refusal.code.as_str(), refusal.message),
-        OrderEnd::Outcome(Outcome::Failed(failure)) => bad("IO_ERROR", failure.message),
-        OrderEnd::Outcome(outcome) => bad("INTERNAL", format!("a probe ended as {outcome:?}")),
-        OrderEnd::ProcessGone(exit) => bad("PROCESS_DIED", format!("the domain's I/O process ended: {}", exit.0)),
+        OrderEnd::Outcome(Outcome::Refused(refusal)) => bad(refusal.code, refusal.message),
+        OrderEnd::Outcome(Outcome::Failed(failure)) => bad(Reason::IoError, failure.message),
+        OrderEnd::Outcome(outcome) => {
+            Probe::Bad { reason: "INTERNAL".to_owned(), message: format!("unexpected probe result: {outcome:?}") }
+        }
+        OrderEnd::ProcessGone(exit) => bad(Reason::ProcessDied, format!("the domain's I/O process exited: {}", exit.0)),
     }
 }

@@ -1,13 +1,18 @@
-//! The supervisor: makes what runs on this worker equal to what the cluster wants, and reports what
-//! becomes of it. It never touches a domain's path itself: whatever looks at storage runs in an I/O
-//! process that can be given up.
+//! The supervisor reconciles the work that runs on this worker with the cluster's assignments, and reports the results.
+//! It never touches a domain's path itself: all storage I/O runs in processes that can be killed.
 //!
 //! ```text
-//!  Mandate ──► Supervisor ──► one task per attempt ──► I/O process of its own  (copy, pull, receive, send)
+//!  desired ──► Supervisor ──► one task per attempt ──► I/O process of its own  (copy, pull, receive, send)
 //!                  │                     └───────────► the domain's process    (short steps)
 //!                  └────────► one task per domain ───► the domain's process    (probes)
 //!                                        └──► Outbox ──► gateway
 //! ```
+//!
+//! - `worker`: startup and shutdown.
+//! - `reconciler`: the main loop.
+//! - `attempt`, `streams`, `stall`: run one attempt, its byte stream, and its hang detection.
+//! - `domain_process`, `reachability`: each domain's process and probes.
+//! - `write_queue`, `unreaped`: delay attempts that must not start yet.
 
 mod attempt;
 mod domain_process;

@@ -1,6 +1,5 @@
-//! What the cluster is told about one domain, in plain rules: one good probe makes it reachable, a
-//! hang or two bad ones in a row make it unreachable, and figures are told again when they changed
-//! enough. Probing itself is the domain process's affair.
+//! Decides what to report about a domain. One good probe makes it reachable; a hang or two consecutive bad probes make
+//! it unreachable. Capacity is reported again when it has changed enough.
 
 use crate::order;
 use sdm_proto::wire::internal::v1::DomainReport;
@@ -9,13 +8,12 @@ use sdm_proto::wire::internal::v1::DomainReport;
 /// mounts give EIO).
 const BAD_PROBES: u32 = 2;
 
-/// A change of free space below this is not worth an entry in the cluster's log ...
+/// A change of free space is reported if it exceeds this many bytes, or `CHANGE_PERCENT` of the file system.
 const CHANGE_BYTES: u64 = 64 << 20;
 
-/// ... unless it is this much of the file system, in percent ...
 const CHANGE_PERCENT: u64 = 1;
 
-/// ... and it is told at most this often.
+/// The shortest interval between two capacity reports.
 const FIGURES_INTERVAL_MS: u64 = 10_000;
 
 /// What a probe found.
@@ -25,11 +23,11 @@ pub(super) enum Probe {
     Good(order::DomainReport),
     /// It is not, or could not be read.
     Bad { reason: String, message: String },
-    /// Nobody knows: the call did not come back.
+    /// The probe did not return.
     Hung { message: String },
 }
 
-/// What was told about a domain, and what may have to be told next.
+/// The last report about a domain, and the count of bad probes since.
 #[derive(Debug, Default)]
 pub(super) struct Reachability {
     shown: Option<DomainReport>,
@@ -38,7 +36,7 @@ pub(super) struct Reachability {
 }
 
 impl Reachability {
-    /// Takes a probe; answers with what to report, if anything.
+    /// Records a probe and returns the report to send, if any.
     pub(super) fn observe(&mut self, domain_id: &str, probe: Probe, now_ms: u64) -> Option<DomainReport> {
         let report = match probe {
             Probe::Good(found) => {
@@ -64,7 +62,7 @@ impl Reachability {
                 unreachable(domain_id, "TIMEOUT".to_owned(), message)
             }
         };
-        if !self.is_news(&report, now_ms) {
+        if !self.needs_report(&report, now_ms) {
             return None;
         }
         self.shown = Some(report.clone());
@@ -77,7 +75,6 @@ impl Reachability {
         self.is_shown_reachable() && self.bad > 0
     }
 
-    /// What was told last, if anything.
     pub(super) fn shown_reachable(&self) -> Option<bool> {
         self.shown.as_ref().map(|shown| shown.reachable)
     }
@@ -86,7 +83,7 @@ impl Reachability {
         self.shown_reachable() == Some(true)
     }
 
-    fn is_news(&self, report: &DomainReport, now_ms: u64) -> bool {
+    fn needs_report(&self, report: &DomainReport, now_ms: u64) -> bool {
         let Some(shown) = &self.shown else { return true };
         if !report.reachable || !shown.reachable {
             return (shown.reachable, &shown.reason) != (report.reachable, &report.reason);
@@ -117,41 +114,41 @@ mod tests {
         Probe::Bad { reason: "EIO".into(), message: "input/output error".into() }
     }
 
-    fn told(seen: &mut Reachability, probe: Probe, now_ms: u64) -> Option<bool> {
+    fn result(seen: &mut Reachability, probe: Probe, now_ms: u64) -> Option<bool> {
         seen.observe("d", probe, now_ms).map(|report| report.reachable)
     }
 
     #[test]
     fn one_bad_probe_is_an_accident_and_two_are_not() {
         let mut seen = Reachability::default();
-        assert_eq!(told(&mut seen, good(GIB), 0), Some(true));
-        assert_eq!(told(&mut seen, bad(), 1), None);
+        assert_eq!(result(&mut seen, good(GIB), 0), Some(true));
+        assert_eq!(result(&mut seen, bad(), 1), None);
         assert!(seen.is_in_doubt());
-        assert_eq!(told(&mut seen, good(GIB), 2), None);
-        assert_eq!(told(&mut seen, bad(), 3), None);
-        assert_eq!(told(&mut seen, bad(), 4), Some(false));
-        assert_eq!(told(&mut seen, bad(), 5), None);
-        assert_eq!(told(&mut seen, good(GIB), 6), Some(true));
+        assert_eq!(result(&mut seen, good(GIB), 2), None);
+        assert_eq!(result(&mut seen, bad(), 3), None);
+        assert_eq!(result(&mut seen, bad(), 4), Some(false));
+        assert_eq!(result(&mut seen, bad(), 5), None);
+        assert_eq!(result(&mut seen, good(GIB), 6), Some(true));
     }
 
     #[test]
     fn a_hang_is_told_at_once() {
         let mut seen = Reachability::default();
-        told(&mut seen, good(GIB), 0);
-        assert_eq!(told(&mut seen, Probe::Hung { message: String::new() }, 1), Some(false));
+        result(&mut seen, good(GIB), 0);
+        assert_eq!(result(&mut seen, Probe::Hung { message: String::new() }, 1), Some(false));
     }
 
     #[test]
     fn a_domain_that_was_never_reachable_is_told_at_once() {
-        assert_eq!(told(&mut Reachability::default(), bad(), 0), Some(false));
+        assert_eq!(result(&mut Reachability::default(), bad(), 0), Some(false));
     }
 
     #[test]
     fn figures_are_told_when_they_changed_enough_and_not_too_often() {
         let mut seen = Reachability::default();
-        told(&mut seen, good(50 * GIB), 0);
-        assert_eq!(told(&mut seen, good(50 * GIB - (1 << 20)), 20_000), None);
-        assert_eq!(told(&mut seen, good(49 * GIB), 9_999), None);
-        assert_eq!(told(&mut seen, good(49 * GIB), 10_000), Some(true));
+        result(&mut seen, good(50 * GIB), 0);
+        assert_eq!(result(&mut seen, good(50 * GIB - (1 << 20)), 20_000), None);
+        assert_eq!(result(&mut seen, good(49 * GIB), 9_999), None);
+        assert_eq!(result(&mut seen, good(49 * GIB), 10_000), Some(true));
     }
 }

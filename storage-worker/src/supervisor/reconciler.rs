@@ -1,8 +1,8 @@
-//! The supervisor's loop: compares the mandate with what runs, starts what is new, stops what is
-//! absent, and passes on what attempts say.
+//! The supervisor's loop: starts newly assigned attempts, stops those that are no longer assigned, and forwards their
+//! reports.
 //!
 //! ```text
-//!              named by a set                    says its last word
+//!              named by a set                    final report
 //!   (unknown) ────────────────► Running ──────────────────────────► Answered
 //!                                │  absent, or tenure over             │ absent
 //!                                ▼                                     ▼
@@ -13,16 +13,16 @@
 //! ```
 
 use super::attempt::Attempt;
-use super::attempt::Said;
-use super::attempt::Word;
-use super::attempt::Workshop;
+use super::attempt::AttemptContext;
+use super::attempt::AttemptEvent;
+use super::attempt::AttemptMessage;
 use super::domain_process::DomainProcess;
 use super::domain_process::DomainProcesses;
-use crate::convert::allowed_paths::Reach;
-use crate::convert::assignment::Reading;
+use crate::convert::allowed_paths::AllowedPaths;
+use crate::convert::assignment::AssignmentReader;
 use crate::convert::report;
 use crate::convert::task::Task;
-use crate::gateway::Mandate;
+use crate::gateway::DesiredState;
 use crate::gateway::Outbox;
 use crate::gateway::SessionFacts;
 use crate::order::DomainRoot;
@@ -42,8 +42,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-/// Words of attempts on their way; an attempt waits for room.
-const WORDS_MAX: usize = 2 * limits::ASSIGNMENTS_MAX;
+/// The capacity of the channel from attempts.
+const MESSAGES_MAX: usize = 2 * limits::ASSIGNMENTS_MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -57,64 +57,62 @@ struct Entry {
     incarnation: u64,
     tenure: u64,
     phase: Phase,
-    /// Whether its task still runs (a door stays open after the answer).
+    /// Whether its task still runs. A ticket stays valid after the answer.
     alive: bool,
-    may_begin_again: bool,
+    may_restart: bool,
     /// Whose process it may use.
     domain: Option<Uuid>,
     stop: CancellationToken,
 }
 
-/// Makes what runs equal to the mandate.
 pub(crate) struct Supervisor {
-    workshop: Workshop,
+    context: AttemptContext,
     domains_from: DomainProcesses,
-    reach: Reach,
+    reach: AllowedPaths,
     outbox: Outbox,
-    mandate: watch::Receiver<Mandate>,
+    desired: watch::Receiver<DesiredState>,
     entries: BTreeMap<String, Entry>,
     domains: BTreeMap<Uuid, (DomainRoot, DomainProcess)>,
-    words: mpsc::Receiver<Word>,
-    words_from: mpsc::Sender<Word>,
+    messages: mpsc::Receiver<AttemptMessage>,
+    message_sender: mpsc::Sender<AttemptMessage>,
     incarnations: u64,
-    /// The mandate as it is being followed, and the last tenure that was.
-    wanted: Mandate,
+    wanted: DesiredState,
     tenure: u64,
 }
 
 enum Event {
-    Mandate,
-    Word(Word),
+    DesiredState,
+    AttemptMessage(AttemptMessage),
     GatewayGone,
 }
 
 impl Supervisor {
     /// A supervisor that runs nothing yet.
     pub(crate) fn new(
-        workshop: Workshop,
+        context: AttemptContext,
         reach: Vec<PathBuf>,
         outbox: Outbox,
-        mandate: watch::Receiver<Mandate>,
+        desired: watch::Receiver<DesiredState>,
     ) -> Self {
-        let (words_from, words) = mpsc::channel(WORDS_MAX);
+        let (message_sender, messages) = mpsc::channel(MESSAGES_MAX);
         let domains_from = DomainProcesses {
-            processes: Arc::clone(&workshop.processes),
-            lock: workshop.lock.clone(),
-            clock: Arc::clone(&workshop.clock),
+            processes: Arc::clone(&context.processes),
+            lock: context.lock.clone(),
+            clock: Arc::clone(&context.clock),
             outbox: outbox.clone(),
         };
         Self {
-            workshop,
+            context,
             domains_from,
-            reach: Reach::new(reach),
+            reach: AllowedPaths::new(reach),
             outbox,
-            mandate,
+            desired,
             entries: BTreeMap::new(),
             domains: BTreeMap::new(),
-            words,
-            words_from,
+            messages,
+            message_sender,
             incarnations: 0,
-            wanted: Mandate::default(),
+            wanted: DesiredState::default(),
             tenure: 0,
         }
     }
@@ -122,7 +120,7 @@ impl Supervisor {
     /// Runs until told to stop; then everything is stopped, and this returns when the last process
     /// of an attempt was reaped.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let told = async {
+        let events = async {
             loop {
                 let event = self.next_event().await;
                 if !self.on_event(event) {
@@ -131,14 +129,14 @@ impl Supervisor {
             }
         };
         tokio::select! {
-            () = told => {}
+            () = events => {}
             () = stop.cancelled() => {}
         }
-        self.wanted = Mandate { tenure: u64::MAX, ..Mandate::default() };
-        self.follow();
+        self.wanted = DesiredState { tenure: u64::MAX, ..DesiredState::default() };
+        self.reconcile();
         while self.entries.values().any(|entry| entry.alive) {
-            match self.words.recv().await {
-                Some(word) => self.on_word(word),
+            match self.messages.recv().await {
+                Some(message) => self.on_message(message),
                 None => return,
             }
         }
@@ -146,25 +144,24 @@ impl Supervisor {
 
     async fn next_event(&mut self) -> Event {
         tokio::select! {
-            changed = self.mandate.changed() => if changed.is_ok() { Event::Mandate } else { Event::GatewayGone },
-            word = self.words.recv() => word.map_or(Event::GatewayGone, Event::Word),
+            changed = self.desired.changed() => if changed.is_ok() { Event::DesiredState } else { Event::GatewayGone },
+            message = self.messages.recv() => message.map_or(Event::GatewayGone, Event::AttemptMessage),
         }
     }
 
     fn on_event(&mut self, event: Event) -> bool {
         match event {
-            Event::Mandate => {
-                self.wanted = self.mandate.borrow_and_update().clone();
-                self.follow();
+            Event::DesiredState => {
+                self.wanted = self.desired.borrow_and_update().clone();
+                self.reconcile();
             }
-            Event::Word(word) => self.on_word(word),
+            Event::AttemptMessage(message) => self.on_message(message),
             Event::GatewayGone => return false,
         }
         true
     }
 
-    /// Makes what runs equal to what is wanted.
-    fn follow(&mut self) {
+    fn reconcile(&mut self) {
         let wanted = self.wanted.clone();
         let items: BTreeMap<&str, &wire::Assignment> = wanted
             .assignments
@@ -175,13 +172,12 @@ impl Supervisor {
             .collect();
         if self.tenure != wanted.tenure {
             self.tenure = wanted.tenure;
-            // A process that is killed writes no more; asking each step to stop would take longer
-            // than the lease has left.
+            // Killing stops all writes at once. Cancelling each step could take longer than the lease has left.
             self.domains.values().for_each(|(_, process)| process.kill());
         }
         self.drop_absent(&items, wanted.tenure);
         if let (Some(facts), Some(set)) = (&wanted.session, &wanted.assignments) {
-            self.follow_domains(facts, &set.domains);
+            self.reconcile_domains(facts, &set.domains);
             for assignment in items.into_values() {
                 if !self.entries.contains_key(&assignment.token) {
                     self.start(facts, assignment);
@@ -194,8 +190,8 @@ impl Supervisor {
     /// Stops what no longer is to run, and settles what has ended.
     fn drop_absent(&mut self, items: &BTreeMap<&str, &wire::Assignment>, tenure: u64) {
         let outbox = &self.outbox;
-        // While no set counts (the lease ran out), everything stops, but nothing is known to be
-        // absent: the next set may name it again.
+        // Without a valid set (the lease expired), everything stops, but nothing is forgotten: the next set may name it
+        // again.
         let asked = self.wanted.assignments.is_some();
         self.entries.retain(|token, entry| {
             let item = items.get(token.as_str());
@@ -217,11 +213,11 @@ impl Supervisor {
     }
 
     /// Probes the domains that the set names, beneath this worker's prefixes.
-    fn follow_domains(&mut self, facts: &Arc<SessionFacts>, targets: &[wire::DomainTarget]) {
-        let reading = Reading { facts, now_s: 0 };
+    fn reconcile_domains(&mut self, facts: &Arc<SessionFacts>, targets: &[wire::DomainTarget]) {
+        let reader = AssignmentReader { facts, now_s: 0 };
         let mut probed = BTreeSet::new();
         for target in targets {
-            match reading.root(target) {
+            match reader.root(target) {
                 Ok(root) if self.reach.covers(&root.path) => {
                     probed.insert(root.domain);
                     self.domain(root).probe(true);
@@ -260,58 +256,58 @@ impl Supervisor {
     fn start(&mut self, facts: &Arc<SessionFacts>, assignment: &wire::Assignment) {
         if assignment.stop {
             // Nothing of it runs here: its process ended with the supervisor that had it.
-            return self.answer_at_once(&assignment.token, Answer::Stopped(wire::Stopped {}));
+            return self.answer_immediately(&assignment.token, Answer::Stopped(wire::Stopped {}));
         }
         if let Some(wire::assignment::Order::Noop(_)) = &assignment.order {
             // It touches no storage, so no process is needed.
-            return self.answer_at_once(&assignment.token, Answer::Done(wire::Done::default()));
+            return self.answer_immediately(&assignment.token, Answer::Done(wire::Done::default()));
         }
         let now_s = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        let read = Reading { facts, now_s }.task(assignment);
+        let read = AssignmentReader { facts, now_s }.task(assignment);
         let task = match read {
             Ok(task) => task,
             Err(error) => {
-                tracing::error!(token = assignment.token, %error, "an assignment is not understood");
+                tracing::error!(token = assignment.token, %error, "cannot parse an assignment");
                 // Another worker may be newer, so this is no refusal: the next attempt goes there first.
-                let message = format!("worker {} ({}): {error}", self.workshop.name, env!("CARGO_PKG_VERSION"));
-                let hint = "upgrade this worker: workers are upgraded before the members";
-                let answer = report::failed("ASSIGNMENT_UNREADABLE", message, hint);
-                return self.answer_at_once(&assignment.token, answer);
+                let message = format!("worker {} ({}): {error}", self.context.name, env!("CARGO_PKG_VERSION"));
+                let hint = "upgrade this worker; upgrade workers before members";
+                let answer = report::failed(Reason::AssignmentUnreadable, message, hint);
+                return self.answer_immediately(&assignment.token, answer);
             }
         };
         if let Some(path) = task.paths().into_iter().find(|path| !self.reach.covers(path)) {
-            let message = format!("{} is not beneath one of this worker's prefixes", path.display());
+            let message = format!("{} is not under any of this worker's --reach prefixes", path.display());
             let refusal =
-                Refusal::new(Class::Unavailable, Reason::OutOfReach, message).hint("see --reach of the worker");
-            return self.answer_at_once(&assignment.token, report::refused(refusal));
+                Refusal::new(Class::Unavailable, Reason::OutOfReach, message).hint("check the worker's --reach option");
+            return self.answer_immediately(&assignment.token, report::refused(refusal));
         }
         tracing::info!(
             token = task.token,
             txn = assignment.transaction_id,
             attempt = task.attempt,
-            domain = %task.domain().domain,
+            domain = %task.order.domain().domain,
             "starting an attempt"
         );
         self.spawn(task);
     }
 
     fn spawn(&mut self, task: Task) {
-        let domain = self.domain(task.domain().clone());
+        let domain = self.domain(task.order.domain().clone());
         self.incarnations += 1;
         let entry = Entry {
             incarnation: self.incarnations,
             tenure: self.wanted.tenure,
             phase: Phase::Running,
             alive: true,
-            may_begin_again: task.may_begin_again(),
-            domain: Some(task.domain().domain),
+            may_restart: task.may_restart(),
+            domain: Some(task.order.domain().domain),
             stop: CancellationToken::new(),
         };
         let attempt = Attempt {
-            workshop: self.workshop.clone(),
+            context: self.context.clone(),
             incarnation: entry.incarnation,
             stop: entry.stop.clone(),
-            words: self.words_from.clone(),
+            messages: self.message_sender.clone(),
             task,
         };
         self.entries.insert(attempt.task.token.clone(), entry);
@@ -319,13 +315,13 @@ impl Supervisor {
     }
 
     /// An answer without an attempt.
-    fn answer_at_once(&mut self, token: &str, answer: Answer) {
+    fn answer_immediately(&mut self, token: &str, answer: Answer) {
         let entry = Entry {
             incarnation: 0,
             tenure: self.wanted.tenure,
             phase: Phase::Answered,
             alive: false,
-            may_begin_again: false,
+            may_restart: false,
             domain: None,
             stop: CancellationToken::new(),
         };
@@ -333,25 +329,25 @@ impl Supervisor {
         self.outbox.report(token, answer);
     }
 
-    fn on_word(&mut self, word: Word) {
-        let Word { token, incarnation, said } = word;
+    fn on_message(&mut self, message: AttemptMessage) {
+        let AttemptMessage { token, incarnation, event } = message;
         let Some(entry) = self.entries.get_mut(&token).filter(|entry| entry.incarnation == incarnation) else { return };
-        match said {
-            Said::Answer(answer @ (Answer::Checkpoint(_) | Answer::Sender(_))) => {
+        match event {
+            AttemptEvent::Answer(answer @ (Answer::Checkpoint(_) | Answer::Sender(_))) => {
                 if entry.phase == Phase::Running {
                     self.outbox.report(&token, answer);
                 }
             }
-            Said::Answer(answer) => {
-                // An attempt that was stopped is answered when it is over, so that nothing is said
-                // twice and in another sense; but what was done is done.
+            AttemptEvent::Answer(answer) => {
+                // A stopped attempt is answered only when it is over, so that the cluster never gets two different
+                // answers. `Done` is always reported.
                 if entry.phase == Phase::Running || matches!(answer, Answer::Done(_)) {
-                    tracing::info!(token, answer = ?summary(&answer), "an attempt has its answer");
+                    tracing::info!(token, answer = ?summary(&answer), "attempt finished");
                     entry.phase = Phase::Answered;
                     self.outbox.report(&token, answer);
                 }
             }
-            Said::Over => self.on_over(&token),
+            AttemptEvent::Over => self.on_over(&token),
         }
     }
 
@@ -366,7 +362,7 @@ impl Supervisor {
             if !(named && entry.settle(token, &self.outbox)) {
                 self.entries.remove(token);
                 if named {
-                    return self.follow();
+                    return self.reconcile();
                 }
             }
         }
@@ -375,20 +371,20 @@ impl Supervisor {
 }
 
 impl Drop for Entry {
-    /// What nobody keeps track of must not run.
+    /// An attempt must not run untracked.
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
 impl Entry {
-    /// Its task is over and a set names it: an attempt that may begin again is forgotten (false),
-    /// any other has an answer, at least that it was stopped.
+    /// Handles an ended attempt that is still assigned. Returns false if it may restart; otherwise makes sure that it
+    /// has an answer.
     fn settle(&mut self, token: &str, outbox: &Outbox) -> bool {
         if self.phase == Phase::Answered {
             return true;
         }
-        if self.may_begin_again {
+        if self.may_restart {
             return false;
         }
         self.phase = Phase::Answered;
@@ -404,6 +400,6 @@ fn summary(answer: &Answer) -> String {
         Answer::Refused(refusal) => format!("refused: {}", refusal.message),
         Answer::Failed(failed) => format!("failed: {}", failed.message),
         Answer::Stopped(_) => "stopped".to_owned(),
-        Answer::Checkpoint(_) | Answer::Sender(_) => "going on".to_owned(),
+        Answer::Checkpoint(_) | Answer::Sender(_) => "running".to_owned(),
     }
 }

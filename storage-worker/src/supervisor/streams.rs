@@ -1,11 +1,12 @@
-//! Attempts whose bytes come from or go to somebody else: pulls, imports, exports, sources of pulls.
-//! A ticket's door is open as long as the attempt is assigned; a process runs only while somebody is
+//! Runs attempts that exchange a byte stream with a client or another worker: pulls, imports, exports and the source
+//! side of pulls. A ticket is valid while the attempt is assigned, but an I/O process runs only while a peer is
 //! connected.
 
 use super::attempt::Attempt;
-use super::attempt::Driven;
-use super::attempt::Own;
+use super::attempt::DedicatedProcess;
+use super::attempt::DriveEnd;
 use crate::convert::report;
+use crate::convert::task::PullSource;
 use crate::order;
 use crate::order::FileHash;
 use crate::order::Order;
@@ -16,11 +17,11 @@ use crate::process::NotTaken;
 use crate::process::OrderEnd;
 use crate::process::PieceSender;
 use crate::process::RunningOrder;
+use crate::transfer::Peer;
 use crate::transfer::ProgressRow;
 use crate::transfer::Purpose;
 use crate::transfer::Reader;
 use crate::transfer::Sender;
-use crate::transfer::Visit;
 use crate::transfer::split;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -28,16 +29,9 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 use tokio::sync::mpsc;
 
-/// Where a pull reads from.
-pub(super) struct PullSource {
-    pub(super) address: String,
-    pub(super) ticket: Vec<u8>,
-    pub(super) volumes: Vec<String>,
-}
-
 /// Builds a placement from what another worker sends.
 pub(super) async fn pull(attempt: &Attempt, order: Order, source: &PullSource, row: &ProgressRow) {
-    let client = &attempt.workshop.pull;
+    let client = &attempt.context.pull;
     row.phase("connecting to the source");
     let opening = client.open(&source.address, &attempt.task.token, &source.ticket);
     let stream = tokio::select! {
@@ -67,8 +61,8 @@ pub(super) async fn pull(attempt: &Attempt, order: Order, source: &PullSource, r
         () = stalled => return attempt.give_up(&own.process).await,
     };
     let answer = match left {
-        Ok(Driven::Ended(end)) => attempt.conclude(&own.process, &order, end).await,
-        Ok(Driven::Killed) => attempt.bury(own, &order).await,
+        Ok(DriveEnd::Ended(end)) => attempt.conclude(&own.process, &order, end).await,
+        Ok(DriveEnd::Killed) => attempt.reap_killed(own, &order).await,
         Err(refusal) => {
             attempt.end(&own.process).await;
             report::refused(refusal)
@@ -77,20 +71,20 @@ pub(super) async fn pull(attempt: &Attempt, order: Order, source: &PullSource, r
     attempt.report(answer).await;
 }
 
-/// How a visit ended.
-enum Visited {
+/// How one connection ended.
+enum ConnectionEnd {
     /// The attempt has its answer.
     Over(Answer),
-    /// The other end went away; another may come when this process has ended.
+    /// The peer disconnected. The next one is served when this process has exited.
     Left(IoProcess),
     /// The attempt is to stop; its process was killed.
-    Stopping(Own),
+    Stopping(DedicatedProcess),
 }
 
 /// Whether a killed process has ended before the attempt was told to stop.
 async fn ended_in_time(attempt: &Attempt, process: &IoProcess) -> bool {
     process.kill();
-    let _counted = attempt.workshop.unreaped.count(attempt.task.paths());
+    let _counted = attempt.context.unreaped.count(attempt.task.paths());
     tokio::select! {
         _ = process.reaped() => true,
         () = attempt.stop.cancelled() => false,
@@ -99,16 +93,16 @@ async fn ended_in_time(attempt: &Attempt, process: &IoProcess) -> bool {
 
 /// Builds a placement from what a command sends.
 pub(super) async fn receive(attempt: &Attempt, order: Order, ticket: &[u8], row: &ProgressRow) {
-    let mut door = attempt.workshop.tickets.register(&attempt.task.token, ticket, Purpose::Upload, Vec::new());
+    let mut registration = attempt.context.tickets.register(&attempt.task.token, ticket, Purpose::Upload, Vec::new());
     let mut over: Option<Result<FileHash, Refusal>> = None;
     loop {
-        let visit = tokio::select! {
-            visit = door.visits.recv() => visit,
+        let peer = tokio::select! {
+            peer = registration.peers.recv() => peer,
             () = attempt.stop.cancelled() => return,
         };
-        let Some(Visit::Sender(Sender { pieces, answer })) = visit else { return };
+        let Some(Peer::Sender(Sender { pieces, answer })) = peer else { return };
         if let Some(over) = &over {
-            // It lost the answer and asks again.
+            // The sender lost the answer and asks again.
             let _ = answer.send(over.clone());
             continue;
         }
@@ -118,36 +112,35 @@ pub(super) async fn receive(attempt: &Attempt, order: Order, ticket: &[u8], row:
         attempt.sender(true).await;
         row.reset("receive");
         let mut sent = None;
-        match take_from(attempt, &order, pieces, &mut sent, row).await {
-            Visited::Over(last) => {
-                let told = told(&last, sent);
+        match receive_from_sender(attempt, &order, pieces, &mut sent, row).await {
+            ConnectionEnd::Over(last) => {
+                let result = sender_result(&last, sent);
                 attempt.report(last).await;
-                let _ = answer.send(told.clone());
-                over = Some(told);
+                let _ = answer.send(result.clone());
+                over = Some(result);
                 row.phase("done");
             }
-            Visited::Left(process) => {
+            ConnectionEnd::Left(process) => {
                 attempt.sender(false).await;
-                // What was written so far lies in the attempt's own folder; the next sender begins anew.
+                // The partial data is in the attempt's own directory, and the next sender starts from the beginning.
                 if !ended_in_time(attempt, &process).await {
-                    drop(door);
+                    drop(registration);
                     return attempt.end(&process).await;
                 }
                 row.reset("waiting for sender");
             }
-            Visited::Stopping(own) => {
-                // Whoever sends or waits at the door is told now, not when the process has ended.
-                drop((answer, door));
-                let last = attempt.bury(own, &order).await;
+            ConnectionEnd::Stopping(own) => {
+                // Disconnect the senders now, because the process may take long to exit.
+                drop((answer, registration));
+                let last = attempt.reap_killed(own, &order).await;
                 return attempt.report(last).await;
             }
         }
     }
 }
 
-/// What the sender is told of the attempt's last word: the hash that it sent, now that it was found
-/// right, or the volume's if an earlier sender was the one that completed it.
-fn told(answer: &Answer, sent: Option<FileHash>) -> Result<FileHash, Refusal> {
+/// The sender's result: the hash that it sent, now verified, or the volume's hash if an earlier sender completed it.
+fn sender_result(answer: &Answer, sent: Option<FileHash>) -> Result<FileHash, Refusal> {
     match answer {
         Answer::Done(done) => {
             let volume = || done.volumes.last().and_then(|volume| <[u8; 32]>::try_from(volume.blake3.as_ref()).ok());
@@ -157,115 +150,116 @@ fn told(answer: &Answer, sent: Option<FileHash>) -> Result<FileHash, Refusal> {
     }
 }
 
-async fn take_from(
+async fn receive_from_sender(
     attempt: &Attempt,
     order: &Order,
     mut pieces: mpsc::Receiver<Piece>,
     sent: &mut Option<FileHash>,
     row: &ProgressRow,
-) -> Visited {
+) -> ConnectionEnd {
     let mut own = match attempt.start(order.clone()).await {
         Ok(own) => own,
-        Err(answer) => return Visited::Over(answer),
+        Err(answer) => return ConnectionEnd::Over(answer),
     };
     let to = own.order.incoming();
     let feeding = async {
         match feed(&mut pieces, &to, sent).await {
-            Fed::Broken => {}
+            UploadEnd::Broken => {}
             // While the order works on the last pieces, only its end counts.
-            Fed::Complete | Fed::NotTaken => std::future::pending().await,
+            UploadEnd::Complete | UploadEnd::NotTaken => std::future::pending().await,
         }
     };
     let driven = tokio::select! {
         driven = attempt.drive(&mut own.order, Some(&own.process), row) => driven,
-        () = feeding => return Visited::Left(own.process),
+        () = feeding => return ConnectionEnd::Left(own.process),
     };
     match driven {
-        Driven::Ended(end) => Visited::Over(attempt.conclude(&own.process, order, end).await),
-        Driven::Killed => Visited::Stopping(own),
+        DriveEnd::Ended(end) => ConnectionEnd::Over(attempt.conclude(&own.process, order, end).await),
+        DriveEnd::Killed => ConnectionEnd::Stopping(own),
     }
 }
 
-enum Fed {
+enum UploadEnd {
     Complete,
     NotTaken,
     Broken,
 }
 
-async fn feed(pieces: &mut mpsc::Receiver<Piece>, to: &PieceSender, sent: &mut Option<FileHash>) -> Fed {
+async fn feed(pieces: &mut mpsc::Receiver<Piece>, to: &PieceSender, sent: &mut Option<FileHash>) -> UploadEnd {
     while let Some(piece) = pieces.recv().await {
         if let Piece::End { hash, .. } = &piece {
             *sent = Some(*hash);
         }
         let last = sent.is_some();
         if let Err(NotTaken) = to.send(piece).await {
-            return Fed::NotTaken;
+            return UploadEnd::NotTaken;
         }
         if last {
-            return Fed::Complete;
+            return UploadEnd::Complete;
         }
     }
-    Fed::Broken
+    UploadEnd::Broken
 }
 
 /// Sends a volume to a command, and is done when the command took it to the end.
 pub(super) async fn send(attempt: &Attempt, order: Order, ticket: &[u8], row: &ProgressRow) {
-    let mut door = attempt.workshop.tickets.register(&attempt.task.token, ticket, Purpose::Download, Vec::new());
+    let mut registration = attempt.context.tickets.register(&attempt.task.token, ticket, Purpose::Download, Vec::new());
     loop {
-        let visit = tokio::select! {
-            visit = door.visits.recv() => visit,
+        let peer = tokio::select! {
+            peer = registration.peers.recv() => peer,
             () = attempt.stop.cancelled() => return,
         };
-        let Some(Visit::Reader(reader)) = visit else { return };
+        let Some(Peer::Reader(reader)) = peer else { return };
         attempt.sender(true).await;
         row.reset("send");
-        match give_to(attempt, &order, reader, row).await {
-            Visited::Over(answer) => {
+        match send_to_reader(attempt, &order, reader, row).await {
+            ConnectionEnd::Over(answer) => {
                 row.phase("done");
                 attempt.report(answer).await;
             }
-            Visited::Left(process) => {
+            ConnectionEnd::Left(process) => {
                 attempt.sender(false).await;
                 if !ended_in_time(attempt, &process).await {
-                    drop(door);
+                    drop(registration);
                     return attempt.end(&process).await;
                 }
                 row.reset("waiting for reader");
             }
-            Visited::Stopping(own) => {
-                drop(door);
+            ConnectionEnd::Stopping(own) => {
+                drop(registration);
                 return attempt.end(&own.process).await;
             }
         }
     }
 }
 
-/// Sends a placement to another worker, as often as it asks. The attempt is the other worker's: it
-/// reports, this side does not.
+/// Sends a placement to another worker as often as it asks. The other worker owns the attempt and reports it.
 pub(super) async fn serve(attempt: &Attempt, order: Order, ticket: &[u8], volumes: Vec<String>, row: &ProgressRow) {
-    let mut door = attempt.workshop.tickets.register(&attempt.task.token, ticket, Purpose::Pull, volumes);
+    let mut registration = attempt.context.tickets.register(&attempt.task.token, ticket, Purpose::Pull, volumes);
     loop {
-        let visit = tokio::select! {
-            visit = door.visits.recv() => visit,
+        let peer = tokio::select! {
+            peer = registration.peers.recv() => peer,
             () = attempt.stop.cancelled() => return,
         };
-        let Some(Visit::Reader(reader)) = visit else { return };
+        let Some(Peer::Reader(reader)) = peer else { return };
         row.reset("serve");
-        match give_to(attempt, &order, reader, row).await {
-            Visited::Over(Answer::Done(_)) => tracing::info!(token = attempt.task.token, "the source was read"),
-            Visited::Over(answer) => {
-                let refusal = report::as_refusal(&answer);
-                tracing::warn!(token = attempt.task.token, %refusal, "the source could not be read");
+        match send_to_reader(attempt, &order, reader, row).await {
+            ConnectionEnd::Over(Answer::Done(_)) => {
+                tracing::info!(token = attempt.task.token, "finished sending the source")
             }
-            Visited::Left(process) => {
-                tracing::info!(token = attempt.task.token, "the reader of the source went away");
+            ConnectionEnd::Over(answer) => {
+                let refusal = report::as_refusal(&answer);
+                tracing::warn!(token = attempt.task.token, %refusal, "cannot read the source");
+            }
+            ConnectionEnd::Left(process) => {
+                tracing::info!(token = attempt.task.token, "the worker that pulls the source disconnected");
                 if !ended_in_time(attempt, &process).await {
-                    drop(door);
+                    drop(registration);
                     return attempt.end(&process).await;
                 }
             }
-            Visited::Stopping(own) => {
-                drop(door);
+            ConnectionEnd::Stopping(own) => {
+                drop(registration);
                 return attempt.end(&own.process).await;
             }
         }
@@ -273,73 +267,74 @@ pub(super) async fn serve(attempt: &Attempt, order: Order, ticket: &[u8], volume
     }
 }
 
-async fn give_to(attempt: &Attempt, order: &Order, reader: Reader, row: &ProgressRow) -> Visited {
+async fn send_to_reader(attempt: &Attempt, order: &Order, reader: Reader, row: &ProgressRow) -> ConnectionEnd {
     let Reader { pieces: to, finished } = reader;
-    let Own { process, order: mut running } = match attempt.start(order.clone()).await {
+    let DedicatedProcess { process, order: mut running } = match attempt.start(order.clone()).await {
         Ok(own) => own,
         Err(answer) => {
             let _ = to.send(Err(report::as_refusal(&answer))).await;
-            return Visited::Over(answer);
+            return ConnectionEnd::Over(answer);
         }
     };
-    let given = give(attempt, &mut running, &to, row).await;
+    let given = forward_pieces(attempt, &mut running, &to, row).await;
     let end = match given {
-        Given::Ended(end) => end,
-        Given::ReaderLeft => return Visited::Left(process),
-        Given::Stopping => {
+        DownloadEnd::Ended(end) => end,
+        DownloadEnd::ReaderLeft => return ConnectionEnd::Left(process),
+        DownloadEnd::Stopping => {
             process.kill();
-            let gone = Refusal::new(Class::Unavailable, Reason::SourceStopped, "the worker was told to stop sending")
-                .hint("ask the transaction where to go on");
+            let gone =
+                Refusal::new(Class::Unavailable, Reason::SourceStopped, "the source worker's attempt was stopped")
+                    .hint("query the transaction for the worker to continue with");
             let _ = to.try_send(Err(gone));
-            return Visited::Stopping(Own { process, order: running });
+            return ConnectionEnd::Stopping(DedicatedProcess { process, order: running });
         }
     };
     let complete = matches!(end, OrderEnd::Outcome(Outcome::Done(order::Done::Sent(_))));
     let answer = attempt.conclude(&process, order, end).await;
     if !complete {
-        let told = tokio::select! {
-            told = to.send(Err(report::as_refusal(&answer))) => told,
+        let result = tokio::select! {
+            result = to.send(Err(report::as_refusal(&answer))) => result,
             () = attempt.stop.cancelled() => Ok(()),
         };
-        return if told.is_err() && matches!(answer, Answer::Failed(_)) {
-            Visited::Left(process)
+        return if result.is_err() && matches!(answer, Answer::Failed(_)) {
+            ConnectionEnd::Left(process)
         } else {
-            Visited::Over(answer)
+            ConnectionEnd::Over(answer)
         };
     }
     drop(to);
-    // Sent is not yet taken: the reader may still go away with pieces on their way to it.
+    // The reader may still disconnect while the last pieces are in flight.
     tokio::select! {
-        finished = finished => if finished.is_ok() { Visited::Over(answer) } else { Visited::Left(process) },
-        () = attempt.stop.cancelled() => Visited::Over(Answer::Stopped(Default::default())),
+        finished = finished => if finished.is_ok() { ConnectionEnd::Over(answer) } else { ConnectionEnd::Left(process) },
+        () = attempt.stop.cancelled() => ConnectionEnd::Over(Answer::Stopped(Default::default())),
     }
 }
 
-enum Given {
+enum DownloadEnd {
     Ended(OrderEnd),
     ReaderLeft,
     Stopping,
 }
 
 /// Carries pieces from the order to the reader until the order has ended and all were carried.
-async fn give(
+async fn forward_pieces(
     attempt: &Attempt,
     running: &mut RunningOrder,
     to: &mpsc::Sender<Result<Piece, Refusal>>,
     row: &ProgressRow,
-) -> Given {
+) -> DownloadEnd {
     let mut state = running.state();
     let mut pieces = running.take_pieces();
     let carrying = async {
         while let Some(piece) = pieces.recv().await {
             for piece in split(piece) {
                 if to.send(Ok(piece)).await.is_err() {
-                    return Given::ReaderLeft;
+                    return DownloadEnd::ReaderLeft;
                 }
             }
         }
         // The order's end comes after its last piece.
-        Given::Ended(running.ended().await)
+        DownloadEnd::Ended(running.ended().await)
     };
     tokio::pin!(carrying);
     loop {
@@ -347,10 +342,10 @@ async fn give(
             given = &mut carrying => return given,
             Ok(()) = state.changed() => {
                 let now = state.borrow_and_update().clone();
-                row.advance(&now, attempt.workshop.clock.now_ms());
+                row.advance(&now, attempt.context.clock.now_ms());
             }
-            () = to.closed() => return Given::ReaderLeft,
-            () = attempt.stop.cancelled() => return Given::Stopping,
+            () = to.closed() => return DownloadEnd::ReaderLeft,
+            () = attempt.stop.cancelled() => return DownloadEnd::Stopping,
         }
     }
 }

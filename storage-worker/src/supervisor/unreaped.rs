@@ -1,5 +1,5 @@
-//! Counts attempts' processes that were killed and have not ended: the kernel holds them in a call to
-//! storage that hangs. Where too many do, a new one would only join them, so it waits.
+//! Counts killed I/O processes that have not exited because they are stuck in a storage call. New processes on the same
+//! paths wait while there are too many.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -30,7 +30,7 @@ impl Unreaped {
     }
 
     /// Waits until another process may be started on these paths.
-    pub(super) async fn room(&self, paths: &[PathBuf]) {
+    pub(super) async fn wait_for_slot(&self, paths: &[PathBuf]) {
         let mut counts = self.0.subscribe();
         // Fails only when all senders are gone, and this holds one.
         let _ = counts.wait_for(|counts| counts.get(paths).is_none_or(|count| *count < UNREAPED_MAX)).await;
@@ -59,9 +59,9 @@ mod tests {
     async fn too_many_on_the_same_paths_are_waited_for_and_others_are_not() {
         let (unreaped, here, there) = (Unreaped::default(), vec![PathBuf::from("/a")], [PathBuf::from("/b")]);
         let mut counted: Vec<_> = (0..UNREAPED_MAX).map(|_| unreaped.count(here.clone())).collect();
-        let mut waiting = Box::pin(unreaped.room(&here));
+        let mut waiting = Box::pin(unreaped.wait_for_slot(&here));
         assert!(futures_util::poll!(&mut waiting).is_pending());
-        unreaped.room(&there).await;
+        unreaped.wait_for_slot(&there).await;
         counted.pop();
         waiting.await;
         drop(counted);

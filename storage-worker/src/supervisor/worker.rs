@@ -1,24 +1,24 @@
-//! A worker from its start to its end: opens the folder, listens, and runs gateway, supervisor and
-//! server beside each other until it is told to stop or the cluster refuses it.
+//! Starts and stops a worker: opens the data directory, listens, and runs the gateway, the supervisor and the gRPC
+//! server until shutdown or a refusal by the cluster.
 
-use super::attempt::Workshop;
+use super::attempt::AttemptContext;
 use super::reconciler::Supervisor;
 use super::unreaped::Unreaped;
-use super::write_queue::Turns;
-use crate::convert::allowed_paths::Reach;
-use crate::data_dir::DiskFolder;
-use crate::data_dir::FolderError;
+use super::write_queue::WriteQueue;
+use crate::convert::allowed_paths::AllowedPaths;
+use crate::data_dir::DataDir;
+use crate::data_dir::DataDirError;
+use crate::data_dir::DiskDataDir;
+use crate::data_dir::LeftoverProcesses;
 use crate::data_dir::Membership;
-use crate::data_dir::Remains;
-use crate::data_dir::WorkerFolder;
 use crate::gateway::Gateway;
 use crate::gateway::GatewayError;
 use crate::gateway::GatewaySettings;
 use crate::gateway::Outbox;
 use crate::process::IoProcesses;
+use crate::transfer::Inspector;
 use crate::transfer::ProgressBoard;
 use crate::transfer::PullClient;
-use crate::transfer::Takeover;
 use crate::transfer::Tickets;
 use crate::transfer::TransferServer;
 use sdm_proto::auth::ClusterSecret;
@@ -39,40 +39,36 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long a new worker waits for I/O processes that an earlier one left behind. They die with it;
-/// only those stuck in the kernel take longer: they use names that nobody else ever uses, and what is changed in place
-/// waits for them.
+/// How long a starting worker waits for its predecessor's I/O processes. Only those stuck in the kernel outlive it.
+/// They write to names that are never reused, and in-place changes wait for them.
 const EARLIER_PROCESSES_WAIT_MS: u64 = 2_000;
 
-/// Time between two looks at them ...
+/// The polling interval during that wait.
 const EARLIER_PROCESSES_LOOK_MS: u64 = 20;
 
-/// ... and when it waits for them no more.
+/// The polling interval afterwards.
 const STUCK_PROCESSES_LOOK_MS: u64 = 1_000;
 
 /// How long a worker that ends waits for its processes and streams to end.
 const ENDING_WAIT: Duration = Duration::from_secs(3);
 
-/// Everything that a worker is told at its start.
 #[derive(Debug, Clone)]
 pub struct WorkerConfig {
-    /// A label for people; a second live worker under it is refused by the cluster.
+    /// The cluster refuses a second live worker with the same name.
     pub name: String,
     /// `host:port` to listen at; port 0 takes a free one.
     pub listen: String,
     /// Where others reach it, where that differs from `listen`.
     pub advertise: Option<String>,
-    /// Its local folder; made if missing.
+    /// Created if missing.
     pub data_dir: PathBuf,
     /// `host:port` of members, any of them.
     pub coordinators: Vec<String>,
-    /// The operator's word that the worker now belongs to this cluster, whichever it did before: one
-    /// that was restored from a backup.
+    /// Moves the worker to this cluster, which was restored from a backup.
     pub readmit: Option<ClusterId>,
     /// Paths beneath which it works; none means everywhere.
     pub reach: Vec<PathBuf>,
-    /// The cluster's secret. Whoever starts a worker sees to it that nothing listens beyond
-    /// loopback without one.
+    /// The caller must ensure that a worker without a secret listens only on loopback.
     pub secret: ClusterSecret,
     /// How connections are made.
     pub transport: Arc<dyn Transport>,
@@ -80,32 +76,27 @@ pub struct WorkerConfig {
     pub clock: Arc<dyn Clock>,
     /// Where I/O processes come from.
     pub processes: Arc<dyn IoProcesses>,
-    /// Where short blocking work on the worker's own folder runs.
+    /// Where short blocking work on the worker's own directory runs.
     pub pool: BlockingPool,
 }
 
-/// Why a worker ended without being told to.
+/// Why a worker stopped without a shutdown request.
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerError {
-    /// Its folder cannot be used.
+    /// Its directory cannot be used.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] DataDirError),
     /// It cannot listen.
     #[error("cannot listen at {address}")]
     Listen {
-        /// Where.
         address: String,
-        /// Why not.
         #[source]
         source: io::Error,
     },
-    /// What it was told makes no sense.
     #[error("{0}")]
     Config(String),
-    /// The cluster does not want it.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// Its server failed.
     #[error("the worker's server failed")]
     Server(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
@@ -122,24 +113,21 @@ impl From<GatewayError> for WorkerError {
 /// Runs a worker until `shutdown` completes.
 ///
 /// # Errors
-/// The folder or the address cannot be used, or the cluster definitely refuses this worker.
+/// The directory or the address cannot be used, or the cluster definitely refuses this worker.
 pub async fn run(config: WorkerConfig, shutdown: impl Future<Output = ()>) -> Result<(), WorkerError> {
     let path = config.data_dir.clone();
-    let folder = config
+    let data_dir = config
         .pool
-        .run(move || DiskFolder::open(&path))
+        .run(move || DiskDataDir::open(&path))
         .await
-        .unwrap_or_else(|source| Err(FolderError::Io { action: "open", path: config.data_dir.clone(), source }))?;
-    run_in_folder(config, Arc::new(folder), shutdown).await
+        .unwrap_or_else(|source| Err(DataDirError::Io { action: "open", path: config.data_dir.clone(), source }))?;
+    run_in_folder(config, Arc::new(data_dir), shutdown).await
 }
 
-/// The same with a folder that is open already; `data_dir` is not looked at.
-///
-/// # Errors
-/// As `run`.
+/// Like [`run`], with a data directory that is already open. `config.data_dir` is ignored.
 pub async fn run_in_folder(
     config: WorkerConfig,
-    folder: Arc<dyn WorkerFolder>,
+    data_dir: Arc<dyn DataDir>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), WorkerError> {
     if config.coordinators.is_empty() {
@@ -151,43 +139,44 @@ pub async fn run_in_folder(
         .await
         .map_err(|source| WorkerError::Listen { address: config.listen.clone(), source })?;
     if let Some(cluster) = config.readmit {
-        readmit(&folder, cluster, config.pool).await?;
+        readmit(&data_dir, cluster, config.pool).await?;
     }
-    let worker = folder.identity().worker;
+    let worker = data_dir.identity().worker;
     tracing::info!(address, %worker, name = config.name, "listening");
     tokio::pin!(shutdown);
     let remains = tokio::select! {
         () = &mut shutdown => return Ok(()),
-        remains = await_earlier_processes(&folder, config.pool, &config.clock) => remains,
+        remains = await_earlier_processes(&data_dir, config.pool, &config.clock) => remains,
     };
     let (gone, predecessor) = watch::channel(remains);
-    let watching = watch_stuck_processes(Arc::clone(&folder), config.pool, Arc::clone(&config.clock), gone);
+    let watching = watch_stuck_processes(Arc::clone(&data_dir), config.pool, Arc::clone(&config.clock), gone);
     let _watching = AbortOnDropHandle::new(tokio::spawn(watching));
-    Parts::new(config, folder, address, Turns::new(predecessor)).run(incoming, shutdown).await
+    Parts::new(config, data_dir, address, WriteQueue::new(predecessor)).run(incoming, shutdown).await
 }
 
-/// Has the folder forget the cluster that it belonged to.
-async fn readmit(folder: &Arc<dyn WorkerFolder>, cluster: ClusterId, pool: BlockingPool) -> Result<(), WorkerError> {
-    let known = folder.membership().map(|of| of.cluster_id);
+/// Replaces the cluster that the data directory belongs to.
+async fn readmit(data_dir: &Arc<dyn DataDir>, cluster: ClusterId, pool: BlockingPool) -> Result<(), WorkerError> {
+    let known = data_dir.membership().map(|of| of.cluster_id);
     let wanted = cluster.to_string();
     if known.as_ref() == Some(&wanted) {
         return Ok(());
     }
-    tracing::warn!(from = known, to = wanted, "the operator has this worker admitted to another cluster");
-    let (folder, membership) = (Arc::clone(folder), Membership { cluster_id: wanted, epoch: 0 });
-    let written = pool.run(move || folder.join(&membership)).await;
-    Ok(written.unwrap_or_else(|source| Err(FolderError::Io { action: "write", path: "worker.json".into(), source }))?)
+    tracing::warn!(from = known, to = wanted, "readmitting this worker to another cluster because of --readmit");
+    let (data_dir, membership) = (Arc::clone(data_dir), Membership { cluster_id: wanted, epoch: 0 });
+    let written = pool.run(move || data_dir.join(&membership)).await;
+    Ok(written
+        .unwrap_or_else(|source| Err(DataDirError::Io { action: "write", path: "worker.json".into(), source }))?)
 }
 
-/// Waits for what an earlier process of this folder left behind, but not for ever. Answers with what is still there.
+/// Waits a limited time for the I/O processes of an earlier worker process, and returns those that are left.
 async fn await_earlier_processes(
-    folder: &Arc<dyn WorkerFolder>,
+    data_dir: &Arc<dyn DataDir>,
     pool: BlockingPool,
     clock: &Arc<dyn Clock>,
-) -> Remains {
+) -> LeftoverProcesses {
     let give_up_ms = clock.now_ms() + EARLIER_PROCESSES_WAIT_MS;
     loop {
-        let looked_at = Arc::clone(folder);
+        let looked_at = Arc::clone(data_dir);
         // The pool fails only while the runtime ends.
         let remains = pool.run(move || looked_at.earlier_processes()).await.unwrap_or_default();
         let now_ms = clock.now_ms();
@@ -195,30 +184,30 @@ async fn await_earlier_processes(
             return remains;
         }
         if now_ms >= give_up_ms {
-            tracing::warn!(paths = ?remains.paths, "I/O processes of an earlier worker are still there: their storage hangs");
+            tracing::warn!(paths = ?remains.paths, "I/O processes of an earlier worker have not exited; their storage hangs");
             return remains;
         }
         clock.sleep_until(now_ms + EARLIER_PROCESSES_LOOK_MS).await;
     }
 }
 
-/// Looks on, and tells when they are gone.
+/// Polls until the leftover processes have exited, and publishes each result.
 async fn watch_stuck_processes(
-    folder: Arc<dyn WorkerFolder>,
+    data_dir: Arc<dyn DataDir>,
     pool: BlockingPool,
     clock: Arc<dyn Clock>,
-    left: watch::Sender<Remains>,
+    left: watch::Sender<LeftoverProcesses>,
 ) {
     while !left.borrow().is_nothing() {
         clock.sleep_until(clock.now_ms() + STUCK_PROCESSES_LOOK_MS).await;
-        let looked_at = Arc::clone(&folder);
+        let looked_at = Arc::clone(&data_dir);
         let Ok(remains) = pool.run(move || looked_at.earlier_processes()).await else { continue };
         if remains.is_nothing() {
-            tracing::info!("the I/O processes of an earlier worker are gone");
+            tracing::info!("the I/O processes of an earlier worker have exited");
         }
         left.send_replace(remains);
     }
-    // The sender stays: whoever asks later hears it, too.
+    // Keep the sender alive for later receivers.
     std::future::pending::<()>().await;
 }
 
@@ -231,15 +220,15 @@ struct Parts {
 }
 
 impl Parts {
-    fn new(config: WorkerConfig, folder: Arc<dyn WorkerFolder>, address: String, turns: Turns) -> Self {
+    fn new(config: WorkerConfig, data_dir: Arc<dyn DataDir>, address: String, write_queue: WriteQueue) -> Self {
         let identity = OwnIdentity::default();
-        // One that is to be admitted anew is a newcomer until then: it does not know the cluster's epoch.
-        if let Some(membership) = folder.membership().filter(|of| of.epoch > 0) {
-            let name = format!("worker/{}", folder.identity().worker);
+        // A worker that is being readmitted does not know the cluster's epoch yet.
+        if let Some(membership) = data_dir.membership().filter(|of| of.epoch > 0) {
+            let name = format!("worker/{}", data_dir.identity().worker);
             identity.set(PeerIdentity { cluster_id: membership.cluster_id, epoch: membership.epoch, name });
         }
         let (tickets, progress, outbox) = (Tickets::default(), ProgressBoard::default(), Outbox::default());
-        let lock = folder.children_lock();
+        let lock = data_dir.children_lock();
         let name = Arc::from(config.name.as_str());
         let settings = GatewaySettings {
             name: config.name,
@@ -248,20 +237,21 @@ impl Parts {
             coordinators: config.coordinators,
             secret: config.secret.clone(),
             identity: identity.clone(),
-            folder,
+            data_dir,
             transport: Arc::clone(&config.transport),
             clock: Arc::clone(&config.clock),
             pool: config.pool,
         };
-        let takeover = Takeover::new(Arc::clone(&config.processes), lock.clone(), Reach::new(config.reach.clone()));
-        let (gateway, mandate) = Gateway::new(settings, outbox.clone());
+        let inspector =
+            Inspector::new(Arc::clone(&config.processes), lock.clone(), AllowedPaths::new(config.reach.clone()));
+        let (gateway, desired) = Gateway::new(settings, outbox.clone());
         let pull = PullClient {
             transport: config.transport,
             secret: config.secret.clone(),
             identity: identity.clone(),
             clock: Arc::clone(&config.clock),
         };
-        let workshop = Workshop {
+        let context = AttemptContext {
             processes: config.processes,
             lock,
             clock: config.clock,
@@ -270,12 +260,12 @@ impl Parts {
             pull,
             name,
             unreaped: Unreaped::default(),
-            turns,
+            write_queue,
         };
         Self {
             gateway,
-            supervisor: Supervisor::new(workshop, config.reach, outbox, mandate),
-            server: TransferServer { secret: config.secret, identity, tickets, progress, takeover },
+            supervisor: Supervisor::new(context, config.reach, outbox, desired),
+            server: TransferServer { secret: config.secret, identity, tickets, progress, inspector },
             stop: CancellationToken::new(),
         }
     }
@@ -292,7 +282,7 @@ impl Parts {
             served = &mut server => {
                 server_over = true;
                 Err(WorkerError::Server(match served {
-                    Ok(Ok(())) => "it ended by itself".into(),
+                    Ok(Ok(())) => "the server exited unexpectedly".into(),
                     Ok(Err(error)) => error,
                     Err(error) => error.into(),
                 }))
@@ -305,14 +295,14 @@ impl Parts {
         tokio::pin!(reaping);
         let reaped = tokio::select! {
             reaped = &mut reaping => reaped.is_ok(),
-            // The lease is kept meanwhile, and last words are sent.
+            // Keep the lease and send the final reports meanwhile.
             _ = gateway.run(), if ended.is_ok() => reaping.await.is_ok(),
         };
         if !reaped {
-            tracing::warn!("not every I/O process ended in time");
+            tracing::warn!("timed out waiting for I/O processes to exit");
         } else if ended.is_ok() {
             // Only now is it true that nothing of this session runs any more.
-            gateway.farewell().await;
+            gateway.close_session().await;
         }
         if !server_over && tokio::time::timeout(ENDING_WAIT, &mut server).await.is_err() {
             tracing::debug!("open connections were closed");

@@ -1,11 +1,10 @@
-//! Attempts that change the same published files in place take turns: a later one begins when an earlier one on this
-//! host can write no more, its process reaped. So whoever hears that the later one is done knows that the earlier one
-//! is over, too, although nobody waited for its answer.
+//! Serializes the attempts on this host that change the same published files in place. A later attempt starts only when
+//! the earlier one can no longer write, so its success also proves that the earlier one is over.
 //!
-//! That holds across a restart of the worker: what its predecessor left behind on the same paths is waited for first,
-//! however long the kernel takes.
+//! This holds across a worker restart: an attempt first waits, without a timeout, for the predecessor's processes on
+//! the same paths.
 
-use crate::data_dir::Remains;
+use crate::data_dir::LeftoverProcesses;
 use crate::order::Order;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,13 +18,13 @@ use uuid::Uuid;
 
 /// Files that one attempt at a time changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct WriteTarget {
     domain: Uuid,
     /// None: the domain's own files.
     placement: Option<Uuid>,
 }
 
-impl Place {
+impl WriteTarget {
     /// Where the order changes what is there already; None for one that makes new files, or only reads or deletes.
     pub(super) fn of(order: &Order) -> Option<Self> {
         let placement = match order {
@@ -43,26 +42,26 @@ impl Place {
     }
 }
 
-type Queues = BTreeMap<Place, Arc<tokio::sync::Mutex<()>>>;
+type Queues = BTreeMap<WriteTarget, Arc<tokio::sync::Mutex<()>>>;
 
-/// The turns of one worker. A cheap clone.
+/// Clones share the same queues.
 #[derive(Debug, Clone)]
-pub(crate) struct Turns {
+pub(crate) struct WriteQueue {
     queues: Arc<Mutex<Queues>>,
-    predecessor: watch::Receiver<Remains>,
+    predecessor: watch::Receiver<LeftoverProcesses>,
 }
 
-/// One attempt's turn, until this is dropped.
+/// The right to change a target, until this is dropped.
 #[derive(Debug)]
-pub(super) struct Turn {
-    turns: Turns,
-    place: Place,
+pub(super) struct WritePermit {
+    write_queue: WriteQueue,
+    place: WriteTarget,
     guard: Option<OwnedMutexGuard<()>>,
 }
 
-impl Turns {
-    /// `predecessor` is what is left of earlier workers of this folder.
-    pub(crate) fn new(predecessor: watch::Receiver<Remains>) -> Self {
+impl WriteQueue {
+    /// `predecessor` is what is left of earlier workers of this directory.
+    pub(crate) fn new(predecessor: watch::Receiver<LeftoverProcesses>) -> Self {
         Self { queues: Arc::default(), predecessor }
     }
 
@@ -70,22 +69,22 @@ impl Turns {
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for its turn; the order touches these paths.
-    pub(super) async fn take(&self, place: Place, paths: &[PathBuf]) -> Turn {
-        let is_free = |remains: &Remains| !paths.iter().any(|path| remains.may_touch(path));
+    /// Waits for the permit. `paths` are the paths that the order touches.
+    pub(super) async fn take(&self, place: WriteTarget, paths: &[PathBuf]) -> WritePermit {
+        let is_free = |remains: &LeftoverProcesses| !paths.iter().any(|path| remains.may_touch(path));
         if self.predecessor.clone().wait_for(is_free).await.is_err() {
-            // Nobody looks any more: the worker ends.
+            // The worker is shutting down.
             std::future::pending::<()>().await;
         }
         let queue = Arc::clone(self.queues().entry(place).or_default());
-        Turn { turns: self.clone(), place, guard: Some(queue.lock_owned().await) }
+        WritePermit { write_queue: self.clone(), place, guard: Some(queue.lock_owned().await) }
     }
 }
 
-impl Drop for Turn {
+impl Drop for WritePermit {
     fn drop(&mut self) {
         self.guard = None;
-        let mut queues = self.turns.queues();
+        let mut queues = self.write_queue.queues();
         if queues.get(&self.place).is_some_and(|queue| Arc::strong_count(queue) == 1) {
             queues.remove(&self.place);
         }
@@ -96,34 +95,34 @@ impl Drop for Turn {
 mod tests {
     use super::*;
 
-    fn place(placement: u128) -> Place {
-        Place { domain: Uuid::nil(), placement: Some(Uuid::from_u128(placement)) }
+    fn place(placement: u128) -> WriteTarget {
+        WriteTarget { domain: Uuid::nil(), placement: Some(Uuid::from_u128(placement)) }
     }
 
     #[tokio::test]
     async fn the_same_files_are_changed_by_one_at_a_time_and_others_meanwhile() {
-        let (_left, predecessor) = watch::channel(Remains::default());
-        let turns = Turns::new(predecessor);
-        let first = turns.take(place(1), &[]).await;
-        let mut second = Box::pin(turns.take(place(1), &[]));
+        let (_left, predecessor) = watch::channel(LeftoverProcesses::default());
+        let write_queue = WriteQueue::new(predecessor);
+        let first = write_queue.take(place(1), &[]).await;
+        let mut second = Box::pin(write_queue.take(place(1), &[]));
         assert!(futures_util::poll!(&mut second).is_pending());
-        drop(turns.take(place(2), &[]).await);
+        drop(write_queue.take(place(2), &[]).await);
         drop(first);
         drop(second.await);
-        assert!(turns.queues().is_empty(), "nothing is kept of those who had their turn");
+        assert!(write_queue.queues().is_empty(), "nothing is kept of those who had their turn");
     }
 
     #[tokio::test]
     async fn nothing_is_changed_in_place_while_the_predecessor_may_still_write() {
         let hung = PathBuf::from("/mnt/nfs1");
-        let remains = Remains { groups: 1, paths: [hung.clone()].into(), anywhere: false };
+        let remains = LeftoverProcesses { groups: 1, paths: [hung.clone()].into(), anywhere: false };
         let (left, predecessor) = watch::channel(remains);
-        let turns = Turns::new(predecessor);
+        let write_queue = WriteQueue::new(predecessor);
         let paths = [PathBuf::from("/mnt/nfs2"), hung];
-        let mut first = Box::pin(turns.take(place(1), &paths));
+        let mut first = Box::pin(write_queue.take(place(1), &paths));
         assert!(futures_util::poll!(&mut first).is_pending());
-        drop(turns.take(place(2), &paths[..1]).await);
-        left.send_replace(Remains::default());
+        drop(write_queue.take(place(2), &paths[..1]).await);
+        left.send_replace(LeftoverProcesses::default());
         first.await;
     }
 }

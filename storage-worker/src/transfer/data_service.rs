@@ -1,15 +1,14 @@
-//! The internal service: another worker pulls a placement; a member asks how far attempts are, and, after a restore
-//! from a backup, has domains read and taken over.
+//! The internal gRPC service: pulls by other workers, and progress queries, domain inspection and adoption by members.
 
-use super::inspection::Takeover;
+use super::inspection::Inspector;
 use super::pieces;
 use super::pieces::OnWire;
 use super::progress::ProgressBoard;
 use super::reader_stream::ReaderStream;
+use super::tickets::Peer;
 use super::tickets::Purpose;
 use super::tickets::Reader;
 use super::tickets::Tickets;
-use super::tickets::Visit;
 use crate::order::PIECES_IN_FLIGHT;
 use crate::order::Piece;
 use sdm_proto::limits;
@@ -37,7 +36,7 @@ use tonic::Status;
 pub(super) struct WorkerData {
     pub(super) tickets: Tickets,
     pub(super) progress: ProgressBoard,
-    pub(super) takeover: Takeover,
+    pub(super) inspector: Inspector,
 }
 
 #[tonic::async_trait]
@@ -51,7 +50,7 @@ impl WorkerDataService for WorkerData {
         let (finish, finished) = oneshot::channel();
         let volumes = self
             .tickets
-            .visit(Purpose::Pull, &ticket, &token, Visit::Reader(Reader { pieces: to, finished }))
+            .connect(Purpose::Pull, &ticket, &token, Peer::Reader(Reader { pieces: to, finished }))
             .map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(ReaderStream::new(pieces, finish, move |piece| message(piece, &volumes))))
     }
@@ -69,7 +68,7 @@ impl WorkerDataService for WorkerData {
         &self,
         request: Request<InspectDomainRequest>,
     ) -> Result<Response<InspectDomainResponse>, Status> {
-        let answer = self.takeover.inspect(request.into_inner()).await;
+        let answer = self.inspector.inspect(request.into_inner()).await;
         answer.map(Response::new).map_err(|refusal| to_status(&refusal))
     }
 
@@ -77,7 +76,7 @@ impl WorkerDataService for WorkerData {
         &self,
         request: Request<AdoptDomainRequest>,
     ) -> Result<Response<AdoptDomainResponse>, Status> {
-        let answer = self.takeover.adopt(request.into_inner()).await;
+        let answer = self.inspector.adopt(request.into_inner()).await;
         answer.map(Response::new).map_err(|refusal| to_status(&refusal))
     }
 
@@ -85,7 +84,7 @@ impl WorkerDataService for WorkerData {
         &self,
         request: Request<CheckPlacementsRequest>,
     ) -> Result<Response<CheckPlacementsResponse>, Status> {
-        let answer = self.takeover.check(request.into_inner()).await;
+        let answer = self.inspector.check(request.into_inner()).await;
         answer.map(Response::new).map_err(|refusal| to_status(&refusal))
     }
 }

@@ -1,8 +1,9 @@
-//! Reading, comparing and taking over domains for a member: each in a process of its own, because the storage may hang. No session and no token stand behind it: reading changes nothing, and a late takeover by an
-//! earlier epoch is refused by the domain's own mark.
+//! Inspects, checks and adopts domains on a member's request, each in its own I/O process because the storage may hang.
+//! These calls need no session or token: reads change nothing, and the domain's mark refuses a late adoption by an
+//! earlier epoch.
 
-use crate::convert::Reach;
-use crate::convert::Unreadable;
+use crate::convert::AllowedPaths;
+use crate::convert::InvalidAssignment;
 use crate::convert::expected_placement;
 use crate::convert::finding;
 use crate::convert::refusal_by_storage;
@@ -36,14 +37,13 @@ use uuid::Uuid;
 /// Domains that are dealt with at once: each costs a process.
 const AT_ONCE: usize = 4;
 
-/// The same where all bytes of disks are read, which takes hours and must not keep others waiting.
+/// The separate limit for checks that hash whole disks, which take hours and must not block short requests.
 const READ_AT_ONCE: usize = 2;
 
-/// How long a short look waits for its turn.
+/// How long a request waits for a free slot.
 const TURN_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long one page or one takeover may take, or a disk whose bytes are read not get on: thousands of small reads over a
-/// slow network file system.
+/// The longest time without progress. One page may need thousands of small reads over a slow network file system.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Clusters that a domain may be taken from, in one request.
@@ -52,23 +52,22 @@ const FROM_MAX: usize = 256;
 /// Placements that are compared in one request: with their volumes they travel in one message.
 const PLACEMENTS_MAX: usize = 256;
 
-/// Reads and takes over domains.
 #[derive(Clone)]
-pub(crate) struct Takeover {
+pub(crate) struct Inspector {
     processes: Arc<dyn IoProcesses>,
     lock: ChildrenLock,
-    reach: Reach,
+    reach: AllowedPaths,
     slots: Arc<Semaphore>,
     reading: Arc<Semaphore>,
 }
 
-impl Takeover {
-    pub(crate) fn new(processes: Arc<dyn IoProcesses>, lock: ChildrenLock, reach: Reach) -> Self {
+impl Inspector {
+    pub(crate) fn new(processes: Arc<dyn IoProcesses>, lock: ChildrenLock, reach: AllowedPaths) -> Self {
         let (slots, reading) = (Arc::new(Semaphore::new(AT_ONCE)), Arc::new(Semaphore::new(READ_AT_ONCE)));
         Self { processes, lock, reach, slots, reading }
     }
 
-    /// A page of what lies in a domain.
+    /// A page of what is in a domain.
     pub(super) async fn inspect(
         &self,
         request: wire::InspectDomainRequest,
@@ -105,13 +104,14 @@ impl Takeover {
         let cluster = id(&request.cluster_id, "cluster")?;
         let domain = self.root(request.domain.as_ref(), &request.pool_id, cluster, request.epoch)?;
         if request.placements.len() > PLACEMENTS_MAX {
-            let message = format!("{} placements are asked for, more than {PLACEMENTS_MAX}", request.placements.len());
+            let message =
+                format!("the request has {} placements, but the limit is {PLACEMENTS_MAX}", request.placements.len());
             return Err(Refusal::new(Class::Invalid, Reason::BadRequest, message));
         }
         let placements = request.placements.iter().map(expected_placement);
         let placements = placements
             .collect::<Result<_, _>>()
-            .map_err(|error: Unreadable| Refusal::new(Class::Invalid, Reason::BadRequest, error.to_string()))?;
+            .map_err(|error: InvalidAssignment| Refusal::new(Class::Invalid, Reason::BadRequest, error.to_string()))?;
         let order = CheckPlacements { domain, placements, hashes: request.hashes, writers: request.writers };
         match self.run(Order::CheckPlacements(order)).await? {
             Done::Checked(findings) => {
@@ -129,7 +129,7 @@ impl Takeover {
         let order = AdoptDomain {
             domain,
             from: from.collect::<Result<_, _>>()?,
-            // It has no attempt of a step behind it.
+            // An adoption has no attempt token, so use a random one.
             attempt: rand::random::<u64>().to_string(),
         };
         match self.run(Order::AdoptDomain(order)).await? {
@@ -148,10 +148,9 @@ impl Takeover {
         let target = target.ok_or_else(|| Refusal::new(Class::Invalid, Reason::BadRequest, "the domain is missing"))?;
         let path = PathBuf::from(&target.path);
         if !self.reach.covers(&path) {
-            let message = format!("the path {} is not this worker's", target.path);
-            return Err(
-                Refusal::new(Class::Denied, Reason::NotReached, message).hint("ask a worker whose --reach covers it")
-            );
+            let message = format!("the path {} is outside this worker's --reach prefixes", target.path);
+            return Err(Refusal::new(Class::Denied, Reason::NotReached, message)
+                .hint("use a worker whose --reach covers the path"));
         }
         Ok(DomainRoot { path, domain: id(&target.domain_id, "domain")?, pool: id(pool, "pool")?, cluster, epoch })
     }
@@ -163,11 +162,11 @@ impl Takeover {
         let reads_all = matches!(&order, Order::CheckPlacements(check) if check.hashes);
         let slots = if reads_all { &self.reading } else { &self.slots };
         let slot = tokio::time::timeout(TURN_WITHIN, slots.acquire()).await;
-        // Nobody closes them.
+        // The semaphores are never closed.
         let _slot = slot.map_err(|_| busy())?.map_err(|_| busy())?;
         let lock = self.lock.serving(std::slice::from_ref(&order.domain().path));
         let child = self.processes.start(lock).await.map_err(|error| {
-            Refusal::new(Class::Unavailable, Reason::NoProcess, format!("no I/O process can be started: {error}"))
+            Refusal::new(Class::Unavailable, Reason::NoProcess, format!("cannot start an I/O process: {error}"))
         })?;
         let process = IoProcess::new(child);
         let mut running = process.submit(order).await;
@@ -178,9 +177,9 @@ impl Takeover {
                 Ok(()) = progress.changed() => {}
                 () = tokio::time::sleep(PATIENCE) => {
                     process.kill();
-                    let message = format!("the domain's I/O hangs: nothing came within {} s", PATIENCE.as_secs());
+                    let message = format!("the domain's I/O hangs: no progress for {} s", PATIENCE.as_secs());
                     let refusal = Refusal::new(Class::Timeout, Reason::StorageHangs, message);
-                    return Err(refusal.hint("look at the storage on that host"));
+                    return Err(refusal.hint("check the storage on that host"));
                 }
             }
         };
@@ -194,9 +193,9 @@ impl Takeover {
                 Err(Refusal::new(Class::Unavailable, Reason::Stopped, "the order was stopped").hint("try again"))
             }
             OrderEnd::ProcessGone(exit) => {
-                let message = format!("the I/O process ended: {}", exit.0);
+                let message = format!("the I/O process exited: {}", exit.0);
                 Err(Refusal::new(Class::Unavailable, Reason::ProcessDied, message)
-                    .hint("see the worker's log; try again"))
+                    .hint("check the worker's log and retry"))
             }
         }
     }
@@ -208,7 +207,7 @@ fn id(text: &str, what: &str) -> Result<Uuid, Refusal> {
 }
 
 fn unexpected(done: &Done) -> Refusal {
-    Refusal::new(Class::Internal, Reason::UnexpectedOutcome, format!("the order ended as {done:?}"))
+    Refusal::new(Class::Internal, Reason::UnexpectedOutcome, format!("unexpected order result: {done:?}"))
 }
 
 fn image(found: FoundImage) -> wire::FoundImage {
@@ -230,7 +229,7 @@ fn image(found: FoundImage) -> wire::FoundImage {
         FoundKind::Image { details } => wire::FoundImage {
             name,
             kind: Kind::Other.into(),
-            words: "a disk that others made".to_owned(),
+            words: "a disk that sdm did not create".to_owned(),
             volumes: details.into_iter().map(volume).collect(),
             ..Default::default()
         },

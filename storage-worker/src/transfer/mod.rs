@@ -1,6 +1,11 @@
-//! Bytes between this worker and others: the gRPC server that commands and other workers read from
-//! and write to, the client side of a pull, and the tickets that say which stream belongs to which
-//! attempt. What is done with the pieces is decided by the attempt and its I/O process.
+//! Byte streams between this worker and its peers, and the worker's gRPC port.
+//!
+//! - `server`: the port, with `transfer_service` for clients and `data_service` for workers and members.
+//! - `tickets`: matches a stream to its attempt.
+//! - `pull`: the client side of a copy between workers.
+//! - `pieces`, `reader_stream`: stream messages.
+//! - `progress`: live progress of attempts.
+//! - `inspection`: reads, checks and adopts domains on a member's request.
 
 mod data_service;
 mod inspection;
@@ -12,14 +17,14 @@ mod server;
 mod tickets;
 mod transfer_service;
 
-pub(crate) use inspection::Takeover;
+pub(crate) use inspection::Inspector;
 pub(crate) use pieces::split;
 pub(crate) use progress::ProgressBoard;
 pub(crate) use progress::ProgressRow;
 pub(crate) use pull::PullClient;
 pub(crate) use server::TransferServer;
+pub(crate) use tickets::Peer;
 pub(crate) use tickets::Purpose;
 pub(crate) use tickets::Reader;
 pub(crate) use tickets::Sender;
 pub(crate) use tickets::Tickets;
-pub(crate) use tickets::Visit;

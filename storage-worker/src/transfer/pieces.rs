@@ -1,5 +1,5 @@
-//! Pieces on the wire and pieces between processes. Bytes are shared, never copied. The rules of a
-//! whole stream are checked by whoever builds from it; here each message is looked at alone.
+//! Converts pieces to and from wire messages without copying their bytes. Each message is validated alone; the receiver
+//! validates the sequence.
 
 use crate::order::FileHash;
 use crate::order::PIECE_BYTES_MAX;
@@ -12,29 +12,23 @@ use sdm_proto::wire::v1;
 
 /// A refusal of what came over a stream.
 pub(super) fn invalid(problem: impl std::fmt::Display) -> Refusal {
-    Refusal::new(Class::Invalid, Reason::StreamInvalid, format!("the stream of pieces breaks its rules: {problem}"))
+    Refusal::new(Class::Invalid, Reason::StreamInvalid, format!("the stream of pieces is not valid: {problem}"))
         .hint("use the same version of sdm on both ends")
 }
 
 /// Reads a piece of data or a hole.
-///
-/// # Errors
-/// It is neither, both, or too large.
 pub(super) fn piece(piece: v1::Piece) -> Result<Piece, Refusal> {
     let v1::Piece { offset, data, hole_bytes } = piece;
     match (data.len(), hole_bytes) {
         (0, 0) => Err(invalid("a piece is empty")),
         (0, length) => Ok(Piece::Hole { offset, length }),
         (bytes, 0) if bytes <= PIECE_BYTES_MAX => Ok(Piece::Data { offset, bytes: data }),
-        (bytes, 0) => Err(invalid(format!("a piece has {bytes} bytes, {PIECE_BYTES_MAX} are allowed"))),
-        _ => Err(invalid("a piece is data and a hole at once")),
+        (bytes, 0) => Err(invalid(format!("a piece has {bytes} bytes, but the limit is {PIECE_BYTES_MAX}"))),
+        _ => Err(invalid("a piece is both data and a hole")),
     }
 }
 
 /// Reads the end of a volume.
-///
-/// # Errors
-/// Its hash is none.
 pub(super) fn end(end: &v1::TransferEnd) -> Result<Piece, Refusal> {
     let hash = <[u8; 32]>::try_from(end.blake3.as_ref())
         .map_err(|_| invalid(format!("the hash has {} bytes instead of 32", end.blake3.len())))?;

@@ -1,4 +1,4 @@
-//! How far the attempts are right now, for whoever asks. Written by attempts, read by the service.
+//! The live progress of attempts. Attempts write it, and the data service reads it.
 
 use crate::process::OrderState;
 use sdm_proto::wire::v1::JobProgress;

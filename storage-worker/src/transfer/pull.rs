@@ -1,5 +1,5 @@
-//! The client side of a pull: reads a placement's volumes from the worker at its source. It does not
-//! start over in the middle: a stream that breaks ends the attempt, and the cluster decides.
+//! The client side of a pull: reads a placement's volumes from the source worker. A broken stream ends the attempt, and
+//! the cluster decides whether to retry.
 
 use super::pieces;
 use crate::order::Piece;
@@ -10,6 +10,7 @@ use sdm_proto::auth::OwnIdentity;
 use sdm_proto::limits;
 use sdm_proto::net;
 use sdm_proto::net::Transport;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::Clock;
@@ -23,8 +24,8 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::Streaming;
 
-/// How long the source may be unreachable or not know the ticket yet before the attempt fails: both
-/// workers get their assignments from one entry, but not at one moment.
+/// How long the source may be unreachable or not know the ticket. The two workers receive their assignments at
+/// different times.
 const OPEN_PATIENCE_MS: u64 = 15_000;
 
 /// Time between two tries.
@@ -43,24 +44,18 @@ pub(crate) struct PullClient {
     pub(crate) clock: Arc<dyn Clock>,
 }
 
-/// The reason a lost source is reported under.
-pub(crate) const SOURCE_UNREACHABLE: &str = "SOURCE_UNREACHABLE";
-
-/// A broken stream becomes "source unreachable"; what the source itself says stays as it is.
+/// Maps a transient error to `SOURCE_UNREACHABLE`, and keeps the source's own refusals.
 fn lost(address: &str, refusal: Refusal) -> Refusal {
     let transient = matches!(refusal.class, Class::Unavailable | Class::Timeout | Class::Internal | Class::Aborted);
     if !transient {
         return refusal;
     }
-    let message = format!("the worker at {address}, which reads the source, cannot be used: {}", refusal.message);
-    Refusal::new(Class::Unavailable, SOURCE_UNREACHABLE, message).hint(refusal.hint)
+    let message = format!("cannot read from the source worker at {address}: {}", refusal.message);
+    Refusal::new(Class::Unavailable, Reason::SourceUnreachable, message).hint(refusal.hint)
 }
 
 impl PullClient {
     /// Opens the stream; tries again while the source is not ready.
-    ///
-    /// # Errors
-    /// The source stayed unreachable, or refused.
     pub(crate) async fn open(
         &self,
         address: &str,
@@ -68,7 +63,7 @@ impl PullClient {
         ticket: &[u8],
     ) -> Result<Streaming<PullResponse>, Refusal> {
         let channel = net::channel(&self.transport, address)
-            .map_err(|error| Refusal::new(Class::Unavailable, SOURCE_UNREACHABLE, error.to_string()))?;
+            .map_err(|error| Refusal::new(Class::Unavailable, Reason::SourceUnreachable, error.to_string()))?;
         let credentials = CallCredentials::internal(self.secret.clone(), self.identity.clone(), String::new());
         let mut client = WorkerDataServiceClient::with_interceptor(channel, credentials)
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
@@ -77,7 +72,7 @@ impl PullClient {
             let request = PullRequest { token: token.to_owned(), ticket: ticket.to_vec().into() };
             let opened = tokio::time::timeout(limits::CALL_TIMEOUT, client.pull(request))
                 .await
-                .unwrap_or_else(|_| Err(Status::unavailable("it did not answer in time")));
+                .unwrap_or_else(|_| Err(Status::unavailable("the request timed out")));
             let refusal = match opened {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => lost(address, from_status(&status)),
@@ -106,13 +101,13 @@ impl PullClient {
         while complete < volumes.len() {
             let message = tokio::time::timeout(SILENCE_MAX, stream.message())
                 .await
-                .unwrap_or_else(|_| Err(Status::unavailable("it sent nothing for too long")))
+                .unwrap_or_else(|_| Err(Status::unavailable("timed out waiting for data")))
                 .map_err(|status| lost(address, from_status(&status)))?
                 .and_then(|message| message.message);
             let piece = match message {
                 Some(pull_response::Message::Volume(volume)) => {
                     if volumes.get(complete) != Some(&volume.volume_id) {
-                        return Err(pieces::invalid(format!("volume {} was not expected now", volume.volume_id)));
+                        return Err(pieces::invalid(format!("unexpected volume {}", volume.volume_id)));
                     }
                     let ordinal = u32::try_from(complete).unwrap_or(u32::MAX);
                     Piece::Open { ordinal, bytes: volume.file_size }
@@ -123,7 +118,7 @@ impl PullClient {
                     pieces::end(&end)?
                 }
                 None => {
-                    let ended = Refusal::new(Class::Unavailable, SOURCE_UNREACHABLE, "the stream ended early");
+                    let ended = Refusal::new(Class::Unavailable, Reason::SourceUnreachable, "the stream ended early");
                     return Err(lost(address, ended));
                 }
             };

@@ -1,5 +1,5 @@
-//! The stream that a reader gets: messages made of pieces. It tells the attempt when the reader took
-//! everything to the end; dropped before, it tells that the reader went away.
+//! The response stream of a download or pull. It tells the attempt whether the reader consumed everything or
+//! disconnected early.
 
 use crate::order::Piece;
 use sdm_proto::refusal::Refusal;

@@ -1,7 +1,7 @@
-//! The worker's one port: transfers for commands, data for workers and members, health, reflection.
+//! Serves the worker's gRPC port: transfers, the internal data service, health and reflection.
 
 use super::data_service::WorkerData;
-use super::inspection::Takeover;
+use super::inspection::Inspector;
 use super::progress::ProgressBoard;
 use super::tickets::Tickets;
 use super::transfer_service::Transfers;
@@ -23,14 +23,11 @@ pub(crate) struct TransferServer {
     pub(crate) identity: OwnIdentity,
     pub(crate) tickets: Tickets,
     pub(crate) progress: ProgressBoard,
-    pub(crate) takeover: Takeover,
+    pub(crate) inspector: Inspector,
 }
 
 impl TransferServer {
     /// Serves these connections until told to stop; streams that still run then are waited for.
-    ///
-    /// # Errors
-    /// The listener failed for good.
     pub(crate) async fn serve(
         self,
         incoming: Incoming,
@@ -39,7 +36,7 @@ impl TransferServer {
         let transfers = TransferServiceServer::new(Transfers { tickets: self.tickets.clone() })
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
-        let data = WorkerData { tickets: self.tickets, progress: self.progress, takeover: self.takeover };
+        let data = WorkerData { tickets: self.tickets, progress: self.progress, inspector: self.inspector };
         let data = WorkerDataServiceServer::new(data)
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(limits::MESSAGE_BYTES_MAX);

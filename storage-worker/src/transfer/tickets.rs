@@ -1,6 +1,5 @@
-//! Tickets: which attempt a stream belongs to. An attempt registers its ticket and waits at its door
-//! for visits; the services find the door by the ticket. Tickets are secrets: they are compared in
-//! constant time and never logged.
+//! Matches incoming streams to attempts by ticket. Tickets are secrets: they are compared in constant time and never
+//! logged.
 
 use crate::order::FileHash;
 use crate::order::Piece;
@@ -19,7 +18,7 @@ use tokio::sync::oneshot;
 /// Shortest ticket, in bytes. An empty one must never open anything.
 const TICKET_BYTES_MIN: usize = 16;
 
-/// Visits that wait at one door: the sender that came back before its broken stream was noticed.
+/// Peers that may wait per ticket: a sender can reconnect before its broken stream is noticed.
 const WAITING_MAX: usize = 1;
 
 /// What a ticket is good for.
@@ -36,33 +35,32 @@ pub(crate) enum Purpose {
 /// A command that sends.
 #[derive(Debug)]
 pub(crate) struct Sender {
-    /// What it sends; closed before `End`: it is gone.
+    /// Closed before `End` if the sender disconnects.
     pub pieces: mpsc::Receiver<Piece>,
-    /// What it is told at the end.
     pub answer: oneshot::Sender<Result<FileHash, Refusal>>,
 }
 
 /// A command or a worker that reads.
 #[derive(Debug)]
 pub(crate) struct Reader {
-    /// What it gets; closed: it is gone.
+    /// Closed if the reader disconnects.
     pub pieces: mpsc::Sender<Result<Piece, Refusal>>,
     /// Completes when it took everything to the end; fails when it went away before.
     pub finished: oneshot::Receiver<()>,
 }
 
-/// One stream at the door of an attempt.
+/// A client or worker that has connected to an attempt.
 #[derive(Debug)]
-pub(crate) enum Visit {
+pub(crate) enum Peer {
     Sender(Sender),
     Reader(Reader),
 }
 
-struct Door {
+struct TicketEntry {
     ticket: Vec<u8>,
     purpose: Purpose,
     volumes: Arc<[String]>,
-    visits: mpsc::Sender<Visit>,
+    peers: mpsc::Sender<Peer>,
 }
 
 /// An attempt's place in the table; taken out when dropped.
@@ -70,69 +68,66 @@ struct Door {
 pub(crate) struct Registration {
     tickets: Tickets,
     token: String,
-    /// Visits, one after the other.
-    pub visits: mpsc::Receiver<Visit>,
+    pub peers: mpsc::Receiver<Peer>,
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.tickets.doors().remove(&self.token);
+        self.tickets.entries().remove(&self.token);
     }
 }
 
 /// All tickets of this worker.
 #[derive(Clone, Default)]
-pub(crate) struct Tickets(Arc<Mutex<BTreeMap<String, Door>>>);
+pub(crate) struct Tickets(Arc<Mutex<BTreeMap<String, TicketEntry>>>);
 
 impl std::fmt::Debug for Tickets {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.doors().keys()).finish()
+        f.debug_list().entries(self.entries().keys()).finish()
     }
 }
 
 fn unknown() -> Refusal {
     Refusal::new(Class::Unavailable, Reason::TicketUnknown, "this worker runs no attempt with that ticket")
-        .hint("the attempt is about to begin, or has moved to another worker: ask the transaction again")
+        .hint("the attempt has not started yet or has moved to another worker; query the transaction again")
 }
 
 impl Tickets {
-    fn doors(&self) -> MutexGuard<'_, BTreeMap<String, Door>> {
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<String, TicketEntry>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens a door for an attempt. `volumes` are the ids of what is read there, in order.
+    /// Registers an attempt's ticket. `volumes` are the ids of the volumes that are read, in order.
     pub(crate) fn register(&self, token: &str, ticket: &[u8], purpose: Purpose, volumes: Vec<String>) -> Registration {
-        let (visits, waiting) = mpsc::channel(WAITING_MAX);
-        let door = Door { ticket: ticket.to_vec(), purpose, volumes: volumes.into(), visits };
-        self.doors().insert(token.to_owned(), door);
-        Registration { tickets: self.clone(), token: token.to_owned(), visits: waiting }
+        let (peers, waiting) = mpsc::channel(WAITING_MAX);
+        let entry = TicketEntry { ticket: ticket.to_vec(), purpose, volumes: volumes.into(), peers };
+        self.entries().insert(token.to_owned(), entry);
+        Registration { tickets: self.clone(), token: token.to_owned(), peers: waiting }
     }
 
-    /// Brings a visit to the door that the ticket opens; answers with the door's volumes.
-    ///
-    /// # Errors
-    /// No door has this ticket (and, for a pull, this token), or others wait there already. Both may change.
-    pub(crate) fn visit(
+    /// Passes a peer to the attempt with this ticket, and returns that attempt's volumes. Both refusals (unknown
+    /// ticket, another peer is waiting) are transient.
+    pub(crate) fn connect(
         &self,
         purpose: Purpose,
         ticket: &[u8],
         token: &str,
-        visit: Visit,
+        peer: Peer,
     ) -> Result<Arc<[String]>, Refusal> {
-        let doors = self.doors();
-        // Every door is looked at, so that the time tells nothing about where it was found.
+        let entries = self.entries();
+        // Compare every entry, so that the timing does not reveal which one matched.
         let mut found = None;
-        for (of, door) in doors.iter() {
-            let opens = bool::from(door.ticket.ct_eq(ticket)) && ticket.len() >= TICKET_BYTES_MIN;
+        for (of, entry) in entries.iter() {
+            let opens = bool::from(entry.ticket.ct_eq(ticket)) && ticket.len() >= TICKET_BYTES_MIN;
             let named = bool::from(of.as_bytes().ct_eq(token.as_bytes()));
             // A command may know its ticket alone; a worker knows its assignment.
             let unnamed = token.is_empty() && purpose != Purpose::Pull;
-            if opens & (named | unnamed) && door.purpose == purpose {
-                found = Some(door);
+            if opens & (named | unnamed) && entry.purpose == purpose {
+                found = Some(entry);
             }
         }
-        let door = found.ok_or_else(unknown)?;
-        door.visits.try_send(visit).map_err(|error| match error {
+        let entry = found.ok_or_else(unknown)?;
+        entry.peers.try_send(peer).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Refusal::new(
                 Class::Unavailable,
                 Reason::TransferBusy,
@@ -141,7 +136,7 @@ impl Tickets {
             .hint("try again when it has ended"),
             mpsc::error::TrySendError::Closed(_) => unknown(),
         })?;
-        Ok(Arc::clone(&door.volumes))
+        Ok(Arc::clone(&entry.volumes))
     }
 }
 
@@ -151,13 +146,13 @@ mod tests {
 
     const TICKET: &[u8; 16] = b"sixteen secrets.";
 
-    fn visit() -> Visit {
+    fn connect() -> Peer {
         let (answer, _) = oneshot::channel();
-        Visit::Sender(Sender { pieces: mpsc::channel(1).1, answer })
+        Peer::Sender(Sender { pieces: mpsc::channel(1).1, answer })
     }
 
     fn outcome(tickets: &Tickets, purpose: Purpose, ticket: &[u8], token: &str) -> Result<(), String> {
-        tickets.visit(purpose, ticket, token, visit()).map(|_| ()).map_err(|refusal| refusal.reason)
+        tickets.connect(purpose, ticket, token, connect()).map(|_| ()).map_err(|refusal| refusal.reason)
     }
 
     #[test]

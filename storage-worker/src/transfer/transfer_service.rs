@@ -1,13 +1,13 @@
-//! The public service: a command sends a file into an attempt, or reads a volume from one.
+//! The public transfer service: a client uploads an image to an attempt, or downloads a volume from one.
 
 use super::pieces;
 use super::pieces::OnWire;
 use super::reader_stream::ReaderStream;
+use super::tickets::Peer;
 use super::tickets::Purpose;
 use super::tickets::Reader;
 use super::tickets::Sender;
 use super::tickets::Tickets;
-use super::tickets::Visit;
 use crate::order::PIECES_IN_FLIGHT;
 use crate::order::Piece;
 use sdm_proto::limits;
@@ -38,7 +38,7 @@ pub(super) struct Transfers {
 async fn opening(stream: &mut Streaming<UploadRequest>) -> Result<TransferOpen, Status> {
     let first = tokio::time::timeout(limits::CALL_TIMEOUT, stream.message())
         .await
-        .map_err(|_| Status::deadline_exceeded("no first message came"))??;
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for the first message"))??;
     match first.and_then(|first| first.message) {
         Some(upload_request::Message::Open(open)) => Ok(open),
         _ => Err(to_status(&pieces::invalid("the first message is not `open`"))),
@@ -65,8 +65,8 @@ async fn carry(mut stream: Streaming<UploadRequest>, to: mpsc::Sender<Piece>) ->
 }
 
 fn moved() -> Refusal {
-    Refusal::new(Class::Unavailable, Reason::TransferInterrupted, "the attempt that took the bytes was stopped")
-        .hint("ask the transaction where to send them now, and begin again")
+    Refusal::new(Class::Unavailable, Reason::TransferInterrupted, "the attempt that was receiving the data was stopped")
+        .hint("query the transaction for the new destination, and restart the upload")
 }
 
 #[tonic::async_trait]
@@ -79,7 +79,7 @@ impl TransferService for Transfers {
         // An empty channel has room for one.
         let _ = to.try_send(Piece::Open { ordinal: 0, bytes: open.file_size });
         self.tickets
-            .visit(Purpose::Upload, &open.ticket, &open.token, Visit::Sender(Sender { pieces, answer }))
+            .connect(Purpose::Upload, &open.ticket, &open.token, Peer::Sender(Sender { pieces, answer }))
             .map_err(|refusal| to_status(&refusal))?;
         let answer = tokio::select! {
             answer = &mut answered => answer,
@@ -99,7 +99,7 @@ impl TransferService for Transfers {
         let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
         let (finish, finished) = oneshot::channel();
         self.tickets
-            .visit(Purpose::Download, &ticket, &token, Visit::Reader(Reader { pieces: to, finished }))
+            .connect(Purpose::Download, &ticket, &token, Peer::Reader(Reader { pieces: to, finished }))
             .map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(ReaderStream::new(pieces, finish, message)))
     }

@@ -1,4 +1,4 @@
-//! A raw volume: the guest's bytes, sparse or with all its blocks reserved.
+//! Creates raw volumes, sparse or preallocated.
 
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
@@ -11,9 +11,6 @@ const PIECE_BYTES: usize = 1 << 20;
 
 /// Makes a new file an empty raw volume. Returns its size: `virtual_bytes` rounded up to 4 KiB. It is durable when the
 /// caller has synced it.
-///
-/// # Errors
-/// What the storage answers.
 pub fn create_raw<F: DomainFile>(file: &F, virtual_bytes: u64) -> Result<u64, StorageError> {
     let bytes = virtual_bytes.next_multiple_of(RAW_ALIGNMENT);
     file.extend_to(bytes)?;
@@ -22,9 +19,6 @@ pub fn create_raw<F: DomainFile>(file: &F, virtual_bytes: u64) -> Result<u64, St
 
 /// The same with all blocks reserved: a file system that is too full says so at once. Where blocks cannot be reserved
 /// (NFS before 4.2) zeros are written, and `None` means that this was stopped.
-///
-/// # Errors
-/// What the storage answers.
 pub fn create_raw_preallocated<F: DomainFile>(
     file: &F,
     virtual_bytes: u64,

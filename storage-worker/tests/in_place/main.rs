@@ -1,5 +1,5 @@
-//! Changes of images in place, on real files and judged by QEMU's own tools. A program beside the other tests of a
-//! worker, because of the locks that such a change takes: see [`ALONE`].
+//! Tests in-place changes (`merge`, `repair`, `resize`) on real files, verified with QEMU's tools. They are a separate
+//! binary because of the locks that they take: see [`ALONE`].
 
 #[path = "../worker/fixture/mod.rs"]
 mod fixture;

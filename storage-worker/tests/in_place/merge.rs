@@ -1,5 +1,4 @@
-//! Merges in place: whatever the layers hold, a guest sees the same before, meanwhile and afterwards, and QEMU finds the
-//! image sound; wherever the power is cut, too.
+//! Tests in-place merges, including power failures: the guest data never changes, and QEMU finds the image valid.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -18,6 +17,7 @@ use crate::fixture::refusal;
 use crate::fixture::root;
 use crate::fixture::text;
 use crate::fixture::tool;
+use sdm_proto::reason::Reason;
 use sdm_storage_worker::domain::Domain;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
@@ -38,7 +38,6 @@ use sdm_storage_worker::order::NewPlacement;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
-use sdm_storage_worker::order::RefusalCode;
 use sdm_storage_worker::order::SourceChain;
 use sdm_storage_worker::order::SourceVolume;
 use sdm_storage_worker::order::VolumeFormat;
@@ -135,12 +134,12 @@ impl Dice {
     }
 }
 
-/// A chain that QEMU makes in a folder, with random content, under the volumes' names.
-fn plant(folder: &Path, layers: &[Layer], dice: &mut Dice) {
+/// A chain that QEMU makes in a directory, with random content, under the volumes' names.
+fn plant(directory: &Path, layers: &[Layer], dice: &mut Dice) {
     let mut bytes = SIZE - dice.below(3) * 4096 * 37;
     let mut backing: Option<Layer> = None;
     for (at, (number, format)) in layers.iter().enumerate() {
-        let image = folder.join(volume(*number).to_string());
+        let image = directory.join(volume(*number).to_string());
         _ = std::fs::remove_file(&image);
         let is_last = at + 1 == layers.len();
         if is_last {
@@ -192,16 +191,16 @@ fn scribble(image: &Path, format: VolumeFormat, bytes: u64, cluster: u64, dice: 
 }
 
 /// What a guest sees, as QEMU reads it.
-fn seen(folder: &Path, number: u128) -> Vec<u8> {
-    let (image, raw) = (folder.join(volume(number).to_string()), folder.join("seen.raw"));
+fn seen(directory: &Path, number: u128) -> Vec<u8> {
+    let (image, raw) = (directory.join(volume(number).to_string()), directory.join("seen.raw"));
     qemu_img(&["convert", "-q", "-f", "qcow2", "-O", "raw", text(&image), text(&raw)]);
     let bytes = std::fs::read(&raw).expect("it reads");
     std::fs::remove_file(raw).expect("gone");
     bytes
 }
 
-fn image(folder: &Path, number: u128) -> PathBuf {
-    folder.join(volume(number).to_string())
+fn image(directory: &Path, number: u128) -> PathBuf {
+    directory.join(volume(number).to_string())
 }
 
 async fn new_domain<S: Storage>(storage: &S, path: &Path) -> DomainRoot {
@@ -232,8 +231,8 @@ async fn whatever_the_layers_hold_a_guest_sees_the_same_over_either() {
     for round in 0..rounds {
         let mut dice = Dice(round + 1);
         let layers = dice.of(&CHAINS);
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let domain = new_domain(&FileStorage, folder.path()).await;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let domain = new_domain(&FileStorage, directory.path()).await;
         placed(execute(fresh(&domain, layers, SIZE)).await);
         let first = placement_path(&domain, 1);
         plant(&first, layers, &mut dice);
@@ -273,8 +272,8 @@ async fn what_is_not_of_our_own_making_or_not_alone_is_left_as_it_is() {
         return;
     }
     let layers = CHAINS[3];
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(&FileStorage, folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(&FileStorage, directory.path()).await;
     placed(execute(fresh(&domain, layers, SIZE)).await);
     let first = placement_path(&domain, 1);
     let (below, leaf) = (image(&first, 2), image(&first, 3));
@@ -289,7 +288,7 @@ async fn what_is_not_of_our_own_making_or_not_alone_is_left_as_it_is() {
         qemu_img(&["create", "-q", "-u", "-f", "qcow2", "-o", &options, text(&leaf), &SIZE.to_string()]);
         let before = std::fs::read(&leaf).expect("read");
         let refused = refusal(execute(Order::MergeInPlace(merge(&domain, layers))).await);
-        assert_eq!(refused.code, RefusalCode::Qcow2Unsupported, "{refused}");
+        assert_eq!(refused.code, Reason::Qcow2Unsupported, "{refused}");
         assert!(refused.message.contains(words), "{refused}");
         assert!(std::fs::read(&leaf).expect("read") == before, "it was written into");
     }
@@ -300,14 +299,14 @@ async fn what_is_not_of_our_own_making_or_not_alone_is_left_as_it_is() {
     let strange = with_strange_extension(&before);
     std::fs::write(&leaf, &strange).expect("written");
     let refused = refusal(execute(Order::MergeInPlace(merge(&domain, layers))).await);
-    assert_eq!(refused.code, RefusalCode::Qcow2Unsupported, "{refused}");
+    assert_eq!(refused.code, Reason::Qcow2Unsupported, "{refused}");
     assert!(refused.message.contains("0x12345678"), "{refused}");
     assert!(std::fs::read(&leaf).expect("read") == strange, "it was written into");
     std::fs::write(&leaf, &before).expect("written");
-    let second = folder.path().join("second");
+    let second = directory.path().join("second");
     std::fs::hard_link(&leaf, &second).expect("a second name");
     let refused = refusal(execute(Order::MergeInPlace(merge(&domain, layers))).await);
-    assert_eq!(refused.code, RefusalCode::VolumeShared);
+    assert_eq!(refused.code, Reason::VolumeShared);
     // What only settles looks at nothing.
     let settle = MergeInPlace { settle_only: true, ..merge(&domain, layers) };
     let before = std::fs::read(&leaf).expect("read");
@@ -315,7 +314,7 @@ async fn what_is_not_of_our_own_making_or_not_alone_is_left_as_it_is() {
     assert!(std::fs::read(&leaf).expect("read") == before);
     std::fs::remove_file(second).expect("gone");
     let other = MergeInPlace { token: "1-9-0".to_owned(), ..merge(&domain, layers) };
-    assert_eq!(refusal(execute(Order::MergeInPlace(other)).await).code, RefusalCode::EvidenceMismatch);
+    assert_eq!(refusal(execute(Order::MergeInPlace(other)).await).code, Reason::EvidenceMismatch);
     done(execute(Order::MergeInPlace(merge(&domain, layers))).await);
 }
 
@@ -328,10 +327,10 @@ fn with_strange_extension(image: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Somebody has the leaf of placement 1 open.
+/// Another process has the leaf of placement 1 open.
 fn use_leaf(storage: &SimulatedStorage, domain: &DomainRoot) {
-    let folder = format!("/srv/{}/images/{}", domain.domain, Uuid::from_u128(0xF000_0001));
-    storage.use_image(&image(Path::new(&folder), 3)).expect("the leaf");
+    let directory = format!("/srv/{}/images/{}", domain.domain, Uuid::from_u128(0xF000_0001));
+    storage.use_image(&image(Path::new(&directory), 3)).expect("the leaf");
 }
 
 /// A simulated storage with a chain that QEMU made.
@@ -380,9 +379,9 @@ async fn flattened(storage: &SimulatedStorage, domain: &DomainRoot, from: u128, 
 
 /// A chain with small clusters above, so that refcount blocks and their table have to grow.
 fn small_clusters() -> Vec<(u128, Vec<u8>)> {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let make = |number: u128, cluster: &str, backing: Option<u128>, commands: &[&str]| {
-        let file = image(folder.path(), number);
+        let file = image(directory.path(), number);
         let over = backing.map(|beneath| format!(",backing_file={},backing_fmt=qcow2", volume(beneath)));
         let options = format!("cluster_size={cluster}{}", over.unwrap_or_default());
         qemu_img(&["create", "-q", "-u", "-f", "qcow2", "-o", &options, text(&file), &SIZE.to_string()]);
@@ -394,7 +393,7 @@ fn small_clusters() -> Vec<(u128, Vec<u8>)> {
     make(1, "64k", None, &["write -P 1 0 300k", "write -P 2 3M 64k"]);
     make(2, "4k", Some(1), &["write -P 3 100k 260k", "write -z 64k 8k", "write -c -P 4 1M 4k", "write -P 5 3900k 8k"]);
     make(3, "512", Some(2), &["write -P 6 90k 20k", "write -z 200k 1k", "write -P 7 2M 3k"]);
-    let read = |number| (number, std::fs::read(image(folder.path(), number)).expect("read"));
+    let read = |number| (number, std::fs::read(image(directory.path(), number)).expect("read"));
     vec![read(1), read(2), read(3)]
 }
 
@@ -483,14 +482,14 @@ async fn a_power_cut_at_any_call_of_the_second_half_leaves_the_old_chain_or_the_
 #[tokio::test]
 async fn a_full_storage_breaks_it_off_and_the_content_stays() {
     let layers = CHAINS[3];
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     if !has_qemu_img("a_full_storage_breaks_it_off") {
         return;
     }
-    let domain = new_domain(&FileStorage, folder.path()).await;
+    let domain = new_domain(&FileStorage, directory.path()).await;
     placed(execute(fresh(&domain, layers, SIZE)).await);
     let first = placement_path(&domain, 1);
-    let data = folder.path().join("data");
+    let data = directory.path().join("data");
     std::fs::write(&data, noise(1 << 20, 5)).expect("written");
     let command = format!("write -s {} 1M 1M", text(&data));
     tool("qemu-io", &["-f", "qcow2", "-c", &command, text(&image(&first, 2))]);
@@ -499,7 +498,7 @@ async fn a_full_storage_breaks_it_off_and_the_content_stays() {
     let whole = flattened(&storage, &domain, 1, layers, 8).await;
     storage.fail("write", 6, 28);
     let refused = refusal(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), Ports::silent()).await);
-    assert_eq!(refused.code, RefusalCode::NoSpace, "{refused}");
+    assert_eq!(refused.code, Reason::NoSpace, "{refused}");
     storage.heal();
     assert!(flattened(&storage, &domain, 1, layers, 9).await == whole);
     done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), Ports::silent()).await);
@@ -519,7 +518,7 @@ async fn without_room_for_all_of_it_nothing_is_written() {
     storage.set_capacity(used + (4 << 10));
     let before = file_of(&storage, &domain, 1, 3).await;
     let refused = refusal(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), Ports::silent()).await);
-    assert_eq!(refused.code, RefusalCode::NoSpace, "{refused}");
+    assert_eq!(refused.code, Reason::NoSpace, "{refused}");
     let missing = refused.missing_bytes.expect("how much is missing");
     assert!(file_of(&storage, &domain, 1, 3).await == before, "it was written into");
     // Space is given in pages.
@@ -533,9 +532,9 @@ async fn zeros_are_entered_in_batches_too() {
         return;
     }
     const LARGE: u64 = 40 << 20;
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let make = |number: u128, backing: Option<u128>, command: &str| {
-        let file = image(folder.path(), number);
+        let file = image(directory.path(), number);
         let over = backing.map(|beneath| format!(",backing_file={},backing_fmt=qcow2", volume(beneath)));
         let options = format!("cluster_size=512{}", over.unwrap_or_default());
         qemu_img(&["create", "-q", "-u", "-f", "qcow2", "-o", &options, text(&file), &LARGE.to_string()]);
@@ -567,7 +566,7 @@ async fn what_refuses_the_second_half_comes_before_the_header_is_changed_and_say
     let leaf = file_of(&storage, &domain, 1, 3).await;
     use_leaf(&storage, &domain);
     let refused = refusal(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
-    assert_eq!(refused.code, RefusalCode::NotRebased, "{refused}");
+    assert_eq!(refused.code, Reason::NotRebased, "{refused}");
     assert!(refused.message.contains("VOLUME_IN_USE"), "{refused}");
     assert!(file_of(&storage, &domain, 1, 3).await == leaf, "it lies over what it lay over");
     let merged = vec![files[0].clone(), files[1].clone(), (3, leaf)];
@@ -580,14 +579,14 @@ async fn what_refuses_the_second_half_comes_before_the_header_is_changed_and_say
     // Links take no room, what describes them does.
     storage.set_capacity(space.total_bytes - space.free_bytes);
     let refused = refusal(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
-    assert_eq!(refused.code, RefusalCode::NotRebased, "{refused}");
+    assert_eq!(refused.code, Reason::NotRebased, "{refused}");
     assert!(refused.message.contains("NO_SPACE"), "{refused}");
     assert!(file_of(&storage, &domain, 1, 3).await == leaf);
     // Without links everything is copied first: where that has no room, the header is as it was, too.
     storage.fail("link", 0, 18);
     storage.set_capacity(space.total_bytes - space.free_bytes + (64 << 10));
     let refused = refusal(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
-    assert_eq!(refused.code, RefusalCode::NotRebased, "{refused}");
+    assert_eq!(refused.code, Reason::NotRebased, "{refused}");
     assert!(refused.message.contains("NO_SPACE"), "{refused}");
     assert!(file_of(&storage, &domain, 1, 3).await == leaf);
     storage.set_capacity(space.total_bytes);
@@ -607,11 +606,11 @@ async fn a_refusal_after_the_header_was_changed_does_not_say_that_it_was_not() {
     let (storage, domain) = stage(&files, layers).await;
     done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), Ports::silent()).await);
     placed(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
-    // Its report was lost, and the next attempt meets somebody who has the leaf open.
+    // Its report was lost, and the next attempt meets another process who has the leaf open.
     use_leaf(&storage, &domain);
     let Order::BuildChain(mut again) = left_out(&domain, layers, SIZE) else { panic!("a chain") };
     again.placement =
         NewPlacement { volumes: again.placement.volumes, ..placement(&domain, 3, VolumeFormat::Raw, None) };
     let refused = refusal(run_on(&storage, Order::BuildChain(again), Ports::silent()).await);
-    assert_eq!(refused.code, RefusalCode::VolumeInUse, "{refused}");
+    assert_eq!(refused.code, Reason::VolumeInUse, "{refused}");
 }

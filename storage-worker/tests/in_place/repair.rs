@@ -1,4 +1,5 @@
-//! Images that a killed QEMU left dirty: they can be read, and their refcounts are rebuilt safely under power cuts.
+//! Tests that images left dirty by a killed QEMU can be read, and that their refcounts are rebuilt safely under power
+//! failures.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -11,6 +12,7 @@ use crate::fixture::has_qemu_img;
 use crate::fixture::qemu_img;
 use crate::fixture::text;
 use crate::fixture::tool;
+use sdm_proto::reason::Reason;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
@@ -24,7 +26,6 @@ use sdm_storage_worker::flatten::FlattenPorts;
 use sdm_storage_worker::flatten::LayerFormat;
 use sdm_storage_worker::flatten::flatten_to_raw;
 use sdm_storage_worker::order::CancelFlag;
-use sdm_storage_worker::order::RefusalCode;
 use sdm_storage_worker::volume::qcow2;
 use sdm_storage_worker::volume::qcow2::Backing;
 use sdm_storage_worker::volume::qcow2::Header;
@@ -138,7 +139,7 @@ fn written_l2_entry(bytes: &[u8], header: &Header) -> u64 {
     (entry_at(bytes, header.l1_offset + cluster / per_table * 8) & OFFSET_MASK) + cluster % per_table * 8
 }
 
-/// Images with states that a kill produces only in a short window, or that only a host's power cut produces.
+/// Images with states that a kill produces only in a short window, or that only a host's power failure produces.
 fn edited_images() -> Vec<DirtyImage> {
     let small = |written| DirtyImage::new("cluster_size=512,refcount_bits=64", Content::Empty, written);
     let invert_copied = |bytes: &mut Vec<u8>, header: &Header| {
@@ -315,7 +316,7 @@ async fn a_clean_or_damaged_image_is_not_written() {
             set_entry(bytes, offset, target(header));
         }
     };
-    let corrupt = Err(Some(RefusalCode::Qcow2Corrupt));
+    let corrupt = Err(Some(Reason::Qcow2Corrupt));
     for (image, expected) in [
         (image().edited("no dirty bit", |bytes, _| bytes[FEATURES_BYTE] = 0), Ok(false)),
         (image().edited("version 2", |bytes, _| bytes[7] = 2), Ok(false)),
@@ -324,7 +325,7 @@ async fn a_clean_or_damaged_image_is_not_written() {
         (image().edited("the corrupt bit", |bytes, _| bytes[FEATURES_BYTE] |= 2), corrupt),
         (image().edited("data in the L1 table", map_to(|header| header.l1_offset)), corrupt),
         (image().edited("more references than a refcount holds", map_twice), corrupt),
-        (image().edited("data past the end", map_to(|_| 1 << 30)), Err(Some(RefusalCode::Qcow2Truncated))),
+        (image().edited("data past the end", map_to(|_| 1 << 30)), Err(Some(Reason::Qcow2Truncated))),
     ] {
         let storage = simulated(&image.bytes).await;
         let result = rebuild_refcounts(&open_simulated(&storage).await, image.backing, &CancelFlag::new());
@@ -361,7 +362,7 @@ async fn a_dirty_image_is_read_but_not_imported_or_changed() {
         ("check", qcow2::check(bytes, &cancel).err()),
         ("check_layer", qcow2::check_layer(bytes, Backing::None, &cancel).err()),
         ("grow", qcow2::grow(&file, Backing::None, 2 * VIRTUAL_BYTES, &cancel).err()),
-        ("Additions::new", qcow2::Additions::new(&file, Backing::None, &cancel).err()),
+        ("Additions::new", qcow2::ClusterAllocator::new(&file, Backing::None, &cancel).err()),
         ("rebase", qcow2::rebase(&file, Backing::None, None).err()),
     ] {
         assert!(matches!(error, Some(Qcow2Error::Dirty)), "{call}: {error:?}");

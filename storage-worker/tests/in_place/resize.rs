@@ -1,5 +1,4 @@
-//! Volumes grown in place, `.meta` files written anew: what is changed is what was meant, nothing shrinks, nobody else's
-//! file is touched.
+//! Tests in-place resizes and `.meta` rewrites: only the intended file changes, and nothing shrinks.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -18,6 +17,7 @@ use crate::fixture::refusal;
 use crate::fixture::root;
 use crate::fixture::text;
 use crate::fixture::tool;
+use sdm_proto::reason::Reason;
 use sdm_storage_worker::domain::Legality;
 use sdm_storage_worker::domain::VolumeMetadata;
 use sdm_storage_worker::execute::run;
@@ -29,7 +29,6 @@ use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::PlacementReport;
 use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::ProjectPlacement;
-use sdm_storage_worker::order::RefusalCode;
 use sdm_storage_worker::order::ResizeVolume;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::volume::qcow2::check;
@@ -81,8 +80,8 @@ fn metadata(domain: &DomainRoot) -> VolumeMetadata {
 #[tokio::test]
 async fn a_raw_volume_grows_and_never_shrinks_however_late_the_smaller_size_comes() {
     let _alone = ALONE.lock().await;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = disk(folder.path(), VolumeFormat::Raw, MIB).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = disk(directory.path(), VolumeFormat::Raw, MIB).await;
     std::fs::write(file(&domain), vec![7; 1 << 20]).expect("written");
     let report = resized(execute(Order::ResizeVolume(resize(&domain, VolumeFormat::Raw, 40 * MIB + 1))).await);
     assert_eq!((report.volumes[0].file_bytes, report.volumes[0].true_bytes), (40 * MIB + 4096, Some(40 * MIB + 1)));
@@ -101,8 +100,8 @@ async fn a_raw_volume_grows_and_never_shrinks_however_late_the_smaller_size_come
 #[tokio::test]
 async fn a_preallocated_volume_keeps_all_its_blocks_reserved() {
     let _alone = ALONE.lock().await;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = root(folder.path(), 1);
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = root(directory.path(), 1);
     done(execute(Order::CreateDomain(create_domain(domain.clone()))).await);
     let Order::CreateDisk(mut order) = create_disk(&domain, 1, VolumeFormat::Raw, 3 * MIB) else { unreachable!() };
     order.placement.volumes[0].preallocated = true;
@@ -117,19 +116,19 @@ async fn a_preallocated_volume_keeps_all_its_blocks_reserved() {
 #[tokio::test]
 async fn a_volume_with_two_names_or_another_mark_or_a_user_is_not_changed() {
     let _alone = ALONE.lock().await;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = disk(folder.path(), VolumeFormat::Raw, MIB).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = disk(directory.path(), VolumeFormat::Raw, MIB).await;
     let order = resize(&domain, VolumeFormat::Raw, 2 * MIB);
-    let second = folder.path().join("second");
+    let second = directory.path().join("second");
     std::fs::hard_link(file(&domain), &second).expect("a second name");
-    assert_eq!(refusal(execute(Order::ResizeVolume(order.clone())).await).code, RefusalCode::VolumeShared);
+    assert_eq!(refusal(execute(Order::ResizeVolume(order.clone())).await).code, Reason::VolumeShared);
     std::fs::remove_file(&second).expect("gone");
     let other = ResizeVolume { token: "1-2-0".to_owned(), ..order.clone() };
-    assert_eq!(refusal(execute(Order::ResizeVolume(other)).await).code, RefusalCode::EvidenceMismatch);
+    assert_eq!(refusal(execute(Order::ResizeVolume(other)).await).code, Reason::EvidenceMismatch);
     let missing = ResizeVolume { volume: Uuid::from_u128(9), ..order.clone() };
-    assert_eq!(refusal(execute(Order::ResizeVolume(missing)).await).code, RefusalCode::VolumeMissing);
+    assert_eq!(refusal(execute(Order::ResizeVolume(missing)).await).code, Reason::VolumeMissing);
     let huge = ResizeVolume { virtual_bytes: u64::MAX, ..order };
-    assert_eq!(refusal(execute(Order::ResizeVolume(huge)).await).code, RefusalCode::SizeInvalid);
+    assert_eq!(refusal(execute(Order::ResizeVolume(huge)).await).code, Reason::SizeInvalid);
     assert_eq!(std::fs::metadata(file(&domain)).expect("the file").len(), MIB);
     assert_eq!(metadata(&domain).virtual_bytes, MIB);
 }
@@ -138,17 +137,17 @@ async fn a_volume_with_two_names_or_another_mark_or_a_user_is_not_changed() {
 async fn a_volume_that_got_a_second_name_after_it_had_grown_still_tells_its_size() {
     let _alone = ALONE.lock().await;
     for format in [VolumeFormat::Raw, VolumeFormat::Qcow2] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let domain = disk(folder.path(), format, MIB).await;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let domain = disk(directory.path(), format, MIB).await;
         let to = |bytes| execute(Order::ResizeVolume(resize(&domain, format, bytes)));
         resized(to(2 * MIB).await);
-        std::fs::hard_link(file(&domain), folder.path().join("second")).expect("a second name");
+        std::fs::hard_link(file(&domain), directory.path().join("second")).expect("a second name");
         let before = std::fs::read(file(&domain)).expect("the volume");
         // The growth once more, and the look at the size before it is given up.
         for bytes in [2 * MIB, MIB] {
             assert_eq!(resized(to(bytes).await).volumes[0].virtual_bytes, 2 * MIB);
         }
-        assert_eq!(refusal(to(2 * MIB + 1).await).code, RefusalCode::VolumeShared);
+        assert_eq!(refusal(to(2 * MIB + 1).await).code, Reason::VolumeShared);
         assert!(std::fs::read(file(&domain)).expect("the volume") == before, "a shared volume was written");
     }
 }
@@ -180,8 +179,8 @@ async fn an_image_grows_with_its_tables_and_qemu_finds_it_sound() {
         ("compat=0.10,cluster_size=1k", [MIB, 9 * MIB, 2 << 30, 30 << 30]),
         ("extended_l2=on,cluster_size=16k", [MIB, 9 * MIB, 2 << 30, 30 << 30]),
     ] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let domain = disk(folder.path(), VolumeFormat::Qcow2, MIB).await;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let domain = disk(directory.path(), VolumeFormat::Qcow2, MIB).await;
         planted(&domain, options, sizes[0]);
         let image = file(&domain);
         let last = format!("read -P 3 {} 512", sizes[0] - 512);
@@ -217,25 +216,25 @@ async fn an_image_with_bitmaps_or_too_small_clusters_does_not_grow() {
     if !has_qemu_img("an_image_with_bitmaps_does_not_grow") {
         return;
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = disk(folder.path(), VolumeFormat::Qcow2, MIB).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = disk(directory.path(), VolumeFormat::Qcow2, MIB).await;
     planted(&domain, "cluster_size=512", MIB);
     let before = std::fs::read(file(&domain)).expect("read");
     let order = resize(&domain, VolumeFormat::Qcow2, 1 << 40);
     let refused = refusal(execute(Order::ResizeVolume(order)).await);
-    assert_eq!(refused.code, RefusalCode::Qcow2Unsupported, "{refused}");
+    assert_eq!(refused.code, Reason::Qcow2Unsupported, "{refused}");
     assert_eq!(std::fs::read(file(&domain)).expect("read"), before);
     planted(&domain, "cluster_size=64k", MIB);
     qemu_img(&["bitmap", "--add", text(&file(&domain)), "backup"]);
     let refused = refusal(execute(Order::ResizeVolume(resize(&domain, VolumeFormat::Qcow2, 2 * MIB))).await);
-    assert!(refused.message.contains("1 dirty bitmaps"), "{refused}");
+    assert!(refused.message.contains("1 dirty bitmap "), "{refused}");
 }
 
 #[tokio::test]
 async fn a_projection_writes_what_it_was_told_and_keeps_when_the_volume_was_made() {
     let _alone = ALONE.lock().await;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = disk(folder.path(), VolumeFormat::Raw, MIB).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = disk(directory.path(), VolumeFormat::Raw, MIB).await;
     let before = metadata(&domain);
     let Order::CreateDisk(order) = create_disk(&domain, 1, VolumeFormat::Raw, MIB) else { unreachable!() };
     let mut volumes = order.placement.volumes;
@@ -260,7 +259,7 @@ async fn a_projection_writes_what_it_was_told_and_keeps_when_the_volume_was_made
         assert!(!next.exists());
     }
     let other = ProjectPlacement { token: "1-2-0".to_owned(), ..project };
-    assert_eq!(refusal(execute(Order::ProjectPlacement(other)).await).code, RefusalCode::EvidenceMismatch);
+    assert_eq!(refusal(execute(Order::ProjectPlacement(other)).await).code, Reason::EvidenceMismatch);
     // A deletion knows the projection's own name.
     std::fs::write(&next, "CAP=").expect("written");
     done(execute(Order::DeletePlacement(fixture::delete_order(&domain, 1))).await);

@@ -1,5 +1,4 @@
-//! Chains built layer by layer: snapshots, merges, reverts, clones and conversions, with QEMU as the judge of what a
-//! guest sees and of whether the images are sound.
+//! Tests snapshots, merges, reverts, clones and conversions. QEMU verifies the guest data and the images.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -18,6 +17,7 @@ use crate::fixture::refusal;
 use crate::fixture::root;
 use crate::fixture::text;
 use crate::fixture::tool;
+use sdm_proto::reason::Reason;
 use sdm_storage_worker::domain::VolumeMetadata;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::BuildChain;
@@ -28,7 +28,6 @@ use sdm_storage_worker::order::LocalPlacement;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
-use sdm_storage_worker::order::RefusalCode;
 use sdm_storage_worker::order::SourceChain;
 use sdm_storage_worker::order::SourceVolume;
 use sdm_storage_worker::order::VolumeFormat;
@@ -193,8 +192,8 @@ async fn a_snapshot_links_what_is_frozen_and_adds_a_leaf_that_qemu_opens_over_it
     if !has_qemu_img("a_snapshot_links_what_is_frozen") {
         return;
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
     let chain = snapshots(&domain, VolumeFormat::Raw, &mut Dice(1)).await;
     let leaf = file(&domain, 5, 5);
     let info = qemu_img(&["info", "--backing-chain", "--output=json", text(&leaf)]);
@@ -221,8 +220,8 @@ async fn a_snapshot_links_what_is_frozen_and_adds_a_leaf_that_qemu_opens_over_it
 /// A growth was given up whose worker had made the file larger, and nobody could look.
 #[tokio::test]
 async fn a_new_layer_is_never_smaller_than_what_lies_beneath() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
     for (at, base) in [(1, VolumeFormat::Raw), (3, VolumeFormat::Qcow2)] {
         let source: Vec<Layer> = vec![(at, base, 5 * MIB, LayerSource::Fresh)];
         let made = if base == VolumeFormat::Raw { 5 } else { 9 };
@@ -260,14 +259,14 @@ async fn every_snapshot_of_a_chain_can_be_merged_into_its_child_and_no_guest_see
         return;
     }
     for (seed, base) in [(2, VolumeFormat::Raw), (3, VolumeFormat::Qcow2), (4, VolumeFormat::Qcow2)] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let domain = new_domain(folder.path()).await;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let domain = new_domain(directory.path()).await;
         let chain = snapshots(&domain, base, &mut Dice(seed)).await;
         // What is seen at each layer, before.
         let views: Vec<PathBuf> = (1..=5_u128)
             .map(|n| {
                 let format = if n == 1 && base == VolumeFormat::Raw { "raw" } else { "qcow2" };
-                seen(&file(&domain, 5, n), format, &folder.path().join(format!("view-{n}")))
+                seen(&file(&domain, 5, n), format, &directory.path().join(format!("view-{n}")))
             })
             .collect();
         for number in 1..=4_u128 {
@@ -324,12 +323,12 @@ async fn layers_are_taken_into_those_above_at_several_places_of_a_chain_at_once(
     let flatten = |volumes: &[u128]| LayerSource::Flatten { volumes: volumes.iter().copied().map(volume).collect() };
     let bytes = |of: u128| LayerSource::Bytes { volume: volume(of) };
     for (seed, base) in [(31, VolumeFormat::Raw), (32, VolumeFormat::Qcow2)] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let domain = new_domain(folder.path()).await;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let domain = new_domain(directory.path()).await;
         let chain = snapshots(&domain, base, &mut Dice(seed)).await;
         let format_of = |n: u128| if n == 1 { base } else { VolumeFormat::Qcow2 };
         let word = |format| if format == VolumeFormat::Raw { "raw" } else { "qcow2" };
-        let view = |n: u128| folder.path().join(format!("view-{n}"));
+        let view = |n: u128| directory.path().join(format!("view-{n}"));
         for n in 1..=5 {
             seen(&file(&domain, 5, n), word(format_of(n)), &view(n));
         }
@@ -355,10 +354,10 @@ async fn layers_are_taken_into_those_above_at_several_places_of_a_chain_at_once(
             }
             same(&view(5), &file(&domain, 5, 5), "qcow2");
         }
-        // What is left out beneath is not what lies beneath the source's layers.
+        // What is left out beneath is not what is beneath the source's layers.
         let gap = [(1, base, chain[0].2, LayerSource::Link), (3, VolumeFormat::Qcow2, chain[2].2, flatten(&[3]))];
         let refused = refusal(execute(order(&domain, 40, &gap, Some((5, &chain)))).await);
-        assert_eq!(refused.code, RefusalCode::InvalidOrder);
+        assert_eq!(refused.code, Reason::InvalidOrder);
     }
 }
 
@@ -405,8 +404,8 @@ async fn layers_of_unlike_clusters_merge_with_what_shows_from_beneath() {
         ["cluster_size=2M", "cluster_size=64k,extended_l2=on", "compat=0.10,cluster_size=64k", "cluster_size=8k"],
     ];
     for (seed, options) in (10_u64..).zip(options) {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let domain = new_domain(folder.path()).await;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let domain = new_domain(directory.path()).await;
         let sizes = [4 * MIB, 5 * MIB + 1024, 7 * MIB, 7 * MIB];
         empty_chain(&domain, 1, &sizes).await;
         let layers: Vec<(u128, u64, Vec<&str>)> =
@@ -418,7 +417,7 @@ async fn layers_of_unlike_clusters_merge_with_what_shows_from_beneath() {
         for (number, bytes, ..) in &layers {
             dice.write(&file(&domain, 1, *number), *bytes, 14);
         }
-        let view = seen(&file(&domain, 1, 4), "qcow2", &folder.path().join("view"));
+        let view = seen(&file(&domain, 1, 4), "qcow2", &directory.path().join("view"));
         for number in 1..=3_u128 {
             let merged = merged(&chain, number);
             placed(execute(order(&domain, 10 + number, &merged, Some((1, &chain)))).await);
@@ -438,9 +437,9 @@ async fn compressed_clusters_of_both_kinds_are_read() {
     if !has_qemu_img("compressed_clusters_of_both_kinds_are_read") {
         return;
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
-    let raw = folder.path().join("plain");
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
+    let raw = directory.path().join("plain");
     let mut plain = vec![0; 6 << 20];
     for (n, chunk) in plain.chunks_mut(100_000).enumerate().filter(|(n, _)| n % 3 != 1) {
         chunk.fill(u8::try_from(n + 1).unwrap_or(7));
@@ -469,8 +468,8 @@ async fn explicit_zeros_hide_what_lies_beneath_and_stay_holes_of_a_volume_withou
     if !has_qemu_img("explicit_zeros_hide_what_lies_beneath") {
         return;
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
     let sizes = [4 * MIB; 3];
     empty_chain(&domain, 1, &sizes).await;
     let chain = planted(&domain, 1, &[(1, sizes[0], &[]), (2, sizes[1], &[]), (3, sizes[2], &[])]);
@@ -478,7 +477,7 @@ async fn explicit_zeros_hide_what_lies_beneath_and_stay_holes_of_a_volume_withou
     qemu_io(&file(&domain, 1, 2), "qcow2", &["write -z 1M 1M", "write -P 2 3M 64k"]);
     // Zeros written as data.
     qemu_io(&file(&domain, 1, 3), "qcow2", &["write -P 0 2M 128k", "write -z 3M 64k"]);
-    let view = seen(&file(&domain, 1, 3), "qcow2", &folder.path().join("view"));
+    let view = seen(&file(&domain, 1, 3), "qcow2", &directory.path().join("view"));
     let layers = merged(&chain, 2);
     let report = placed(execute(order(&domain, 2, &layers, Some((1, &chain)))).await);
     same(&view, &file(&domain, 2, 3), "qcow2");
@@ -499,8 +498,8 @@ async fn a_terabyte_of_nothing_costs_nothing() {
     if !has_qemu_img("a_terabyte_of_nothing_costs_nothing") {
         return;
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
     let bytes = 1 << 40;
     let mut chain: Vec<Layer> = vec![(1, VolumeFormat::Raw, bytes, LayerSource::Fresh)];
     placed(execute(order(&domain, 1, &chain, None)).await);
@@ -527,8 +526,8 @@ async fn what_a_merge_would_lose_is_refused_and_what_is_no_chain_is_refused() {
     if !has_qemu_img("what_a_merge_would_lose_is_refused") {
         return;
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
     let sizes = [2 * MIB; 2];
     empty_chain(&domain, 1, &sizes).await;
     let source: Vec<Layer> = vec![
@@ -539,17 +538,17 @@ async fn what_a_merge_would_lose_is_refused_and_what_is_no_chain_is_refused() {
     let merge = |to| order(&domain, to, &[(2, VolumeFormat::Qcow2, 2 * MIB, whole())], Some((1, &source)));
     qemu_img(&["bitmap", "--add", text(&file(&domain, 1, 2)), "backup"]);
     let refused = refusal(execute(merge(2)).await);
-    assert_eq!(refused.code, RefusalCode::Qcow2Unsupported);
-    assert!(refused.message.contains("1 dirty bitmaps") && refused.hint.contains("qemu-img bitmap"), "{refused}");
+    assert_eq!(refused.code, Reason::Qcow2Unsupported);
+    assert!(refused.message.contains("1 dirty bitmap,") && refused.hint.contains("qemu-img bitmap"), "{refused}");
     qemu_img(&["bitmap", "--remove", text(&file(&domain, 1, 2)), "backup"]);
     qemu_img(&["snapshot", "-c", "inner", text(&file(&domain, 1, 1))]);
     let refused = refusal(execute(merge(2)).await);
-    assert!(refused.message.contains("1 internal snapshots"), "{refused}");
+    assert!(refused.message.contains("1 internal snapshot,"), "{refused}");
     qemu_img(&["snapshot", "-d", "inner", text(&file(&domain, 1, 1))]);
     // Another backing name than the layer beneath: it is named, and not followed.
     qemu_img(&["rebase", "-u", "-b", "/etc/shadow", "-F", "raw", text(&file(&domain, 1, 2))]);
     let refused = refusal(execute(merge(2)).await);
-    assert_eq!(refused.code, RefusalCode::Qcow2BackingFile);
+    assert_eq!(refused.code, Reason::Qcow2BackingFile);
     assert!(refused.message.contains("/etc/shadow"), "{refused}");
     qemu_img(&["rebase", "-u", "-b", &volume(1).to_string(), "-F", "qcow2", text(&file(&domain, 1, 2))]);
     assert!(!placement_path(&domain, 2).exists());
@@ -562,14 +561,14 @@ async fn what_a_merge_would_lose_is_refused_and_what_is_no_chain_is_refused() {
     };
     let fresh = |n, bytes| (n, VolumeFormat::Qcow2, bytes, LayerSource::Fresh);
     for (layers, code) in [
-        (vec![flatten(2, &[2])], RefusalCode::InvalidOrder),
-        (vec![link(1), flatten(2, &[1, 2])], RefusalCode::InvalidOrder),
-        (vec![flatten(2, &[2, 1])], RefusalCode::InvalidOrder),
-        (vec![flatten(2, &[])], RefusalCode::InvalidOrder),
-        (vec![flatten(2, &[7])], RefusalCode::InvalidOrder),
-        (vec![link(7)], RefusalCode::InvalidOrder),
-        (vec![link(1), fresh(3, MIB)], RefusalCode::SizeInvalid),
-        (vec![(2, VolumeFormat::Qcow2, MIB, whole())], RefusalCode::SizeInvalid),
+        (vec![flatten(2, &[2])], Reason::InvalidOrder),
+        (vec![link(1), flatten(2, &[1, 2])], Reason::InvalidOrder),
+        (vec![flatten(2, &[2, 1])], Reason::InvalidOrder),
+        (vec![flatten(2, &[])], Reason::InvalidOrder),
+        (vec![flatten(2, &[7])], Reason::InvalidOrder),
+        (vec![link(7)], Reason::InvalidOrder),
+        (vec![link(1), fresh(3, MIB)], Reason::SizeInvalid),
+        (vec![(2, VolumeFormat::Qcow2, MIB, whole())], Reason::SizeInvalid),
     ] {
         let refused = refusal(execute(order(&domain, 3, &layers, Some((1, &source)))).await);
         assert_eq!(refused.code, code, "{layers:?}: {refused}");
@@ -580,8 +579,8 @@ async fn what_a_merge_would_lose_is_refused_and_what_is_no_chain_is_refused() {
 #[tokio::test]
 async fn a_volume_that_a_guest_writes_is_neither_linked_nor_merged() {
     use std::os::fd::AsRawFd;
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path()).await;
     empty_chain(&domain, 1, &[MIB]).await;
     let source: Vec<Layer> = vec![(1, VolumeFormat::Qcow2, MIB, LayerSource::Link)];
     let image = std::fs::OpenOptions::new().read(true).write(true).open(file(&domain, 1, 1)).expect("it opens");
@@ -591,12 +590,12 @@ async fn a_volume_that_a_guest_writes_is_neither_linked_nor_merged() {
     assert_eq!(unsafe { libc::fcntl(image.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) }, 0);
     let snapshot = [source[0].clone(), (2, VolumeFormat::Qcow2, MIB, LayerSource::Fresh)];
     let refused = refusal(execute(order(&domain, 2, &snapshot, Some((1, &source)))).await);
-    assert_eq!(refused.code, RefusalCode::VolumeInUse);
+    assert_eq!(refused.code, Reason::VolumeInUse);
     drop(image);
     // Tools that other tests start at this moment hold the lock until they execute.
     let made = loop {
         match execute(order(&domain, 2, &snapshot, Some((1, &source)))).await {
-            Outcome::Refused(refused) if refused.code == RefusalCode::VolumeInUse => tokio::task::yield_now().await,
+            Outcome::Refused(refused) if refused.code == Reason::VolumeInUse => tokio::task::yield_now().await,
             outcome => break outcome,
         }
     };

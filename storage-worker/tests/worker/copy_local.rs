@@ -1,4 +1,4 @@
-//! Copies on one host: every byte, every hole that matters, the right hash, and a good end for every bad one.
+//! Tests copies on one host: bytes, holes, hashes and error handling.
 
 use std::io::BufRead;
 use std::io::BufReader;
@@ -22,6 +22,7 @@ use crate::fixture::placed;
 use crate::fixture::placement_path;
 use crate::fixture::refusal;
 use crate::fixture::root;
+use sdm_proto::reason::Reason;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
@@ -35,17 +36,16 @@ use sdm_storage_worker::order::FileHash;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
-use sdm_storage_worker::order::RefusalCode;
 use sdm_storage_worker::order::VolumeFormat;
 
 const MIB: u64 = 1 << 20;
 
 /// Two domains on the host, a disk of some size in the first.
-async fn two_domains(folder: &Path, bytes: u64) -> (DomainRoot, DomainRoot) {
+async fn two_domains(directory: &Path, bytes: u64) -> (DomainRoot, DomainRoot) {
     let mut domains = Vec::new();
     for number in [1, 2] {
-        let path = folder.join(format!("domain-{number}"));
-        std::fs::create_dir(&path).expect("a folder");
+        let path = directory.join(format!("domain-{number}"));
+        std::fs::create_dir(&path).expect("a directory");
         let domain = root(&path, number);
         done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
         domains.push(domain);
@@ -81,8 +81,8 @@ async fn a_copy_has_the_same_bytes_hash_and_holes() {
         (8 * MIB, vec![(0, 8 << 20)]),
         (5 * MIB, vec![]),
     ] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let (source, target) = two_domains(folder.path(), bytes).await;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let (source, target) = two_domains(directory.path(), bytes).await;
         write(&volume(&source, 1), &parts);
         let before = hash_of(&volume(&source, 1));
         let report = placed(copy(&source, &target).await);
@@ -99,8 +99,8 @@ async fn a_copy_has_the_same_bytes_hash_and_holes() {
 
 #[tokio::test]
 async fn a_size_that_is_no_multiple_of_anything_is_kept() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (source, target) = two_domains(folder.path(), MIB).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (source, target) = two_domains(directory.path(), MIB).await;
     std::fs::write(volume(&source, 1), noise(3 * 1024 * 1024 + 4097, 1)).expect("a volume of odd size");
     let report = placed(copy(&source, &target).await);
     assert_eq!(report.volumes[0].file_bytes, 3 * MIB + 4097);
@@ -109,8 +109,8 @@ async fn a_size_that_is_no_multiple_of_anything_is_kept() {
 
 #[tokio::test]
 async fn zeros_that_take_room_take_none_or_the_same_in_the_copy() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (source, target) = two_domains(folder.path(), 4 * MIB).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (source, target) = two_domains(directory.path(), 4 * MIB).await;
     let path = volume(&source, 1);
     std::fs::write(&path, vec![0; 4 << 20]).expect("zeros");
     placed(copy(&source, &target).await);
@@ -121,9 +121,9 @@ async fn zeros_that_take_room_take_none_or_the_same_in_the_copy() {
 
 #[tokio::test]
 async fn progress_rises_to_the_end_and_checkpoints_tell_what_is_durable() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let bytes = 1100 * MIB;
-    let (source, target) = two_domains(folder.path(), bytes).await;
+    let (source, target) = two_domains(directory.path(), bytes).await;
     write(&volume(&source, 1), &[(5 * MIB, 100_000)]);
     let (seen, durable) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(Vec::new())));
     let mut ports = Ports::silent();
@@ -142,8 +142,8 @@ async fn progress_rises_to_the_end_and_checkpoints_tell_what_is_durable() {
 
 #[tokio::test]
 async fn a_stopped_copy_is_begun_anew_by_the_same_attempt() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (source, target) = two_domains(folder.path(), 64 * MIB).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (source, target) = two_domains(directory.path(), 64 * MIB).await;
     write(&volume(&source, 1), &[(0, 40 << 20)]);
     let mut ports = Ports::silent();
     let cancel = ports.cancel.clone();
@@ -158,25 +158,25 @@ async fn a_stopped_copy_is_begun_anew_by_the_same_attempt() {
 
 #[tokio::test]
 async fn another_hash_than_recorded_is_refused_and_nothing_is_left() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (source, target) = two_domains(folder.path(), 2 * MIB).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (source, target) = two_domains(directory.path(), 2 * MIB).await;
     let mut order = copy_order(&source, 1, &target, 2);
     order.placement.volumes[0].expected_hash = Some(FileHash([7; 32]));
     let refused = refusal(run(Order::BuildPlacement(order), Ports::silent()).await);
-    assert_eq!(refused.code, RefusalCode::HashMismatch);
-    assert_eq!(std::fs::read_dir(images(&target)).expect("a folder").count(), 0);
+    assert_eq!(refused.code, Reason::HashMismatch);
+    assert_eq!(std::fs::read_dir(images(&target)).expect("a directory").count(), 0);
 }
 
 #[tokio::test]
 async fn a_missing_source_is_refused_before_the_target_is_touched() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (source, target) = two_domains(folder.path(), MIB).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (source, target) = two_domains(directory.path(), MIB).await;
     let missing = copy_order(&source, 9, &target, 2);
     let refused = refusal(run(Order::BuildPlacement(missing), Ports::silent()).await);
-    assert_eq!(refused.code, RefusalCode::PlacementMissing);
+    assert_eq!(refused.code, Reason::PlacementMissing);
     std::fs::remove_file(volume(&source, 1)).expect("the volume goes");
-    assert_eq!(refusal(copy(&source, &target).await).code, RefusalCode::VolumeMissing);
-    assert_eq!(std::fs::read_dir(images(&target)).expect("a folder").count(), 0);
+    assert_eq!(refusal(copy(&source, &target).await).code, Reason::VolumeMissing);
+    assert_eq!(std::fs::read_dir(images(&target)).expect("a directory").count(), 0);
 }
 
 #[tokio::test]
@@ -184,8 +184,8 @@ async fn a_volume_that_qemu_writes_is_not_copied() {
     if !fixture::has_qemu_img("a_volume_that_qemu_writes_is_not_copied") {
         return;
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (source, target) = two_domains(folder.path(), MIB).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (source, target) = two_domains(directory.path(), MIB).await;
     let mut writer = std::process::Command::new("qemu-io")
         .args(["-f", "raw", fixture::text(&volume(&source, 1))])
         .stdin(Stdio::piped())
@@ -201,7 +201,7 @@ async fn a_volume_that_qemu_writes_is_not_copied() {
         assert!(output.read_line(&mut line).expect("it answers") > 0, "qemu-io ended");
     }
     let refused = refusal(copy(&source, &target).await);
-    assert_eq!(refused.code, RefusalCode::VolumeInUse, "{refused}");
+    assert_eq!(refused.code, Reason::VolumeInUse, "{refused}");
     input.write_all(b"quit\n").expect("it takes a command");
     writer.wait().expect("it ends");
     placed(copy(&source, &target).await);
@@ -258,7 +258,7 @@ async fn a_full_target_is_refused_with_what_was_missing_and_the_source_is_whole(
     storage.set_capacity(11 << 20);
     let order = Order::BuildPlacement(copy_order(&source, 1, &target, 2));
     let refused = refusal(run_on(&storage, order.clone(), Ports::silent()).await);
-    assert_eq!(refused.code, RefusalCode::NoSpace);
+    assert_eq!(refused.code, Reason::NoSpace);
     let missing = refused.missing_bytes.expect("how much was missing");
     assert!((5 * MIB..=8 * MIB).contains(&missing), "{missing}");
     assert!(refused.message.contains(&missing.to_string()), "{}", refused.message);
@@ -299,11 +299,11 @@ impl Drop for Mounted {
 
 #[tokio::test]
 async fn a_real_file_system_that_fills_up_refuses_the_copy_and_has_its_room_back() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (source, _) = two_domains(folder.path(), 16 * MIB).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (source, _) = two_domains(directory.path(), 16 * MIB).await;
     write(&volume(&source, 1), &[(0, 12 << 20)]);
-    let path = folder.path().join("small");
-    std::fs::create_dir(&path).expect("a folder");
+    let path = directory.path().join("small");
+    std::fs::create_dir(&path).expect("a directory");
     let mount = std::process::Command::new("mount").args(["-t", "tmpfs", "-o", "size=8m", "none"]).arg(&path).output();
     if !mount.is_ok_and(|output| output.status.success()) {
         println!("SKIPPED: a_real_file_system_that_fills_up...: mounting a tmpfs needs root");
@@ -318,10 +318,10 @@ async fn a_real_file_system_that_fills_up_refuses_the_copy_and_has_its_room_back
     done(run(Order::CreateDomain(order), Ports::silent()).await);
     let before = hash_of(&volume(&source, 1));
     let refused = refusal(copy(&source, &target).await);
-    assert_eq!(refused.code, RefusalCode::NoSpace, "{refused}");
+    assert_eq!(refused.code, Reason::NoSpace, "{refused}");
     let missing = refused.missing_bytes.expect("how much was missing");
     assert!((4 * MIB..=12 * MIB).contains(&missing), "{missing}");
-    assert_eq!(std::fs::read_dir(images(&target)).expect("a folder").count(), 0);
+    assert_eq!(std::fs::read_dir(images(&target)).expect("a directory").count(), 0);
     assert_eq!(hash_of(&volume(&source, 1)), before);
     placed(run(create_disk(&target, 7, VolumeFormat::Qcow2, MIB), Ports::silent()).await);
 }

@@ -1,5 +1,5 @@
-//! Copies that go on from a checkpoint, on real files: from each one the result is the same, and nothing before it is read
-//! again. That a supervisor does so when a real process is killed, `sdm`'s tests show.
+//! Tests resuming a copy from each checkpoint, on real files: the result is the same, and the copied prefix is not read
+//! again.
 
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -45,12 +45,12 @@ struct Stage {
 
 impl Stage {
     async fn new() -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let domain = root(folder.path(), 1);
+        let directory = tempfile::tempdir().expect("a directory");
+        let domain = root(directory.path(), 1);
         done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
         let mut placement = placement(&domain, 1, VolumeFormat::Raw, Some(BYTES as u64));
         placement.volumes.push(VolumeSpec { volume: Uuid::from_u128(0x5002), ..placement.volumes[0].clone() });
-        let stage = Self { _folder: folder, domain, volumes: placement.volumes.clone() };
+        let stage = Self { _folder: directory, domain, volumes: placement.volumes.clone() };
         placed(run(Order::CreateDisk(CreateDisk { placement }), Ports::silent()).await);
         for volume in 0..2 {
             for (at, length) in [(0, 2 * MIB + 100), (BYTES - MIB, MIB)] {
@@ -83,7 +83,7 @@ impl Stage {
         Order::BuildPlacement(order)
     }
 
-    fn dot_folder(&self) -> PathBuf {
+    fn dot_directory(&self) -> PathBuf {
         images(&self.domain).join(".sdm-1-2-0")
     }
 
@@ -96,13 +96,13 @@ impl Stage {
         placed(run(self.order(None), ports).await);
         let checkpoint = told.lock().expect("a lock").remove(units - 1);
         let point = checkpoint.resume.expect("a local copy can be resumed");
-        std::fs::create_dir(self.dot_folder()).expect("made");
+        std::fs::create_dir(self.dot_directory()).expect("made");
         for (number, spec) in self.volumes.iter().enumerate().take(point.finished.len() + 1) {
             let mut bytes = std::fs::read(self.path(2, number)).expect("read");
             if spec.volume == checkpoint.volume {
                 bytes[checkpoint.durable_bytes as usize..].fill(0);
             }
-            std::fs::write(self.dot_folder().join(spec.volume.to_string()), bytes).expect("written");
+            std::fs::write(self.dot_directory().join(spec.volume.to_string()), bytes).expect("written");
         }
         std::fs::remove_dir_all(placement_path(&self.domain, 2)).expect("removed");
         point
@@ -128,10 +128,10 @@ async fn from_each_checkpoint_come_the_same_bytes_and_hashes_and_what_is_done_is
 }
 
 #[tokio::test]
-async fn a_copy_is_not_resumed_where_its_folder_or_its_source_is_not_as_at_the_checkpoint() {
+async fn a_copy_is_not_resumed_where_its_directory_or_its_source_is_not_as_at_the_checkpoint() {
     let changes: [fn(&Stage) -> std::io::Result<()>; 4] = [
-        |stage| std::fs::remove_file(stage.dot_folder().join(stage.volumes[0].volume.to_string())),
-        |stage| std::fs::write(stage.dot_folder().join(".sdm"), ""),
+        |stage| std::fs::remove_file(stage.dot_directory().join(stage.volumes[0].volume.to_string())),
+        |stage| std::fs::write(stage.dot_directory().join(".sdm"), ""),
         |stage| stage.source(0).write_all_at(b"while nobody held the lock", 0),
         |stage| stage.source(1).set_len(BYTES as u64 + 4096),
     ];

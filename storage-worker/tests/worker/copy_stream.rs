@@ -1,4 +1,4 @@
-//! Volumes as streams of pieces: import, export and pull, and streams that lie.
+//! Tests volume streams: import, export, pull, and invalid streams.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -14,6 +14,7 @@ use crate::fixture::placement_path;
 use crate::fixture::refusal;
 use crate::fixture::root;
 use bytes::Bytes;
+use sdm_proto::reason::Reason;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::BuildPlacement;
 use sdm_storage_worker::order::DomainRoot;
@@ -24,7 +25,6 @@ use sdm_storage_worker::order::PIECES_IN_FLIGHT;
 use sdm_storage_worker::order::Piece;
 use sdm_storage_worker::order::PlacementReport;
 use sdm_storage_worker::order::Ports;
-use sdm_storage_worker::order::RefusalCode;
 use sdm_storage_worker::order::SendPlacement;
 use sdm_storage_worker::order::SentVolume;
 use sdm_storage_worker::order::Source;
@@ -130,8 +130,8 @@ fn odd_disk() -> Vec<u8> {
 
 #[tokio::test]
 async fn what_a_guest_wrote_behind_a_rounded_size_is_exported_too() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path(), 1).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
     placed(import(&domain, VolumeFormat::Raw, pieces(&odd_disk())).await);
     let mut stored = std::fs::read(volume(&domain, 1)).expect("the volume");
     // A guest sees the whole file; partition tables have a copy at the very end.
@@ -143,8 +143,8 @@ async fn what_a_guest_wrote_behind_a_rounded_size_is_exported_too() {
 
 #[tokio::test]
 async fn an_imported_raw_disk_is_rounded_and_exported_as_it_came() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path(), 1).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
     let disk = odd_disk();
     let report = placed(import(&domain, VolumeFormat::Raw, pieces(&disk)).await);
     let stored = std::fs::read(volume(&domain, 1)).expect("the volume");
@@ -162,11 +162,11 @@ async fn an_imported_raw_disk_is_rounded_and_exported_as_it_came() {
 
 #[tokio::test]
 async fn a_pull_makes_the_same_file_in_another_domain() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let mut domains = Vec::new();
     for number in [1, 2] {
-        let path = folder.path().join(number.to_string());
-        std::fs::create_dir(&path).expect("a folder");
+        let path = directory.path().join(number.to_string());
+        std::fs::create_dir(&path).expect("a directory");
         domains.push(new_domain(&path, number).await);
     }
     placed(import(&domains[0], VolumeFormat::Raw, pieces(&odd_disk())).await);
@@ -185,8 +185,8 @@ async fn a_pull_makes_the_same_file_in_another_domain() {
 
 #[tokio::test]
 async fn a_changed_source_is_noticed_before_the_stream_ends() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path(), 1).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
     placed(import(&domain, VolumeFormat::Raw, pieces(&odd_disk())).await);
     let (sender, mut receiver) = mpsc::channel(PIECES_IN_FLIGHT);
     let mut ports = Ports::silent();
@@ -195,13 +195,13 @@ async fn a_changed_source_is_noticed_before_the_stream_ends() {
     while let Some(piece) = receiver.recv().await {
         assert!(!matches!(piece, Piece::End { .. }), "a bad stream ended well");
     }
-    assert_eq!(refusal(running.await.expect("it ends")).code, RefusalCode::HashMismatch);
+    assert_eq!(refusal(running.await.expect("it ends")).code, Reason::HashMismatch);
 }
 
 #[tokio::test]
 async fn a_receiver_that_goes_away_ends_the_sending() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path(), 1).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
     placed(import(&domain, VolumeFormat::Raw, pieces(&odd_disk())).await);
     let (sender, receiver) = mpsc::channel(1);
     let mut ports = Ports::silent();
@@ -212,50 +212,46 @@ async fn a_receiver_that_goes_away_ends_the_sending() {
 
 #[tokio::test]
 async fn a_stream_that_breaks_its_rules_is_refused_and_leaves_nothing() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path(), 1).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
     let data = |offset, length| Piece::Data { offset, bytes: Bytes::from(vec![1; length]) };
     let open = |bytes| Piece::Open { ordinal: 0, bytes };
     let end = |bytes| Piece::End { bytes, hash: FileHash([0; 32]) };
     let cases = [
-        ("data first", vec![data(0, 10)], RefusalCode::StreamInvalid),
-        ("wrong ordinal", vec![Piece::Open { ordinal: 1, bytes: 5 }], RefusalCode::StreamInvalid),
-        ("nothing", vec![open(0)], RefusalCode::ImageEmpty),
-        ("too much", vec![open(u64::MAX)], RefusalCode::SizeInvalid),
-        ("overlap", vec![open(100), data(0, 50), data(49, 10)], RefusalCode::StreamInvalid),
-        ("backwards", vec![open(100), data(50, 50), data(0, 10)], RefusalCode::StreamInvalid),
-        ("past the end", vec![open(100), data(95, 10)], RefusalCode::StreamInvalid),
-        ("wrapping", vec![open(100), data(u64::MAX, 10)], RefusalCode::StreamInvalid),
-        ("empty data", vec![open(100), data(0, 0)], RefusalCode::StreamInvalid),
-        (
-            "a hole past the end",
-            vec![open(100), Piece::Hole { offset: 1, length: u64::MAX }],
-            RefusalCode::StreamInvalid,
-        ),
-        ("too large a piece", vec![open(4 << 20), data(0, (1 << 20) + 1)], RefusalCode::StreamInvalid),
-        ("another size", vec![open(100), data(0, 100), end(99)], RefusalCode::StreamInvalid),
-        ("another hash", vec![open(100), data(0, 100), end(100)], RefusalCode::HashMismatch),
-        ("two beginnings", vec![open(100), open(100)], RefusalCode::StreamInvalid),
+        ("data first", vec![data(0, 10)], Reason::StreamInvalid),
+        ("wrong ordinal", vec![Piece::Open { ordinal: 1, bytes: 5 }], Reason::StreamInvalid),
+        ("nothing", vec![open(0)], Reason::ImageEmpty),
+        ("too much", vec![open(u64::MAX)], Reason::SizeInvalid),
+        ("overlap", vec![open(100), data(0, 50), data(49, 10)], Reason::StreamInvalid),
+        ("backwards", vec![open(100), data(50, 50), data(0, 10)], Reason::StreamInvalid),
+        ("past the end", vec![open(100), data(95, 10)], Reason::StreamInvalid),
+        ("wrapping", vec![open(100), data(u64::MAX, 10)], Reason::StreamInvalid),
+        ("empty data", vec![open(100), data(0, 0)], Reason::StreamInvalid),
+        ("a hole past the end", vec![open(100), Piece::Hole { offset: 1, length: u64::MAX }], Reason::StreamInvalid),
+        ("too large a piece", vec![open(4 << 20), data(0, (1 << 20) + 1)], Reason::StreamInvalid),
+        ("another size", vec![open(100), data(0, 100), end(99)], Reason::StreamInvalid),
+        ("another hash", vec![open(100), data(0, 100), end(100)], Reason::HashMismatch),
+        ("two beginnings", vec![open(100), open(100)], Reason::StreamInvalid),
     ];
     for (what, pieces, code) in cases {
         let refused = refusal(import(&domain, VolumeFormat::Raw, pieces).await);
         assert_eq!(refused.code, code, "{what}: {refused}");
-        assert_eq!(std::fs::read_dir(images(&domain)).expect("a folder").count(), 0, "{what}");
+        assert_eq!(std::fs::read_dir(images(&domain)).expect("a directory").count(), 0, "{what}");
     }
 }
 
 #[tokio::test]
 async fn a_stream_of_another_size_than_was_agreed_is_refused_before_any_of_it_is_written() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path(), 1).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
     for agreed in [1 << 20, 7_000_122, 7_000_124] {
         let mut placement = placement(&domain, 1, VolumeFormat::Raw, None);
         placement.volumes[0].announced_bytes = Some(agreed);
         let order = Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None });
         let refused = refusal(import_order(order, pieces(&odd_disk())).await);
-        assert_eq!(refused.code, RefusalCode::SizeMismatch, "{refused}");
+        assert_eq!(refused.code, Reason::SizeMismatch, "{refused}");
         assert!(refused.message.contains(&agreed.to_string()) && refused.message.contains("7000123"), "{refused}");
-        assert_eq!(std::fs::read_dir(images(&domain)).expect("a folder").count(), 0);
+        assert_eq!(std::fs::read_dir(images(&domain)).expect("a directory").count(), 0);
     }
     let mut placement = placement(&domain, 1, VolumeFormat::Raw, None);
     placement.volumes[0].announced_bytes = Some(7_000_123);
@@ -266,8 +262,8 @@ async fn a_stream_of_another_size_than_was_agreed_is_refused_before_any_of_it_is
 /// The first 2 MiB of an image of a terabyte; a sender that has sent it waits, and the answer must be there.
 #[tokio::test]
 async fn a_qcow2_header_is_judged_when_it_is_here_and_not_when_all_is() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path(), 1).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
     let header = |fields: &[(usize, &[u8])]| {
         let mut head = vec![0; 2 << 20];
         let usual: [(usize, &[u8]); 7] = [
@@ -289,9 +285,9 @@ async fn a_qcow2_header_is_judged_when_it_is_here_and_not_when_all_is() {
     let (huge_bytes, huge_l1) = ((17_u64 << 40).to_be_bytes(), (1_u32 << 20).to_be_bytes());
     let huge: &[(usize, &[u8])] = &[(24, &huge_bytes), (36, &huge_l1)];
     let cases = [
-        (header(backed), RefusalCode::Qcow2BackingFile, "base"),
-        (header(huge), RefusalCode::SizeInvalid, "18691697672192"),
-        (noise(2 << 20, 9), RefusalCode::Qcow2Invalid, "qcow2"),
+        (header(backed), Reason::Qcow2BackingFile, "base"),
+        (header(huge), Reason::SizeInvalid, "18691697672192"),
+        (noise(2 << 20, 9), Reason::Qcow2Invalid, "qcow2"),
     ];
     for (head, code, said) in cases {
         let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
@@ -308,7 +304,7 @@ async fn a_qcow2_header_is_judged_when_it_is_here_and_not_when_all_is() {
         assert!(refused.message.contains(said), "{refused}");
         drop(sender);
     }
-    // One that is well goes on after its head.
+    // One that is well continues after its head.
     let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
     let mut ports = Ports::silent();
     ports.incoming = Some(receiver);
@@ -328,8 +324,8 @@ async fn a_qcow2_header_is_judged_when_it_is_here_and_not_when_all_is() {
 
 #[tokio::test]
 async fn a_sender_that_goes_away_fails_the_attempt_and_the_next_one_succeeds() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path(), 1).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
     let disk = odd_disk();
     for kept in [0, 1, 5] {
         let mut cut = pieces(&disk);
@@ -346,9 +342,9 @@ async fn an_imported_qcow2_is_judged_before_it_is_published() {
     if !fixture::has_qemu_img("an_imported_qcow2_is_judged_before_it_is_published") {
         return;
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path(), 1).await;
-    let (raw, image) = (folder.path().join("raw"), folder.path().join("image"));
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
+    let (raw, image) = (directory.path().join("raw"), directory.path().join("image"));
     std::fs::write(&raw, odd_disk()).expect("a raw disk");
     let (raw, path) = (fixture::text(&raw), fixture::text(&image));
     fixture::qemu_img(&["convert", "-f", "raw", "-O", "qcow2", "-c", "-o", "compression_type=zstd", raw, path]);
@@ -356,15 +352,15 @@ async fn an_imported_qcow2_is_judged_before_it_is_published() {
     let mut backed = good.clone();
     backed[8..20].copy_from_slice(&[0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 4]);
     let cases = [
-        (good[..good.len() - 100_000].to_vec(), RefusalCode::Qcow2Truncated),
-        (noise(100_000, 5), RefusalCode::Qcow2Invalid),
-        (backed, RefusalCode::Qcow2BackingFile),
+        (good[..good.len() - 100_000].to_vec(), Reason::Qcow2Truncated),
+        (noise(100_000, 5), Reason::Qcow2Invalid),
+        (backed, Reason::Qcow2BackingFile),
     ];
     for (bytes, code) in cases {
         let refused = refusal(import(&domain, VolumeFormat::Qcow2, pieces(&bytes)).await);
         assert_eq!(refused.code, code, "{refused}");
         assert!(!refused.hint.is_empty());
-        assert_eq!(std::fs::read_dir(images(&domain)).expect("a folder").count(), 0);
+        assert_eq!(std::fs::read_dir(images(&domain)).expect("a directory").count(), 0);
     }
     let report = placed(import(&domain, VolumeFormat::Qcow2, pieces(&good)).await);
     assert!(std::fs::read(volume(&domain, 1)).expect("the volume") == good, "the file's bytes changed");

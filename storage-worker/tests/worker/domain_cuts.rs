@@ -1,5 +1,5 @@
-//! The power is cut at each call in turn while a domain changes hands, on simulated storage that forgets what was not
-//! synced, and keeps a random part of it: the next attempt finishes, and nothing of the one before is left.
+//! Simulates a power failure at every call while a domain changes owner. The next attempt must finish and leave nothing
+//! of the earlier one.
 
 use std::path::Path;
 
@@ -94,8 +94,8 @@ async fn stage(change: &Change) -> SimulatedStorage {
 /// The files that say what the domain is.
 async fn names(storage: &SimulatedStorage) -> Vec<String> {
     let driver = storage.open_root(&domain().path).await.expect("the path");
-    let folder = EntryPath::parse(&format!("{}/dom_md", domain().domain)).expect("a path");
-    driver.list(&folder).await.expect("a list").into_iter().map(|entry| entry.name).collect()
+    let directory = EntryPath::parse(&format!("{}/dom_md", domain().domain)).expect("a path");
+    driver.list(&directory).await.expect("a list").into_iter().map(|entry| entry.name).collect()
 }
 
 async fn require_changed(storage: &SimulatedStorage, change: &Change, at: &str) {

@@ -1,4 +1,4 @@
-//! A domain's life after its making: renamed, detached, attached again or elsewhere, looked through, compared, formatted.
+//! Tests renaming, detaching, attaching, inspecting, checking and formatting a domain.
 
 use std::path::Path;
 
@@ -13,6 +13,7 @@ use crate::fixture::placement;
 use crate::fixture::refusal;
 use crate::fixture::root;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 use sdm_storage_worker::domain::DomainMetadata;
 use sdm_storage_worker::execute::run;
@@ -36,7 +37,6 @@ use sdm_storage_worker::order::NewPlacement;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
-use sdm_storage_worker::order::RefusalCode;
 use sdm_storage_worker::order::RenameDomain;
 use sdm_storage_worker::order::VolumeFormat;
 use uuid::Uuid;
@@ -118,21 +118,21 @@ async fn inspect(domain: &DomainRoot) -> InspectionPage {
 
 #[tokio::test]
 async fn a_domain_is_renamed_detached_and_attached_by_another_pool_with_its_disks() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (domain, disk) = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (domain, disk) = domain_with_disk(directory.path()).await;
     for _ in 0..2 {
         assert_eq!(done(execute(rename(&domain)).await), Done::DomainChanged);
         assert_eq!((metadata(&domain).description.as_str(), metadata(&domain).pool), ("slow", Some(POOL)));
     }
-    assert_eq!(refusal(execute(attach(&root(folder.path(), 2), "1-9-0")).await).code, RefusalCode::DomainMissing);
+    assert_eq!(refusal(execute(attach(&root(directory.path(), 2), "1-9-0")).await).code, Reason::DomainMissing);
     let other = DomainRoot { pool: Uuid::from_u128(0x77), cluster: Uuid::from_u128(0x78), epoch: 4, ..domain.clone() };
-    assert_eq!(refusal(execute(attach(&other, "4-9-0")).await).code, RefusalCode::DomainTaken);
-    assert_eq!(refusal(execute(detach(&other)).await).code, RefusalCode::OtherPoolsDomain);
+    assert_eq!(refusal(execute(attach(&other, "4-9-0")).await).code, Reason::DomainTaken);
+    assert_eq!(refusal(execute(detach(&other)).await).code, Reason::OtherPoolsDomain);
     for _ in 0..2 {
         assert_eq!(done(execute(detach(&domain)).await), Done::DomainChanged);
         assert_eq!(metadata(&domain).pool, None);
     }
-    assert_eq!(refusal(execute(rename(&domain)).await).code, RefusalCode::DomainReleased);
+    assert_eq!(refusal(execute(rename(&domain)).await).code, Reason::DomainReleased);
     let page = inspect(&other).await;
     assert_eq!(
         (page.state, page.catalog.as_str(), page.description.as_str()),
@@ -151,14 +151,14 @@ async fn a_domain_is_renamed_detached_and_attached_by_another_pool_with_its_disk
     assert_eq!((found.disk_name.as_str(), found.disk_description.as_str()), ("web-01", "of the shop"));
     assert_eq!((details[0].links, found.virtual_bytes), (1, MIB));
     // Its first pool is shut out.
-    assert_eq!(refusal(execute(rename(&domain)).await).code, RefusalCode::OtherPoolsDomain);
-    assert_eq!(refusal(execute(attach(&domain, "1-10-0")).await).code, RefusalCode::DomainTaken);
+    assert_eq!(refusal(execute(rename(&domain)).await).code, Reason::OtherPoolsDomain);
+    assert_eq!(refusal(execute(attach(&domain, "1-10-0")).await).code, Reason::DomainTaken);
 }
 
 #[tokio::test]
 async fn a_detach_or_attach_that_was_interrupted_is_finished_by_its_repetition() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (domain, _) = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (domain, _) = domain_with_disk(directory.path()).await;
     let text = domain.path.join(domain.domain.to_string()).join("dom_md/metadata");
     let attached = std::fs::read(&text).expect("metadata");
     done(execute(detach(&domain)).await);
@@ -182,8 +182,8 @@ fn mark(domain: &DomainRoot) -> String {
 
 #[tokio::test]
 async fn an_attach_that_read_the_catalog_of_an_earlier_detach_is_refused_and_writes_nothing() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (domain, _) = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (domain, _) = domain_with_disk(directory.path()).await;
     done(execute(detach(&domain)).await);
     // Read here; then paused while another attach, and another detach, went by.
     let stale = attach(&domain, "1-60-0");
@@ -197,21 +197,21 @@ async fn an_attach_that_read_the_catalog_of_an_earlier_detach_is_refused_and_wri
     };
     done(execute(again("{\"disks\":2}")).await);
     let before = (mark(&domain), metadata(&domain));
-    assert_eq!(refusal(execute(stale.clone()).await).code, RefusalCode::CatalogChanged);
+    assert_eq!(refusal(execute(stale.clone()).await).code, Reason::CatalogChanged);
     assert_eq!((mark(&domain), metadata(&domain)), before);
     // Half taken by another attach that read the second one.
     let Order::AttachDomain(order) = stale.clone() else { unreachable!() };
     let fresh = blake3::hash(b"{\"disks\":2}").to_hex().to_string();
     done(execute(Order::AttachDomain(AttachDomain { catalog_blake3: fresh, ..order })).await);
     let before = (mark(&domain), metadata(&domain));
-    assert_eq!(refusal(execute(stale).await).code, RefusalCode::CatalogChanged);
+    assert_eq!(refusal(execute(stale).await).code, Reason::CatalogChanged);
     assert_eq!((mark(&domain), metadata(&domain)), before);
 }
 
 #[tokio::test]
 async fn a_detach_left_half_done_is_finished_by_another_one_with_its_own_catalog() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (domain, _) = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (domain, _) = domain_with_disk(directory.path()).await;
     done(execute(detach(&domain)).await);
     let later = Order::DetachDomain(DetachDomain {
         domain: domain.clone(),
@@ -221,20 +221,20 @@ async fn a_detach_left_half_done_is_finished_by_another_one_with_its_own_catalog
     done(execute(later).await);
     let page = inspect(&domain).await;
     assert_eq!((page.state, page.catalog.as_str()), (DomainState::Released, "{\"disks\":3}"));
-    assert_eq!(refusal(execute(attach(&domain, "1-60-0")).await).code, RefusalCode::CatalogChanged);
+    assert_eq!(refusal(execute(attach(&domain, "1-60-0")).await).code, Reason::CatalogChanged);
     // Another cluster of the pool has no say in it.
     let other = DomainRoot { cluster: Uuid::from_u128(0x99), ..domain.clone() };
-    assert_eq!(refusal(execute(detach(&other)).await).code, RefusalCode::DomainReleased);
+    assert_eq!(refusal(execute(detach(&other)).await).code, Reason::DomainReleased);
 }
 
 #[tokio::test]
 async fn a_free_domain_of_others_is_taken_only_when_that_was_said() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (domain, _) = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (domain, _) = domain_with_disk(directory.path()).await;
     done(execute(detach(&domain)).await);
     std::fs::remove_file(domain.path.join(domain.domain.to_string()).join("dom_md/.sdm")).expect("no mark");
     assert_eq!(inspect(&domain).await.state, DomainState::Free);
-    assert_eq!(refusal(execute(attach(&domain, "1-60-0")).await).code, RefusalCode::ForeignDomain);
+    assert_eq!(refusal(execute(attach(&domain, "1-60-0")).await).code, Reason::ForeignDomain);
     let Order::AttachDomain(order) = attach(&domain, "1-60-0") else { unreachable!() };
     done(execute(Order::AttachDomain(AttachDomain { foreign: true, catalog_blake3: String::new(), ..order })).await);
     assert_eq!(inspect(&domain).await.state, DomainState::Ours);
@@ -242,14 +242,14 @@ async fn a_free_domain_of_others_is_taken_only_when_that_was_said() {
 
 #[tokio::test]
 async fn a_format_takes_the_whole_domain_but_nothing_published() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (domain, disk) = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (domain, disk) = domain_with_disk(directory.path()).await;
     let format = |unknown_names_too| format(&domain, unknown_names_too, false);
     let strange = images(&domain).join(Uuid::from_u128(5).to_string());
     std::fs::create_dir(&strange).expect("somebody's folder");
     std::fs::write(strange.join("notes"), "mine").expect("somebody's file");
     let refused = refusal(execute(format(false)).await);
-    assert_eq!(refused.code, RefusalCode::UnexpectedEntry);
+    assert_eq!(refused.code, Reason::UnexpectedEntry);
     assert!(refused.message.contains(&Uuid::from_u128(5).to_string()), "{refused}");
     assert!(strange.join("notes").exists());
     std::fs::remove_dir_all(&strange).expect("moved away");
@@ -257,10 +257,10 @@ async fn a_format_takes_the_whole_domain_but_nothing_published() {
     let refused = refusal(execute(format(false)).await);
     assert!(refused.message.contains(&disk.placement.to_string()), "{refused}");
     assert!(images(&domain).join(disk.placement.to_string()).exists());
-    // An interrupted run's folder goes too, and a link in it is not followed.
-    let outside = folder.path().join("outside");
+    // An interrupted run's directory goes too, and a link in it is not followed.
+    let outside = directory.path().join("outside");
     std::fs::write(&outside, "keep").expect("written");
-    let aside = folder.path().join(".sdm-1-70-0");
+    let aside = directory.path().join(".sdm-1-70-0");
     std::fs::create_dir_all(aside.join("images/x")).expect("a rest");
     std::os::unix::fs::symlink(&outside, aside.join("images/x/link")).expect("a link");
     match done(execute(format(true)).await) {
@@ -277,12 +277,12 @@ fn format(domain: &DomainRoot, unknown_names_too: bool, emptied: bool) -> Order 
     Order::FormatDomain(FormatDomain { domain, dot_name, unknown_names_too, mounting, emptied })
 }
 
-/// Its storage may not be mounted, or be another one: an empty folder proves nothing.
+/// Its storage may not be mounted, or be another one: an empty directory proves nothing.
 #[tokio::test]
 async fn what_is_not_found_where_a_domain_should_be_is_not_deleted() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (domain, disk) = domain_with_disk(folder.path()).await;
-    let own = folder.path().join(domain.domain.to_string());
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (domain, disk) = domain_with_disk(directory.path()).await;
+    let own = directory.path().join(domain.domain.to_string());
     let hidden = tempfile::tempdir().expect("where it is mounted in truth");
     let elsewhere = hidden.path().join("there");
     std::fs::rename(&own, &elsewhere).expect("not mounted any more");
@@ -297,34 +297,34 @@ async fn what_is_not_found_where_a_domain_should_be_is_not_deleted() {
     });
     for order in [delete.clone(), format(&domain, false, false)] {
         let refused = refusal(execute(order).await);
-        assert_eq!(refused.code, RefusalCode::DomainMissing, "{refused}");
+        assert_eq!(refused.code, Reason::DomainMissing, "{refused}");
         assert!(refused.message.contains(&domain.domain.to_string()), "{refused}");
     }
-    // An empty folder of its name is no domain either.
+    // An empty directory of its name is no domain either.
     std::fs::create_dir_all(own.join("images")).expect("a mount point");
     for order in [delete.clone(), format(&domain, false, false)] {
-        assert_eq!(refusal(execute(order).await).code, RefusalCode::DomainMissing);
+        assert_eq!(refusal(execute(order).await).code, Reason::DomainMissing);
     }
     let mut required = format(&domain, false, false);
     if let Order::FormatDomain(order) = &mut required {
         order.mounting = Mounting::Required;
     }
-    assert_eq!(refusal(execute(required).await).code, RefusalCode::NotAMountPoint);
+    assert_eq!(refusal(execute(required).await).code, Reason::NotAMountPoint);
     std::fs::remove_dir_all(&own).expect("a mount point");
     std::fs::rename(&elsewhere, &own).expect("mounted again");
     assert!(matches!(done(execute(delete.clone()).await), Done::Deleted(_)));
     assert!(matches!(done(execute(delete).await), Done::Deleted(_)), "a proven domain without it: gone already");
     for emptied in [false, false, true, true] {
         assert!(matches!(done(execute(format(&domain, false, emptied)).await), Done::Deleted(_)));
-        assert_eq!(folder.path().join(".sdm-1-70-0").exists(), !emptied);
+        assert_eq!(directory.path().join(".sdm-1-70-0").exists(), !emptied);
     }
-    assert_eq!(refusal(execute(format(&domain, false, false)).await).code, RefusalCode::DomainMissing);
+    assert_eq!(refusal(execute(format(&domain, false, false)).await).code, Reason::DomainMissing);
 }
 
 #[tokio::test]
 async fn a_check_finds_what_is_not_as_the_catalog_says() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (domain, disk) = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (domain, disk) = domain_with_disk(directory.path()).await;
     let expected = ExpectedPlacement {
         placement: disk.placement,
         token: String::new(),

@@ -1,4 +1,5 @@
-//! Placements: made whole or not at all, deleted by evidence, and nothing planted is followed.
+//! Tests that placements are created atomically, deleted only if their mark matches, and that planted links are never
+//! followed.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -16,6 +17,7 @@ use crate::fixture::placement_path;
 use crate::fixture::refusal;
 use crate::fixture::root;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 use sdm_storage_worker::domain::VolumeMetadata;
 use sdm_storage_worker::driver::SimulatedStorage;
@@ -29,7 +31,6 @@ use sdm_storage_worker::order::LocalPlacement;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
-use sdm_storage_worker::order::RefusalCode;
 use sdm_storage_worker::order::Source;
 use sdm_storage_worker::order::VolumeFormat;
 use uuid::Uuid;
@@ -56,8 +57,8 @@ async fn domain_with_disk(path: &Path) -> DomainRoot {
     domain
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let entries = std::fs::read_dir(folder).expect("a folder");
+fn names(directory: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(directory).expect("a directory");
     let mut names: Vec<_> =
         entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned()).collect();
     names.sort();
@@ -66,8 +67,8 @@ fn names(folder: &Path) -> Vec<String> {
 
 #[tokio::test]
 async fn a_new_disk_is_published_whole() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path(), 1).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
     let order = create_disk(&domain, 1, VolumeFormat::Raw, SIZE + 1);
     let report = placed(execute(order.clone()).await);
     assert_eq!(report.volumes[0].file_bytes, SIZE + 4096);
@@ -91,23 +92,23 @@ async fn a_new_disk_is_published_whole() {
 
 #[tokio::test]
 async fn impossible_disks_are_refused_before_anything_is_made() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path(), 1).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
     for size in [0, u64::MAX, (16 << 40) + 1] {
         let refused = refusal(execute(create_disk(&domain, 1, VolumeFormat::Raw, size)).await);
-        assert_eq!(refused.code, RefusalCode::SizeInvalid, "{size}");
+        assert_eq!(refused.code, Reason::SizeInvalid, "{size}");
     }
     let mut twice = placement(&domain, 1, VolumeFormat::Raw, Some(SIZE));
     twice.volumes.push(twice.volumes[0].clone());
     let order = Order::CreateDisk(sdm_storage_worker::order::CreateDisk { placement: twice });
-    assert_eq!(refusal(execute(order).await).code, RefusalCode::InvalidOrder);
+    assert_eq!(refusal(execute(order).await).code, Reason::InvalidOrder);
     assert!(names(&images(&domain)).is_empty());
 }
 
 #[tokio::test]
 async fn a_deletion_takes_both_names_and_may_be_repeated() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = domain_with_disk(directory.path()).await;
     std::fs::create_dir(images(&domain).join(".sdm-1-1-0")).expect("a second folder of the token");
     let order = delete_order(&domain, 1);
     match done(delete(&order).await) {
@@ -123,8 +124,8 @@ async fn a_deletion_takes_both_names_and_may_be_repeated() {
 
 #[tokio::test]
 async fn a_late_publish_meets_a_deletion_on_either_side() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = domain_with_disk(directory.path()).await;
     // The worker hung before its rename; the deletion runs; then the worker wakes.
     let (dot, published) = (images(&domain).join(".sdm-1-1-0"), placement_path(&domain, 1));
     std::fs::rename(&published, &dot).expect("as if not yet published");
@@ -135,30 +136,30 @@ async fn a_late_publish_meets_a_deletion_on_either_side() {
 
 #[tokio::test]
 async fn a_deletion_leaves_alone_what_another_token_made() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = domain_with_disk(directory.path()).await;
     let before = names(&placement_path(&domain, 1));
     let order = DeletePlacement { token: "1-2-0".to_owned(), ..delete_order(&domain, 1) };
     let refused = refusal(delete(&order).await);
-    assert_eq!(refused.code, RefusalCode::EvidenceMismatch);
+    assert_eq!(refused.code, Reason::EvidenceMismatch);
     assert!(refused.message.contains("1-1-0"), "{}", refused.message);
     std::fs::remove_file(placement_path(&domain, 1).join(".sdm")).expect("the mark goes");
-    assert_eq!(refusal(delete(&delete_order(&domain, 1)).await).code, RefusalCode::EvidenceMismatch);
+    assert_eq!(refusal(delete(&delete_order(&domain, 1)).await).code, Reason::EvidenceMismatch);
     assert_eq!(names(&placement_path(&domain, 1)), before[1..]);
 }
 
 #[tokio::test]
 async fn a_deletion_touches_nothing_beside_an_unknown_name() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = domain_with_disk(directory.path()).await;
     let path = placement_path(&domain, 1);
-    let victim = folder.path().join("victim");
-    std::fs::create_dir(&victim).expect("a folder");
+    let victim = directory.path().join("victim");
+    std::fs::create_dir(&victim).expect("a directory");
     std::fs::write(victim.join("file"), "keep me").expect("a file");
     type Plant<'p> = (&'p str, &'p dyn Fn(&Path));
     let plant: [Plant<'_>; 4] = [
         ("notes.txt", &|path| std::fs::write(path, "x").expect("a file")),
-        ("folder", &|path| std::fs::create_dir(path).expect("a folder")),
+        ("folder", &|path| std::fs::create_dir(path).expect("a directory")),
         ("00000000-0000-0000-0000-000000000001", &|path| {
             std::os::unix::fs::symlink(&victim, path).expect("a link");
         }),
@@ -170,7 +171,7 @@ async fn a_deletion_touches_nothing_beside_an_unknown_name() {
         plant(&path.join(name));
         let before = names(&path);
         let refused = refusal(delete(&delete_order(&domain, 1)).await);
-        assert_eq!(refused.code, RefusalCode::UnexpectedEntry, "{name}");
+        assert_eq!(refused.code, Reason::UnexpectedEntry, "{name}");
         assert!(refused.message.contains(name), "{}", refused.message);
         assert_eq!(names(&path), before, "{name}");
         let planted = path.join(name);
@@ -182,8 +183,8 @@ async fn a_deletion_touches_nothing_beside_an_unknown_name() {
 
 #[tokio::test]
 async fn a_file_that_is_still_open_elsewhere_is_for_later() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = domain_with_disk(directory.path()).await;
     let left = placement_path(&domain, 1).join(".nfs000000000000abcd");
     std::fs::write(&left, "x").expect("a file");
     match delete(&delete_order(&domain, 1)).await {
@@ -196,9 +197,9 @@ async fn a_file_that_is_still_open_elsewhere_is_for_later() {
 
 #[tokio::test]
 async fn a_hard_linked_volume_keeps_its_bytes_under_its_other_name() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = domain_with_disk(folder.path()).await;
-    let other = folder.path().join("other");
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = domain_with_disk(directory.path()).await;
+    let other = directory.path().join("other");
     std::fs::hard_link(placement_path(&domain, 1).join(fixture::VOLUME.to_string()), &other).expect("a link");
     done(delete(&delete_order(&domain, 1)).await);
     assert_eq!(std::fs::metadata(other).expect("the other name").len(), SIZE);
@@ -206,8 +207,8 @@ async fn a_hard_linked_volume_keeps_its_bytes_under_its_other_name() {
 
 #[tokio::test]
 async fn a_planted_link_fifo_or_device_is_named_and_never_opened() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = domain_with_disk(folder.path()).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = domain_with_disk(directory.path()).await;
     let volume = placement_path(&domain, 1).join(fixture::VOLUME.to_string());
     let copy = copy_order(&domain, 1, &domain, 2);
     let plant: [(&str, &dyn Fn() -> bool); 3] = [
@@ -226,19 +227,19 @@ async fn a_planted_link_fifo_or_device_is_named_and_never_opened() {
             continue;
         }
         let refused = refusal(execute(Order::BuildPlacement(copy.clone())).await);
-        assert_eq!(refused.code, RefusalCode::UnexpectedEntry, "{kind}");
+        assert_eq!(refused.code, Reason::UnexpectedEntry, "{kind}");
         assert!(refused.message.contains(kind) && refused.message.contains(fixture::text(&volume)), "{refused}");
     }
     assert_eq!(names(&images(&domain)).len(), 1, "the refused copy left something");
-    // A folder on the way is a link.
-    let real = folder.path().join("elsewhere");
+    // A directory on the way is a link.
+    let real = directory.path().join("elsewhere");
     std::fs::rename(images(&domain), &real).expect("it moves");
     std::os::unix::fs::symlink(&real, images(&domain)).expect("a planted link");
     for order in [Order::BuildPlacement(copy.clone()), create_disk(&domain, 3, VolumeFormat::Raw, SIZE)] {
-        assert_eq!(refusal(execute(order).await).code, RefusalCode::UnexpectedEntry);
+        assert_eq!(refusal(execute(order).await).code, Reason::UnexpectedEntry);
     }
     let deletion = refusal(delete(&delete_order(&domain, 1)).await);
-    assert_eq!(deletion.code, RefusalCode::UnexpectedEntry);
+    assert_eq!(deletion.code, Reason::UnexpectedEntry);
 }
 
 #[tokio::test]
@@ -295,7 +296,7 @@ async fn a_deletion_interrupted_anywhere_is_finished_by_its_repetition() {
             done(run_on(&storage, order, Ports::silent()).await);
             let copy = Order::BuildPlacement(copy_order(&domain, 1, &domain, 2));
             let gone = refusal(run_on(&storage, copy, Ports::silent()).await);
-            assert_eq!(gone.code, RefusalCode::PlacementMissing, "{operation} {calls}");
+            assert_eq!(gone.code, Reason::PlacementMissing, "{operation} {calls}");
             if matches!(first, Outcome::Done(_)) {
                 break;
             }
@@ -305,8 +306,8 @@ async fn a_deletion_interrupted_anywhere_is_finished_by_its_repetition() {
 
 #[tokio::test]
 async fn a_reader_without_the_token_believes_a_placement_that_derives_its_own_name() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = new_domain(folder.path(), 1).await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
     let token: Token = "1-5-0".parse().expect("a token");
     let mut order = placement(&domain, 5, VolumeFormat::Raw, Some(SIZE));
     order.placement = token.placement(ClusterId::from_uuid(fixture::CLUSTER)).uuid();
@@ -321,5 +322,5 @@ async fn a_reader_without_the_token_believes_a_placement_that_derives_its_own_na
     };
     placed(copy(derived, 2).await);
     let other = Uuid::from_u128(0xF000_0001);
-    assert_eq!(refusal(copy(other, 3).await).code, RefusalCode::EvidenceMismatch);
+    assert_eq!(refusal(copy(other, 3).await).code, Reason::EvidenceMismatch);
 }

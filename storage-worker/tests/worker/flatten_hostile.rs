@@ -1,5 +1,5 @@
-//! Layers spoilt at random, and storage that shares blocks: a flatten answers whatever the bytes, and what it shares it
-//! does not change.
+//! Tests flattening with randomly corrupted layers and with reflinks: it always returns, and never changes shared
+//! blocks.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -30,8 +30,8 @@ use sdm_storage_worker::order::CancelFlag;
 const MODE: u32 = 0o660;
 
 /// Small images with data, zeros, and both kinds of compression.
-fn samples(folder: &Path) -> Vec<Vec<u8>> {
-    let raw = folder.join("raw");
+fn samples(directory: &Path) -> Vec<Vec<u8>> {
+    let raw = directory.join("raw");
     let mut disk = vec![0; 768 * 1024];
     disk[..150_000].copy_from_slice(&noise(150_000, 3));
     disk[300_000..300_000 + 62_000].copy_from_slice(&b"compress me, please, very much ".repeat(2000));
@@ -45,7 +45,7 @@ fn samples(folder: &Path) -> Vec<Vec<u8>> {
     ]
     .into_iter()
     .map(|options| {
-        let path = folder.join("image");
+        let path = directory.join("image");
         let _ = std::fs::remove_file(&path);
         let arguments: Vec<&str> = ["convert", "-f", "raw", "-O", "qcow2"]
             .into_iter()
@@ -61,11 +61,11 @@ fn samples(folder: &Path) -> Vec<Vec<u8>> {
 
 async fn flatten_file<S: Storage>(
     storage: &S,
-    folder: &Path,
+    directory: &Path,
     format: LayerFormat<'_>,
     to_raw: bool,
 ) -> Result<Flattened, FlattenError> {
-    let driver = storage.open_root(folder).await.expect("the folder");
+    let driver = storage.open_root(directory).await.expect("the folder");
     let path = |name: &str| EntryPath::root().join(name).expect("a name");
     let _ = driver.unlink(&path("target")).await;
     let source = Arc::new(driver.open(&path("source"), OpenHow::READ_VOLUME).await.expect("the source"));
@@ -88,9 +88,9 @@ async fn a_spoilt_layer_is_refused_or_read_and_nothing_panics() {
     if !has_qemu_img("a_spoilt_layer_is_refused_or_read") {
         return;
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let samples = samples(folder.path());
-    let source = folder.path().join("source");
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let samples = samples(directory.path());
+    let source = directory.path().join("source");
     let (mut read, mut refused) = (0, 0);
     for round in 0..600_u64 {
         let which = usize::try_from(round).expect("small") % samples.len();
@@ -115,13 +115,13 @@ async fn a_spoilt_layer_is_refused_or_read_and_nothing_panics() {
         }
         std::fs::write(&source, &bytes).expect("written");
         let to_raw = round % 2 == 0;
-        match flatten_file(&FileStorage, folder.path(), LayerFormat::Qcow2 { backing: None }, to_raw).await {
+        match flatten_file(&FileStorage, directory.path(), LayerFormat::Qcow2 { backing: None }, to_raw).await {
             Ok(written) => {
                 read += 1;
-                let target = std::fs::read(folder.path().join("target")).expect("the target");
+                let target = std::fs::read(directory.path().join("target")).expect("the target");
                 assert_eq!(written.hash, blake3::hash(&target).into(), "round {round}");
                 if !to_raw {
-                    qemu_img(&["check", "-q", "-f", "qcow2", text(&folder.path().join("target"))]);
+                    qemu_img(&["check", "-q", "-f", "qcow2", text(&directory.path().join("target"))]);
                 }
             }
             Err(FlattenError::Layer { .. }) => refused += 1,
@@ -137,17 +137,17 @@ async fn blocks_are_shared_where_the_storage_can_and_the_bytes_are_the_same() {
     let mut hashes = Vec::new();
     for shares in [false, true] {
         let storage = SimulatedStorage::new();
-        let folder = Path::new("/srv");
-        storage.mount(folder).expect("a mount");
+        let directory = Path::new("/srv");
+        storage.mount(directory).expect("a mount");
         if shares {
             storage.share_blocks();
         }
-        let driver = storage.open_root(folder).await.expect("the folder");
+        let driver = storage.open_root(directory).await.expect("the folder");
         let source = EntryPath::root().join("source").expect("a name");
         let file = driver.open(&source, OpenHow::create_volume(MODE)).await.expect("a file");
         file.write_at(&bytes, 0).expect("written");
         for to_raw in [true, false] {
-            let written = flatten_file(&storage, folder, LayerFormat::Raw, to_raw).await.expect("flattened");
+            let written = flatten_file(&storage, directory, LayerFormat::Raw, to_raw).await.expect("flattened");
             hashes.push(written.hash);
         }
     }
@@ -160,16 +160,16 @@ struct Xfs(tempfile::TempDir);
 
 impl Xfs {
     fn new() -> Option<Self> {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let (image, mount) = (folder.path().join("image"), folder.path().join("mount"));
-        std::fs::create_dir(&mount).expect("a folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let (image, mount) = (directory.path().join("image"), directory.path().join("mount"));
+        std::fs::create_dir(&mount).expect("a directory");
         std::fs::File::create(&image).and_then(|file| file.set_len(400 << 20)).expect("an image");
         let ran = |program: &str, arguments: &[&str]| {
             Command::new(program).args(arguments).output().is_ok_and(|output| output.status.success())
         };
         let is_there =
             ran("mkfs.xfs", &["-q", text(&image)]) && ran("mount", &["-o", "loop", text(&image), text(&mount)]);
-        is_there.then_some(Self(folder))
+        is_there.then_some(Self(directory))
     }
 
     fn path(&self) -> PathBuf {

@@ -1,5 +1,8 @@
-//! The tests of a worker, one program: domains, images and copies on real and simulated disks, and workers against
-//! members that do what a test says. `cargo test -p sdm-storage-worker --test worker copy_local` runs one module.
+//! The worker's main test binary. `cargo test -p sdm-storage-worker --test worker copy_local` runs one module.
+//!
+//! - `domain_*`, `power_cuts`: domains and placements.
+//! - `copy_*`, `chain_build`, `flatten_hostile`, `qcow2_*`: copies and images.
+//! - `worker_*`, `process_spawned`, `noop`, `step_rate`: whole workers and I/O processes.
 
 mod chain_build;
 mod copy_local;

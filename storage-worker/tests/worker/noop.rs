@@ -1,4 +1,4 @@
-//! An order to do nothing: the worker answers it at once, over its stream, without touching storage.
+//! Tests that the worker answers a noop order immediately, without touching storage.
 
 use crate::worker_cluster::Cluster;
 use crate::worker_cluster::Setup;

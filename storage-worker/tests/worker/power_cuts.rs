@@ -1,5 +1,5 @@
-//! The power is cut at each call in turn, on simulated storage that forgets what was not synced, and keeps a random part
-//! of it: what is left is the old or the new, never half of either, and the same order goes on from it.
+//! Simulates a power failure at every call, keeping a random part of the unsynced data. The result must be the old
+//! state or the new one, and the same order must complete from it.
 
 use std::path::Path;
 
@@ -131,11 +131,11 @@ fn snapshot(domain: &DomainRoot, to: u128) -> Order {
 /// What a published placement holds: each file's name and bytes, without the mark. `None`: it is not published.
 async fn content(storage: &SimulatedStorage, domain: &DomainRoot, number: u128) -> Option<Vec<(String, Vec<u8>)>> {
     let driver = Domain::open(storage, domain).await.expect("the domain").driver().clone();
-    let folder = EntryPath::parse(&format!("images/{}", Uuid::from_u128(0xF000_0000 + number))).expect("a path");
-    driver.stat(&folder).await.expect("a look")?;
+    let directory = EntryPath::parse(&format!("images/{}", Uuid::from_u128(0xF000_0000 + number))).expect("a path");
+    driver.stat(&directory).await.expect("a look")?;
     let mut files = Vec::new();
-    for entry in driver.list(&folder).await.expect("a list") {
-        let file = driver.open(&folder.join(&entry.name).expect("a name"), OpenHow::READ).await.expect("a file");
+    for entry in driver.list(&directory).await.expect("a list") {
+        let file = driver.open(&directory.join(&entry.name).expect("a name"), OpenHow::READ).await.expect("a file");
         let mut bytes = vec![0; usize::try_from(file.stat().expect("a size").bytes).expect("small")];
         let length = bytes.len();
         assert_eq!(file.read_at(&mut bytes, 0).expect("read"), length);
@@ -233,7 +233,7 @@ async fn a_sync_that_failed_is_not_believed_by_the_attempt_after_it() {
                 assert!(matches!(outcome, Outcome::Done(_)), "{outcome:?}");
                 break;
             }
-            // A refusal would let others go on, who see what is on the storage by now.
+            // A refusal would let others continue, who see what is on the storage by now.
             assert!(matches!(outcome, Outcome::Failed(_)), "sync {number}: {outcome:?}");
             failed += 1;
             assert!(matches!(execute(&storage, resize(&domain, bytes)).await, Outcome::Done(_)), "sync {number}");
@@ -264,7 +264,7 @@ async fn what_an_earlier_attempt_left_is_made_durable_before_a_user_of_the_image
     file.write_at(&(3 * MIB).to_be_bytes(), 24).expect("written");
     storage.use_image(Path::new(file.entry())).expect("it is there");
     let Outcome::Refused(refusal) = execute(&storage, resize(&domain, 4 * MIB)).await else { panic!("it is used") };
-    assert_eq!(refusal.code.as_str(), "VOLUME_IN_USE");
+    assert_eq!(refusal.code.as_ref(), "VOLUME_IN_USE");
     storage.crash();
     assert_eq!(size_of(&storage, &domain).await, 3 * MIB, "it may come to the storage after others were let in");
 }

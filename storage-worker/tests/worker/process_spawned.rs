@@ -1,19 +1,19 @@
-//! Real I/O processes: this test program again, entered by a test that is none unless it was started
-//! as a child.
+//! Tests real I/O processes. The child is this test binary, entered through a test that does nothing unless it was
+//! started as a child.
 
 use rustix::event::PollFd;
 use rustix::event::PollFlags;
 use rustix::process::Pid;
 use rustix::process::PidfdFlags;
 use rustix::process::Signal;
+use sdm_proto::reason::Reason;
 use sdm_storage_worker::data_dir::ChildrenLock;
-use sdm_storage_worker::data_dir::DiskFolder;
-use sdm_storage_worker::data_dir::FolderError;
-use sdm_storage_worker::data_dir::WorkerFolder;
+use sdm_storage_worker::data_dir::DataDir;
+use sdm_storage_worker::data_dir::DataDirError;
+use sdm_storage_worker::data_dir::DiskDataDir;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::RefusalCode;
 use sdm_storage_worker::process::IoProcess;
 use sdm_storage_worker::process::IoProcesses;
 use sdm_storage_worker::process::OrderEnd;
@@ -76,7 +76,7 @@ async fn an_order_runs_in_another_process_and_its_outcome_comes_back() {
     let OrderEnd::Outcome(Outcome::Refused(refusal)) = order.ended().await else {
         panic!("a probe of nothing is refused")
     };
-    assert_eq!(refusal.code, RefusalCode::PathMissing);
+    assert_eq!(refusal.code, Reason::PathMissing);
 }
 
 #[tokio::test]
@@ -118,16 +118,16 @@ async fn many_orders_run_beside_each_other_in_one_process() {
 }
 
 #[tokio::test]
-async fn a_child_holds_the_folders_lock_as_long_as_it_lives() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = DiskFolder::open(folder.path()).unwrap();
+async fn a_child_holds_the_directories_lock_as_long_as_it_lives() {
+    let directory = tempfile::tempdir().unwrap();
+    let first = DiskDataDir::open(directory.path()).unwrap();
     let processes = processes();
     let process = IoProcess::new(processes.start(first.children_lock()).await.unwrap());
     drop(first);
-    // Children that other tests fork at this moment hold the folder's other lock until they execute.
+    // Children that other tests fork at this moment hold the directory's other lock until they execute.
     let second = loop {
-        match DiskFolder::open(folder.path()) {
-            Err(FolderError::InUse { .. }) => tokio::task::yield_now().await,
+        match DiskDataDir::open(directory.path()) {
+            Err(DataDirError::InUse { .. }) => tokio::task::yield_now().await,
             opened => break opened.unwrap(),
         }
     };
@@ -165,8 +165,8 @@ fn pidfd(pid: u32) -> OwnedFd {
 
 #[test]
 fn the_children_of_a_killed_supervisor_die_with_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("told");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("told");
     let told = UnixListener::bind(&path).unwrap();
     let mut supervisor = Command::new("/proc/self/exe")
         .args(test_arguments("the_supervisor_itself"))

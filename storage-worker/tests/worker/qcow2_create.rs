@@ -1,4 +1,4 @@
-//! Empty images of our own, judged by qemu-img and by our check.
+//! Verifies sdm's empty qcow2 images with qemu-img and with sdm's own check.
 
 use crate::fixture;
 use crate::fixture::create_disk;
@@ -19,8 +19,8 @@ use sdm_storage_worker::volume::qcow2::check;
 
 #[tokio::test]
 async fn an_empty_image_is_what_qemu_expects() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let domain = root(folder.path(), 1);
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = root(directory.path(), 1);
     fixture::done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
     for (number, size) in [(1, 512), (2, 1 << 20), (3, (5 << 30) + 1), (4, 16 << 40)] {
         let report = placed(run(create_disk(&domain, number, VolumeFormat::Qcow2, size), Ports::silent()).await);

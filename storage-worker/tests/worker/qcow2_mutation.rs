@@ -1,5 +1,5 @@
-//! Images spoilt at random: the check answers, whatever the bytes. It neither panics nor hangs, and what it takes QEMU's
-//! own check does not call corrupt.
+//! Fuzzes the qcow2 check with randomly corrupted images. It must not panic or hang, or accept an image that QEMU calls
+//! corrupt.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -13,18 +13,18 @@ use proptest::prelude::*;
 use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::volume::qcow2::check;
 
-/// Small images with every feature, and where their metadata may lie: anywhere.
+/// Small images with every feature, and where their metadata may be: anywhere.
 static IMAGES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     if !has_qemu_img("qcow2_mutation") {
         return Vec::new();
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let raw = folder.path().join("raw");
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let raw = directory.path().join("raw");
     let mut disk = vec![0; 256 * 1024];
     disk[..9000].copy_from_slice(&noise(9000, 3));
     disk[100_000..100_000 + 6200].copy_from_slice(&b"compress me, please, very much ".repeat(200));
     std::fs::write(&raw, disk).expect("the raw disk is written");
-    let small = |options: &[&str]| image(folder.path(), &raw, options);
+    let small = |options: &[&str]| image(directory.path(), &raw, options);
     vec![
         small(&["-o", "cluster_size=512"]),
         small(&["-c", "-o", "cluster_size=4k,compression_type=zstd"]),
@@ -34,8 +34,8 @@ static IMAGES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     ]
 });
 
-fn image(folder: &Path, raw: &Path, options: &[&str]) -> Vec<u8> {
-    let path = folder.join("image.qcow2");
+fn image(directory: &Path, raw: &Path, options: &[&str]) -> Vec<u8> {
+    let path = directory.join("image.qcow2");
     let _ = std::fs::remove_file(&path);
     let fixed = ["convert", "-f", "raw", "-O", "qcow2"];
     let arguments: Vec<&str> = fixed.iter().chain(options).copied().chain([text(raw), text(&path)]).collect();
@@ -75,7 +75,7 @@ fn change() -> impl Strategy<Value = (usize, Change)> {
         8 => number.prop_map(Change::Number),
         1 => Just(Change::Cut),
     ];
-    // Half of the changes go into the header, a quarter near the front where most tables lie.
+    // Half of the changes go into the header, a quarter near the front where most tables are.
     let place = prop_oneof![2 => 0_usize..128, 1 => 0_usize..16384, 1 => any::<usize>()];
     (place, change)
 }
@@ -114,15 +114,15 @@ fn what_is_taken_after_a_flip_qemu_does_not_call_corrupt() {
     if IMAGES.is_empty() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let path = folder.path().join("image.qcow2");
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let path = directory.path().join("image.qcow2");
     let mut judged = 0;
     for (which, good) in IMAGES.iter().enumerate() {
         for round in 0..60_u64 {
             let dice = noise(16, round * 7919 + which as u64);
             let number = |at: usize| u64::from_le_bytes(dice[at..at + 8].try_into().expect("eight bytes"));
             let mut bytes = good.clone();
-            // Where tables lie, for these images: in front.
+            // Where tables are, for these images: in front.
             let at = (number(0) % (bytes.len() as u64 / 2)) as usize;
             bytes[at] ^= 1 << (number(8) % 8);
             if check(bytes.as_slice(), &CancelFlag::new()).is_err() {

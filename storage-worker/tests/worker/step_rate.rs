@@ -1,6 +1,5 @@
-//! How many steps one domain's process does in a second, with as many at once as it takes. Not run by itself:
-//! `cargo test --release -p sdm-storage-worker --test worker step_rate -- --ignored --nocapture`, in a folder on the
-//! storage of interest that `SDM_STEP_RATE_FOLDER` names.
+//! Measures the steps per second of one domain's process. Set `SDM_STEP_RATE_FOLDER` to a directory on the storage to
+//! measure, and run `cargo test --release -p sdm-storage-worker --test worker step_rate -- --ignored --nocapture`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -43,8 +42,8 @@ async fn steps(process: IoProcess, domain: DomainRoot, from: u128, until: Instan
 #[ignore = "a measurement"]
 async fn empty_disks_per_second() {
     let base = std::env::var_os("SDM_STEP_RATE_FOLDER").map_or_else(std::env::temp_dir, PathBuf::from);
-    let folder = tempfile::tempdir_in(base).expect("a folder");
-    let domain = root(folder.path(), 1);
+    let directory = tempfile::tempdir_in(base).expect("a directory");
+    let domain = root(directory.path(), 1);
     done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
     // Its thread is what the child dies with.
     let processes = processes();

@@ -1,5 +1,4 @@
-//! A worker from one end to the other: assignments come in over the real gateway service, I/O runs
-//! on real files, bytes go in and out over the real transfer service.
+//! Tests a whole worker with the real gateway service, real files and the real transfer service.
 
 use crate::worker_cluster::Cluster;
 use crate::worker_cluster::Domain;
@@ -102,7 +101,7 @@ fn large_upload(bytes: &[u8], token: Token) -> Vec<v1::UploadRequest> {
     std::iter::once(open(bytes, token)).chain(pieces).chain(std::iter::once(end)).collect()
 }
 
-/// Uploads the content into a domain; answers with the attempt's token and the volume as it is.
+/// Uploads the content into a domain; returns the attempt's token and the volume as it is.
 async fn import(setup: &Setup, worker: &Worker, domain: &Domain) -> (Token, wire::VolumeResult) {
     import_as(setup, worker, domain, &content(), upload).await
 }
@@ -164,9 +163,9 @@ async fn download(setup: &Setup, worker: &Worker, token: Token) -> Result<Vec<u8
 #[tokio::test]
 async fn a_disk_is_created_and_deleted() {
     let setup = setup().await;
-    let folder = tempfile::tempdir().unwrap();
-    let worker = setup.worker("w1", &[folder.path()]);
-    let domain = domain(&setup, &worker, folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let worker = setup.worker("w1", &[directory.path()]);
+    let domain = domain(&setup, &worker, directory.path()).await;
 
     let token = setup.cluster.token();
     let order = wire::CreateDiskOrder { target: Some(domain.placement(token)), volumes: vec![raw(1, 1 << 30)] };
@@ -186,9 +185,9 @@ async fn a_disk_is_created_and_deleted() {
 #[tokio::test]
 async fn an_uploaded_file_comes_back_byte_for_byte() {
     let setup = setup().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
-    let domain = domain(&setup, &worker, folder.path()).await;
+    let domain = domain(&setup, &worker, directory.path()).await;
     let (made_by, volume) = import(&setup, &worker, &domain).await;
     assert_eq!(volume.virtual_size, content().len() as u64, "the size before rounding");
 
@@ -207,10 +206,10 @@ async fn an_uploaded_file_comes_back_byte_for_byte() {
 #[tokio::test]
 async fn a_placement_is_copied_between_two_domains_of_one_worker() {
     let setup = setup().await;
-    let folders = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let directories = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let worker = setup.worker("w1", &[]);
-    let source = domain(&setup, &worker, folders.0.path()).await;
-    let target = domain(&setup, &worker, folders.1.path()).await;
+    let source = domain(&setup, &worker, directories.0.path()).await;
+    let target = domain(&setup, &worker, directories.1.path()).await;
     let (made_by, volume) = import(&setup, &worker, &source).await;
 
     let token = setup.cluster.token();
@@ -234,10 +233,10 @@ async fn a_placement_is_copied_between_two_domains_of_one_worker() {
 #[tokio::test]
 async fn a_placement_is_pulled_from_another_worker() {
     let setup = setup().await;
-    let folders = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (w1, w2) = (setup.worker("w1", &[folders.0.path()]), setup.worker("w2", &[folders.1.path()]));
-    let source = domain(&setup, &w1, folders.0.path()).await;
-    let target = domain(&setup, &w2, folders.1.path()).await;
+    let directories = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (w1, w2) = (setup.worker("w1", &[directories.0.path()]), setup.worker("w2", &[directories.1.path()]));
+    let source = domain(&setup, &w1, directories.0.path()).await;
+    let target = domain(&setup, &w2, directories.1.path()).await;
     let (made_by, volume) = import(&setup, &w1, &source).await;
 
     let token = setup.cluster.token();
@@ -268,9 +267,9 @@ async fn a_placement_is_pulled_from_another_worker() {
 #[tokio::test]
 async fn a_broken_upload_begins_again_from_zero() {
     let setup = setup().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
-    let domain = domain(&setup, &worker, folder.path()).await;
+    let domain = domain(&setup, &worker, directory.path()).await;
     let token = setup.cluster.token();
     setup.cluster.assign("w1", vec![receive(&domain, token)], vec![domain.target()]);
 
@@ -303,9 +302,9 @@ async fn a_broken_upload_begins_again_from_zero() {
 #[tokio::test]
 async fn an_upload_that_is_refused_tells_the_sender_and_the_cluster_alike() {
     let setup = setup().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
-    let domain = domain(&setup, &worker, folder.path()).await;
+    let domain = domain(&setup, &worker, directory.path()).await;
     let token = setup.cluster.token();
     let mut assignment = receive(&domain, token);
     if let Some(Order::Receive(order)) = &mut assignment.order {
@@ -330,9 +329,9 @@ async fn an_upload_that_is_refused_tells_the_sender_and_the_cluster_alike() {
 #[tokio::test]
 async fn a_wrong_ticket_opens_nothing() {
     let setup = setup().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
-    let domain = domain(&setup, &worker, folder.path()).await;
+    let domain = domain(&setup, &worker, directory.path()).await;
     let token = setup.cluster.token();
     setup.cluster.assign("w1", vec![receive(&domain, token)], vec![domain.target()]);
     let mut messages = upload(&content(), token);
@@ -356,9 +355,9 @@ fn send(setup: &Setup, domain: &Domain, made_by: Token, volume: &wire::VolumeRes
 #[tokio::test]
 async fn a_reader_that_goes_away_is_no_end_of_an_export() {
     let setup = setup().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
-    let domain = domain(&setup, &worker, folder.path()).await;
+    let domain = domain(&setup, &worker, directory.path()).await;
     let (made_by, volume) = import_as(&setup, &worker, &domain, &large_content(), large_upload).await;
     let token = setup.cluster.token();
     setup.cluster.assign("w1", vec![send(&setup, &domain, made_by, &volume, token)], vec![domain.target()]);
@@ -382,9 +381,9 @@ async fn a_reader_that_goes_away_is_no_end_of_an_export() {
 #[tokio::test]
 async fn a_domain_that_was_not_wanted_is_deleted_whole() {
     let setup = setup().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
-    let domain = domain(&setup, &worker, folder.path()).await;
+    let domain = domain(&setup, &worker, directory.path()).await;
     let token = setup.cluster.token();
     let mut deletion = domain.delete(token, domain.token);
     if let Some(Order::Delete(order)) = &mut deletion.order {
@@ -393,7 +392,7 @@ async fn a_domain_that_was_not_wanted_is_deleted_whole() {
     }
     setup.cluster.assign("w1", vec![deletion], vec![]);
     setup.cluster.done("w1", token).await;
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
 }
 
 #[tokio::test]
@@ -402,10 +401,10 @@ async fn a_source_that_cannot_be_reached_fails_the_pull_for_now() {
     let coordinators = vec![cluster.member("m1").await];
     let processes = InProcess::default();
     let setup = Setup { cluster, coordinators, clock: Arc::new(BootClock), processes: Arc::new(processes.clone()) };
-    let folders = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (w1, w2) = (setup.worker("w1", &[folders.0.path()]), setup.worker("w2", &[folders.1.path()]));
-    let source = domain(&setup, &w1, folders.0.path()).await;
-    let target = domain(&setup, &w2, folders.1.path()).await;
+    let directories = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (w1, w2) = (setup.worker("w1", &[directories.0.path()]), setup.worker("w2", &[directories.1.path()]));
+    let source = domain(&setup, &w1, directories.0.path()).await;
+    let target = domain(&setup, &w2, directories.1.path()).await;
     let (made_by, volume) = import(&setup, &w1, &source).await;
     // The source's storage hangs, so the pull is open and waits when the link breaks.
     processes.hang(source.id().parse().unwrap());
@@ -459,9 +458,9 @@ fn endless_backed_image(token: Token) -> impl tokio_stream::Stream<Item = v1::Up
 #[tokio::test]
 async fn a_sender_of_an_image_with_a_backing_file_is_told_while_it_sends() {
     let setup = setup().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
-    let domain = domain(&setup, &worker, folder.path()).await;
+    let domain = domain(&setup, &worker, directory.path()).await;
     let token = setup.cluster.token();
     let volume = wire::VolumeSpec { format: "qcow2".into(), file_size: 1 << 40, ..raw(1, 0) };
     let order = wire::ReceiveOrder {

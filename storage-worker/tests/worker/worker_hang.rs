@@ -1,5 +1,4 @@
-//! A domain whose I/O hangs: only that domain is reported unreachable, everything else goes on, and
-//! processes do not pile up behind it.
+//! Tests a domain whose I/O hangs: only that domain becomes unreachable, and processes do not pile up.
 
 use crate::worker_cluster::Cluster;
 use crate::worker_cluster::Domain;
@@ -67,10 +66,10 @@ fn uuid_of(domain: &Domain) -> uuid::Uuid {
 async fn a_hung_domain_is_unreachable_and_its_neighbour_is_not() {
     let bench = bench().await;
     let cluster = &bench.setup.cluster;
-    let folders = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let directories = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let worker = bench.setup.worker("w1", &[]);
-    let hung = bench.domain(&worker, folders.0.path()).await;
-    let well = bench.domain(&worker, folders.1.path()).await;
+    let hung = bench.domain(&worker, directories.0.path()).await;
+    let well = bench.domain(&worker, directories.1.path()).await;
     let targets = || vec![hung.target(), well.target()];
     cluster.assign("w1", vec![], targets());
     cluster.domain("w1", &hung.id(), true).await;
@@ -81,7 +80,7 @@ async fn a_hung_domain_is_unreachable_and_its_neighbour_is_not() {
     assert_eq!(report.reason, "TIMEOUT");
     assert!(report.message.contains("hangs"), "{}", report.message);
 
-    // Steps of the neighbour go on.
+    // Steps of the neighbour continue.
     let token = cluster.token();
     let order = wire::CreateDiskOrder { target: Some(well.placement(token)), volumes: vec![raw(1, 1 << 20)] };
     cluster.assign("w1", vec![assignment(token, Order::CreateDisk(order))], targets());
@@ -97,9 +96,9 @@ async fn a_hung_domain_is_unreachable_and_its_neighbour_is_not() {
 async fn processes_that_a_kill_does_not_end_do_not_pile_up() {
     let bench = bench().await;
     let cluster = &bench.setup.cluster;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let worker = bench.setup.worker("w1", &[]);
-    let domain = bench.domain(&worker, folder.path()).await;
+    let domain = bench.domain(&worker, directory.path()).await;
     cluster.assign("w1", vec![], vec![domain.target()]);
     cluster.domain("w1", &domain.id(), true).await;
     bench.processes.freeze();
@@ -111,7 +110,8 @@ async fn processes_that_a_kill_does_not_end_do_not_pile_up() {
     let token = cluster.token();
     let order = wire::CreateDiskOrder { target: Some(domain.placement(token)), volumes: vec![raw(1, 1 << 20)] };
     cluster.assign("w1", vec![assignment(token, Order::CreateDisk(order))], vec![domain.target()]);
-    let hung = |outcome: &Outcome| matches!(outcome, Outcome::Failed(failed) if failed.message.contains("did not end"));
+    let hung =
+        |outcome: &Outcome| matches!(outcome, Outcome::Failed(failed) if failed.message.contains("have not exited"));
     bench.passing_time(cluster.reported("w1", token, "that no process can be had", hung)).await;
     assert_eq!(*living.borrow(), 3);
 
@@ -124,10 +124,10 @@ async fn processes_that_a_kill_does_not_end_do_not_pile_up() {
 async fn a_copy_that_stands_still_is_given_up_even_if_its_process_does_not_end() {
     let bench = bench().await;
     let cluster = &bench.setup.cluster;
-    let folders = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let directories = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let worker = bench.setup.worker("w1", &[]);
-    let source = bench.domain(&worker, folders.0.path()).await;
-    let target = bench.domain(&worker, folders.1.path()).await;
+    let source = bench.domain(&worker, directories.0.path()).await;
+    let target = bench.domain(&worker, directories.1.path()).await;
     let made_by = cluster.token();
     let order = wire::CreateDiskOrder { target: Some(source.placement(made_by)), volumes: vec![raw(1, 1 << 20)] };
     cluster.assign("w1", vec![assignment(made_by, Order::CreateDisk(order))], vec![]);
@@ -167,9 +167,9 @@ async fn a_copy_that_stands_still_is_given_up_even_if_its_process_does_not_end()
 async fn a_foreign_domain_is_unreachable_with_its_reason() {
     let bench = bench().await;
     let cluster = &bench.setup.cluster;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let worker = bench.setup.worker("w1", &[]);
-    let domain = bench.domain(&worker, folder.path()).await;
+    let domain = bench.domain(&worker, directory.path()).await;
     let mut stranger = domain.clone();
     stranger.token = cluster.token();
     cluster.assign("w1", vec![], vec![stranger.target()]);

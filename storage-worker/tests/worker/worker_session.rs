@@ -1,5 +1,4 @@
-//! A worker and its session: which member it speaks to, when it stops, and what it answers then.
-//! Time is simulated, so nothing here depends on how fast the machine is.
+//! Tests a worker's session in simulated time: choice of member, lease expiry, and the resulting reports.
 
 use crate::worker_cluster::Cluster;
 use crate::worker_cluster::Domain;
@@ -236,7 +235,7 @@ async fn a_process_that_a_kill_does_not_end_holds_up_nobody_but_its_own_last_wor
     };
     let copied = bench.cluster().token();
     bench.cluster().assign("w1", vec![receive(), copy(&domain, copied)], vec![]);
-    // The process takes nothing, so the sender fills what lies between and waits.
+    // The process takes nothing, so the sender fills what is between and waits.
     let open = v1::TransferOpen { ticket, token: token.to_string(), file_size: 1 << 40, ..Default::default() };
     let mut client = bench.cluster().transfers(&worker.address);
     let upload = tokio::spawn(async move {
@@ -419,17 +418,17 @@ async fn a_definite_refusal_ends_the_worker_and_a_transient_one_does_not() {
 #[tokio::test]
 async fn a_worker_remembers_its_cluster_and_serves_no_other() {
     let first = bench(&["m1"]).await;
-    let folder = SimulatedFolder::new("host");
-    let worker = first.setup.worker_in("w1", &[], &folder);
+    let directory = SimulatedFolder::new("host");
+    let worker = first.setup.worker_in("w1", &[], &directory);
     first.answered_pings(1).await;
     worker.stop().await.unwrap();
-    assert_eq!(folder.open().unwrap().membership().unwrap().cluster_id, first.cluster().id.to_string());
+    assert_eq!(directory.open().unwrap().membership().unwrap().cluster_id, first.cluster().id.to_string());
 
     let mut cluster = Cluster::new(TTL_MS);
     Arc::get_mut(&mut cluster).unwrap().id = sdm_proto::ids::ClusterId::from_uuid(uuid::Uuid::from_u128(0xc2));
     let coordinators = vec![cluster.member("m1").await];
     let second = Setup { cluster, coordinators, ..first.setup };
-    let ended = second.worker_in("w1", &[], &folder).ended().await;
+    let ended = second.worker_in("w1", &[], &directory).ended().await;
     assert!(matches!(ended, Err(WorkerError::Refused(refusal)) if refusal.reason == "WRONG_CLUSTER"));
 }
 

@@ -1,12 +1,10 @@
-//! Clusters added to an image in place, in batches. What is there already is never written into, but for the tables'
-//! own entries.
+//! Adds clusters to an image in place, in batches. Existing data is never overwritten, except for table entries.
 //!
 //! ```text
-//!  data behind the last cluster in use, new L2 tables, refcounts of both ──► sync
-//!  entries of the L2 tables that are there, of the L1 table ──► durable with the next sync
+//!  data after the last cluster in use, new L2 tables, refcounts of both ──► sync
+//!  entries in existing L2 tables and in the L1 table ──► durable with the next sync
 //! ```
-//! A power cut in between leaves clusters that are counted and not used; they lie behind the last one in use, so
-//! whoever begins again takes them first.
+//! A power failure in between leaks clusters after the last one in use, and the next run reuses them first.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +14,10 @@ use super::Header;
 use super::Qcow2Error;
 use super::be::u64_at;
 use super::check::count_layer;
-use super::cluster_usage::Ledger;
+use super::cluster_usage::ClusterUsage;
+use super::counted;
 use super::image::read_bytes;
-use super::refcount_growth::Room;
+use super::refcount_growth::RefcountGrowth;
 use super::tables::ALL_ZERO;
 use super::tables::COPIED;
 use super::tables::OFFSET_MASK;
@@ -26,23 +25,23 @@ use crate::driver::DomainFile;
 use crate::order::CancelFlag;
 use crate::order::Qcow2Facts;
 
-/// The only width of refcounts in images of our own making: 16 bits.
+/// The only width of refcounts in images created by sdm: 16 bits.
 const REFCOUNT_ORDER: u32 = 4;
 
 /// What a batch adds to one L2 table.
 #[derive(Debug, Default)]
 struct TableChange {
-    /// Where a new table will lie.
+    /// Where a new table will be.
     new: Option<u64>,
     /// Index and value; indices rise.
     entries: Vec<(usize, u64)>,
 }
 
-/// An image that clusters are added to. Guest addresses rise from call to call. The caller bears no other user.
+/// Adds clusters at ascending guest addresses. The caller must hold the image's write lock.
 #[derive(Debug)]
-pub struct Additions<'f, F> {
+pub struct ClusterAllocator<'f, F> {
     file: &'f F,
-    room: Room,
+    refcounts: RefcountGrowth,
     l1: Vec<u64>,
     /// The L2 table that was asked last: its index and what it held then.
     asked: Option<(u64, Vec<u8>)>,
@@ -53,37 +52,34 @@ pub struct Additions<'f, F> {
     changes: BTreeMap<u64, TableChange>,
 }
 
-impl<'f, F: DomainFile> Additions<'f, F> {
-    /// Of an image that is sound and of our own making.
-    ///
-    /// # Errors
-    /// When it is neither, or the storage fails.
+impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
+    /// Of an image that is valid and created by sdm.
     pub fn new(file: &'f F, backing: Backing<'_>, cancel: &CancelFlag) -> Result<Self, Qcow2Error> {
         let image = FileImage::new(file)?;
-        let (header, facts, ledger) = count_layer(&image, backing, cancel)?;
+        let (header, facts, usage) = count_layer(&image, backing, cancel)?;
         refuse(&header, &facts)?;
         let l1_bytes = usize::try_from(u64::from(header.l1_entries) * 8).unwrap_or(0);
         let l1 = read_bytes(&image, header.l1_offset, l1_bytes)?;
         let l1: Vec<u64> = l1.chunks_exact(8).filter_map(|entry| u64_at(entry, 0)).collect();
-        require_own_tables(&l1, &ledger)?;
-        let next = ledger.end_of_used();
-        let room = Room::of(file, header)?;
-        Ok(Self { file, room, l1, asked: None, next, uncounted: next, changes: BTreeMap::new() })
+        require_own_tables(&l1, &usage)?;
+        let next = usage.end_of_used();
+        let refcounts = RefcountGrowth::of(file, header)?;
+        Ok(Self { file, refcounts, l1, asked: None, next, uncounted: next, changes: BTreeMap::new() })
     }
 
-    /// What a guest sees, in bytes.
+    /// The virtual size in bytes.
     pub fn virtual_bytes(&self) -> u64 {
-        self.room.header().virtual_bytes
+        self.refcounts.header().virtual_bytes
     }
 
     /// Size of its clusters.
     pub fn cluster_bytes(&self) -> u64 {
-        self.room.header().cluster_bytes()
+        self.refcounts.header().cluster_bytes()
     }
 
     /// Which L2 table a guest address belongs to.
     pub fn table_of(&self, guest: u64) -> u64 {
-        guest / self.room.header().l2_covers()
+        guest / self.refcounts.header().l2_covers()
     }
 
     /// Whether there is that L2 table.
@@ -97,14 +93,11 @@ impl<'f, F: DomainFile> Additions<'f, F> {
     }
 
     fn entry_index(&self, guest: u64) -> usize {
-        let header = self.room.header();
+        let header = self.refcounts.header();
         usize::try_from(guest % header.l2_covers() / header.cluster_bytes()).unwrap_or(usize::MAX)
     }
 
-    /// Whether the cluster at a guest address hides what lies beneath it, as of before this batch.
-    ///
-    /// # Errors
-    /// What the storage answers.
+    /// Whether the cluster at a guest address hides what is beneath it, as of before this batch.
     pub fn holds(&mut self, guest: u64) -> Result<bool, Qcow2Error> {
         let table = self.table_of(guest);
         if self.asked.as_ref().is_none_or(|(asked, _)| *asked != table) {
@@ -124,7 +117,7 @@ impl<'f, F: DomainFile> Additions<'f, F> {
 
     /// What so many clusters take at most, with their refcounts.
     pub fn bytes_for(&self, clusters: u64) -> u64 {
-        self.room.bytes_for(self.next, clusters)
+        self.refcounts.bytes_for(self.next, clusters)
     }
 
     /// Up to the end of the last cluster in use.
@@ -133,28 +126,22 @@ impl<'f, F: DomainFile> Additions<'f, F> {
     }
 
     /// Makes sure that so many clusters can be counted. Called once, before anything is added.
-    ///
-    /// # Errors
-    /// When the image would be too large, or the storage fails.
     pub fn make_room(&mut self, clusters: u64) -> Result<(), Qcow2Error> {
-        self.next = self.room.make(self.file, self.next, clusters)?;
+        self.next = self.refcounts.make(self.file, self.next, clusters)?;
         self.uncounted = self.next;
         Ok(())
     }
 
     fn take(&mut self) -> Result<u64, Qcow2Error> {
-        if self.next >= self.room.end() {
-            return Err(Qcow2Error::Invalid("more clusters were to be added than room was made for".to_owned()));
+        if self.next >= self.refcounts.end() {
+            return Err(Qcow2Error::Invalid("more clusters were added than were reserved".to_owned()));
         }
         let offset = self.next * self.cluster_bytes();
         self.next += 1;
         Ok(offset)
     }
 
-    /// Writes a cluster of data; returns where it lies.
-    ///
-    /// # Errors
-    /// What the storage answers.
+    /// Writes a cluster of data; returns where it is.
     pub fn put(&mut self, guest: u64, bytes: &[u8]) -> Result<u64, Qcow2Error> {
         let offset = self.take()?;
         self.file.write_at(bytes, offset)?;
@@ -163,9 +150,6 @@ impl<'f, F: DomainFile> Additions<'f, F> {
     }
 
     /// Has a cluster read as zeros.
-    ///
-    /// # Errors
-    /// When there is no room for its table.
     pub fn zero(&mut self, guest: u64) -> Result<(), Qcow2Error> {
         self.change(guest, ALL_ZERO)
     }
@@ -182,10 +166,7 @@ impl<'f, F: DomainFile> Additions<'f, F> {
         Ok(())
     }
 
-    /// Makes what this batch added durable and counted; nothing leads to it yet.
-    ///
-    /// # Errors
-    /// What the storage answers.
+    /// Makes this batch's clusters and refcounts durable. No table refers to them yet.
     pub fn settle(&mut self) -> Result<(), Qcow2Error> {
         let length = usize::try_from(self.cluster_bytes()).unwrap_or(0);
         for change in self.changes.values() {
@@ -198,17 +179,14 @@ impl<'f, F: DomainFile> Additions<'f, F> {
             }
             self.file.write_at(&table, offset)?;
         }
-        self.room.set(self.file, self.uncounted..self.next, 1)?;
+        self.refcounts.set(self.file, self.uncounted..self.next, 1)?;
         self.uncounted = self.next;
         Ok(self.file.sync()?)
     }
 
-    /// Leads to what was settled. Durable with the next sync.
-    ///
-    /// # Errors
-    /// What the storage answers.
+    /// Links the synced batch into the tables. The change is durable with the next sync.
     pub fn enter(&mut self) -> Result<(), Qcow2Error> {
-        let l1_offset = self.room.header().l1_offset;
+        let l1_offset = self.refcounts.header().l1_offset;
         for (table, change) in std::mem::take(&mut self.changes) {
             if let Some(offset) = change.new {
                 let entry = offset | COPIED;
@@ -229,18 +207,15 @@ impl<'f, F: DomainFile> Additions<'f, F> {
     }
 
     /// Makes all of it durable, and gives back what was counted behind the last cluster in use.
-    ///
-    /// # Errors
-    /// What the storage answers.
     pub fn finish(self) -> Result<(), Qcow2Error> {
         self.file.sync()?;
         let clusters = self.file.stat()?.bytes.div_ceil(self.cluster_bytes());
-        self.room.set(self.file, self.next..clusters, 0)?;
+        self.refcounts.set(self.file, self.next..clusters, 0)?;
         Ok(self.file.sync()?)
     }
 }
 
-/// What is not of our own making.
+/// Refuses features that sdm's own images do not have.
 fn refuse(header: &Header, facts: &Qcow2Facts) -> Result<(), Qcow2Error> {
     let what = if header.version != 3 {
         format!("version {}", header.version)
@@ -249,9 +224,9 @@ fn refuse(header: &Header, facts: &Qcow2Facts) -> Result<(), Qcow2Error> {
     } else if header.extended_l2 {
         "subclusters".to_owned()
     } else if header.snapshots > 0 {
-        format!("{} internal snapshots", header.snapshots)
+        counted(header.snapshots, "internal snapshot")
     } else if facts.bitmaps > 0 {
-        format!("{} dirty bitmaps", facts.bitmaps)
+        counted(facts.bitmaps, "dirty bitmap")
     } else {
         return Ok(());
     };
@@ -259,8 +234,8 @@ fn refuse(header: &Header, facts: &Qcow2Facts) -> Result<(), Qcow2Error> {
 }
 
 /// A table that two entries lead to would change in two places.
-fn require_own_tables(l1: &[u64], ledger: &Ledger) -> Result<(), Qcow2Error> {
-    let shared = l1.iter().map(|entry| entry & OFFSET_MASK).find(|at| *at != 0 && ledger.references_at(*at) != 1);
+fn require_own_tables(l1: &[u64], usage: &ClusterUsage) -> Result<(), Qcow2Error> {
+    let shared = l1.iter().map(|entry| entry & OFFSET_MASK).find(|at| *at != 0 && usage.references_at(*at) != 1);
     match shared {
         None => Ok(()),
         Some(offset) => {

@@ -1,4 +1,4 @@
-//! Big-endian numbers out of bytes that may be too short.
+//! Reads big-endian numbers from slices that may be too short.
 
 /// The 16-bit number at `at`.
 pub(super) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {

@@ -1,11 +1,11 @@
-//! Persistent bitmaps: a directory, a table for each, and clusters of bits.
+//! Checks persistent bitmaps: their directory, tables and data clusters.
 
 use super::Header;
 use super::Qcow2Error;
 use super::be::u16_at;
 use super::be::u32_at;
 use super::be::u64_at;
-use super::cluster_usage::Ledger;
+use super::cluster_usage::ClusterUsage;
 use super::extensions::BitmapsExtension;
 use super::image::Image;
 use super::image::each_entry;
@@ -25,14 +25,14 @@ pub(super) fn claim_bitmaps<I: Image + ?Sized>(
     image: &I,
     header: &Header,
     bitmaps: &BitmapsExtension,
-    ledger: &mut Ledger,
+    usage: &mut ClusterUsage,
 ) -> Result<(), Qcow2Error> {
     let (offset, length) = (bitmaps.directory_offset, bitmaps.directory_bytes);
     if bitmaps.count > BITMAPS_MAX || length > DIRECTORY_BYTES_MAX {
         return Err(Qcow2Error::Unsupported(format!("a directory of {} bitmaps", bitmaps.count)));
     }
     header.table("the bitmap directory", offset, length, image.bytes())?;
-    ledger.claim("the bitmap directory", offset, length, 1)?;
+    usage.claim("the bitmap directory", offset, length, 1)?;
     let directory = read_bytes(image, offset, usize::try_from(length).unwrap_or(0))?;
     let mut rest = directory.as_slice();
     for _ in 0..bitmaps.count {
@@ -43,7 +43,7 @@ pub(super) fn claim_bitmaps<I: Image + ?Sized>(
         let extra_bytes = usize::try_from(u32_at(rest, 20).ok_or_else(cut)?).unwrap_or(usize::MAX);
         let length = ENTRY_BYTES.saturating_add(name_bytes).saturating_add(extra_bytes);
         rest = length.checked_next_multiple_of(8).and_then(|length| rest.get(length..)).ok_or_else(cut)?;
-        claim_table(image, header, table_offset, entries, ledger)?;
+        claim_table(image, header, table_offset, entries, usage)?;
     }
     Ok(())
 }
@@ -53,7 +53,7 @@ fn claim_table<I: Image + ?Sized>(
     header: &Header,
     offset: u64,
     entries: u32,
-    ledger: &mut Ledger,
+    usage: &mut ClusterUsage,
 ) -> Result<(), Qcow2Error> {
     if entries == 0 {
         return Ok(());
@@ -62,13 +62,13 @@ fn claim_table<I: Image + ?Sized>(
         return Err(Qcow2Error::Unsupported(format!("a bitmap table of {entries} entries")));
     }
     header.table("a bitmap table", offset, u64::from(entries) * 8, image.bytes())?;
-    ledger.claim("a bitmap table", offset, u64::from(entries) * 8, 1)?;
+    usage.claim("a bitmap table", offset, u64::from(entries) * 8, 1)?;
     each_entry(image, offset, u64::from(entries), |_, entry| {
         let cluster = entry & OFFSET_MASK;
         let reserved = entry & !OFFSET_MASK;
         if reserved & !ALL_ONES != 0 || (cluster != 0 && reserved != 0) {
             return Err(Qcow2Error::Invalid(format!("the bitmap entry {entry:#x} has reserved bits set")));
         }
-        if cluster == 0 { Ok(()) } else { ledger.claim("a bitmap's cluster", cluster, header.cluster_bytes(), 1) }
+        if cluster == 0 { Ok(()) } else { usage.claim("a bitmap's cluster", cluster, header.cluster_bytes(), 1) }
     })
 }

@@ -1,10 +1,10 @@
-//! The full check of an image that passed, or did not pass, the header gate.
+//! The full check of an image: header, tables and refcounts.
 
 use super::Backing;
 use super::Header;
 use super::Qcow2Error;
 use super::bitmaps::claim_bitmaps;
-use super::cluster_usage::Ledger;
+use super::cluster_usage::ClusterUsage;
 use super::image::Image;
 use super::refcounts::RefcountBlock;
 use super::refcounts::claim_refcounts;
@@ -26,7 +26,7 @@ pub fn check<I: Image + ?Sized>(image: &I, cancel: &CancelFlag) -> Result<Qcow2F
     check_layer(image, Backing::None, cancel).map(|(_, facts)| facts)
 }
 
-/// Checks one layer of a chain from its header to its last refcount. What lies beneath it is not looked at.
+/// Checks one layer of a chain from its header to its last refcount. What is beneath it is not looked at.
 ///
 /// # Errors
 /// The first rule that it breaks; leaks are no error and are reported.
@@ -40,9 +40,6 @@ pub fn check_layer<I: Image + ?Sized>(
 
 /// Checks a layer that will only be read. Unlike [`check_layer`] it accepts a dirty image, and then ignores the
 /// refcounts and COPIED flags, which only a writer uses.
-///
-/// # Errors
-/// The first rule that the image breaks.
 pub fn check_layer_for_reading<I: Image + ?Sized>(
     image: &I,
     backing: Backing<'_>,
@@ -61,23 +58,23 @@ pub(super) fn count_layer<I: Image + ?Sized>(
     image: &I,
     backing: Backing<'_>,
     cancel: &CancelFlag,
-) -> Result<(Header, Qcow2Facts, Ledger), Qcow2Error> {
+) -> Result<(Header, Qcow2Facts, ClusterUsage), Qcow2Error> {
     let header = Header::read_layer(image, backing)?.require_clean()?;
-    let References { ledger, blocks, data_clusters, has_shared } = count_references(image, &header, cancel)?;
-    let leaked_clusters = compare(image, &header, &blocks, &ledger, cancel)?;
+    let References { usage, blocks, data_clusters, has_shared } = count_references(image, &header, cancel)?;
+    let leaked_clusters = compare(image, &header, &blocks, &usage, cancel)?;
     // Only where something is shared can a wrong mark do harm.
     if has_shared {
         let active = L1Table { offset: header.l1_offset, entries: header.l1_entries };
-        check_copied(image, &header, active, &ledger, cancel)?;
+        check_copied(image, &header, active, &usage, cancel)?;
     }
     let facts = facts(&header, leaked_clusters, data_clusters);
-    Ok((header, facts, ledger))
+    Ok((header, facts, usage))
 }
 
 /// What the tables of an image refer to.
 #[derive(Debug)]
 pub(super) struct References {
-    pub ledger: Ledger,
+    pub usage: ClusterUsage,
     pub blocks: Vec<RefcountBlock>,
     data_clusters: u64,
     /// Whether a data cluster or an L2 table has more than one reference.
@@ -90,14 +87,14 @@ pub(super) fn count_references<I: Image + ?Sized>(
     header: &Header,
     cancel: &CancelFlag,
 ) -> Result<References, Qcow2Error> {
-    let mut ledger = Ledger::new(image.bytes(), header.cluster_bits)?;
-    ledger.claim("the header", 0, header.cluster_bytes().min(image.bytes()), 1)?;
-    let blocks = claim_refcounts(image, header, &mut ledger)?;
+    let mut usage = ClusterUsage::new(image.bytes(), header.cluster_bits)?;
+    usage.claim("the header", 0, header.cluster_bytes().min(image.bytes()), 1)?;
+    let blocks = claim_refcounts(image, header, &mut usage)?;
     let active = L1Table { offset: header.l1_offset, entries: header.l1_entries };
-    ledger.claim("the L1 table", active.offset, u64::from(active.entries) * 8, 1)?;
-    let snapshots = claim_snapshots(image, header, &mut ledger)?;
+    usage.claim("the L1 table", active.offset, u64::from(active.entries) * 8, 1)?;
+    let snapshots = claim_snapshots(image, header, &mut usage)?;
     if let Some(bitmaps) = &header.bitmaps {
-        claim_bitmaps(image, header, bitmaps, &mut ledger)?;
+        claim_bitmaps(image, header, bitmaps, &mut usage)?;
     }
     let mut l2_tables = L2Tables::new();
     for l1 in snapshots.iter().chain([&active]) {
@@ -107,18 +104,18 @@ pub(super) fn count_references<I: Image + ?Sized>(
         collect_l2_tables(image, header, *l1, &mut l2_tables)?;
     }
     for (offset, times) in &l2_tables {
-        ledger.claim("an L2 table", *offset, header.cluster_bytes(), *times)?;
+        usage.claim("an L2 table", *offset, header.cluster_bytes(), *times)?;
     }
     let mut data_clusters = 0_u64;
     for (offset, times) in &l2_tables {
         if cancel.is_set() {
             return Err(Qcow2Error::Cancelled);
         }
-        let clusters = refer_l2_table(image, header, *offset, *times, &mut ledger)?;
+        let clusters = refer_l2_table(image, header, *offset, *times, &mut usage)?;
         data_clusters = data_clusters.saturating_add(clusters);
     }
-    let has_shared = ledger.has_shared() || l2_tables.values().any(|times| *times > 1);
-    Ok(References { ledger, blocks, data_clusters, has_shared })
+    let has_shared = usage.has_shared() || l2_tables.values().any(|times| *times > 1);
+    Ok(References { usage, blocks, data_clusters, has_shared })
 }
 
 fn facts(header: &Header, leaked_clusters: u64, data_clusters: u64) -> Qcow2Facts {

@@ -1,4 +1,4 @@
-//! Who refers to which cluster: one counter and one metadata bit for each cluster of the file.
+//! Tracks a reference count and a metadata bit for each cluster of a file.
 
 use super::Qcow2Error;
 use super::header::outside;
@@ -9,7 +9,7 @@ const CLUSTERS_MAX: u64 = 1 << 28;
 
 /// References counted so far.
 #[derive(Debug)]
-pub(super) struct Ledger {
+pub(super) struct ClusterUsage {
     cluster_bits: u32,
     file_bytes: u64,
     /// Saturates at its largest value, which then means "at least".
@@ -18,7 +18,7 @@ pub(super) struct Ledger {
     has_shared: bool,
 }
 
-impl Ledger {
+impl ClusterUsage {
     pub fn new(file_bytes: u64, cluster_bits: u32) -> Result<Self, Qcow2Error> {
         let clusters = file_bytes.div_ceil(1 << cluster_bits);
         let too_many = || Qcow2Error::Unsupported(format!("a file of {clusters} clusters, more than {CLUSTERS_MAX},"));
@@ -84,7 +84,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Guest data that must lie inside the file and apart from all tables. All tables were claimed before.
+    /// Guest data that must be inside the file and apart from all tables. All tables were claimed before.
     pub fn refer(&mut self, what: &'static str, offset: u64, length: u64, times: u16) -> Result<(), Qcow2Error> {
         outside(what, offset, length, self.file_bytes)?;
         for cluster in self.clusters_of(offset, length) {

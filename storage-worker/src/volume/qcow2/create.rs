@@ -1,4 +1,4 @@
-//! An empty image: version 3, 64 KiB clusters, 16-bit refcounts. Its header is written last.
+//! Creates an empty image: version 3, 64 KiB clusters, 16-bit refcounts. The header is written last.
 
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
@@ -15,9 +15,6 @@ const L1_TABLE: u64 = 3 * CLUSTER_BYTES;
 
 /// Makes a new file an empty image over `backing`. One refcount block covers it: its L1 table has at most a few
 /// clusters. It is durable when the caller has synced it; nobody is shown the file before.
-///
-/// # Errors
-/// What the storage answers.
 pub fn create_empty<F: DomainFile>(
     file: &F,
     virtual_bytes: u64,

@@ -1,4 +1,4 @@
-//! Compressed clusters. The bytes are a guest's or a stranger's: whatever they are, a cluster comes out or an error.
+//! Decompresses clusters. The input is untrusted: any bytes yield either a cluster or an error.
 
 use std::io::Read;
 
@@ -22,7 +22,7 @@ pub fn decompress(compression: Compression, stored: &[u8], cluster: &mut [u8]) -
         Compression::Zlib => {
             let flags = TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF;
             let (status, _, written) = inflate(&mut DecompressorOxide::new(), stored, cluster, 0, flags);
-            // QEMU too takes a stream that goes on behind the cluster.
+            // QEMU too takes a stream that continues behind the cluster.
             matches!(status, TINFLStatus::Done | TINFLStatus::HasMoreOutput) && written == cluster.len()
         }
         Compression::Zstd => {

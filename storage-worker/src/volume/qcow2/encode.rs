@@ -1,4 +1,4 @@
-//! The bytes of a version 3 header, with its backing file's name and format where it has one.
+//! Encodes a version 3 header, with the backing file's name and format if there is one.
 
 /// Size of the clusters of every image that is made here: QEMU's default, and enough for 16 TiB in a small L1 table.
 pub(super) const CLUSTER_BITS: u32 = 16;
@@ -17,7 +17,7 @@ pub(super) const BACKING_FORMAT: u64 = 0xE279_2ACA;
 /// The layer beneath an image, as its header names it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackingFile {
-    /// Its bare file name: it lies in the same folder.
+    /// Its bare file name: it is in the same directory.
     pub name: String,
     /// `raw` or `qcow2`, so that nobody ever probes it.
     pub format: &'static str,

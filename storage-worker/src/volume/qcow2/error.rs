@@ -1,7 +1,7 @@
-//! Why a qcow2 file is not taken.
+//! The reasons why a qcow2 image is refused, with their reason codes and hints.
 
 use crate::driver::StorageError;
-use crate::order::RefusalCode;
+use sdm_proto::reason::Reason;
 
 /// Why a qcow2 file is not taken.
 #[derive(Debug, thiserror::Error)]
@@ -16,7 +16,7 @@ pub enum Qcow2Error {
     #[error("the image is empty")]
     Empty,
     /// Another format, or none.
-    #[error("the file does not begin as a qcow2 image does")]
+    #[error("the file does not start with a qcow2 header")]
     NotQcow2,
     /// A version that is neither 2 nor 3.
     #[error("qcow2 version {0} is not supported")]
@@ -26,12 +26,7 @@ pub enum Qcow2Error {
     Invalid(String),
     /// A virtual size past the limit.
     #[error("the image's virtual size of {bytes} bytes is larger than the limit of {limit} bytes")]
-    TooLarge {
-        /// The virtual size.
-        bytes: u64,
-        /// The limit.
-        limit: u64,
-    },
+    TooLarge { bytes: u64, limit: u64 },
     /// A feature that cannot be verified.
     #[error("{0} is not supported")]
     Unsupported(String),
@@ -41,7 +36,6 @@ pub enum Qcow2Error {
     /// Data in another file.
     #[error("the image keeps its data in another file{0}")]
     DataFile(String),
-    /// A backing file.
     #[error("the image names a backing file: `{0}`")]
     BackingFile(String),
     /// Marked corrupt by whoever wrote it.
@@ -51,9 +45,8 @@ pub enum Qcow2Error {
     #[error("the image was not closed properly: its refcounts are not up to date")]
     Dirty,
     /// The file ends before something that it refers to.
-    #[error("{what} at byte {offset} with {length} bytes lies outside the file, which ends at byte {file_bytes}")]
+    #[error("{what} at byte {offset} with {length} bytes is outside the file, which ends at byte {file_bytes}")]
     OutsideFile {
-        /// What.
         what: &'static str,
         /// Where it should begin.
         offset: u64,
@@ -63,27 +56,15 @@ pub enum Qcow2Error {
         file_bytes: u64,
     },
     /// An offset that is not a cluster's beginning.
-    #[error("{what} at byte {offset} does not begin at a cluster")]
-    Misaligned {
-        /// What.
-        what: &'static str,
-        /// Where.
-        offset: u64,
-    },
+    #[error("{what} at byte {offset} is not aligned to a cluster")]
+    Misaligned { what: &'static str, offset: u64 },
     /// Two things in one cluster.
-    #[error("{what} lies at byte {offset}, where the image keeps other tables")]
-    Overlap {
-        /// What came second.
-        what: &'static str,
-        /// Where.
-        offset: u64,
-    },
+    #[error("{what} at byte {offset} overlaps other tables of the image")]
+    Overlap { what: &'static str, offset: u64 },
     /// A write would destroy what another reference needs.
     #[error("the cluster at byte {offset} has {needed} references, but a refcount of {stored}")]
     RefcountTooLow {
-        /// The cluster.
         offset: u64,
-        /// Its refcount.
         stored: u64,
         /// How often it is referred to.
         needed: u64,
@@ -99,42 +80,45 @@ pub enum Qcow2Error {
     WouldBeLost {
         /// What, with its number or names.
         what: String,
-        /// What helps.
         hint: &'static str,
     },
     /// A write would go into a shared cluster.
     #[error("the cluster at byte {offset} is marked as unshared, but has {needed} references")]
     SharedButCopied {
-        /// The cluster.
         offset: u64,
         /// How often it is referred to.
         needed: u64,
     },
-    /// Somebody else writes it.
-    #[error("the image was changed by somebody else while it was being changed here")]
+    /// Another process writes it.
+    #[error("another process changed the image during this operation")]
     ChangedMeanwhile,
+}
+
+/// Formats a count with a noun that takes a regular plural.
+pub(crate) fn counted(count: u32, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 impl Qcow2Error {
     /// The reason for programs; `None` when it is the storage's failure or a stop, not the image's fault.
-    pub fn code(&self) -> Option<RefusalCode> {
+    pub fn code(&self) -> Option<Reason> {
         Some(match self {
             Self::Storage(_) | Self::Cancelled => return None,
-            Self::Empty => RefusalCode::ImageEmpty,
-            Self::NotQcow2 | Self::Invalid(_) | Self::Misaligned { .. } => RefusalCode::Qcow2Invalid,
-            Self::TooLarge { .. } => RefusalCode::SizeInvalid,
-            Self::Version(_) | Self::Unsupported(_) | Self::WouldBeLost { .. } => RefusalCode::Qcow2Unsupported,
-            Self::Encrypted(_) => RefusalCode::Qcow2Encrypted,
-            Self::DataFile(_) => RefusalCode::Qcow2DataFile,
-            Self::BackingFile(_) => RefusalCode::Qcow2BackingFile,
-            Self::OutsideFile { .. } => RefusalCode::Qcow2Truncated,
-            Self::Dirty => RefusalCode::Qcow2Dirty,
-            Self::ChangedMeanwhile => RefusalCode::VolumeInUse,
+            Self::Empty => Reason::ImageEmpty,
+            Self::NotQcow2 | Self::Invalid(_) | Self::Misaligned { .. } => Reason::Qcow2Invalid,
+            Self::TooLarge { .. } => Reason::SizeInvalid,
+            Self::Version(_) | Self::Unsupported(_) | Self::WouldBeLost { .. } => Reason::Qcow2Unsupported,
+            Self::Encrypted(_) => Reason::Qcow2Encrypted,
+            Self::DataFile(_) => Reason::Qcow2DataFile,
+            Self::BackingFile(_) => Reason::Qcow2BackingFile,
+            Self::OutsideFile { .. } => Reason::Qcow2Truncated,
+            Self::Dirty => Reason::Qcow2Dirty,
+            Self::ChangedMeanwhile => Reason::VolumeInUse,
             Self::MarkedCorrupt
             | Self::Overlap { .. }
             | Self::RefcountTooLow { .. }
             | Self::Compressed { .. }
-            | Self::SharedButCopied { .. } => RefusalCode::Qcow2Corrupt,
+            | Self::SharedButCopied { .. } => Reason::Qcow2Corrupt,
         })
     }
 
@@ -142,21 +126,23 @@ impl Qcow2Error {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Storage(_) | Self::Cancelled => "",
-            Self::Empty => "give a file that holds an image",
+            Self::Empty => "specify a file that contains an image",
             Self::NotQcow2 => "if the file is a raw image, import it with `--format raw`",
             Self::TooLarge { .. } => "shrink a copy of it first: `qemu-img resize --shrink`",
             Self::Version(_) | Self::Unsupported(_) => "convert it first: `qemu-img convert -O qcow2 OLD NEW`",
             Self::Encrypted(_) => "decrypt it first: `qemu-img convert` with the secret writes a plain copy",
             Self::DataFile(_) => "make it one file first: `qemu-img convert -O qcow2 OLD NEW`",
             Self::BackingFile(_) => "collapse the chain first: `qemu-img convert -O qcow2 OLD NEW`",
-            Self::OutsideFile { .. } => "the file was cut or not copied completely: copy it again from its origin",
-            Self::MarkedCorrupt | Self::Dirty | Self::RefcountTooLow { .. } | Self::SharedButCopied { .. } => {
-                "repair a copy of it with `qemu-img check -r all` and look at its content before it is used"
+            Self::OutsideFile { .. } => {
+                "the file is truncated or was not copied completely; copy it again from its origin"
             }
-            Self::ChangedMeanwhile => "find out who has the image open besides this worker",
+            Self::MarkedCorrupt | Self::Dirty | Self::RefcountTooLow { .. } | Self::SharedButCopied { .. } => {
+                "repair a copy with `qemu-img check -r all`, and verify its content before use"
+            }
+            Self::ChangedMeanwhile => "find out which other process has the image open",
             Self::WouldBeLost { hint, .. } => hint,
             Self::Invalid(_) | Self::Misaligned { .. } | Self::Overlap { .. } | Self::Compressed { .. } => {
-                "see what `qemu-img check` says about it, and take a good copy of the image"
+                "inspect the image with `qemu-img check`, and use an intact copy"
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Header extensions: typed records between the header and the end of its cluster.
+//! Parses header extensions: the typed records between the header and the end of its cluster.
 
 use super::Qcow2Error;
 use super::be::u32_at;
@@ -37,7 +37,7 @@ pub(super) fn read_extensions<I: Image + ?Sized>(
         let start = at.saturating_add(8);
         let content = usize::try_from(length).ok().and_then(|length| area.get(start..start.checked_add(length)?));
         let Some(content) = content else {
-            return Err(Qcow2Error::Invalid(format!("the header extension {kind:#x} reaches out of its cluster")));
+            return Err(Qcow2Error::Invalid(format!("the header extension {kind:#x} extends past its cluster")));
         };
         match kind {
             ENCRYPTION => return Err(Qcow2Error::Encrypted("a key header")),

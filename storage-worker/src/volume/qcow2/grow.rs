@@ -1,4 +1,4 @@
-//! Growing an image in place: a larger virtual size, with a new L1 table where the old one is too short.
+//! Grows an image's virtual size in place, with a new L1 table if the old one is too short.
 //!
 //! ```text
 //!  new L1 table, new refcount blocks (all behind the file's old end), refcounts of the new clusters ──► sync
@@ -6,8 +6,8 @@
 //!  the header's first sector: size, L1 table, refcount table                                        ──► sync
 //!  refcounts of what was replaced                                                                   ──► sync
 //! ```
-//! A power cut before the header's sector leaves the old image with clusters that are counted and not used; one after it
-//! leaves the new image. Both are sound, and the same call goes on from either.
+//! A power failure before the header write leaves the old image with leaked clusters; one after it leaves the new
+//! image. Both are valid, and the same call can continue from either.
 
 use super::Backing;
 use super::FileImage;
@@ -15,6 +15,7 @@ use super::Header;
 use super::Qcow2Error;
 use super::be::u64_at;
 use super::check::check_layer;
+use super::counted;
 use super::header::L1_BYTES_MAX;
 use super::header::REFCOUNT_TABLE_BYTES_MAX;
 use super::image::read_bytes;
@@ -35,10 +36,7 @@ const REFCOUNT_TABLE_CLUSTERS_AT: usize = 56;
 /// Tables are copied in pieces of this size.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// Makes a guest see at least `virtual_bytes`; returns what it sees now. The caller bears no other user of the image.
-///
-/// # Errors
-/// When the image is not sound, cannot grow, or the storage fails.
+/// Grows the image to at least `virtual_bytes` and returns its virtual size. The caller must hold the write lock.
 pub fn grow<F: DomainFile>(
     file: &F,
     backing: Backing<'_>,
@@ -62,7 +60,7 @@ pub fn grow<F: DomainFile>(
         plan.write_new(file, &header)?;
         file.sync()?;
         require_unchanged(file, &header)?;
-        plan.lead_to_blocks(file, &header)?;
+        plan.link_new_blocks(file, &header)?;
         plan.enter(&mut changed);
     }
     file.sync()?;
@@ -73,28 +71,30 @@ pub fn grow<F: DomainFile>(
         tracing::warn!(
             volume = file.entry(),
             error = chain(&error),
-            "clusters of replaced tables stay counted as used"
+            "cannot free the clusters of replaced tables; they are leaked"
         );
     }
     file.sync()?;
     Ok(virtual_bytes)
 }
 
-/// What cannot grow.
 fn refuse(header: &Header, bitmaps: u32, virtual_bytes: u64) -> Result<(), Qcow2Error> {
     if virtual_bytes > VOLUME_BYTES_MAX {
         return Err(Qcow2Error::TooLarge { bytes: virtual_bytes, limit: VOLUME_BYTES_MAX });
     }
     if bitmaps > 0 {
         return Err(Qcow2Error::WouldBeLost {
-            what: format!("{bitmaps} dirty bitmaps of its present size"),
-            hint: "take them away with `qemu-img bitmap --remove FILE NAME` if no backup needs them",
+            what: format!("{} for its current size", counted(bitmaps, "dirty bitmap")),
+            hint: "remove them with `qemu-img bitmap --remove FILE NAME` if no backup needs them",
         });
     }
     if header.version == 2 && header.snapshots > 0 {
         return Err(Qcow2Error::WouldBeLost {
-            what: format!("{} internal snapshots in a version that cannot note their size", header.snapshots),
-            hint: "make it version 3 first: `qemu-img amend -o compat=1.1 FILE`",
+            what: format!(
+                "{} in a qcow2 version that does not record snapshot sizes",
+                counted(header.snapshots, "internal snapshot")
+            ),
+            hint: "upgrade the image to version 3 first: `qemu-img amend -o compat=1.1 FILE`",
         });
     }
     let l1_bytes = virtual_bytes.div_ceil(header.l2_covers()).saturating_mul(8);
@@ -150,7 +150,7 @@ impl Plan {
         self.first / self.per_block..=self.end.saturating_sub(1) / self.per_block
     }
 
-    /// Where a refcount block lies that was there before.
+    /// Where a refcount block is that was there before.
     fn old_block(&self, index: u64) -> Option<u64> {
         let entry = usize::try_from(index).ok().and_then(|index| self.old_table.get(index)).copied();
         entry.filter(|offset| *offset != 0)
@@ -217,7 +217,7 @@ impl Plan {
     }
 
     /// Enters new blocks into the refcount table that stays.
-    fn lead_to_blocks<F: DomainFile>(&self, file: &F, header: &Header) -> Result<(), Qcow2Error> {
+    fn link_new_blocks<F: DomainFile>(&self, file: &F, header: &Header) -> Result<(), Qcow2Error> {
         if self.table.is_none() {
             for (index, offset) in &self.blocks {
                 file.write_at(&offset.to_be_bytes(), header.refcount_table_offset + index * 8)?;
@@ -259,16 +259,15 @@ pub(super) fn set_refcounts<F: DomainFile>(
     Ok(file.write_at(&bytes, block + start)?)
 }
 
-/// One sector, so that the old header stands or the new one does; and only over the old one.
+/// Replaces the header in a single sector write, which is atomic, and only if the old header is unchanged.
 pub(super) fn write_header<F: DomainFile>(file: &F, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
     let mut sector = require_unchanged(file, old)?;
     put_sizes(&mut sector, new);
     Ok(file.write_at(&sector, 0)?)
 }
 
-/// The header's first sector, if it still says what was read from it. Whoever was paused for long and wrongly taken for
-/// dead notices here that another host has changed the image since; what comes between this look and the write, only
-/// fencing keeps away.
+/// Returns the header's first sector if it is unchanged. A process that was paused and wrongly declared dead notices
+/// here that another host has changed the image. Only fencing protects the gap between this check and the write.
 pub(super) fn require_unchanged<F: DomainFile>(file: &F, known: &Header) -> Result<Vec<u8>, Qcow2Error> {
     let sector = read_bytes(&FileImage::new(file)?, 0, SECTOR_BYTES)?;
     let mut expected = sector.clone();
@@ -276,7 +275,7 @@ pub(super) fn require_unchanged<F: DomainFile>(file: &F, known: &Header) -> Resu
     if sector == expected { Ok(sector) } else { Err(Qcow2Error::ChangedMeanwhile) }
 }
 
-/// Enters the size, and where the tables lie.
+/// Enters the size, and where the tables are.
 fn put_sizes(sector: &mut [u8], header: &Header) {
     let mut put = |at: usize, bytes: &[u8]| {
         if let Some(place) = sector.get_mut(at..at + bytes.len()) {

@@ -1,4 +1,4 @@
-//! The header gate: what a stranger's header may say before any table is looked at.
+//! Parses and validates an untrusted qcow2 header before any table is read.
 
 use super::Qcow2Error;
 use super::be::u32_at;
@@ -68,19 +68,17 @@ pub struct Header {
     pub version: u32,
     /// log2 of the cluster size, 9..=21.
     pub cluster_bits: u32,
-    /// What a guest sees.
+    /// The virtual size in bytes.
     pub virtual_bytes: u64,
     /// Entries of the active L1 table.
     pub l1_entries: u32,
-    /// Where it lies.
     pub l1_offset: u64,
-    /// Where the refcount table lies.
+    /// Where the refcount table is.
     pub refcount_table_offset: u64,
-    /// Its length.
     pub refcount_table_clusters: u32,
     /// Internal snapshots.
     pub snapshots: u32,
-    /// Where their table lies.
+    /// Where their table is.
     pub snapshots_offset: u64,
     /// log2 of a refcount's width in bits, 0..=6.
     pub refcount_order: u32,
@@ -129,17 +127,11 @@ impl Header {
     }
 
     /// Reads and judges the header of an image that must stand alone and must not be dirty.
-    ///
-    /// # Errors
-    /// The first rule that the header breaks.
     pub fn read<I: Image + ?Sized>(image: &I) -> Result<Self, Qcow2Error> {
         Self::read_layer(image, Backing::None)?.require_clean()
     }
 
     /// Reads and judges an image's header. A dirty image is accepted; see [`Self::require_clean`].
-    ///
-    /// # Errors
-    /// The first rule that the header breaks.
     pub fn read_layer<I: Image + ?Sized>(image: &I, allowed: Backing<'_>) -> Result<Self, Qcow2Error> {
         let file_bytes = image.bytes();
         if file_bytes == 0 {
@@ -159,7 +151,7 @@ impl Header {
         let backing = refuse_other_files(image, &fields, version, allowed)?;
         let cluster_bits = fields.u32(20);
         if !(9..=21).contains(&cluster_bits) {
-            return Err(Qcow2Error::Invalid(format!("2^{cluster_bits} is not a possible cluster size")));
+            return Err(Qcow2Error::Invalid(format!("2^{cluster_bits} is not a valid cluster size")));
         }
         let mut header = Self {
             version,
@@ -206,11 +198,11 @@ impl Header {
         }
         self.refcount_order = fields.u32(96);
         if self.refcount_order > 6 {
-            return Err(Qcow2Error::Invalid(format!("refcounts of 2^{} bits are not possible", self.refcount_order)));
+            return Err(Qcow2Error::Invalid(format!("2^{} bits is not a valid refcount width", self.refcount_order)));
         }
         let header_bytes = u64::from(fields.u32(100));
         if header_bytes < HEADER_V3_BYTES as u64 || header_bytes % 8 != 0 || header_bytes > self.cluster_bytes() {
-            return Err(Qcow2Error::Invalid(format!("a header of {header_bytes} bytes is not possible")));
+            return Err(Qcow2Error::Invalid(format!("{header_bytes} bytes is not a valid header length")));
         }
         let compression = if header_bytes > HEADER_V3_BYTES as u64 { fields.u8(104) } else { 0 };
         let is_marked = incompatible & INCOMPATIBLE_COMPRESSION != 0;
@@ -228,7 +220,7 @@ impl Header {
 
     fn check_tables(&self, file_bytes: u64) -> Result<(), Qcow2Error> {
         if self.virtual_bytes == 0 {
-            return Err(Qcow2Error::Invalid("a virtual size of 0 bytes is not possible".to_owned()));
+            return Err(Qcow2Error::Invalid("the virtual size is 0 bytes".to_owned()));
         }
         if self.virtual_bytes > VOLUME_BYTES_MAX {
             return Err(Qcow2Error::TooLarge { bytes: self.virtual_bytes, limit: VOLUME_BYTES_MAX });
@@ -236,7 +228,7 @@ impl Header {
         let l1_bytes = u64::from(self.l1_entries) * 8;
         let needed = self.virtual_bytes.div_ceil(self.l2_covers());
         if u64::from(self.l1_entries) < needed {
-            let text = format!("the L1 table has {} entries, {needed} are needed", self.l1_entries);
+            let text = format!("the L1 table has {} entries, but needs {needed}", self.l1_entries);
             return Err(Qcow2Error::Invalid(text));
         }
         let refcount_table_bytes = u64::from(self.refcount_table_clusters) << self.cluster_bits;
@@ -260,7 +252,7 @@ impl Header {
         Ok(())
     }
 
-    /// A table begins at a cluster other than the header's and lies inside the file.
+    /// A table begins at a cluster other than the header's and is inside the file.
     pub(super) fn table(
         &self,
         what: &'static str,
@@ -301,7 +293,7 @@ fn refuse_other_files<I: Image + ?Sized>(
             _ => return Err(Qcow2Error::BackingFile(String::from_utf8_lossy(&name).escape_debug().to_string())),
         }
     } else if let Backing::Named(wanted) = allowed {
-        let text = format!("it names no backing file, but `{wanted}` lies beneath it");
+        let text = format!("the image names no backing file, but its parent is `{wanted}`");
         return Err(Qcow2Error::Invalid(text));
     }
     match fields.u32(32) {

@@ -1,4 +1,4 @@
-//! Where the check reads an image from.
+//! The sources that an image is read from: a file, the head of a stream, or a slice.
 
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
@@ -14,10 +14,7 @@ pub trait Image {
     /// Size of the file.
     fn bytes(&self) -> u64;
 
-    /// Fills the buffer; what lies past the file's end reads as zeros (callers check ranges first).
-    ///
-    /// # Errors
-    /// What the storage answers.
+    /// Fills the buffer; what is past the file's end reads as zeros (callers check ranges first).
     fn read(&self, buffer: &mut [u8], offset: u64) -> Result<(), StorageError>;
 }
 
@@ -30,9 +27,6 @@ pub struct FileImage<'f, F> {
 
 impl<'f, F: DomainFile> FileImage<'f, F> {
     /// Asks for the file's size once.
-    ///
-    /// # Errors
-    /// What the storage answers.
     pub fn new(file: &'f F) -> Result<Self, StorageError> {
         Ok(Self { file, bytes: file.stat()?.bytes })
     }

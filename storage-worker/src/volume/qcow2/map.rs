@@ -1,7 +1,6 @@
-//! Where the guest's bytes of one image lie: stretches of the guest's address space and what is behind them.
+//! Maps an image's guest addresses to file offsets, holding one window of each table level in memory.
 //!
-//! Only for an image that passed the full check and is not written meanwhile: then every offset in its tables lies
-//! inside the file and apart from them. Of each level of tables only one window is held in memory.
+//! The image must have passed the full check and must not change meanwhile; only then is every offset valid.
 
 use super::Header;
 use super::Qcow2Error;
@@ -19,12 +18,12 @@ const WINDOW_BYTES: u64 = 64 * 1024;
 /// Subclusters of a cluster with extended L2 entries.
 const SUBCLUSTERS: u64 = 32;
 
-/// What lies behind a stretch of the guest's address space.
+/// What is behind a stretch of the guest's address space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mapped {
-    /// Nothing in this image: whatever lies beneath it shows.
+    /// Nothing in this image: whatever is beneath it shows.
     Unallocated,
-    /// Zeros, whatever lies beneath.
+    /// Zeros, whatever is beneath.
     Zero,
     /// The file's bytes from this offset on.
     Data {
@@ -43,8 +42,8 @@ pub enum Mapped {
 }
 
 impl Mapped {
-    /// Does `next`, `length` bytes later, go on where this one ends?
-    fn goes_on_as(self, next: Self, length: u64) -> bool {
+    /// Does `next`, `length` bytes later, continue where this one ends?
+    fn is_continued_by(self, next: Self, length: u64) -> bool {
         match (self, next) {
             (Self::Unallocated, Self::Unallocated) | (Self::Zero, Self::Zero) => true,
             (Self::Data { offset }, Self::Data { offset: next }) => offset.checked_add(length) == Some(next),
@@ -90,13 +89,12 @@ impl Map {
         Self { header, l1: Window::default(), l2: Window::default() }
     }
 
-    /// The header.
     #[must_use]
     pub fn header(&self) -> &Header {
         &self.header
     }
 
-    /// What lies at `offset`, and how far that goes, up to `limit` bytes. Both lie within the virtual size.
+    /// What is at `offset`, and how far that goes, up to `limit` bytes. Both are within the virtual size.
     ///
     /// # Errors
     /// What the storage answers, and a table that contradicts the check before.
@@ -120,7 +118,7 @@ impl Map {
         let (first, mut length) = self.piece_at(image, table, offset % covers)?;
         while length < limit {
             let (next, more) = self.piece_at(image, table, offset % covers + length)?;
-            if !first.goes_on_as(next, length) {
+            if !first.is_continued_by(next, length) {
                 break;
             }
             length += more;
@@ -128,13 +126,13 @@ impl Map {
         Ok((first, length.min(limit)))
     }
 
-    /// Where the L2 table of an L1 entry lies; 0: there is none.
+    /// Where the L2 table of an L1 entry is; 0: there is none.
     fn l2_table<I: Image + ?Sized>(&mut self, image: &I, index: u64) -> Result<u64, Qcow2Error> {
         let length = u64::from(self.header.l1_entries) * 8;
         Ok(self.l1.number(image, self.header.l1_offset, length, index * 8)? & OFFSET_MASK)
     }
 
-    /// What lies at an offset of what one L2 table maps, to the end of its cluster or subcluster.
+    /// What is at an offset of what one L2 table maps, to the end of its cluster or subcluster.
     fn piece_at<I: Image + ?Sized>(&mut self, image: &I, table: u64, offset: u64) -> Result<(Mapped, u64), Qcow2Error> {
         let cluster_bytes = self.header.cluster_bytes();
         let entry_bytes = self.header.l2_entry_bytes();

@@ -1,14 +1,19 @@
-//! qcow2: a gate for headers, a full check of tables and refcounts, a map of where guest data lies, a writer of empty
-//! images; and what is done to one in place: it is grown, gets clusters of its own or another layer beneath it, or
-//! has its refcounts rebuilt.
+//! Validates, creates and changes qcow2 images.
+//!
+//! - `header`, `extensions`: the header checks.
+//! - `check`: the full check, with `tables`, `refcounts`, `snapshots`, `bitmaps` and `cluster_usage`.
+//! - `map`, `decompress`: locate and decode guest data.
+//! - `create`, `new_image`, `encode`: write new images.
+//! - `grow`, `allocate`, `refcount_growth`, `rebase`, `repair`: change an image in place.
+//! - `image`, `be`, `error`: shared helpers.
 //!
 //! ```text
 //!  header gate ─► refcount table, L1, snapshots, bitmaps, L2 tables: claimed as metadata, each cluster once
 //!              ─► clusters that L2 entries refer to: inside the file, never metadata, counted
 //!              ─► counted references against stored refcounts: too low is refused, too high is a leak
 //! ```
-//! The bytes are a stranger's. Nothing is allocated by a size that they state without a limit, every offset is
-//! checked before it is read, and no table is walked twice for the same question. Guest data is read by `flatten/`.
+//! Images are untrusted input. Every size that an image states is bounded before memory is allocated, every offset is
+//! checked before it is read, and no table is walked twice for the same question.
 
 mod allocate;
 mod be;
@@ -32,7 +37,7 @@ mod repair;
 mod snapshots;
 mod tables;
 
-pub use allocate::Additions;
+pub use allocate::ClusterAllocator;
 pub use check::check;
 pub use check::check_layer;
 pub use check::check_layer_for_reading;
@@ -40,6 +45,7 @@ pub use create::create_empty;
 pub use decompress::decompress;
 pub use encode::BackingFile;
 pub use error::Qcow2Error;
+pub(crate) use error::counted;
 pub use grow::grow;
 pub use header::Backing;
 pub use header::Compression;

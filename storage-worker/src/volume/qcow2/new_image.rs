@@ -1,5 +1,4 @@
-//! The tables of an image that is written from its beginning to its end. Which bytes lie where is told by whoever writes
-//! it; only one L2 table and the L1 table are held in memory.
+//! Builds the tables of an image that is written sequentially. Only the L1 table and one L2 table are held in memory.
 
 use super::encode::BackingFile;
 use super::encode::CLUSTER_BYTES;
@@ -56,7 +55,7 @@ impl NewImage {
         self.set(guest, offset | COPIED);
     }
 
-    /// A cluster reads as zeros, whatever lies beneath.
+    /// A cluster reads as zeros, whatever is beneath.
     pub fn zero(&mut self, guest: u64) {
         self.set(guest, ALL_ZERO);
     }
@@ -74,8 +73,8 @@ impl NewImage {
         self.l1.clone()
     }
 
-    /// Refcounts of a file in which every cluster up to `end` is used once, and that goes on with just these refcounts:
-    /// first the blocks, then the table.
+    /// Refcounts of a file in which every cluster up to `end` is used once, and that continues with just these
+    /// refcounts: first the blocks, then the table.
     #[must_use]
     pub fn refcounts(end: u64) -> NewRefcounts {
         let used = end / CLUSTER_BYTES;
@@ -128,7 +127,6 @@ impl NewRefcounts {
         })
     }
 
-    /// The table's entries.
     #[must_use]
     pub fn table(&self) -> &[u64] {
         &self.table

@@ -1,7 +1,7 @@
-//! Another layer beneath an image: its header's first sector is written anew, with another backing file or none.
+//! Changes or removes an image's backing file by rewriting the header's first sector.
 //!
-//! What a guest sees through both layers must be the same; that is the caller's affair. One sector is written whole or
-//! not at all, so a power cut leaves the old name or the new one.
+//! The caller must ensure that the guest data is the same with either backing file. A sector write is atomic, so a
+//! power failure leaves the old name or the new one.
 
 use super::Backing;
 use super::FileImage;
@@ -25,12 +25,12 @@ const FEATURE_NAMES: u32 = 0x6803_F857;
 /// A list of bitmaps; where it is valid, the image is refused before.
 const STALE_BITMAPS: u32 = 0x2385_2875;
 
-/// Has an image lie over `to`. It may lie there already; else it must lie over `from`. Returns whether it was changed.
+/// Changes the backing file from `from` to `to`. Returns `false` if it already is `to`.
 ///
 /// # Errors
 /// When the header says something else, or holds what one sector does not, or the storage fails.
 pub fn rebase<F: DomainFile>(file: &F, from: Backing<'_>, to: Option<&BackingFile>) -> Result<bool, Qcow2Error> {
-    // Whatever it is to be right with must be durable before it.
+    // The merged data must be durable before the header changes.
     file.sync()?;
     let Some(sector) = new_sector(file, from, to)? else { return Ok(false) };
     file.write_at(&sector, 0)?;
@@ -39,17 +39,11 @@ pub fn rebase<F: DomainFile>(file: &F, from: Backing<'_>, to: Option<&BackingFil
 }
 
 /// Refuses whatever `rebase` would refuse, and writes nothing.
-///
-/// # Errors
-/// The same.
 pub fn check_rebase<F: DomainFile>(file: &F, from: Backing<'_>, to: Option<&BackingFile>) -> Result<(), Qcow2Error> {
     new_sector(file, from, to).map(drop)
 }
 
-/// Whether an image's header says that this lies beneath it, whatever else may be wrong with the image.
-///
-/// # Errors
-/// What the storage answers.
+/// Whether an image's header says that this is beneath it, whatever else may be wrong with the image.
 pub fn names_backing<F: DomainFile>(file: &F, to: Option<&str>) -> Result<bool, Qcow2Error> {
     let image = FileImage::new(file)?;
     let sector = read_bytes(&image, 0, SECTOR_BYTES)?;
@@ -75,7 +69,7 @@ fn new_sector<F: DomainFile>(
     }
     let header = Header::read_layer(&image, from)?.require_clean()?;
     if header.version != 3 || header.bitmaps.is_some() || header.snapshots > 0 {
-        let text = "another backing file of an image of version 2, or with bitmaps or internal snapshots,";
+        let text = "changing the backing file of a version 2 image, or of an image with bitmaps or internal snapshots,";
         return Err(Qcow2Error::Unsupported(text.to_owned()));
     }
     sector(&image, &header, to).map(Some)
@@ -122,7 +116,9 @@ fn refuse_unknown_extensions(header: &[u8], length: usize) -> Result<(), Qcow2Er
     let mut at = length;
     while let Some(kind) = u32_at(header, at).filter(|kind| *kind != 0) {
         if u64::from(kind) != BACKING_FORMAT && kind != FEATURE_NAMES && kind != STALE_BITMAPS {
-            return Err(Qcow2Error::Unsupported(format!("the header extension {kind:#x} over another backing file")));
+            return Err(Qcow2Error::Unsupported(format!(
+                "changing the backing file of an image with the header extension {kind:#x}"
+            )));
         }
         let bytes = u64_at(header, at).map_or(0, |both| both & u64::from(u32::MAX));
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX).checked_next_multiple_of(8);

@@ -1,13 +1,12 @@
-//! Room for refcounts: the blocks that count clusters which an image in place is to get, and a longer table where the
-//! old one is too short.
+//! Adds refcount blocks for the clusters that an image is about to get, and a longer refcount table if needed.
 //!
 //! ```text
 //!  the file made longer; new blocks and a new table behind the last cluster in use, counted ──► sync
 //!  one new block: its entry in the table; more: the header's first sector, to the new table  ──► sync
 //!  refcounts of the old table
 //! ```
-//! Blocks count each other. Where more than one is new, all become valid by one sector, so that none is ever in use
-//! without being counted.
+//! Blocks count each other. If more than one is new, a single sector write activates them all, so that none is ever in
+//! use without being counted.
 
 use std::ops::Range;
 
@@ -26,9 +25,9 @@ use crate::driver::DomainFile;
 
 /// The refcounts of an image in place.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct RefcountGrowth {
     header: Header,
-    /// Where each block lies; 0: there is none.
+    /// Where each block is; 0: there is none.
     blocks: Vec<u64>,
     /// Clusters before this can be counted.
     end: u64,
@@ -43,7 +42,7 @@ struct Plan {
     end: u64,
 }
 
-impl Room {
+impl RefcountGrowth {
     /// As it is.
     pub fn of<F: DomainFile>(file: &F, header: Header) -> Result<Self, Qcow2Error> {
         let bytes = u64::from(header.refcount_table_clusters) << header.cluster_bits;
@@ -102,14 +101,14 @@ impl Room {
         end.saturating_sub(first).saturating_mul(self.header.cluster_bytes())
     }
 
-    /// Makes room for so many clusters behind `first`, the first one that nothing uses; returns the first one after what
-    /// was added for that.
+    /// Makes room for so many clusters behind `first`, the first one that nothing uses; returns the first one after
+    /// what was added for that.
     pub fn make<F: DomainFile>(&mut self, file: &F, first: u64, clusters: u64) -> Result<u64, Qcow2Error> {
         self.apply(file, &self.plan(first, first, clusters)?, first)
     }
 
-    /// Adds the blocks that are missing for the clusters before `first`, the first one that nothing uses. Returns whether
-    /// any was missing. The caller must write the refcounts of those clusters.
+    /// Adds the blocks that are missing for the clusters before `first`, the first one that nothing uses. Returns
+    /// whether any was missing. The caller must write the refcounts of those clusters.
     pub fn add_missing_blocks<F: DomainFile>(&mut self, file: &F, first: u64) -> Result<bool, Qcow2Error> {
         let plan = self.plan(0, first, 0)?;
         if plan.missing.is_empty() {

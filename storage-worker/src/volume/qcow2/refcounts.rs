@@ -1,11 +1,11 @@
-//! The refcount table and its blocks: what the image believes of its clusters, against what was counted.
+//! Reads the refcount table and its blocks, and compares them with the counted references.
 
 use super::Header;
 use super::Qcow2Error;
 use super::be::u16_at;
 use super::be::u32_at;
 use super::be::u64_at;
-use super::cluster_usage::Ledger;
+use super::cluster_usage::ClusterUsage;
 use super::image::Image;
 use super::image::each_entry;
 use super::image::read_bytes;
@@ -28,10 +28,10 @@ pub(super) struct RefcountBlock {
 pub(super) fn claim_refcounts<I: Image + ?Sized>(
     image: &I,
     header: &Header,
-    ledger: &mut Ledger,
+    usage: &mut ClusterUsage,
 ) -> Result<Vec<RefcountBlock>, Qcow2Error> {
     let bytes = u64::from(header.refcount_table_clusters) << header.cluster_bits;
-    ledger.claim("the refcount table", header.refcount_table_offset, bytes, 1)?;
+    usage.claim("the refcount table", header.refcount_table_offset, bytes, 1)?;
     let per_block = refcounts_per_block(header);
     let mut blocks = Vec::new();
     each_entry(image, header.refcount_table_offset, bytes / 8, |index, offset| {
@@ -41,11 +41,11 @@ pub(super) fn claim_refcounts<I: Image + ?Sized>(
         header.table("a refcount block", offset, header.cluster_bytes(), image.bytes())?;
         // A block that counts no cluster of the file says nothing, but thousands of them would take hours to read.
         // A dirty image may have one, since QEMU adds the block before it writes the data. It is never read.
-        if !header.dirty && index.saturating_mul(per_block as u64) >= ledger.references().len() as u64 {
+        if !header.dirty && index.saturating_mul(per_block as u64) >= usage.references().len() as u64 {
             let text = format!("the refcount block at byte {offset} counts clusters beyond the end of the file");
             return Err(Qcow2Error::Invalid(text));
         }
-        ledger.claim("a refcount block", offset, header.cluster_bytes(), 1)?;
+        usage.claim("a refcount block", offset, header.cluster_bytes(), 1)?;
         blocks.push(RefcountBlock { index, offset });
         Ok(())
     })?;
@@ -61,7 +61,7 @@ pub(super) fn compare<I: Image + ?Sized>(
     image: &I,
     header: &Header,
     blocks: &[RefcountBlock],
-    ledger: &Ledger,
+    usage: &ClusterUsage,
     cancel: &CancelFlag,
 ) -> Result<u64, Qcow2Error> {
     let block_bytes = usize::try_from(header.cluster_bytes()).unwrap_or(0);
@@ -70,11 +70,11 @@ pub(super) fn compare<I: Image + ?Sized>(
     let mut checked = 0;
     for block in blocks {
         let first = usize::try_from(block.index).ok().and_then(|index| index.checked_mul(per_block));
-        let first = first.unwrap_or(usize::MAX).min(ledger.references().len());
+        let first = first.unwrap_or(usize::MAX).min(usage.references().len());
         // What no block covers has a refcount of 0. Blocks come in rising order.
-        require_unused(header, ledger, checked..first)?;
+        require_unused(header, usage, checked..first)?;
         let counts = read_bytes(image, block.offset, block_bytes)?;
-        let references = ledger.references().get(first..).unwrap_or_default();
+        let references = usage.references().get(first..).unwrap_or_default();
         for within in 0..per_block {
             if within % CANCEL_EVERY == 0 && cancel.is_set() {
                 return Err(Qcow2Error::Cancelled);
@@ -89,14 +89,14 @@ pub(super) fn compare<I: Image + ?Sized>(
                 leaked += 1;
             }
         }
-        checked = first.saturating_add(per_block).min(ledger.references().len());
+        checked = first.saturating_add(per_block).min(usage.references().len());
     }
-    require_unused(header, ledger, checked..ledger.references().len())?;
+    require_unused(header, usage, checked..usage.references().len())?;
     Ok(leaked)
 }
 
-fn require_unused(header: &Header, ledger: &Ledger, clusters: std::ops::Range<usize>) -> Result<(), Qcow2Error> {
-    let references = ledger.references().get(clusters.clone()).unwrap_or_default();
+fn require_unused(header: &Header, usage: &ClusterUsage, clusters: std::ops::Range<usize>) -> Result<(), Qcow2Error> {
+    let references = usage.references().get(clusters.clone()).unwrap_or_default();
     match references.iter().position(|needed| *needed > 0) {
         None => Ok(()),
         Some(within) => Err(Qcow2Error::RefcountTooLow {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  sync; check all tables and count their references
-//!  add missing refcount blocks, and a larger refcount table if needed (room.rs)  ──► sync
+//!  add missing refcount blocks, and a larger refcount table if needed            ──► sync
 //!  write refcounts and COPIED flags                                              ──► sync
 //!  clear the dirty bit                                                           ──► sync
 //! ```
@@ -17,14 +17,14 @@ use super::be::u32_at;
 use super::be::u64_at;
 use super::check::References;
 use super::check::count_references;
-use super::cluster_usage::Ledger;
+use super::cluster_usage::ClusterUsage;
 use super::grow::require_unchanged;
 use super::header::AUTOCLEAR_BITMAPS;
 use super::header::INCOMPATIBLE_DIRTY;
 use super::header::MAGIC;
 use super::image::each_entry;
 use super::image::read_bytes;
-use super::refcount_growth::Room;
+use super::refcount_growth::RefcountGrowth;
 use super::refcounts::refcounts_per_block;
 use super::refcounts::set_refcount;
 use super::tables::COMPRESSED;
@@ -70,17 +70,17 @@ pub fn rebuild_refcounts<F: DomainFile>(
     let image = FileImage::new(file)?;
     let header = Header::read_layer(&image, backing)?;
     let mut references = count_references(&image, &header, cancel)?;
-    require_representable(&header, &references.ledger)?;
+    require_representable(&header, &references.usage)?;
 
-    let mut room = Room::of(file, header)?;
-    let added = room.add_missing_blocks(file, references.ledger.end_of_used())?;
+    let mut room = RefcountGrowth::of(file, header)?;
+    let added = room.add_missing_blocks(file, references.usage.end_of_used())?;
     let header = room.header();
     let removed = remove_excess_blocks(file, header, &references)?;
     if added || removed {
         references = count_references(&FileImage::new(file)?, header, cancel)?;
     }
     write_refcounts(file, header, &references, cancel)?;
-    write_copied_flags(file, header, &references.ledger, cancel)?;
+    write_copied_flags(file, header, &references.usage, cancel)?;
     file.sync()?;
     mark_clean(file, header)?;
     file.sync()?;
@@ -88,9 +88,9 @@ pub fn rebuild_refcounts<F: DomainFile>(
 }
 
 /// Refuses an image whose refcounts are too narrow for its references.
-fn require_representable(header: &Header, ledger: &Ledger) -> Result<(), Qcow2Error> {
+fn require_representable(header: &Header, usage: &ClusterUsage) -> Result<(), Qcow2Error> {
     let largest = u64::MAX >> (64 - (1 << header.refcount_order));
-    for (cluster, needed) in (0_u64..).zip(ledger.references()) {
+    for (cluster, needed) in (0_u64..).zip(usage.references()) {
         if u64::from(*needed) > largest {
             let offset = cluster << header.cluster_bits;
             return Err(Qcow2Error::RefcountTooLow { offset, stored: largest, needed: u64::from(*needed) });
@@ -123,7 +123,7 @@ fn write_refcounts<F: DomainFile>(
 ) -> Result<(), Qcow2Error> {
     for block in &references.blocks {
         let index = usize::try_from(block.index).unwrap_or(usize::MAX);
-        let counts = references.ledger.references().chunks(refcounts_per_block(header)).nth(index).unwrap_or_default();
+        let counts = references.usage.references().chunks(refcounts_per_block(header)).nth(index).unwrap_or_default();
         update(file, block.offset, header.cluster_bytes(), cancel, |bytes| {
             bytes.fill(0);
             for (within, count) in counts.iter().enumerate() {
@@ -138,7 +138,7 @@ fn write_refcounts<F: DomainFile>(
 fn write_copied_flags<F: DomainFile>(
     file: &F,
     header: &Header,
-    ledger: &Ledger,
+    usage: &ClusterUsage,
     cancel: &CancelFlag,
 ) -> Result<(), Qcow2Error> {
     let update_table = |offset: u64, length: u64, entry_bytes: usize| {
@@ -146,7 +146,7 @@ fn write_copied_flags<F: DomainFile>(
             for place in table.chunks_exact_mut(entry_bytes).filter_map(<[u8]>::first_chunk_mut::<8>) {
                 let entry = u64::from_be_bytes(*place);
                 if entry & COMPRESSED == 0 && entry & OFFSET_MASK != 0 {
-                    let flag = if ledger.references_at(entry & OFFSET_MASK) == 1 { COPIED } else { 0 };
+                    let flag = if usage.references_at(entry & OFFSET_MASK) == 1 { COPIED } else { 0 };
                     *place = (entry & !COPIED | flag).to_be_bytes();
                 }
             }

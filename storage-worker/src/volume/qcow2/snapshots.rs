@@ -1,11 +1,11 @@
-//! The table of internal snapshots: each brings an L1 table of its own.
+//! Checks the table of internal snapshots, each of which has its own L1 table.
 
 use super::Header;
 use super::Qcow2Error;
 use super::be::u16_at;
 use super::be::u32_at;
 use super::be::u64_at;
-use super::cluster_usage::Ledger;
+use super::cluster_usage::ClusterUsage;
 use super::header::outside;
 use super::image::Image;
 use super::image::read_bytes;
@@ -21,7 +21,7 @@ const L1_BYTES_MAX: u64 = 32 << 20;
 pub(super) fn claim_snapshots<I: Image + ?Sized>(
     image: &I,
     header: &Header,
-    ledger: &mut Ledger,
+    usage: &mut ClusterUsage,
 ) -> Result<Vec<L1Table>, Qcow2Error> {
     let mut tables = Vec::new();
     let mut at = header.snapshots_offset;
@@ -44,14 +44,14 @@ pub(super) fn claim_snapshots<I: Image + ?Sized>(
         }
         if entries > 0 {
             header.table("a snapshot's L1 table", offset, l1_bytes, image.bytes())?;
-            ledger.claim("a snapshot's L1 table", offset, l1_bytes, 1)?;
+            usage.claim("a snapshot's L1 table", offset, l1_bytes, 1)?;
             tables.push(L1Table { offset, entries });
         }
     }
     if header.snapshots > 0 {
         // The last entry's padding need not be in the file.
         let length = at.min(image.bytes()) - header.snapshots_offset;
-        ledger.claim("the snapshot table", header.snapshots_offset, length, 1)?;
+        usage.claim("the snapshot table", header.snapshots_offset, length, 1)?;
     }
     Ok(tables)
 }

@@ -1,11 +1,11 @@
-//! L1 and L2 tables: where guest data lies.
+//! Checks the L1 and L2 tables, which locate the guest data.
 
 use std::collections::BTreeMap;
 
 use super::Header;
 use super::Qcow2Error;
 use super::be::u64_at;
-use super::cluster_usage::Ledger;
+use super::cluster_usage::ClusterUsage;
 use super::image::Image;
 use super::image::each_entry;
 use crate::order::CancelFlag;
@@ -60,7 +60,7 @@ pub(super) fn refer_l2_table<I: Image + ?Sized>(
     header: &Header,
     offset: u64,
     times: u16,
-    ledger: &mut Ledger,
+    usage: &mut ClusterUsage,
 ) -> Result<u64, Qcow2Error> {
     let mut clusters = 0;
     each_l2_entry(image, header, offset, |entry, subclusters| {
@@ -68,7 +68,7 @@ pub(super) fn refer_l2_table<I: Image + ?Sized>(
             if entry & COPIED != 0 || subclusters.unwrap_or(0) != 0 {
                 return Err(Qcow2Error::Invalid(format!("the compressed L2 entry {entry:#x} has wrong bits set")));
             }
-            refer_compressed(entry, header, times, ledger)?;
+            refer_compressed(entry, header, times, usage)?;
         } else {
             let zero_bit = if header.version == 3 && !header.extended_l2 { ALL_ZERO } else { 0 };
             if entry & !(OFFSET_MASK | COPIED | zero_bit) != 0 {
@@ -82,7 +82,7 @@ pub(super) fn refer_l2_table<I: Image + ?Sized>(
             if !host.is_multiple_of(header.cluster_bytes()) {
                 return Err(Qcow2Error::Misaligned { what: "a cluster of data", offset: host });
             }
-            ledger.refer("a cluster of data", host, used_bytes(header, subclusters), times)?;
+            usage.refer("a cluster of data", host, used_bytes(header, subclusters), times)?;
         }
         clusters += 1;
         Ok(())
@@ -95,11 +95,11 @@ pub(super) fn check_copied<I: Image + ?Sized>(
     image: &I,
     header: &Header,
     l1: L1Table,
-    ledger: &Ledger,
+    usage: &ClusterUsage,
     cancel: &CancelFlag,
 ) -> Result<(), Qcow2Error> {
     let check = |entry: u64| {
-        let (offset, needed) = (entry & OFFSET_MASK, ledger.references_at(entry & OFFSET_MASK));
+        let (offset, needed) = (entry & OFFSET_MASK, usage.references_at(entry & OFFSET_MASK));
         if entry & COPIED != 0 && offset != 0 && needed > 1 {
             return Err(Qcow2Error::SharedButCopied { offset, needed: u64::from(needed) });
         }
@@ -160,7 +160,7 @@ fn used_bytes(header: &Header, subclusters: Option<u64>) -> u64 {
     }
 }
 
-/// Where a compressed cluster's bytes lie, and how many they are at most.
+/// Where a compressed cluster's bytes are, and how many they are at most.
 pub(super) fn compressed_place(entry: u64, cluster_bits: u32) -> (u64, u64) {
     let offset_bits = 62 - (cluster_bits - 8);
     let host = entry & ((1 << offset_bits) - 1);
@@ -168,12 +168,12 @@ pub(super) fn compressed_place(entry: u64, cluster_bits: u32) -> (u64, u64) {
     (host, (sectors + 1) * SECTOR_BYTES - host % SECTOR_BYTES)
 }
 
-fn refer_compressed(entry: u64, header: &Header, times: u16, ledger: &mut Ledger) -> Result<(), Qcow2Error> {
+fn refer_compressed(entry: u64, header: &Header, times: u16, usage: &mut ClusterUsage) -> Result<(), Qcow2Error> {
     let (host, stored) = compressed_place(entry, header.cluster_bits);
     // The size is stated in sectors, and the file may end within the last one.
-    let stored = match ledger.file_bytes().checked_sub(host) {
+    let stored = match usage.file_bytes().checked_sub(host) {
         Some(left) if left < stored && stored - left < SECTOR_BYTES => left,
         _ => stored,
     };
-    ledger.refer("a compressed cluster", host, stored, times)
+    usage.refer("a compressed cluster", host, stored, times)
 }

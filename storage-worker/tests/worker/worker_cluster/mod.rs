@@ -1,5 +1,4 @@
-//! A cluster as workers see it: members that speak the real gateway service over a simulated
-//! network and do what a test says; and workers that run against it. The members decide nothing.
+//! Scripted members that serve the real gateway service over a simulated network, and workers that run against them.
 
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
@@ -118,7 +117,7 @@ impl Cluster {
         Token { epoch: 1, index: self.next_index(), ordinal: 0 }
     }
 
-    /// Starts a member on a host of its own name; answers with its address.
+    /// Starts a member on a host of its own name; returns its address.
     pub async fn member(self: &Arc<Self>, name: &str) -> String {
         let (address, incoming) = self.network.host(name).listen(format!("{name}:0")).await.unwrap();
         let identity = OwnIdentity::default();
@@ -308,7 +307,6 @@ impl Cluster {
     }
 }
 
-/// A running worker.
 pub struct Worker {
     pub name: String,
     pub address: String,
@@ -330,7 +328,7 @@ impl Setup {
         self.worker_in(name, reach, &SimulatedFolder::new(name))
     }
 
-    pub fn worker_in(&self, name: &str, reach: &[&Path], folder: &SimulatedFolder) -> Worker {
+    pub fn worker_in(&self, name: &str, reach: &[&Path], directory: &SimulatedFolder) -> Worker {
         let address = format!("{name}:7000");
         let config = WorkerConfig {
             name: name.to_owned(),
@@ -347,8 +345,8 @@ impl Setup {
             pool: BlockingPool::default(),
         };
         let stop = CancellationToken::new();
-        let folder = folder.open().unwrap();
-        let task = tokio::spawn(sdm_storage_worker::run_in_folder(config, folder, stop.clone().cancelled_owned()));
+        let directory = directory.open().unwrap();
+        let task = tokio::spawn(sdm_storage_worker::run_in_folder(config, directory, stop.clone().cancelled_owned()));
         Worker { name: name.to_owned(), address, stop, task }
     }
 }
@@ -404,7 +402,7 @@ impl Domain {
         }
     }
 
-    /// Where a placement's file lies.
+    /// Where a placement's file is.
     pub fn file(&self, token: Token, volume: &str) -> PathBuf {
         let placement = token.placement(self.cluster.id).to_string();
         self.path.join(self.id()).join("images").join(placement).join(volume)

@@ -1,0 +1,155 @@
+//! The parameters of orders that act on a whole storage domain.
+
+use std::path::PathBuf;
+
+use serde::Deserialize;
+use serde::Serialize;
+use uuid::Uuid;
+
+/// A domain's location, and the identity that must be found there before anything is read or changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DomainRoot {
+    /// The directory that holds the domain's directory: `<path>/<domain>/{dom_md,images}`.
+    pub path: PathBuf,
+    /// SDUUID.
+    pub domain: Uuid,
+    /// POOL_UUID.
+    pub pool: Uuid,
+    /// The Raft cluster that owns the domain. A restore from backup draws a new one.
+    pub cluster: Uuid,
+    /// The cluster's epoch. Rises with a restore from backup.
+    pub epoch: u64,
+}
+
+/// Whether a domain's path has to be a mount point.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Mounting {
+    /// The path must be one: an unmounted NFS share must not fill the root disk.
+    Required,
+    /// The operator passed `--local`: the path is a plain directory.
+    Local,
+}
+
+/// Builds a domain's directory under a temporary name and publishes it with one rename.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateDomain {
+    /// The domain to be.
+    pub domain: DomainRoot,
+    /// Token of the step, recorded in `dom_md/.sdm`.
+    pub token: String,
+    /// Directory under `path` in which the domain is built, `.sdm-<token>`.
+    pub dot_name: String,
+    /// Must the path be a mount point?
+    pub mounting: Mounting,
+    /// The domain's name, written as DESCRIPTION (cut to 50 bytes).
+    pub description: String,
+}
+
+/// Deletes what a failed domain creation left: first the dot name, then the domain's directory. Refused if the domain
+/// holds a placement. Idempotent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeleteDomain {
+    pub domain: DomainRoot,
+    /// The directory under `path` in which it was built, `.sdm-<token>`.
+    pub dot_name: String,
+    /// The token that its `dom_md/.sdm` must carry; anything else is refused and left alone.
+    pub token: String,
+    /// The dot name of this deletion's own token.
+    pub deletion_dot_name: String,
+    /// The same as when the domain was created.
+    pub mounting: Mounting,
+}
+
+/// Lists a domain's contents, whichever cluster of the pool owns it. Read-only.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InspectDomain {
+    /// The domain. Only its path, id and pool must fit.
+    pub domain: DomainRoot,
+    /// Lists only names after this one. Empty for the first page.
+    pub after: String,
+    /// Also accepts a domain that belongs to no pool.
+    pub free_too: bool,
+    /// Read the volumes' `.meta` files too.
+    pub volumes: bool,
+    /// Compare the catalog that the last detach wrote with the storage.
+    pub compare_catalog: bool,
+}
+
+/// Takes a domain over from an earlier cluster of the pool by writing this cluster's id and epoch.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdoptDomain {
+    /// The domain, with the cluster and the epoch that are to be written.
+    pub domain: DomainRoot,
+    /// The clusters that the domain may be taken from.
+    pub from: Vec<Uuid>,
+    /// The attempt's token, used in the names of staging files.
+    pub attempt: String,
+}
+
+/// Write another name into a domain's metadata.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RenameDomain {
+    pub domain: DomainRoot,
+    /// The name, written as DESCRIPTION (cut to 50 bytes).
+    pub description: String,
+    /// The attempt's token, used in the names of staging files.
+    pub attempt: String,
+}
+
+/// Releases a domain from its pool. The disks stay in the domain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DetachDomain {
+    pub domain: DomainRoot,
+    /// The catalog of the domain's disks, stored for a later attach. If empty, no catalog is stored.
+    pub catalog: String,
+    /// The attempt's token, used in the names of staging files.
+    pub attempt: String,
+}
+
+/// Writes one additional piece of a domain's catalog before a detach.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteCatalog {
+    pub domain: DomainRoot,
+    /// Which piece, from 1.
+    pub piece: u32,
+    pub catalog: String,
+}
+
+/// Reads one additional piece of the catalog of an attached domain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadCatalog {
+    pub domain: DomainRoot,
+    /// Which piece, from 1.
+    pub piece: u32,
+}
+
+/// Attaches a domain that belongs to no pool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachDomain {
+    /// The domain, with the pool, cluster and epoch that are to be written.
+    pub domain: DomainRoot,
+    /// Token of the step, recorded in `dom_md/.sdm`.
+    pub token: String,
+    /// The domain's name from now on.
+    pub description: String,
+    /// Whether its path has to be a mount point.
+    pub mounting: Mounting,
+    /// Also accepts a domain that sdm did not create.
+    pub foreign: bool,
+    /// BLAKE3 of the catalog that the domain's mark must name, in hexadecimal digits; empty: it must name none.
+    pub catalog_blake3: String,
+}
+
+/// Deletes a domain's whole directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormatDomain {
+    pub domain: DomainRoot,
+    /// The dot name of this deletion's own token, under `path`.
+    pub dot_name: String,
+    /// Also deletes entries that the catalog does not know.
+    pub unknown_names_too: bool,
+    /// Must the path be a mount point?
+    pub mounting: Mounting,
+    /// The cluster has recorded that the domain is empty, so the empty dot directory can be removed too.
+    pub emptied: bool,
+}

@@ -1,0 +1,308 @@
+//! The parameters of orders that create, change, read or delete placements.
+
+use serde::Deserialize;
+use serde::Serialize;
+use uuid::Uuid;
+
+use super::DomainRoot;
+use super::FileHash;
+use super::ResumePoint;
+
+/// The names and volumes of a placement to create.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewPlacement {
+    /// The domain that gets it.
+    pub domain: DomainRoot,
+    /// Its final directory name under `images/`.
+    pub placement: Uuid,
+    /// The directory under `images/` in which it is built, `.sdm-<token>`.
+    pub dot_name: String,
+    /// Token of the attempt or step, recorded in the placement's `.sdm`.
+    pub token: String,
+    /// Transaction, recorded likewise.
+    pub transaction: String,
+    /// The disk, recorded likewise.
+    pub disk: Option<Uuid>,
+    /// The disk's name and description go into DESCRIPTION of each `.meta` file.
+    pub disk_name: String,
+    pub disk_description: String,
+    /// CTIME of the `.meta` files, in seconds since 1970. Display only.
+    pub created_at_s: u64,
+    /// The chain's volumes, base first. At least one.
+    pub volumes: Vec<VolumeSpec>,
+}
+
+/// Format of a volume's file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeFormat {
+    /// The guest's bytes as they are.
+    Raw,
+    /// QEMU's copy-on-write format, version 2 or 3.
+    Qcow2,
+}
+
+/// A volume's place in its chain (VOLTYPE).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VolumeRole {
+    /// The writable end of the chain; exactly one per placement.
+    Leaf,
+    /// Has a child in this chain.
+    Internal,
+    Shared,
+}
+
+/// One volume of a placement to be made.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeSpec {
+    pub volume: Uuid,
+    /// Its format. Never probed.
+    pub format: VolumeFormat,
+    /// Its parent in the chain (PUUID).
+    pub parent: Option<Uuid>,
+    /// Its place in the chain.
+    pub role: VolumeRole,
+    /// SEQ: rises along the chain from 1.
+    pub sequence: u32,
+    /// The virtual size in bytes. Needed to create; for an import it is found out (raw: the file's size).
+    pub virtual_bytes: Option<u64>,
+    /// For a raw volume whose size is not a multiple of 4 KiB: its size before rounding.
+    pub true_bytes: Option<u64>,
+    /// TYPE=PREALLOCATED.
+    pub preallocated: bool,
+    /// LEGALITY=ILLEGAL.
+    pub illegal: bool,
+    /// The file hash that the source must have, where one is known.
+    pub expected_hash: Option<FileHash>,
+    /// For an import: the size that the stream must announce, because space was reserved for exactly this size.
+    pub announced_bytes: Option<u64>,
+}
+
+/// Creates a placement with empty volumes, none of which may have a parent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateDisk {
+    /// The placement to be.
+    pub placement: NewPlacement,
+}
+
+/// Creates a placement from existing files, byte for byte.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BuildPlacement {
+    /// The placement to be.
+    pub placement: NewPlacement,
+    /// Where the bytes come from.
+    pub source: Source,
+    /// For a local source: the last checkpoint of a process of this attempt that was reaped on this host.
+    pub resume: Option<ResumePoint>,
+}
+
+/// Creates a placement in which each volume has its own source.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BuildChain {
+    /// The placement to be, its volumes as they shall be.
+    pub placement: NewPlacement,
+    /// `None` when every volume is new.
+    pub source: Option<SourceChain>,
+    /// The source of each volume of the placement, in the same order.
+    pub layers: Vec<LayerSource>,
+    /// A linked volume whose header gets a new backing file, in place. The guest data is the same with either backing
+    /// file.
+    pub rebase: Option<Uuid>,
+    /// A volume of the source whose refcounts are rebuilt first, in place, if it is dirty.
+    pub repair: Option<Uuid>,
+}
+
+/// Check and hash one volume of a published placement.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HashVolume {
+    /// The placement that holds the volume.
+    pub at: LocalPlacement,
+    /// The volume. The order is refused if its hash differs from the expected one.
+    pub volume: SourceVolume,
+    /// The backing file that its header must name.
+    pub parent: Option<Uuid>,
+}
+
+/// A published placement in a domain that this host reaches, and the chain in it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceChain {
+    /// Hard links need the source and the new placement to be in the same domain.
+    pub at: LocalPlacement,
+    /// Its volumes, base first, as the catalog has them.
+    pub volumes: Vec<SourceVolume>,
+}
+
+/// A volume of a source chain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceVolume {
+    pub volume: Uuid,
+    /// Its format. Never probed.
+    pub format: VolumeFormat,
+    /// The hash that its file must have, where one is known.
+    pub expected_hash: Option<FileHash>,
+}
+
+/// The source of one volume of a new chain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LayerSource {
+    /// A hard link to the same volume in the source, or a copy if the file system cannot link.
+    Link,
+    /// A new, empty volume.
+    Fresh,
+    /// The bytes of a volume of the source.
+    Bytes { volume: Uuid },
+    /// The merged guest data of these source volumes, base first.
+    Flatten {
+        /// Adjacent volumes of the source chain.
+        volumes: Vec<Uuid>,
+    },
+}
+
+/// Grows the leaf of a published placement in place. Idempotent, and never shrinks the volume, however late it takes
+/// effect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResizeVolume {
+    pub domain: DomainRoot,
+    /// The placement's directory name under `images/`.
+    pub placement: Uuid,
+    /// The token that its `.sdm` must carry.
+    pub token: String,
+    pub volume: Uuid,
+    /// Its format. Never probed.
+    pub format: VolumeFormat,
+    /// The volume beneath it.
+    pub parent: Option<Uuid>,
+    /// Reserve the new blocks.
+    pub preallocated: bool,
+    /// What a guest is to see, in bytes.
+    pub virtual_bytes: u64,
+    /// The attempt's token, used in the names of staging files.
+    pub attempt: String,
+}
+
+/// Copies into the top volume the clusters that only its parent holds. The guest data does not change, and an
+/// interrupted merge can be run again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MergeInPlace {
+    pub domain: DomainRoot,
+    /// The placement's directory name under `images/`.
+    pub placement: Uuid,
+    /// The token that its `.sdm` must carry.
+    pub token: String,
+    /// The chain from its base to the volume that is written, the last one; at least two. Only the hash of the
+    /// volume that is merged away is verified.
+    pub volumes: Vec<SourceVolume>,
+    /// Writes nothing, and only syncs what earlier attempts on this host wrote.
+    pub settle_only: bool,
+    /// Token of the attempt. Tests that observe the storage use it to tell attempts apart.
+    pub attempt: String,
+}
+
+/// Rewrites the `.meta` files of a published placement.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProjectPlacement {
+    pub domain: DomainRoot,
+    /// The placement's directory name under `images/`.
+    pub placement: Uuid,
+    /// The token that its `.sdm` must carry.
+    pub token: String,
+    pub disk_name: String,
+    /// What users wrote about the disk.
+    pub disk_description: String,
+    /// The chain's volumes, base first.
+    pub volumes: Vec<VolumeSpec>,
+    /// The attempt's token, used in the names of staging files.
+    pub attempt: String,
+}
+
+/// The source of a new placement's bytes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Source {
+    /// A placement in a domain that this host reaches too.
+    Local(LocalPlacement),
+    /// The incoming port, fed by another worker that reads the source placement.
+    Pull,
+    /// Like `Pull`, but the volumes are new ones that start as copies.
+    PullCopy,
+    /// The incoming port, fed by a user's command: checked (format, tables) before anything is published.
+    Import,
+}
+
+/// A published placement and the token that identifies it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalPlacement {
+    pub domain: DomainRoot,
+    /// Its directory name under `images/`.
+    pub placement: Uuid,
+    /// The token that its `.sdm` mark must carry. If empty, the mark must belong to this pool, and the mark's cluster
+    /// and token must derive the directory's name.
+    pub token: String,
+}
+
+/// Read volumes of a published placement and send them through the outgoing port, in order.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SendPlacement {
+    pub domain: DomainRoot,
+    /// The placement's directory name under `images/`.
+    pub placement: Uuid,
+    /// As [`LocalPlacement::token`].
+    pub token: String,
+    /// What to send, base first.
+    pub volumes: Vec<SentVolume>,
+    /// If not empty, this chain (base first) is sent as one raw image instead of the volume's file.
+    pub flattened: Vec<SourceVolume>,
+}
+
+/// A volume to be sent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SentVolume {
+    pub volume: Uuid,
+    /// Limits the bytes sent, so that an export returns a raw volume at its size before rounding.
+    pub true_bytes: Option<u64>,
+    /// The hash that the whole file must have, where one is known.
+    pub expected_hash: Option<FileHash>,
+}
+
+/// Deletes what one token created: first the dot name, then the published name. Idempotent.
+///
+/// This sequence closes a race: a late writer either finds its dot directory gone, or has already published, and then
+/// the second step finds the placement.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletePlacement {
+    pub domain: DomainRoot,
+    /// The directory in which the placement was built, `.sdm-<token>`.
+    pub dot_name: String,
+    /// The published directory's name; None leaves whatever is published alone.
+    pub placement: Option<Uuid>,
+    /// The token that a published directory's `.sdm` must carry; anything else is refused and left alone.
+    pub token: String,
+    /// The dot name of this deletion's own token: what is deleted is renamed to it first.
+    pub deletion_dot_name: String,
+    /// The volumes that the published directory may hold. If empty, its mark lists them.
+    pub volumes: Vec<Uuid>,
+    /// Those of `volumes` that a disk still uses through another hard link.
+    pub live_volumes: Vec<Uuid>,
+}
+
+/// Compares placements on storage with the catalog. Read-only.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckPlacements {
+    pub domain: DomainRoot,
+    pub placements: Vec<ExpectedPlacement>,
+    /// Hash the files whose hash is known.
+    pub hashes: bool,
+    /// Report volumes that a process has open for writing.
+    pub writers: bool,
+}
+
+/// A placement as the catalog has it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpectedPlacement {
+    /// Its directory name under `images/`.
+    pub placement: Uuid,
+    /// The token that its `.sdm` must carry; empty: the `.sdm` must derive the directory's name.
+    pub token: String,
+    pub disk_name: String,
+    /// Its volumes, base first.
+    pub volumes: Vec<VolumeSpec>,
+}
