@@ -1,4 +1,4 @@
-//! An attachment as it is shown: which host has a disk, how, and where the host finds its bytes.
+//! Converts an attachment to its API message, including the path that the host opens.
 
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -6,7 +6,6 @@ use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::Attachment;
 use sdm_state::tables::attachments::AttachmentState;
 
-/// The attachment.
 pub(crate) fn attachment(state: &State, attachment: &Attachment) -> v1::Attachment {
     let disk = state.disks.get(&attachment.disk);
     let leaf = disk.and_then(|disk| state.volumes.get(disk.volumes.last()?));
@@ -45,7 +44,6 @@ pub(crate) fn attachment(state: &State, attachment: &Attachment) -> v1::Attachme
     }
 }
 
-/// A token in its parts.
 pub(super) fn token(token: sdm_proto::token::Token) -> v1::Token {
     v1::Token { epoch: token.epoch, index: token.index, ordinal: token.ordinal }
 }

@@ -1,4 +1,4 @@
-//! A disk as it is shown, with its chain and with whom it shares that.
+//! Converts a disk to its API message, with its volume chain and the disks that share those volumes.
 
 use super::domain_word;
 use super::volume::reference;
@@ -12,10 +12,10 @@ use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
 use std::collections::BTreeSet;
 
-/// The disk, its chain root first.
+/// The volumes are listed base first.
 pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
     let domain = state.domain_of(disk).map(|domain| domain.id);
-    let path = folder(state, disk);
+    let path = directory(state, disk);
     let chain: Vec<&Volume> = disk.volumes.iter().filter_map(|id| state.volumes.get(id)).collect();
     let leaf = chain.last();
     let sharers = sharers(state, disk);
@@ -41,8 +41,8 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
     }
 }
 
-/// Where its files lie.
-pub(super) fn folder(state: &State, disk: &Disk) -> String {
+/// The directory that holds the disk's files.
+pub(super) fn directory(state: &State, disk: &Disk) -> String {
     state.domain_of(disk).map_or_else(String::new, |domain| {
         format!("{}/{}/images/{}", domain.path.trim_end_matches('/'), domain.id, disk.placement)
     })

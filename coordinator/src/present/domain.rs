@@ -1,15 +1,14 @@
-//! A storage domain as it is shown: who reaches it, what lies in it, how much room there is.
+//! Converts a storage domain to its API message: state, workers, disk count and free space.
 
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::DomainState;
 
-/// The domain, at this time of the cluster's clock.
 pub(crate) fn domain(state: &State, domain: &Domain, now_ms: u64) -> v1::Domain {
     let reaching = || state.workers_reaching(domain.id);
     let workers: Vec<String> = reaching().map(|worker| worker.identity.name.to_string()).collect();
-    // The freshest look has no order; workers of one file system agree up to what is being written.
+    // Any worker's figures will do: workers on one file system differ only by writes in progress.
     let space = reaching().filter_map(|worker| worker.domains.get(&domain.id)).find(|sight| sight.total_bytes > 0);
     let reachable = !workers.is_empty();
     v1::Domain {
@@ -36,7 +35,7 @@ pub(crate) fn domain(state: &State, domain: &Domain, now_ms: u64) -> v1::Domain 
     }
 }
 
-/// Where it stands, in a word: what keeps new work away from it comes before who reaches it.
+/// The domain's state. A state that blocks new work takes precedence over reachability.
 pub(crate) fn state_word(state: &State, domain: &Domain) -> &'static str {
     match domain.state {
         DomainState::Leaving(_) => "leaving",
@@ -57,21 +56,21 @@ fn maintenance(domain: &Domain) -> Option<v1::DomainMaintenance> {
     })
 }
 
-/// What each worker that should reach it says.
+/// Why each worker that owns the domain's path does not reach the domain.
 pub(crate) fn why_unreachable(state: &State, domain: &Domain) -> String {
     let concerned = state.workers.values().filter(|worker| worker.owns_path(&domain.path));
     let causes: Vec<String> = concerned
         .map(|worker| {
             let cause = match worker.domains.get(&domain.id) {
-                _ if !worker.is_live() => "is lost",
-                Some(sight) => sight.error.as_deref().unwrap_or("reaches it"),
-                None => "has not looked yet",
+                _ if !worker.is_live() => "worker is lost",
+                Some(sight) => sight.error.as_deref().unwrap_or("domain is reachable"),
+                None => "domain not checked yet",
             };
             format!("{}: {cause}", worker.identity.name)
         })
         .collect();
     if causes.is_empty() {
-        return format!("no worker has {} beneath its --reach prefixes", domain.path);
+        return format!("no worker has {} under its --reach prefixes", domain.path);
     }
     causes.join("; ")
 }
@@ -92,7 +91,8 @@ mod tests {
         assert_eq!((nfs1.state.as_str(), nfs1.state_reason.as_str()), ("reachable", ""));
         assert_eq!(nfs1.workers, ["a"]);
         assert_eq!((nfs1.total_bytes, nfs1.disks), (100 << 30, 1));
-        assert_eq!(nfs1.space_age_ms, 0, "at the first level nobody notes when it was seen");
+        let seen_ms = sample.worker("a").domains[&sample.domain("nfs1").id].seen_ms;
+        assert_eq!(nfs1.space_age_ms, sample.state.meta.clock_ms + 7_000 - seen_ms);
         assert_eq!(shown(&sample, "nfs2").disks, 0);
     }
 
@@ -112,6 +112,6 @@ mod tests {
         assert_eq!(shown(&sample, "nfs1").state_reason, "a: stale file handle");
         sample.lose("a");
         let nfs1 = shown(&sample, "nfs1");
-        assert_eq!((nfs1.state.as_str(), nfs1.state_reason.as_str()), ("unreachable", "a: is lost"));
+        assert_eq!((nfs1.state.as_str(), nfs1.state_reason.as_str()), ("unreachable", "a: worker is lost"));
     }
 }

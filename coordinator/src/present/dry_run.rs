@@ -1,4 +1,4 @@
-//! What an operation would do, as the public contract shows it.
+//! Converts the plan of a dry run to its API message.
 
 use super::domain_word;
 use sdm_proto::wire::v1;
@@ -9,7 +9,6 @@ use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::locks::Mode;
 use sdm_state::tables::locks::Resource;
 
-/// A plan that was made and is not carried out.
 pub(crate) fn dry_run(state: &State, plan: PlanShown) -> v1::DryRun {
     let reserved = plan.placements.iter().map(|placement| placement.reserved_bytes);
     v1::DryRun {
@@ -46,7 +45,7 @@ fn of_placement(state: &State, placement: PlacementShown) -> v1::PlannedPlacemen
 fn holder(state: &State, lock: &LockSet) -> v1::Blocker {
     let since = lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms);
     let seconds = state.meta.clock_ms.saturating_sub(since) / 1000;
-    let verb = if lock.granted.is_some() { "held" } else { "asked for" };
+    let verb = if lock.granted.is_some() { "held" } else { "requested" };
     v1::Blocker {
         kind: "lock".to_owned(),
         id: lock.id.to_string(),

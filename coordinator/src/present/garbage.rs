@@ -1,4 +1,4 @@
-//! Garbage as it is shown: what it is, the evidence, and who deletes it or why nobody does.
+//! Converts garbage and collection plans to API messages, with the reason why a deletion is blocked.
 
 use super::domain_word;
 use super::seconds_until;
@@ -9,13 +9,13 @@ use sdm_state::tables::garbage::Garbage;
 use sdm_state::tables::gc_plans::GcPlan;
 use std::collections::BTreeMap;
 
-/// The row.
 pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
     let work = &garbage.work;
     let mut last_error = work.last_error.clone().unwrap_or_default();
     if is_unreached(state, garbage) {
-        let nobody = nobody_reaches(state, garbage);
-        last_error = if last_error.is_empty() { nobody } else { format!("{nobody}; before: {last_error}") };
+        let unreachable = unreachable_message(state, garbage);
+        last_error =
+            if last_error.is_empty() { unreachable } else { format!("{unreachable}; earlier error: {last_error}") };
     }
     let trash = garbage.trash.as_deref();
     v1::Garbage {
@@ -50,7 +50,6 @@ pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
     }
 }
 
-/// Where it stands, in a word.
 pub(crate) fn state_word(state: &State, garbage: &Garbage) -> &'static str {
     if garbage.work.attempt.is_some() {
         "deleting"
@@ -65,7 +64,7 @@ pub(crate) fn state_word(state: &State, garbage: &Garbage) -> &'static str {
     }
 }
 
-/// What is in the way of its deletion; empty when nothing is, or when its time has not come.
+/// What blocks the deletion. Empty if nothing does, or if the garbage is not due yet.
 pub(crate) fn blocked_by(state: &State, garbage: &Garbage) -> String {
     let work = &garbage.work;
     if let Some(hold) = &garbage.held {
@@ -78,15 +77,15 @@ pub(crate) fn blocked_by(state: &State, garbage: &Garbage) -> String {
         return "the cluster was restored from a backup and is suspended (sdm backup reconcile)".to_owned();
     }
     if !garbage.place.whole_domain && state.is_domain_locked(garbage.place.domain) {
-        return format!("{} is locked for one transaction alone (sdm lock list)", place_word(state, garbage));
+        return format!("{} is locked exclusively by a transaction (sdm lock list)", place_word(state, garbage));
     }
     if is_unreached(state, garbage) {
-        return nobody_reaches(state, garbage);
+        return unreachable_message(state, garbage);
     }
     if work.retry_at_ms > state.meta.clock_ms {
         let error = work.last_error.as_deref().unwrap_or_default();
         let seconds = seconds_until(state, work.retry_at_ms);
-        return format!("tried {} times, again in {seconds} s; the last time: {error}", work.attempts);
+        return format!("attempt {} failed, retrying in {seconds} s; last error: {error}", work.attempts);
     }
     String::new()
 }
@@ -96,7 +95,7 @@ fn is_unreached(state: &State, garbage: &Garbage) -> bool {
     due && garbage.work.attempt.is_none() && !deleter_exists(state, garbage)
 }
 
-fn nobody_reaches(state: &State, garbage: &Garbage) -> String {
+fn unreachable_message(state: &State, garbage: &Garbage) -> String {
     format!("no live worker reaches {}", place_word(state, garbage))
 }
 
@@ -118,7 +117,7 @@ fn place_word(state: &State, garbage: &Garbage) -> String {
     format!("domain {}", domain_word(state, garbage.place.domain))
 }
 
-/// A plan of a collection, each row as it is now.
+/// A collection plan, with the current state of each item.
 pub(crate) fn collection_plan(state: &State, plan: &GcPlan) -> v1::CollectionPlan {
     let changed: BTreeMap<_, _> =
         if plan.applied.is_some() { BTreeMap::new() } else { state.changed_since(plan).collect() };

@@ -1,11 +1,11 @@
-//! A job as it is shown.
+//! Converts a job to its API message.
 
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::jobs::Job;
 use sdm_state::tables::txn::Spec;
 
-/// The job, with live progress where a worker told.
+/// `progress` is the live progress that the worker reported, if any.
 pub(crate) fn job(state: &State, job: &Job, progress: Option<v1::JobProgress>) -> v1::Job {
     let txn = state.txns.get(&job.txn);
     let attempt = job.work.attempt.as_ref();

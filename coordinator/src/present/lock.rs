@@ -1,4 +1,4 @@
-//! A lock set as it is shown: who holds it or what it waits for.
+//! Converts a lock set to its API message, with its holder and the locks that it waits for.
 
 use super::transaction::current_work;
 use sdm_proto::wire::v1;
@@ -8,10 +8,9 @@ use sdm_state::tables::locks::Owner;
 use sdm_state::tables::sessions::Holder;
 use sdm_state::tables::sessions::Session;
 
-/// Lock sets in the way that are listed at most: a queue can be as long as the table.
+/// The most blockers that are listed. A queue can be as long as the lock table.
 const BLOCKERS_MAX: usize = 32;
 
-/// The lock set, at this moment of the cluster's clock.
 pub(crate) fn lock(state: &State, lock: &LockSet, now_ms: u64) -> v1::Lock {
     let since_ms = lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms);
     let (owner_kind, owner_id) = match lock.owner {
@@ -47,7 +46,7 @@ fn session<'a>(state: &'a State, lock: &LockSet) -> Option<&'a Session> {
     state.sessions.get(&state.session_of(lock)?)
 }
 
-/// held, waiting, stale or fencing.
+/// One of `held`, `waiting`, `stale` and `fencing`.
 pub(crate) fn state_word(state: &State, lock: &LockSet) -> &'static str {
     let txn = match lock.owner {
         _ if lock.granted.is_none() => return "waiting",
@@ -61,7 +60,7 @@ pub(crate) fn state_word(state: &State, lock: &LockSet) -> &'static str {
     }
 }
 
-/// Who holds it or waits for it: the transaction and who asked for that, or the session and its client.
+/// Describes the owner: a transaction and its initiator, or a session and its client.
 pub(crate) fn holder(state: &State, lock: &LockSet) -> String {
     match lock.owner {
         Owner::Session(id) => match session(state, lock).map(|session| &session.holder) {
@@ -80,15 +79,15 @@ fn blockers(state: &State, lock: &LockSet) -> Vec<v1::Blocker> {
     if lock.granted.is_some() {
         return Vec::new();
     }
-    let in_the_way = state.lock_blockers(lock);
-    let named = in_the_way.iter().take(BLOCKERS_MAX).filter_map(|id| state.locks.get(id));
+    let blockers = state.lock_blockers(lock);
+    let named = blockers.iter().take(BLOCKERS_MAX).filter_map(|id| state.locks.get(id));
     named
         .map(|other| v1::Blocker {
             kind: "lock".to_owned(),
             id: other.id.to_string(),
             description: format!(
                 "{} by {}",
-                if other.granted.is_some() { "held" } else { "asked for before" },
+                if other.granted.is_some() { "held" } else { "requested earlier" },
                 state.owner_words(other)
             ),
         })

@@ -1,6 +1,10 @@
-//! From rows of the state to the messages of the public contract: complete, in words where people
-//! read, and with nothing decided. Secrets stay behind, except the ticket of a transfer, which is
-//! for the command that reads it.
+//! Pure functions that convert rows of the state to API messages. They omit secrets, except for the transfer ticket
+//! that an import or export needs.
+//!
+//! - `attachment`, `disk`, `domain`, `garbage`, `job`, `lock`, `transaction`, `volume`, `worker`: one kind of row each.
+//! - `dry_run`: the plan of an operation that was not started.
+//! - `phase_text`: one sentence on what a transaction is doing.
+//! - `next_action`: who must act next on an open transaction, and the commands that help.
 
 mod attachment;
 mod disk;
@@ -19,18 +23,19 @@ pub(crate) use attachment::attachment;
 pub(crate) use disk::disk;
 pub(crate) use domain::domain;
 pub(crate) use domain::state_word as domain_state;
-pub(crate) use domain::why_unreachable as domain_obstacle;
+pub(crate) use domain::why_unreachable as domain_unreachable_reason;
 pub(crate) use dry_run::dry_run;
-pub(crate) use garbage::blocked_by as garbage_obstacle;
+pub(crate) use garbage::blocked_by as garbage_blocker;
 pub(crate) use garbage::collection_plan;
 pub(crate) use garbage::garbage;
 pub(crate) use garbage::state_word as garbage_state;
 pub(crate) use job::job;
 pub(crate) use lock::holder;
 pub(crate) use lock::lock;
-pub(crate) use lock::state_word;
-pub(crate) use next_action::aborted_later;
-pub(crate) use next_action::standing;
+pub(crate) use lock::state_word as lock_state;
+pub(crate) use next_action::abort_deferral;
+pub(crate) use next_action::next_action;
+pub(crate) use next_action::next_commands;
 pub(crate) use transaction::current_work;
 pub(crate) use transaction::transaction;
 pub(crate) use transaction::without_history;
@@ -48,12 +53,19 @@ fn hex(hash: Option<[u8; 32]>) -> String {
     hash.map(|bytes| blake3::Hash::from_bytes(bytes).to_hex().to_string()).unwrap_or_default()
 }
 
-/// A domain's name; its id while it has none.
+/// The domain's name, or its id if the catalog has no such domain.
 fn domain_word(state: &State, id: DomainId) -> String {
     state.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string())
 }
 
-/// Whole seconds until then, at least 1: "in 0 s" reads as if it had happened.
+/// Seconds until `at_ms`, rounded up and at least 1, because "in 0 s" reads as if it had already happened.
 fn seconds_until(state: &State, at_ms: u64) -> u64 {
     at_ms.saturating_sub(state.meta.clock_ms).div_ceil(1000).max(1)
+}
+
+/// A count with its noun, such as "1 volume" or "2 volumes".
+pub(crate) fn plural(count: impl ToString, noun: &str) -> String {
+    let count = count.to_string();
+    let suffix = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{suffix}")
 }

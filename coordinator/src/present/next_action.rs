@@ -1,5 +1,5 @@
-//! Where an open transaction stands, for programs: who has to act next, until when, what happens then, and what to
-//! do for whoever does not want to wait. All of it follows from the state: every phase has an end of its own.
+//! Describes what must happen next for an open transaction: who must act, by when, what happens at that deadline, and
+//! which commands an operator can run instead of waiting.
 
 use super::transaction::current_work;
 use sdm_proto::wire::v1;
@@ -12,11 +12,35 @@ use sdm_state::tables::work::Pin;
 use sdm_state::tables::work::Work;
 use sdm_state::tables::workers::Worker;
 
-/// The transaction's standing; None once it has its outcome.
-pub(crate) fn standing(state: &State, txn: &Txn) -> Option<v1::Standing> {
-    let abort = format!("sdm txn abort {}", txn.id);
+/// Returns `None` for a finished transaction.
+pub(crate) fn next_action(state: &State, txn: &Txn) -> Option<v1::Standing> {
+    let (standing, commands) = describe(state, txn)?;
+    Some(v1::Standing { next_commands: commands.into_iter().map(|next| next.command).collect(), ..standing })
+}
+
+/// The commands of [`next_action`], each with its purpose. Returns `None` for a finished transaction.
+pub(crate) fn next_commands(state: &State, txn: &Txn) -> Option<Vec<v1::WayOut>> {
+    describe(state, txn).map(|(_, commands)| commands)
+}
+
+fn suggest(purpose: &str, command: String) -> v1::WayOut {
+    v1::WayOut { text: purpose.to_owned(), command }
+}
+
+fn retry(txn: &Txn) -> v1::WayOut {
+    suggest("retry now", format!("sdm txn retry {}", txn.id))
+}
+
+fn confirm_down(worker: &str, session: u64) -> v1::WayOut {
+    let command = format!("sdm worker confirm-down {worker} --session {session} --reason WHY");
+    suggest("if the host is really down, confirm it", command)
+}
+
+type NextAction = (v1::Standing, Vec<v1::WayOut>);
+
+fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
     let settings = &state.meta.settings;
-    let mut standing = match &txn.phase {
+    let (mut standing, mut commands) = match &txn.phase {
         Phase::Waiting { deadline_ms } => waiting(state, txn, *deadline_ms),
         Phase::Running if txn.phase_word() == "fencing" => fencing(state, txn),
         Phase::Running => match current_work(state, txn) {
@@ -27,12 +51,15 @@ pub(crate) fn standing(state: &State, txn: &Txn) -> Option<v1::Standing> {
                     None => unassigned(state, txn, work),
                 },
             },
-            None if state.is_leaving_for(txn) => v1::Standing {
-                state: "running".to_owned(),
-                awaits: "the last rows of its domain leave the catalog".to_owned(),
-                ..Default::default()
-            },
-            None => v1::Standing { state: "running".to_owned(), ..Default::default() },
+            None if state.is_leaving_for(txn) => (
+                v1::Standing {
+                    state: "running".to_owned(),
+                    awaits: "removal of the domain's remaining rows from the catalog".to_owned(),
+                    ..Default::default()
+                },
+                Vec::new(),
+            ),
+            None => (v1::Standing { state: "running".to_owned(), ..Default::default() }, Vec::new()),
         },
         Phase::Committed(_) | Phase::Aborted(_) | Phase::Refused(_) => return None,
     };
@@ -42,75 +69,78 @@ pub(crate) fn standing(state: &State, txn: &Txn) -> Option<v1::Standing> {
         standing.last_error = work.last_error.clone().unwrap_or_default();
     }
     if let Some(ending) = &txn.ending {
-        // Asked for already: another abort would change nothing.
+        // An abort is already recorded, so another one is not suggested.
         let end = if txn.gives_back() {
-            "what was taken of the domain is given back first"
+            "after ownership of the domain is released"
         } else if txn.is_merge_in_place() {
-            "and its disk holds what it held"
+            "and the disk keeps its content"
         } else {
-            "unless the change in place is done by then: that is committed"
+            "unless the in-place change has finished by then, in which case it is committed"
         };
-        standing.awaits = format!("{}; then it is aborted ({}), {end}", standing.awaits, ending.message);
+        standing.awaits = format!("{}; then the transaction is aborted ({}), {end}", standing.awaits, ending.message);
     } else if !state.is_leaving_for(txn) && state.may_be_aborted(txn) {
-        standing.next_commands.push(abort);
+        let purpose = "abort the transaction: the files that it created become garbage immediately, and existing data \
+                       is unchanged; an in-place change ends when its worker reports or is fenced";
+        commands.push(suggest(purpose, format!("sdm txn abort {}", txn.id)));
     }
-    Some(standing)
+    Some((standing, commands))
 }
 
-/// Why an abort would not take effect at once, and when it would; None when it would.
-pub(crate) fn aborted_later(state: &State, txn: &Txn) -> Option<String> {
+/// Explains why an abort would be deferred, and until when. Returns `None` if it would take effect immediately.
+pub(crate) fn abort_deferral(state: &State, txn: &Txn) -> Option<String> {
     if txn.measures && !txn.phase.is_final() {
-        return Some("it is to be aborted already, when a worker has read how large the disk is".to_owned());
+        return Some(
+            "an abort is already recorded, and takes effect when a worker has read the disk's size".to_owned(),
+        );
     }
     if state.is_to_be_measured(txn) && state.abort_awaits(txn).is_none() {
         return Some(
-            "nobody said how its last attempt ended; the abort would be recorded, and take effect when a worker has read how \
-             large the disk is: if it has grown, that is committed"
+            "the result of the last attempt is unknown; the abort would be recorded, and take effect when a \
+                 worker has read the disk's size: if the disk has grown, the resize is committed"
                 .to_owned(),
         );
     }
     let worker = state.abort_awaits(txn)?;
     let name = state.worker_word(worker);
     let session = state.workers.get(&worker).and_then(Worker::last_session).unwrap_or_default();
-    let done = if txn.is_merge_in_place() { "" } else { " if the change is done by then, it is committed;" };
+    let done = if txn.is_merge_in_place() { "" } else { " if the change has finished by then, it is committed;" };
     Some(format!(
-        "worker {name} changes its disk or domain in place; the abort would be recorded, and take effect when that \
-         worker's attempt ends or it is fenced (sdm worker confirm-down {name} --session {session} --reason \
-         WHY);{done} its locks stay until then"
+        "worker {name} is changing the disk or domain in place; the abort would be recorded, and take effect \
+             when the attempt ends or the worker is fenced (sdm worker confirm-down {name} --session {session} \
+             --reason WHY);{done} the transaction keeps its locks until then"
     ))
 }
 
-/// Its last attempt broke off while it wrote in place.
-fn pinned(state: &State, txn: &Txn, work: &Work, pin: &Pin) -> v1::Standing {
+/// The last attempt was interrupted during an in-place write.
+fn pinned(state: &State, txn: &Txn, work: &Work, pin: &Pin) -> NextAction {
     let name = state.worker_word(pin.worker);
     let row = state.workers.get(&pin.worker);
     let session = row.and_then(Worker::last_session).unwrap_or(pin.session);
-    let confirm = format!("sdm worker confirm-down {name} --session {session} --reason WHY");
-    let next_commands = if row.is_some_and(Worker::is_live) {
-        vec![format!("sdm txn retry {}", txn.id), format!("sdm worker show {name}")]
+    let commands = if row.is_some_and(Worker::is_live) {
+        vec![retry(txn), suggest("show the worker", format!("sdm worker show {name}"))]
     } else {
-        vec![confirm]
+        vec![confirm_down(&name, session)]
     };
-    v1::Standing {
+    let standing = v1::Standing {
         state: "pinned".to_owned(),
         owner_kind: "worker".to_owned(),
         owner: name.clone(),
         next_retry_ms: work.retry_at_ms,
         awaits: format!(
-            "pinned to worker {name} until its next attempt there has ended, its host is started anew, or it is \
-             confirmed down: what the last attempt wrote in place may not be on the storage yet"
+            "pinned to worker {name} until the next attempt there ends, the host reboots, or the worker is \
+                 confirmed down: the last attempt's in-place writes may not have reached the storage yet"
         ),
         waits_for: vec![v1::Blocker {
             kind: "worker".to_owned(),
             id: name,
-            description: "its attempt broke off while it wrote in place".to_owned(),
+            description: "its attempt was interrupted during an in-place write".to_owned(),
         }],
-        next_commands,
         ..Default::default()
-    }
+    };
+    (standing, commands)
 }
 
-fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> v1::Standing {
+fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> NextAction {
     let lock = txn.lock.and_then(|id| state.locks.get(&id));
     let blockers: Vec<u64> = lock.map(|lock| state.lock_blockers(lock)).unwrap_or_default();
     let named = blockers.iter().filter_map(|id| state.locks.get(id));
@@ -121,91 +151,95 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> v1::Standing {
             description: format!("{} on {}", super::holder(state, other), state.resources_in_words(other)),
         })
         .collect();
-    v1::Standing {
+    let explain = |id| suggest("see what blocks the transaction", format!("sdm lock explain {id}"));
+    let commands = blockers.first().map(explain).into_iter().collect();
+    let standing = v1::Standing {
         state: "waiting_for_locks".to_owned(),
         owner_kind: "lock".to_owned(),
         owner: blockers.first().map(ToString::to_string).unwrap_or_default(),
         deadline_ms,
-        at_deadline: "it is refused (LOCK_WAIT_OVER); nothing was done".to_owned(),
-        awaits: "the locks in front of it are released".to_owned(),
-        next_commands: blockers.first().map(|id| format!("sdm lock explain {id}")).into_iter().collect(),
+        at_deadline: "the transaction is refused (LOCK_WAIT_OVER) and nothing is changed".to_owned(),
+        awaits: "release of the locks ahead of it in the queue".to_owned(),
         waits_for,
         ..Default::default()
-    }
+    };
+    (standing, commands)
 }
 
-fn running(state: &State, txn: &Txn, attempt: &Attempt) -> v1::Standing {
+fn running(state: &State, txn: &Txn, attempt: &Attempt) -> NextAction {
     let owner = txn.job.map_or(Owner::Step(txn.id), Owner::Job);
     let worker = state.worker_word(attempt.worker);
-    let watch = format!("sdm txn watch {}", txn.id);
+    let commands = vec![suggest("wait for the transaction to finish", format!("sdm txn watch {}", txn.id))];
     if attempt.peer_deadline_ms > 0 {
-        return v1::Standing {
+        let standing = v1::Standing {
             state: "waiting_for_peer".to_owned(),
             owner_kind: "command".to_owned(),
             owner: txn.initiator.clone(),
             deadline_ms: attempt.peer_deadline_ms,
-            at_deadline: "it is aborted: nobody is at the other end of its byte stream".to_owned(),
-            awaits: format!("the command connects to worker {worker} again"),
-            next_commands: vec![watch],
+            at_deadline: "the transaction is aborted because no client is connected to its data stream".to_owned(),
+            awaits: format!("a connection from the client to worker {worker}"),
             ..Default::default()
         };
+        return (standing, commands);
     }
     let hang = state.hang_deadline_ms(owner, attempt);
-    v1::Standing {
+    let standing = v1::Standing {
         state: "running".to_owned(),
         owner_kind: "worker".to_owned(),
         owner: worker.clone(),
         deadline_ms: hang.unwrap_or(0),
-        at_deadline: if hang.is_some() { "the attempt is given up, and another one follows" } else { "" }.to_owned(),
-        awaits: format!("worker {worker} reports that attempt {} is done", attempt.number),
-        next_commands: vec![watch],
+        at_deadline: if hang.is_some() { "the attempt is abandoned and a new one starts" } else { "" }.to_owned(),
+        awaits: format!("a report from worker {worker} that attempt {} is complete", attempt.number),
         ..Default::default()
-    }
+    };
+    (standing, commands)
 }
 
-fn unassigned(state: &State, txn: &Txn, work: &Work) -> v1::Standing {
+fn unassigned(state: &State, txn: &Txn, work: &Work) -> NextAction {
     let retries = work.retry_at_ms > state.meta.clock_ms;
     let deadline_ms = work.unassigned_since_ms.saturating_add(state.meta.settings.unassigned_max_ms);
-    v1::Standing {
+    let commands = vec![retry(txn), suggest("list the workers", "sdm worker list".to_owned())];
+    let standing = v1::Standing {
         state: if retries { "retrying" } else { "unassigned" }.to_owned(),
         owner_kind: "nobody".to_owned(),
         deadline_ms,
         at_deadline: if state.may_be_aborted(txn) {
-            "it is aborted (NO_WORKER); what was made becomes garbage"
+            "the transaction is aborted (NO_WORKER), and the files that it created become garbage"
         } else {
-            "it goes on waiting: what it began has no way back, and nothing is lost by it"
+            "the transaction keeps waiting because it cannot be rolled back; waiting loses no data"
         }
         .to_owned(),
         next_retry_ms: work.retry_at_ms,
         awaits: if retries {
-            "its next attempt, after a pause that grows with each failure".to_owned()
+            "the next attempt, after a backoff that grows with each failure".to_owned()
         } else {
-            "a live worker that reaches its storage".to_owned()
+            "a live worker that reaches the storage".to_owned()
         },
-        next_commands: vec![format!("sdm txn retry {}", txn.id), "sdm worker list".to_owned()],
         ..Default::default()
-    }
+    };
+    (standing, commands)
 }
 
-fn fencing(state: &State, txn: &Txn) -> v1::Standing {
+fn fencing(state: &State, txn: &Txn) -> NextAction {
     let (worker, session) = state.writer_of(txn).unwrap_or_default();
     let name = state.worker_word(worker);
-    v1::Standing {
+    let commands = vec![confirm_down(&name, session)];
+    let standing = v1::Standing {
         state: "fencing".to_owned(),
         owner_kind: "operator".to_owned(),
         owner: name.clone(),
         awaits: format!(
-            "proof that worker {name} (session {session}) writes no more: it reports, its host is back after another \
-             boot, or an operator confirms it down"
+            "proof that worker {name} (session {session}) has stopped writing: the worker reports, its host \
+                 returns after a reboot, or an operator confirms that it is down"
         ),
         waits_for: vec![v1::Blocker {
             kind: "worker".to_owned(),
             id: name.clone(),
-            description: "lost while it wrote in place, not fenced".to_owned(),
+            description: "lost during an in-place write, not fenced".to_owned(),
         }],
-        next_commands: vec![format!("sdm worker confirm-down {name} --session {session} --reason WHY")],
         ..Default::default()
-    }
+    };
+    (standing, commands)
 }
 
 #[cfg(test)]
@@ -218,7 +252,7 @@ mod tests {
     use sdm_state::tables::work::Report;
 
     fn of(sample: &Sample, id: TxnId) -> v1::Standing {
-        standing(&sample.state, sample.state.txns.get(&id).unwrap()).unwrap()
+        next_action(&sample.state, sample.state.txns.get(&id).unwrap()).unwrap()
     }
 
     #[test]
@@ -227,21 +261,21 @@ mod tests {
         let mover = sample.begin_move("web-01", "nfs2");
         let waiting = sample.begin_delete("web-01");
         let lock = sample.state.txns.get(&mover).unwrap().lock.unwrap();
-        let told = of(&sample, waiting);
-        assert_eq!((told.state.as_str(), told.owner_kind.as_str()), ("waiting_for_locks", "lock"));
-        assert_eq!(told.owner, lock.to_string());
-        assert!(told.deadline_ms > sample.state.meta.clock_ms && !told.at_deadline.is_empty());
-        assert_eq!(told.next_commands[0], format!("sdm lock explain {lock}"));
-        assert!(told.waits_for[0].description.contains("disk/web-01"), "{told:?}");
+        let action = of(&sample, waiting);
+        assert_eq!((action.state.as_str(), action.owner_kind.as_str()), ("waiting_for_locks", "lock"));
+        assert_eq!(action.owner, lock.to_string());
+        assert!(action.deadline_ms > sample.state.meta.clock_ms && !action.at_deadline.is_empty());
+        assert_eq!(action.next_commands[0], format!("sdm lock explain {lock}"));
+        assert!(action.waits_for[0].description.contains("disk/web-01"), "{action:?}");
     }
 
     #[test]
     fn an_import_without_a_sender_is_its_commands_to_go_on_with() {
         let mut sample = Sample::with_disk();
         let id = sample.begin_import("db-01", "nfs1");
-        let told = of(&sample, id);
-        assert_eq!((told.state.as_str(), told.owner_kind.as_str()), ("waiting_for_peer", "command"));
-        assert!(told.deadline_ms > 0 && told.attempt == 1 && told.attempts_max == 6);
+        let action = of(&sample, id);
+        assert_eq!((action.state.as_str(), action.owner_kind.as_str()), ("waiting_for_peer", "command"));
+        assert!(action.deadline_ms > 0 && action.attempt == 1 && action.attempts_max == 6);
     }
 
     #[test]
@@ -250,11 +284,11 @@ mod tests {
         let id = sample.begin_move("web-01", "nfs2");
         assert_eq!(of(&sample, id).state, "running");
         sample.lose("a");
-        let told = of(&sample, id);
-        assert_eq!((told.state.as_str(), told.owner_kind.as_str()), ("retrying", "nobody"));
-        assert!(told.next_retry_ms > 0 && told.deadline_ms > told.next_retry_ms);
-        assert!(told.last_error.contains("worker a is lost"), "{}", told.last_error);
-        assert!(told.next_commands.contains(&format!("sdm txn retry {id}")));
+        let action = of(&sample, id);
+        assert_eq!((action.state.as_str(), action.owner_kind.as_str()), ("retrying", "nobody"));
+        assert!(action.next_retry_ms > 0 && action.deadline_ms > action.next_retry_ms);
+        assert!(action.last_error.contains("worker a is lost"), "{}", action.last_error);
+        assert!(action.next_commands.contains(&format!("sdm txn retry {id}")));
         sample.pass(5_000);
         assert_eq!(of(&sample, id).state, "unassigned");
     }
@@ -262,33 +296,35 @@ mod tests {
     #[test]
     fn what_broke_off_in_place_says_to_whom_it_is_pinned_and_an_abort_says_what_it_waits_for() {
         let mut sample = Sample::with_disk();
-        sample.state.meta.feature_level = sdm_state::tables::members::FEATURE_LEVEL_MAX;
         let disk = sample.disk("web-01").id;
         let id = sample.begin(Spec::ResizeDisk { disk, size: 1 << 30 });
         let died = Report::Failed { reason: "PROCESS_DIED".into(), message: "signal 9".into(), hint: String::new() };
         sample.report(died);
-        let told = of(&sample, id);
-        assert_eq!((told.state.as_str(), told.owner.as_str(), told.deadline_ms), ("pinned", "a", 0));
-        assert!(told.awaits.starts_with("pinned to worker a until"), "{told:?}");
-        assert_eq!(told.next_commands[0], format!("sdm txn retry {id}"));
+        let action = of(&sample, id);
+        assert_eq!((action.state.as_str(), action.owner.as_str(), action.deadline_ms), ("pinned", "a", 0));
+        assert!(action.awaits.starts_with("pinned to worker a until"), "{action:?}");
+        assert_eq!(action.next_commands[0], format!("sdm txn retry {id}"));
         let row = |sample: &Sample| sample.state.txns.get(&id).unwrap().clone();
-        let later = aborted_later(&sample.state, &row(&sample)).unwrap();
-        assert!(later.contains("its locks stay until then"), "{later}");
+        let later = abort_deferral(&sample.state, &row(&sample)).unwrap();
+        assert!(later.contains("keeps its locks until then"), "{later}");
         sample.lose("a");
-        let told = of(&sample, id);
-        assert!(told.next_commands[0].starts_with("sdm worker confirm-down a --session "), "{told:?}");
-        assert!(told.next_commands.contains(&format!("sdm txn abort {id}")));
+        let action = of(&sample, id);
+        assert!(action.next_commands[0].starts_with("sdm worker confirm-down a --session "), "{action:?}");
+        assert!(action.next_commands.contains(&format!("sdm txn abort {id}")));
         sample.apply(Command::Abort { txn: id, reason: "no more".into() });
-        let told = of(&sample, id);
-        assert!(told.awaits.contains("then it is aborted") && told.awaits.contains("no more"), "{told:?}");
-        assert!(!told.next_commands.iter().any(|command| command.starts_with("sdm txn abort")), "{told:?}");
-        assert!(aborted_later(&sample.state, &row(&sample)).is_some(), "it is not over yet");
+        let action = of(&sample, id);
+        assert!(
+            action.awaits.contains("then the transaction is aborted") && action.awaits.contains("no more"),
+            "{action:?}"
+        );
+        assert!(!action.next_commands.iter().any(|command| command.starts_with("sdm txn abort")), "{action:?}");
+        assert!(abort_deferral(&sample.state, &row(&sample)).is_some(), "it is not over yet");
     }
 
     #[test]
     fn what_is_over_has_no_standing() {
         let sample = Sample::with_disk();
         let txn = sample.state.txns.get(&sample.disk("web-01").created_by).unwrap();
-        assert!(standing(&sample.state, txn).is_none());
+        assert!(next_action(&sample.state, txn).is_none());
     }
 }

@@ -1,5 +1,5 @@
-//! Why a transaction is in its phase, in words: one sentence that says what it does or waits for,
-//! who does it, and what comes next.
+//! Describes a transaction's phase in one sentence: what it is doing or waiting for, on which worker, and what comes
+//! next.
 
 use super::domain_word;
 use super::seconds_until;
@@ -16,10 +16,9 @@ use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Work;
 use sdm_state::tables::workers::Worker;
 
-/// Holders that are named at most.
+/// The most lock holders that a sentence names.
 const HOLDERS_MAX: usize = 3;
 
-/// The sentence.
 pub(super) fn of(state: &State, txn: &Txn) -> String {
     match &txn.phase {
         Phase::Waiting { deadline_ms } => waiting(state, txn, *deadline_ms),
@@ -27,7 +26,7 @@ pub(super) fn of(state: &State, txn: &Txn) -> String {
         Phase::Running => match current_work(state, txn) {
             Some(Work { attempt: Some(attempt), .. }) => attempted(state, txn, attempt),
             Some(work) => unassigned(state, txn, work),
-            None => "is being done".to_owned(),
+            None => "in progress".to_owned(),
         },
         Phase::Committed(_) => {
             let seconds = txn.finished_ms.saturating_sub(txn.began_ms).div_ceil(1000);
@@ -41,10 +40,11 @@ fn fencing(state: &State, txn: &Txn) -> String {
     let Some(fencing) = &txn.fencing else { return String::new() };
     let worker = state.worker_word(fencing.worker);
     let seconds = state.meta.clock_ms.saturating_sub(fencing.since_ms) / 1000;
-    let ending = if txn.ending.is_some() { "; then it is aborted, as was asked for" } else { "" };
+    let ending = if txn.ending.is_some() { "; the transaction is then aborted as requested" } else { "" };
     format!(
-        "worker {worker} was lost {seconds} s ago and may still write in place: waits until it is back, its machine was \
-         started anew, or it is confirmed down (sdm worker confirm-down {worker} --session {} --reason TEXT){ending}",
+        "worker {worker} was lost {seconds} s ago and may still be writing in place: waiting until it \
+             returns, its host reboots, or it is confirmed down (sdm worker confirm-down {worker} --session {} \
+             --reason TEXT){ending}",
         fencing.session
     )
 }
@@ -57,7 +57,7 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> String {
     let mut words: Vec<String> = named
         .iter()
         .map(|lock| {
-            let state_word = if lock.granted.is_some() { "held" } else { "asked for before" };
+            let state_word = if lock.granted.is_some() { "held" } else { "requested earlier" };
             format!("lock {} {state_word} by {}", lock.id, state.owner_words(lock))
         })
         .collect();
@@ -67,7 +67,7 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> String {
     if words.is_empty() {
         return "its locks are about to be granted".to_owned();
     }
-    format!("waits for {}; gives up in {left} s", words.join(", "))
+    format!("waiting for {}; times out in {left} s", words.join(", "))
 }
 
 fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
@@ -78,37 +78,39 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
         _ if attempt.peer_deadline_ms > 0 => {
             let left = seconds_until(state, attempt.peer_deadline_ms);
             let other = match &txn.spec {
-                Spec::ExportDisk { .. } | Spec::ExportChain { .. } => "a command to read the bytes from",
-                _ => "a command to send the file to",
+                Spec::ExportDisk { .. } | Spec::ExportChain { .. } => "a client to read the data from",
+                _ => "a client to send the file to",
             };
-            format!("waits {left} s more for {other} worker {worker}")
+            format!("waiting up to {left} s for {other} worker {worker}")
         }
         _ if txn.preparation == Some(Preparation::RepairRefcounts) => {
-            format!("rebuilding refcounts at worker {worker}")
+            format!("rebuilding refcounts on worker {worker}")
         }
-        _ if txn.preparation == Some(Preparation::VerifyHash) => format!("verifying a hash at worker {worker}"),
-        Spec::AcceptVolume { .. } => format!("hashing the volume at worker {worker}"),
-        Spec::CreateDomain { .. } => format!("making the domain at worker {worker}"),
-        Spec::CreateDisk { .. } => format!("making the disk at worker {worker}"),
-        Spec::ImportDisk { .. } => format!("receiving the file at worker {worker}{durable}"),
-        Spec::ExportDisk { .. } | Spec::ExportChain { .. } => format!("sending the bytes from worker {worker}"),
+        _ if txn.preparation == Some(Preparation::VerifyHash) => format!("verifying a hash on worker {worker}"),
+        Spec::AcceptVolume { .. } => format!("hashing the volume on worker {worker}"),
+        Spec::CreateDomain { .. } => format!("creating the domain on worker {worker}"),
+        Spec::CreateDisk { .. } => format!("creating the disk on worker {worker}"),
+        Spec::ImportDisk { .. } => format!("receiving the file on worker {worker}{durable}"),
+        Spec::ExportDisk { .. } | Spec::ExportChain { .. } => format!("sending the data from worker {worker}"),
         Spec::MoveDisk { .. } => match attempt.source_worker {
             Some(source) => {
-                format!("copying at worker {worker}, which pulls from worker {}{durable}", state.worker_word(source))
+                format!("copying on worker {worker}, which pulls from worker {}{durable}", state.worker_word(source))
             }
-            None => format!("copying at worker {worker}{durable}"),
+            None => format!("copying on worker {worker}{durable}"),
         },
-        Spec::DeleteDisk { .. } => format!("deleting at worker {worker}"),
-        Spec::Noop { .. } => format!("waits for the report of worker {worker}"),
-        Spec::ResizeDisk { .. } => format!("growing at worker {worker}"),
-        Spec::CreateSnapshot { .. } | Spec::RevertSnapshot { .. } => format!("making a new leaf at worker {worker}"),
-        Spec::CloneLinked { .. } => format!("linking the chain at worker {worker}"),
-        Spec::CopyDisk { .. } => format!("copying at worker {worker}{durable}"),
-        Spec::ConvertDisk { .. } => format!("converting at worker {worker}{durable}"),
-        Spec::FlattenDisk { .. } => format!("flattening at worker {worker}{durable}"),
-        Spec::DeleteSnapshot { in_place: true, .. } if txn.stage > 0 => format!("linking the chain at worker {worker}"),
-        Spec::DeleteSnapshot { .. } => format!("merging at worker {worker}{durable}"),
-        _ => format!("{} at worker {worker}{durable}", txn.summary),
+        Spec::DeleteDisk { .. } => format!("deleting on worker {worker}"),
+        Spec::Noop { .. } => format!("waiting for a report from worker {worker}"),
+        Spec::ResizeDisk { .. } => format!("resizing on worker {worker}"),
+        Spec::CreateSnapshot { .. } | Spec::RevertSnapshot { .. } => {
+            format!("creating a new leaf volume on worker {worker}")
+        }
+        Spec::CloneLinked { .. } => format!("linking the chain on worker {worker}"),
+        Spec::CopyDisk { .. } => format!("copying on worker {worker}{durable}"),
+        Spec::ConvertDisk { .. } => format!("converting on worker {worker}{durable}"),
+        Spec::FlattenDisk { .. } => format!("flattening on worker {worker}{durable}"),
+        Spec::DeleteSnapshot { in_place: true, .. } if txn.stage > 0 => format!("linking the chain on worker {worker}"),
+        Spec::DeleteSnapshot { .. } => format!("merging on worker {worker}{durable}"),
+        _ => format!("{} on worker {worker}{durable}", txn.summary),
     };
     format!("{what}{again}")
 }
@@ -118,7 +120,7 @@ fn durable(job: &Job, attempt: &Attempt) -> String {
         return String::new();
     }
     let share = u128::from(attempt.checkpoint_bytes.min(job.total_bytes)) * 100 / u128::from(job.total_bytes);
-    format!(", {share} % durable")
+    format!(", {share} % copied")
 }
 
 fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
@@ -127,10 +129,10 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
         let next = if work.retry_at_ms > state.meta.clock_ms {
             format!("next attempt there in {} s", seconds_until(state, work.retry_at_ms))
         } else {
-            "waits for it".to_owned()
+            "waiting for that worker".to_owned()
         };
         return format!(
-            "attempt {} broke off while it wrote in place: pinned to worker {worker}; {next}",
+            "attempt {} was interrupted during an in-place write: pinned to worker {worker}; {next}",
             work.attempts
         );
     }
@@ -138,16 +140,16 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
         format!("next attempt in {} s", seconds_until(state, work.retry_at_ms))
     } else {
         let until = work.unassigned_since_ms.saturating_add(state.meta.settings.unassigned_max_ms);
-        format!("gives up in {} s", seconds_until(state, until))
+        format!("times out in {} s", seconds_until(state, until))
     };
     match missing(state, txn) {
         Some(missing) => format!("no live worker reaches {missing}; {next}"),
         None if work.attempts > 0 => format!("attempt {} failed; {next}", work.attempts),
-        None => format!("waits for a worker; {next}"),
+        None => format!("waiting for a worker; {next}"),
     }
 }
 
-/// What nobody reaches who would have to.
+/// The domain or path that the transaction needs and that no live worker reaches.
 fn missing(state: &State, txn: &Txn) -> Option<String> {
     let reached = |suits: &dyn Fn(&Worker) -> bool| state.workers.values().any(suits);
     let domain = |id| (!reached(&|worker| worker.reaches(id))).then(|| format!("domain {}", domain_word(state, id)));
@@ -179,7 +181,7 @@ mod tests {
         let mut sample = Sample::with_disk();
         let id = sample.begin_move("web-01", "nfs2");
         sample.checkpoint(430_000);
-        assert_eq!(reason(&sample, id), "copying at worker a, 41 % durable");
+        assert_eq!(reason(&sample, id), "copying on worker a, 41 % copied");
     }
 
     #[test]
@@ -188,9 +190,9 @@ mod tests {
         let mover = sample.begin_move("web-01", "nfs2");
         let id = sample.begin_delete("web-01");
         let words = reason(&sample, id);
-        assert!(words.starts_with("waits for lock "), "{words}");
+        assert!(words.starts_with("waiting for lock "), "{words}");
         assert!(words.contains(&format!("held by transaction {mover}, move disk web-01")), "{words}");
-        assert!(words.ends_with("gives up in 300 s"), "{words}");
+        assert!(words.ends_with("times out in 300 s"), "{words}");
     }
 
     #[test]
@@ -205,9 +207,9 @@ mod tests {
     fn an_import_without_a_sender_says_how_long_it_waits() {
         let mut sample = Sample::with_disk();
         let id = sample.begin_import("db-01", "nfs1");
-        assert_eq!(reason(&sample, id), "waits 60 s more for a command to send the file to worker a");
+        assert_eq!(reason(&sample, id), "waiting up to 60 s for a client to send the file to worker a");
         sample.connect_peer();
-        assert_eq!(reason(&sample, id), "receiving the file at worker a, 0 % durable");
+        assert_eq!(reason(&sample, id), "receiving the file on worker a, 0 % copied");
     }
 
     #[test]

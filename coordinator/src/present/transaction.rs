@@ -1,5 +1,5 @@
-//! A transaction as it is shown: where it stands and why, its current attempt, its outcome, and
-//! where its bytes go while a command sends or reads them.
+//! Converts a transaction to its API message: phase, current attempt, outcome, and the transfer endpoint of an import
+//! or export.
 
 use super::hex;
 use super::phase_text;
@@ -14,12 +14,12 @@ use sdm_state::tables::txn::Txn;
 use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Work;
 
-/// The transaction with all that happened.
+/// The transaction with its history.
 pub(crate) fn transaction(state: &State, txn: &Txn) -> v1::Transaction {
     v1::Transaction { history: txn.history.iter().map(event).collect(), ..without_history(state, txn) }
 }
 
-/// The same for lists.
+/// The transaction without its history, for lists.
 pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
     let job = current_job(state, txn);
     let work = current_work(state, txn);
@@ -29,7 +29,7 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         _ => None,
     };
     let outcome = match &txn.phase {
-        Phase::Committed(outcome) => Some(made(outcome)),
+        Phase::Committed(outcome) => Some(present_outcome(outcome)),
         _ => None,
     };
     v1::Transaction {
@@ -47,7 +47,7 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         last_error: work.map_or(&txn.last_error, |work| &work.last_error).clone().unwrap_or_default(),
         objects: txn.objects.clone(),
         locks: locks(state, txn),
-        attempt: attempt.map(|attempt| current(state, attempt, job)),
+        attempt: attempt.map(|attempt| present_attempt(state, attempt, job)),
         attempts: work.map_or(txn.attempts, |work| work.attempts),
         refusal,
         outcome,
@@ -56,7 +56,7 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         revision: txn.changed_index,
         summary: txn.summary.clone(),
         job_id: job.map(|job| job.id.to_string()).unwrap_or_default(),
-        standing: super::standing(state, txn),
+        standing: super::next_action(state, txn),
         under_token: txn.under.map(|token| token.to_string()).unwrap_or_default(),
     }
 }
@@ -66,7 +66,7 @@ pub(crate) fn current_job<'a>(state: &'a State, txn: &Txn) -> Option<&'a Job> {
     state.jobs.get(&txn.job?)
 }
 
-/// What workers do for the transaction now, or are to do next: None when it waits or has ended.
+/// The current or next unit of work. `None` while the transaction waits for locks and after it has finished.
 pub(crate) fn current_work<'a>(state: &'a State, txn: &'a Txn) -> Option<&'a Work> {
     if txn.phase.is_final() {
         return None;
@@ -78,7 +78,7 @@ fn event(event: &Event) -> v1::Event {
     v1::Event { at_ms: event.at_ms, index: event.index, text: event.text.clone() }
 }
 
-fn made(outcome: &Outcome) -> v1::Outcome {
+fn present_outcome(outcome: &Outcome) -> v1::Outcome {
     v1::Outcome {
         attachment: outcome.attachment.map(super::attachment::token),
         worker_id: outcome.worker.map(|id| id.to_string()).unwrap_or_default(),
@@ -93,7 +93,7 @@ fn made(outcome: &Outcome) -> v1::Outcome {
     }
 }
 
-fn current(state: &State, attempt: &Attempt, job: Option<&Job>) -> v1::Attempt {
+fn present_attempt(state: &State, attempt: &Attempt, job: Option<&Job>) -> v1::Attempt {
     v1::Attempt {
         token: attempt.token.to_string(),
         number: attempt.number,
@@ -112,19 +112,19 @@ fn locks(state: &State, txn: &Txn) -> Vec<String> {
     set.map_or_else(Vec::new, |set| set.resources.iter().map(words).collect())
 }
 
-/// When the phase ends by itself; 0 when it does not.
+/// When the phase times out, or 0 if it never does.
 fn deadline_ms(state: &State, txn: &Txn, work: Option<&Work>) -> u64 {
     match (&txn.phase, work) {
         (Phase::Waiting { deadline_ms }, _) => *deadline_ms,
         (Phase::Running, Some(Work { attempt: Some(attempt), .. })) => attempt.peer_deadline_ms,
-        // No time ends what is pinned to a host.
+        // Work that is pinned to a host has no timeout.
         (Phase::Running, Some(work)) if work.pinned.is_some() => 0,
         (Phase::Running, Some(work)) => work.unassigned_since_ms.saturating_add(state.meta.settings.unassigned_max_ms),
         _ => 0,
     }
 }
 
-/// Where a command sends or reads the bytes.
+/// The endpoint to which a client connects to send or read the data.
 fn transfer(state: &State, txn: &Txn, attempt: &Attempt) -> Option<v1::Transfer> {
     let volumes = &txn.marker.as_ref()?.volumes;
     let volume = match &txn.spec {

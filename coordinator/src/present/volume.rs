@@ -1,6 +1,6 @@
-//! Volumes and snapshots as they are shown: single layers, who uses them and where they lie.
+//! Converts volumes and snapshots to API messages, with their paths and the disks that use them.
 
-use super::disk::folder;
+use super::disk::directory;
 use super::domain_word;
 use super::hex;
 use sdm_proto::ids::DiskId;
@@ -9,18 +9,18 @@ use sdm_state::State;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
 
-/// Users of a volume that are named: a template may have thousands, and an answer has a limit.
+/// The most users that are listed for a volume. A template may have thousands, and a response has a size limit.
 pub(super) const USERS_SHOWN: usize = 100;
 
-/// The volume, with its path at the disk that made it or, if that is gone, at its first user.
+/// The path is in the directory of the disk that created the volume or, if that disk is gone, of its first user.
 pub(crate) fn volume(state: &State, volume: &Volume) -> v1::Volume {
     let maker = state.disks.get(&volume.disk).filter(|disk| disk.volumes.contains(&volume.id));
     let user = maker.or_else(|| state.users_of(volume.id).find_map(|id| state.disks.get(&id)));
-    volume_at(state, volume, &user.map(|disk| folder(state, disk)).unwrap_or_default())
+    volume_at(state, volume, &user.map(|disk| directory(state, disk)).unwrap_or_default())
 }
 
-/// The volume as it lies in a folder.
-pub(super) fn volume_at(state: &State, volume: &Volume, folder: &str) -> v1::Volume {
+/// The volume, with its path in the given directory.
+pub(super) fn volume_at(state: &State, volume: &Volume, directory: &str) -> v1::Volume {
     let users = state.users_of(volume.id);
     v1::Volume {
         id: volume.id.to_string(),
@@ -31,18 +31,18 @@ pub(super) fn volume_at(state: &State, volume: &Volume, folder: &str) -> v1::Vol
         parent_id: volume.parent.map(|parent| parent.to_string()).unwrap_or_default(),
         legal: volume.legal,
         blake3: hex(volume.blake3),
-        path: if folder.is_empty() { String::new() } else { format!("{folder}/{}", volume.id) },
+        path: if directory.is_empty() { String::new() } else { format!("{directory}/{}", volume.id) },
         preallocated: volume.preallocated,
         role: role(state, volume).to_owned(),
         snapshot: volume.snapshot.as_ref().map(|snapshot| snapshot.name.to_string()).unwrap_or_default(),
-        made_by: Some(made_by(state, volume.disk)),
+        made_by: Some(reference(state, volume.disk)),
         users: users.take(USERS_SHOWN).map(|id| reference(state, id)).collect(),
         users_count: state.users_of(volume.id).count() as u64,
         illegal_because: state.why_illegal(volume).unwrap_or_default(),
     }
 }
 
-/// Each place where it lies.
+/// The placements that contain the volume.
 pub(crate) fn places(state: &State, volume: &Volume) -> Vec<v1::VolumePlace> {
     let users = state.users_of(volume.id).filter_map(|id| state.disks.get(&id));
     let place = |disk: &Disk| {
@@ -52,7 +52,7 @@ pub(crate) fn places(state: &State, volume: &Volume) -> Vec<v1::VolumePlace> {
             domain_id: domain.map(|id| id.to_string()).unwrap_or_default(),
             domain: domain.map(|id| domain_word(state, id)).unwrap_or_default(),
             placement_id: disk.placement.to_string(),
-            path: format!("{}/{}", folder(state, disk), volume.id),
+            path: format!("{}/{}", directory(state, disk), volume.id),
             projection_pending: state.projections.get(&disk.placement).is_some(),
         }
     };
@@ -65,7 +65,7 @@ pub(crate) fn snapshots(state: &State, disk: &Disk) -> Vec<v1::Snapshot> {
     chain.filter(|volume| volume.disk == disk.id).filter_map(|volume| snapshot(state, disk, volume)).collect()
 }
 
-/// A snapshot of this disk; None where the volume is none.
+/// Returns `None` if the volume is not a snapshot in this disk's chain.
 pub(crate) fn snapshot(state: &State, disk: &Disk, volume: &Volume) -> Option<v1::Snapshot> {
     let snapshot = volume.snapshot.as_ref()?;
     let place = disk.volumes.iter().position(|id| *id == volume.id)?;
@@ -86,21 +86,17 @@ pub(crate) fn snapshot(state: &State, disk: &Disk, volume: &Volume) -> Option<v1
         layers: u32::try_from(place + 1).unwrap_or(u32::MAX),
         shared_by: sharers().take(USERS_SHOWN).map(|id| reference(state, id)).collect(),
         shared_by_count: sharers().count() as u64,
-        path: format!("{}/{}", folder(state, disk), volume.id),
+        path: format!("{}/{}", directory(state, disk), volume.id),
     })
 }
 
-/// A disk by id and name; the id alone when it is gone.
+/// The name is empty if the disk no longer exists.
 pub(super) fn reference(state: &State, id: DiskId) -> v1::DiskReference {
     let name = state.disks.get(&id).map(|disk| disk.name.to_string()).unwrap_or_default();
     v1::DiskReference { id: id.to_string(), name }
 }
 
-fn made_by(state: &State, id: DiskId) -> v1::DiskReference {
-    reference(state, id)
-}
-
-/// What others on the storage are told that it is.
+/// The volume's role, as its `.meta` file reports it to oVirt.
 fn role(state: &State, volume: &Volume) -> &'static str {
     let users = || state.users_of(volume.id).filter_map(|id| state.disks.get(&id));
     let Some(first) = users().next() else { return "internal" };

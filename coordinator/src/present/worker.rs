@@ -1,4 +1,4 @@
-//! A worker as it is shown.
+//! Converts a worker to its API message.
 
 use super::attachment;
 use super::domain_word;
@@ -6,10 +6,9 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::workers::Worker;
 
-/// Attachments and transactions that are shown with a worker: a list of a thousand workers stays one message.
+/// The most attachments and transactions listed per worker, so that a thousand workers fit into one message.
 const SHOWN_MAX: usize = 100;
 
-/// The worker.
 pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
     let identity = &worker.identity;
     let domains = worker.domains.iter().map(|(id, sight)| v1::WorkerDomain {

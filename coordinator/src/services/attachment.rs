@@ -1,4 +1,4 @@
-//! `AttachmentService`: which hosts may use which disks.
+//! `AttachmentService`: grants, revokes and lists the right of a host to read or write a disk.
 
 use crate::consensus::core::Core;
 use crate::present;
@@ -29,14 +29,12 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// The service.
 #[derive(Clone)]
 pub struct AttachmentApi {
     core: Core,
 }
 
 impl AttachmentApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core }
@@ -61,7 +59,7 @@ impl AttachmentApi {
         if let Ok(change @ AttachmentChange::Attach { disk, worker, .. }) = meant(&view.state)
             && !mutation.is_known(&view.state)
             && let spec = Spec::Attachment(change)
-            // What is refused anyway is refused for that reason.
+            // A request that is refused anyway reports that refusal, not the result of this check.
             && view.state.dry_run(&spec, None).is_ok()
         {
             check::require_attachable(&self.core, &view.state, &spec, disk, worker).await?;
@@ -79,7 +77,7 @@ impl AttachmentApi {
     async fn detach(&self, request: v1::DetachDiskRequest) -> Result<v1::DetachDiskResponse, Refusal> {
         let stopped = request.stopped;
         if stopped {
-            require_reason(request.header.as_ref(), "that nothing on the host uses the disk any more")?;
+            require_reason(request.header.as_ref(), "confirm that nothing on the host uses the disk")?;
         }
         let hash = RequestHash::of("disk-detach")
             .text("disk", &request.disk)
@@ -113,7 +111,7 @@ impl AttachmentApi {
         let first = page.first_key();
         let hosts = match request.worker.as_str() {
             "" => None,
-            text => Some(namesakes(state, resolve::worker(state, text)?, text)),
+            text => Some(workers_named(state, resolve::worker(state, text)?, text)),
         };
         let row = |row| (Attachment::clone(row).token, row);
         let rows: Box<dyn Iterator<Item = (Token, &Attachment)>> = match (request.disk.as_str(), hosts) {
@@ -135,8 +133,8 @@ impl AttachmentApi {
     }
 }
 
-/// All hosts that a text names: a host that was set up anew has the name of the one that it was.
-fn namesakes(state: &State, found: &Worker, text: &str) -> Vec<WorkerId> {
+/// All workers that `text` names. A reinstalled host has the same name as its predecessor.
+fn workers_named(state: &State, found: &Worker, text: &str) -> Vec<WorkerId> {
     let name = &found.identity.name;
     match name.as_str() == text {
         true => state.workers.values().filter(|row| row.identity.name == *name).map(|row| row.identity.id).collect(),
@@ -144,18 +142,18 @@ fn namesakes(state: &State, found: &Worker, text: &str) -> Vec<WorkerId> {
     }
 }
 
-/// The host from which a disk is to be detached: of two with one name the one that has it attached.
+/// The host to detach the disk from. Of several hosts with one name, it is the one that has the disk attached.
 fn attached_host(state: &State, disk: DiskId, text: &str) -> Result<WorkerId, Refusal> {
     let has_it = |id: &WorkerId| state.attachments_of(disk).any(|at| at.worker == *id);
     let found = resolve::worker(state, text)?;
-    let hosts: Vec<_> = namesakes(state, found, text).into_iter().filter(has_it).collect();
+    let hosts: Vec<_> = workers_named(state, found, text).into_iter().filter(has_it).collect();
     match hosts[..] {
         [] => Ok(found.identity.id),
         [host] => Ok(host),
         _ => {
-            let message = format!("{} hosts with the name {text} have the disk attached", hosts.len());
+            let message = format!("the disk is attached to {} hosts named {text}", hosts.len());
             let refusal =
-                Refusal::new(Class::Invalid, Reason::HostAmbiguous, message).hint("name one by its id: --host ID");
+                Refusal::new(Class::Invalid, Reason::HostAmbiguous, message).hint("specify the host by id: --host ID");
             Err(hosts.iter().filter_map(|id| state.workers.get(id)).fold(refusal, |refusal, host| {
                 let standing = if host.is_live() { "live" } else { "lost" };
                 refusal.blocker(
@@ -168,13 +166,13 @@ fn attached_host(state: &State, disk: DiskId, text: &str) -> Result<WorkerId, Re
     }
 }
 
-/// What somebody says on their own authority is kept with a reason.
+/// An operator's assertion must be recorded with a reason. `what` completes "a reason is required to".
 pub(super) fn require_reason(header: Option<&v1::MutationHeader>, what: &str) -> Result<(), Refusal> {
     if header.is_some_and(|header| !header.reason.trim().is_empty()) {
         return Ok(());
     }
-    Err(Refusal::new(Class::Invalid, Reason::ReasonNeeded, format!("who says {what} has to say why"))
-        .hint("--reason TEXT; it is kept in the audit log"))
+    Err(Refusal::new(Class::Invalid, Reason::ReasonNeeded, format!("a reason is required to {what}"))
+        .hint("pass --reason TEXT; the reason is recorded in the audit log"))
 }
 
 fn access_of(access: i32) -> Result<Access, Refusal> {
@@ -182,7 +180,7 @@ fn access_of(access: i32) -> Result<Access, Refusal> {
         Ok(v1::AttachmentAccess::Read) => Ok(Access::Read),
         Ok(v1::AttachmentAccess::Write) => Ok(Access::Write),
         Ok(v1::AttachmentAccess::Unspecified) | Err(_) => {
-            Err(Refusal::new(Class::Invalid, Reason::BadAccess, "it is not said whether the host reads or writes"))
+            Err(Refusal::new(Class::Invalid, Reason::BadAccess, "the access mode is missing: specify read or write"))
         }
     }
 }
@@ -193,20 +191,20 @@ fn session_of(id: &str, epoch: u64) -> Result<Option<SessionRef>, Refusal> {
     }
     let id = id.parse().map_err(|_| {
         let shown: String = id.chars().take(64).collect();
-        Refusal::new(Class::Invalid, Reason::BadSession, format!("{shown:?} is not the id of a session"))
+        Refusal::new(Class::Invalid, Reason::BadSession, format!("{shown:?} is not a valid session id"))
     })?;
     Ok(Some(SessionRef { id, epoch }))
 }
 
-/// Whoever names a session by its id alone means how it stands now.
+/// A session that is given without an epoch means its current epoch.
 fn current(state: &State, session: SessionRef) -> Result<SessionRef, Refusal> {
     if session.epoch > 0 {
         return Ok(session);
     }
     let known = state.sessions.get(&session.id).map(sdm_state::tables::sessions::Session::reference);
     known.ok_or_else(|| {
-        Refusal::new(Class::Precondition, Reason::SessionExpired, format!("session {} is over", session.id))
-            .hint("open a new session, or attach it durably: --durable")
+        Refusal::new(Class::Precondition, Reason::SessionExpired, format!("session {} has ended", session.id))
+            .hint("open a new session, or make the attachment persistent: --durable")
     })
 }
 

@@ -1,5 +1,5 @@
-//! `EventService`: what happened in the cluster, after an index and then as it happens. All of it comes from the
-//! applied state, which is the same on every member, so a watch goes on at another one where it broke off.
+//! `EventService`: streams the events after a log index, then new events as they occur. Events come from the applied
+//! state, which is the same on every member, so a watch can resume on another member.
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
@@ -22,21 +22,19 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// Longest silence; then a linearizable read proves that this member still belongs to the majority, and how far it has
-/// told is told.
-const SIGN_OF_LIFE_EVERY: Duration = Duration::from_secs(5);
+/// The longest silence. After it, a linearizable read proves that this member still has a majority, and the current
+/// index is sent.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Events in one answer, unless a single entry has more: far below the largest message.
+/// Events per response, unless a single entry has more. This stays far below the message size limit.
 const EVENTS_PER_ANSWER: usize = 500;
 
-/// The service.
 #[derive(Clone)]
 pub struct EventApi {
     core: Core,
 }
 
 impl EventApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core }
@@ -44,7 +42,7 @@ impl EventApi {
 
     async fn watch(&self, asked: v1::WatchEventsRequest) -> Result<EventWatch, Refusal> {
         resolve::begins_a_kind("event", &asked.kind, &Kind::ALL.map(Kind::word))?;
-        // Subscribed before the read: what is applied from here on wakes.
+        // Subscribe before the read, so that no change is missed.
         let mut changes = self.core.watch();
         changes.mark_unchanged();
         let view = Call::begin(&self.core).read().await?;
@@ -54,27 +52,30 @@ impl EventApi {
             Some(since) => complete_after(state, since)?,
         };
         if since > state.applied_index() {
-            let message = format!("entry {since} is not there yet: the cluster is at {}", state.applied_index());
+            let message =
+                format!("log index {since} does not exist yet: the cluster is at index {}", state.applied_index());
             return Err(Refusal::new(Class::Invalid, Reason::IndexInFuture, message)
-                .hint("was this index another cluster's? begin without --since"));
+                .hint("the index may be from another cluster; retry without --since"));
         }
         let until = asked.once.then(|| state.applied_index());
         let (core, kind) = (self.core.clone(), asked.kind);
-        let sign_at = Instant::now() + SIGN_OF_LIFE_EVERY;
-        Ok(EventWatch { core, changes, since, kind, until, told: false, sign_at, ended: false })
+        let heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
+        Ok(EventWatch { core, changes, since, kind, until, has_responded: false, heartbeat_at, ended: false })
     }
 }
 
-/// The index, if every event after it is known.
+/// Returns `since` if all events after it are still retained.
 fn complete_after(state: &State, since: u64) -> Result<u64, Refusal> {
     let floor = state.events_floor();
     if since >= floor {
         return Ok(since);
     }
-    let message = format!("events after entry {since} are not all known any more: they are from entry {floor} on");
+    let message = format!(
+        "some events after index {since} are no longer retained: the history is complete only after index {floor}"
+    );
     Err(Refusal::new(Class::Precondition, Reason::Compacted, message)
-        .hint(format!("go on from there: sdm events --since {floor}; what was missed is gone"))
-        .blocker("index", floor.to_string(), "the oldest from which on all events are known"))
+        .hint(format!("the missed events cannot be recovered; to continue: sdm events --since {floor}"))
+        .blocker("index", floor.to_string(), "the oldest index after which all events are retained"))
 }
 
 struct EventWatch {
@@ -82,26 +83,26 @@ struct EventWatch {
     changes: watch::Receiver<Option<u64>>,
     since: u64,
     kind: String,
-    /// The entry after which it ends; None goes on.
+    /// The index at which the watch ends. `None` follows new events.
     until: Option<u64>,
-    /// Whether anything was told yet.
-    told: bool,
-    /// When the next sign of life is due, however much happens that is not for this watch.
-    sign_at: Instant,
+    /// Whether a response was sent. Reset to force a heartbeat.
+    has_responded: bool,
+    /// When the next heartbeat is due. Events that the filter drops do not postpone it.
+    heartbeat_at: Instant,
     ended: bool,
 }
 
 impl EventWatch {
     fn into_stream(self) -> impl Stream<Item = Result<v1::WatchEventsResponse, Status>> + Send {
         futures_util::stream::unfold(self, |mut watch| async move {
-            let told = watch.next().await?;
-            watch.ended |= told.is_err();
-            Some((told.map_err(|refusal| to_status(&refusal)), watch))
+            let response = watch.next().await?;
+            watch.ended |= response.is_err();
+            Some((response.map_err(|refusal| to_status(&refusal)), watch))
         })
     }
 
     async fn next(&mut self) -> Option<Result<v1::WatchEventsResponse, Refusal>> {
-        if self.ended || (self.told && self.until.is_some_and(|until| self.since >= until)) {
+        if self.ended || (self.has_responded && self.until.is_some_and(|until| self.since >= until)) {
             return None;
         }
         loop {
@@ -110,7 +111,7 @@ impl EventWatch {
                 Err(refusal) => return Some(Err(refusal)),
             };
             if let Some(answer) = answer {
-                self.sign_at = Instant::now() + SIGN_OF_LIFE_EVERY;
+                self.heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
                 return Some(Ok(answer));
             }
             let closing = self.core.closing().clone();
@@ -118,15 +119,15 @@ impl EventWatch {
                 biased;
                 () = closing.cancelled() => return Some(Err(stopping())),
                 changed = self.changes.changed() => if changed.is_err() { return Some(Err(stopping())) },
-                () = tokio::time::sleep_until(self.sign_at) => match Call::begin(&self.core).read().await {
-                    Ok(_) => self.told = false,
+                () = tokio::time::sleep_until(self.heartbeat_at) => match Call::begin(&self.core).read().await {
+                    Ok(_) => self.has_responded = false,
                     Err(refusal) => return Some(Err(refusal)),
                 },
             }
         }
     }
 
-    /// What is to be told now; None when there is nothing new.
+    /// The next response, or `None` if there is nothing new.
     fn answer(&mut self) -> Result<Option<v1::WatchEventsResponse>, Refusal> {
         let view = self.core.view();
         let state = &view.state;
@@ -137,20 +138,20 @@ impl EventWatch {
                 events.into_iter().filter(|event| event.kind.word().starts_with(&self.kind)).map(shown).collect();
             self.since = index;
             let at_end = index >= state.applied_index();
-            // Entries without a word for this watch are worth no message of their own: the next sign of life has them.
-            if events.is_empty() && self.told && !(at_end && self.until.is_some()) {
+            // Entries without a matching event get no response of their own. The next heartbeat covers them.
+            if events.is_empty() && self.has_responded && !(at_end && self.until.is_some()) {
                 if at_end {
                     return Ok(None);
                 }
                 continue;
             }
-            self.told = true;
+            self.has_responded = true;
             return Ok(Some(v1::WatchEventsResponse { events, index, clock_ms: self.core.shown_clock_ms(state) }));
         }
     }
 }
 
-/// Events after an entry, of whole entries only, and up to which entry they are all.
+/// A batch of events after `since` that never splits a log entry, and the index up to which it is complete.
 fn whole_entries(state: &State, since: u64) -> (Vec<&Event>, u64) {
     let mut events: Vec<&Event> = Vec::new();
     for event in state.events_after(since) {
@@ -163,7 +164,6 @@ fn whole_entries(state: &State, since: u64) -> (Vec<&Event>, u64) {
     (events, state.applied_index().max(since))
 }
 
-/// An event as it is shown.
 pub(crate) fn shown(event: &Event) -> v1::ClusterEvent {
     v1::ClusterEvent {
         index: event.index,
@@ -177,8 +177,8 @@ pub(crate) fn shown(event: &Event) -> v1::ClusterEvent {
 }
 
 fn stopping() -> Refusal {
-    Refusal::new(Class::Unavailable, Reason::MemberStops, "this member is shutting down; events go on")
-        .hint("ask another member, with the index of the last answer")
+    Refusal::new(Class::Unavailable, Reason::MemberStops, "this member is shutting down")
+        .hint("resume on another member from the index of the last response")
 }
 
 #[tonic::async_trait]

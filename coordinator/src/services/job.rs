@@ -1,20 +1,19 @@
-//! `JobService`: the data-moving parts of running transactions, with live progress.
+//! `JobService`: lists the jobs that are moving data, with live progress.
 
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::call::answer;
 use crate::request::page::Page;
 use crate::request::progress::ProgressReader;
 use crate::request::progress::Question;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::status::to_status;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::job_service_server::JobService;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// The service.
 #[derive(Clone)]
 pub struct JobApi {
     core: Core,
@@ -22,7 +21,6 @@ pub struct JobApi {
 }
 
 impl JobApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { progress: ProgressReader::new(core.clone()), core }
@@ -51,6 +49,6 @@ impl JobApi {
 #[tonic::async_trait]
 impl JobService for JobApi {
     async fn list_jobs(&self, request: Request<v1::ListJobsRequest>) -> Result<Response<v1::ListJobsResponse>, Status> {
-        self.list(request.into_inner()).await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        answer(self.list(request.into_inner()).await)
     }
 }

@@ -1,5 +1,5 @@
-//! MemberService: what members say among themselves besides Raft, and the two questions of a
-//! process that wants to become one.
+//! `MemberService`: the internal calls between members other than Raft, and the calls of a process that joins the
+//! cluster.
 
 use crate::consensus::core::Core;
 use crate::consensus::forward;
@@ -32,11 +32,10 @@ use tonic::Response;
 use tonic::Status;
 use tonic::service::Interceptor;
 
-/// The service.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberApi {
     core: Core,
-    /// The interceptor in front lets newcomers in, for `join`; all else is for this cluster alone.
+    /// The interceptor admits newcomers so that they can call `join`. This guard limits all other calls to members.
     guard: Guard,
 }
 
@@ -46,14 +45,15 @@ impl MemberApi {
         Self { core, guard }
     }
 
-    /// The calling member of this cluster.
+    /// Returns the caller, which must be a member of this cluster.
     fn member<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let mut head = Request::new(());
         *head.metadata_mut() = request.metadata().clone();
         let checked = self.guard.clone().call(head)?;
         let caller = checked.extensions().get::<Caller>().cloned();
         caller.filter(|caller| caller.0.starts_with("member/")).ok_or_else(|| {
-            let refusal = Refusal::new(Class::Denied, Reason::NotAMember, "only members of this cluster may call this");
+            let refusal =
+                Refusal::new(Class::Denied, Reason::NotAMember, "only members of this cluster may call this method");
             to_status(&refusal)
         })
     }
@@ -63,11 +63,11 @@ fn refused(refusal: Refusal) -> Status {
     to_status(&refusal)
 }
 
-/// A leader that no majority has followed for this long is none, whatever it thinks: several
-/// heartbeats, and longer than a busy disk takes for one.
-const FOLLOWED_WITHIN: Duration = Duration::from_secs(3);
+/// A leader without a quorum acknowledgement for this long is not reported as leader. This covers several heartbeats,
+/// even with a busy disk.
+const QUORUM_ACK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Whether this member leads, and a majority followed it a moment ago.
+/// Whether this member is the leader and a majority has acknowledged it recently.
 fn leads(core: &Core) -> bool {
     let alone = {
         let leadership = core.inner.leadership.borrow();
@@ -77,10 +77,10 @@ fn leads(core: &Core) -> bool {
         leadership.seats.values().filter(|seat| seat.voter).count() <= 1
     };
     let acked = core.inner.raft.data_metrics().borrow_watched().last_quorum_acked;
-    alone || acked.is_some_and(|at| at.elapsed() < FOLLOWED_WITHIN)
+    alone || acked.is_some_and(|at| at.elapsed() < QUORUM_ACK_TIMEOUT)
 }
 
-/// Role of a member as others are told.
+/// The role that this member reports to others.
 pub(crate) fn role(core: &Core) -> &'static str {
     let leads = leads(core);
     let leadership = core.inner.leadership.borrow();
@@ -91,7 +91,7 @@ pub(crate) fn role(core: &Core) -> &'static str {
     }
 }
 
-/// What this member is right now.
+/// This member's current status.
 pub(crate) fn ping(core: &Core) -> wire::PingResponse {
     let view = core.view();
     let applied_index = view.applied_index().unwrap_or_default();
@@ -163,14 +163,14 @@ impl MemberService for MemberApi {
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> Result<Response<wire::JoinResponse>, Status> {
         let request = request.into_inner();
-        tracing::info!(name = request.name, address = request.address, "somebody asks to join");
+        tracing::info!(name = request.name, address = request.address, "received a join request");
         join(&self.core, request).await.map(Response::new).map_err(refused)
     }
 
     async fn admit(&self, request: Request<wire::AdmitRequest>) -> Result<Response<wire::AdmitResponse>, Status> {
         let caller = self.member(&request)?;
         let request = request.into_inner();
-        // Who asks for itself is helped to the leader; who asks for another one has done that.
+        // A member's request for itself is forwarded to the leader. A request for another member was already forwarded.
         let forwarded = caller.0 != format!("member/{}", request.node_id);
         let role = admission::admit(&self.core, request.node_id, request.stay_learner, forwarded).await;
         Ok(Response::new(wire::AdmitResponse { role: role.map_err(refused)?.to_owned() }))
@@ -185,7 +185,7 @@ impl MemberService for MemberApi {
             return Err(refused(Refusal::new(
                 Class::Invalid,
                 Reason::BadChange,
-                "a change of the membership that says none",
+                "the membership request specifies no change",
             )));
         };
         membership::change_forwarded(&self.core, &change).await.map(Response::new).map_err(refused)
@@ -198,7 +198,7 @@ impl MemberService for MemberApi {
         let caller = self.member(&request)?;
         let request = request.into_inner();
         if node_id_of(&caller) != Some(request.node_id) {
-            let message = format!("{} checks in as member {}", caller.0, request.node_id);
+            let message = format!("{} tried to check in as member {}", caller.0, request.node_id);
             return Err(refused(Refusal::new(Class::Invalid, Reason::BadCheckIn, message)));
         }
         identity_check::answer(&self.core, &request).await.map(Response::new).map_err(refused)
@@ -209,7 +209,7 @@ async fn join(core: &Core, request: wire::JoinRequest) -> Result<wire::JoinRespo
     let invalid = |message: String| Refusal::new(Class::Invalid, Reason::BadJoin, message);
     let name = request.name.parse().map_err(|error| invalid(format!("{error}")))?;
     if request.incarnation.is_empty() || request.address.is_empty() {
-        return Err(invalid("a join carries an address and an incarnation".to_owned()));
+        return Err(invalid("a join request must include an address and an incarnation".to_owned()));
     }
     let command = Command::AddMember(AddMember {
         name,
@@ -226,16 +226,18 @@ async fn join(core: &Core, request: wire::JoinRequest) -> Result<wire::JoinRespo
             node_id,
             cluster_id: view.state.cluster_id().to_string(),
             pool_id: meta.pool_id.to_string(),
-            // The epoch that the cluster was made with: reconciliation raises only that of the storage.
+            // The epoch that the cluster was created with. Reconciliation raises only the storage epoch.
             epoch: core.identity().get().map_or(meta.epoch, |own| own.epoch),
         }),
-        // The founder is at it this very moment.
-        Reply::Refused(refusal) if refusal.reason == "NOT_FOUNDED" => {
+        // The first member is still bootstrapping the cluster, so the caller should retry.
+        Reply::Refused(refusal) if refusal.reason == Reason::NotFounded => {
             Err(Refusal { class: Class::Unavailable, ..refusal })
         }
         Reply::Refused(refusal) => Err(refusal),
-        reply => {
-            Err(Refusal::new(Class::Internal, Reason::UnexpectedReply, format!("a join was answered with: {reply}")))
-        }
+        reply => Err(Refusal::new(
+            Class::Internal,
+            Reason::UnexpectedReply,
+            format!("unexpected reply to a join request: {reply}"),
+        )),
     }
 }

@@ -1,5 +1,10 @@
-//! The member's gRPC services, one file each, and how they stand behind the port: which guard is
-//! in front of which, and how large a message may be.
+//! The gRPC services of a member, one file or directory per service.
+//!
+//! - `disk`, `snapshot`, `template`, `volume`, `attachment`, `domain`: the storage catalog.
+//! - `transaction`, `job`, `lock`, `gc`: work in progress, locks and garbage collection.
+//! - `cluster`, `worker`, `backup`: cluster administration.
+//! - `event`, `explain`: diagnosis.
+//! - `member`: the internal service that members call on each other.
 
 pub(crate) mod attachment;
 pub(crate) mod backup;

@@ -1,4 +1,4 @@
-//! `SnapshotService`: how disks were at a moment, kept as frozen volumes of their chains.
+//! `SnapshotService`: point-in-time states of a disk, kept as read-only volumes in its chain.
 
 use crate::consensus::core::Core;
 use crate::present;
@@ -18,14 +18,12 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// The service.
 #[derive(Clone)]
 pub struct SnapshotApi {
     core: Core,
 }
 
 impl SnapshotApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core }
@@ -91,8 +89,7 @@ impl SnapshotApi {
         let page = Page::<u64>::parse("snapshots", request.page.as_ref())?;
         let view = Call::begin(&self.core).read().await?;
         let disk = resolve::disk(&view.state, &request.disk)?;
-        // By their place in the chain, from 1: a chain is short, and where it changes between two pages the
-        // revision tells.
+        // The page key is the position in the chain, from 1. If the chain changes between pages, the revision shows it.
         let rows = (1_u64..).zip(present::snapshots(&view.state, disk));
         let (items, next) = page.take(rows, view.state.applied_index());
         Ok(v1::ListSnapshotsResponse { items, page: Some(next) })

@@ -7,7 +7,7 @@ use crate::request::call::answer;
 use crate::request::mutation::Begun;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
-use crate::services::disk::Copying;
+use crate::services::disk::CopyRequest;
 use crate::services::disk::begin_copy;
 use crate::services::disk::begin_deletion;
 use crate::services::disk::description;
@@ -24,21 +24,19 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// The service.
 #[derive(Clone)]
 pub struct TemplateApi {
     core: Core,
 }
 
 impl TemplateApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core }
     }
 
     async fn make(&self, request: v1::MakeTemplateRequest) -> Result<v1::MakeTemplateResponse, Refusal> {
-        let copying = Copying {
+        let copy = CopyRequest {
             kind: "template-make",
             name: resolve::new_name(&request.name)?,
             description: description(request.description)?,
@@ -50,7 +48,7 @@ impl TemplateApi {
             collapse: true,
             template: true,
         };
-        let Begun { transaction, plan } = begin_copy(&self.core, request.header, copying).await?;
+        let Begun { transaction, plan } = begin_copy(&self.core, request.header, copy).await?;
         Ok(v1::MakeTemplateResponse { transaction, plan })
     }
 
@@ -79,7 +77,7 @@ fn template<'a>(state: &'a State, text: &str) -> Result<&'a Disk, Refusal> {
     if disk.template {
         return Ok(disk);
     }
-    Err(Refusal::new(Class::Precondition, Reason::NotATemplate, format!("{} is a disk, and no template", disk.name))
+    Err(Refusal::new(Class::Precondition, Reason::NotATemplate, format!("disk {} is not a template", disk.name))
         .hint(format!("see sdm template list; for the disk: sdm disk show {}", disk.name)))
 }
 

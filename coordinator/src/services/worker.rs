@@ -1,4 +1,4 @@
-//! `WorkerService`: who works, what each reaches, who is lost; and what operators decide about that.
+//! `WorkerService`: lists workers, drains and removes them, and records that a host is confirmed down.
 
 use crate::consensus::core::Core;
 use crate::present;
@@ -23,14 +23,12 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// The service.
 #[derive(Clone)]
 pub struct WorkerApi {
     core: Core,
 }
 
 impl WorkerApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core }
@@ -73,15 +71,22 @@ impl WorkerApi {
         &self,
         request: v1::ConfirmWorkerDownRequest,
     ) -> Result<v1::ConfirmWorkerDownResponse, Refusal> {
-        require_reason(request.header.as_ref(), "that a host is down")?;
+        require_reason(request.header.as_ref(), "confirm that a host is down")?;
         let session = request.session_id.parse().map_err(|_| {
-            Refusal::new(Class::Invalid, Reason::BadSession, "the session that was looked at is needed")
-                .hint(format!("`sdm worker show {}` shows it", request.worker.chars().take(64).collect::<String>()))
+            Refusal::new(
+                Class::Invalid,
+                Reason::BadSession,
+                "a valid session id is required to confirm that a host is down",
+            )
+            .hint(format!(
+                "`sdm worker show {}` shows the session id",
+                request.worker.chars().take(64).collect::<String>()
+            ))
         })?;
         let hash = RequestHash::of("worker-confirm-down").text("worker", &request.worker).number("session", session);
         let mutation = Mutation::parse(request.header, hash)?;
         let begun = mutation.begin(&self.core, |state| {
-            // Another one may run under the same name by now.
+            // Another worker may have the same name by now.
             let had = |worker: &Worker| worker.last_session() == Some(session);
             let worker = resolve::worker_where(state, &request.worker, had)?.identity.id;
             Ok(Spec::Worker(WorkerChange::ConfirmDown { worker, session }))
@@ -133,7 +138,7 @@ impl WorkerService for WorkerApi {
     ) -> Result<Response<v1::RemoveWorkerResponse>, Status> {
         let request = request.into_inner();
         let remove = |worker| WorkerChange::Remove { worker };
-        // A live one is never removed.
+        // Only a lost worker can be removed.
         let is_lost = |worker: &Worker| !worker.is_live();
         let begun = self.change(request.header, "worker-remove", &request.worker, is_lost, remove).await;
         answer(begun.map(|Begun { transaction, plan }| v1::RemoveWorkerResponse { transaction, plan }))

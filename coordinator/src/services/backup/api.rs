@@ -1,8 +1,9 @@
-//! `BackupService`: the state as a file, streamed from an applied view that nobody is held up for;
-//! and, in a cluster that was restored from such a file, the way out of its suspension.
+//! The `BackupService` handlers. A backup is streamed from an immutable view of the state, so it blocks no request. A
+//! restored cluster stays suspended until it is reconciled and released.
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
+use crate::request::call::answer;
 use crate::request::resolve;
 use crate::services::backup::reconcile::Reconciliation;
 use bytes::Bytes;
@@ -35,19 +36,18 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// Backups that one member writes at once: each holds on to the state as it was and costs a core.
+/// The most backups that a member writes at once. Each one retains a view of the state and occupies a core.
 const BACKUPS_MAX: usize = 2;
 
-/// How long a release waits for workers: they look at their domains every two seconds, and held those for another cluster's.
+/// How long a release waits for workers to reach the adopted domains. Workers probe their domains every two seconds.
 const REACHED_WITHIN: Duration = Duration::from_secs(6);
 
-/// Pieces that wait for the reader.
+/// Backup pieces buffered for a slow client.
 const PIECES_WAITING_MAX: usize = 4;
 
-/// Domains' readings that wait for the reader.
+/// Domain reports buffered for a slow client.
 const READINGS_WAITING_MAX: usize = 16;
 
-/// The service.
 #[derive(Clone)]
 pub struct BackupApi {
     core: Core,
@@ -55,7 +55,6 @@ pub struct BackupApi {
 }
 
 impl BackupApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core, slots: Arc::new(Semaphore::new(BACKUPS_MAX)) }
@@ -63,8 +62,9 @@ impl BackupApi {
 
     async fn create(&self) -> Result<ReceiverStream<Result<v1::CreateBackupResponse, Status>>, Refusal> {
         let slot = self.slots.clone().try_acquire_owned().map_err(|_| {
-            let message = format!("member {} writes {BACKUPS_MAX} backups already", self.core.member_name());
-            Refusal::new(Class::Exhausted, Reason::TooManyBackups, message).hint("wait for one, or ask another member")
+            let message = format!("member {} is already writing {BACKUPS_MAX} backups", self.core.member_name());
+            Refusal::new(Class::Exhausted, Reason::TooManyBackups, message)
+                .hint("wait for one to finish, or use another member")
         })?;
         let view = Call::begin(&self.core).read().await?;
         let facts = BackupFacts {
@@ -83,8 +83,8 @@ impl BackupApi {
         let without = request.without.iter().map(|text| resolve::domain(&view.state, text).map(|domain| domain.id));
         let without = without.collect::<Result<Vec<_>, _>>()?;
         let answered = call.propose(Command::Reconcile(Reconcile::Release { without })).await?;
-        tracing::warn!(index = answered.index, "the restored cluster is released");
-        // Whoever makes a disk next is not to be told that no worker reaches its domain.
+        tracing::warn!(index = answered.index, "released the restored cluster from suspension");
+        // Wait, so that the next request does not fail because no worker reaches its domain yet.
         _ = tokio::time::timeout(REACHED_WITHIN, reached(&self.core)).await;
         let meta = &answered.view.state.meta;
         Ok(v1::ReleaseSuspensionResponse { epoch: meta.epoch, revision: answered.index })
@@ -107,7 +107,7 @@ fn all_reached(state: &State) -> bool {
     adopted.all(|domain| state.workers_reaching(domain.id).next().is_some())
 }
 
-/// Wall clock, for people.
+/// Wall-clock time, for display only.
 fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
@@ -120,16 +120,18 @@ fn send(view: &StateView, facts: BackupFacts, pieces: &mpsc::Sender<Outgoing>, _
     let out = Pieces { to: pieces.clone(), waiting: Vec::with_capacity(PIECE_BYTES) };
     let last = match write_backup(view, facts, Box::new(out)) {
         Ok(written) => {
-            tracing::info!(index = written.header.index, bytes = written.bytes, "a backup was sent");
+            tracing::info!(index = written.header.index, bytes = written.bytes, "sent a backup");
             Ok(v1::CreateBackupResponse { message: Some(Message::End(end(written, member))) })
         }
         Err(error) => {
-            tracing::warn!(%error, "a backup was not sent");
+            tracing::warn!(%error, "failed to send a backup");
             let message = format!("the backup could not be written: {error}");
-            Err(to_status(&Refusal::new(Class::Unavailable, Reason::BackupInterrupted, message).hint("repeat it")))
+            Err(to_status(
+                &Refusal::new(Class::Unavailable, Reason::BackupInterrupted, message).hint("retry the backup"),
+            ))
         }
     };
-    // A reader that went away knows that it has no end.
+    // The client may have disconnected. Without the end message it treats the backup as incomplete.
     let _ = pieces.blocking_send(last);
 }
 
@@ -148,7 +150,7 @@ fn end(written: WrittenBackup, member: String) -> v1::BackupEnd {
     }
 }
 
-/// Sends what is appended in pieces; the reader holds it up.
+/// Sends the appended bytes in pieces, and blocks while the client is slow.
 #[derive(Debug)]
 struct Pieces {
     to: mpsc::Sender<Outgoing>,
@@ -173,7 +175,9 @@ impl Pieces {
         }
         let piece = std::mem::replace(&mut self.waiting, Vec::with_capacity(PIECE_BYTES));
         let message = v1::CreateBackupResponse { message: Some(Message::Piece(piece.into())) };
-        self.to.blocking_send(Ok(message)).map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the reader is gone"))
+        self.to
+            .blocking_send(Ok(message))
+            .map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the client disconnected"))
     }
 }
 
@@ -186,7 +190,7 @@ impl BackupService for BackupApi {
         &self,
         _request: Request<v1::CreateBackupRequest>,
     ) -> Result<Response<Self::CreateBackupStream>, Status> {
-        self.create().await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        answer(self.create().await)
     }
 
     async fn reconcile(
@@ -205,6 +209,6 @@ impl BackupService for BackupApi {
         &self,
         request: Request<v1::ReleaseSuspensionRequest>,
     ) -> Result<Response<v1::ReleaseSuspensionResponse>, Status> {
-        self.release(request.into_inner()).await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        answer(self.release(request.into_inner()).await)
     }
 }

@@ -25,31 +25,31 @@ use sdm_state::tables::txn::Txn;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// Names that are told one by one.
+/// The most directory entries that are reported individually.
 const ITEMS_MAX: usize = 64;
 
-/// Longest text about one name.
-const WORDS_MAX: usize = 256;
+/// The longest description of an entry, in characters.
+const DESCRIPTION_CHARS_MAX: usize = 256;
 
-/// A domain, read.
+/// The result of comparing one domain with the catalog.
 #[derive(Debug, Default)]
-pub(crate) struct DomainReading {
-    /// Whose it is.
+pub(crate) struct DomainInventory {
+    /// The cluster that owns the domain.
     pub(crate) cluster: ClusterId,
-    /// In which epoch that took it.
+    /// The epoch in which that cluster took the domain.
     pub(crate) epoch: u64,
     worker: String,
     /// Placements of the catalog that were not seen yet, with their disks.
     expected: BTreeMap<PlacementId, DiskId>,
     found: Vec<DiskId>,
     missing: Vec<DiskId>,
-    /// Folders of the catalog, seen or not.
+    /// All placements that the catalog has in this domain, found or not.
     looked_for: Vec<(PlacementId, DiskId)>,
-    /// Volumes whose files were seen, in whichever folder.
+    /// Volumes whose files were found, in any directory.
     volumes: BTreeSet<VolumeId>,
-    /// Disks that have a folder here that the catalog does not know.
+    /// Known disks that have a placement here that is not in the catalog.
     later: BTreeSet<DiskId>,
-    /// Volumes that are larger than the catalog knows them.
+    /// Volumes that are larger than the catalog records.
     pub(crate) grown: Vec<GrownVolume>,
     /// The placements that a disk may have now: those of the catalog, and those that may be newer than the backup.
     pub(crate) placements: Vec<wire::FoundImage>,
@@ -67,8 +67,7 @@ struct Counts {
     others: u64,
 }
 
-impl DomainReading {
-    /// Before its first page.
+impl DomainInventory {
     pub(crate) fn begin(state: &State, domain: DomainId, worker: String) -> Self {
         let placements = state.placements.values().filter(|placement| placement.domain == domain);
         let garbage = state.garbage.values().filter(|garbage| garbage.place.domain == domain);
@@ -87,27 +86,24 @@ impl DomainReading {
         }
     }
 
-    /// Takes a page in.
-    ///
-    /// # Errors
-    /// It makes no sense.
-    pub(crate) fn take(&mut self, state: &State, page: wire::InspectDomainResponse) -> Result<(), Refusal> {
+    /// Adds a page of the worker's listing.
+    pub(crate) fn add_page(&mut self, state: &State, page: wire::InspectDomainResponse) -> Result<(), Refusal> {
         self.cluster = page.cluster_id.parse().map_err(|_| {
-            let message = format!("worker {} answered with no cluster", self.worker);
-            Refusal::new(Class::Internal, Reason::BadMessage, message).hint("use the same version of sdm everywhere")
+            let message = format!("worker {} returned no valid cluster id", self.worker);
+            Refusal::new(Class::Internal, Reason::BadMessage, message).hint("use the same version of sdm on all hosts")
         })?;
         self.epoch = page.epoch;
         for image in page.images {
-            self.see(state, &image);
+            self.add_image(state, &image);
         }
         Ok(())
     }
 
-    fn see(&mut self, state: &State, image: &wire::FoundImage) {
+    fn add_image(&mut self, state: &State, image: &wire::FoundImage) {
         let name = image.name.as_str();
         let expected = name.parse::<PlacementId>().ok().and_then(|id| self.expected.remove(&id));
         if let Some(disk) = expected {
-            return self.see_expected(state, image, disk);
+            return self.add_expected(state, image, disk);
         }
         if self.garbage_names.contains(name) {
             self.counts.garbage += 1;
@@ -120,24 +116,32 @@ impl DomainReading {
                     self.later.extend(image.disk_id.parse::<DiskId>().ok().filter(|disk| state.disks.contains(disk)));
                     self.placements.push(image.clone());
                 }
-                self.tell(
+                self.add_item(
                     "unknown",
                     name,
-                    format!("{}, made after the backup by {}", which(state, image), whose(state, image)),
+                    format!(
+                        "{}, created after the backup by {}",
+                        describe_disk(state, image),
+                        describe_creator(state, image)
+                    ),
                 );
             }
             Kind::DotName => {
                 self.counts.dot_names += 1;
-                self.tell("dot-name", name, "being built or deleted when it was left".to_owned());
+                self.add_item(
+                    "temporary directory of an unfinished creation or deletion",
+                    name,
+                    "being built or deleted when it was left".to_owned(),
+                );
             }
             Kind::Other => {
                 self.counts.others += 1;
-                self.tell("other", name, image.words.clone());
+                self.add_item("other", name, image.words.clone());
             }
         }
     }
 
-    fn see_expected(&mut self, state: &State, image: &wire::FoundImage, disk: DiskId) {
+    fn add_expected(&mut self, state: &State, image: &wire::FoundImage, disk: DiskId) {
         let row = state.disks.get(&disk);
         let there: BTreeSet<&str> = image.volume_ids.iter().map(String::as_str).collect();
         if image.kind() == Kind::Placement {
@@ -147,18 +151,18 @@ impl DomainReading {
         let lacks = row.and_then(|row| row.volumes.iter().find(|id| !there.contains(id.to_string().as_str())));
         let what = match (image.kind(), lacks) {
             (Kind::Placement, None) => {
-                self.see_size(state, image, disk);
+                self.check_size(state, image, disk);
                 return self.found.push(disk);
             }
-            (Kind::Placement, Some(volume)) => format!("volume {volume} is not there"),
+            (Kind::Placement, Some(volume)) => format!("volume {volume} is missing"),
             _ => image.words.clone(),
         };
         self.missing.push(disk);
-        self.tell("missing", &image.name, format!("disk {}: {what}", disk_word(state, disk)));
+        self.add_item("missing", &image.name, format!("disk {}: {what}", disk_word(state, disk)));
     }
 
-    /// A disk that was grown after the backup has bytes beyond what the catalog knows. Its file says so, never its `.meta`.
-    fn see_size(&mut self, state: &State, image: &wire::FoundImage, disk: DiskId) {
+    /// Detects a disk that was grown after the backup. The size comes from the file, never from its `.meta`.
+    fn check_size(&mut self, state: &State, image: &wire::FoundImage, disk: DiskId) {
         let leaf = state.disks.get(&disk).and_then(|row| row.volumes.last()).and_then(|id| state.volumes.get(id));
         let Some(known) = leaf else { return };
         let id = known.id.to_string();
@@ -172,15 +176,15 @@ impl DomainReading {
             let (file_size, allocated_bytes) = (found.file_size, found.allocated_bytes);
             self.grown.push(GrownVolume { volume: known.id, virtual_size, file_size, allocated_bytes });
             let words = format!("disk {}: grown to {virtual_size} bytes after the backup", disk_word(state, disk));
-            self.tell("grown", &image.name, words);
+            self.add_item("grown", &image.name, words);
         }
     }
 
-    /// After the last page: what was not seen is missing.
+    /// Call after the last page. Reports every placement that was not found as missing.
     pub(crate) fn finish(mut self, state: &State) -> Self {
-        for (placement, disk) in std::mem::take(&mut self.expected) {
+        for (placement, disk) in std::mem::add_page(&mut self.expected) {
             self.missing.push(disk);
-            self.tell(
+            self.add_item(
                 "missing",
                 &placement.to_string(),
                 format!("disk {}: its directory from the backup is gone", disk_word(state, disk)),
@@ -189,25 +193,16 @@ impl DomainReading {
         self
     }
 
-    fn tell(&mut self, kind: &str, name: &str, words: String) {
+    fn add_item(&mut self, kind: &str, name: &str, words: String) {
         if self.items.len() >= ITEMS_MAX {
             self.items_left_out += 1;
             return;
         }
-        let description = words.chars().take(WORDS_MAX).collect();
+        let description = words.chars().take(DESCRIPTION_CHARS_MAX).collect();
         self.items.push(v1::ReadingItem { kind: kind.to_owned(), name: name.to_owned(), description });
     }
 
-    /// Disks that become illegal, and those that become legal again.
-    pub(crate) fn changed_disks(&self, state: &State) -> (Vec<DiskId>, Vec<DiskId>) {
-        let changed = |disks: &[DiskId], legal: bool| {
-            let differs = |id: &&DiskId| state.disks.get(id).is_some_and(|disk| state.is_legal(disk) != legal);
-            disks.iter().filter(differs).copied().collect()
-        };
-        (changed(&self.missing, false), changed(&self.found, true))
-    }
-
-    /// The same by volume: those of which the catalog says otherwise.
+    /// The volumes whose legality in the catalog differs from what was found.
     pub(crate) fn changed_volumes(&self, state: &State) -> Vec<ReadVolume> {
         let chains = self.looked_for.iter().filter_map(|(at, disk)| Some((*at, state.disks.get(disk)?)));
         let read = chains.flat_map(|(placement, disk)| {
@@ -226,8 +221,7 @@ impl DomainReading {
         read.chain(later).filter(differs).collect()
     }
 
-    /// For the operator.
-    pub(crate) fn told(&self, domain: &Domain, state: &str) -> v1::DomainReading {
+    pub(crate) fn report(&self, domain: &Domain, state: &str) -> v1::DomainReading {
         v1::DomainReading {
             domain_id: domain.id.to_string(),
             name: domain.name.to_string(),
@@ -253,7 +247,7 @@ impl DomainReading {
 /// if the backup knows how its transaction ended.
 fn may_be_newer(state: &State, image: &wire::FoundImage) -> bool {
     let txn = image.transaction_id.parse::<TxnId>().ok().and_then(|id| state.txns.get(&id));
-    let was_open = |txn: &Txn| matches!(&txn.phase, Phase::Aborted(refusal) if refusal.reason == "RESTORED");
+    let was_open = |txn: &Txn| matches!(&txn.phase, Phase::Aborted(refusal) if refusal.reason == Reason::Restored);
     image.cluster_id != state.cluster_id().to_string() && txn.is_none_or(was_open)
 }
 
@@ -261,18 +255,18 @@ fn disk_word(state: &State, disk: DiskId) -> String {
     state.disks.get(&disk).map_or_else(|| disk.to_string(), |row| row.name.to_string())
 }
 
-/// What a placement that the catalog does not know is one of.
-fn which(state: &State, image: &wire::FoundImage) -> String {
+/// Describes the disk that an unknown placement belongs to.
+fn describe_disk(state: &State, image: &wire::FoundImage) -> String {
     match image.disk_id.parse::<DiskId>() {
         Ok(id) => match state.disks.get(&id) {
             Some(disk) => format!("a later placement of disk {}", disk.name),
-            None => format!("disk {id}, which the backup does not know"),
+            None => format!("disk {id}, which is not in the backup"),
         },
         Err(_) => "a placement".to_owned(),
     }
 }
 
-fn whose(state: &State, image: &wire::FoundImage) -> String {
+fn describe_creator(state: &State, image: &wire::FoundImage) -> String {
     let txn = image.transaction_id.parse::<TxnId>().ok().and_then(|id| state.txns.get(&id));
     match txn {
         Some(txn) => format!("transaction {} ({})", txn.id, txn.summary),
@@ -297,23 +291,23 @@ mod tests {
 
     fn read(sample: &Sample, images: Vec<wire::FoundImage>) -> v1::DomainReading {
         let domain = sample.domain("nfs1").clone();
-        let mut reading = DomainReading::begin(&sample.state, domain.id, "a".to_owned());
+        let mut reading = DomainInventory::begin(&sample.state, domain.id, "a".to_owned());
         let cluster_id = sample.state.cluster_id().to_string();
         let page = wire::InspectDomainResponse { cluster_id, epoch: 1, images, ..Default::default() };
-        reading.take(&sample.state, page).unwrap();
-        reading.finish(&sample.state).told(&domain, "read")
+        reading.add_page(&sample.state, page).unwrap();
+        reading.finish(&sample.state).report(&domain, "read")
     }
 
     #[test]
     fn a_placement_is_known_when_its_volumes_are_there_and_missing_otherwise() {
         let sample = Sample::with_disk();
-        let told = read(&sample, vec![placement(&sample, true)]);
-        assert_eq!((told.known, told.missing, told.items.len()), (1, 0, 0));
-        let told = read(&sample, vec![placement(&sample, false)]);
-        assert_eq!((told.known, told.missing), (0, 1));
-        assert!(told.items[0].description.contains("web-01"), "{:?}", told.items);
-        let told = read(&sample, Vec::new());
-        assert_eq!((told.known, told.missing), (0, 1));
+        let report = read(&sample, vec![placement(&sample, true)]);
+        assert_eq!((report.known, report.missing, report.items.len()), (1, 0, 0));
+        let report = read(&sample, vec![placement(&sample, false)]);
+        assert_eq!((report.known, report.missing), (0, 1));
+        assert!(report.items[0].description.contains("web-01"), "{:?}", report.items);
+        let report = read(&sample, Vec::new());
+        assert_eq!((report.known, report.missing), (0, 1));
     }
 
     #[test]
@@ -321,10 +315,10 @@ mod tests {
         let sample = Sample::with_disk();
         let disk = sample.disk("web-01");
         let changed = |images: Vec<wire::FoundImage>| {
-            let mut reading = DomainReading::begin(&sample.state, sample.domain("nfs1").id, "a".to_owned());
+            let mut reading = DomainInventory::begin(&sample.state, sample.domain("nfs1").id, "a".to_owned());
             let cluster_id = sample.state.cluster_id().to_string();
             let page = wire::InspectDomainResponse { cluster_id, epoch: 1, images, ..Default::default() };
-            reading.take(&sample.state, page).unwrap();
+            reading.add_page(&sample.state, page).unwrap();
             let changed = reading.finish(&sample.state).changed_volumes(&sample.state);
             changed.into_iter().map(|read| (read.placement, read.sight)).collect::<Vec<_>>()
         };
@@ -347,9 +341,9 @@ mod tests {
             read(&sample, vec![wire::FoundImage { volumes: vec![volume], ..placement(&sample, true) }])
         };
         assert_eq!((grown(0).known, grown(0).items.len()), (1, 0));
-        let told = grown(4096);
-        assert_eq!((told.known, told.items[0].kind.as_str()), (1, "grown"));
-        assert!(told.items[0].description.contains("web-01: grown to"), "{:?}", told.items);
+        let report = grown(4096);
+        assert_eq!((report.known, report.items[0].kind.as_str()), (1, "grown"));
+        assert!(report.items[0].description.contains("web-01: grown to"), "{:?}", report.items);
     }
 
     #[test]
@@ -363,9 +357,9 @@ mod tests {
         let disk_id = "7c1e0b52-6a5f-4d0e-9a51-3b1f0a5d2c11".to_owned();
         images.push(wire::FoundImage { disk_id, ..strange(Kind::Placement, "new".to_owned()) });
         images.extend((0..100).map(|n| strange(Kind::Placement, format!("{n}"))));
-        let told = read(&sample, images);
-        assert_eq!((told.garbage, told.dot_names, told.others, told.unknown), (1, 1, 1, 101));
-        assert_eq!((told.items.len(), told.items_left_out), (ITEMS_MAX, 103 - ITEMS_MAX as u64));
-        assert!(told.items[2].description.starts_with("disk 7c1e0b52"), "{:?}", told.items[2]);
+        let report = read(&sample, images);
+        assert_eq!((report.garbage, report.dot_names, report.others, report.unknown), (1, 1, 1, 101));
+        assert_eq!((report.items.len(), report.items_left_out), (ITEMS_MAX, 103 - ITEMS_MAX as u64));
+        assert!(report.items[2].description.starts_with("disk 7c1e0b52"), "{:?}", report.items[2]);
     }
 }

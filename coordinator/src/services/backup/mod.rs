@@ -1,4 +1,10 @@
-//! The backup modules.
+//! `BackupService`: backups, and the reconciliation of a restored cluster with its storage.
+//!
+//! - `api`: the gRPC handlers.
+//! - `reconcile`: the steps of a reconciliation.
+//! - `inventory`: compares a domain's listing with the catalog.
+//! - `recovery`: adopts disks that are newer than the backup.
+//! - `recovery_chain`: builds catalog rows from a placement on the storage.
 
 pub(crate) mod api;
 pub(crate) mod inventory;

@@ -1,14 +1,13 @@
-//! Reconciling a restored cluster with its storage: every domain is read by a worker, the epoch is
-//! raised above all that was found, and each domain is taken over; then disks that are newer than the
-//! backup are adopted. Every step is an entry or a write that may be repeated,
-//! so a reconciliation that was cut off is simply begun again, at any member.
+//! Reconciles a restored cluster with its storage. Workers read every domain, the epoch is raised above all epochs
+//! found, each domain is taken over, and then disks that are newer than the backup are adopted. Every step is
+//! idempotent, so an interrupted reconciliation can be restarted on any member.
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use crate::request::worker_call::target;
-use crate::services::backup::inventory::DomainReading;
+use crate::services::backup::inventory::DomainInventory;
 use crate::services::backup::recovery::Recovery;
 use futures_util::stream::StreamExt;
 use sdm_proto::ids::ClusterId;
@@ -31,15 +30,14 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Domains that are read at once.
-const AT_ONCE: usize = 4;
+/// Domains that are read concurrently.
+const CONCURRENT_READS: usize = 4;
 
-/// Clusters that the operator may name.
+/// The most clusters that `--take-from` may name.
 const TAKE_FROM_MAX: usize = 64;
 
 type Outgoing = mpsc::Sender<Result<v1::ReconcileResponse, Status>>;
 
-/// One reconciliation.
 pub(crate) struct Reconciliation {
     core: Core,
     view: Arc<StateView>,
@@ -50,34 +48,32 @@ pub(crate) struct Reconciliation {
     chosen: Vec<PlacementId>,
 }
 
-/// A domain that was read, or why not.
-struct Read {
+/// The result of reading one domain.
+struct DomainResult {
     domain: Domain,
-    outcome: Result<(DomainReading, WorkerAddress), Refusal>,
+    outcome: Result<(DomainInventory, WorkerAddress), Refusal>,
 }
 
 impl Reconciliation {
-    /// After a linearizable read.
-    ///
-    /// # Errors
-    /// This cluster was not restored, or the request makes no sense.
     pub(crate) async fn begin(core: Core, request: v1::ReconcileRequest) -> Result<Self, Refusal> {
         let view = Call::begin(&core).read().await?;
         let Some(restored) = &view.state.meta.restored else {
-            let message = "this cluster was not restored from a backup: there is nothing to reconcile";
-            return Err(Refusal::new(Class::Precondition, Reason::NotRestored, message)
-                .hint("this is for a cluster that `sdm backup restore` made: see that --endpoints names its members"));
+            let message = "cannot reconcile: this cluster was not restored from a backup";
+            return Err(Refusal::new(Class::Precondition, Reason::NotRestored, message).hint(
+                "reconcile applies to a cluster created by `sdm backup restore`; check that --endpoints \
+                     names its members",
+            ));
         };
         if request.take_from_cluster_ids.len() > TAKE_FROM_MAX {
-            let message = format!("at most {TAKE_FROM_MAX} clusters can be named");
+            let message = format!("at most {TAKE_FROM_MAX} clusters can be specified");
             return Err(Refusal::new(Class::Invalid, Reason::TooManyClusters, message));
         }
         let mut from = restored.ancestors.clone();
         for text in &request.take_from_cluster_ids {
             let id = text.parse().map_err(|_| {
                 let shown: String = text.chars().take(64).collect();
-                Refusal::new(Class::Invalid, Reason::BadClusterId, format!("{shown:?} is not the id of a cluster"))
-                    .hint("`sdm backup reconcile --dry-run` shows whose each domain is")
+                Refusal::new(Class::Invalid, Reason::BadClusterId, format!("{shown:?} is not a valid cluster id"))
+                    .hint("`sdm backup reconcile --dry-run` shows which cluster owns each domain")
             })?;
             from.push(id);
         }
@@ -86,7 +82,7 @@ impl Reconciliation {
                 Refusal::new(
                     Class::Invalid,
                     Reason::BadCandidate,
-                    format!("{:?} is not the id of a placement", format!("{text:.64}")),
+                    format!("{:?} is not a valid placement id", format!("{text:.64}")),
                 )
                 .hint("`sdm backup reconcile --dry-run` lists the candidates of each disk")
             })
@@ -94,29 +90,29 @@ impl Reconciliation {
         Ok(Self { core, view, dry_run: request.dry_run, from, chosen: chosen.collect::<Result<_, _>>()? })
     }
 
-    /// Does it all, telling each domain as it is done.
+    /// Runs the reconciliation and streams the result for each domain.
     pub(crate) async fn run(self, to: Outgoing) {
         let last = match self.all(&to).await {
             Ok(summary) => Ok(v1::ReconcileResponse { message: Some(Message::Summary(summary)) }),
             Err(refusal) => Err(to_status(&refusal)),
         };
-        // Whoever asked may be gone: it begins again.
+        // The client may have disconnected.
         let _ = to.send(last).await;
     }
 
     async fn all(&self, to: &Outgoing) -> Result<v1::ReconcileSummary, Refusal> {
         let (hidden, domains): (Vec<Domain>, Vec<Domain>) =
             self.view.state.domains.values().cloned().partition(|domain| domain.state.is_hidden());
-        let mut read: Vec<Read> = futures_util::stream::iter(domains)
+        let mut read: Vec<DomainResult> = futures_util::stream::iter(domains)
             .map(|domain| async {
                 let outcome = self.read(&domain).await;
-                Read { domain, outcome }
+                DomainResult { domain, outcome }
             })
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(CONCURRENT_READS)
             .collect()
             .await;
         let mut recovery = Recovery::default();
-        for Read { domain, outcome } in &mut read {
+        for DomainResult { domain, outcome } in &mut read {
             if let Some((reading, _)) = outcome.as_mut().ok().filter(|(reading, _)| self.may_take(reading.cluster)) {
                 recovery.add(&self.view.state, domain, std::mem::take(&mut reading.placements));
             }
@@ -127,20 +123,20 @@ impl Reconciliation {
         }
         let mut adopted = 0;
         let (domains, mut failed) = (read.len() as u64, 0);
-        for Read { domain, outcome } in read {
-            let told = match outcome {
-                Ok((reading, _)) if self.dry_run => reading.told(&domain, "read"),
-                Ok((reading, worker)) => match self.take(&domain, &reading, worker).await {
-                    Ok(()) => reading.told(&domain, "adopted"),
-                    Err(refusal) => with_refusal(reading.told(&domain, "failed"), refusal),
+        for DomainResult { domain, outcome } in read {
+            let report = match outcome {
+                Ok((reading, _)) if self.dry_run => reading.report(&domain, "read"),
+                Ok((reading, worker)) => match self.adopt_domain(&domain, &reading, worker).await {
+                    Ok(()) => reading.report(&domain, "adopted"),
+                    Err(refusal) => with_refusal(reading.report(&domain, "failed"), refusal),
                 },
                 Err(refusal) => with_refusal(unread(&domain), refusal),
             };
-            adopted += u64::from(told.state == "adopted");
-            failed += u64::from(told.state == "failed");
-            let message = v1::ReconcileResponse { message: Some(Message::Domain(told)) };
+            adopted += u64::from(report.state == "adopted");
+            failed += u64::from(report.state == "failed");
+            let message = v1::ReconcileResponse { message: Some(Message::Domain(report)) };
             if to.send(Ok(message)).await.is_err() {
-                return Err(Refusal::new(Class::Aborted, Reason::NobodyListens, "whoever asked is gone"));
+                return Err(Refusal::new(Class::Aborted, Reason::NobodyListens, "the client disconnected"));
             }
         }
         for domain in &hidden {
@@ -160,18 +156,18 @@ impl Reconciliation {
             failed,
             illegal_disks: state.disks.values().filter(|disk| !state.is_legal(disk)).count() as u64,
             revision: state.applied_index(),
-            backup_cluster_id: self.maker().map(|id| id.to_string()).unwrap_or_default(),
+            backup_cluster_id: self.backup_cluster().map(|id| id.to_string()).unwrap_or_default(),
         })
     }
 
-    fn maker(&self) -> Option<ClusterId> {
+    fn backup_cluster(&self) -> Option<ClusterId> {
         self.view.state.meta.restored.as_ref()?.ancestors.last().copied()
     }
 
-    /// The epoch has to be above that of every domain that is to be taken.
-    async fn raise_epoch(&self, read: &[Read]) -> Result<(), Refusal> {
+    /// Raises the epoch above that of every domain that will be taken over.
+    async fn raise_epoch(&self, read: &[DomainResult]) -> Result<(), Refusal> {
         let own = self.view.state.cluster_id();
-        let needed = |(reading, _): &(DomainReading, WorkerAddress)| {
+        let needed = |(reading, _): &(DomainInventory, WorkerAddress)| {
             let above = u64::from(reading.cluster != own);
             self.may_take(reading.cluster).then(|| reading.epoch.saturating_add(above))
         };
@@ -179,7 +175,7 @@ impl Reconciliation {
         let Some(epoch) = found.filter_map(needed).max().filter(|epoch| *epoch > self.view.state.meta.epoch) else {
             return Ok(());
         };
-        tracing::warn!(epoch, "the epoch is raised above that of the storage");
+        tracing::warn!(epoch, "raising the epoch above the epoch found on the storage");
         self.propose(Reconcile::RaiseEpoch { epoch }).await
     }
 
@@ -188,11 +184,11 @@ impl Reconciliation {
     }
 
     /// Reads a domain, page by page, through the first worker that can.
-    async fn read(&self, domain: &Domain) -> Result<(DomainReading, WorkerAddress), Refusal> {
+    async fn read(&self, domain: &Domain) -> Result<(DomainInventory, WorkerAddress), Refusal> {
         let workers = worker_call::owners(&self.view.state, domain);
-        self.through_a_worker(domain, workers, |worker, address| async move {
+        self.try_workers(domain, workers, |worker, address| async move {
             let name = self.view.state.worker_word(worker);
-            let mut reading = DomainReading::begin(&self.view.state, domain.id, name);
+            let mut reading = DomainInventory::begin(&self.view.state, domain.id, name);
             let mut after = String::new();
             loop {
                 let request = wire::InspectDomainRequest {
@@ -206,9 +202,9 @@ impl Reconciliation {
                     client.inspect_domain(request).await
                 })
                 .await?;
-                // Names rise from page to page, so this ends even with a worker that means harm.
+                // The cursor must increase from page to page, so the loop ends if a faulty worker repeats a page.
                 let next = page.next_after.clone();
-                reading.take(&self.view.state, page)?;
+                reading.add_page(&self.view.state, page)?;
                 if next <= after {
                     return Ok((reading.finish(&self.view.state), (worker, address)));
                 }
@@ -218,34 +214,37 @@ impl Reconciliation {
         .await
     }
 
-    /// Marks what was found and writes this cluster's id and epoch into the domain.
-    async fn take(&self, domain: &Domain, reading: &DomainReading, worker: WorkerAddress) -> Result<(), Refusal> {
+    /// Records the findings in the catalog, and writes this cluster's id and epoch to the domain.
+    async fn adopt_domain(
+        &self,
+        domain: &Domain,
+        reading: &DomainInventory,
+        worker: WorkerAddress,
+    ) -> Result<(), Refusal> {
         if !self.may_take(reading.cluster) {
             let message = format!(
-                "domain {} is in the hands of cluster {} (epoch {}), which this one does not descend from",
+                "cannot adopt domain {}: it belongs to cluster {} (epoch {}), which is not an ancestor of \
+                     this cluster",
                 domain.name, reading.cluster, reading.epoch
             );
             return Err(Refusal::new(Class::Denied, Reason::OtherClustersDomain, message).hint(format!(
-                "two clusters were restored from one backup: keep one of them; if that one is gone for good: \
-                 sdm backup reconcile --take-from {}",
+                "two clusters were restored from one backup: keep only one of them; if the other cluster is \
+                     permanently gone: sdm backup reconcile --take-from {}",
                 reading.cluster
             )));
         }
-        self.mark(reading).await?;
+        for volumes in reading.changed_volumes(&self.view.state).chunks(MARKED_DISKS_MAX) {
+            self.propose(Reconcile::MarkVolumes { volumes: volumes.to_vec() }).await?;
+        }
         for grown in reading.grown.chunks(MARKED_DISKS_MAX) {
-            let step = Reconcile::GrownVolumes { volumes: grown.to_vec() };
-            match self.core.view().state.check_feature_level(&Command::Reconcile(step.clone())) {
-                Ok(()) => self.propose(step).await?,
-                // The reading tells of them; another one, when all members are upgraded, takes them.
-                Err(refusal) => tracing::warn!(domain = %domain.name, %refusal, "grown disks keep their old sizes"),
-            }
+            self.propose(Reconcile::GrownVolumes { volumes: grown.to_vec() }).await?;
         }
         let view = self.core.view();
         let (cluster, epoch) = (view.state.cluster_id(), view.state.meta.epoch);
-        // Who read it first: its session may be over because the epoch was raised, and it lives all the same.
+        // Try the worker that read the domain first. It is alive even if raising the epoch has ended its session.
         let others = worker_call::owners(&view.state, domain).into_iter().filter(|other| *other != worker);
         let workers = std::iter::once(worker.clone()).chain(others).collect();
-        self.through_a_worker(domain, workers, |worker, address| async move {
+        self.try_workers(domain, workers, |worker, address| async move {
             let request = wire::AdoptDomainRequest {
                 domain: Some(target(domain)),
                 pool_id: self.view.state.meta.pool_id.to_string(),
@@ -261,32 +260,13 @@ impl Reconciliation {
         self.propose(Reconcile::Adopted { domain: domain.id, epoch }).await
     }
 
-    /// Says in the catalog which volumes are there. Members of before feature level 6 know whole disks alone.
-    async fn mark(&self, reading: &DomainReading) -> Result<(), Refusal> {
-        let by_volume = Reconcile::MarkVolumes { volumes: Vec::new() };
-        if self.core.view().state.check_feature_level(&Command::Reconcile(by_volume)).is_ok() {
-            for volumes in reading.changed_volumes(&self.view.state).chunks(MARKED_DISKS_MAX) {
-                self.propose(Reconcile::MarkVolumes { volumes: volumes.to_vec() }).await?;
-            }
-            return Ok(());
-        }
-        let (missing, found) = reading.changed_disks(&self.view.state);
-        for missing in missing.chunks(MARKED_DISKS_MAX) {
-            self.propose(Reconcile::MarkDisks { missing: missing.to_vec(), found: Vec::new() }).await?;
-        }
-        for found in found.chunks(MARKED_DISKS_MAX) {
-            self.propose(Reconcile::MarkDisks { missing: Vec::new(), found: found.to_vec() }).await?;
-        }
-        Ok(())
-    }
-
     async fn propose(&self, step: Reconcile) -> Result<(), Refusal> {
         Call::begin(&self.core).propose(Command::Reconcile(step)).await.map(drop)
     }
 
-    /// Tries workers whose paths cover the domain until one answers. Whether they reach it now the
-    /// state cannot know: before it is adopted, each finds it to be another cluster's.
-    async fn through_a_worker<T, F: Future<Output = Result<T, Refusal>>>(
+    /// Tries the workers that own the domain's path until one answers. The state cannot tell which of them reach the
+    /// domain: until it is adopted, they all report it as another cluster's.
+    async fn try_workers<T, F: Future<Output = Result<T, Refusal>>>(
         &self,
         domain: &Domain,
         workers: Vec<WorkerAddress>,
@@ -297,7 +277,7 @@ impl Reconciliation {
             match ask(worker, address).await {
                 Ok(answer) => return Ok(answer),
                 Err(refusal) => {
-                    tracing::warn!(%worker, domain = %domain.name, %refusal, "a worker could not do it");
+                    tracing::warn!(%worker, domain = %domain.name, %refusal, "a worker failed to read or adopt the domain");
                     last = Some(refusal);
                 }
             }
@@ -305,7 +285,7 @@ impl Reconciliation {
         Err(last.unwrap_or_else(|| {
             let message = format!("no live worker owns the path {} of domain {}", domain.path, domain.name);
             Refusal::new(Class::Precondition, Reason::NoWorkerForPath, message).hint(format!(
-                "admit a worker anew: its usual command with --readmit {}; then sdm worker list --wait 1",
+                "readmit a worker by adding --readmit {} to its usual command; then run: sdm worker list --wait 1",
                 self.view.state.cluster_id()
             ))
         }))
@@ -322,18 +302,19 @@ fn unread(domain: &Domain) -> v1::DomainReading {
     }
 }
 
-/// A domain that was on its way into the catalog, or out of it, when the backup was made: it leaves after the release.
+/// Reports a domain that was entering or leaving the catalog when the backup was made.
 fn left_out(domain: &Domain) -> v1::DomainReading {
-    let (folder, local) = (format!("{}/{}", domain.path, domain.id), if domain.local { " --local" } else { "" });
-    let message = "it was being attached, detached or forgotten when the backup was made: it leaves the catalog after \
-                   the release, and nothing is done on its storage";
+    let (directory, local) = (format!("{}/{}", domain.path, domain.id), if domain.local { " --local" } else { "" });
+    let message = "the domain was being attached, detached or forgotten when the backup was made: it is removed from the \
+         catalog after the release, and its storage is not changed";
     let hint = format!(
-        "when its mark says that it was given up, it can be attached then: `sdm domain attach {folder}{local}`"
+        "after that, attach the domain if its ownership mark says that it was released: `sdm domain attach \
+             {directory}{local}`"
     );
     let refusal = Refusal::new(Class::Precondition, Reason::DomainLeftOut, message).hint(hint);
     with_refusal(v1::DomainReading { state: "left out".to_owned(), ..unread(domain) }, refusal)
 }
 
-fn with_refusal(told: v1::DomainReading, refusal: Refusal) -> v1::DomainReading {
-    v1::DomainReading { reason: refusal.reason, message: refusal.message.into(), hint: refusal.hint.into(), ..told }
+fn with_refusal(report: v1::DomainReading, refusal: Refusal) -> v1::DomainReading {
+    v1::DomainReading { reason: refusal.reason, message: refusal.message.into(), hint: refusal.hint.into(), ..report }
 }

@@ -201,7 +201,7 @@ async fn recover(
         report.message = match (unread, candidates.len()) {
             (Some(unread), _) => format!("its placement {} in the catalog is in a domain that was not read", unread.id),
             (None, 1) => "its only placement may be left over from a deleted disk or a failed attempt".to_owned(),
-            (None, count) => format!("it has {count} placements, and the backup does not know which is current"),
+            (None, count) => format!("it has {count} placements, and the backup does not record which is current"),
         };
         report.hint = "choose one: sdm backup reconcile --adopt PLACEMENT".to_owned();
         return Ok(report);

@@ -49,7 +49,7 @@ pub(crate) fn chain(image: &wire::FoundImage) -> Result<Vec<&wire::FoundVolume>,
     }
 }
 
-/// What a guest sees of a volume. The file tells, because a guest may have grown it.
+/// The virtual size, taken from the file because a guest may have grown it.
 pub(crate) fn virtual_size(volume: &wire::FoundVolume) -> u64 {
     if volume.format == "raw" { volume.file_size } else { volume.image_size }
 }

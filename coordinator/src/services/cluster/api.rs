@@ -1,5 +1,4 @@
-//! ClusterService: the cluster as this member sees it. Status answers also without a quorum, and
-//! says so.
+//! The `ClusterService` handlers. Status also answers without a quorum, and then reports that it may be stale.
 
 use crate::background::version_report;
 use crate::consensus::core::Core;
@@ -10,10 +9,11 @@ use crate::consensus::reachability::PING_TIME;
 use crate::consensus::reachability::Ping;
 use crate::membership;
 use crate::request::page::Page;
-use crate::services::cluster::status_checks::care_checks;
+use crate::services::cluster::status_checks::operator_checks;
 use crate::services::member;
 use openraft::async_runtime::WatchReceiver;
 use sdm_proto::limits;
+use sdm_proto::reason::Reason;
 use sdm_proto::request_id;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::internal::v1 as wire;
@@ -32,14 +32,12 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// The service.
 #[derive(Clone, Debug)]
 pub struct ClusterApi {
     core: Core,
 }
 
 impl ClusterApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core }
@@ -70,7 +68,7 @@ impl ClusterService for ClusterApi {
             feature_level: meta.feature_level,
             clock_ms: core.shown_clock_ms(&view.state),
             has_quorum,
-            leader: leading(&members),
+            leader: leader_name(&members),
             term: leadership.term,
             answered_by: core.member_name().to_string(),
             state_hash: hex(&view.state.hash()),
@@ -90,7 +88,7 @@ impl ClusterService for ClusterApi {
         let leadership = core.inner.leadership.borrow().clone();
         let view = core.view();
         let members = members(core, &leadership, &view, &pings);
-        // Those that are only expected have no id yet and come last.
+        // Announced members have no id yet, and sort last.
         let place =
             |(at, member): (usize, v1::Member)| (if member.id == 0 { u64::MAX - at as u64 } else { member.id }, member);
         let mut rows: Vec<_> = members.into_iter().enumerate().map(place).collect();
@@ -180,16 +178,15 @@ impl ClusterApi {
 const LEADER: &str = "leader";
 const ANNOUNCED: &str = "announced";
 
-/// Of a member that joined and has no seat yet.
+/// The role of a member that has joined but is not in the Raft membership yet.
 const JOINING: &str = "joining";
 
 /// The leader's name.
-fn leading(members: &[v1::Member]) -> String {
+fn leader_name(members: &[v1::Member]) -> String {
     members.iter().find(|member| member.role == LEADER).map(|member| member.name.clone()).unwrap_or_default()
 }
 
-/// Who leads: whoever answers that it does, and has a majority. Of two, where one has not noticed
-/// yet that it was replaced, the one of the later term.
+/// The member that reports itself as leader with a majority. If two do, the one with the later term.
 fn leader_of(core: &Core, own_term: u64, pings: &[Ping]) -> Option<NodeId> {
     let answers = pings.iter().filter_map(|ping| Some((ping.id, ping.answer.as_ref().ok()?)));
     let others = answers.filter(|(_, answer)| answer.role == LEADER).map(|(id, answer)| (answer.term, id));
@@ -197,7 +194,7 @@ fn leader_of(core: &Core, own_term: u64, pings: &[Ping]) -> Option<NodeId> {
     others.chain(own).max().map(|(_, id)| id)
 }
 
-/// All members: those with a seat, and those that joined and have none yet. Unreachable ones too.
+/// All members, including unreachable, joining and announced ones.
 fn members(core: &Core, leadership: &Leadership, view: &Arc<StateView>, pings: &[Ping]) -> Vec<v1::Member> {
     let own = member::ping(core);
     let answers = pings.iter().filter_map(|ping| ping.answer.as_ref().ok());
@@ -246,14 +243,14 @@ fn members(core: &Core, leadership: &Leadership, view: &Arc<StateView>, pings: &
                 (row.hash_index, row.state_hash) = last_hash(answer);
             }
             Err(refusal) => {
-                // Only the leader knows how far it got before it fell silent.
+                // Only the leader knows how much of the log an unreachable member has.
                 let reached = matched.get(&ping.id).copied().flatten();
                 row.lag = reached.map_or(0, |at| committed.saturating_sub(at.index));
                 row.error = refusal.message.to_string();
             }
         }
         if !leadership.seats.contains_key(&ping.id) && row.error.is_empty() {
-            "it has an id and no seat yet: it is being admitted, or removed".clone_into(&mut row.error);
+            "not in the Raft membership: the member is being admitted or removed".clone_into(&mut row.error);
         }
         members.push(row);
     }
@@ -262,34 +259,33 @@ fn members(core: &Core, leadership: &Leadership, view: &Arc<StateView>, pings: &
     members
 }
 
-/// Somebody who is expected.
+/// A member that was announced and has not joined yet.
 fn announced(expected: &AnnouncedMember) -> v1::Member {
     let role = if expected.learner { "learner" } else { "voter" };
     v1::Member {
         name: expected.name.to_string(),
         address: expected.address.clone(),
         role: ANNOUNCED.to_owned(),
-        error: format!("it has not joined yet; it will be a {role}"),
+        error: format!("has not joined yet; will be a {role}"),
         ..v1::Member::default()
     }
 }
 
-/// The last entry after which members compare their states, and the hash of this one's.
+/// The index and hash of the member's latest state hash point.
 fn last_hash(answer: &wire::PingResponse) -> (u64, String) {
     let last = answer.hashes.last();
     last.map(|point| (point.index, hex(&point.hash.as_ref().try_into().unwrap_or_default()))).unwrap_or_default()
 }
 
-fn check(code: &str, severity: &str, message: String, hint: impl Into<String>) -> v1::HealthCheck {
-    v1::HealthCheck { code: code.to_owned(), severity: severity.to_owned(), message, hint: hint.into() }
+fn check(code: impl Into<String>, severity: &str, message: String, hint: impl Into<String>) -> v1::HealthCheck {
+    v1::HealthCheck { code: code.into(), severity: severity.to_owned(), message, hint: hint.into() }
 }
 
-/// Whether it has no seat yet, and is to get one.
-fn is_coming(member: &v1::Member) -> bool {
+/// Whether the member is announced or joining.
+fn is_pending(member: &v1::Member) -> bool {
     member.role == ANNOUNCED || member.role == JOINING
 }
 
-/// What is not as it should be.
 fn checks(
     leadership: &Leadership,
     has_quorum: bool,
@@ -300,36 +296,42 @@ fn checks(
     let mut checks = Vec::new();
     let voters = leadership.seats.values().filter(|seat| seat.voter).count();
     if !has_quorum {
-        let message = format!("no leader confirmed this answer: it is what {answered_by} knows, perhaps old");
-        let votes = |member: &&v1::Member| member.reachable && member.role != "learner" && !is_coming(member);
+        let message = format!("no leader confirmed this status: it comes from member {answered_by} and may be stale");
+        let votes = |member: &&v1::Member| member.reachable && member.role != "learner" && !is_pending(member);
         let (needed, there) = (voters / 2 + 1, members.iter().filter(votes).count());
         let hint = if there >= needed {
             format!(
-                "{there} of {voters} voters answer, which is enough: they elect a leader; ask again in some seconds"
+                "{there} of {voters} voters are reachable, which is enough to elect a leader; retry in a few \
+                     seconds"
             )
         } else {
-            format!("{needed} of {voters} voters must run and reach each other; start the missing ones")
+            format!("{needed} of {voters} voters must be running and reach each other; start the missing ones")
         };
-        checks.push(check("NO_QUORUM", "error", message, hint));
+        checks.push(check(Reason::NoQuorum, "error", message, hint));
     }
     for member in members.iter().filter(|member| !member.reachable && member.role != ANNOUNCED) {
-        let message = format!("member {} at {} does not answer: {}", member.name, member.address, member.error);
+        let message = format!("member {} at {} is unreachable: {}", member.name, member.address, member.error);
         let lost = match has_quorum {
             true => format!("`sdm member remove {0}`, or `sdm member replace {0} --with NEW`", member.name),
-            false => {
-                "once a majority is there `sdm member remove`; if that never comes, `sdm backup restore`".to_owned()
-            }
+            false => "run `sdm member remove` once a majority is running; if a majority cannot be recovered, `sdm \
+                     backup restore`"
+                .to_owned(),
         };
-        let hint = format!("start it on its data folder, or mend the network; if it is lost for good: {lost}");
-        checks.push(check("MEMBER_UNREACHABLE", "warn", message, hint));
+        let hint =
+            format!("start the member with its data directory, or fix the network; if it is permanently lost: {lost}");
+        checks.push(check(Reason::MemberUnreachable, "warn", message, hint));
     }
     if voters == 1 {
-        let message = "there is one voter: if that is lost, the cluster is lost with it".to_owned();
-        checks.push(check("SINGLE_VOTER", "warn", message, "add two members with `sdm coordinator --join`"));
-    } else if voters > 0 && voters % 2 == 0 && !members.iter().any(is_coming) {
-        let message =
-            format!("there are {voters} voters: the cluster survives no more losses than {} would", voters - 1);
-        checks.push(check("EVEN_VOTERS", "warn", message, "add one member, or remove one: `sdm member remove NAME`"));
+        let message = "the cluster has only one voter: losing that member loses the cluster".to_owned();
+        checks.push(check(Reason::SingleVoter, "warn", message, "add two members with `sdm coordinator --join`"));
+    } else if voters > 0 && voters % 2 == 0 && !members.iter().any(is_pending) {
+        let message = format!("the cluster has {voters} voters, which tolerate no more failures than {}", voters - 1);
+        checks.push(check(
+            Reason::EvenVoters,
+            "warn",
+            message,
+            "add one member, or remove one: `sdm member remove NAME`",
+        ));
     }
     worker_checks(state, &mut checks);
     illegal_check(state, &mut checks);
@@ -338,58 +340,65 @@ fn checks(
 
 fn state_checks(view: &StateView, checks: &mut Vec<v1::HealthCheck>) {
     if let Err(refusal) = view.state.refuse_suspended() {
-        checks.push(check(&refusal.reason, "error", refusal.message.into(), refusal.hint));
+        checks.push(check(refusal.reason, "error", refusal.message.into(), refusal.hint));
     }
     if let Some(refusal) = divergence::disagreement(view) {
-        checks.push(check(&refusal.reason, "error", refusal.message.into(), refusal.hint));
+        checks.push(check(refusal.reason, "error", refusal.message.into(), refusal.hint));
     }
-    checks.extend(care_checks(&view.state));
+    checks.extend(operator_checks(&view.state));
     if let Some((level, members)) = version_report::held_back(&view.state) {
         let message = format!(
-            "the feature level is {}, and {level} only once these members support it: {}",
+            "the feature level is {}, and cannot be raised to {level} until these members support it: {}",
             view.state.meta.feature_level,
             members.join(", ")
         );
-        checks.push(check("FEATURE_LEVEL", "warn", message, "upgrade them; the level is raised by itself then"));
+        checks.push(check(
+            Reason::FeatureLevel,
+            "warn",
+            message,
+            "upgrade these members; the level is then raised automatically",
+        ));
     }
 }
 
 fn illegal_check(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let illegal = state.illegal_volumes();
     if illegal > 0 {
-        let message =
-            format!("{illegal} volumes are illegal: an operator said so, or the storage differs from the catalog");
+        let volumes = if illegal == 1 { "1 volume is".to_owned() } else { format!("{illegal} volumes are") };
+        let message = format!("{volumes} illegal: an operator set this, or the storage differs from the catalog");
         let hint = "`sdm disk list` shows their disks (STATE), and `sdm explain DISK` gives the reason and the remedy";
-        checks.push(check("ILLEGAL_VOLUMES", "warn", message, hint));
+        checks.push(check(Reason::IllegalVolumes, "warn", message, hint));
     }
 }
 
 fn worker_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let live = state.live_workers();
     if live == 0 && !state.workers.is_empty() {
-        let message = format!("all {} workers are lost: nothing can be done on any storage", state.workers.len());
+        let message =
+            format!("all workers are lost ({} registered): no storage operation can run", state.workers.len());
         checks.push(check(
-            "NO_WORKER",
+            Reason::NoWorker,
             "error",
             message,
-            "start `sdm worker` on its data folder, on at least one host",
+            "start `sdm worker` with its data directory on at least one host",
         ));
     }
     for worker in state.workers.values().filter(|worker| !worker.is_live()) {
-        let message = format!("worker {} is lost: nothing was heard of it within its lease", worker.identity.name);
+        let message = format!("worker {} is lost: it did not renew its lease", worker.identity.name);
         let readmit = match state.meta.restored {
-            Some(_) => format!("; if it served the cluster before the restore, with --readmit {}", state.cluster_id()),
+            Some(_) => format!("; if it served the cluster before the restore, add --readmit {}", state.cluster_id()),
             None => String::new(),
         };
-        let hint = format!("start it on its data folder (it was at {}){readmit}", worker.identity.address);
-        checks.push(check("WORKER_LOST", "warn", message, hint));
+        let hint =
+            format!("start the worker with its data directory (last address: {}){readmit}", worker.identity.address);
+        checks.push(check(Reason::WorkerLost, "warn", message, hint));
     }
     let reached = |domain: &Domain| state.workers_reaching(domain.id).next().is_some();
     let unreached: Vec<&Domain> = state.domains.values().filter(|domain| !reached(domain)).collect();
     let severity = if unreached.len() == state.domains.len() { "error" } else { "warn" };
     for domain in unreached {
         let message = format!("no worker reaches domain {} ({})", domain.name, domain.path);
-        checks.push(check("DOMAIN_UNREACHABLE", severity, message, format!("sdm domain show {}", domain.name)));
+        checks.push(check(Reason::DomainUnreachable, severity, message, format!("sdm domain show {}", domain.name)));
     }
 }
 

@@ -1,26 +1,26 @@
-//! What a status tells of operators' own doing and of what waits for them: domains in maintenance,
-//! drained workers, attachments and transactions that nothing has fenced yet.
+//! Status warnings that need an operator: domains in maintenance, drained workers, and attachments and transactions
+//! that are not fenced yet.
 
+use crate::present::plural;
+use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::catalog::DomainState;
 
-/// Of each kind so many are told one by one; the rest as a number.
-const TOLD_MAX: usize = 8;
+/// The most warnings of one kind that are listed. The rest are counted.
+const LISTED_MAX: usize = 8;
 
-/// How many seconds of the cluster's clock ago, in words.
 fn ago(state: &State, since_ms: u64) -> String {
     format!("{} s ago", state.meta.clock_ms.saturating_sub(since_ms) / 1000)
 }
 
-/// Who did something, and why.
-pub(crate) fn quoted(by: &str, reason: &str) -> String {
-    let by = if by.is_empty() { "somebody" } else { by };
+/// Formats who did something, and why.
+pub(crate) fn attribution(by: &str, reason: &str) -> String {
+    let by = if by.is_empty() { "an unknown user" } else { by };
     if reason.is_empty() { format!("by {by}") } else { format!("by {by} ({reason})") }
 }
 
-/// The checks.
-pub(crate) fn care_checks(state: &State) -> Vec<v1::HealthCheck> {
+pub(crate) fn operator_checks(state: &State) -> Vec<v1::HealthCheck> {
     let mut checks = Vec::new();
     maintenance(state, &mut checks);
     drained(state, &mut checks);
@@ -29,16 +29,16 @@ pub(crate) fn care_checks(state: &State) -> Vec<v1::HealthCheck> {
     checks
 }
 
-fn tell(checks: &mut Vec<v1::HealthCheck>, code: &str, all: Vec<(String, String)>) {
-    let more = all.len().saturating_sub(TOLD_MAX);
+fn push_warnings(checks: &mut Vec<v1::HealthCheck>, code: Reason, all: Vec<(String, String)>) {
+    let more = all.len().saturating_sub(LISTED_MAX);
     let check = |message: String, hint: String| v1::HealthCheck {
-        code: code.to_owned(),
+        code: code.into(),
         severity: "warn".to_owned(),
         message,
         hint,
     };
     let next = all.first().map(|(_, hint)| hint.clone()).unwrap_or_default();
-    checks.extend(all.into_iter().take(TOLD_MAX).map(|(message, hint)| check(message, hint)));
+    checks.extend(all.into_iter().take(LISTED_MAX).map(|(message, hint)| check(message, hint)));
     if more > 0 {
         checks.push(check(format!("and {more} more of these"), next));
     }
@@ -47,23 +47,23 @@ fn tell(checks: &mut Vec<v1::HealthCheck>, code: &str, all: Vec<(String, String)
 fn maintenance(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let all = state.domains.values().filter_map(|domain| {
         let DomainState::Maintenance(at) = &domain.state else { return None };
-        let (since, by) = (ago(state, at.since_ms), quoted(&at.by, &at.reason));
+        let (since, by) = (ago(state, at.since_ms), attribution(&at.by, &at.reason));
         let message = format!("domain {} was put into maintenance {since} {by}", domain.name);
         Some((message, format!("sdm domain activate {}", domain.name)))
     });
-    tell(checks, "DOMAIN_MAINTENANCE", all.collect());
+    push_warnings(checks, Reason::DomainMaintenance, all.collect());
 }
 
 fn drained(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let all = state.workers.values().filter_map(|worker| {
         let draining = worker.draining.as_ref()?;
-        let left = state.attempts_of(worker.identity.id).count();
-        let (since, by) = (ago(state, draining.since_ms), quoted(&draining.by, &draining.reason));
+        let left = plural(state.attempts_of(worker.identity.id).count(), "assignment");
+        let (since, by) = (ago(state, draining.since_ms), attribution(&draining.by, &draining.reason));
         let name = &worker.identity.name;
-        let message = format!("worker {name} was drained {since} {by}; it has {left} assignments left");
+        let message = format!("worker {name} was drained {since} {by}; it has {left} left");
         Some((message, format!("sdm worker undrain {name}")))
     });
-    tell(checks, "WORKER_DRAINING", all.collect());
+    push_warnings(checks, Reason::WorkerDraining, all.collect());
 }
 
 fn unfenced(state: &State, checks: &mut Vec<v1::HealthCheck>) {
@@ -73,7 +73,7 @@ fn unfenced(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         let message = format!("disk {disk} is {}: the host may still write to it", state.attachment_words(row));
         (message, state.way_to_detach(row, &disk))
     });
-    tell(checks, "ATTACHMENT_UNFENCED", all.collect());
+    push_warnings(checks, Reason::AttachmentUnfenced, all.collect());
 }
 
 fn fencing(state: &State, checks: &mut Vec<v1::HealthCheck>) {
@@ -81,16 +81,18 @@ fn fencing(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         let fencing = txn.fencing.as_ref()?;
         let (worker, since) = (state.worker_word(fencing.worker), ago(state, fencing.since_ms));
         let message = format!(
-            "transaction {} ({}) waits for worker {worker}, lost {since}: it may still write in place",
+            "transaction {} ({}) is waiting for worker {worker}, which was lost {since} and may still be \
+                 writing in place",
             txn.id, txn.summary
         );
         let hint = format!(
-            "start worker {worker} again, or, when its host is down for sure: sdm worker confirm-down {worker} --session {} --reason TEXT",
+            "restart worker {worker} or, if you are certain that its host is down: sdm worker confirm-down \
+                 {worker} --session {} --reason TEXT",
             fencing.session
         );
         Some((message, hint))
     });
-    tell(checks, "TXN_FENCING", all.collect());
+    push_warnings(checks, Reason::TxnFencing, all.collect());
 }
 
 #[cfg(test)]
@@ -100,10 +102,14 @@ mod tests {
 
     #[test]
     fn a_usual_cluster_has_nothing_to_tell_and_many_of_a_kind_are_counted() {
-        assert_eq!(care_checks(&Sample::with_disk().state), Vec::new());
+        assert_eq!(operator_checks(&Sample::with_disk().state), Vec::new());
         let mut checks = Vec::new();
-        tell(&mut checks, "CODE", (0..20).map(|n| (format!("{n}"), format!("do {n}"))).collect());
-        assert_eq!(checks.len(), TOLD_MAX + 1);
-        assert_eq!(checks[TOLD_MAX].message, "and 12 more of these");
+        push_warnings(
+            &mut checks,
+            Reason::WorkerDraining,
+            (0..20).map(|n| (format!("{n}"), format!("do {n}"))).collect(),
+        );
+        assert_eq!(checks.len(), LISTED_MAX + 1);
+        assert_eq!(checks[LISTED_MAX].message, "and 12 more of these");
     }
 }

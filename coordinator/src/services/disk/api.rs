@@ -1,4 +1,4 @@
-//! The service's calls. What each does is next door.
+//! The `DiskService` handlers, which delegate to the sibling modules.
 
 use crate::consensus::core::Core;
 use crate::request::call::answer;
@@ -8,14 +8,12 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// The service.
 #[derive(Clone)]
 pub struct DiskApi {
     core: Core,
 }
 
 impl DiskApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core }

@@ -1,4 +1,4 @@
-//! Disks made from disks: copies, clones, templates; a disk in another format, or with layers of its own.
+//! Copies, clones, converts and flattens disks. Templates are created as copies too.
 
 use super::api::DiskApi;
 use super::validate::description;
@@ -21,31 +21,28 @@ use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::txn::Spec;
 
-/// A new disk with a disk's content, as users say it.
-pub(in crate::services) struct Copying {
-    /// For its request's hash.
+/// A request to copy a disk, before its names are resolved.
+pub(in crate::services) struct CopyRequest {
+    /// The operation name in the request hash.
     pub kind: &'static str,
     /// The source.
     pub disk: String,
-    /// A snapshot of it; empty: as it is now.
+    /// A snapshot of the source. Empty means the current content.
     pub snapshot: String,
-    /// The new one's.
+    /// The new disk's name.
     pub name: Name,
-    /// The new one's.
     pub description: String,
-    /// Empty: where the source lies.
+    /// Empty means the source's domain.
     pub to_domain: String,
-    /// None: the source's.
+    /// `None` means the source's format.
     pub format: Option<Format>,
-    /// Allocate all blocks.
     pub preallocated: bool,
-    /// A chain may become one volume.
+    /// Allows collapsing a chain into one volume.
     pub collapse: bool,
-    /// A template.
     pub template: bool,
 }
 
-impl Copying {
+impl CopyRequest {
     fn hash(&self) -> RequestHash {
         RequestHash::of(self.kind)
             .text("disk", &self.disk)
@@ -78,22 +75,18 @@ impl Copying {
     }
 }
 
-/// Begins it.
-///
-/// # Errors
-/// Something in it is not there, or the transaction was refused.
 pub(in crate::services) async fn begin_copy(
     core: &Core,
     header: Option<v1::MutationHeader>,
-    copying: Copying,
+    copy: CopyRequest,
 ) -> Result<Begun, Refusal> {
-    let mutation = Mutation::parse(header, copying.hash())?;
-    mutation.begin(core, |state| copying.spec(state)).await
+    let mutation = Mutation::parse(header, copy.hash())?;
+    mutation.begin(core, |state| copy.spec(state)).await
 }
 
 impl DiskApi {
     pub(super) async fn copy(&self, request: v1::CopyDiskRequest) -> Result<v1::CopyDiskResponse, Refusal> {
-        let copying = Copying {
+        let copy = CopyRequest {
             kind: "disk-copy",
             name: resolve::new_name(&request.name)?,
             description: description(request.description)?,
@@ -105,7 +98,7 @@ impl DiskApi {
             collapse: request.collapse,
             template: false,
         };
-        let Begun { transaction, plan } = begin_copy(self.core(), request.header, copying).await?;
+        let Begun { transaction, plan } = begin_copy(self.core(), request.header, copy).await?;
         Ok(v1::CopyDiskResponse { transaction, plan })
     }
 
@@ -164,43 +157,45 @@ impl DiskApi {
 
 fn clone_kind(kind: i32) -> Result<v1::CloneKind, Refusal> {
     v1::CloneKind::try_from(kind).map_err(|_| {
-        Refusal::new(Class::Invalid, Reason::BadCloneKind, format!("there is no kind {kind} of clones"))
-            .hint("say linked or full, or nothing")
+        Refusal::new(Class::Invalid, Reason::BadCloneKind, format!("unknown clone kind {kind}"))
+            .hint("specify linked or full, or omit the kind")
     })
 }
 
-/// Which kind, and why that one.
+/// Returns the kind of clone and the reason for choosing it.
 fn choose_kind(asked: v1::CloneKind, disk: &Disk, of_snapshot: bool) -> (v1::CloneKind, &'static str) {
     match asked {
-        v1::CloneKind::Unspecified if disk.template => (v1::CloneKind::Linked, "a template is there to be shared"),
+        v1::CloneKind::Unspecified if disk.template => {
+            (v1::CloneKind::Linked, "the source is a template, which is meant to be shared")
+        }
         v1::CloneKind::Unspecified if of_snapshot => {
-            (v1::CloneKind::Linked, "what a snapshot froze can be shared at no cost")
+            (v1::CloneKind::Linked, "the source is a snapshot, which can be shared at no cost")
         }
         v1::CloneKind::Unspecified => {
-            (v1::CloneKind::Full, "a disk that goes on being written can be shared only at the cost of one more layer")
+            (v1::CloneKind::Full, "the source is writable, so sharing it would add a layer to its chain")
         }
-        asked => (asked, "as asked"),
+        asked => (asked, "as requested"),
     }
 }
 
-/// Of a clone that was begun earlier.
+/// The kind of clone that an earlier request with the same id started.
 fn recorded_kind(txn: Option<&v1::Transaction>) -> (v1::CloneKind, String) {
     let (kind, why) = match txn.map(|txn| txn.kind.as_str()) {
-        Some("disk-clone") => (v1::CloneKind::Linked, "as it was begun"),
-        Some(_) => (v1::CloneKind::Full, "as it was begun"),
-        None => (v1::CloneKind::Unspecified, "it was begun earlier"),
+        Some("disk-clone") => (v1::CloneKind::Linked, "as chosen when the clone started"),
+        Some(_) => (v1::CloneKind::Full, "as chosen when the clone started"),
+        None => (v1::CloneKind::Unspecified, "the clone was started earlier"),
     };
     (kind, why.to_owned())
 }
 
-/// That a clone which shares a raw volume is qcow2 all the same, and of a live disk the source, too.
+/// Notes that a linked clone of a raw volume is qcow2, and that a writable source also gets a qcow2 layer.
 fn new_format(state: &State, kind: v1::CloneKind, disk: &Disk, snapshot: Option<VolumeId>) -> &'static str {
     let seen = snapshot.or_else(|| disk.volumes.last().copied()).and_then(|id| state.volumes.get(&id));
     match seen.filter(|row| kind == v1::CloneKind::Linked && row.format == Format::Raw) {
         Some(_) if snapshot.is_none() && !disk.template => {
-            "; its own layer is qcow2, over what is raw in the source, which has a new layer in qcow2, too"
+            "; the clone is a qcow2 layer on the source's raw volume, and the source also gets a new qcow2 layer"
         }
-        Some(_) => "; its own layer is qcow2, over what is raw in the source",
+        Some(_) => "; the clone is a qcow2 layer on the source's raw volume",
         None => "",
     }
 }

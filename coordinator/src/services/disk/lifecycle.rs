@@ -1,4 +1,4 @@
-//! Disks that come, move and go: made empty, from a file, to a file, elsewhere, not at all.
+//! Creates, imports, exports, moves and deletes disks.
 
 use super::api::DiskApi;
 use super::validate::SIZE_STEP;
@@ -29,7 +29,7 @@ impl DiskApi {
             .text("domain", &request.domain)
             .number("size", request.size)
             .text("format", format.word());
-        // Requests of clients that know neither hash as they always did.
+        // Default values are not hashed. Request hashes are stored, so the hash of a request must not change.
         if preallocated {
             hash = hash.number("preallocate", 1);
         }
@@ -51,8 +51,8 @@ impl DiskApi {
         let file_size = check_size(request.file_size)?;
         // Blocks beyond the file's end are not sent, so no space is needed for them.
         let allocated_bytes = request.allocated_bytes.min(file_size.saturating_add(SIZE_STEP - 1));
-        // What is allocated is the sender's file system's affair: a copy of the file on another one
-        // is the same request.
+        // The allocated size is not hashed: it depends on the sender's file system, and a copy of the file is the same
+        // request.
         let hash = RequestHash::of("disk-import")
             .text("name", name.as_str())
             .text("domain", &request.domain)
@@ -70,7 +70,7 @@ impl DiskApi {
     pub(super) async fn export(&self, request: v1::ExportDiskRequest) -> Result<v1::ExportDiskResponse, Refusal> {
         let mut hash = RequestHash::of("disk-export").text("disk", &request.disk);
         let plainly = request.snapshot.is_empty() && !request.collapse;
-        // Requests of clients that know neither hash as they always did.
+        // Default values are not hashed, as in `create`.
         if !plainly {
             hash = hash.text("snapshot", &request.snapshot).number("collapse", u64::from(request.collapse));
         }
@@ -80,7 +80,6 @@ impl DiskApi {
             if plainly {
                 return Ok(Spec::ExportDisk { disk: disk.id });
             }
-            state.check_exports_chains(&disk.name, &request.snapshot)?;
             let snapshot = resolve::snapshot_if_any(state, disk, &request.snapshot)?;
             Ok(Spec::ExportChain { disk: disk.id, snapshot, collapse: request.collapse })
         };
@@ -107,10 +106,7 @@ impl DiskApi {
     }
 }
 
-/// Begins the deletion of the disk that is meant.
-///
-/// # Errors
-/// There is none, or the transaction was refused.
+/// Starts deleting the disk that `which` resolves.
 pub(in crate::services) async fn begin_deletion(
     core: &Core,
     header: Option<v1::MutationHeader>,

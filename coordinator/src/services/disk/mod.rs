@@ -1,5 +1,12 @@
-//! `DiskService`: making, changing, copying, moving, deleting and showing disks. Bytes never pass a
-//! member: an import and an export name the worker to which the command connects.
+//! `DiskService`. Disk data never passes through a member: an import or export names the worker that the client
+//! connects to.
+//!
+//! - `api`: the gRPC handlers.
+//! - `lifecycle`: create, import, export, move and delete.
+//! - `copy`: copy, clone, convert and flatten.
+//! - `update`: rename, describe and resize.
+//! - `query`: get and list.
+//! - `validate`: checks of request fields.
 
 mod api;
 mod copy;
@@ -9,7 +16,7 @@ mod update;
 mod validate;
 
 pub(crate) use api::DiskApi;
-pub(super) use copy::Copying;
+pub(super) use copy::CopyRequest;
 pub(super) use copy::begin_copy;
 pub(super) use lifecycle::begin_deletion;
 pub(super) use query::list_disks;

@@ -1,4 +1,4 @@
-//! Disks as they are shown, one or all.
+//! Gets and lists disks.
 
 use super::api::DiskApi;
 use crate::consensus::core::Core;
@@ -26,10 +26,7 @@ impl DiskApi {
     }
 }
 
-/// A page of those disks of a domain, or of all, that are wanted.
-///
-/// # Errors
-/// There is no such domain or page.
+/// One page of the disks that match `wanted`. An empty `domain` means all domains.
 pub(in crate::services) async fn list_disks(
     core: &Core,
     page: Option<&v1::PageRequest>,

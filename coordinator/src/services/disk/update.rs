@@ -1,4 +1,4 @@
-//! A disk's name, its description and its size.
+//! Changes a disk's name, description or size.
 
 use super::api::DiskApi;
 use super::validate::description;
@@ -35,7 +35,7 @@ impl DiskApi {
     }
 
     pub(super) async fn resize(&self, request: v1::ResizeDiskRequest) -> Result<v1::ResizeDiskResponse, Refusal> {
-        let wanted = Wanted::parse(request.size, request.grow_by)?;
+        let wanted = RequestedSize::parse(request.size, request.grow_by)?;
         let hash = RequestHash::of("disk-resize")
             .text("disk", &request.disk)
             .number("size", request.size)
@@ -50,27 +50,26 @@ impl DiskApi {
     }
 }
 
-/// What a guest sees.
 fn virtual_size(state: &State, disk: &Disk) -> u64 {
     disk.volumes.last().and_then(|leaf| state.volumes.get(leaf)).map_or(0, |leaf| leaf.virtual_size)
 }
 
-/// A size as users say it.
+/// An absolute size or an increment.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Wanted {
+enum RequestedSize {
     Size(u64),
     More(u64),
 }
 
-impl Wanted {
+impl RequestedSize {
     fn parse(size: u64, grow_by: u64) -> Result<Self, Refusal> {
         match (size, grow_by) {
-            (0, 0) => Err(Refusal::new(Class::Invalid, Reason::SizeZero, "neither a size nor how much more is given")
-                .hint("give the new size, or grow_by")),
+            (0, 0) => Err(Refusal::new(Class::Invalid, Reason::SizeZero, "neither a size nor an increment was given")
+                .hint("specify the new size, or grow_by")),
             (size, 0) => Ok(Self::Size(size)),
             (0, more) => Ok(Self::More(more)),
-            _ => Err(Refusal::new(Class::Invalid, Reason::SizeTwice, "both a size and how much more are given")
-                .hint("give one of them")),
+            _ => Err(Refusal::new(Class::Invalid, Reason::SizeTwice, "both a size and an increment were given")
+                .hint("specify only one of them")),
         }
     }
 
@@ -88,10 +87,10 @@ mod tests {
 
     #[test]
     fn a_size_is_given_once_either_way() {
-        assert_eq!(Wanted::parse(0, 0).unwrap_err().reason, "SIZE_ZERO");
-        assert_eq!(Wanted::parse(1, 1).unwrap_err().reason, "SIZE_TWICE");
-        assert_eq!(Wanted::parse(8192, 0).unwrap().size(4096), Ok(8192));
-        assert_eq!(Wanted::parse(0, 1).unwrap().size(4096), Ok(8192));
-        assert_eq!(Wanted::parse(0, u64::MAX).unwrap().size(4096).unwrap_err().reason, "SIZE_TOO_LARGE");
+        assert_eq!(RequestedSize::parse(0, 0).unwrap_err().reason, "SIZE_ZERO");
+        assert_eq!(RequestedSize::parse(1, 1).unwrap_err().reason, "SIZE_TWICE");
+        assert_eq!(RequestedSize::parse(8192, 0).unwrap().size(4096), Ok(8192));
+        assert_eq!(RequestedSize::parse(0, 1).unwrap().size(4096), Ok(8192));
+        assert_eq!(RequestedSize::parse(0, u64::MAX).unwrap().size(4096).unwrap_err().reason, "SIZE_TOO_LARGE");
     }
 }

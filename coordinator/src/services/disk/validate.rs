@@ -1,4 +1,4 @@
-//! What can never be right in a request about disks, found before anything is read or recorded.
+//! Validates the fields of disk requests before the state is read or changed.
 
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -6,62 +6,64 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::tables::catalog::Format;
 
-/// A disk's size is rounded up to this: the largest block of storage in use.
+/// Disk sizes are rounded up to this, the largest storage block size in use.
 pub(super) const SIZE_STEP: u64 = 4096;
 
-/// Longest description, in bytes: with the longest name it stays a line, and every member keeps it in memory.
+/// Limits the description, because every member keeps it in memory.
 const DESCRIPTION_BYTES_MAX: usize = 200;
 
-/// The format that must be said.
+/// Parses a required format.
 pub(super) fn format_of(format: i32) -> Result<Format, Refusal> {
     match v1::DiskFormat::try_from(format) {
         Ok(v1::DiskFormat::Raw) => Ok(Format::Raw),
         Ok(v1::DiskFormat::Qcow2) => Ok(Format::Qcow2),
         Ok(v1::DiskFormat::Unspecified) | Err(_) => {
             let message =
-                if format == 0 { "no format is given".to_owned() } else { format!("there is no format {format}") };
-            Err(Refusal::new(Class::Invalid, Reason::BadFormat, message)
-                .hint("say raw or qcow2; it is never guessed from the bytes, which a guest may have written"))
+                if format == 0 { "no format was given".to_owned() } else { format!("unknown format {format}") };
+            Err(Refusal::new(Class::Invalid, Reason::BadFormat, message).hint(
+                "specify raw or qcow2; the format is never detected from the content, which a guest may have \
+                     written",
+            ))
         }
     }
 }
 
-/// The format that may be said; None keeps the one there is.
+/// Parses an optional format. `None` keeps the current one.
 pub(in crate::services) fn format_if_any(format: i32) -> Result<Option<Format>, Refusal> {
     if format == 0 { Ok(None) } else { format_of(format).map(Some) }
 }
 
-/// As it stands in a request's hash.
+/// The format as it appears in a request hash.
 pub(super) fn format_word(format: Option<Format>) -> &'static str {
     format.map_or("", Format::word)
 }
 
-/// A size that is one.
 pub(super) fn check_size(bytes: u64) -> Result<u64, Refusal> {
     if bytes == 0 {
-        return Err(Refusal::new(Class::Invalid, Reason::SizeZero, "a disk of 0 bytes holds nothing")
-            .hint("give a size of at least 4 KiB, or a file that is not empty"));
+        return Err(Refusal::new(Class::Invalid, Reason::SizeZero, "a disk cannot have a size of 0 bytes")
+            .hint("specify a size of at least 4 KiB, or a file that is not empty"));
     }
     Ok(bytes)
 }
 
-/// A size in whole steps.
+/// Validates a size and rounds it up to a multiple of `SIZE_STEP`.
 pub(super) fn rounded(bytes: u64) -> Result<u64, Refusal> {
     check_size(bytes)?.checked_next_multiple_of(SIZE_STEP).ok_or_else(|| {
-        let message = format!("{bytes} bytes are more than a disk may have");
-        Refusal::new(Class::Invalid, Reason::SizeTooLarge, message).hint("give a smaller size")
+        let message = format!("{bytes} bytes exceeds the maximum disk size");
+        Refusal::new(Class::Invalid, Reason::SizeTooLarge, message).hint("specify a smaller size")
     })
 }
 
-/// A description: one line of text.
+/// Validates a description, which must be one line of text.
 pub(in crate::services) fn description(text: String) -> Result<String, Refusal> {
     let refusal = |message: String| Refusal::new(Class::Invalid, Reason::BadDescription, message);
     if text.len() > DESCRIPTION_BYTES_MAX {
-        let message = format!("the description has {} bytes, at most {DESCRIPTION_BYTES_MAX} are kept", text.len());
-        return Err(refusal(message).hint("shorten it"));
+        let message =
+            format!("the description is too long: {} bytes, and the limit is {DESCRIPTION_BYTES_MAX}", text.len());
+        return Err(refusal(message).hint("shorten the description"));
     }
     if text.chars().any(char::is_control) {
-        return Err(refusal("the description holds control characters".to_owned()).hint("give one line of text"));
+        return Err(refusal("the description contains control characters".to_owned()).hint("use a single line of text"));
     }
     Ok(text)
 }

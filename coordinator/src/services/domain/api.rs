@@ -1,4 +1,4 @@
-//! `DomainService`: making, changing, giving up and showing storage domains.
+//! The `DomainService` handlers.
 
 use crate::consensus::core::Core;
 use crate::present;
@@ -30,17 +30,15 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// Findings of a check that wait for a slow reader.
+/// Findings buffered for a slow client.
 const FINDINGS_WAITING: usize = 16;
 
-/// The service.
 #[derive(Clone)]
 pub struct DomainApi {
     core: Core,
 }
 
 impl DomainApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core }
@@ -65,7 +63,8 @@ impl DomainApi {
             Some(Retention::RetentionMs(ms)) => Some(ms),
             Some(Retention::RetentionDefault(true)) => None,
             Some(Retention::RetentionDefault(false)) | None => {
-                let refusal = Refusal::new(Class::Invalid, Reason::NothingToSet, "nothing is said that is to be set");
+                let refusal =
+                    Refusal::new(Class::Invalid, Reason::NothingToSet, "the request specifies no setting to change");
                 return Err(refusal.hint("sdm domain set NAME --retention 7d"));
             }
         };
@@ -99,18 +98,18 @@ impl DomainApi {
     }
 }
 
-/// What can never be right is not even recorded.
+/// Refuses an invalid path before anything is recorded.
 pub(crate) fn check_path(path: &str) -> Result<(), Refusal> {
     if is_domain_path(path) {
         return Ok(());
     }
     let refusal = |message: String| Refusal::new(Class::Invalid, Reason::BadPath, message);
     if path.len() > DOMAIN_PATH_BYTES_MAX {
-        let message = format!("the path has {} bytes, at most {DOMAIN_PATH_BYTES_MAX} are possible", path.len());
-        return Err(refusal(message).hint("give a shorter one"));
+        let message = format!("the path is too long: {} bytes, and the limit is {DOMAIN_PATH_BYTES_MAX}", path.len());
+        return Err(refusal(message).hint("use a shorter path"));
     }
-    Err(refusal(format!("{path:?} is not the absolute path of a folder"))
-        .hint("give it without '.', '..', doubled or trailing slashes"))
+    Err(refusal(format!("{path:?} is not a valid absolute directory path"))
+        .hint("use an absolute path without '.', '..', doubled or trailing slashes"))
 }
 
 #[tonic::async_trait]
@@ -119,21 +118,21 @@ impl DomainService for DomainApi {
         &self,
         request: Request<v1::CreateDomainRequest>,
     ) -> Result<Response<v1::CreateDomainResponse>, Status> {
-        self.create(request.into_inner()).await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        answer(self.create(request.into_inner()).await)
     }
 
     async fn set_domain(
         &self,
         request: Request<v1::SetDomainRequest>,
     ) -> Result<Response<v1::SetDomainResponse>, Status> {
-        self.set(request.into_inner()).await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        answer(self.set(request.into_inner()).await)
     }
 
     async fn get_domain(
         &self,
         request: Request<v1::GetDomainRequest>,
     ) -> Result<Response<v1::GetDomainResponse>, Status> {
-        self.get(request.into_inner()).await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        answer(self.get(request.into_inner()).await)
     }
 
     async fn maintain_domain(
@@ -215,7 +214,7 @@ impl DomainService for DomainApi {
         &self,
         request: Request<v1::ListDomainsRequest>,
     ) -> Result<Response<v1::ListDomainsResponse>, Status> {
-        self.list(request.into_inner()).await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        answer(self.list(request.into_inner()).await)
     }
 }
 

@@ -1,5 +1,5 @@
-//! A check of a domain: a worker compares every placement that the catalog has there with what lies on
-//! the storage, and nothing is changed. Names that the catalog does not know are an audit's affair.
+//! Checks a domain: a worker compares each placement in the catalog with the files on the storage, and changes nothing.
+//! Directories that are not in the catalog are found by an audit instead.
 
 use crate::consensus::core::Core;
 use crate::gateway::placed_chain;
@@ -30,15 +30,14 @@ use tonic::Status;
 /// Placements that a worker compares in one call.
 const BATCH: usize = 64;
 
-/// The same when it reads all bytes, which may take hours.
+/// The batch size when volumes are hashed, which may take hours.
 const BATCH_HASHED: usize = 1;
 
-/// Findings that are told one by one.
+/// The most findings that are reported individually.
 const FINDINGS_MAX: u64 = 10_000;
 
 type Outgoing = mpsc::Sender<Result<v1::CheckDomainResponse, Status>>;
 
-/// One check.
 pub(crate) struct DomainCheck {
     core: Core,
     view: Arc<StateView>,
@@ -47,10 +46,6 @@ pub(crate) struct DomainCheck {
 }
 
 impl DomainCheck {
-    /// After a linearizable read.
-    ///
-    /// # Errors
-    /// There is no such domain.
     pub(crate) async fn begin(core: Core, request: v1::CheckDomainRequest) -> Result<Self, Refusal> {
         let view = Call::begin(&core).read().await?;
         let domain = resolve::domain(&view.state, &request.domain)?.clone();
@@ -58,13 +53,13 @@ impl DomainCheck {
         Ok(Self { core, view, domain, hash: request.hash })
     }
 
-    /// Does it all, telling what is found.
+    /// Runs the check and streams the findings.
     pub(crate) async fn run(self, to: Outgoing) {
         let last = match self.all(&to).await {
             Ok(summary) => Ok(v1::CheckDomainResponse { message: Some(Message::Summary(summary)) }),
             Err(refusal) => Err(to_status(&refusal)),
         };
-        // Whoever asked may be gone: it begins again.
+        // The client may have disconnected.
         let _ = to.send(last).await;
     }
 
@@ -77,16 +72,19 @@ impl DomainCheck {
         let disks: Vec<DiskId> =
             self.view.state.disks_in_from(self.domain.id, DiskId::default()).map(|disk| disk.id).collect();
         for batch in disks.chunks(if self.hash { BATCH_HASHED } else { BATCH }) {
-            // Each batch as the catalog has it now: a long check must not hold old things against the storage.
+            // Use the current catalog for each batch, so that a long check does not compare stale rows with the
+            // storage.
             let before = self.core.view();
             let expected: Vec<wire::ExpectedPlacement> =
                 batch.iter().filter_map(|id| expected(&before.state, &self.domain, *id)).collect();
             summary.placements += expected.len() as u64;
             let (findings, worker) = self.compare(&before.state, expected).await?;
             summary.worker = before.state.worker_word(worker);
-            // What changed while a worker looked was looked at too early.
+            // Findings about disks that changed during the comparison are void.
             let after = Call::begin(&self.core).read().await?;
-            for finding in findings.into_iter().filter_map(|finding| judged(&before.state, &after.state, finding)) {
+            for finding in
+                findings.into_iter().filter_map(|finding| present_finding(&before.state, &after.state, finding))
+            {
                 summary.findings += 1;
                 if summary.findings > FINDINGS_MAX {
                     summary.left_out += 1;
@@ -94,7 +92,7 @@ impl DomainCheck {
                 }
                 let message = v1::CheckDomainResponse { message: Some(Message::Finding(finding)) };
                 if to.send(Ok(message)).await.is_err() {
-                    return Err(Refusal::new(Class::Aborted, Reason::NobodyListens, "whoever asked is gone"));
+                    return Err(Refusal::new(Class::Aborted, Reason::NobodyListens, "the client disconnected"));
                 }
             }
             summary.revision = after.state.applied_index();
@@ -102,7 +100,7 @@ impl DomainCheck {
         Ok(summary)
     }
 
-    /// Has them compared by the first worker that can.
+    /// Runs the comparison on the first worker that answers.
     async fn compare(
         &self,
         state: &State,
@@ -115,7 +113,7 @@ impl DomainCheck {
             match self.ask(&(worker, address), request.clone()).await {
                 Ok(answer) => return Ok((answer.findings, worker)),
                 Err(refusal) => {
-                    tracing::warn!(%worker, domain = %self.domain.name, %refusal, "a worker could not check it");
+                    tracing::warn!(%worker, domain = %self.domain.name, %refusal, "a worker failed to check the domain");
                     last = Some(refusal);
                 }
             }
@@ -153,7 +151,7 @@ pub(crate) fn check_request(
     }
 }
 
-/// A disk's placement as a worker is to find it.
+/// What a worker should find in a disk's placement.
 pub(crate) fn expected(state: &State, domain: &Domain, disk: DiskId) -> Option<wire::ExpectedPlacement> {
     let disk = state.disks.get(&disk)?;
     let placement = state.placements.get(&disk.placement).filter(|at| at.domain == domain.id)?;
@@ -167,44 +165,55 @@ pub(crate) fn expected(state: &State, domain: &Domain, disk: DiskId) -> Option<w
     })
 }
 
-/// The finding with its disk in words; None where the catalog itself says why it is so, or has changed meanwhile.
-pub(crate) fn judged(before: &State, after: &State, finding: wire::PlacementFinding) -> Option<v1::DomainFinding> {
+/// Adds the disk name and a hint to a finding. Returns `None` if the catalog explains the difference or the disk has
+/// changed.
+pub(crate) fn present_finding(
+    before: &State,
+    after: &State,
+    finding: wire::PlacementFinding,
+) -> Option<v1::DomainFinding> {
     let placement: PlacementId = finding.placement_id.parse().ok()?;
     let disk_at = |state: &State| -> Option<Disk> {
         let disk = state.disks.get(&state.placements.get(&placement)?.disk)?;
         (disk.placement == placement).then(|| disk.clone())
     };
     let disk = disk_at(after).filter(|disk| disk_at(before).as_ref() == Some(disk))?;
-    // What only a late writer could still change is confirmed as far as anybody can tell.
+    // A projection that only waits for a possible late writer counts as written.
     let follows = |state: &State| state.projections.get(&placement).is_some_and(|row| !state.rests(&row.work));
     if finding.projection_mends && (follows(before) || follows(after)) {
         return None;
     }
+    let reason = finding.reason.parse::<Reason>().ok();
     let written = |state: &State| state.attachments_of(disk.id).any(|at| at.access == Access::Write);
-    if matches!(finding.reason.as_str(), "HASH_WRONG" | "SIZE_WRONG" | "NOT_CLOSED")
+    if matches!(reason, Some(Reason::HashWrong | Reason::SizeWrong | Reason::NotClosed))
         && (written(before) || written(after))
     {
         return None;
     }
     let name = disk.name.as_str();
-    let hint = match finding.reason.as_str() {
+    let hint = match reason {
         _ if finding.projection_mends => format!("sdm volume repair {name}"),
-        "VOLUME_MISSING" if disk.volumes.len() > 1 => format!(
+        Some(Reason::VolumeMissing) if disk.volumes.len() > 1 => format!(
             "restore the file from a backup of the storage; if another program, such as oVirt, merged it into another \
              volume, import the disk again before you delete it: {IMPORT_CHAIN_HINT}"
         ),
-        "PLACEMENT_MISSING" | "VOLUME_MISSING" => {
-            format!("bring the files back from a backup of the storage, or give the disk up: sdm disk delete {name}")
+        Some(Reason::PlacementMissing | Reason::VolumeMissing) => {
+            format!("restore the files from a backup of the storage, or delete the disk: sdm disk delete {name}")
         }
-        "HASH_WRONG" => format!(
+        Some(Reason::HashWrong) => format!(
             "check the storage and restore the file from a backup; or, if the file was changed on purpose: sdm volume \
              accept {} --reason TEXT",
             finding.volume_id
         ),
-        "FORMAT_WRONG" | "SIZE_WRONG" => "check the storage and restore the file from a backup".to_owned(),
-        "NOT_CLOSED" => "its guest crashed, and nothing needs to be done: QEMU rebuilds the refcounts when a guest \
+        Some(Reason::FormatWrong | Reason::SizeWrong) => {
+            "check the storage and restore the file from a backup".to_owned()
+        }
+        "the guest crashed, and no action is needed: QEMU rebuilds the refcounts when a guest starts, and \
+             sdm rebuilds them before it freezes or changes the volume; do not repair the file by hand" => {
+            "its guest crashed, and nothing needs to be done: QEMU rebuilds the refcounts when a guest \
                          starts, and sdm does before it freezes or changes the volume; do not repair the file by hand"
-            .to_owned(),
+                .to_owned()
+        }
         _ if finding.foreign_volume => {
             format!("another program, such as oVirt, may have extended the chain of disk {name}; {IMPORT_CHAIN_HINT}")
         }
@@ -237,7 +246,7 @@ mod tests {
     #[test]
     fn a_difference_is_told_with_its_disk_and_what_to_do() {
         let sample = Sample::with_disk();
-        let told = judged(&sample.state, &sample.state, finding(&sample, "PLACEMENT_MISSING")).unwrap();
+        let told = present_finding(&sample.state, &sample.state, finding(&sample, "PLACEMENT_MISSING")).unwrap();
         assert_eq!((told.disk.as_str(), told.reason.as_str()), ("web-01", "PLACEMENT_MISSING"));
         assert!(told.hint.contains("sdm disk delete web-01"), "{}", told.hint);
     }
@@ -247,6 +256,6 @@ mod tests {
         let mut sample = Sample::with_disk();
         let (before, finding) = (sample.state.clone(), finding(&sample, "PLACEMENT_MISSING"));
         sample.delete("web-01");
-        assert_eq!(judged(&before, &sample.state, finding), None);
+        assert_eq!(present_finding(&before, &sample.state, finding), None);
     }
 }

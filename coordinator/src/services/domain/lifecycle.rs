@@ -1,5 +1,5 @@
-//! The life of domains: maintenance, names, giving one up and taking one in. What a detached domain
-//! carries is read by a worker before the transaction begins; the state decides whether it fits.
+//! Domain maintenance, renaming, detaching, attaching and removal. Before an attach starts, a worker reads the catalog
+//! stored in the detached domain; the state then decides whether it can be imported.
 
 use crate::consensus::core::Core;
 use crate::gateway::bar_differing_disks;
@@ -27,10 +27,10 @@ use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::domain_spec::MorePieces;
 
-/// What still runs and is named at most.
+/// The most locks, and the most attachments, that a maintenance response lists.
 const RUNNING_NAMED_MAX: usize = 64;
 
-/// Begins a change that needs nothing but the domain.
+/// Starts a change whose only parameter is the domain.
 pub(crate) async fn change(
     core: &Core,
     header: Option<v1::MutationHeader>,
@@ -43,7 +43,7 @@ pub(crate) async fn change(
     mutation.begin(core, resolve).await
 }
 
-/// Puts a domain into maintenance and says what still runs there.
+/// Puts a domain into maintenance and lists what still uses it.
 pub(crate) async fn maintain(
     core: &Core,
     request: v1::MaintainDomainRequest,
@@ -58,7 +58,7 @@ pub(crate) async fn maintain(
     Ok(v1::MaintainDomainResponse { transaction, plan, still_running })
 }
 
-/// What holds the domain, and which hosts have disks of it.
+/// The locks on the domain, and the attachments of its disks.
 fn running_in(state: &State, domain: DomainId) -> Vec<v1::Blocker> {
     let locks = state.domain_holders(domain).take(RUNNING_NAMED_MAX).map(|lock| v1::Blocker {
         kind: "lock".to_owned(),
@@ -74,7 +74,6 @@ fn running_in(state: &State, domain: DomainId) -> Vec<v1::Blocker> {
     locks.chain(attached).collect()
 }
 
-/// Another name.
 pub(crate) async fn rename(core: &Core, request: v1::RenameDomainRequest) -> Result<Begun, Refusal> {
     let name = resolve::new_name(&request.new_name)?;
     let hash = RequestHash::of("domain-rename").text("domain", &request.domain).text("name", name.as_str());
@@ -86,11 +85,11 @@ pub(crate) async fn rename(core: &Core, request: v1::RenameDomainRequest) -> Res
     begun.await
 }
 
-/// Out of the catalog with a domain whose storage is lost.
+/// Removes a domain whose storage is lost from the catalog.
 pub(crate) async fn forget(core: &Core, request: v1::ForgetDomainRequest) -> Result<Begun, Refusal> {
     let reason = request.header.as_ref().map(|header| header.reason.as_str()).unwrap_or_default();
     if reason.is_empty() {
-        let message = "whoever misses its disks later wants to know why they are gone";
+        let message = "a reason is required to forget a domain, to record why its disks are gone";
         return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, message)
             .hint(format!("sdm domain forget {0} --reason TEXT --confirm {0}", request.domain)));
     }
@@ -98,7 +97,7 @@ pub(crate) async fn forget(core: &Core, request: v1::ForgetDomainRequest) -> Res
     let begun = mutation.begin(core, |state| {
         let domain = match resolve::domain(state, &request.domain) {
             Ok(known) => known.id,
-            // Of one that was deleted only its garbage is left, which only an id names.
+            // A deleted domain has only garbage left, so only its id identifies it.
             Err(refusal) => {
                 let id: DomainId = request.domain.parse().map_err(|_| refusal.clone())?;
                 state.garbage_in(id).next().map(|_| id).ok_or(refusal)?
@@ -109,13 +108,13 @@ pub(crate) async fn forget(core: &Core, request: v1::ForgetDomainRequest) -> Res
     begun.await
 }
 
-/// Takes a detached domain in.
+/// Attaches a detached domain.
 pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Result<Begun, Refusal> {
     check_path(&request.path)?;
     let id: DomainId = request.domain_id.parse().map_err(|_| {
         let shown: String = request.domain_id.chars().take(64).collect();
-        Refusal::new(Class::Invalid, Reason::BadDomainId, format!("{shown:?} is not the id of a domain"))
-            .hint("it is the name of the domain's own folder beneath the path")
+        Refusal::new(Class::Invalid, Reason::BadDomainId, format!("{shown:?} is not a valid domain id"))
+            .hint("the id is the name of the domain's directory under the path")
     })?;
     let name = if request.name.is_empty() { None } else { Some(resolve::new_name(&request.name)?) };
     let hash = RequestHash::of("domain-attach")
@@ -127,13 +126,17 @@ pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Res
     let mutation = Mutation::parse(request.header.clone(), hash)?;
     let call = Call::begin(core);
     let view = call.read().await?;
-    // A repetition gets its answer although the domain is detached no more.
+    // A retried request gets its recorded result, although the domain is no longer detached.
     let known = mutation.is_known(&view.state);
     let found = if known { None } else { Some(read_catalog(core, &view.state, &request, id).await?) };
     let warnings = found.as_ref().map(|found| found.warnings.clone()).unwrap_or_default();
     let begun = mutation.begin(core, |_| {
         let FoundCatalog { catalog, blake3, .. } = found.ok_or_else(|| {
-            Refusal::new(Class::Unavailable, Reason::TryAgain, "the request was forgotten while it was asked for")
+            Refusal::new(
+                Class::Unavailable,
+                Reason::TryAgain,
+                "the recorded result of this request expired during the retry",
+            )
         })?;
         let attach = AttachDomain { catalog: blake3, ..attached(&request, id, name, catalog)? };
         Ok(Spec::Domain(DomainChange::Attach(Box::new(attach))))
@@ -189,7 +192,7 @@ async fn read_catalog(
     state.refuse_suspended()?;
     state.refuse_forgotten(id)?;
     if let Some(known) = state.domains.get(&id) {
-        let message = format!("domain {id} is attached already, as {}", known.name);
+        let message = format!("domain {id} is already attached as {}", known.name);
         return Err(Refusal::new(Class::Conflict, Reason::DomainExists, message)
             .hint(format!("sdm domain show {}", known.name)));
     }
@@ -201,7 +204,7 @@ async fn read_catalog(
             Reason::NoWorkerForPath,
             format!("no live worker owns the path {}", request.path),
         )
-        .hint("start a worker whose --reach covers it (sdm worker list)")
+        .hint("start a worker whose --reach covers the path (sdm worker list)")
     };
     let mut last = nobody();
     for (worker, address) in owners {
@@ -222,7 +225,7 @@ async fn read_catalog(
                 return Ok(FoundCatalog { catalog, blake3, warnings });
             }
             // Every worker that sees the domain would say the same, and one that does not see it would hide this.
-            Err(refusal) if refusal.reason == "DOMAIN_TAKEN" => return Err(refusal),
+            Err(refusal) if refusal.reason == Reason::DomainTaken => return Err(refusal),
             Err(refusal) => last = refusal,
         }
     }
@@ -243,23 +246,23 @@ fn parse_catalog(state: &State, id: DomainId, page: &wire::InspectDomainResponse
                  gone, import each disk: {IMPORT_CHAIN_HINT}"
             )
         } else {
-            "detach it there first: sdm domain maintenance NAME, sdm domain detach NAME".to_owned()
+            "detach the domain from that cluster first: sdm domain maintenance NAME, sdm domain detach NAME".to_owned()
         };
         return Err(Refusal::new(Class::Precondition, Reason::DomainNotDetached, message).hint(hint));
     }
     if page.catalog.is_empty() {
-        let message = format!("domain {id} carries no catalog of its disks: it was not detached by sdm");
+        let message = format!("domain {id} contains no catalog of its disks: it was not detached by sdm");
         return Err(Refusal::new(Class::Unsupported, Reason::NoDomainCatalog, message)
             .hint(format!("import each of its disks instead: {IMPORT_CHAIN_HINT}")));
     }
     let bad = |why: String| {
-        let message = format!("the catalog that domain {id} carries does not read: {why}");
-        Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint("the domain is left as it is")
+        let message = format!("cannot read the catalog stored in domain {id}: {why}");
+        Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint("the domain was not changed")
     };
     let catalog: DomainCatalog = serde_json::from_str(&page.catalog).map_err(|error| bad(error.to_string()))?;
     if catalog.version != DOMAIN_CATALOG_VERSION || catalog.domain != id || catalog.piece != 0 {
         let DomainCatalog { version, domain, piece, .. } = catalog;
-        return Err(bad(format!("version {version}, of domain {domain}, piece {piece}")));
+        return Err(bad(format!("unexpected header: version {version}, domain {domain}, piece {piece}")));
     }
     Ok(catalog)
 }
@@ -309,7 +312,7 @@ mod tests {
         };
         let text = serde_json::to_string(&catalog).unwrap();
         assert_eq!(parse_catalog(&sample.state, id, &page(&sample, Found::Released, &text)), Ok(catalog.clone()));
-        // What an attach had begun here and did not finish.
+        // An attach that this cluster started and did not finish.
         assert_eq!(parse_catalog(&sample.state, id, &page(&sample, Found::Ours, &text)), Ok(catalog));
         assert_eq!(reason(&sample, known, &page(&sample, Found::Released, &text)), "BAD_DOMAIN_CATALOG");
     }

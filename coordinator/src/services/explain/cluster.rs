@@ -1,4 +1,4 @@
-//! Members and workers.
+//! Explains members and workers.
 
 use super::domain::domain_link;
 use super::parts::NAMED_MAX;
@@ -6,8 +6,9 @@ use super::parts::events;
 use super::parts::fact;
 use super::parts::link;
 use super::parts::seconds;
+use super::parts::suggestion;
 use super::parts::txn_link;
-use super::parts::way;
+use crate::present::plural;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -24,9 +25,9 @@ pub(super) fn of_member(state: &State, id: u64) -> v1::Explanation {
         facts: vec![
             fact("version", member.version.clone()),
             fact("supports feature level", member.feature_level_max.to_string()),
-            fact("started", format!("{} times", member.starts)),
+            fact("started", plural(member.starts, "time")),
         ],
-        ways_out: vec![way("who votes, who leads, who lags", "sdm member list")],
+        ways_out: vec![suggestion("list the members with their roles and lag", "sdm member list")],
         events: events(state, std::slice::from_ref(&name), None),
         name,
         ..Default::default()
@@ -37,7 +38,7 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
     let Some(worker) = state.workers.get(&id) else { return v1::Explanation::default() };
     let name = format!("worker/{}", worker.identity.name);
     let draining = worker.draining.as_ref();
-    let mut told = v1::Explanation {
+    let mut explanation = v1::Explanation {
         kind: "worker".to_owned(),
         id: id.to_string(),
         title: format!("the worker at {}", worker.identity.address),
@@ -57,7 +58,7 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
         ..Default::default()
     };
     if let Some(session) = worker.last_session() {
-        told.chain.push(v1::ExplainedLink {
+        explanation.chain.push(v1::ExplainedLink {
             state: if worker.is_live() { "live" } else { "ended" }.to_owned(),
             since_ms: worker.since_ms,
             ..link("lease", "session", session, format!("session/{session}"))
@@ -65,11 +66,15 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
     }
     if let Some(draining) = draining {
         let long = seconds(state.meta.clock_ms, draining.since_ms);
-        told.facts.push(fact("draining", format!("for {long} s, by {}: {}", draining.by, draining.reason)));
-        told.ways_out.push(way("give it work again", format!("sdm worker undrain {}", worker.identity.name)));
+        explanation.facts.push(fact("draining", format!("for {long} s, by {}: {}", draining.by, draining.reason)));
+        explanation
+            .ways_out
+            .push(suggestion("let the worker accept new work", format!("sdm worker undrain {}", worker.identity.name)));
     }
     if let Some(down) = &worker.confirmed_down {
-        told.facts.push(fact("confirmed down", format!("by {}: {} (session {})", down.by, down.reason, down.session)));
+        explanation
+            .facts
+            .push(fact("confirmed down", format!("by {}: {} (session {})", down.by, down.reason, down.session)));
     }
     for (token, owner) in state.attempts_of(id).take(NAMED_MAX) {
         let mut work = match owner {
@@ -82,11 +87,11 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
             Owner::Describe(domain) => domain_link(state, "writes the name of", domain),
         };
         work.text = format!("{} (token {token})", work.text);
-        told.chain.push(work);
+        explanation.chain.push(work);
     }
     for (domain, sight) in &worker.domains {
         let word = state.domains.get(domain).map_or_else(|| domain.to_string(), |row| row.name.to_string());
-        told.facts.push(fact(
+        explanation.facts.push(fact(
             "reaches",
             match &sight.error {
                 None => word,
@@ -95,11 +100,13 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
         ));
     }
     if worker.is_live() {
-        told.ways_out.push(way("what it does", "sdm job list"));
+        explanation.ways_out.push(suggestion("list the running jobs", "sdm job list"));
     } else {
-        told.ways_out.push(way("start it again on its folder: it goes on by itself", ""));
-        told.ways_out.push(way(
-            "its host is really down, and something waits for the proof",
+        explanation
+            .ways_out
+            .push(suggestion("restart the worker with its data directory: it resumes automatically", ""));
+        explanation.ways_out.push(suggestion(
+            "if the host is really down and an operation is waiting for fencing, confirm it",
             format!(
                 "sdm worker confirm-down {} --session {} --reason WHY",
                 worker.identity.name,
@@ -107,5 +114,5 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
             ),
         ));
     }
-    told
+    explanation
 }

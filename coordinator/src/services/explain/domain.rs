@@ -1,15 +1,15 @@
-//! Storage domains: who reaches one, what keeps new work away from it, and those that were given up for good.
+//! Explains storage domains, including forgotten ones: which workers reach a domain, and what blocks new work in it.
 
 use super::parts::NAMED_MAX;
+use super::parts::admin_request_link;
 use super::parts::events;
 use super::parts::fact;
 use super::parts::link;
 use super::parts::lock_link;
-use super::parts::order_link;
+use super::parts::suggestion;
 use super::parts::txn_link;
-use super::parts::way;
 use crate::present;
-use crate::services::cluster::status_checks::quoted;
+use crate::services::cluster::status_checks::attribution;
 use sdm_proto::ids::DomainId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -18,7 +18,7 @@ use sdm_state::tables::catalog::DomainState;
 use sdm_state::tables::catalog::Leaving;
 use sdm_state::tables::locks::Resource;
 
-/// A domain as the place of something else: its state may be what stands in that one's way.
+/// A link to the domain that contains an object. It shows the domain's state, which may block that object.
 pub(super) fn domain_link(state: &State, role: &str, id: DomainId) -> v1::ExplainedLink {
     let place = link(role, "domain", id, state.resource_word(&Resource::Domain(id)));
     let Some(domain) = state.domains.get(&id) else { return place };
@@ -30,7 +30,7 @@ pub(super) fn of_domain(state: &State, id: DomainId) -> v1::Explanation {
     let name = state.resource_word(&Resource::Domain(id));
     let reached: Vec<String> =
         state.workers_reaching(id).take(NAMED_MAX).map(|worker| worker.identity.name.to_string()).collect();
-    let mut told = v1::Explanation {
+    let mut explanation = v1::Explanation {
         kind: "domain".to_owned(),
         id: id.to_string(),
         title: format!("a storage domain at {}", domain.path),
@@ -39,53 +39,64 @@ pub(super) fn of_domain(state: &State, id: DomainId) -> v1::Explanation {
         events: events(state, std::slice::from_ref(&name), None),
         ..Default::default()
     };
-    closed_to_work(state, domain, &mut told);
-    told.chain.push(txn_link(state, "made by", domain.created_by));
+    add_state_blocker(state, domain, &mut explanation);
+    explanation.chain.push(txn_link(state, "made by", domain.created_by));
     for lock in state.locks_at(&Resource::Domain(id)).into_iter().take(NAMED_MAX) {
         match lock.granted {
-            Some(_) => told.chain.push(lock_link(state, "held as", lock)),
-            None => told.blocks.push(lock_link(state, "waits", lock)),
+            Some(_) => explanation.chain.push(lock_link(state, "held as", lock)),
+            None => explanation.blocks.push(lock_link(state, "waits", lock)),
         }
     }
     if reached.is_empty() {
-        let why = present::domain_obstacle(state, domain);
-        told.facts.push(fact("reached by", format!("no live worker ({why})")));
-        told.ways_out.push(way("see which workers there are, and why they do not reach it", "sdm worker list"));
+        let why = present::domain_unreachable_reason(state, domain);
+        explanation.facts.push(fact("reached by", format!("no live worker ({why})")));
+        explanation
+            .ways_out
+            .push(suggestion("list the workers, and see why they do not reach the domain", "sdm worker list"));
     } else {
-        told.facts.push(fact("reached by", reached.join(", ")));
+        explanation.facts.push(fact("reached by", reached.join(", ")));
     }
-    told.ways_out.push(way("its space and state", format!("sdm domain show {}", domain.name)));
-    told.name = name;
-    told
+    explanation
+        .ways_out
+        .push(suggestion("show the domain's space and state", format!("sdm domain show {}", domain.name)));
+    explanation.name = name;
+    explanation
 }
 
-/// Why nothing new begins in a domain, and how that ends.
-fn closed_to_work(state: &State, domain: &Domain, told: &mut v1::Explanation) {
+/// Adds why the domain accepts no new work, and how to end that.
+fn add_state_blocker(state: &State, domain: &Domain, explanation: &mut v1::Explanation) {
     match &domain.state {
         DomainState::Active => {}
         DomainState::Maintenance(at) => {
-            told.chain.push(order_link("maintenance", at.txn, at.since_ms, quoted(&at.by, &at.reason)));
-            told.ways_out.extend(way_to_activate(state, domain));
+            explanation.chain.push(admin_request_link(
+                "maintenance",
+                at.txn,
+                at.since_ms,
+                attribution(&at.by, &at.reason),
+            ));
+            explanation.ways_out.extend(activate_suggestion(state, domain));
         }
         DomainState::Leaving(Leaving { txn, .. }) | DomainState::Arriving { txn } => {
-            told.chain.push(txn_link(state, "changed by", *txn));
-            told.ways_out.push(way("wait for the end of that", format!("sdm txn watch {txn}")));
+            explanation.chain.push(txn_link(state, "changed by", *txn));
+            explanation
+                .ways_out
+                .push(suggestion("wait for that transaction to finish", format!("sdm txn watch {txn}")));
         }
     }
 }
 
-/// The next command where a domain is in maintenance.
-pub(super) fn way_to_activate(state: &State, domain: &Domain) -> Option<v1::WayOut> {
+/// The suggestion for a domain that is in maintenance.
+pub(super) fn activate_suggestion(state: &State, domain: &Domain) -> Option<v1::WayOut> {
     let DomainState::Maintenance(_) = domain.state else { return None };
     let name = &domain.name;
     let what = match state.workers_reaching(domain.id).next() {
-        Some(_) => format!("end the maintenance of domain {name}: nothing new begins there before that"),
-        None => format!("when a worker reaches domain {name} again, end its maintenance"),
+        Some(_) => format!("activate domain {name}: no new operation starts there during maintenance"),
+        None => format!("when a worker reaches domain {name} again, activate the domain"),
     };
-    Some(way(what, format!("sdm domain activate {name}")))
+    Some(suggestion(what, format!("sdm domain activate {name}")))
 }
 
-/// A domain that was given up for good: who did it, when, why, and what to do should its storage come back.
+/// Explains who forgot a domain, when and why, and what to do if its storage returns.
 fn of_forgotten(state: &State, id: DomainId) -> v1::Explanation {
     let Some(row) = state.forgotten.get(&id) else { return v1::Explanation::default() };
     let ago = super::parts::seconds(state.meta.clock_ms, row.at_ms);
@@ -101,15 +112,18 @@ fn of_forgotten(state: &State, id: DomainId) -> v1::Explanation {
             fact(
                 "should its storage come back",
                 format!(
-                    "nothing of it is taken for this cluster's again: save what is needed, then remove the folder {id} there \
-                     by hand"
+                    "this cluster never uses the domain again: save the files that you need, then remove the \
+                         directory {id} there by hand"
                 ),
             ),
         ],
         chain: vec![txn_link(state, "forgotten by", row.txn)],
         ways_out: vec![
-            way("how that went", format!("sdm txn show {}", row.txn)),
-            way("save a file of it", "sdm disk import FILE --name NAME --domain ANOTHER --format FORMAT"),
+            suggestion("show the transaction that forgot the domain", format!("sdm txn show {}", row.txn)),
+            suggestion(
+                "import a file from the domain",
+                "sdm disk import FILE --name NAME --domain ANOTHER --format FORMAT",
+            ),
         ],
         events: events(state, &[format!("txn/{}", row.txn)], Some(row.txn)),
         ..Default::default()
@@ -126,24 +140,23 @@ mod tests {
     #[test]
     fn a_domain_in_maintenance_says_since_when_by_whom_and_how_that_ends() {
         let mut sample = Sample::with_disk();
-        sample.raise_feature_level(2);
         let domain = sample.domain("nfs1").id;
         assert_eq!(of_domain(&sample.state, domain).state, "reachable");
         let txn = sample.begin(Spec::Domain(DomainChange::Maintenance { domain }));
         let since_ms = sample.state.meta.clock_ms;
         sample.pass(5_000);
-        let told = of_domain(&sample.state, domain);
-        let first = &told.chain[0];
-        assert_eq!((told.state.as_str(), first.role.as_str()), ("maintenance", "maintenance"));
+        let explanation = of_domain(&sample.state, domain);
+        let first = &explanation.chain[0];
+        assert_eq!((explanation.state.as_str(), first.role.as_str()), ("maintenance", "maintenance"));
         assert_eq!((&first.id, first.since_ms, first.text.as_str()), (&txn.to_string(), since_ms, "by op@example:1"));
-        assert_eq!(told.ways_out[0].command, "sdm domain activate nfs1");
-        // It stands in the way of its disks as well.
+        assert_eq!(explanation.ways_out[0].command, "sdm domain activate nfs1");
+        // Maintenance also blocks the domain's disks.
         let disk = super::super::catalog::of_disk(&sample.state, sample.disk("web-01").id, since_ms);
-        assert_eq!(disk.ways_out[0], told.ways_out[0]);
+        assert_eq!(disk.ways_out[0], explanation.ways_out[0]);
         assert!(disk.chain.iter().any(|link| link.kind == "domain" && link.state == "maintenance"), "{disk:?}");
         sample.see("a", "nfs1", Some("stale file handle"));
-        let told = of_domain(&sample.state, domain);
-        assert!(told.ways_out[0].text.contains("when a worker reaches"), "{told:?}");
-        assert!(told.facts.iter().any(|fact| fact.value.contains("stale file handle")), "{told:?}");
+        let explanation = of_domain(&sample.state, domain);
+        assert!(explanation.ways_out[0].text.contains("when a worker reaches"), "{explanation:?}");
+        assert!(explanation.facts.iter().any(|fact| fact.value.contains("stale file handle")), "{explanation:?}");
     }
 }

@@ -1,14 +1,14 @@
-//! What lost its place in the catalog: garbage, the trash among it, and plans of its collection.
+//! Explains garbage, trash and collection plans.
 
 use super::domain::domain_link;
+use super::parts::admin_request_link;
 use super::parts::events;
 use super::parts::fact;
-use super::parts::order_link;
+use super::parts::suggestion;
 use super::parts::txn_link;
-use super::parts::way;
 use super::parts::worker_links;
 use crate::present;
-use crate::services::cluster::status_checks::quoted;
+use crate::services::cluster::status_checks::attribution;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -17,7 +17,7 @@ use sdm_state::tables::garbage::Garbage;
 pub(super) fn of_garbage(state: &State, id: Token) -> v1::Explanation {
     let Some(garbage) = state.garbage.get(&id) else { return v1::Explanation::default() };
     let name = format!("garbage/{id}");
-    let mut told = v1::Explanation {
+    let mut explanation = v1::Explanation {
         kind: "garbage".to_owned(),
         id: id.to_string(),
         title: format!("{}: {}", garbage.kind.word(), garbage.evidence),
@@ -27,53 +27,62 @@ pub(super) fn of_garbage(state: &State, id: Token) -> v1::Explanation {
         name,
         ..Default::default()
     };
-    told.facts.extend(garbage.placement.map(|placement| fact("folder", placement.to_string())));
-    what_keeps_it(state, garbage, &mut told);
-    way_back(state, garbage, &mut told);
-    told.chain.push(txn_link(state, "left by", garbage.txn));
-    told.chain.push(domain_link(state, "in", garbage.place.domain));
-    told.facts.extend(garbage.work.last_error.iter().map(|error| fact("last error", error.clone())));
+    explanation.facts.extend(garbage.placement.map(|placement| fact("folder", placement.to_string())));
+    add_deletion_blockers(state, garbage, &mut explanation);
+    add_restore_options(state, garbage, &mut explanation);
+    explanation.chain.push(txn_link(state, "left by", garbage.txn));
+    explanation.chain.push(domain_link(state, "in", garbage.place.domain));
+    explanation.facts.extend(garbage.work.last_error.iter().map(|error| fact("last error", error.clone())));
     match &garbage.work.attempt {
-        Some(attempt) => told.chain.extend(worker_links(state, attempt)),
+        Some(attempt) => explanation.chain.extend(worker_links(state, attempt)),
         None if garbage.held.is_none() => {
-            told.ways_out.push(way("keep it until further notice", format!("sdm gc hold {id} --reason WHY")));
+            explanation
+                .ways_out
+                .push(suggestion("hold the garbage to prevent its deletion", format!("sdm gc hold {id} --reason WHY")));
         }
         None => {}
     }
-    told.ways_out.push(way("all garbage", "sdm gc list"));
-    told
+    explanation.ways_out.push(suggestion("list all garbage", "sdm gc list"));
+    explanation
 }
 
-/// The disk that a restore would put back, and how, or why nothing does.
-fn way_back(state: &State, garbage: &Garbage, told: &mut v1::Explanation) {
+/// Adds the deleted disk, and how to restore it or why that is not possible.
+fn add_restore_options(state: &State, garbage: &Garbage, explanation: &mut v1::Explanation) {
     let Some(kept) = &garbage.trash else { return };
     let (id, disk) = (garbage.id, &kept.disk);
-    told.facts.push(fact("disk", format!("{}, id {}", disk.name, disk.id)));
+    explanation.facts.push(fact("disk", format!("{}, id {}", disk.name, disk.id)));
     match state.restorable(garbage) {
-        Err(refusal) => told.facts.push(fact("no way back", refusal.message)),
-        Ok(_) if state.disk_named(&disk.name).is_some() => told.ways_out.push(way(
-            "put the disk back, under a new name: another disk has its own by now",
+        Err(refusal) => explanation.facts.push(fact("no way back", refusal.message)),
+        Ok(_) if state.disk_named(&disk.name).is_some() => explanation.ways_out.push(suggestion(
+            "restore the disk under a new name, because another disk now has its name",
             format!("sdm gc trash restore {id} --name NEW"),
         )),
-        Ok(_) => told.ways_out.push(way("put the disk back", format!("sdm gc trash restore {id}"))),
+        Ok(_) => explanation.ways_out.push(suggestion("restore the disk", format!("sdm gc trash restore {id}"))),
     }
 }
 
-/// Why it is still there: somebody holds it, its time has not come, or something is in the way.
-fn what_keeps_it(state: &State, garbage: &Garbage, told: &mut v1::Explanation) {
+/// Adds why the garbage is not deleted yet: a hold, its retention time, or a blocker.
+fn add_deletion_blockers(state: &State, garbage: &Garbage, explanation: &mut v1::Explanation) {
     let (id, left_ms) = (garbage.id, garbage.due_ms.saturating_sub(state.meta.clock_ms));
     if left_ms > 0 {
-        told.facts.push(fact("kept for", format!("{} s more", left_ms.div_ceil(1000))));
+        explanation.facts.push(fact("kept for", format!("{} s more", left_ms.div_ceil(1000))));
     }
     if let Some(hold) = &garbage.held {
-        told.chain.push(order_link("held by", hold.txn, hold.since_ms, quoted(&hold.by, &hold.reason)));
-        told.ways_out
-            .push(way("nobody needs it any more: have it deleted when it is due", format!("sdm gc unhold {id}")));
+        explanation.chain.push(admin_request_link(
+            "held by",
+            hold.txn,
+            hold.since_ms,
+            attribution(&hold.by, &hold.reason),
+        ));
+        explanation.ways_out.push(suggestion(
+            "if it is no longer needed, release the hold so that it is deleted when due",
+            format!("sdm gc unhold {id}"),
+        ));
         return;
     }
-    let obstacle = present::garbage_obstacle(state, garbage);
+    let obstacle = present::garbage_blocker(state, garbage);
     if !obstacle.is_empty() {
-        told.facts.push(fact("in its way", obstacle));
+        explanation.facts.push(fact("in its way", obstacle));
     }
 }
 
@@ -81,37 +90,43 @@ pub(super) fn of_plan(state: &State, id: u64) -> v1::Explanation {
     let Some(plan) = state.gc_plans.get(&id) else { return v1::Explanation::default() };
     let name = format!("gc-plan/{id}");
     let left_ms = plan.expires_ms.saturating_sub(state.meta.clock_ms);
-    let mut told = v1::Explanation {
+    let mut explanation = v1::Explanation {
         kind: "gc-plan".to_owned(),
         id: id.to_string(),
-        title: format!("a plan to delete {} rows of garbage", plan.items.len()),
+        title: format!("a plan to delete {}", present::plural(plan.items.len(), "garbage item")),
         chain: vec![txn_link(state, "made by", plan.txn)],
-        ways_out: vec![way("see it row by row", format!("sdm gc show-plan {id}"))],
+        ways_out: vec![suggestion("list the items in the plan", format!("sdm gc show-plan {id}"))],
         events: events(state, std::slice::from_ref(&name), Some(plan.txn)),
         name,
         ..Default::default()
     };
-    let again = || way("make another one", "sdm gc plan");
+    let again = || suggestion("create a new plan", "sdm gc plan");
     let (word, next) = match plan.applied {
         Some(txn) => {
-            told.chain.push(txn_link(state, "done by", txn));
+            explanation.chain.push(txn_link(state, "done by", txn));
             ("applied", again())
         }
         None if left_ms == 0 => ("expired", again()),
         None => {
-            told.facts.push(fact("expires in", format!("{} s", left_ms.div_ceil(1000))));
+            explanation.facts.push(fact("expires in", format!("{} s", left_ms.div_ceil(1000))));
             match state.changed_since(plan).count() {
-                0 => ("open", way("delete exactly that", format!("sdm gc apply {id}"))),
+                0 => ("open", suggestion("delete exactly these items", format!("sdm gc apply {id}"))),
                 changed => {
-                    told.facts.push(fact("changed", format!("{changed} rows are not what they were")));
-                    ("changed", way("delete the others", format!("sdm gc apply {id} --skip-changed")))
+                    explanation.facts.push(fact(
+                        "changed",
+                        format!("{} changed since the plan was created", present::plural(changed, "item")),
+                    ));
+                    (
+                        "changed",
+                        suggestion("delete only the unchanged items", format!("sdm gc apply {id} --skip-changed")),
+                    )
                 }
             }
         }
     };
-    told.state = word.to_owned();
-    told.ways_out.push(next);
-    told
+    explanation.state = word.to_owned();
+    explanation.ways_out.push(next);
+    explanation
 }
 
 #[cfg(test)]
@@ -121,25 +136,28 @@ mod tests {
     use sdm_state::tables::txn::Spec;
     use sdm_state::tables::txn::gc_spec::GarbageOrder;
 
-    fn commands(told: &v1::Explanation) -> Vec<&str> {
-        told.ways_out.iter().map(|way| way.command.as_str()).collect()
+    fn commands(explanation: &v1::Explanation) -> Vec<&str> {
+        explanation.ways_out.iter().map(|suggestion| suggestion.command.as_str()).collect()
     }
 
     #[test]
     fn trash_says_how_its_disk_comes_back_and_how_long_it_can() {
         let mut sample = Sample::with_disk();
         let id = sample.delete_to_trash("web-01");
-        let told = of_garbage(&sample.state, id);
-        assert_eq!(told.state, "trash");
-        assert!(told.facts.iter().any(|fact| fact.name == "kept for" && fact.value == "60 s more"), "{told:?}");
-        assert_eq!(commands(&told)[0], format!("sdm gc trash restore {id}"));
+        let explanation = of_garbage(&sample.state, id);
+        assert_eq!(explanation.state, "trash");
+        assert!(
+            explanation.facts.iter().any(|fact| fact.name == "kept for" && fact.value == "60 s more"),
+            "{explanation:?}"
+        );
+        assert_eq!(commands(&explanation)[0], format!("sdm gc trash restore {id}"));
         sample.make_disk("web-01");
         assert_eq!(commands(&of_garbage(&sample.state, id))[0], format!("sdm gc trash restore {id} --name NEW"));
         sample.pass(60_000);
         sample.collect();
-        let told = of_garbage(&sample.state, id);
-        assert_eq!((told.state.as_str(), commands(&told)), ("deleting", vec!["sdm gc list"]));
-        assert!(told.facts.iter().any(|fact| fact.name == "no way back"), "{told:?}");
+        let explanation = of_garbage(&sample.state, id);
+        assert_eq!((explanation.state.as_str(), commands(&explanation)), ("deleting", vec!["sdm gc list"]));
+        assert!(explanation.facts.iter().any(|fact| fact.name == "no way back"), "{explanation:?}");
     }
 
     #[test]
@@ -149,11 +167,17 @@ mod tests {
         let reason = "the auditors look at it".to_owned();
         let txn = sample.begin(Spec::Garbage(GarbageOrder::Hold { garbage: id, reason }));
         sample.pass(120_000);
-        let told = of_garbage(&sample.state, id);
-        let holder = &told.chain[0];
-        assert_eq!((told.state.as_str(), holder.role.as_str(), &holder.id), ("held", "held by", &txn.to_string()));
+        let explanation = of_garbage(&sample.state, id);
+        let holder = &explanation.chain[0];
+        assert_eq!(
+            (explanation.state.as_str(), holder.role.as_str(), &holder.id),
+            ("held", "held by", &txn.to_string())
+        );
         assert_eq!(holder.text, "by op@example:1 (the auditors look at it)");
-        assert!(holder.since_ms > 0 && commands(&told).contains(&format!("sdm gc unhold {id}").as_str()), "{told:?}");
+        assert!(
+            holder.since_ms > 0 && commands(&explanation).contains(&format!("sdm gc unhold {id}").as_str()),
+            "{explanation:?}"
+        );
     }
 
     #[test]
@@ -161,14 +185,17 @@ mod tests {
         let mut sample = Sample::with_disk();
         let garbage = sample.delete_to_trash("web-01");
         let plan = sample.plan_collection();
-        let told = of_plan(&sample.state, plan);
-        assert_eq!((told.state.as_str(), commands(&told)[1]), ("open", format!("sdm gc apply {plan}").as_str()));
+        let explanation = of_plan(&sample.state, plan);
+        assert_eq!(
+            (explanation.state.as_str(), commands(&explanation)[1]),
+            ("open", format!("sdm gc apply {plan}").as_str())
+        );
         sample.begin(Spec::Garbage(GarbageOrder::Hold { garbage, reason: "wait".to_owned() }));
-        let told = of_plan(&sample.state, plan);
-        assert_eq!(told.state, "changed");
-        assert_eq!(commands(&told)[1], format!("sdm gc apply {plan} --skip-changed"));
+        let explanation = of_plan(&sample.state, plan);
+        assert_eq!(explanation.state, "changed");
+        assert_eq!(commands(&explanation)[1], format!("sdm gc apply {plan} --skip-changed"));
         sample.begin(Spec::Garbage(GarbageOrder::ApplyPlan { plan, skip_changed: true }));
-        let told = of_plan(&sample.state, plan);
-        assert_eq!((told.state.as_str(), commands(&told)[1]), ("applied", "sdm gc plan"));
+        let explanation = of_plan(&sample.state, plan);
+        assert_eq!((explanation.state.as_str(), commands(&explanation)[1]), ("applied", "sdm gc plan"));
     }
 }

@@ -1,5 +1,5 @@
-//! Locks, the resources they stand at, and the sessions that hold them: the chain from a lock to whoever acts, what
-//! it blocks, the ways out that are safe, and what is not.
+//! Explains locks, resources and sessions: the chain from a lock to the process that acts under it, what the lock
+//! blocks, and which ways to release it are safe.
 
 use super::parts::NAMED_MAX;
 use super::parts::events;
@@ -7,8 +7,8 @@ use super::parts::fact;
 use super::parts::link;
 use super::parts::lock_link;
 use super::parts::seconds;
+use super::parts::suggestion;
 use super::parts::txn_link;
-use super::parts::way;
 use super::parts::worker_links;
 use crate::present;
 use sdm_proto::limits::lease_kept_ms;
@@ -27,9 +27,9 @@ pub(super) fn of_lock(state: &State, id: u64, now_ms: u64) -> v1::Explanation {
     let modes: Vec<String> =
         lock.resources.iter().map(|(resource, mode)| format!("{mode} on {}", state.resource_word(resource))).collect();
     let token = lock.granted.map(|granted| format!(", token {}", granted.token)).unwrap_or_default();
-    let word = present::state_word(state, lock);
+    let word = present::lock_state(state, lock);
     let since_ms = lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms);
-    let mut told = v1::Explanation {
+    let mut explanation = v1::Explanation {
         kind: "lock".to_owned(),
         id: id.to_string(),
         name: format!("lock/{id}"),
@@ -39,26 +39,29 @@ pub(super) fn of_lock(state: &State, id: u64, now_ms: u64) -> v1::Explanation {
         events: events(state, &[format!("lock/{id}")], owner_txn(lock)),
         ..Default::default()
     };
-    told.blocks =
+    explanation.blocks =
         state.waiters_behind(lock, NAMED_MAX).into_iter().map(|other| lock_link(state, "waits", other)).collect();
     if !held {
         let in_front = state.lock_blockers(lock);
-        told.waits_for = in_front
+        explanation.waits_for = in_front
             .iter()
             .filter_map(|id| state.locks.get(id))
             .map(|other| lock_link(state, "in front", other))
             .collect();
         let left = lock.deadline_ms.saturating_sub(now_ms).div_ceil(1000);
-        told.facts.push(fact("gives up in", format!("{left} s")));
-        told.ways_out.push(way("it is granted as soon as what is in front of it is released", ""));
-        told.ways_out
-            .extend(in_front.first().map(|id| way("see who is in front of it", format!("sdm lock explain {id}"))));
+        explanation.facts.push(fact("gives up in", format!("{left} s")));
+        explanation
+            .ways_out
+            .push(suggestion("wait: the lock is granted as soon as the locks ahead of it are released", ""));
+        explanation.ways_out.extend(
+            in_front.first().map(|id| suggestion("see what blocks the lock", format!("sdm lock explain {id}"))),
+        );
     }
     match lock.owner {
-        Owner::Txn(txn) => txn_holds(state, lock, state.txns.get(&txn), &mut told),
-        Owner::Session(session) => session_holds(state, lock, session, &mut told),
+        Owner::Txn(txn) => add_txn_owner(state, lock, state.txns.get(&txn), &mut explanation),
+        Owner::Session(session) => add_session_owner(state, lock, session, &mut explanation),
     }
-    told
+    explanation
 }
 
 fn owner_txn(lock: &LockSet) -> Option<sdm_proto::ids::TxnId> {
@@ -68,49 +71,61 @@ fn owner_txn(lock: &LockSet) -> Option<sdm_proto::ids::TxnId> {
     }
 }
 
-/// The chain of a transaction's lock: what runs for it, where, and by whose lease.
-fn txn_holds(state: &State, lock: &LockSet, txn: Option<&Txn>, told: &mut v1::Explanation) {
+/// Adds the chain and the suggestions for a lock that a transaction owns.
+fn add_txn_owner(state: &State, lock: &LockSet, txn: Option<&Txn>, explanation: &mut v1::Explanation) {
     let Some(txn) = txn else { return };
-    told.chain = chain_of_txn(state, txn, if lock.granted.is_some() { "held for" } else { "asked for by" });
+    explanation.chain = chain_of_txn(state, txn, if lock.granted.is_some() { "held for" } else { "asked for by" });
     let (id, abort) = (txn.id, format!("sdm txn abort {}", txn.id));
     if matches!(txn.phase, Phase::Waiting { .. }) {
-        return told.ways_out.push(way("end its wait; nothing of it was done yet", abort));
+        return explanation
+            .ways_out
+            .push(suggestion("abort the waiting transaction; it has changed nothing yet", abort));
     }
-    let end = state
-        .may_be_aborted(txn)
-        .then(|| way("end the transaction: what it made becomes garbage, what was there stays as it is", abort));
+    let end = state.may_be_aborted(txn).then(|| {
+        suggestion(
+            "abort the transaction: the files that it created become garbage, and existing data is unchanged",
+            abort,
+        )
+    });
     match state.writer_of(txn) {
-        Some((worker, session)) if told.state == "fencing" => {
+        Some((worker, session)) if explanation.state == "fencing" => {
             let name = state.worker_word(worker);
-            told.ways_out = vec![
-                way(format!("worker {name} comes back: it goes on with what it did, nothing to do"), ""),
-                way(
-                    format!("its host is really down: say so; the lock is then released in order (session {session})"),
+            explanation.ways_out = vec![
+                suggestion(format!("wait for worker {name} to return: it resumes its work automatically"), ""),
+                suggestion(
+                    format!(
+                        "if the host is really down, confirm it; the lock is then released safely (session {session})"
+                    ),
                     format!("sdm worker confirm-down {name} --session {session} --reason WHY"),
                 ),
             ];
-            told.not_safe.push(format!(
-                "lock break before that: worker {name} is lost, not fenced, and may still write in place (an abort is recorded, and \
-                 takes effect with its word)"
+            explanation.not_safe.push(format!(
+                "lock break before that: worker {name} is lost but not fenced, and may still be writing in \
+                     place (an abort is recorded, and takes effect when the worker reports)"
             ));
         }
         Some((worker, _)) => {
             let name = state.worker_word(worker);
-            told.ways_out = vec![way(format!("worker {name} finishes: nothing to do"), format!("sdm txn watch {id}"))];
-            told.ways_out.extend(end);
-            told.not_safe.push(format!("lock break: refused while worker {name} works under it"));
+            explanation.ways_out =
+                vec![suggestion(format!("wait for worker {name} to finish"), format!("sdm txn watch {id}"))];
+            explanation.ways_out.extend(end);
+            explanation.not_safe.push(format!("lock break: refused while worker {name} is working under the lock"));
         }
         None => {
-            told.ways_out = vec![
-                way("the next attempt, by itself, when its pause is over and a worker suits", ""),
-                way("try at once", format!("sdm txn retry {id}")),
+            explanation.ways_out = vec![
+                suggestion(
+                    "wait: the next attempt starts automatically after the backoff, when a suitable worker is \
+                     available",
+                    "",
+                ),
+                suggestion("retry now", format!("sdm txn retry {id}")),
             ];
-            told.ways_out.extend(end);
+            explanation.ways_out.extend(end);
         }
     }
 }
 
-/// From a transaction to the session of whoever works for it.
+/// The chain from a transaction to the session of the worker that runs it.
 pub(super) fn chain_of_txn(state: &State, txn: &Txn, role: &str) -> Vec<v1::ExplainedLink> {
     let mut chain = vec![txn_link(state, role, txn.id)];
     let Some(work) = present::current_work(state, txn) else { return chain };
@@ -123,7 +138,7 @@ pub(super) fn chain_of_txn(state: &State, txn: &Txn, role: &str) -> Vec<v1::Expl
     through.state = if work.attempt.is_some() { "running" } else { "unassigned" }.to_owned();
     through.since_ms = work.attempt.as_ref().map_or(work.unassigned_since_ms, |attempt| attempt.assigned_ms);
     let durable = job.zip(work.attempt.as_ref()).filter(|(job, _)| job.total_bytes > 0).map(|(job, attempt)| {
-        format!(", {} of {} bytes durable", attempt.checkpoint_bytes.min(job.total_bytes), job.total_bytes)
+        format!(", {} of {} bytes copied", attempt.checkpoint_bytes.min(job.total_bytes), job.total_bytes)
     });
     let error = work.last_error.as_ref().map(|error| format!("; last error: {error}"));
     through.text = format!(
@@ -139,42 +154,50 @@ pub(super) fn chain_of_txn(state: &State, txn: &Txn, role: &str) -> Vec<v1::Expl
     chain
 }
 
-fn session_holds(state: &State, lock: &LockSet, id: u64, told: &mut v1::Explanation) {
+fn add_session_owner(state: &State, lock: &LockSet, id: u64, explanation: &mut v1::Explanation) {
     let lock_id = lock.id;
     let role = if lock.granted.is_some() { "held by" } else { "asked for by" };
-    told.chain.push(session_link(state, role, id));
-    told.facts.push(fact("why", lock.why.clone()));
+    explanation.chain.push(session_link(state, role, id));
+    explanation.facts.push(fact("why", lock.why.clone()));
     if let Some(txn) = lock.txn.and_then(|txn| state.txns.get(&txn)) {
-        told.chain.extend(chain_of_txn(state, txn, "runs under it"));
+        explanation.chain.extend(chain_of_txn(state, txn, "runs under it"));
     }
     if lock.granted.is_none() {
         return;
     }
     let ttl = state.sessions.get(&id).map_or(0, |session| lease_kept_ms(session.ttl_ms).div_ceil(1000));
-    told.ways_out.push(way("its command ends, and the lock with it: nothing to do", ""));
+    explanation.ways_out.push(suggestion("wait: the lock is released when the holder's command exits", ""));
     if let Some(txn) = lock.txn {
-        told.ways_out.push(way("end the transaction under it first", format!("sdm txn abort {txn}")));
+        explanation
+            .ways_out
+            .push(suggestion("first abort the transaction that runs under the lock", format!("sdm txn abort {txn}")));
     }
     let release = format!("sdm lock release {lock_id} --session {id}");
-    told.ways_out
-        .push(way("it is your own session's, and its command needs it no more: that goes on without it", release));
+    explanation.ways_out.push(suggestion(
+        "if the session is yours and its command no longer needs the lock, release it; the command keeps running",
+        release,
+    ));
     if lock.resources.keys().all(|resource| matches!(resource, Resource::User(_))) {
-        told.ways_out.push(way(
-            "take it away; its holder learns of it when it renews its lease, and its command is ended",
+        explanation.ways_out.push(suggestion(
+            "break the lock; the holder finds out at its next lease renewal, and its command is terminated",
             format!("sdm lock break {lock_id} --reason WHY"),
         ));
-        told.not_safe.push(
-            "whoever gets it next may run beside the old command until that has ended: have what they write to compare \
-             SDM_LOCK_TOKEN"
+        explanation.not_safe.push(
+            "the next holder may run at the same time as the old command until that exits: make the resource \
+                 that they write to compare SDM_LOCK_TOKEN"
                 .to_owned(),
         );
     } else {
-        told.ways_out.push(way(format!("its host is cut off or gone: the lease ends by itself within {ttl} s"), ""));
-        told.not_safe.push("lock break: refused, the command of its session may run and write".to_owned());
+        explanation.ways_out.push(suggestion(
+            format!("if the holder's host is unreachable or down, the lease expires within {ttl} s"),
+            "",
+        ));
+        explanation
+            .not_safe
+            .push("lock break: refused, because the session's command may still be running and writing".to_owned());
     }
 }
 
-/// A session, as what something lives by.
 pub(super) fn session_link(state: &State, role: &str, id: u64) -> v1::ExplainedLink {
     let row = state.sessions.get(&id);
     v1::ExplainedLink {
@@ -196,7 +219,7 @@ fn holder_words(state: &State, holder: &Holder) -> String {
 pub(super) fn of_session(state: &State, id: u64) -> v1::Explanation {
     let Some(session) = state.sessions.get(&id) else { return v1::Explanation::default() };
     let locks = state.locks_of_session(id);
-    let mut told = v1::Explanation {
+    let mut explanation = v1::Explanation {
         kind: "session".to_owned(),
         id: id.to_string(),
         name: format!("session/{id}"),
@@ -207,25 +230,27 @@ pub(super) fn of_session(state: &State, id: u64) -> v1::Explanation {
         ..Default::default()
     };
     for lock in locks.iter().take(NAMED_MAX) {
-        told.chain.push(lock_link(state, if lock.granted.is_some() { "holds" } else { "waits for" }, lock));
+        explanation.chain.push(lock_link(state, if lock.granted.is_some() { "holds" } else { "waits for" }, lock));
     }
     if let Holder::Worker(worker) = session.holder {
-        told.chain.push(link("of", "worker", worker, format!("worker/{}", state.worker_word(worker))));
-        told.ways_out.push(way("see the worker", format!("sdm explain worker/{}", state.worker_word(worker))));
+        explanation.chain.push(link("of", "worker", worker, format!("worker/{}", state.worker_word(worker))));
+        explanation
+            .ways_out
+            .push(suggestion("explain the worker", format!("sdm explain worker/{}", state.worker_word(worker))));
     }
-    told.facts.extend(
+    explanation.facts.extend(
         session
             .broken
             .iter()
             .map(|broken| fact("broken", format!("lock {} by {}: {}", broken.lock, broken.by, broken.reason))),
     );
     if let Some(lock) = locks.first() {
-        told.ways_out.push(way("see what it holds", format!("sdm lock explain {}", lock.id)));
+        explanation.ways_out.push(suggestion("explain the session's lock", format!("sdm lock explain {}", lock.id)));
     }
-    told
+    explanation
 }
 
-/// Who stands at a resource. Where that is one holder alone, it is that lock's explanation.
+/// Explains the holders and waiters of a resource. With exactly one holder, explains that lock instead.
 pub(super) fn of_resource(state: &State, resource: &Resource, now_ms: u64) -> v1::Explanation {
     let locks = state.locks_at(resource);
     let holders: Vec<&&LockSet> = locks.iter().filter(|lock| lock.granted.is_some()).collect();
@@ -233,52 +258,47 @@ pub(super) fn of_resource(state: &State, resource: &Resource, now_ms: u64) -> v1
         return of_lock(state, only.id, now_ms);
     }
     let word = state.resource_word(resource);
-    let mut told = v1::Explanation {
+    let mut explanation = v1::Explanation {
         kind: "resource".to_owned(),
         id: resource.to_string(),
         name: word.clone(),
-        title: if locks.is_empty() {
-            "nobody holds it or waits for it".to_owned()
-        } else {
-            "held by several".to_owned()
-        },
+        title: if locks.is_empty() { "no holders or waiters".to_owned() } else { "held by several locks".to_owned() },
         state: if holders.is_empty() { "free" } else { "held" }.to_owned(),
         ..Default::default()
     };
     if let Resource::User(name) = resource
         && let Some(disk) = name.parse().ok().and_then(|name| state.disk_named(&name))
     {
-        let what = format!("this is a name of users' own; the lock of disk {} is another", disk.name);
-        told.ways_out.push(way(what, format!("sdm lock explain disk/{}", disk.name)));
+        let what = format!("this is a user-defined name, not the lock of disk {}", disk.name);
+        explanation.ways_out.push(suggestion(what, format!("sdm lock explain disk/{}", disk.name)));
     }
     if let Resource::Disk(id) = resource
         && holders.is_empty()
         && let Some(attachment) = state.attachments_of(*id).next()
     {
-        // No lock, and yet operations on it are refused.
+        // An attachment blocks operations on the disk without holding a lock.
         let what = format!("the disk is {}", state.attachment_words(attachment));
-        told.ways_out.push(way(what, format!("sdm explain {word}")));
+        explanation.ways_out.push(suggestion(what, format!("sdm explain {word}")));
     }
     for lock in locks.iter().take(NAMED_MAX) {
         match lock.granted {
-            Some(_) => told.chain.push(lock_link(state, "held as", lock)),
-            None => told.blocks.push(lock_link(state, "waits", lock)),
+            Some(_) => explanation.chain.push(lock_link(state, "held as", lock)),
+            None => explanation.blocks.push(lock_link(state, "waits", lock)),
         }
     }
-    told.ways_out.extend(
+    explanation.ways_out.extend(
         holders
             .iter()
             .take(3)
-            .map(|lock| way(format!("see lock {}", lock.id), format!("sdm lock explain {}", lock.id))),
+            .map(|lock| suggestion(format!("explain lock {}", lock.id), format!("sdm lock explain {}", lock.id))),
     );
-    told
+    explanation
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::test_state::Sample;
-    use sdm_state::tables::members::FEATURE_LEVEL_MAX;
     use sdm_state::tables::txn::Spec;
 
     #[test]
@@ -288,42 +308,50 @@ mod tests {
         let waiting = sample.begin_delete("web-01");
         sample.pass(9_000);
         let lock = sample.state.txns.get(&mover).unwrap().lock.unwrap();
-        let told = of_lock(&sample.state, lock, sample.state.meta.clock_ms);
-        assert_eq!(told.state, "held");
-        assert!(told.title.contains("X on disk/web-01") && told.title.contains("token 1-"), "{}", told.title);
-        let chain: Vec<(&str, &str)> = told.chain.iter().map(|link| (link.role.as_str(), link.kind.as_str())).collect();
+        let explanation = of_lock(&sample.state, lock, sample.state.meta.clock_ms);
+        assert_eq!(explanation.state, "held");
+        assert!(
+            explanation.title.contains("X on disk/web-01") && explanation.title.contains("token 1-"),
+            "{}",
+            explanation.title
+        );
+        let chain: Vec<(&str, &str)> =
+            explanation.chain.iter().map(|link| (link.role.as_str(), link.kind.as_str())).collect();
         assert_eq!(chain, [("held for", "transaction"), ("through", "job"), ("at", "worker"), ("lease", "session")]);
-        assert_eq!(told.chain[3].state, "live");
-        let [blocked] = told.blocks.as_slice() else { panic!("{:?}", told.blocks) };
+        assert_eq!(explanation.chain[3].state, "live");
+        let [blocked] = explanation.blocks.as_slice() else { panic!("{:?}", explanation.blocks) };
         assert_eq!((blocked.position, blocked.state.as_str()), (1, "waiting"));
         assert!(blocked.text.contains(&waiting.to_string()), "{}", blocked.text);
-        let commands: Vec<&str> = told.ways_out.iter().map(|way| way.command.as_str()).collect();
+        let commands: Vec<&str> = explanation.ways_out.iter().map(|suggestion| suggestion.command.as_str()).collect();
         assert_eq!(commands, [format!("sdm txn watch {mover}"), format!("sdm txn abort {mover}")]);
-        assert!(told.not_safe[0].contains("worker a"), "{:?}", told.not_safe);
+        assert!(explanation.not_safe[0].contains("worker a"), "{:?}", explanation.not_safe);
         sample.lose("a");
-        let told = of_lock(&sample.state, lock, sample.state.meta.clock_ms);
-        assert_eq!(told.state, "stale");
-        assert!(told.ways_out.iter().any(|way| way.command == format!("sdm txn retry {mover}")));
-        assert!(told.not_safe.is_empty(), "nobody writes: {:?}", told.not_safe);
+        let explanation = of_lock(&sample.state, lock, sample.state.meta.clock_ms);
+        assert_eq!(explanation.state, "stale");
+        assert!(explanation.ways_out.iter().any(|suggestion| suggestion.command == format!("sdm txn retry {mover}")));
+        assert!(explanation.not_safe.is_empty(), "nobody writes: {:?}", explanation.not_safe);
     }
 
     #[test]
     fn the_lock_of_a_lost_worker_that_may_still_write_in_place_names_the_proof_and_is_not_broken_before() {
         let mut sample = Sample::with_disk();
-        sample.raise_feature_level(FEATURE_LEVEL_MAX);
         let disk = sample.disk("web-01").id;
         let growing = sample.begin(Spec::ResizeDisk { disk, size: 1 << 40 });
         let lock = sample.state.txns.get(&growing).unwrap().lock.unwrap();
         let session = sample.worker("a").session.unwrap();
         sample.lose("a");
-        let told = of_lock(&sample.state, lock, sample.state.meta.clock_ms);
-        assert_eq!(told.state, "fencing");
+        let explanation = of_lock(&sample.state, lock, sample.state.meta.clock_ms);
+        assert_eq!(explanation.state, "fencing");
         let confirm = format!("sdm worker confirm-down a --session {session} --reason WHY");
-        assert!(told.ways_out.iter().any(|way| way.command == confirm), "{:?}", told.ways_out);
         assert!(
-            told.not_safe[0].contains("lock break") && told.not_safe[0].contains("not fenced"),
+            explanation.ways_out.iter().any(|suggestion| suggestion.command == confirm),
             "{:?}",
-            told.not_safe
+            explanation.ways_out
+        );
+        assert!(
+            explanation.not_safe[0].contains("lock break") && explanation.not_safe[0].contains("not fenced"),
+            "{:?}",
+            explanation.not_safe
         );
         let refused = sample.state.check_break(lock).unwrap_err();
         assert_eq!(refused.reason, "FENCE_REQUIRED");
@@ -336,16 +364,20 @@ mod tests {
         sample.begin_move("web-01", "nfs2");
         let waiting = sample.begin_delete("web-01");
         let lock = sample.state.txns.get(&waiting).unwrap().lock.unwrap();
-        let told = of_lock(&sample.state, lock, sample.state.meta.clock_ms);
-        assert_eq!((told.state.as_str(), told.waits_for.len()), ("waiting", 1));
-        assert!(told.facts.iter().any(|fact| fact.name == "gives up in" && fact.value == "300 s"), "{:?}", told.facts);
-        assert!(told.ways_out.iter().any(|way| way.command == format!("sdm txn abort {waiting}")));
+        let explanation = of_lock(&sample.state, lock, sample.state.meta.clock_ms);
+        assert_eq!((explanation.state.as_str(), explanation.waits_for.len()), ("waiting", 1));
+        assert!(
+            explanation.facts.iter().any(|fact| fact.name == "gives up in" && fact.value == "300 s"),
+            "{:?}",
+            explanation.facts
+        );
+        assert!(explanation.ways_out.iter().any(|suggestion| suggestion.command == format!("sdm txn abort {waiting}")));
     }
 
     #[test]
     fn a_free_resource_is_said_to_be_free() {
         let sample = Sample::with_disk();
-        let told = of_resource(&sample.state, &Resource::User("x".into()), 0);
-        assert_eq!((told.state.as_str(), told.name.as_str()), ("free", "user/x"));
+        let explanation = of_resource(&sample.state, &Resource::User("x".into()), 0);
+        assert_eq!((explanation.state.as_str(), explanation.name.as_str()), ("free", "user/x"));
     }
 }

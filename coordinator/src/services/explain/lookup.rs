@@ -1,5 +1,5 @@
-//! From an id or a name to what it is. Ids of several kinds can look alike (locks, jobs, sessions, members and events
-//! are numbered by log entries) and names may be given to several things: then all of them are found.
+//! Resolves an id or a name to all objects that match. There may be several: locks, jobs, sessions, members and events
+//! are all numbered by log index, and objects of different kinds may share a name.
 
 use super::parts::link;
 use crate::services::lock::resource;
@@ -23,9 +23,9 @@ use sdm_state::tables::garbage::Garbage;
 use sdm_state::tables::locks::Resource;
 use uuid::Uuid;
 
-/// What words can mean.
+/// An object that can be explained.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Thing {
+pub(super) enum Object {
     Lock(u64),
     Resource(Resource),
     Session(u64),
@@ -44,22 +44,21 @@ pub(super) enum Thing {
     Attachment(Token),
 }
 
-/// Longest words that are looked for.
 const OBJECT_BYTES_MAX: usize = 256;
 
-/// Nouns that may stand in front.
+/// The kinds that may prefix an id or a name.
 const NOUNS: &str = "lock, session, txn, job, token, event, member, worker, domain, disk, snapshot, volume, placement, \
                      garbage, gc-plan, attachment, user, name, resource";
 
-/// Everything that these words mean; never nothing.
-pub(super) fn find(state: &State, text: &str) -> Result<Vec<Thing>, Refusal> {
+/// All objects that match `text`. The result is never empty.
+pub(super) fn find(state: &State, text: &str) -> Result<Vec<Object>, Refusal> {
     if text.is_empty() || text.len() > OBJECT_BYTES_MAX {
-        let message = format!("an id or a name has 1 to {OBJECT_BYTES_MAX} bytes");
+        let message = format!("an id or a name must be 1 to {OBJECT_BYTES_MAX} bytes long");
         return Err(Refusal::new(Class::Invalid, Reason::BadObject, message).hint("sdm explain disk/web-01"));
     }
     let found = match text.split_once('/') {
-        Some(("user" | "name", _)) => vec![Thing::Resource(resource(state, text)?)],
-        Some(("resource", rest)) => vec![Thing::Resource(resource(state, rest)?)],
+        Some(("user" | "name", _)) => vec![Object::Resource(resource(state, text)?)],
+        Some(("resource", rest)) => vec![Object::Resource(resource(state, rest)?)],
         Some((noun, rest)) if is_noun(noun) => of_noun(state, noun, rest),
         Some(_) => Vec::new(),
         None => [
@@ -84,19 +83,19 @@ pub(super) fn find(state: &State, text: &str) -> Result<Vec<Thing>, Refusal> {
         .flat_map(|noun| of_noun(state, noun, text))
         .collect(),
     };
-    let mut found = without_the_lesser(state, found);
+    let mut found = drop_fallback_matches(state, found);
     if found.is_empty() {
         found = in_garbage(state, text);
     }
     if found.is_empty() { Err(unknown(state, text)) } else { Ok(found) }
 }
 
-/// Some things are meant only where nothing else is. A forgotten domain: its name may have been given to something new.
-/// The events of an entry: what that entry made has its number, too.
-fn without_the_lesser(state: &State, mut found: Vec<Thing>) -> Vec<Thing> {
-    let is_meant = |thing: &Thing| match thing {
-        Thing::Domain(id) => state.domains.contains(id),
-        Thing::Event(_) => false,
+/// Drops forgotten domains and events if anything else matches. A forgotten domain's name may have been reused, and an
+/// object that a log entry created has the same number as that entry's events.
+fn drop_fallback_matches(state: &State, mut found: Vec<Object>) -> Vec<Object> {
+    let is_meant = |object: &Object| match object {
+        Object::Domain(id) => state.domains.contains(id),
+        Object::Event(_) => false,
         _ => true,
     };
     if found.iter().any(is_meant) {
@@ -105,9 +104,8 @@ fn without_the_lesser(state: &State, mut found: Vec<Thing>) -> Vec<Thing> {
     found
 }
 
-/// What was called so before it became garbage: a deleted disk that is kept, by its name or id, and a folder on storage,
-/// which is named by the id of a placement or of a domain.
-fn in_garbage(state: &State, text: &str) -> Vec<Thing> {
+/// Finds garbage by its former identity: the name or id of a disk in the trash, or the id of a placement or domain.
+fn in_garbage(state: &State, text: &str) -> Vec<Object> {
     let (noun, word) = text.split_once('/').map_or((None, text), |(noun, word)| (Some(noun), word));
     let id = Uuid::try_parse(word).ok();
     let may_be = |known: &str| noun.is_none_or(|noun| noun == known);
@@ -117,73 +115,73 @@ fn in_garbage(state: &State, text: &str) -> Vec<Thing> {
             || (may_be("placement") && row.placement.is_some_and(|folder| Some(folder.uuid()) == id))
             || (may_be("domain") && row.place.whole_domain && Some(row.place.domain.uuid()) == id)
     };
-    state.garbage.values().filter(is_meant).map(|row| Thing::Garbage(row.id)).take(super::parts::NAMED_MAX).collect()
+    state.garbage.values().filter(is_meant).map(|row| Object::Garbage(row.id)).take(super::parts::NAMED_MAX).collect()
 }
 
 fn is_noun(noun: &str) -> bool {
     NOUNS.split(", ").any(|known| known == noun.trim()) || matches!(noun, "transaction" | "request" | "plan")
 }
 
-/// What the words mean after this noun.
-fn of_noun(state: &State, noun: &str, text: &str) -> Vec<Thing> {
+/// The objects of one kind that match `text`.
+fn of_noun(state: &State, noun: &str, text: &str) -> Vec<Object> {
     let number = text.parse::<u64>().ok();
     let token = text.parse::<Token>().ok();
     let uuid = Uuid::try_parse(text).ok();
     let name = text.parse::<Name>().ok();
-    let one = |thing: Option<Thing>| thing.into_iter().collect();
+    let one = |object: Option<Object>| object.into_iter().collect();
     match noun {
         "lock" => {
             let by_number = number.filter(|id| state.locks.contains(id));
             let of_token = |token| state.locks.values().find(|lock| lock.granted.is_some_and(|own| own.token == token));
-            one(by_number.or_else(|| token.and_then(of_token).map(|lock| lock.id)).map(Thing::Lock))
+            one(by_number.or_else(|| token.and_then(of_token).map(|lock| lock.id)).map(Object::Lock))
         }
-        "session" => one(number.filter(|id| state.sessions.contains(id)).map(Thing::Session)),
+        "session" => one(number.filter(|id| state.sessions.contains(id)).map(Object::Session)),
         "txn" | "transaction" | "request" => {
-            one(uuid.map(Id::from_uuid).filter(|id| state.txns.contains(id)).map(Thing::Txn))
+            one(uuid.map(Id::from_uuid).filter(|id| state.txns.contains(id)).map(Object::Txn))
         }
-        "job" => one(number.filter(|id| state.jobs.contains(id)).map(Thing::Job)),
-        "token" => one(token.filter(|token| state.attempt(*token).is_some()).map(Thing::Attempt)),
+        "job" => one(number.filter(|id| state.jobs.contains(id)).map(Object::Job)),
+        "token" => one(token.filter(|token| state.attempt(*token).is_some()).map(Object::Attempt)),
         "event" => {
             let has_events =
                 |index: &u64| state.events.from_key(&(*index, 0)).next().is_some_and(|(key, _)| key.0 == *index);
-            one(number.filter(has_events).map(Thing::Event))
+            one(number.filter(has_events).map(Object::Event))
         }
         "member" => {
             let by_name = || state.members.values().find(|member| member.name.as_str() == text).map(|member| member.id);
-            one(number.filter(|id| state.members.contains(id)).or_else(by_name).map(Thing::Member))
+            one(number.filter(|id| state.members.contains(id)).or_else(by_name).map(Object::Member))
         }
         "worker" => {
             let by_name =
                 || state.workers.values().find(|row| row.identity.name.as_str() == text).map(|row| row.identity.id);
-            one(uuid.map(Id::from_uuid).filter(|id| state.workers.contains(id)).or_else(by_name).map(Thing::Worker))
+            one(uuid.map(Id::from_uuid).filter(|id| state.workers.contains(id)).or_else(by_name).map(Object::Worker))
         }
         "domain" => {
             let by_name = || name.as_ref().and_then(|name| state.domain_named(name)).map(|domain| domain.id);
             let known = |id: &DomainId| state.domains.contains(id) || state.forgotten.contains(id);
-            // Of those that were given up the last one: its name may have been another's before.
+            // Several forgotten domains may have had this name. Take the latest.
             let forgotten = || {
                 let named = state.forgotten.values().filter(|row| name.as_ref() == Some(&row.name));
                 named.max_by_key(|row| row.at_ms).map(|row| row.domain)
             };
             let found = uuid.map(Id::from_uuid).filter(known).or_else(by_name).or_else(forgotten);
-            one(found.map(Thing::Domain))
+            one(found.map(Object::Domain))
         }
         "disk" => {
             let by_name = || name.as_ref().and_then(|name| state.disk_named(name)).map(|disk| disk.id);
-            one(uuid.map(Id::from_uuid).filter(|id| state.disks.contains(id)).or_else(by_name).map(Thing::Disk))
+            one(uuid.map(Id::from_uuid).filter(|id| state.disks.contains(id)).or_else(by_name).map(Object::Disk))
         }
-        "volume" => one(uuid.map(Id::from_uuid).filter(|id| state.volumes.contains(id)).map(Thing::Volume)),
+        "volume" => one(uuid.map(Id::from_uuid).filter(|id| state.volumes.contains(id)).map(Object::Volume)),
         "snapshot" => snapshots(state, text),
-        "placement" => one(uuid.map(Id::from_uuid).filter(|id| state.placements.contains(id)).map(Thing::Placement)),
-        "garbage" => one(token.filter(|id| state.garbage.contains(id)).map(Thing::Garbage)),
-        "gc-plan" | "plan" => one(number.filter(|id| state.gc_plans.contains(id)).map(Thing::Plan)),
-        "attachment" => one(token.filter(|id| state.attachments.contains(id)).map(Thing::Attachment)),
+        "placement" => one(uuid.map(Id::from_uuid).filter(|id| state.placements.contains(id)).map(Object::Placement)),
+        "garbage" => one(token.filter(|id| state.garbage.contains(id)).map(Object::Garbage)),
+        "gc-plan" | "plan" => one(number.filter(|id| state.gc_plans.contains(id)).map(Object::Plan)),
+        "attachment" => one(token.filter(|id| state.attachments.contains(id)).map(Object::Attachment)),
         _ => Vec::new(),
     }
 }
 
 /// Snapshots of this name, on any disk or (DISK/NAME) on one.
-fn snapshots(state: &State, text: &str) -> Vec<Thing> {
+fn snapshots(state: &State, text: &str) -> Vec<Object> {
     let (disk, name) = text.split_once('/').map_or((None, text), |(disk, name)| (Some(disk), name));
     if name.parse::<Name>().is_err() {
         return Vec::new();
@@ -195,56 +193,56 @@ fn snapshots(state: &State, text: &str) -> Vec<Thing> {
         .volumes
         .values()
         .filter(|volume| volume.snapshot.as_ref().is_some_and(|snapshot| snapshot.name.as_str() == name));
-    named.filter(of_disk).map(|volume| Thing::Volume(volume.id)).take(super::parts::NAMED_MAX).collect()
+    named.filter(of_disk).map(|volume| Object::Volume(volume.id)).take(super::parts::NAMED_MAX).collect()
 }
 
-/// The thing among others of its name: with the noun to ask for it.
-pub(super) fn candidate(state: &State, thing: &Thing) -> v1::ExplainedLink {
+/// Describes one of several matches, with the prefixed name that selects it.
+pub(super) fn candidate(state: &State, object: &Object) -> v1::ExplainedLink {
     let numbered = |kind: &str, id: &dyn std::fmt::Display| link("", kind, id, format!("{kind}/{id}"));
-    match thing {
-        Thing::Lock(id) => {
+    match object {
+        Object::Lock(id) => {
             let lock = state.locks.get(id);
             v1::ExplainedLink {
                 text: lock.map(|lock| state.resources_in_words(lock)).unwrap_or_default(),
                 ..numbered("lock", id)
             }
         }
-        Thing::Resource(resource) => numbered("resource", resource),
-        Thing::Session(id) => numbered("session", id),
-        Thing::Txn(id) => super::parts::txn_link(state, "", *id),
-        Thing::Job(id) => numbered("job", id),
-        Thing::Attempt(token) => numbered("token", token),
-        Thing::Event(index) => numbered("event", index),
-        Thing::Member(id) => {
+        Object::Resource(resource) => numbered("resource", resource),
+        Object::Session(id) => numbered("session", id),
+        Object::Txn(id) => super::parts::txn_link(state, "", *id),
+        Object::Job(id) => numbered("job", id),
+        Object::Attempt(token) => numbered("token", token),
+        Object::Event(index) => numbered("event", index),
+        Object::Member(id) => {
             let name = state.members.get(id).map(|member| member.name.to_string()).unwrap_or_default();
             link("", "member", id, format!("member/{name}"))
         }
-        Thing::Worker(id) => link("", "worker", id, format!("worker/{}", state.worker_word(*id))),
-        Thing::Domain(id) => match state.forgotten.get(id) {
+        Object::Worker(id) => link("", "worker", id, format!("worker/{}", state.worker_word(*id))),
+        Object::Domain(id) => match state.forgotten.get(id) {
             Some(row) => {
                 let text = format!("{}, forgotten", row.name);
                 v1::ExplainedLink { text, ..numbered("domain", id) }
             }
             None => link("", "domain", id, state.resource_word(&Resource::Domain(*id))),
         },
-        Thing::Disk(id) => link("", "disk", id, state.disk_word(*id)),
-        Thing::Volume(id) => {
+        Object::Disk(id) => link("", "disk", id, state.disk_word(*id)),
+        Object::Volume(id) => {
             let of = state.volumes.get(id).map(|volume| state.disk_word(volume.disk)).unwrap_or_default();
             v1::ExplainedLink { text: format!("of {of}"), ..numbered("volume", id) }
         }
-        Thing::Placement(id) => numbered("placement", id),
-        Thing::Garbage(id) => {
+        Object::Placement(id) => numbered("placement", id),
+        Object::Garbage(id) => {
             let text = state.garbage.get(id).map(|row| row.evidence.clone()).unwrap_or_default();
             v1::ExplainedLink { text, ..numbered("garbage", id) }
         }
-        Thing::Plan(id) => numbered("gc-plan", id),
-        Thing::Attachment(id) => numbered("attachment", id),
+        Object::Plan(id) => numbered("gc-plan", id),
+        Object::Attachment(id) => numbered("attachment", id),
     }
 }
 
 fn unknown(state: &State, text: &str) -> Refusal {
     let shown: String = text.chars().take(80).collect();
-    let message = format!("nothing is known as {shown:?}");
+    let message = format!("no object has the id or name {shown:?}");
     let hint = match text.rsplit('/').next().and_then(|id| id.parse::<TxnId>().ok()) {
         Some(id) => {
             let hours = state.meta.settings.request_window_ms / 3_600_000;
@@ -253,14 +251,14 @@ fn unknown(state: &State, text: &str) -> Refusal {
                 format!("; as a request id it was issued {ago} s ago")
             });
             format!(
-                "looked for among transactions, disks, domains, volumes, placements, workers and garbage; results of \
-                 transactions are remembered for {hours} h at most, and {} of them; a request that was refused before it \
-                 began is recorded nowhere{}",
+                "searched transactions, disks, domains, volumes, placements, workers and garbage; \
+                     transaction results are kept for at most {hours} h, and only the last {}; a request that \
+                     was refused before it started is not recorded{}",
                 state.meta.settings.finished_txns_max,
                 issued.unwrap_or_default()
             )
         }
-        None => format!("looked for among: {NOUNS}; see sdm disk list, sdm lock list, sdm txn list, sdm events"),
+        None => format!("searched these kinds: {NOUNS}; see sdm disk list, sdm lock list, sdm txn list, sdm events"),
     };
     Refusal::new(Class::NotFound, Reason::NothingKnown, message).hint(hint)
 }
@@ -278,24 +276,24 @@ mod tests {
         let disk = sample.disk("web-01").clone();
         let lock = state.txns.get(&mover).unwrap().lock.unwrap();
         let find = |text: String| find(state, &text).unwrap_or_else(|refusal| panic!("{text}: {refusal}"));
-        assert_eq!(find("web-01".into()), [Thing::Disk(disk.id)]);
-        assert_eq!(find(disk.id.to_string()), [Thing::Disk(disk.id)]);
-        assert_eq!(find("disk/web-01".into()), [Thing::Disk(disk.id)]);
-        assert_eq!(find("nfs1".into()), [Thing::Domain(sample.domain("nfs1").id)]);
-        assert_eq!(find(disk.placement.to_string()), [Thing::Placement(disk.placement)]);
-        assert_eq!(find(disk.volumes[0].to_string()), [Thing::Volume(disk.volumes[0])]);
-        assert_eq!(find(mover.to_string()), [Thing::Txn(mover)]);
-        assert_eq!(find("a".into()), [Thing::Worker(sample.worker("a").identity.id)]);
-        assert_eq!(find("m1".into()), [Thing::Member(1)]);
-        assert_eq!(find(format!("lock/{lock}")), [Thing::Lock(lock)]);
+        assert_eq!(find("web-01".into()), [Object::Disk(disk.id)]);
+        assert_eq!(find(disk.id.to_string()), [Object::Disk(disk.id)]);
+        assert_eq!(find("disk/web-01".into()), [Object::Disk(disk.id)]);
+        assert_eq!(find("nfs1".into()), [Object::Domain(sample.domain("nfs1").id)]);
+        assert_eq!(find(disk.placement.to_string()), [Object::Placement(disk.placement)]);
+        assert_eq!(find(disk.volumes[0].to_string()), [Object::Volume(disk.volumes[0])]);
+        assert_eq!(find(mover.to_string()), [Object::Txn(mover)]);
+        assert_eq!(find("a".into()), [Object::Worker(sample.worker("a").identity.id)]);
+        assert_eq!(find("m1".into()), [Object::Member(1)]);
+        assert_eq!(find(format!("lock/{lock}")), [Object::Lock(lock)]);
         let both = find(lock.to_string());
-        assert!(both.contains(&Thing::Lock(lock)) && both.contains(&Thing::Job(lock)), "{both:?}");
+        assert!(both.contains(&Object::Lock(lock)) && both.contains(&Object::Job(lock)), "{both:?}");
         let attempt = sample.only_job().work.attempt.as_ref().unwrap().token;
-        assert_eq!(find(attempt.to_string()), [Thing::Attempt(attempt)]);
+        assert_eq!(find(attempt.to_string()), [Object::Attempt(attempt)]);
         let session = sample.session("a").id;
-        assert!(find(session.to_string()).contains(&Thing::Session(session)));
-        assert_eq!(find("resource/disk/web-01".into()), [Thing::Resource(Resource::Disk(disk.id))]);
-        assert_eq!(find("user/backup".into()), [Thing::Resource(Resource::User("backup".into()))]);
+        assert!(find(session.to_string()).contains(&Object::Session(session)));
+        assert_eq!(find("resource/disk/web-01".into()), [Object::Resource(Resource::Disk(disk.id))]);
+        assert_eq!(find("user/backup".into()), [Object::Resource(Resource::User("backup".into()))]);
     }
 
     #[test]
@@ -303,9 +301,9 @@ mod tests {
         let sample = Sample::with_disk();
         let refusal = find(&sample.state, "nothing").unwrap_err();
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::NotFound, "NOTHING_KNOWN"));
-        assert!(refusal.hint.as_str().contains("looked for among: lock, session"), "{refusal}");
+        assert!(refusal.hint.as_str().contains("searched these kinds: lock, session"), "{refusal}");
         let refusal = find(&sample.state, "0f0f0f0f-1111-4222-8333-444444444444").unwrap_err();
-        assert!(refusal.hint.as_str().contains("remembered for 24 h"), "{refusal}");
+        assert!(refusal.hint.as_str().contains("kept for at most 24 h"), "{refusal}");
         assert_eq!(find(&sample.state, "").unwrap_err().reason, "BAD_OBJECT");
     }
 
@@ -317,18 +315,18 @@ mod tests {
         let (id, folder) = (disk.id, disk.placement);
         let words = ["web-01".into(), "disk/web-01".into(), id.to_string(), format!("disk/{id}")];
         for text in words.into_iter().chain([folder.to_string(), format!("placement/{folder}")]) {
-            assert_eq!(find(&sample.state, &text), Ok(vec![Thing::Garbage(trash)]), "{text}");
+            assert_eq!(find(&sample.state, &text), Ok(vec![Object::Garbage(trash)]), "{text}");
         }
         assert_eq!(find(&sample.state, "domain/web-01").unwrap_err().reason, "NOTHING_KNOWN");
         let leaf = disk.volumes[0];
-        assert_eq!(find(&sample.state, &leaf.to_string()), Ok(vec![Thing::Volume(leaf)]));
-        let told = super::super::catalog::of_volume(&sample.state, leaf);
-        assert_eq!(told.ways_out[0].command, format!("sdm explain garbage/{trash}"));
-        // Who has the name now is meant by it, and the old one only by what is its own.
+        assert_eq!(find(&sample.state, &leaf.to_string()), Ok(vec![Object::Volume(leaf)]));
+        let explanation = super::super::catalog::of_volume(&sample.state, leaf);
+        assert_eq!(explanation.ways_out[0].command, format!("sdm explain garbage/{trash}"));
+        // The name now refers to the new disk. The old disk is found only by its id.
         sample.make_disk("web-01");
         let new = sample.disk("web-01").id;
-        assert_eq!(find(&sample.state, "disk/web-01"), Ok(vec![Thing::Disk(new)]));
-        assert_eq!(find(&sample.state, &id.to_string()), Ok(vec![Thing::Garbage(trash)]));
+        assert_eq!(find(&sample.state, "disk/web-01"), Ok(vec![Object::Disk(new)]));
+        assert_eq!(find(&sample.state, &id.to_string()), Ok(vec![Object::Garbage(trash)]));
     }
 
     #[test]
@@ -337,15 +335,14 @@ mod tests {
         sample.delete_to_trash("web-01");
         let plan = sample.plan_collection();
         for text in [plan.to_string(), format!("gc-plan/{plan}"), format!("plan/{plan}")] {
-            assert_eq!(find(&sample.state, &text), Ok(vec![Thing::Plan(plan)]), "{text}");
+            assert_eq!(find(&sample.state, &text), Ok(vec![Object::Plan(plan)]), "{text}");
         }
-        assert_eq!(find(&sample.state, &format!("event/{plan}")), Ok(vec![Thing::Event(plan)]));
+        assert_eq!(find(&sample.state, &format!("event/{plan}")), Ok(vec![Object::Event(plan)]));
     }
 
     #[test]
     fn a_forgotten_domain_is_found_by_its_id_and_by_its_name() {
         let mut sample = Sample::new();
-        sample.state.meta.feature_level = 2;
         let domain = sample.domain("nfs1").id;
         sample.see("a", "nfs1", Some("it is gone"));
         let txn = sample.begin(sdm_state::tables::txn::Spec::Domain(
@@ -353,11 +350,14 @@ mod tests {
         ));
         assert!(!sample.state.domains.contains(&domain), "{:?}", sample.state.txns.get(&txn));
         for text in [domain.to_string(), "nfs1".into(), "domain/nfs1".into()] {
-            assert_eq!(find(&sample.state, &text), Ok(vec![Thing::Domain(domain)]), "{text}");
+            assert_eq!(find(&sample.state, &text), Ok(vec![Object::Domain(domain)]), "{text}");
         }
-        let told = super::super::domain::of_domain(&sample.state, domain);
-        assert_eq!((told.state.as_str(), told.name.as_str()), ("forgotten", "domain/nfs1"));
-        assert!(told.facts.iter().any(|fact| fact.value == "op@example:1"), "{told:?}");
-        assert!(told.ways_out.iter().any(|way| way.command == format!("sdm txn show {txn}")), "{told:?}");
+        let explanation = super::super::domain::of_domain(&sample.state, domain);
+        assert_eq!((explanation.state.as_str(), explanation.name.as_str()), ("forgotten", "domain/nfs1"));
+        assert!(explanation.facts.iter().any(|fact| fact.value == "op@example:1"), "{explanation:?}");
+        assert!(
+            explanation.ways_out.iter().any(|suggestion| suggestion.command == format!("sdm txn show {txn}")),
+            "{explanation:?}"
+        );
     }
 }

@@ -1,5 +1,12 @@
-//! `ExplainService`: what a thing is, who holds it, what stands in its way, what happened to it last, and the exact
-//! next command. One file a family of things; all of it follows from the applied state.
+//! `ExplainService`: describes any object from the applied state: what it is, who holds it, what blocks it, its recent
+//! events, and the commands to run next.
+//!
+//! - `api`: the gRPC handler.
+//! - `lookup`: resolves an id or a name to objects.
+//! - `catalog`, `cluster`, `domain`, `garbage`, `lock`, `transaction`: one family of objects each.
+//! - `parts`: shared building blocks.
+//!
+//! Link roles and fact names appear in JSON output, so they are stable values.
 
 mod api;
 mod catalog;

@@ -1,4 +1,4 @@
-//! What explanations are put together from.
+//! Building blocks of explanations: links, facts, suggestions and recent events.
 
 use crate::present;
 use crate::services::event;
@@ -8,13 +8,13 @@ use sdm_state::State;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::work::Attempt;
 
-/// Events that an explanation ends with.
+/// The number of recent events in an explanation.
 const EVENTS_SHOWN: usize = 8;
 
-/// Waiters and other lists that an explanation names at most.
+/// The longest list in an explanation.
 pub(super) const NAMED_MAX: usize = 32;
 
-/// One thing in relation to another, without state, time and words.
+/// A link without state, time or text.
 pub(super) fn link(role: &str, kind: &str, id: impl ToString, name: impl ToString) -> v1::ExplainedLink {
     v1::ExplainedLink {
         role: role.to_owned(),
@@ -29,19 +29,17 @@ pub(super) fn fact(name: &str, value: impl Into<String>) -> v1::ExplainedFact {
     v1::ExplainedFact { name: name.to_owned(), value: value.into() }
 }
 
-pub(super) fn way(text: impl Into<String>, command: impl Into<String>) -> v1::WayOut {
+pub(super) fn suggestion(text: impl Into<String>, command: impl Into<String>) -> v1::WayOut {
     v1::WayOut { text: text.into(), command: command.into() }
 }
 
-/// Whole seconds from then to now, in words that fit a sentence.
 pub(super) fn seconds(now_ms: u64, since_ms: u64) -> u64 {
     now_ms.saturating_sub(since_ms) / 1000
 }
 
-/// A lock set as something that stands in the way, or waits.
 pub(super) fn lock_link(state: &State, role: &str, lock: &LockSet) -> v1::ExplainedLink {
     v1::ExplainedLink {
-        state: present::state_word(state, lock).to_owned(),
+        state: present::lock_state(state, lock).to_owned(),
         since_ms: lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms),
         position: u32::try_from(state.wait_position(lock)).unwrap_or(u32::MAX),
         text: format!("{}, {}: {}", state.resources_in_words(lock), present::holder(state, lock), lock.why),
@@ -49,7 +47,6 @@ pub(super) fn lock_link(state: &State, role: &str, lock: &LockSet) -> v1::Explai
     }
 }
 
-/// A transaction, as somebody's doing.
 pub(super) fn txn_link(state: &State, role: &str, id: TxnId) -> v1::ExplainedLink {
     let Some(txn) = state.txns.get(&id) else { return link(role, "transaction", id, format!("txn/{id}")) };
     let by = if txn.initiator.is_empty() { String::new() } else { format!(", by {}", txn.initiator) };
@@ -61,13 +58,13 @@ pub(super) fn txn_link(state: &State, role: &str, id: TxnId) -> v1::ExplainedLin
     }
 }
 
-/// What somebody ordered, and only another order ends. Who and why are kept with the order itself: its transaction may be
-/// forgotten by now.
-pub(super) fn order_link(role: &str, txn: TxnId, since_ms: u64, text: String) -> v1::ExplainedLink {
+/// A link to an operator's request that lasts until it is revoked, such as a hold. The caller passes the text, because
+/// the transaction may no longer be retained.
+pub(super) fn admin_request_link(role: &str, txn: TxnId, since_ms: u64, text: String) -> v1::ExplainedLink {
     v1::ExplainedLink { since_ms, text, ..link(role, "transaction", txn, format!("txn/{txn}")) }
 }
 
-/// The worker of an attempt and the session that it lives by.
+/// Links to the workers of an attempt and their sessions.
 pub(super) fn worker_links(state: &State, attempt: &Attempt) -> Vec<v1::ExplainedLink> {
     let mut links = Vec::new();
     let mut ids = vec![("at", attempt.worker)];
@@ -91,14 +88,14 @@ pub(super) fn worker_links(state: &State, attempt: &Attempt) -> Vec<v1::Explaine
         links.push(v1::ExplainedLink {
             state: state_word.to_owned(),
             since_ms,
-            text: format!("its lease; process {}, boot {}", worker.identity.process_nonce, worker.identity.boot_id),
+            text: format!("worker lease; process {}, boot {}", worker.identity.process_nonce, worker.identity.boot_id),
             ..link("lease", "session", session, format!("session/{session}"))
         });
     }
     links
 }
 
-/// The last things that happened to one of these objects, or by this transaction.
+/// The latest events of these objects or of this transaction.
 pub(super) fn events(state: &State, objects: &[String], txn: Option<TxnId>) -> Vec<v1::ClusterEvent> {
     let concerns = |event: &&sdm_state::tables::events::Event| {
         objects.contains(&event.object) || (txn.is_some() && event.txn == txn)

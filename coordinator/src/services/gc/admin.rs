@@ -1,5 +1,5 @@
-//! Orders of users about garbage: each becomes a transaction like any other, with a request id, a
-//! reason and a plan that can be looked at first.
+//! Operator requests about garbage and trash. Each one is an ordinary transaction, with a request id, a reason and a
+//! dry run.
 
 use crate::consensus::core::Core;
 use crate::present;
@@ -20,16 +20,15 @@ use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::gc_spec::NAMED_MAX;
 
-/// An id of garbage.
 pub(crate) fn garbage_id(text: &str) -> Result<Token, Refusal> {
     text.parse().map_err(|_| {
         let shown: String = text.chars().take(64).collect();
-        Refusal::new(Class::Invalid, Reason::BadGarbageId, format!("{shown:?} is not the id of garbage"))
-            .hint("it looks like 1-4711-0; see sdm gc list, sdm gc trash list")
+        Refusal::new(Class::Invalid, Reason::BadGarbageId, format!("{shown:?} is not a valid garbage id"))
+            .hint("an id looks like 1-4711-0; see sdm gc list, sdm gc trash list")
     })
 }
 
-/// A kind of garbage; None for all.
+/// Parses a kind filter. Empty means all kinds.
 pub(crate) fn kind_of(text: &str) -> Result<Option<Kind>, Refusal> {
     if text.is_empty() {
         return Ok(None);
@@ -38,29 +37,29 @@ pub(crate) fn kind_of(text: &str) -> Result<Option<Kind>, Refusal> {
     known.map(Some).ok_or_else(|| {
         let words: Vec<_> = Kind::ALL.iter().map(|kind| kind.word()).collect();
         let shown: String = text.chars().take(64).collect();
-        Refusal::new(Class::Invalid, Reason::BadKind, format!("{shown:?} is no kind of garbage"))
-            .hint(format!("there are {}", words.join(", ")))
+        Refusal::new(Class::Invalid, Reason::BadKind, format!("unknown garbage kind {shown:?}"))
+            .hint(format!("valid kinds: {}", words.join(", ")))
     })
 }
 
-/// The trash that this text names: its id, or the name or id of the disk in it. What is due for its deletion is only
-/// meant where nothing of that name still waits.
+/// Resolves a garbage id, or the name or id of a disk in the trash. Trash that is due for deletion matches only if no
+/// other trash does.
 pub(crate) fn trash_id(state: &State, text: &str) -> Result<Token, Refusal> {
     let id = text.parse::<Token>().ok();
     let of_it = |disk: &Disk| disk.name.as_str() == text || disk.id.to_string() == text;
     let rows = state.garbage.values().filter_map(|row| Some((row, row.trash.as_ref()?)));
     let all = rows.filter(|(_, trash)| of_it(&trash.disk));
-    // Who purged one disk means the other by the name from then on, however long the deletion takes.
+    // After a purge the name refers to the remaining disk, however long the deletion takes.
     let (waiting, going): (Vec<_>, Vec<_>) = all.partition(|(row, _)| resolve::waits(state, row));
     let found = if waiting.is_empty() { going } else { waiting };
     let shown: String = text.chars().take(64).collect();
-    // A disk may be called what another row's id is: then neither is guessed.
+    // A disk's name may equal another row's id. Do not guess between them.
     match (id, found.as_slice()) {
         (Some(id), []) => return Ok(id),
         (Some(id), [_, ..]) if state.garbage.get(&id).is_some() => {
-            let message = format!("{shown} is the id of one row of garbage and the name of a deleted disk");
+            let message = format!("{shown} is both a garbage id and the name of a deleted disk");
             return Err(Refusal::new(Class::Invalid, Reason::AmbiguousName, message)
-                .hint("name the disk by its id, or its row by the disk's: sdm gc trash list"));
+                .hint("use the disk id of the item that you mean: sdm gc trash list"));
         }
         _ => {}
     }
@@ -71,9 +70,9 @@ pub(crate) fn trash_id(state: &State, text: &str) -> Result<Token, Refusal> {
             Reason::TrashNotFound,
             format!("there is no disk {shown:?} in the trash"),
         )
-        .hint("what is there: sdm gc trash list (a disk of a domain without retention never is)")),
+        .hint("list the trash: sdm gc trash list (a domain without retention keeps no trash)")),
         several => {
-            let message = format!("several deleted disks were called {shown}: one of them is to be named by its id");
+            let message = format!("several deleted disks are named {shown}: specify one by id");
             let refusal = Refusal::new(Class::Invalid, Reason::AmbiguousName, message).hint("sdm gc trash list");
             Err(several.iter().take(SAME_NAME_SHOWN).fold(refusal, |refusal, (row, trash)| {
                 let seconds = state.meta.clock_ms.saturating_sub(row.since_ms) / 1000;
@@ -84,10 +83,10 @@ pub(crate) fn trash_id(state: &State, text: &str) -> Result<Token, Refusal> {
     }
 }
 
-/// Deleted disks of one name that a refusal names.
+/// The most disks that an ambiguous-name refusal lists.
 const SAME_NAME_SHOWN: usize = 8;
 
-/// The domain that is meant; None for all.
+/// Resolves a domain filter. Empty means all domains.
 pub(crate) fn domain_of(state: &State, text: &str) -> Result<Option<DomainId>, Refusal> {
     if text.is_empty() { Ok(None) } else { resolve::domain(state, text).map(|domain| Some(domain.id)) }
 }
@@ -103,10 +102,10 @@ pub(crate) async fn restore(core: &Core, request: v1::RestoreTrashRequest) -> Re
     mutation.begin(core, restore).await
 }
 
-/// With `all` in the request also whether more is left.
+/// Also returns whether more trash remains after a request with `all`.
 pub(crate) async fn purge(core: &Core, request: v1::PurgeTrashRequest) -> Result<(Begun, bool), Refusal> {
     if request.all != request.ids.is_empty() {
-        let refusal = Refusal::new(Class::Invalid, Reason::WhatToPurge, "either ids are wanted, or all");
+        let refusal = Refusal::new(Class::Invalid, Reason::WhatToPurge, "specify either ids or --all, but not both");
         return Err(refusal.hint("sdm gc trash purge ID, or --all"));
     }
     let mut hash = RequestHash::of("trash-purge").number("all", u64::from(request.all)).text("domain", &request.domain);
@@ -126,7 +125,7 @@ pub(crate) async fn purge(core: &Core, request: v1::PurgeTrashRequest) -> Result
             more = garbage.len() > NAMED_MAX;
             garbage.truncate(NAMED_MAX);
             if garbage.is_empty() {
-                let refusal = Refusal::new(Class::NotFound, Reason::NoTrash, "there is no trash that could be purged");
+                let refusal = Refusal::new(Class::NotFound, Reason::NoTrash, "there is no trash to purge");
                 return Err(refusal.hint("`sdm gc trash list` shows what is held or being deleted"));
             }
         }
@@ -135,7 +134,7 @@ pub(crate) async fn purge(core: &Core, request: v1::PurgeTrashRequest) -> Result
     Ok((begun.await?, more))
 }
 
-/// Trash that waits for its time, as far as one more than one order may name.
+/// Trash that is neither due nor held. Returns up to `NAMED_MAX + 1` ids, so the caller can tell whether more remains.
 fn all_trash(state: &State, domain: Option<DomainId>) -> Vec<Token> {
     let now = state.meta.clock_ms;
     let waits = state.garbage.values().filter(|row| {

@@ -1,9 +1,9 @@
-//! `GcService`: what is garbage, what may come back, and having it deleted now rather than when the
-//! collectors come to it. Deletion itself is the workers' work and goes on behind.
+//! The `GcService` handlers. A collection only assigns deletions; workers perform them in the background.
 
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::call::answer;
 use crate::request::mutation::Begun;
 use crate::request::page::Page;
 use crate::services::gc::admin;
@@ -25,17 +25,15 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// Findings of an audit that wait for a slow reader.
+/// Audit findings buffered for a slow client.
 const FINDINGS_WAITING_MAX: usize = 64;
 
-/// The service.
 #[derive(Clone)]
 pub struct GcApi {
     core: Core,
 }
 
 impl GcApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core }
@@ -87,15 +85,15 @@ impl GcApi {
         for garbage in batches {
             view = call.propose(Command::Collect { garbage }).await?.view;
         }
-        tracing::info!(garbage = due.len(), "collection was asked for");
-        // What was deleted meanwhile needs no waiting for.
+        tracing::info!(garbage = due.len(), "garbage collection requested");
+        // Omit garbage that is already deleted, so that the client does not wait for it.
         let garbage_ids = due.iter().filter(|id| view.state.garbage.contains(id)).map(ToString::to_string).collect();
         Ok(v1::RunCollectionResponse { garbage_ids, revision: view.state.applied_index() })
     }
 }
 
-/// All that is due: being deleted, about to be, in a pause after a failure, or out of everybody's
-/// reach (its row says so). Whoever waits for a collection waits for all of that; what is held waits for an operator.
+/// All garbage that is due, including rows that are being deleted, in backoff or unreachable. A client waits for all of
+/// it. Held garbage is excluded unless its deletion has started.
 fn due(state: &State, domain: Option<DomainId>) -> Vec<Token> {
     let now = state.meta.clock_ms;
     let is_due = |row: &Garbage| row.due_ms <= now && (row.held.is_none() || row.work.attempt.is_some());
@@ -105,7 +103,7 @@ fn due(state: &State, domain: Option<DomainId>) -> Vec<Token> {
     }
 }
 
-/// What can be assigned now, in portions that one entry may do.
+/// The garbage that can be assigned now, in batches that fit into one log entry.
 fn batches(state: &State, due: &[Token]) -> Vec<Vec<Token>> {
     let most = usize::try_from(state.meta.settings.work_per_entry).unwrap_or(usize::MAX).max(1);
     let collectable = |id: &&Token| state.garbage.get(id).is_some_and(|row| state.is_collectable(row));
@@ -119,28 +117,28 @@ impl GcService for GcApi {
         &self,
         request: Request<v1::ListGarbageRequest>,
     ) -> Result<Response<v1::ListGarbageResponse>, Status> {
-        self.list(request.into_inner()).await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        answer(self.list(request.into_inner()).await)
     }
 
     async fn get_garbage(
         &self,
         request: Request<v1::GetGarbageRequest>,
     ) -> Result<Response<v1::GetGarbageResponse>, Status> {
-        answered(self.get(request.into_inner()).await)
+        answer(self.get(request.into_inner()).await)
     }
 
     async fn get_garbage_status(
         &self,
         _request: Request<v1::GetGarbageStatusRequest>,
     ) -> Result<Response<v1::GetGarbageStatusResponse>, Status> {
-        answered(Call::begin(&self.core).read().await.map(|view| status::of(&view.state)))
+        answer(Call::begin(&self.core).read().await.map(|view| status::of(&view.state)))
     }
 
     async fn run_collection(
         &self,
         request: Request<v1::RunCollectionRequest>,
     ) -> Result<Response<v1::RunCollectionResponse>, Status> {
-        answered(self.run(request.into_inner()).await)
+        answer(self.run(request.into_inner()).await)
     }
 
     async fn restore_trash(
@@ -148,7 +146,7 @@ impl GcService for GcApi {
         request: Request<v1::RestoreTrashRequest>,
     ) -> Result<Response<v1::RestoreTrashResponse>, Status> {
         let begun = admin::restore(&self.core, request.into_inner()).await;
-        answered(begun.map(|Begun { transaction, plan }| v1::RestoreTrashResponse { transaction, plan }))
+        answer(begun.map(|Begun { transaction, plan }| v1::RestoreTrashResponse { transaction, plan }))
     }
 
     async fn purge_trash(
@@ -156,7 +154,7 @@ impl GcService for GcApi {
         request: Request<v1::PurgeTrashRequest>,
     ) -> Result<Response<v1::PurgeTrashResponse>, Status> {
         let begun = admin::purge(&self.core, request.into_inner()).await;
-        answered(begun.map(|(Begun { transaction, plan }, more)| v1::PurgeTrashResponse { transaction, plan, more }))
+        answer(begun.map(|(Begun { transaction, plan }, more)| v1::PurgeTrashResponse { transaction, plan, more }))
     }
 
     async fn hold_garbage(
@@ -164,7 +162,7 @@ impl GcService for GcApi {
         request: Request<v1::HoldGarbageRequest>,
     ) -> Result<Response<v1::HoldGarbageResponse>, Status> {
         let begun = admin::hold(&self.core, request.into_inner()).await;
-        answered(begun.map(|Begun { transaction, plan }| v1::HoldGarbageResponse { transaction, plan }))
+        answer(begun.map(|Begun { transaction, plan }| v1::HoldGarbageResponse { transaction, plan }))
     }
 
     async fn unhold_garbage(
@@ -172,21 +170,21 @@ impl GcService for GcApi {
         request: Request<v1::UnholdGarbageRequest>,
     ) -> Result<Response<v1::UnholdGarbageResponse>, Status> {
         let begun = admin::unhold(&self.core, request.into_inner()).await;
-        answered(begun.map(|Begun { transaction, plan }| v1::UnholdGarbageResponse { transaction, plan }))
+        answer(begun.map(|Begun { transaction, plan }| v1::UnholdGarbageResponse { transaction, plan }))
     }
 
     async fn plan_collection(
         &self,
         request: Request<v1::PlanCollectionRequest>,
     ) -> Result<Response<v1::PlanCollectionResponse>, Status> {
-        answered(admin::plan(&self.core, request.into_inner()).await)
+        answer(admin::plan(&self.core, request.into_inner()).await)
     }
 
     async fn get_collection_plan(
         &self,
         request: Request<v1::GetCollectionPlanRequest>,
     ) -> Result<Response<v1::GetCollectionPlanResponse>, Status> {
-        answered(self.get_plan(request.into_inner()).await)
+        answer(self.get_plan(request.into_inner()).await)
     }
 
     async fn apply_collection_plan(
@@ -194,7 +192,7 @@ impl GcService for GcApi {
         request: Request<v1::ApplyCollectionPlanRequest>,
     ) -> Result<Response<v1::ApplyCollectionPlanResponse>, Status> {
         let begun = admin::apply(&self.core, request.into_inner()).await;
-        answered(begun.map(|Begun { transaction, plan }| v1::ApplyCollectionPlanResponse { transaction, plan }))
+        answer(begun.map(|Begun { transaction, plan }| v1::ApplyCollectionPlanResponse { transaction, plan }))
     }
 
     type AuditDomainStream = ReceiverStream<Result<v1::AuditDomainResponse, Status>>;
@@ -210,10 +208,6 @@ impl GcService for GcApi {
         tokio::spawn(closing.run_until_cancelled_owned(audit.run(to)));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
-}
-
-fn answered<T>(answer: Result<T, Refusal>) -> Result<Response<T>, Status> {
-    answer.map(Response::new).map_err(|refusal| to_status(&refusal))
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! An audit of a domain: its storage is listed, listed again after a grace, and only then compared with
-//! the catalog, by a read that is younger than both listings. What was being made meanwhile is thus
-//! known to the catalog, or is not in both listings.
+//! Audits a domain. The storage is listed twice, a grace period apart, and then compared with a view of the catalog
+//! that is newer than both listings. So anything that was being created meanwhile is either in the catalog or missing
+//! from one listing.
 
 use crate::consensus::core::Core;
+use crate::present::plural;
 use crate::request::call::Call;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::RequestHash;
@@ -10,7 +11,7 @@ use crate::request::resolve;
 use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use crate::services::gc::audit_findings::AuditFindings;
-use crate::services::gc::audit_findings::Seen;
+use crate::services::gc::audit_findings::ListedEntry;
 use crate::services::gc::audit_findings::parse_page;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
@@ -33,25 +34,24 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Longer than network file systems answer from what they remember (NFS: acdirmax, 60 s).
+/// Longer than a network file system caches a directory (NFS: acdirmax, 60 s).
 const GRACE_DEFAULT_MS: u64 = 65_000;
 
-/// Longest grace: nobody waits longer for a command.
 const GRACE_MAX_MS: u64 = 3_600_000;
 
 type Outgoing = mpsc::Sender<Result<v1::AuditDomainResponse, Status>>;
-type Listing = BTreeMap<String, Seen>;
+type Listing = BTreeMap<String, ListedEntry>;
 
-/// What an audit is answered with.
+/// The source of an audit's response.
 pub(crate) enum Audit {
-    /// What is found now.
-    Look(Box<Look>),
-    /// What became of the same request.
+    /// A new scan of the storage.
+    Scan(Box<Scan>),
+    /// The recorded result of an earlier request with the same id.
     Recorded(v1::AuditSummary),
 }
 
-/// One audit.
-pub(crate) struct Look {
+/// One scan of a domain.
+pub(crate) struct Scan {
     core: Core,
     before: Arc<StateView>,
     domain: Domain,
@@ -63,57 +63,57 @@ pub(crate) struct Look {
 }
 
 impl Audit {
-    /// After a linearizable read.
-    ///
-    /// # Errors
-    /// There is no such domain, nobody reaches it, or the request makes no sense.
     pub(crate) async fn begin(core: Core, request: v1::AuditDomainRequest) -> Result<Self, Refusal> {
         let grace_ms = if request.grace_ms == 0 { GRACE_DEFAULT_MS } else { request.grace_ms };
         if grace_ms > GRACE_MAX_MS {
-            let message = format!("a grace of {} s is too long, at most {} s", grace_ms / 1000, GRACE_MAX_MS / 1000);
-            return Err(Refusal::new(Class::Invalid, Reason::GraceTooLong, message).hint("the default is a good one"));
+            let message =
+                format!("a grace period of {} s is too long: the limit is {} s", grace_ms / 1000, GRACE_MAX_MS / 1000);
+            return Err(
+                Refusal::new(Class::Invalid, Reason::GraceTooLong, message).hint("use the default grace period")
+            );
         }
         let header = request.header.unwrap_or_default();
         let apply = request.apply && !header.dry_run;
-        // What is wrong with it is said before anybody waits.
+        // Validate the request before the grace period starts.
         let mutation = mutation(header.clone(), &request.domain)?;
         let before = Call::begin(&core).read().await?;
         if let Some(id) = mutation.id().filter(|id| apply && before.state.txns.contains(id)) {
-            // A repetition has its answer before any name is looked at.
+            // A retried request gets its recorded result before any name is resolved.
             mutation.begin(&core, |state| Err(resolve::unknown_txn(state, id))).await?;
             let mut summary = v1::AuditSummary { domain: request.domain, recorded: true, ..Default::default() };
-            tell_adopted(&before.state, id, &mut summary);
+            summarize_adopted(&before.state, id, &mut summary);
             return Ok(Self::Recorded(summary));
         }
         before.state.refuse_suspended()?;
         let domain = resolve::domain(&before.state, &request.domain)?.clone();
         let grace = Duration::from_millis(grace_ms);
-        Ok(Self::Look(Box::new(Look { core, before, domain, asked: request.domain, grace, apply, header })))
+        Ok(Self::Scan(Box::new(Scan { core, before, domain, asked: request.domain, grace, apply, header })))
     }
 
-    /// Does it all, telling what is found.
+    /// Runs the audit and streams the findings.
     pub(crate) async fn run(self, to: Outgoing) {
         let summary = match self {
-            Self::Look(look) => look.all(&to).await,
+            Self::Scan(scan) => scan.all(&to).await,
             Self::Recorded(summary) => Ok(summary),
         };
         let last = match summary {
             Ok(summary) => Ok(v1::AuditDomainResponse { message: Some(Message::Summary(summary)) }),
             Err(refusal) => Err(to_status(&refusal)),
         };
-        // Whoever asked may be gone: it begins again.
+        // The client may have disconnected.
         let _ = to.send(last).await;
     }
 }
 
-impl Look {
+impl Scan {
     async fn all(&self, to: &Outgoing) -> Result<v1::AuditSummary, Refusal> {
         let (first, _) = self.list().await?;
         let seconds = self.grace.as_secs_f32();
-        tell(to, Message::Progress(format!("{} names listed; again in {seconds} s", first.len()))).await?;
+        send(to, Message::Progress(format!("{} listed; listing again in {seconds} s", plural(first.len(), "name"))))
+            .await?;
         tokio::time::sleep(self.grace).await;
         let (second, worker) = self.list().await?;
-        // Younger than the second listing: whatever was begun before that is known here.
+        // This view is newer than the second listing, so it knows every transaction that started before the listing.
         let view = Call::begin(&self.core).read().await?;
         let found = AuditFindings::compare(&self.before.state, &view.state, self.domain.id, &first, &second);
         let mut summary = found.summary;
@@ -121,7 +121,7 @@ impl Look {
         summary.worker = self.before.state.worker_word(worker);
         summary.grace_ms = u64::try_from(self.grace.as_millis()).unwrap_or(u64::MAX);
         for finding in found.findings {
-            tell(to, Message::Finding(finding)).await?;
+            send(to, Message::Finding(finding)).await?;
         }
         if self.apply {
             self.adopt(&view.state, &found.orphans, &mut summary).await?;
@@ -138,7 +138,7 @@ impl Look {
             match self.list_through(&worker).await {
                 Ok(listing) => return Ok((listing, worker.0)),
                 Err(refusal) => {
-                    tracing::warn!(worker = %worker.0, domain = %self.domain.name, %refusal, "a worker could not list it");
+                    tracing::warn!(worker = %worker.0, domain = %self.domain.name, %refusal, "a worker failed to list the domain");
                     last = Some(refusal);
                 }
             }
@@ -165,11 +165,12 @@ impl Look {
                 worker_call::ask(&self.core, *worker, address, async |mut client| client.inspect_domain(request).await)
                     .await?;
             if page.cluster_id != state.cluster_id().to_string() {
-                let message = format!("domain {} is in the hands of cluster {}", self.domain.name, page.cluster_id);
+                let message =
+                    format!("cannot audit domain {}: it belongs to cluster {}", self.domain.name, page.cluster_id);
                 return Err(Refusal::new(Class::Denied, Reason::OtherClustersDomain, message)
-                    .hint("what lies there is not this cluster's to judge"));
+                    .hint("only the cluster that owns a domain can audit it"));
             }
-            // Names rise from page to page, so this ends even with a worker that means harm.
+            // The cursor must increase from page to page, so the loop ends if a faulty worker repeats a page.
             let next = page.next_after.clone();
             listing.extend(parse_page(state, page));
             if next <= after {
@@ -179,7 +180,7 @@ impl Look {
         }
     }
 
-    /// Makes garbage of orphans, in portions that one entry may do. `state` is younger than all that was looked at.
+    /// Records orphans as garbage, in batches that fit into one log entry. `state` is newer than both listings.
     async fn adopt(&self, state: &State, orphans: &[Orphan], summary: &mut v1::AuditSummary) -> Result<(), Refusal> {
         let mut first = mutation(self.header.clone(), &self.asked)?.id();
         // The same request may have been made through another member meanwhile.
@@ -187,41 +188,41 @@ impl Look {
         for (at, orphans) in orphans.chunks(NAMED_MAX).enumerate().take_while(|_| !is_known) {
             let mut header = self.header.clone();
             if let Some(id) = first {
-                header.request_id = portion(id, at).to_string();
+                header.request_id = batch_txn_id(id, at).to_string();
             }
             let order = GarbageOrder::AdoptOrphans { domain: self.domain.id, orphans: orphans.to_vec() };
             let begun = mutation(header, &self.asked)?.begin(&self.core, |_| Ok(Spec::Garbage(order))).await?;
             first = first.or_else(|| begun.transaction?.id.parse().ok());
         }
         if let Some(first) = first {
-            tell_adopted(&self.core.view().state, first, summary);
+            summarize_adopted(&self.core.view().state, first, summary);
         }
         Ok(())
     }
 }
 
-/// The transaction of a portion of a request's orphans: the first is the request's own.
-fn portion(request: TxnId, at: usize) -> TxnId {
+/// The transaction id of a batch. The first batch uses the request id.
+fn batch_txn_id(request: TxnId, at: usize) -> TxnId {
     match at {
         0 => request,
         _ => TxnId::derive("portion of an audit", &[request.uuid().as_bytes(), &(at as u64).to_le_bytes()]),
     }
 }
 
-/// What became of the orphans of this request.
-fn tell_adopted(state: &State, request: TxnId, summary: &mut v1::AuditSummary) {
-    for txn in (0..).map_while(|at| state.txns.get(&portion(request, at))) {
+/// Adds the results of the request's transactions to the summary.
+fn summarize_adopted(state: &State, request: TxnId, summary: &mut v1::AuditSummary) {
+    for txn in (0..).map_while(|at| state.txns.get(&batch_txn_id(request, at))) {
         summary.adopted += txn.orphans_adopted();
         summary.transaction_ids.push(txn.id.to_string());
     }
 }
 
-/// The part of an audit that changes something.
+/// The mutation that `--apply` performs.
 fn mutation(header: v1::MutationHeader, domain: &str) -> Result<Mutation, Refusal> {
     Mutation::parse(Some(header), RequestHash::of("gc-audit").text("domain", domain))
 }
 
-async fn tell(to: &Outgoing, message: Message) -> Result<(), Refusal> {
+async fn send(to: &Outgoing, message: Message) -> Result<(), Refusal> {
     let sent = to.send(Ok(v1::AuditDomainResponse { message: Some(message) })).await;
-    sent.map_err(|_| Refusal::new(Class::Aborted, Reason::NobodyListens, "whoever asked is gone"))
+    sent.map_err(|_| Refusal::new(Class::Aborted, Reason::NobodyListens, "the client disconnected"))
 }

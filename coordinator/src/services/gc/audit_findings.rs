@@ -1,6 +1,5 @@
-//! Two listings of a domain held against the catalog: what is ours and lost, what nobody here knows,
-//! what cannot be judged now, and what the catalog has and the storage has not. Nothing is decided:
-//! `apply` looks again at what is to become garbage.
+//! Compares two listings of a domain with the catalog, and classifies each difference as `orphan`, `unknown`, `later`
+//! (cannot be judged yet) or `lost`. The result is only a proposal: `apply` checks each orphan again.
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
@@ -16,37 +15,30 @@ use sdm_state::tables::txn::gc_spec::Orphan;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// Findings that are told one by one.
+/// The most findings that are reported individually.
 const FINDINGS_MAX: usize = 1_000;
 
-/// What is done about names that nobody here knows.
-const UNTOUCHED: &str = "it is never touched: see whose it is";
+/// The hint for entries of unknown origin.
+const UNKNOWN_HINT: &str = "sdm never changes or deletes it: find out who owns it";
 
-/// Longest text about one name.
-const WORDS_MAX: usize = 256;
+/// The longest description of an entry, in characters.
+const DESCRIPTION_CHARS_MAX: usize = 256;
 
-/// A name beneath images/, as one listing has it.
+/// A directory entry under `images/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Seen {
-    /// A published folder whose mark derives its very name.
-    Placement {
-        /// Who made it.
-        cluster: ClusterId,
-        /// By which attempt.
-        token: Token,
-        /// Of which transaction.
-        txn: Option<TxnId>,
-        /// Volumes that are in it.
-        volumes: BTreeSet<String>,
-    },
-    /// A folder that is being built or deleted, under a name of this cluster.
+pub(crate) enum ListedEntry {
+    /// A published directory whose name matches its mark.
+    Placement { cluster: ClusterId, token: Token, txn: Option<TxnId>, volumes: BTreeSet<String> },
+    /// A temporary directory that this cluster is building or deleting.
     DotName(Token),
-    /// Anything else, and what it is.
+    /// Anything else, with a description.
     Other(String),
 }
 
-/// The names of one page.
-pub(crate) fn parse_page(state: &State, page: wire::InspectDomainResponse) -> impl Iterator<Item = (String, Seen)> {
+pub(crate) fn parse_page(
+    state: &State,
+    page: wire::InspectDomainResponse,
+) -> impl Iterator<Item = (String, ListedEntry)> {
     let cluster = state.cluster_id();
     page.images.into_iter().map(move |image| {
         let seen = parse(cluster, &image);
@@ -54,41 +46,39 @@ pub(crate) fn parse_page(state: &State, page: wire::InspectDomainResponse) -> im
     })
 }
 
-fn parse(own: ClusterId, image: &wire::FoundImage) -> Seen {
-    let strange = |words: &str| Seen::Other(words.chars().take(WORDS_MAX).collect());
+fn parse(own: ClusterId, image: &wire::FoundImage) -> ListedEntry {
+    let strange = |words: &str| ListedEntry::Other(words.chars().take(DESCRIPTION_CHARS_MAX).collect());
     match image.kind() {
         Kind::Placement => match (image.cluster_id.parse::<ClusterId>(), image.token.parse::<Token>()) {
-            (Ok(cluster), Ok(token)) => Seen::Placement {
+            (Ok(cluster), Ok(token)) => ListedEntry::Placement {
                 cluster,
                 token,
                 txn: image.transaction_id.parse().ok(),
                 volumes: image.volume_ids.iter().cloned().collect(),
             },
-            _ => strange("its mark does not read"),
+            _ => strange("its mark cannot be parsed"),
         },
         Kind::DotName => match dot_token(own, &image.name) {
-            Some(token) => Seen::DotName(token),
-            None => strange("being built or deleted by another cluster"),
+            Some(token) => ListedEntry::DotName(token),
+            None => strange("a temporary directory of another cluster"),
         },
         Kind::Other => strange(&image.words),
     }
 }
 
-/// The token of a dot name that this cluster gave.
+/// The token in the name of one of this cluster's temporary directories.
 fn dot_token(own: ClusterId, name: &str) -> Option<Token> {
     let (token, _cluster) = name.strip_prefix(".sdm-")?.rsplit_once('-')?;
     let token: Token = token.parse().ok()?;
     (token.dot_name(own) == name).then_some(token)
 }
 
-/// What was found.
 #[derive(Debug, Default)]
 pub(crate) struct AuditFindings {
-    /// To be told; bounded.
+    /// At most `FINDINGS_MAX`.
     pub(crate) findings: Vec<v1::AuditFinding>,
-    /// All that could become garbage.
+    /// All orphans, including those omitted from `findings`.
     pub(crate) orphans: Vec<Orphan>,
-    /// In numbers.
     pub(crate) summary: v1::AuditSummary,
 }
 
@@ -98,14 +88,14 @@ impl AuditFindings {
         before: &State,
         after: &State,
         domain: DomainId,
-        first: &BTreeMap<String, Seen>,
-        second: &BTreeMap<String, Seen>,
+        first: &BTreeMap<String, ListedEntry>,
+        second: &BTreeMap<String, ListedEntry>,
     ) -> Self {
         let mut found = Self::default();
         found.summary.domain_id = domain.to_string();
         found.summary.revision = after.applied_index();
         let known = KnownNames::of(after, domain);
-        // What is not the same in both is on its way.
+        // An entry that differs between the listings is still changing.
         for (name, seen) in second.iter().filter(|(name, seen)| first.get(*name) == Some(*seen)) {
             found.summary.names += 1;
             if known.live.contains(name.as_str()) {
@@ -113,33 +103,36 @@ impl AuditFindings {
             } else if known.garbage.contains(name.as_str()) {
                 found.summary.garbage += 1;
             } else {
-                found.judge(after, name, seen);
+                found.classify(after, name, seen);
             }
         }
         found.find_lost(before, after, domain, first, second);
         found
     }
 
-    fn judge(&mut self, state: &State, name: &str, seen: &Seen) {
+    fn classify(&mut self, state: &State, name: &str, seen: &ListedEntry) {
         let (token, txn, what) = match seen {
-            Seen::Placement { cluster, .. }
+            ListedEntry::Placement { cluster, .. }
                 if state.meta.restored.as_ref().is_some_and(|restored| restored.ancestors.contains(cluster)) =>
             {
-                let words = format!("made by cluster {cluster}, from whose backup this one was restored");
+                let words = format!("created by cluster {cluster}, from whose backup this cluster was restored");
                 let hint = "it may hold a disk's newest data; see: sdm backup reconcile --dry-run".to_owned();
-                return self.tell(v1::AuditFinding { hint, ..unknown(name, words) });
+                return self.record(v1::AuditFinding { hint, ..unknown(name, words) });
             }
-            Seen::Placement { cluster, .. } if *cluster != state.cluster_id() => {
-                let words = format!("made by cluster {cluster}, which is not this one");
-                return self.tell(unknown(name, words));
+            ListedEntry::Placement { cluster, .. } if *cluster != state.cluster_id() => {
+                let words = format!("created by another cluster, {cluster}");
+                return self.record(unknown(name, words));
             }
-            Seen::Placement { token, txn, .. } => (*token, *txn, "a published folder; its mark derives its name"),
-            Seen::DotName(token) => (*token, None, "a folder under a dot name of this cluster"),
-            Seen::Other(_) if name.starts_with(".nfs") => {
-                let evidence = "an NFS client keeps it for whoever has it open; it goes by itself".to_owned();
-                return self.tell(v1::AuditFinding { kind: "later".to_owned(), evidence, ..named(name) });
+            ListedEntry::Placement { token, txn, .. } => {
+                (*token, *txn, "a published directory whose name matches its mark")
             }
-            Seen::Other(words) => return self.tell(unknown(name, words.clone())),
+            ListedEntry::DotName(token) => (*token, None, "a temporary directory of this cluster"),
+            ListedEntry::Other(_) if name.starts_with(".nfs") => {
+                let evidence =
+                    "an NFS client keeps this deleted file while it is open; it disappears automatically".to_owned();
+                return self.record(v1::AuditFinding { kind: "later".to_owned(), evidence, ..named(name) });
+            }
+            ListedEntry::Other(words) => return self.record(unknown(name, words.clone())),
         };
         let mut finding = named(name);
         finding.token = token.to_string();
@@ -148,41 +141,41 @@ impl AuditFindings {
             Ok(()) => {
                 let whose = match txn.map(|id| (id, state.txns.get(&id))) {
                     Some((_, Some(row))) => {
-                        format!("attempt {token} did not win, and transaction {} is {}", row.id, row.phase.word())
+                        format!("attempt {token} was not committed, and transaction {} is {}", row.id, row.phase.word())
                     }
-                    Some((id, None)) => format!("transaction {id} is over for so long that it is forgotten"),
-                    // Whoever won took that name away.
+                    Some((id, None)) => format!("transaction {id} finished too long ago to be retained"),
+                    // A committed attempt would have renamed this directory.
                     None => {
-                        format!("nothing of attempt {token} is to have it, and every transaction of its time is over")
+                        format!("attempt {token} no longer needs it, and every transaction from that time has finished")
                     }
                 };
                 finding.kind = "orphan".to_owned();
-                finding.evidence = format!("{what}; {whose}; seen twice");
-                finding.hint = "to make garbage of it: sdm gc audit DOMAIN --apply".to_owned();
+                finding.evidence = format!("{what}; {whose}; found in both listings");
+                finding.hint = "to mark it as garbage: sdm gc audit DOMAIN --apply".to_owned();
                 self.orphans.push(Orphan { token, txn, bytes: 0, evidence: finding.evidence.clone() });
             }
             Err(why) if is_known_later(state, token, txn) => {
                 finding.kind = "later".to_owned();
                 finding.evidence = format!("{what}; {why}");
             }
-            // Nothing that happens will tell whose it is.
+            // No later audit can identify its owner.
             Err(why) => {
                 finding.kind = "unknown".to_owned();
                 finding.evidence = format!("{what}; {why}");
-                finding.hint = UNTOUCHED.to_owned();
+                finding.hint = UNKNOWN_HINT.to_owned();
             }
         }
-        self.tell(finding);
+        self.record(finding);
     }
 
-    /// What was in the catalog all the time and on the storage at no time.
+    /// Finds what stayed in the catalog during the audit and is missing from both listings.
     fn find_lost(
         &mut self,
         before: &State,
         after: &State,
         domain: DomainId,
-        first: &BTreeMap<String, Seen>,
-        second: &BTreeMap<String, Seen>,
+        first: &BTreeMap<String, ListedEntry>,
+        second: &BTreeMap<String, ListedEntry>,
     ) {
         for disk in after.disks_in_from(domain, sdm_proto::ids::DiskId::default()) {
             let steady = before
@@ -195,11 +188,11 @@ impl AuditFindings {
             let volumes: Vec<&Volume> = disk.volumes.iter().filter_map(|id| after.volumes.get(id)).collect();
             let lost = missing(disk.placement, &volumes, first, second);
             for (name, evidence) in lost {
-                let hint = "bring it back from a copy of the storage, or delete the disk; until then keep it from being \
-                            used";
+                let hint = "restore it from a copy of the storage, or delete the disk; until then, keep the disk from \
+                     being used";
                 let lost =
                     v1::AuditFinding { disk_id: disk.id.to_string(), disk: disk.name.to_string(), ..named(&name) };
-                self.tell(v1::AuditFinding { kind: "lost".to_owned(), evidence, hint: hint.to_owned(), ..lost });
+                self.record(v1::AuditFinding { kind: "lost".to_owned(), evidence, hint: hint.to_owned(), ..lost });
             }
         }
         for row in after.garbage.values().filter(|row| row.place.domain == domain && before.garbage.contains(&row.id)) {
@@ -208,13 +201,20 @@ impl AuditFindings {
             for (name, evidence) in missing(trash.placement.id, &volumes, first, second) {
                 let evidence = format!("{evidence}; the disk is in the trash ({})", row.id);
                 let (disk_id, disk) = (trash.disk.id.to_string(), trash.disk.name.to_string());
-                let hint = format!("to delete what is left of it: sdm gc trash purge {}", row.id);
-                self.tell(v1::AuditFinding { kind: "lost".to_owned(), evidence, disk_id, disk, hint, ..named(&name) });
+                let hint = format!("to delete the remaining files: sdm gc trash purge {}", row.id);
+                self.record(v1::AuditFinding {
+                    kind: "lost".to_owned(),
+                    evidence,
+                    disk_id,
+                    disk,
+                    hint,
+                    ..named(&name)
+                });
             }
         }
     }
 
-    fn tell(&mut self, finding: v1::AuditFinding) {
+    fn record(&mut self, finding: v1::AuditFinding) {
         match finding.kind.as_str() {
             "orphan" => self.summary.orphans += 1,
             "later" => self.summary.later += 1,
@@ -234,10 +234,10 @@ fn named(name: &str) -> v1::AuditFinding {
 }
 
 fn unknown(name: &str, evidence: String) -> v1::AuditFinding {
-    v1::AuditFinding { kind: "unknown".to_owned(), evidence, hint: UNTOUCHED.to_owned(), ..named(name) }
+    v1::AuditFinding { kind: "unknown".to_owned(), evidence, hint: UNKNOWN_HINT.to_owned(), ..named(name) }
 }
 
-/// Whether another audit will know what this one cannot tell: somebody is at it, or it is younger than what was read.
+/// Whether a later audit can classify the entry: it is still being worked on, or it is newer than `state`.
 fn is_known_later(state: &State, token: Token, txn: Option<TxnId>) -> bool {
     if token.epoch != state.meta.epoch {
         return false;
@@ -247,35 +247,35 @@ fn is_known_later(state: &State, token: Token, txn: Option<TxnId>) -> bool {
     owned
         || is_newer
         || match txn.map(|id| state.txns.get(&id)) {
-            // A dot name: when whatever was open in its time is over.
+            // A temporary directory can be classified once the transactions from its time have finished.
             None => true,
             Some(row) => row.is_some_and(|row| !row.phase.is_final()),
         }
 }
 
-/// What of a placement both listings lack.
+/// The parts of a placement that are missing from both listings.
 fn missing(
     placement: PlacementId,
     volumes: &[&Volume],
-    first: &BTreeMap<String, Seen>,
-    second: &BTreeMap<String, Seen>,
+    first: &BTreeMap<String, ListedEntry>,
+    second: &BTreeMap<String, ListedEntry>,
 ) -> Vec<(String, String)> {
     let name = placement.to_string();
-    let there = |listing: &BTreeMap<String, Seen>, volume: &str| match listing.get(&name) {
-        Some(Seen::Placement { volumes, .. }) => volumes.contains(volume),
+    let there = |listing: &BTreeMap<String, ListedEntry>, volume: &str| match listing.get(&name) {
+        Some(ListedEntry::Placement { volumes, .. }) => volumes.contains(volume),
         _ => false,
     };
     match (first.get(&name), second.get(&name)) {
-        (None, None) => vec![(name, "its folder is not there".to_owned())],
-        (Some(Seen::Other(words)), Some(Seen::Other(_))) => {
-            vec![(name.clone(), format!("its folder is damaged: {words}"))]
+        (None, None) => vec![(name, "the disk's directory is missing".to_owned())],
+        (Some(ListedEntry::Other(words)), Some(ListedEntry::Other(_))) => {
+            vec![(name.clone(), format!("the disk's directory is corrupt: {words}"))]
         }
         (Some(_), Some(_)) => {
             let lacks = volumes.iter().map(|volume| volume.id.to_string());
             let lacks = lacks.filter(|volume| !there(first, volume) && !there(second, volume));
-            lacks.map(|volume| (format!("{name}/{volume}"), "the volume's file is not there".to_owned())).collect()
+            lacks.map(|volume| (format!("{name}/{volume}"), "the volume file is missing".to_owned())).collect()
         }
-        // It came or went meanwhile.
+        // The directory appeared or disappeared between the listings.
         _ => Vec::new(),
     }
 }
@@ -304,16 +304,15 @@ mod tests {
     use super::*;
     use crate::test_state::Sample;
 
-    type Listing = BTreeMap<String, Seen>;
+    type Listing = BTreeMap<String, ListedEntry>;
 
-    fn placement(state: &State, token: Token, txn: Option<TxnId>, volumes: &[&str]) -> (String, Seen) {
+    fn placement(state: &State, token: Token, txn: Option<TxnId>, volumes: &[&str]) -> (String, ListedEntry) {
         let cluster = state.cluster_id();
         let volumes = volumes.iter().map(|volume| (*volume).to_owned()).collect();
-        (token.placement(cluster).to_string(), Seen::Placement { cluster, token, txn, volumes })
+        (token.placement(cluster).to_string(), ListedEntry::Placement { cluster, token, txn, volumes })
     }
 
-    /// The disk as it lies there.
-    fn web(sample: &Sample) -> (String, Seen) {
+    fn web(sample: &Sample) -> (String, ListedEntry) {
         let disk = sample.disk("web-01");
         let row = sample.state.placements.get(&disk.placement).unwrap();
         let volumes: Vec<String> = disk.volumes.iter().map(ToString::to_string).collect();
@@ -337,12 +336,14 @@ mod tests {
         let id = sample.begin_disk("web-02");
         let token = sample.state.attempts_of(crate::test_state::identity("a").id).next().unwrap().0;
         let (name, seen) = placement(&sample.state, token, Some(id), &[]);
-        let listing =
-            Listing::from([(name.clone(), seen), (token.dot_name(sample.state.cluster_id()), Seen::DotName(token))]);
+        let listing = Listing::from([
+            (name.clone(), seen),
+            (token.dot_name(sample.state.cluster_id()), ListedEntry::DotName(token)),
+        ]);
         // Listed while its attempt goes on.
         let found = compare(&before, &sample, &listing, &listing);
         assert!(found.orphans.is_empty(), "{:?}", kinds(&found));
-        // Compared with the state before it had begun, each of them would be one: that is the order that matters.
+        // Against a state from before the attempt, both would be orphans. That is why the state is read last.
         assert_eq!(found.summary.later, 2);
     }
 
@@ -354,7 +355,7 @@ mod tests {
         let token = sample.state.attempts_of(crate::test_state::identity("a").id).next().unwrap().0;
         sample.report(sdm_state::tables::work::Report::Refused(sdm_proto::refusal::Refusal::new(
             sdm_proto::refusal::Class::Invalid,
-            "NO",
+            sdm_proto::reason::Reason::InvalidOrder,
             "no",
         )));
         let known = web(&sample);
@@ -371,7 +372,7 @@ mod tests {
         let found = compare(&before, &sample, &listing, &listing);
         assert_eq!(kinds(&found), [("orphan", lost.0.as_str())]);
         assert!(found.findings[0].evidence.contains(&id.to_string()), "{:?}", found.findings[0]);
-        // Seen once is not seen.
+        // An entry must be in both listings.
         let found = compare(&before, &sample, &Listing::from([known]), &listing);
         assert!(found.findings.is_empty(), "{:?}", kinds(&found));
     }
@@ -381,15 +382,15 @@ mod tests {
         let sample = Sample::with_disk();
         let other = ClusterId::derive("another", &[]);
         let token = Token { epoch: 1, index: 1, ordinal: 9 };
-        let foreign = Seen::Placement { cluster: other, token, txn: None, volumes: BTreeSet::new() };
+        let foreign = ListedEntry::Placement { cluster: other, token, txn: None, volumes: BTreeSet::new() };
         let image = |name: String| wire::FoundImage { name, kind: Kind::DotName.into(), ..Default::default() };
         let foreign_dot = parse(sample.state.cluster_id(), &image(token.dot_name(other)));
         let listing = Listing::from([
             web(&sample),
             (token.placement(other).to_string(), foreign),
             (token.dot_name(other), foreign_dot),
-            ("notes.txt".to_owned(), Seen::Other("a file".to_owned())),
-            (".nfs00017".to_owned(), Seen::Other("a file".to_owned())),
+            ("notes.txt".to_owned(), ListedEntry::Other("a file".to_owned())),
+            (".nfs00017".to_owned(), ListedEntry::Other("a file".to_owned())),
         ]);
         let found = compare(&sample.state, &sample, &listing, &listing);
         assert!(found.orphans.is_empty());

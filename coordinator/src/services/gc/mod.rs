@@ -1,4 +1,10 @@
-//! The gc modules.
+//! `GcService`: garbage, trash and audits.
+//!
+//! - `api`: the gRPC handlers; listing garbage and starting a collection.
+//! - `admin`: restore, purge, hold and collection plans.
+//! - `status`: totals by kind, state and domain.
+//! - `audit`: lists a domain's storage to find orphans.
+//! - `audit_findings`: compares those listings with the catalog.
 
 pub(crate) mod admin;
 pub(crate) mod api;

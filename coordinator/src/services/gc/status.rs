@@ -1,5 +1,4 @@
-//! Garbage in numbers: by kind, by state and by domain, with what is in the way of each domain's
-//! collection.
+//! Sums garbage by kind, state and domain, and lists what blocks collection in each domain.
 
 use crate::present;
 use sdm_proto::ids::DomainId;
@@ -9,7 +8,7 @@ use sdm_state::tables::garbage::Garbage;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// Obstacles that are told of one domain; the rest are like them.
+/// The most blockers that are listed for one domain.
 const OBSTACLES_MAX: usize = 4;
 
 #[derive(Default)]
@@ -24,20 +23,20 @@ impl Sum {
         self.bytes = self.bytes.saturating_add(row.bytes);
     }
 
-    fn told(self, name: &str) -> v1::GarbageSum {
+    fn into_message(self, name: &str) -> v1::GarbageSum {
         v1::GarbageSum { name: name.to_owned(), count: self.count, bytes: self.bytes }
     }
 }
 
 #[derive(Default)]
-struct Place {
+struct DomainTotals {
     sum: Sum,
     states: BTreeMap<&'static str, u64>,
     next_due_ms: u64,
     obstacles: BTreeSet<String>,
 }
 
-impl Place {
+impl DomainTotals {
     fn add(&mut self, state: &State, row: &Garbage) {
         self.sum.add(row);
         *self.states.entry(present::garbage_state(state, row)).or_default() += 1;
@@ -45,12 +44,12 @@ impl Place {
             self.next_due_ms = row.due_ms;
         }
         if self.obstacles.len() < OBSTACLES_MAX {
-            let obstacle = present::garbage_obstacle(state, row);
+            let obstacle = present::garbage_blocker(state, row);
             self.obstacles.extend(Some(obstacle).filter(|obstacle| !obstacle.is_empty()));
         }
     }
 
-    fn told(self, state: &State, id: Option<DomainId>) -> v1::GarbageDomain {
+    fn into_message(self, state: &State, id: Option<DomainId>) -> v1::GarbageDomain {
         let of = |word| self.states.get(word).copied().unwrap_or(0);
         let domain = id.and_then(|id| state.domains.get(&id));
         v1::GarbageDomain {
@@ -69,14 +68,13 @@ impl Place {
     }
 }
 
-/// All of it.
 pub(crate) fn of(state: &State) -> v1::GetGarbageStatusResponse {
     let mut total = Sum::default();
     let mut kinds: BTreeMap<&str, Sum> = BTreeMap::new();
     let mut states: BTreeMap<&str, Sum> = BTreeMap::new();
-    // Every domain is told, also one without garbage: its retention is of interest.
-    let mut places: BTreeMap<Option<DomainId>, Place> =
-        state.domains.values().map(|domain| (Some(domain.id), Place::default())).collect();
+    // Include domains without garbage, to show their retention.
+    let mut places: BTreeMap<Option<DomainId>, DomainTotals> =
+        state.domains.values().map(|domain| (Some(domain.id), DomainTotals::default())).collect();
     let mut oldest_ms = u64::MAX;
     for row in state.garbage.values() {
         total.add(row);
@@ -86,12 +84,12 @@ pub(crate) fn of(state: &State) -> v1::GetGarbageStatusResponse {
         places.entry(place).or_default().add(state, row);
         oldest_ms = oldest_ms.min(row.since_ms);
     }
-    let sums = |sums: BTreeMap<&str, Sum>| sums.into_iter().map(|(name, sum)| sum.told(name)).collect();
+    let sums = |sums: BTreeMap<&str, Sum>| sums.into_iter().map(|(name, sum)| sum.into_message(name)).collect();
     v1::GetGarbageStatusResponse {
-        total: Some(total.told("")),
+        total: Some(total.into_message("")),
         kinds: sums(kinds),
         states: sums(states),
-        domains: places.into_iter().map(|(id, place)| place.told(state, id)).collect(),
+        domains: places.into_iter().map(|(id, place)| place.into_message(state, id)).collect(),
         clock_ms: state.meta.clock_ms,
         oldest_ms: if state.garbage.is_empty() { 0 } else { oldest_ms },
         revision: state.applied_index(),

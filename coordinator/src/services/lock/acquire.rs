@@ -1,6 +1,5 @@
-//! Taking and giving back lock sets. The grant is decided in `apply`; a request that has to wait is
-//! followed in the applied state until it is granted or gone. Nothing is read to acquire: the
-//! proposal's own answer says what became of it.
+//! Acquires and releases lock sets. `apply` decides the grant, and the proposal's reply reports it, so no read is
+//! needed. A request that must wait is followed in the applied state until it is granted or removed.
 
 use super::catalog;
 use super::request;
@@ -23,19 +22,19 @@ use sdm_state::tables::locks::Owner;
 use sdm_state::tables::locks::joined;
 use std::time::Duration;
 
-/// Longest silence while it waits. Then a linearizable read proves that this member still belongs to
-/// the majority; where it fails the caller is sent to another member, which may know of the grant.
-const PROOF_EVERY: Duration = Duration::from_secs(5);
+/// How often a waiting request does a linearizable read to prove that this member still has a majority. If the read
+/// fails, the client tries another member, which may know of the grant.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A request that waits, as far as the state no longer remembers it when its wait is over.
+/// A waiting request. It is kept here because the state drops it when the wait ends.
 struct Waiting {
     id: u64,
     session: SessionRef,
     asked: AcquireLocks,
 }
 
-/// What the applied state says of a request that waited.
-enum Now {
+/// The status of a waiting request in the applied state.
+enum WaitStatus {
     Waits,
     Granted(Token),
     Over(Refusal),
@@ -52,8 +51,7 @@ pub(super) async fn acquire(core: &Core, asked: v1::AcquireRequest) -> Result<v1
         why: request::why(asked.why)?,
     };
     if let Some(id) = known(&core.view().state, &asked) {
-        // A repetition by a caller that goes on waiting makes no entry of its own. The read proves that
-        // what this member knows of it is not too old.
+        // A retry of a waiting request needs no log entry. The read proves that this member's view is current.
         let follow = async {
             Call::begin(core).read().await?;
             follow(core, &Waiting { id, session, asked }).await
@@ -66,8 +64,8 @@ pub(super) async fn acquire(core: &Core, asked: v1::AcquireRequest) -> Result<v1
     match (answered.reply, kept) {
         (Reply::Lock { id, token: Some(token) }, _) => Ok(granted(id, token)),
         (Reply::Lock { id, token: None }, Some(asked)) => {
-            tracing::debug!(session = session.id, lock = id, "a lock is waited for");
-            // On the heap: those that are granted at once, nearly all, do not carry its room.
+            tracing::debug!(session = session.id, lock = id, "waiting for a lock");
+            // Boxed, so that the common case of an immediate grant has a small future.
             let follow = async {
                 call.applied_here(answered.index).await?;
                 follow(core, &Waiting { id, session, asked }).await
@@ -78,7 +76,7 @@ pub(super) async fn acquire(core: &Core, asked: v1::AcquireRequest) -> Result<v1
     }
 }
 
-/// The lock set of this very request, if this member has applied it and it may have to wait.
+/// The lock set of this request, if this member has already applied it and it may have to wait.
 fn known(state: &State, asked: &AcquireLocks) -> Option<u64> {
     let session = state.sessions.get(&asked.session.id).filter(|row| row.epoch == asked.session.epoch)?;
     match session.last_reply {
@@ -94,17 +92,17 @@ fn granted(id: u64, token: Token) -> v1::AcquireResponse {
 async fn follow(core: &Core, waiting: &Waiting) -> Result<Token, Refusal> {
     let mut changes = core.watch_row(Touched::Lock(waiting.id));
     loop {
-        // Watched since before it is loaded: what is applied in between wakes once more.
-        match waiting.now(&core.view().state) {
-            Now::Waits => {}
-            Now::Granted(token) => return Ok(token),
-            Now::Over(refusal) => return Err(refusal),
+        // The watch started before this read, so no change is missed.
+        match waiting.status(&core.view().state) {
+            WaitStatus::Waits => {}
+            WaitStatus::Granted(token) => return Ok(token),
+            WaitStatus::Over(refusal) => return Err(refusal),
         }
         tokio::select! {
             biased;
             () = core.closing().cancelled() => return Err(closing(core)),
             () = changes.changed() => {}
-            () = tokio::time::sleep(PROOF_EVERY) => {
+            () = tokio::time::sleep(QUORUM_CHECK_INTERVAL) => {
                 Call::begin(core).read().await?;
             }
         }
@@ -112,41 +110,40 @@ async fn follow(core: &Core, waiting: &Waiting) -> Result<Token, Refusal> {
 }
 
 impl Waiting {
-    fn now(&self, state: &State) -> Now {
+    fn status(&self, state: &State) -> WaitStatus {
         if let Some(lock) = state.locks.get(&self.id) {
-            return lock.granted.map_or(Now::Waits, |granted| Now::Granted(granted.token));
+            return lock.granted.map_or(WaitStatus::Waits, |granted| WaitStatus::Granted(granted.token));
         }
         let session = state.sessions.get(&self.session.id).filter(|row| row.epoch == self.session.epoch);
-        Now::Over(match session {
+        WaitStatus::Over(match session {
             None => Refusal::new(
                 Class::Precondition,
                 Reason::SessionExpired,
                 format!("session {} ended while it waited for {}", self.session.id, self.words()),
             )
-            .hint("open a new session, keep it alive, and ask again"),
+            .hint("open a new session, keep it alive, and retry"),
             Some(row) if row.last_sequence > self.asked.sequence => Refusal::new(
                 Class::Aborted,
                 Reason::LockGivenUp,
-                format!("session {} stopped waiting for {} by a later request", self.session.id, self.words()),
+                format!("session {} cancelled its wait for {} with a later request", self.session.id, self.words()),
             )
-            .hint("ask again under a new sequence"),
+            .hint("retry with a new sequence number"),
             Some(row) => match &row.last_reply {
                 Some(Reply::Refused(refusal)) if row.last_sequence == self.asked.sequence => refusal.clone(),
                 _ => match row.broken.iter().find(|broken| broken.lock == self.id) {
                     Some(broken) => Refusal::new(
                         Class::Aborted,
                         Reason::LockBroken,
-                        format!("its wait for {} was ended by {}: {}", self.words(), broken.by, broken.reason),
+                        format!("the wait for {} was cancelled by {}: {}", self.words(), broken.by, broken.reason),
                     )
-                    .hint("see sdm events --kind lock, then ask again"),
+                    .hint("see sdm events --kind lock, then retry"),
                     None => self.timeout(state),
                 },
             },
         })
     }
 
-    /// Its deadline has passed. Who is in the way is looked up now: the entry that ended the wait
-    /// changed nothing else.
+    /// Builds the timeout refusal. The blockers are looked up now: the entry that ended the wait changed nothing else.
     fn timeout(&self, state: &State) -> Refusal {
         let asked = LockSet {
             id: self.id,
@@ -161,18 +158,18 @@ impl Waiting {
         let blockers = state.lock_blockers(&asked);
         let mut refusal = state.locked_refusal(&format!("lock {}", self.words()), &blockers);
         refusal.class = Class::Timeout;
-        refusal.reason = "LOCK_WAIT_TIMEOUT".to_owned();
+        refusal.reason = Reason::LockWaitTimeout.into();
         let waited = format!("waited {} s", self.asked.wait_ms.div_ceil(1000));
         refusal.message = if blockers.is_empty() {
-            format!("{waited} for {}, which nobody holds any more", self.words()).into()
+            format!("{waited} for {}, which is no longer held", self.words()).into()
         } else {
             format!("{waited}: {}", refusal.message).into()
         };
         let first = blockers.first().map_or_else(|| "sdm lock list".to_owned(), |id| format!("sdm lock explain {id}"));
-        refusal.hint(format!("ask again, wait longer, or look at who holds it: {first}"))
+        refusal.hint(format!("retry, wait longer, or see who holds the lock: {first}"))
     }
 
-    /// The resources, in words: never more than a few.
+    /// Names the first few resources.
     fn words(&self) -> String {
         let resources = &self.asked.resources;
         let mut words: Vec<String> = resources.iter().take(3).map(|(resource, _)| resource.to_string()).collect();
@@ -186,18 +183,18 @@ impl Waiting {
 fn closing(core: &Core) -> Refusal {
     let message = format!("member {} is shutting down; the request keeps its place in the queue", core.member_name());
     Refusal::new(Class::Unavailable, Reason::MemberStops, message)
-        .hint("repeat it under its sequence at another member")
+        .hint("retry on another member with the same sequence number")
 }
 
 pub(super) async fn release(core: &Core, asked: v1::ReleaseRequest) -> Result<v1::ReleaseResponse, Refusal> {
     let session = request::session(asked.session)?;
     let sequence = request::sequence(asked.sequence)?;
-    // 0 names no lock: it stands for what the request before this one got.
+    // Lock id 0 means the lock of the session's previous request.
     let lock = if asked.lock_id.is_empty() { 0 } else { request::lock_id(&asked.lock_id)? };
     match Call::begin(core).propose_answer(Command::ReleaseLocks { session, sequence, lock }).await {
         Ok(_) => Ok(v1::ReleaseResponse {}),
-        // The request that is given up never came; from now on it is refused.
-        Err(refusal) if lock == 0 && refusal.reason == "LOCK_NOT_FOUND" => Ok(v1::ReleaseResponse {}),
+        // The cancelled request never arrived. If it arrives later, it is refused.
+        Err(refusal) if lock == 0 && refusal.reason == Reason::LockNotFound => Ok(v1::ReleaseResponse {}),
         Err(refusal) => Err(refusal),
     }
 }

@@ -1,5 +1,5 @@
-//! What operators do to locks: see one, give one back in its session's name, break one. A dry run asks the same
-//! checks that `apply` asks, of a linearizable view, and proposes nothing.
+//! Shows, releases and breaks locks for an operator. A dry run performs the same checks as `apply` on a linearizable
+//! view, and proposes nothing.
 
 use super::request;
 use crate::consensus::core::Core;
@@ -15,15 +15,15 @@ use sdm_state::command::BreakLock;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::locks::Owner;
 
-/// Longest words about who asks, in bytes: they are kept with the event.
+/// Limits the initiator, which is stored in the event.
 const BY_BYTES_MAX: usize = 256;
 
 fn shown(core: &Core, state: &State, lock: &LockSet) -> v1::Lock {
     present::lock(state, lock, core.shown_clock_ms(state))
 }
 
-/// What ends with the lock, in words.
-fn would(state: &State, lock: &LockSet, verb: &str) -> Vec<String> {
+/// Describes what releasing or breaking the lock would do.
+fn dry_run_effects(state: &State, lock: &LockSet, verb: &str) -> Vec<String> {
     let mut lines = vec![format!(
         "lock {} on {} would be {verb} ({})",
         lock.id,
@@ -31,17 +31,16 @@ fn would(state: &State, lock: &LockSet, verb: &str) -> Vec<String> {
         state.owner_words(lock)
     )];
     if let (Owner::Session(_), Some(txn)) = (lock.owner, lock.txn) {
-        lines.push(format!("it would pass to transaction {txn}, which runs under it, until that ends"));
+        lines.push(format!(
+            "the lock would pass to transaction {txn}, which runs under it, until that transaction ends"
+        ));
     }
     if let Owner::Txn(txn) = lock.owner {
         lines.push(format!("transaction {txn} would be aborted"));
     }
-    lines.extend(
-        state
-            .waiters_behind(lock, 8)
-            .into_iter()
-            .map(|waiter| format!("lock {} would wait for one fewer ({})", waiter.id, state.owner_words(waiter))),
-    );
+    lines.extend(state.waiters_behind(lock, 8).into_iter().map(|waiter| {
+        format!("lock {} would have one fewer lock to wait for ({})", waiter.id, state.owner_words(waiter))
+    }));
     lines
 }
 
@@ -52,11 +51,11 @@ pub(super) async fn get(core: &Core, asked: v1::GetLockRequest) -> Result<v1::Ge
     Ok(v1::GetLockResponse { lock: Some(shown(core, state, state.known_lock(id)?)), revision: state.applied_index() })
 }
 
-/// The lock was there when this call began. If it is gone now, a proposal of this very call did it whose answer was lost
-/// with its leader, or its holder gave it back meanwhile: nobody has it any more, as was asked.
-fn or_gone(answer: Result<(), Refusal>) -> Result<(), Refusal> {
+/// Treats a missing lock as success. It existed when the call started, so either its holder released it, or this call's
+/// proposal was applied and the reply was lost in a leader change.
+fn ignore_not_found(answer: Result<(), Refusal>) -> Result<(), Refusal> {
     match answer {
-        Err(refusal) if refusal.reason == "LOCK_NOT_FOUND" => Ok(()),
+        Err(refusal) if refusal.reason == Reason::LockNotFound => Ok(()),
         answer => answer,
     }
 }
@@ -74,12 +73,12 @@ pub(super) async fn release_of(
     let row = state.known_lock(id)?;
     let lock = Some(shown(core, state, row));
     if asked.dry_run {
-        return Ok(v1::ReleaseLockOfResponse { lock, would: would(state, row, "released") });
+        return Ok(v1::ReleaseLockOfResponse { lock, would: dry_run_effects(state, row, "released") });
     }
-    // Checked above: without a session it is refused.
+    // `check_release` has already refused a request without a session.
     let session = request::session(asked.session)?;
-    tracing::info!(lock = id, session = session.id, "a lock is given back by order");
-    or_gone(call.propose_answer(Command::ReleaseLockOf { session, lock: id }).await.map(drop))?;
+    tracing::info!(lock = id, session = session.id, "releasing a lock at an operator's request");
+    ignore_not_found(call.propose_answer(Command::ReleaseLockOf { session, lock: id }).await.map(drop))?;
     Ok(v1::ReleaseLockOfResponse { lock, would: Vec::new() })
 }
 
@@ -87,8 +86,8 @@ pub(super) async fn break_lock(core: &Core, asked: v1::BreakLockRequest) -> Resu
     let id = request::lock_id(&asked.id)?;
     let reason = request::why(asked.reason)?;
     if reason.trim().is_empty() {
-        return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, "a lock is broken with a reason only")
-            .hint("say why: --reason TEXT; it is kept in the events"));
+        return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, "a reason is required to break a lock")
+            .hint("pass --reason TEXT; the reason is recorded in the events"));
     }
     let by: String = asked.initiator.chars().filter(|c| !c.is_control()).take(BY_BYTES_MAX / 4).collect();
     let call = Call::begin(core);
@@ -98,9 +97,9 @@ pub(super) async fn break_lock(core: &Core, asked: v1::BreakLockRequest) -> Resu
     let row = state.known_lock(id)?;
     let lock = Some(shown(core, state, row));
     if asked.dry_run {
-        return Ok(v1::BreakLockResponse { lock, would: would(state, row, "broken") });
+        return Ok(v1::BreakLockResponse { lock, would: dry_run_effects(state, row, "broken") });
     }
-    tracing::warn!(lock = id, by, reason, "a lock is broken by order");
-    or_gone(call.propose_answer(Command::BreakLock(BreakLock { lock: id, reason, by })).await.map(drop))?;
+    tracing::warn!(lock = id, by, reason, "breaking a lock at an operator's request");
+    ignore_not_found(call.propose_answer(Command::BreakLock(BreakLock { lock: id, reason, by })).await.map(drop))?;
     Ok(v1::BreakLockResponse { lock, would: Vec::new() })
 }

@@ -1,5 +1,4 @@
-//! The service's calls and the list of locks. What the calls of sessions and of locks do is next
-//! door.
+//! The `LockService` handlers. All except `ListLocks` delegate to the sibling modules.
 
 use super::acquire;
 use super::admin;
@@ -9,9 +8,9 @@ use super::watch;
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::call::answer;
 use crate::request::page::Page;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::status::to_status;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::lock_service_server::LockService;
 use tonic::Request;
@@ -19,14 +18,12 @@ use tonic::Response;
 use tonic::Status;
 use tonic::Streaming;
 
-/// The service.
 #[derive(Clone)]
 pub struct LockApi {
     core: Core,
 }
 
 impl LockApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core }
@@ -42,10 +39,6 @@ impl LockApi {
         let items = rows.into_iter().map(|row| present::lock(state, row, now_ms)).collect();
         Ok(v1::ListLocksResponse { items, page: Some(next) })
     }
-}
-
-fn answer<T>(outcome: Result<T, Refusal>) -> Result<Response<T>, Status> {
-    outcome.map(Response::new).map_err(|refusal| to_status(&refusal))
 }
 
 #[tonic::async_trait]

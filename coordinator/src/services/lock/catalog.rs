@@ -1,5 +1,4 @@
-//! Lock sets on the catalog: what users call disks and domains becomes ids here, as in every mutation. Users' own
-//! names need no look at the state.
+//! Resolves the disk and domain names in a lock set to ids. A set with only user-defined names needs no read.
 
 use super::request;
 use crate::consensus::core::Core;
@@ -15,11 +14,11 @@ use sdm_state::command::SessionRef;
 use sdm_state::tables::locks::Mode;
 use sdm_state::tables::locks::Resource;
 
-/// Prefixes of what the catalog knows.
+/// Prefixes of the resources that belong to the catalog.
 const PREFIXES: [&str; 3] = ["disk/", "domain/", "name/"];
 
-/// The lock set that is asked for. Empty for a request that the session has made already: its answer is known, and
-/// what it named may be called otherwise now.
+/// Resolves the requested lock set. Returns an empty set for a retried request: its reply is recorded, and its
+/// resources may have been renamed since.
 pub(super) async fn lock_set(
     core: &Core,
     session: SessionRef,
@@ -40,7 +39,7 @@ pub(super) async fn lock_set(
     resources.iter().map(locked).collect()
 }
 
-/// A resource that a client may lock: of the names that are being given only those of disks and domains.
+/// Parses a resource that a client may lock. Under `name/`, only disk and domain names can be reserved.
 fn lockable(state: &State, text: &str) -> Result<Resource, Refusal> {
     let given = text.strip_prefix("name/").map(|name| name.split_once('/'));
     match given {
@@ -51,14 +50,14 @@ fn lockable(state: &State, text: &str) -> Result<Resource, Refusal> {
             Err(Refusal::new(
                 Class::Invalid,
                 Reason::BadResource,
-                format!("{shown:?} cannot be locked: it is no name to give"),
+                format!("cannot lock {shown:?}: it is not a valid disk or domain name reservation"),
             )
             .hint("name/disk/NAME and name/domain/NAME reserve a name"))
         }
     }
 }
 
-/// A resource as users name it: a disk or domain by name or id, a name, a name of their own.
+/// Parses a resource: a disk or domain by name or id, a name reservation, or a user-defined name.
 pub(in crate::services) fn resource(state: &State, text: &str) -> Result<Resource, Refusal> {
     if let Some(disk) = text.strip_prefix("disk/") {
         return Ok(Resource::Disk(resolve::disk(state, disk)?.id));

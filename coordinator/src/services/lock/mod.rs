@@ -1,5 +1,11 @@
-//! `LockService`: who holds what and who waits for whom, clients' sessions, and the locks of users'
-//! own names that clients take under them.
+//! `LockService`: client sessions, their locks, and lock administration.
+//!
+//! - `api`: the gRPC handlers.
+//! - `session`: opens, renews and closes sessions.
+//! - `acquire`: acquires and releases lock sets; `stream` does the same for many calls on one stream.
+//! - `request`: validates request fields; `catalog` resolves disk and domain names.
+//! - `admin`: shows, releases and breaks a lock for an operator.
+//! - `watch`: streams the changes of one lock set.
 
 mod acquire;
 mod admin;

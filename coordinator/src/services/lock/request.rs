@@ -1,4 +1,4 @@
-//! What a request may contain: checked here, before it costs the cluster an entry.
+//! Validates the fields of lock requests before they cost a log entry.
 
 use sdm_proto::names::LOCK_NAME_BYTES_MAX;
 use sdm_proto::names::is_lock_name;
@@ -10,115 +10,92 @@ use sdm_state::command::SessionRef;
 use sdm_state::tables::locks::Mode;
 use sdm_state::tables::locks::Resource;
 
-/// Longest reason, in bytes: every member keeps it in memory as long as the lock.
+/// Limits the reason, because every member keeps it in memory with the lock.
 const WHY_BYTES_MAX: usize = 256;
 
-/// Longest label and nonce of a session, in bytes: every member keeps them as long as the session.
+/// Limits on a session's label and nonce, which every member keeps in memory with the session.
 const LABEL_BYTES_MAX: usize = 128;
 const NONCE_BYTES_MAX: usize = 128;
 
-/// Resources that are read of a request: more than any cluster allows in one lock set, few enough to
-/// cost nothing.
+/// A bound on parsing work. It is above the size that any cluster allows for a lock set.
 const RESOURCES_READ_MAX: usize = 256;
 
-/// Longest wait: as long as a transaction may wait for its locks.
+/// The same limit as for a transaction that waits for its locks.
 const WAIT_MAX_MS: u64 = 24 * 3_600_000;
 
-/// Sessions in one keepalive: a message of some kilobytes, one round of the leader.
+/// The most sessions in one keepalive request.
 const SESSIONS_MAX: usize = 1_000;
 
-/// The session that a request names.
-///
-/// # Errors
-/// It names none.
 pub(super) fn session(key: Option<v1::SessionKey>) -> Result<SessionRef, Refusal> {
     let key = key.filter(|key| key.id > 0);
     key.map(|key| SessionRef { id: key.id, epoch: key.epoch }).ok_or_else(|| {
-        Refusal::new(Class::Invalid, Reason::BadSession, "the request names no session").hint("open one: OpenSession")
+        Refusal::new(Class::Invalid, Reason::BadSession, "the request specifies no session")
+            .hint("open a session with OpenSession")
     })
 }
 
-/// The sessions of a keepalive.
-///
-/// # Errors
-/// They are too many, or one is none.
 pub(super) fn sessions(keys: Vec<v1::SessionKey>) -> Result<Vec<SessionRef>, Refusal> {
     if keys.len() > SESSIONS_MAX {
-        let message = format!("{} sessions in one keepalive, at most {SESSIONS_MAX} are taken", keys.len());
-        return Err(Refusal::new(Class::Invalid, Reason::TooManySessions, message).hint("send several"));
+        let message = format!("too many sessions in one keepalive: {}, and the limit is {SESSIONS_MAX}", keys.len());
+        return Err(Refusal::new(Class::Invalid, Reason::TooManySessions, message)
+            .hint("split the sessions over several requests"));
     }
     keys.into_iter().map(|key| session(Some(key))).collect()
 }
 
-/// A session's request number.
-///
-/// # Errors
-/// It is 0, which stands for "none yet".
+/// Validates a sequence number. 0 is reserved for "no request yet".
 pub(super) fn sequence(sequence: u64) -> Result<u64, Refusal> {
     if sequence > 0 {
         return Ok(sequence);
     }
-    Err(Refusal::new(Class::Invalid, Reason::BadSequence, "a session's requests are numbered from 1")
-        .hint("number them, each one higher than the one before"))
+    Err(Refusal::new(Class::Invalid, Reason::BadSequence, "sequence numbers start at 1")
+        .hint("give each request of a session a higher number than the previous one"))
 }
 
-/// A lock set's id.
-///
-/// # Errors
-/// It is none.
 pub(super) fn lock_id(text: &str) -> Result<u64, Refusal> {
     text.parse().ok().filter(|id| *id > 0).ok_or_else(|| {
         let shown: String = text.chars().take(64).collect();
-        Refusal::new(Class::Invalid, Reason::BadLockId, format!("{shown:?} is not the id of a lock"))
-            .hint("give the lock_id that Acquire answered; see sdm lock list")
+        Refusal::new(Class::Invalid, Reason::BadLockId, format!("{shown:?} is not a valid lock id"))
+            .hint("use the lock_id that Acquire returned; see sdm lock list")
     })
 }
 
-/// A lock set of users' names.
-///
-/// # Errors
-/// A name, a mode or their number is wrong.
+/// Parses a lock set of user-defined names.
 pub(super) fn lock_set(resources: &[v1::LockedResource]) -> Result<Vec<(Resource, Mode)>, Refusal> {
     lock_set_size(resources.len())?;
     resources.iter().map(|wanted| Ok((resource(&wanted.resource)?, mode(&wanted.mode)?))).collect()
 }
 
-/// Whether a lock set may have so many resources.
-///
-/// # Errors
-/// None, or too many.
 pub(super) fn lock_set_size(resources: usize) -> Result<(), Refusal> {
     if resources == 0 || resources > RESOURCES_READ_MAX {
-        let message = format!("a lock set has 1 to {RESOURCES_READ_MAX} resources, not {resources}");
-        return Err(Refusal::new(Class::Invalid, Reason::BadLockSet, message).hint("name at least one, or fewer"));
+        let message = format!("a lock set must have 1 to {RESOURCES_READ_MAX} resources, not {resources}");
+        return Err(Refusal::new(Class::Invalid, Reason::BadLockSet, message)
+            .hint("specify at least one resource, and no more than the limit"));
     }
     Ok(())
 }
 
-/// A name of a user's own.
-///
-/// # Errors
-/// It is none.
+/// Parses a user-defined name.
 pub(super) fn resource(text: &str) -> Result<Resource, Refusal> {
     let shown: String = text.chars().take(64).collect();
     let Some(name) = text.strip_prefix("user/") else {
-        let message = format!("{shown:?} cannot be locked: it says neither whose name it is nor what it names");
+        let message = format!("cannot lock {shown:?}: the resource kind is missing or unknown");
         return Err(Refusal::new(Class::Invalid, Reason::BadResource, message).hint(
-            "the kinds are user/NAME (names of your own), disk/NAME, domain/NAME, name/disk/NAME and name/domain/NAME",
+            "the kinds are user/NAME (user-defined), disk/NAME, domain/NAME, name/disk/NAME and name/domain/NAME",
         ));
     };
-    // After a colon stands a mode, wherever people write resources: a name with one in it is a slip.
+    // A colon separates the mode on the command line, so a name that contains one is a mistake.
     if !is_lock_name(name) || name.contains(':') {
-        return Err(Refusal::new(Class::Invalid, Reason::BadResource, format!("{shown:?} cannot be locked"))
-            .hint(format!("a name is user/ and 1 to {LOCK_NAME_BYTES_MAX} letters, digits and ._@+-/")));
+        return Err(Refusal::new(
+            Class::Invalid,
+            Reason::BadResource,
+            format!("cannot lock {shown:?}: the name is invalid"),
+        )
+        .hint(format!("a name is user/ followed by 1 to {LOCK_NAME_BYTES_MAX} letters, digits and ._@+-/")));
     }
     Ok(Resource::User(name.to_owned()))
 }
 
-/// A mode.
-///
-/// # Errors
-/// It is none.
 pub(super) fn mode(text: &str) -> Result<Mode, Refusal> {
     match text {
         "X" => Ok(Mode::Exclusive),
@@ -128,55 +105,40 @@ pub(super) fn mode(text: &str) -> Result<Mode, Refusal> {
         other => {
             let message = format!("{:?} is not a lock mode", other.chars().take(16).collect::<String>());
             Err(Refusal::new(Class::Invalid, Reason::BadMode, message)
-                .hint("X excludes everyone, S shares with other S, IX and IS announce work beneath"))
+                .hint("use X (exclusive), S (shared), IX (intent exclusive) or IS (intent shared)"))
         }
     }
 }
 
-/// How long to wait.
-///
-/// # Errors
-/// Longer than anybody remembers.
 pub(super) fn wait_ms(wait_ms: u64) -> Result<u64, Refusal> {
     if wait_ms <= WAIT_MAX_MS {
         return Ok(wait_ms);
     }
-    let message = format!("a lock can be waited for at most 24 h, not {} s", wait_ms / 1000);
-    Err(Refusal::new(Class::Invalid, Reason::BadLockWait, message).hint("wait for less"))
+    let message = format!("the wait for a lock is limited to 24 h, but {} s was requested", wait_ms / 1000);
+    Err(Refusal::new(Class::Invalid, Reason::BadLockWait, message).hint("use a shorter wait"))
 }
 
-/// What a lock is for.
-///
-/// # Errors
-/// It is too long, or not one line of text.
 pub(super) fn why(text: String) -> Result<String, Refusal> {
     line("reason", text, WHY_BYTES_MAX)
 }
 
-/// Who a session belongs to.
-///
-/// # Errors
-/// It is too long, or not one line of text.
 pub(super) fn label(text: String) -> Result<String, Refusal> {
     line("label", text, LABEL_BYTES_MAX)
 }
 
-/// What names the opening of a session. Marked as a client's: a worker's nonce is nobody else's.
-///
-/// # Errors
-/// It is empty or too long.
+/// Validates the nonce that makes opening a session idempotent. The prefix keeps it distinct from a worker's nonce.
 pub(super) fn nonce(text: &str) -> Result<String, Refusal> {
     if !text.is_empty() && text.len() <= NONCE_BYTES_MAX {
         return Ok(format!("client/{text}"));
     }
-    let message = format!("a session's nonce has 1 to {NONCE_BYTES_MAX} bytes, not {}", text.len());
-    Err(Refusal::new(Class::Invalid, Reason::BadNonce, message).hint("draw one at random for each session"))
+    let message = format!("a session nonce must be 1 to {NONCE_BYTES_MAX} bytes long, not {}", text.len());
+    Err(Refusal::new(Class::Invalid, Reason::BadNonce, message).hint("generate a random nonce for each session"))
 }
 
 fn line(field: &str, text: String, most: usize) -> Result<String, Refusal> {
     if text.len() > most {
         let reason = format!("{}_TOO_LONG", field.to_ascii_uppercase());
-        let message = format!("the {field} has {} bytes, at most {most} are kept", text.len());
+        let message = format!("the {field} is too long: {} bytes, and the limit is {most}", text.len());
         return Err(Refusal::new(Class::Invalid, &reason, message).hint(format!("shorten the {field}")));
     }
     if text.chars().any(char::is_control) {

@@ -1,4 +1,4 @@
-//! Sessions of clients: opened under a nonce, renewed at the leader, closed.
+//! Opens, renews and closes client sessions. A nonce makes opening idempotent, and the leader handles renewals.
 
 use super::request;
 use crate::consensus::core::Core;
@@ -15,7 +15,6 @@ use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 use sdm_state::tables::sessions::Holder;
 
-/// A session's key on the wire.
 fn key(session: SessionRef) -> v1::SessionKey {
     v1::SessionKey { id: session.id, epoch: session.epoch }
 }
@@ -28,12 +27,13 @@ pub(super) async fn open(core: &Core, asked: v1::OpenSessionRequest) -> Result<v
     let call = Call::begin(core);
     let answered = call.propose(Command::OpenSession(OpenSession { owner, ttl_ms, nonce })).await?;
     let Reply::Session { session, ttl_ms } = answered.reply else { return Err(unexpected(&answered.reply)) };
-    // One that an earlier request opened has used up a part of its lease, and whoever asks counts from now on.
+    // A session that an earlier request opened has used part of its lease. Renew it, because the client counts from
+    // now.
     if session.epoch != answered.index && !call.keep_alive(session).await? {
-        let message = format!("session {} is over, or about to be", session.id);
-        return Err(Refusal::new(Class::Precondition, Reason::SessionExpired, message).hint("open another one"));
+        let message = format!("session {} has ended or is about to expire", session.id);
+        return Err(Refusal::new(Class::Precondition, Reason::SessionExpired, message).hint("open a new session"));
     }
-    tracing::debug!(session = session.id, ttl_ms, "a client's session is open");
+    tracing::debug!(session = session.id, ttl_ms, "opened a client session");
     let cluster_id = answered.view.state.cluster_id().to_string();
     Ok(v1::OpenSessionResponse { session: Some(key(session)), ttl_ms, cluster_id })
 }
@@ -53,19 +53,19 @@ pub(super) async fn keep_alive(core: &Core, asked: v1::KeepAliveRequest) -> Resu
 
 pub(super) async fn close(core: &Core, asked: v1::CloseSessionRequest) -> Result<v1::CloseSessionResponse, Refusal> {
     let session = request::session(asked.session)?;
-    // A worker says goodbye by itself. This member's view is enough: who knows a session's id has it
-    // from an entry that is applied, here or soon here.
+    // A worker closes its own session. The local view is enough: a session id comes from an entry that is applied here
+    // already, or will be soon.
     let view = core.view();
     if let Some(Holder::Worker(worker)) = view.state.sessions.get(&session.id).map(|row| &row.holder) {
-        let message = format!("session {} is worker {worker}'s, no client's", session.id);
+        let message = format!("cannot close session {}: it belongs to worker {worker}, not to a client", session.id);
         return Err(Refusal::new(Class::Denied, Reason::NotAClient, message).hint("stop the worker to end its session"));
     }
     Call::begin(core).propose_answer(Command::CloseSession(session)).await?;
     Ok(v1::CloseSessionResponse {})
 }
 
-/// An answer that this command never gets.
+/// The refusal for a reply that the command should never get.
 pub(super) fn unexpected(reply: &Reply) -> Refusal {
-    Refusal::new(Class::Internal, Reason::UnexpectedReply, format!("the cluster answered with {reply}"))
+    Refusal::new(Class::Internal, Reason::UnexpectedReply, format!("unexpected reply from the cluster: {reply}"))
         .hint("upgrade this member to the release of the others")
 }

@@ -1,9 +1,9 @@
-//! Acquire and Release over one stream: each call is done as if it had come by itself, and answers that
-//! are ready at the same time go back in one message.
+//! Serves Acquire and Release calls on one stream. Calls are independent, and answers that are ready together share a
+//! message.
 //!
-//! The answers' stream does all the work while it is asked for answers, without a task of its own:
-//! where the connection takes no more, no more calls are read. When the caller goes, its calls are
-//! given up as broken calls are, and it repeats them under their sequence, here or elsewhere.
+//! The response stream does the work when it is polled, without a task of its own, so a client that stops reading also
+//! stops its calls from being read. If the client disconnects, its calls are dropped, and it retries them with the same
+//! sequence numbers on any member.
 
 use super::acquire;
 use crate::consensus::core::Core;
@@ -24,20 +24,18 @@ use sdm_proto::wire::v1::lock_call::Call;
 use tonic::Status;
 use tonic::Streaming;
 
-/// Calls of one stream that are worked on at once, waits for locks among them. Past it the caller's
-/// next ones wait in its connection.
+/// The most calls of one stream that run concurrently, including waits for locks. Further calls stay in the connection.
 const IN_FLIGHT_MAX: usize = 1024;
 
 /// Answers in one message. Each is small.
 const BATCH_MAX: usize = 256;
 
-/// What the caller gets.
 pub(super) type Answers = BoxStream<'static, Result<v1::LockAnswers, Status>>;
 
-struct Session {
+struct CallStream {
     core: Core,
     calls: Streaming<v1::LockCalls>,
-    /// Whether the caller may have more to ask.
+    /// Whether the client may send more calls.
     more: bool,
     working: FuturesUnordered<BoxFuture<'static, v1::LockAnswer>>,
     over: bool,
@@ -45,22 +43,22 @@ struct Session {
 
 /// Answers the calls of a stream.
 pub(super) fn answers(core: Core, calls: Streaming<v1::LockCalls>) -> Answers {
-    let session = Session { core, calls, more: true, working: FuturesUnordered::new(), over: false };
-    let answers = stream::unfold(session, |mut session| async move {
-        let message = session.next().await?;
-        Some((message, session))
+    let call_stream = CallStream { core, calls, more: true, working: FuturesUnordered::new(), over: false };
+    let answers = stream::unfold(call_stream, |mut call_stream| async move {
+        let message = call_stream.next().await?;
+        Some((message, call_stream))
     });
     answers.boxed()
 }
 
-impl Session {
+impl CallStream {
     /// The next message; None when the caller has no more calls and all are answered.
     async fn next(&mut self) -> Option<Result<v1::LockAnswers, Status>> {
         while !self.over && (self.more || !self.working.is_empty()) {
             tokio::select! {
                 biased;
                 Some(first) = self.working.next(), if !self.working.is_empty() => {
-                    return Some(Ok(self.together(first)));
+                    return Some(Ok(self.batch(first)));
                 }
                 message = self.calls.message(), if self.more && self.working.len() < IN_FLIGHT_MAX => match message {
                     Ok(Some(calls)) if calls.items.len() > IN_FLIGHT_MAX => {
@@ -69,10 +67,10 @@ impl Session {
                     }
                     Ok(Some(calls)) => self.begin(calls),
                     Ok(None) => self.more = false,
-                    // The caller is gone.
+                    // The client disconnected.
                     Err(_) => return None,
                 },
-                // What is being written is still answered.
+                // Calls in progress are still answered.
                 () = self.core.closing().cancelled(), if self.more => self.more = false,
             }
         }
@@ -84,8 +82,8 @@ impl Session {
         self.working.extend(calls.items.into_iter().map(|call| answer(self.core.clone(), call).boxed()));
     }
 
-    /// This answer and whatever else is ready.
-    fn together(&mut self, first: v1::LockAnswer) -> v1::LockAnswers {
+    /// Batches `first` with all other answers that are ready.
+    fn batch(&mut self, first: v1::LockAnswer) -> v1::LockAnswers {
         let mut items = vec![first];
         while items.len() < BATCH_MAX
             && let Some(Some(answer)) = self.working.next().now_or_never()
@@ -97,7 +95,7 @@ impl Session {
 }
 
 fn too_many(calls: usize) -> Refusal {
-    let message = format!("{calls} calls in one message, at most {IN_FLIGHT_MAX} are taken");
+    let message = format!("too many calls in one message: {calls}, and the limit is {IN_FLIGHT_MAX}");
     Refusal::new(Class::Invalid, Reason::TooManyCalls, message).hint("send them in several messages")
 }
 
@@ -105,10 +103,12 @@ async fn answer(core: Core, v1::LockCall { number, call }: v1::LockCall) -> v1::
     let outcome = match call {
         Some(Call::Acquire(request)) => acquire::acquire(&core, request).await.map(Outcome::Acquired),
         Some(Call::Release(request)) => acquire::release(&core, request).await.map(Outcome::Released),
-        None => {
-            Err(Refusal::new(Class::Unsupported, Reason::UnknownCall, "this member does not know what is asked for")
-                .hint("upgrade it to the release of the caller"))
-        }
+        None => Err(Refusal::new(
+            Class::Unsupported,
+            Reason::UnknownCall,
+            "this member does not support the requested call",
+        )
+        .hint("upgrade the member to the client's release")),
     };
     v1::LockAnswer { number, outcome: Some(outcome.unwrap_or_else(|refusal| Outcome::Refused((&refusal).into()))) }
 }

@@ -1,5 +1,5 @@
-//! One lock set, watched: as it is now, whenever it is granted or somebody in front of it goes, and that it is gone.
-//! A grant is pushed by the row of the lock itself; who else stands in front may be told a few seconds late.
+//! Streams the state of one lock set until it is gone. A change to its own row, such as a grant, is sent immediately.
+//! Changes to its blockers may be reported a few seconds late.
 
 use super::request;
 use crate::consensus::core::Core;
@@ -17,9 +17,9 @@ use std::pin::Pin;
 use std::time::Duration;
 use tonic::Status;
 
-/// Longest silence; then a linearizable read proves that this member still belongs to the majority, and the lock is
-/// told again.
-const SIGN_OF_LIFE_EVERY: Duration = Duration::from_secs(5);
+/// The longest silence. After it, a linearizable read proves that this member still has a majority, and the lock is
+/// sent again.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) type LockStream = Pin<Box<dyn Stream<Item = Result<v1::WatchLockResponse, Status>> + Send>>;
 
@@ -27,7 +27,7 @@ struct LockWatch {
     core: Core,
     id: u64,
     changes: RowWatch,
-    told: bool,
+    has_responded: bool,
     ended: bool,
 }
 
@@ -35,11 +35,11 @@ pub(super) async fn watch(core: &Core, asked: v1::WatchLockRequest) -> Result<Lo
     let id = request::lock_id(&asked.id)?;
     let changes = core.watch_row(Touched::Lock(id));
     Call::begin(core).read().await?.state.known_lock(id)?;
-    let watch = LockWatch { core: core.clone(), id, changes, told: false, ended: false };
+    let watch = LockWatch { core: core.clone(), id, changes, has_responded: false, ended: false };
     Ok(Box::pin(futures_util::stream::unfold(watch, |mut watch| async move {
-        let told = watch.next().await?;
-        watch.ended |= told.is_err();
-        Some((told.map_err(|refusal| to_status(&refusal)), watch))
+        let response = watch.next().await?;
+        watch.ended |= response.is_err();
+        Some((response.map_err(|refusal| to_status(&refusal)), watch))
     })))
 }
 
@@ -48,13 +48,13 @@ impl LockWatch {
         if self.ended {
             return None;
         }
-        if std::mem::replace(&mut self.told, true) {
+        if std::mem::replace(&mut self.has_responded, true) {
             let closing = self.core.closing().clone();
             tokio::select! {
                 biased;
                 () = closing.cancelled() => return Some(Err(stopping())),
                 () = self.changes.changed() => {}
-                () = tokio::time::sleep(SIGN_OF_LIFE_EVERY) => {
+                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {
                     if let Err(refusal) = Call::begin(&self.core).read().await {
                         return Some(Err(refusal));
                     }
@@ -70,6 +70,6 @@ impl LockWatch {
 }
 
 fn stopping() -> Refusal {
-    Refusal::new(Class::Unavailable, Reason::MemberStops, "this member is shutting down; the lock stays as it is")
-        .hint("ask another member")
+    Refusal::new(Class::Unavailable, Reason::MemberStops, "this member is shutting down; the lock is not affected")
+        .hint("retry on another member")
 }

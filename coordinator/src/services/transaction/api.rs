@@ -1,9 +1,9 @@
-//! `TransactionService`: showing transactions and watching them. A watch may be asked again at any
-//! other member: all of it is derived from the state.
+//! The `TransactionService` handlers. All results derive from the state, so a watch can resume on any member.
 
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::call::answer;
 use crate::request::mutation::Begun;
 use crate::request::page::Page;
 use crate::request::progress::ProgressReader;
@@ -27,7 +27,6 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// The service.
 #[derive(Clone)]
 pub struct TransactionApi {
     core: Core,
@@ -35,7 +34,6 @@ pub struct TransactionApi {
 }
 
 impl TransactionApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { progress: ProgressReader::new(core.clone()), core }
@@ -56,7 +54,7 @@ impl TransactionApi {
     async fn list(&self, request: v1::ListTransactionsRequest) -> Result<v1::ListTransactionsResponse, Refusal> {
         let mut asked = request.page.clone().unwrap_or_default();
         if request.with_history {
-            asked.page_size = asked.page_size.clamp(1, STORIES_MAX);
+            asked.page_size = asked.page_size.clamp(1, HISTORY_PAGE_SIZE_MAX);
         }
         let page = Page::<u64>::parse("transactions", Some(&asked))?;
         resolve::begins_a_kind("transaction", &request.kind, &Spec::KINDS)?;
@@ -82,24 +80,25 @@ impl TransactionApi {
     }
 }
 
-/// Transactions of one page that are told with their histories: those are bounded, and so is a message.
-const STORIES_MAX: u32 = 100;
+/// The page size when histories are included, so that a page fits into one message.
+const HISTORY_PAGE_SIZE_MAX: u32 = 100;
 
-/// Longest reason of an abort, in bytes; it stands in the transaction's history for as long as that.
+/// Limits the reason of an abort, which is stored in the transaction's history.
 const REASON_BYTES_MAX: usize = 1024;
 
 impl TransactionApi {
     async fn abort(&self, request: v1::AbortTransactionRequest) -> Result<v1::AbortTransactionResponse, Refusal> {
         let txn = resolve::txn_id(&request.id)?;
         if request.reason.len() > REASON_BYTES_MAX {
-            let message = format!("the reason has {} bytes, at most {REASON_BYTES_MAX} are kept", request.reason.len());
+            let message =
+                format!("the reason is too long: {} bytes, and the limit is {REASON_BYTES_MAX}", request.reason.len());
             return Err(Refusal::new(Class::Invalid, Reason::ReasonTooLong, message).hint("shorten the reason"));
         }
         if request.dry_run {
             let view = Call::begin(&self.core).read().await?;
             let state = &view.state;
             let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
-            let would = would_abort(state, row);
+            let would = abort_effects(state, row);
             return Ok(v1::AbortTransactionResponse { transaction: Some(present::transaction(state, row)), would });
         }
         let answered = Call::begin(&self.core).propose(Command::Abort { txn, reason: request.reason }).await?;
@@ -117,15 +116,16 @@ impl TransactionApi {
             let state = &view.state;
             state.check_retry(txn)?;
             let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
-            let would = vec![format!("transaction {txn} would be tried at once: {}", row.summary)];
+            let would = vec![format!("transaction {txn} would be retried now: {}", row.summary)];
             return Ok(v1::RetryTransactionResponse { transaction: Some(present::transaction(state, row)), would });
         }
         let call = Call::begin(&self.core);
         call.read().await?.state.check_retry(txn)?;
         let view = match call.propose(Command::RetryTxn { txn, by }).await {
             Ok(answered) => answered.view,
-            // It was not a moment ago: a proposal of this very call had it tried whose answer was lost with its leader.
-            Err(refusal) if refusal.reason == "TXN_RUNNING" => call.read().await?,
+            // It was not running at the check above, so this call's proposal was applied and the reply was lost in a
+            // leader change.
+            Err(refusal) if refusal.reason == Reason::TxnRunning => call.read().await?,
             Err(refusal) => return Err(refusal),
         };
         let state = &view.state;
@@ -135,7 +135,7 @@ impl TransactionApi {
     }
 }
 
-/// Whether a list that was asked for so shows it.
+/// Whether the transaction matches the request's filters.
 fn wanted(request: &v1::ListTransactionsRequest, txn: &Txn, now_ms: u64) -> bool {
     let of_object = |object: &String| {
         object == &request.object || object.split_once('/').is_some_and(|(_, name)| name == request.object)
@@ -147,21 +147,23 @@ fn wanted(request: &v1::ListTransactionsRequest, txn: &Txn, now_ms: u64) -> bool
         && txn.initiator.contains(&request.actor)
 }
 
-/// What an abort would do, in words.
-fn would_abort(state: &State, txn: &Txn) -> Vec<String> {
-    if let Some(why) = present::aborted_later(state, txn) {
-        return vec![format!("transaction {} would not be aborted at once: {why}", txn.id)];
+/// Describes what an abort would do.
+fn abort_effects(state: &State, txn: &Txn) -> Vec<String> {
+    if let Some(why) = present::abort_deferral(state, txn) {
+        return vec![format!("transaction {} would not be aborted immediately: {why}", txn.id)];
     }
     let mut lines = match &txn.phase {
         Phase::Committed(_) => vec![format!("transaction {} is committed: an abort would be refused", txn.id)],
-        Phase::Aborted(_) | Phase::Refused(_) => vec![format!("nothing: transaction {} is over", txn.id)],
+        Phase::Aborted(_) | Phase::Refused(_) => {
+            vec![format!("nothing would change: transaction {} has already ended", txn.id)]
+        }
         Phase::Waiting { .. } => vec![format!("transaction {} would stop waiting: {}", txn.id, txn.summary)],
         Phase::Running => vec![format!("transaction {} would be aborted: {}", txn.id, txn.summary)],
     };
     if let Some(attempt) = present::current_work(state, txn).and_then(|work| work.attempt.as_ref()) {
         let worker = state.worker_word(attempt.worker);
         lines.push(format!(
-            "attempt {} at worker {worker} would be closed; what it made becomes garbage",
+            "attempt {} on worker {worker} would be closed; the files that it created would become garbage",
             attempt.number
         ));
     }
@@ -179,28 +181,28 @@ impl TransactionService for TransactionApi {
         &self,
         request: Request<v1::GetTransactionRequest>,
     ) -> Result<Response<v1::GetTransactionResponse>, Status> {
-        self.get(request.into_inner()).await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        answer(self.get(request.into_inner()).await)
     }
 
     async fn list_transactions(
         &self,
         request: Request<v1::ListTransactionsRequest>,
     ) -> Result<Response<v1::ListTransactionsResponse>, Status> {
-        self.list(request.into_inner()).await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        answer(self.list(request.into_inner()).await)
     }
 
     async fn abort_transaction(
         &self,
         request: Request<v1::AbortTransactionRequest>,
     ) -> Result<Response<v1::AbortTransactionResponse>, Status> {
-        self.abort(request.into_inner()).await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        answer(self.abort(request.into_inner()).await)
     }
 
     async fn retry_transaction(
         &self,
         request: Request<v1::RetryTransactionRequest>,
     ) -> Result<Response<v1::RetryTransactionResponse>, Status> {
-        self.retry(request.into_inner()).await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        answer(self.retry(request.into_inner()).await)
     }
 
     async fn begin_noop(

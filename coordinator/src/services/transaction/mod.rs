@@ -1,4 +1,8 @@
-//! The transaction modules.
+//! `TransactionService`.
+//!
+//! - `api`: the gRPC handlers; get, list, abort and retry.
+//! - `watch`: streams the changes and progress of one transaction.
+//! - `noop`: the empty transaction that benchmarks use.
 
 pub(crate) mod api;
 pub(crate) mod noop;

@@ -1,5 +1,4 @@
-//! The shortest transaction: begun without a read, and answered with its outcome when the caller waits
-//! for that. All of it is for whoever wants to know how fast the cluster is.
+//! The empty transaction that benchmarks use. It starts without a read, and the call can wait for its outcome.
 
 use crate::consensus::core::Core;
 use crate::present;
@@ -16,10 +15,10 @@ use sdm_state::Touched;
 use sdm_state::tables::txn::Spec;
 use std::time::Duration;
 
-/// Longest wait for an outcome in one call: who wants to wait longer watches the transaction.
+/// The longest wait in one call. To wait longer, watch the transaction.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Names that it may lock.
+/// The prefix of the names that a noop may lock.
 const PREFIX: &str = "bench/";
 
 pub(crate) async fn begin(core: &Core, asked: v1::BeginNoopRequest) -> Result<Begun, Refusal> {
@@ -31,7 +30,7 @@ pub(crate) async fn begin(core: &Core, asked: v1::BeginNoopRequest) -> Result<Be
     }
     let id = mutation.begin_unread(core, Spec::Noop { resource }).await?;
     let mut changes = core.watch_row(Touched::Txn(id));
-    // Watched since before it is loaded: what is applied in between wakes once more.
+    // The watch started before this read, so no change is missed.
     let ended = async {
         while core.view().state.txns.get(&id).is_some_and(|txn| !txn.phase.is_final()) {
             changes.changed().await;
@@ -56,7 +55,7 @@ fn name(resource: &str) -> Result<String, Refusal> {
     }
     let shown: String = resource.chars().take(64).collect();
     Err(Refusal::new(Class::Invalid, Reason::BadResource, format!("{shown:?} is not a name under user/bench/"))
-        .hint("a noop locks user/bench/ and up to 194 letters, digits and ._:@+-/"))
+        .hint("a noop locks user/bench/ followed by up to 194 letters, digits and ._:@+-/"))
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
-//! One watched transaction: its row now, again after each change, and live progress while its job
-//! runs on a worker. It sleeps on its own rows of the applied state, never polls it; who else stands
-//! in its way may be told a few seconds late. Every few seconds without a
-//! change it proves with a linearizable read that this member still belongs to the majority; where
-//! that fails it ends, and whoever watches goes on at another member.
+//! Streams one transaction: its row after each change, and live progress while its job runs. The watch wakes on the
+//! transaction's own rows and never polls, so changes to its blockers may be reported a few seconds late. When idle, it
+//! proves with a linearizable read that this member still has a majority. If that fails, the stream ends and the client
+//! resumes on another member.
 
 use crate::consensus::core::Core;
 use crate::present;
@@ -29,35 +28,33 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// Pause between two looks at live progress: smooth for a person, cheap for a worker.
+/// The interval between polls of a worker for live progress.
 const PROGRESS_EVERY: Duration = Duration::from_millis(300);
 
-/// Longest silence. A watcher takes a member that says nothing for twice the time of an election as
-/// dead; three signs fit into that.
-const SIGN_OF_LIFE_EVERY: Duration = Duration::from_secs(5);
+/// The longest silence. Three heartbeats fit into the time after which a client treats a member as dead.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The watch.
 pub(crate) struct TransactionWatch {
     core: Core,
     progress: ProgressReader,
     id: TxnId,
     changes: RowWatch,
-    shown: Option<Shown>,
+    shown: Option<Fingerprint>,
     asking: Option<BoxFuture<'static, Option<JobProgress>>>,
     ask_at: Instant,
-    sign_at: Instant,
+    heartbeat_at: Instant,
     ended: bool,
 }
 
-/// What of the state a row was derived from: while this is equal, nothing is to be told.
+/// The inputs of the last response. Nothing is sent while they stay equal.
 #[derive(Clone, Debug, PartialEq)]
-struct Shown {
+struct Fingerprint {
     changed_index: u64,
     work: Option<Work>,
     waits_for: Vec<u64>,
 }
 
-impl Shown {
+impl Fingerprint {
     fn of(state: &State, txn: &Txn) -> Self {
         let lock = txn.lock.and_then(|id| state.locks.get(&id)).filter(|lock| lock.granted.is_none());
         Self {
@@ -67,7 +64,7 @@ impl Shown {
         }
     }
 
-    /// The attempt of a job that a worker could tell about.
+    /// The token of the job attempt whose progress can be polled.
     fn token(&self, txn: &Txn) -> Option<Token> {
         txn.job?;
         self.work.as_ref()?.attempt.as_ref().map(|attempt| attempt.token)
@@ -79,23 +76,23 @@ enum Event {
     CoreGone,
     AskDue,
     Progress(Option<JobProgress>),
-    SignDue,
+    HeartbeatDue,
 }
 
 impl TransactionWatch {
-    /// Of a transaction that this member knows.
+    /// The transaction must exist in this member's state.
     pub(crate) fn new(core: Core, progress: ProgressReader, id: TxnId) -> Self {
         let (changes, now) = (core.watch_row(Touched::Txn(id)), Instant::now());
-        let sign_at = now + SIGN_OF_LIFE_EVERY;
-        Self { core, progress, id, changes, shown: None, asking: None, ask_at: now, sign_at, ended: false }
+        let heartbeat_at = now + HEARTBEAT_INTERVAL;
+        Self { core, progress, id, changes, shown: None, asking: None, ask_at: now, heartbeat_at, ended: false }
     }
 
-    /// As a stream, which ends after the outcome.
+    /// The stream ends after the outcome.
     pub(crate) fn into_stream(self) -> impl Stream<Item = Result<WatchTransactionResponse, Status>> + Send {
         futures_util::stream::unfold(self, |mut watch| async move {
-            let told = watch.next().await?;
-            watch.ended |= told.is_err();
-            Some((told.map_err(|refusal| to_status(&refusal)), watch))
+            let response = watch.next().await?;
+            watch.ended |= response.is_err();
+            Some((response.map_err(|refusal| to_status(&refusal)), watch))
         })
     }
 
@@ -104,31 +101,31 @@ impl TransactionWatch {
             return None;
         }
         loop {
-            // Watched since before it is loaded: what is applied in between wakes once more.
+            // The watch started before this read, so no change is missed.
             let view = self.core.view();
             let state = &view.state;
             let Some(txn) = state.txns.get(&self.id) else { return Some(Err(resolve::unknown_txn(state, self.id))) };
-            let now_shown = Shown::of(state, txn);
-            let token = now_shown.token(txn);
-            if self.shown.as_ref() != Some(&now_shown) {
-                self.shown = Some(now_shown);
+            let fingerprint = Fingerprint::of(state, txn);
+            let token = fingerprint.token(txn);
+            if self.shown.as_ref() != Some(&fingerprint) {
+                self.shown = Some(fingerprint);
                 self.ended = txn.phase.is_final();
-                // Only rows count as signs: progress comes from a worker, even past a member that
-                // was cut off from the others.
-                self.sign_at = Instant::now() + SIGN_OF_LIFE_EVERY;
-                return Some(Ok(told(state, txn, None)));
+                // Only rows count as heartbeats. Progress comes from a worker, even if this member has lost its
+                // majority.
+                self.heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
+                return Some(Ok(response(state, txn, None)));
             }
             match self.event(token.is_some()).await {
                 Event::Changed => {}
                 Event::CoreGone => return Some(Err(closing())),
-                Event::AskDue => self.begin_to_ask(state, txn),
+                Event::AskDue => self.poll_progress(state, txn),
                 Event::Progress(None) => self.ask_at = Instant::now() + PROGRESS_EVERY,
                 Event::Progress(progress) => {
                     self.ask_at = Instant::now() + PROGRESS_EVERY;
-                    return Some(Ok(told(state, txn, progress)));
+                    return Some(Ok(response(state, txn, progress)));
                 }
-                Event::SignDue => match Call::begin(&self.core).read().await {
-                    // The next round of the loop tells what is new; if nothing is, the row again.
+                Event::HeartbeatDue => match Call::begin(&self.core).read().await {
+                    // The next iteration sends the row, changed or not.
                     Ok(_) => self.shown = None,
                     Err(refusal) => return Some(Err(refusal)),
                 },
@@ -138,7 +135,7 @@ impl TransactionWatch {
 
     async fn event(&mut self, can_ask: bool) -> Event {
         let idle = can_ask && self.asking.is_none();
-        let Self { core, changes, asking, ask_at, sign_at, .. } = self;
+        let Self { core, changes, asking, ask_at, heartbeat_at, .. } = self;
         let answer = async {
             match asking.as_mut() {
                 Some(answer) => answer.await,
@@ -151,7 +148,7 @@ impl TransactionWatch {
             () = changes.changed() => Event::Changed,
             progress = answer => Event::Progress(progress),
             () = tokio::time::sleep_until(*ask_at), if idle => Event::AskDue,
-            () = tokio::time::sleep_until(*sign_at) => Event::SignDue,
+            () = tokio::time::sleep_until(*heartbeat_at) => Event::HeartbeatDue,
         };
         if matches!(event, Event::Progress(_)) {
             self.asking = None;
@@ -159,7 +156,7 @@ impl TransactionWatch {
         event
     }
 
-    fn begin_to_ask(&mut self, state: &State, txn: &Txn) {
+    fn poll_progress(&mut self, state: &State, txn: &Txn) {
         let attempt = present::current_work(state, txn).and_then(|work| work.attempt.as_ref());
         let questions = Question::about(state, attempt.into_iter());
         let Some(token) = attempt.map(|attempt| attempt.token.to_string()).filter(|_| !questions.is_empty()) else {
@@ -171,13 +168,13 @@ impl TransactionWatch {
     }
 }
 
-fn told(state: &State, txn: &Txn, progress: Option<JobProgress>) -> WatchTransactionResponse {
+fn response(state: &State, txn: &Txn, progress: Option<JobProgress>) -> WatchTransactionResponse {
     WatchTransactionResponse { transaction: Some(present::transaction(state, txn)), progress }
 }
 
 fn closing() -> Refusal {
-    Refusal::new(Class::Unavailable, Reason::MemberStops, "this member is shutting down; the transaction goes on")
-        .hint("ask another member")
+    Refusal::new(Class::Unavailable, Reason::MemberStops, "this member is shutting down; the transaction continues")
+        .hint("retry on another member")
 }
 
 #[cfg(test)]
@@ -185,8 +182,8 @@ mod tests {
     use super::*;
     use crate::test_state::Sample;
 
-    fn shown(sample: &Sample, id: TxnId) -> Shown {
-        Shown::of(&sample.state, sample.state.txns.get(&id).unwrap())
+    fn shown(sample: &Sample, id: TxnId) -> Fingerprint {
+        Fingerprint::of(&sample.state, sample.state.txns.get(&id).unwrap())
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! `VolumeService`: shows a single layer of a disk, takes it out of use, accepts a change to its file, and rewrites a
-//! disk's `.meta` files.
+//! The `VolumeService` handlers: show a volume, set its legality, accept a change to its file, and rewrite a disk's
+//! `.meta` files.
 
 use crate::consensus::core::Core;
 use crate::present;
@@ -23,14 +23,12 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// The service.
 #[derive(Clone)]
 pub struct VolumeApi {
     core: Core,
 }
 
 impl VolumeApi {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core }
@@ -49,7 +47,7 @@ impl VolumeApi {
         request: v1::SetVolumeLegalityRequest,
     ) -> Result<v1::SetVolumeLegalityResponse, Refusal> {
         let legal = request.legal;
-        require_reason(request.header.as_ref(), "whether a volume may be used is not changed without a reason")?;
+        require_reason(request.header.as_ref(), "a reason is required to change the legality of a volume")?;
         let hash = RequestHash::of("volume-legality").text("volume", &request.volume).number("legal", u64::from(legal));
         let mutation = Mutation::parse(request.header, hash)?;
         let resolve = |state: &State| {
@@ -73,7 +71,7 @@ impl VolumeApi {
     }
 
     async fn accept(&self, request: v1::AcceptVolumeRequest) -> Result<v1::AcceptVolumeResponse, Refusal> {
-        require_reason(request.header.as_ref(), "a changed volume is not accepted without a reason")?;
+        require_reason(request.header.as_ref(), "a reason is required to accept a changed volume")?;
         let mutation =
             Mutation::parse(request.header, RequestHash::of("volume-accept").text("volume", &request.volume))?;
         let resolve = |state: &State| {
@@ -95,13 +93,12 @@ impl VolumeApi {
 
 fn require_reason(header: Option<&v1::MutationHeader>, message: &str) -> Result<(), Refusal> {
     if header.is_none_or(|header| header.reason.trim().is_empty()) {
-        return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, message).hint("say why: --reason TEXT"));
+        return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, message).hint("pass --reason TEXT"));
     }
     Ok(())
 }
 
-/// The disk through which a volume is locked: the one that made it, or, when that does not use it any
-/// more, the first that does.
+/// The disk through which a volume is locked: the disk that created it if that still uses it, or else its first user.
 fn owner(state: &State, volume: &Volume) -> Result<DiskId, Refusal> {
     let mut users = state.users_of(volume.id);
     let first = users.next();
@@ -109,7 +106,7 @@ fn owner(state: &State, volume: &Volume) -> Result<DiskId, Refusal> {
     first.filter(made_it).or_else(|| users.find(made_it)).or(first).ok_or_else(|| {
         let message = format!("no disk uses volume {} now", volume.id);
         Refusal::new(Class::Precondition, Reason::VolumeUnused, message)
-            .hint("it goes when its deleted disk does: sdm gc list")
+            .hint("the volume is removed when its deleted disk is collected: sdm gc list")
     })
 }
 

@@ -6,7 +6,7 @@ use crate::request::call::Call;
 use crate::request::worker_call;
 use crate::services::domain::check::check_request;
 use crate::services::domain::check::expected;
-use crate::services::domain::check::judged;
+use crate::services::domain::check::present_finding;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
@@ -22,13 +22,10 @@ use sdm_state::tables::txn::Spec;
 use std::time::Duration;
 
 /// Findings that do not keep a guest from using the disk. QEMU repairs an image that was not closed.
-const HARMLESS: [&str; 4] = ["METADATA_WRONG", "UNKNOWN_NAME", "NOT_CLOSED", IN_USE];
+const HARMLESS: [Reason; 3] = [Reason::MetadataWrong, Reason::UnknownName, Reason::NotClosed];
 
 /// The finding for a volume that a process has open for writing.
 const IN_USE: &str = "IN_USE";
-
-/// The reason code for a disk that is not intact.
-const MISSING: &str = "VOLUME_MISSING";
 
 /// How many findings a refusal names.
 const NAMED_MAX: usize = 8;
@@ -36,10 +33,8 @@ const NAMED_MAX: usize = 8;
 /// How long a detach or a deletion waits for the lock test. Both must work while the storage hangs.
 const LOCK_TEST_WITHIN: Duration = Duration::from_secs(4);
 
-/// Has a live worker check one volume before it is made legal. If no worker can, the operator's word stands.
-///
-/// # Errors
-/// The volume is not intact (VOLUME_MISSING).
+/// Has a live worker check a volume before it is made legal, and refuses with `VOLUME_MISSING` if it is not intact. If
+/// no worker can check it, the request goes ahead.
 pub(crate) async fn require_volume(core: &Core, before: &State, disk: DiskId, volume: VolumeId) -> Result<(), Refusal> {
     let Some(domain) = before.disks.get(&disk).and_then(|row| before.domain_of(row)) else { return Ok(()) };
     for worker in before.workers_reaching(domain.id) {
@@ -49,7 +44,7 @@ pub(crate) async fn require_volume(core: &Core, before: &State, disk: DiskId, vo
                 return refuse_damaged(core, before, found, "the volume stays illegal").await;
             }
             Err(refusal) => {
-                tracing::warn!(%volume, worker = %worker.identity.id, %refusal, "a worker could not check it")
+                tracing::warn!(%volume, worker = %worker.identity.id, %refusal, "a worker failed to check the volume")
             }
         }
     }
@@ -69,7 +64,7 @@ pub(crate) async fn require_attachable(
 ) -> Result<(), Refusal> {
     let found = findings(core, before, disk, host, worker_call::ANSWER_WITHIN).await?;
     refuse_writer(core, before, attach, disk, host, &found).await?;
-    refuse_damaged(core, before, found, "it was not attached").await
+    refuse_damaged(core, before, found, "the disk was not attached").await
 }
 
 /// Refuses `spec` while a process writes the disk, as seen from `host` or else from any worker that reaches the disk.
@@ -95,7 +90,7 @@ pub(crate) async fn require_no_writer(
     match findings(core, before, disk, worker, LOCK_TEST_WITHIN).await {
         Ok(found) => refuse_writer(core, before, spec, disk, worker, &found).await,
         Err(refusal) => {
-            tracing::warn!(%disk, %worker, %refusal, "the image locks could not be tested; the request goes ahead");
+            tracing::warn!(%disk, %worker, %refusal, "could not test the image locks; continuing with the request");
             Ok(())
         }
     }
@@ -154,22 +149,24 @@ async fn refuse_damaged(
     mut findings: Vec<wire::PlacementFinding>,
     consequence: &str,
 ) -> Result<(), Refusal> {
+    let is_harmless = |code: &String| code == IN_USE || HARMLESS.iter().any(|reason| code == reason);
     // With a foreign volume on top, the catalog's leaf is a frozen layer that must not be written.
-    findings.retain(|finding| finding.foreign_volume || !HARMLESS.contains(&finding.reason.as_str()));
+    findings.retain(|finding| finding.foreign_volume || !is_harmless(&finding.reason));
     if findings.is_empty() {
         return Ok(());
     }
     // A finding about a disk that changed during the check is void.
     let after = Call::begin(core).read().await?;
-    let grave: Vec<_> = findings.into_iter().filter_map(|finding| judged(before, &after.state, finding)).collect();
+    let grave: Vec<_> =
+        findings.into_iter().filter_map(|finding| present_finding(before, &after.state, finding)).collect();
     let Some(first) = grave.first() else { return Ok(()) };
     let name = &first.disk;
     let disk = name.parse().ok().and_then(|name| after.state.disk_named(&name));
     let domain = disk.and_then(|disk| after.state.domain_of(disk)).map_or("DOMAIN", |domain| domain.name.as_str());
     let message =
-        format!("disk {name} is not whole on the storage: {} [{}]; {consequence}", first.message, first.reason);
+        format!("disk {name} is not intact on the storage: {} [{}]; {consequence}", first.message, first.reason);
     let hint = format!("{}; to list all differences: sdm domain check {domain}", first.hint);
-    let refusal = Refusal::new(Class::Precondition, MISSING, message).hint(hint);
+    let refusal = Refusal::new(Class::Precondition, Reason::VolumeMissing, message).hint(hint);
     Err(grave.iter().take(NAMED_MAX).fold(refusal, |refusal, finding| {
         let which = if finding.volume_id.is_empty() { &finding.placement_id } else { &finding.volume_id };
         refusal.blocker("volume", which.as_str(), format!("{} [{}]", finding.message, finding.reason))
