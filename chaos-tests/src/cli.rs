@@ -1,19 +1,19 @@
-//! The command line: which scenario, on what, how often.
+//! The command line, with one subcommand per scenario or tool.
 
 use crate::checkers;
 use crate::harness::janitor;
 use crate::harness::loop_fs::FsKind;
 use crate::harness::process::Program;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunFolder;
+use crate::harness::run_dir::RunDir;
 use crate::history::Target;
 use crate::history::write_event;
 use crate::scenarios::disk_full::DiskFull;
 use crate::scenarios::flipped_byte::FlippedByte;
 use crate::scenarios::power_cut::PowerCut;
 use crate::scenarios::power_cut::Victims;
+use crate::scenarios::real::Fault;
 use crate::scenarios::real::Real;
-use crate::scenarios::real::Trouble;
 use crate::scenarios::stale_writes::Service;
 use crate::scenarios::stale_writes::StaleWrites;
 use crate::scenarios::sync_race::SyncRace;
@@ -33,11 +33,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Breaks a cluster of real members, and checks what they promised.
+/// Inject faults into an sdm cluster and verify its guarantees.
 ///
-/// Needs root, loop devices and the tools that make the file systems. Without them a scenario is
-/// skipped, loudly; with CHAOS_REQUIRE=1 in the environment that is a failure. Exit code 0: nothing
-/// was broken (or skipped); with a planted bug: it was found.
+/// Most scenarios need root, loop devices and mkfs tools. Without them a scenario is skipped with a notice, or fails if
+/// CHAOS_REQUIRE=1 is set. Exit code 0 means that there was no violation, that the scenario was skipped, or that a
+/// planted bug was found.
 #[derive(Parser, Debug)]
 #[command(name = "chaos-tests")]
 struct Cli {
@@ -49,19 +49,19 @@ struct Cli {
 enum Scenario {
     /// Cut the power of members under load
     PowerCut {
-        /// How many cuts
+        /// Number of power cuts
         #[arg(long, default_value_t = 5)]
         cuts: u32,
-        /// On which file system
+        /// File system to test
         #[arg(long, value_enum, default_value = "both")]
         fs: Fs,
-        /// Whose power
+        /// Members that lose power
         #[arg(long, value_enum, default_value = "mixed")]
         cut: Victims,
-        /// Members of the cluster
+        /// Number of members
         #[arg(long, default_value_t = 3)]
         members: usize,
-        /// Clients that take locks
+        /// Number of lock clients
         #[arg(long, default_value_t = 32)]
         clients: usize,
         /// Plant a bug that must be found (only in a build with --features planted)
@@ -70,97 +70,97 @@ enum Scenario {
         #[command(flatten)]
         common: Common,
     },
-    /// Let the disk of one member, then of all, run full under load
+    /// Fill the disk of one member under load, then the disks of all members
     DiskFull {
-        /// On which file system
+        /// File system to test
         #[arg(long, value_enum, default_value = "ext4")]
         fs: Fs,
         #[command(flatten)]
         common: Common,
     },
-    /// Move a disk between workers on hosts of their own, through partitions, power cuts and pauses
+    /// Move a disk between workers on separate hosts during partitions, power cuts and pauses
     Real {
-        /// What comes between; may be given several times [default: each in turn]
+        /// Fault to inject; can be repeated [default: each in turn]
         #[arg(long, value_enum)]
-        scenario: Vec<Trouble>,
-        /// How long new rounds begin
+        scenario: Vec<Fault>,
+        /// Start new rounds for this many minutes
         #[arg(long, default_value_t = 2)]
         minutes: u64,
         #[command(flatten)]
         common: Common,
     },
-    /// Shut file systems down under writers, and look for what was called durable
+    /// Shut down file systems under writers and verify that synced records survive
     SyncRace {
-        /// How many cuts of each kind of file system, of three at once
+        /// Number of cuts per kind of file system, each of three file systems at once
         #[arg(long, default_value_t = 40)]
         rounds: u32,
-        /// On which file system
+        /// File system to test
         #[arg(long, value_enum, default_value = "both")]
         fs: Fs,
-        /// Believe fdatasync alone; exit code 0 then means that it was wrong
+        /// Trust fdatasync alone; exit code 0 then means that a synced record was lost
         #[arg(long)]
         bare: bool,
-        /// What the times of the cuts follow from [default: drawn, and told at the end]
+        /// Seed for the timing of the cuts [default: random, printed at the end]
         #[arg(long)]
         seed: Option<u64>,
-        /// Folder on a real disk for images [default: chaos, beside the folder of this program]
+        /// Directory on a real disk for images [default: ../chaos, relative to this program]
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
-    /// Let clients stand still for longer than their lease, and count what they write then. Needs no privileges
+    /// Pause lock holders beyond their lease and count their stale writes (needs no privileges)
     StaleWrites {
-        /// Locks of a running sdm that demands no secret: addresses of its members
+        /// Member addresses of a running sdm cluster without a secret
         #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', required_unless_present = "etcd")]
         endpoints: Vec<String>,
-        /// Locks of a running etcd instead, which come without a token
+        /// Use the locks of a running etcd instead, which have no fencing tokens
         #[arg(long, value_name = "HOST:PORT", conflicts_with = "endpoints")]
         etcd: Option<String>,
-        /// Show the resource no tokens
+        /// Do not present fencing tokens to the resource
         #[arg(long)]
         without_tokens: bool,
-        /// How many clients
+        /// Number of clients
         #[arg(long, default_value_t = 8)]
         clients: usize,
-        /// How long
+        /// Duration in seconds
         #[arg(long, default_value_t = 30)]
         seconds: u64,
-        /// What all random choices follow from [default: drawn]
+        /// Seed for all random choices [default: random]
         #[arg(long)]
         seed: Option<u64>,
     },
-    /// Say whether this host can do any of it
+    /// Check whether this host can run the power-cut scenarios
     Probe {
         #[command(flatten)]
         common: Common,
     },
-    /// Simulate whole clusters in one thread, each with the faults that its seed draws. Needs no privileges
+    /// Simulate clusters deterministically, with faults chosen by each seed (needs no privileges)
     Sim {
-        /// Seeds A..B, B left out, or one seed; several of these after commas
+        /// Comma-separated seeds or ranges A..B (B is excluded)
         #[arg(long, value_parser = sim::seeds, value_delimiter = ',', required = true)]
         seeds: Vec<Range<u64>>,
-        /// What the clients do
+        /// Workload of the clients
         #[arg(long, value_enum, default_value = "disks")]
         workload: sim::Workload,
-        /// Plant a defect that must be found
+        /// Plant a bug that must be found
         #[arg(long, value_enum)]
         planted: Option<sim::Planted>,
-        /// Simulations at once [default: one a processor]
+        /// Number of parallel simulations [default: one per processor]
         #[arg(long)]
         jobs: Option<usize>,
         /// Run each seed twice and compare the traces byte by byte
         #[arg(long)]
         check_determinism: bool,
-        /// Keep history and log of every seed, not only of those that fail
+        /// Keep the history and log of passing seeds too
         #[arg(long)]
         keep: bool,
-        /// What the logs hold, as in RUST_LOG
+        /// Log filter, as in RUST_LOG
         #[arg(long, default_value = "info")]
         log: String,
-        /// Folder for traces [default: chaos, beside the folder of this program]
+        /// Directory for traces [default: ../chaos, relative to this program]
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
-    /// One seed, in this process
+    /// Simulate one seed in this process
     #[command(hide = true)]
     SimSeed {
         seed: u64,
@@ -173,23 +173,23 @@ enum Scenario {
         #[arg(long, default_value = "info")]
         log: String,
     },
-    /// Judge a history: is there one order that explains every answer? Exit code 0: yes; 1: no; 2: not decided
+    /// Check a history for linearizability (exit code 0: passed, 1: failed, 2: undecided)
     Check {
-        /// JSON lines, one event each
+        /// History file with one JSON event per line
         file: PathBuf,
-        /// Operations that are tried on each lock or disk before it counts as undecided
+        /// Search steps per lock or disk before the result is undecided
         #[arg(long, default_value_t = checkers::STEPS_MAX)]
         steps: u64,
     },
-    /// Write a history in the form of another checker, to standard output
+    /// Convert a history for another checker and write it to standard output
     Convert {
-        /// JSON lines, one event each
+        /// History file with one JSON event per line
         file: PathBuf,
-        /// Whose form
+        /// Output format
         #[arg(long, value_enum)]
         to: Target,
     },
-    /// Write a random history of locks as a cluster that keeps its promises would leave it
+    /// Generate a random, correct history of lock operations
     #[command(hide = true)]
     SampleHistory {
         #[arg(long, default_value_t = 10_000)]
@@ -201,9 +201,9 @@ enum Scenario {
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Change single bytes in the files of a stopped member
+    /// Corrupt single bytes in the files of a stopped member
     FlippedByte {
-        /// Flips in each file
+        /// Number of flips per file
         #[arg(long, default_value_t = 8)]
         flips: u32,
         #[command(flatten)]
@@ -213,13 +213,13 @@ enum Scenario {
 
 #[derive(Args, Debug)]
 struct Common {
-    /// What all random choices follow from [default: drawn, and told at the end]
+    /// Seed for all random choices [default: random, printed at the end]
     #[arg(long)]
     seed: Option<u64>,
-    /// Folder on a real disk for images and logs [default: chaos, beside the folder of this program]
+    /// Directory on a real disk for images and logs [default: ../chaos, relative to this program]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Run this `sdm` as members instead of the same code in this program
+    /// Run this `sdm` binary as the members instead of the code built into this program
     #[arg(long, value_name = "PATH")]
     sdm: Option<PathBuf>,
 }
@@ -243,16 +243,16 @@ impl Fs {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Planted {
-    /// The log's batches are written, but not made durable; votes are known to the witness alone
+    /// The log is written but not synced; only the witness file records votes
     NoFdatasync,
-    /// Nor is what the witness says of them: votes and entries are lost without a trace
+    /// Neither the log nor its witness file is synced, so votes and entries are lost undetected
     NoWitness,
 }
 
 impl Planted {
     fn failpoints(self) -> Result<String> {
         if !cfg!(feature = "planted") {
-            bail!("this build plants no bugs: cargo run --release -p chaos-tests --features planted -- ...");
+            bail!("this build has no failpoints; use cargo run --release -p chaos-tests --features planted -- ...");
         }
         Ok(match self {
             Planted::NoFdatasync => "log.fdatasync=skip".to_owned(),
@@ -272,7 +272,7 @@ impl Common {
 
     fn program(&self, planted: Option<String>) -> Result<Program> {
         if self.sdm.is_some() && planted.is_some() {
-            bail!("--sdm and --planted exclude each other: a product has no failpoints");
+            bail!("--planted cannot be used with --sdm, because release binaries have no failpoints");
         }
         Ok(Program { sdm: self.sdm.clone(), planted, host: None })
     }
@@ -283,14 +283,13 @@ fn drawn_seed() -> u64 {
 }
 
 fn base_of(given: Option<&PathBuf>) -> Result<PathBuf> {
-    if let Some(folder) = given {
-        return Ok(folder.clone());
+    if let Some(dir) = given {
+        return Ok(dir.clone());
     }
     let program = std::env::current_exe()?;
-    Ok(program.parent().map(|folder| folder.join("../chaos")).unwrap_or_else(|| PathBuf::from("chaos")))
+    Ok(program.parent().map(|dir| dir.join("../chaos")).unwrap_or_else(|| PathBuf::from("chaos")))
 }
 
-/// Parses this process's arguments and does what they say.
 pub fn run() -> ExitCode {
     let cli = Cli::parse();
     let mounts = !matches!(
@@ -306,13 +305,13 @@ pub fn run() -> ExitCode {
         && rustix::process::geteuid().is_root()
         && let Err(error) = janitor::own_mounts()
     {
-        eprintln!("chaos-tests: mounts are made where all see them: {error:#}");
+        eprintln!("chaos-tests: cannot create a mount namespace, so mounts will be visible to the host: {error:#}");
     }
     if matches!(cli.scenario, Scenario::Real { .. })
         && rustix::process::geteuid().is_root()
         && let Err(error) = janitor::own_network()
     {
-        return requirements::skipped("real", &format!("this process gets no network of its own: {error:#}"));
+        return requirements::skipped("real", &format!("cannot create a network namespace: {error:#}"));
     }
     match cli.scenario.run() {
         Ok(code) => code,
@@ -338,8 +337,8 @@ impl Scenario {
             }
             Scenario::Real { scenario, minutes, common } => {
                 let (program, seed, base) = (common.program(None)?, common.seed(), common.base()?);
-                let troubles = if scenario.is_empty() { Trouble::all_of(&program) } else { scenario };
-                Real { troubles, time: Duration::from_secs(60 * minutes), seed, program, base }.run()
+                let faults = if scenario.is_empty() { Fault::all_of(&program) } else { scenario };
+                Real { faults, time: Duration::from_secs(60 * minutes), seed, program, base }.run()
             }
             Scenario::SyncRace { rounds, fs, bare, seed, dir } => {
                 let seed = seed.unwrap_or_else(drawn_seed);
@@ -351,14 +350,14 @@ impl Scenario {
                 StaleWrites { service, without_tokens, clients, time, seed }.run()
             }
             Scenario::Probe { common } => {
-                let run = RunFolder::make(&common.base()?)?;
+                let run = RunDir::make(&common.base()?)?;
                 Ok(match requirements::missing(&run, &Fs::Both.kinds()) {
                     Some(why) => {
-                        println!("probe: not here: {why}");
+                        println!("probe: unsupported: {why}");
                         ExitCode::FAILURE
                     }
                     None => {
-                        println!("probe: power cuts on ext4 and xfs work here");
+                        println!("probe: this host supports power cuts on ext4 and xfs");
                         ExitCode::SUCCESS
                     }
                 })

@@ -1,16 +1,12 @@
-//! The adversary: starts a cluster of real members, takes their power or damages their disks while
-//! clients work, and demands what was promised.
+//! Fault injection for sdm. It runs the product's own members and workers, as real processes or in a deterministic
+//! simulation, breaks their environment under load, and verifies their guarantees.
 //!
-//! ```text
-//!  cli ─ scenario (power_cut/, real/, disk_full, flipped_byte, sync_race, stale_writes)
-//!            │ breaks                         │ asks
-//!        cluster/ ─ process ─ member_process  load ─ client/ ──▶ history ◀── check/
-//!            └ loop_fs                        (mutations, as they were told)  (what members say now)
-//! ```
-//!
-//! Nothing of the product is replaced: a member is `sdm_coordinator::run` on a real file system, in a
-//! process of its own. Only the power is not real: a loop-mounted file system is shut down. What must hold of a whole
-//! history, whoever recorded it, is for `checkers`.
+//! - `history`, `checkers`: recorded operations, and checks of a history (linearizability, tokens)
+//! - `harness`: real processes, loop file systems and network namespaces
+//! - `workload`: clients that generate load
+//! - `verify`: checks of a running cluster against the clients' records
+//! - `sim`: the deterministic simulation
+//! - `scenarios`, `cli`: the real-process scenarios and the command line
 
 mod checkers;
 mod cli;
@@ -21,7 +17,7 @@ mod sim;
 mod verify;
 mod workload;
 
-/// As the product has it. A simulated cluster spends an eighth of its time on memory, too.
+/// The product's allocator. A simulation spends an eighth of its time allocating.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

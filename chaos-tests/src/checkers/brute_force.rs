@@ -1,15 +1,15 @@
-//! A second judge, for small histories alone, that shares nothing with the search but the models: it tries every order.
+//! A reference checker for small histories that tries every order. It shares only the models with the real search.
 
 use super::intervals::Ends;
 use super::intervals::Interval;
 use super::intervals::Model;
 
-/// Whether some order of these operations, each within its interval, is one that the model allows.
+/// Whether the model accepts some order of these operations, each within its interval.
 pub fn is_linearizable<M: Model>(model: &M, ops: &[Interval<M::Op>]) -> bool {
     goes_on(model, ops, &mut vec![false; ops.len()], 0, &model.initial())
 }
 
-/// `latest` is the latest beginning of what took effect so far: no later moment has passed for sure.
+/// `latest` is the latest start among the operations taken so far, and so a lower bound on the current time.
 fn goes_on<M: Model>(model: &M, ops: &[Interval<M::Op>], taken: &mut Vec<bool>, latest: u64, state: &M::State) -> bool {
     let must = |op: &Interval<M::Op>| matches!(op.ends, Ends::At(_));
     if ops.iter().zip(taken.iter()).all(|(op, taken)| *taken || !must(op)) {
@@ -19,7 +19,7 @@ fn goes_on<M: Model>(model: &M, ops: &[Interval<M::Op>], taken: &mut Vec<bool>, 
         if taken[next] {
             continue;
         }
-        // Whoever must have taken effect before this one began has to be first.
+        // Any operation that completed before this one began must come first.
         let first = |(op, taken): (&Interval<M::Op>, &bool)| match op.ends {
             Ends::At(place) => !*taken && place < ops[next].begins,
             _ => false,

@@ -1,4 +1,5 @@
-//! The disks of a history in groups that renames connect, each with what was done to it. Groups are judged one by one.
+//! Translates a history into catalog operations, in groups of disk names that renames connect. Each group is checked
+//! separately.
 
 use super::catalog_model::CatalogOp;
 use super::catalog_model::Disk;
@@ -10,7 +11,7 @@ use crate::history::Outcome;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// What was done to the disks of each group; a group is called as the first of its names.
+/// The operations of each group, keyed by its smallest name.
 pub fn disks_of(operations: &[Operation]) -> BTreeMap<String, Vec<Interval<CatalogOp>>> {
     let mut first_of = BTreeMap::new();
     for operation in operations.iter().filter(|operation| operation.f == "rename") {
@@ -40,7 +41,7 @@ pub fn disks_of(operations: &[Operation]) -> BTreeMap<String, Vec<Interval<Catal
     groups
 }
 
-/// What the disk that an operation names may have been called before it was carried out.
+/// The names that concurrent renames may have given the disk before this operation was applied.
 fn renamed_meanwhile<'a>(operations: &'a [Operation], named: &'a Operation) -> impl Iterator<Item = String> + use<'a> {
     let is_before = |a: &Operation, b: &Operation| {
         !matches!(a.outcome, Outcome::Unknown(_)) && a.completed.is_some_and(|ended| ended < b.invoked)

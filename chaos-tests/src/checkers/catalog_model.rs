@@ -1,87 +1,60 @@
-//! Disks by name, with the domain in which each lies and its snapshots, and the trash, as one sequential object.
+//! The sequential model of the catalog: disks by name, with their domain and snapshots, and the trash.
 
 use super::intervals::Model;
 use std::collections::BTreeMap;
 
-/// A disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Disk {
-    /// Its id, once somebody was told.
+    /// Unknown until a read shows it.
     pub id: Option<String>,
-    /// Where it lies.
     pub domain: String,
-    /// By name, the oldest first.
+    /// Names, oldest first.
     pub snapshots: Vec<String>,
 }
 
-/// What is done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CatalogOp {
-    /// A disk of a name that nothing has.
     Create {
-        /// Its name.
         name: String,
-        /// Where.
         domain: String,
     },
-    /// The disk of this name goes.
     Delete {
-        /// Its name.
         name: String,
     },
-    /// It is back, as it was when it was deleted.
     Restore {
-        /// Its name.
         name: String,
     },
-    /// It lies elsewhere.
     Move {
-        /// Its name.
         name: String,
-        /// Where.
         to: String,
     },
-    /// It has a name that nothing has.
     Rename {
-        /// Its name.
         name: String,
-        /// From then on.
         to: String,
     },
-    /// It has one snapshot more.
     Snapshot {
-        /// The disk's name.
         name: String,
-        /// The snapshot's.
         snapshot: String,
     },
-    /// It has one snapshot less.
     Merge {
-        /// The disk's name.
         name: String,
-        /// The snapshot's.
         snapshot: String,
     },
-    /// What it holds is that of a snapshot; those made after it are gone.
+    /// Also discards the newer snapshots.
     Revert {
-        /// The disk's name.
         name: String,
-        /// The snapshot's.
         snapshot: String,
     },
-    /// One or the other: a change is of the disk that had the name when it was asked for, and a rename may come before it.
+    /// Either operation. A request resolves its disk name on arrival, but a concurrent rename may be applied first.
     Either(Box<CatalogOp>, Box<CatalogOp>),
-    /// What has this name, if anything.
     Read {
-        /// The name.
         name: String,
-        /// What was told.
         seen: Option<Disk>,
     },
 }
 
 impl CatalogOp {
-    /// The same change of a disk that has another name by then; none of what makes a disk, or looks.
+    /// The same change under another disk name. `None` for operations that do not change an existing disk.
     pub fn called(&self, other: &str) -> Option<Self> {
         let mut changed = self.clone();
         match &mut changed {
@@ -97,15 +70,13 @@ impl CatalogOp {
     }
 }
 
-/// Disks by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Catalog {
     disks: BTreeMap<String, Disk>,
-    /// Deleted ones, the last of each name. How long they could be restored is not looked at.
+    /// The last deleted disk of each name. Retention is not modelled.
     trash: BTreeMap<String, Disk>,
 }
 
-/// The rules.
 #[derive(Clone, Copy, Debug)]
 pub struct CatalogModel;
 
@@ -117,7 +88,7 @@ impl Model for CatalogModel {
         Catalog::default()
     }
 
-    fn only_looks(&self, op: &CatalogOp) -> bool {
+    fn is_read(&self, op: &CatalogOp) -> bool {
         matches!(op, CatalogOp::Read { .. })
     }
 

@@ -1,4 +1,4 @@
-//! `check FILE`: judges a history that was written down.
+//! The `check` subcommand, which checks a history file.
 
 use super::judge::judge;
 use crate::history::Event;
@@ -10,10 +10,8 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
-/// Findings that are printed.
 const SHOWN: usize = 50;
 
-/// Exit code where nothing was found broken, and something could not be decided.
 const UNDECIDED: u8 = 2;
 
 fn read(path: &Path) -> Result<Vec<Event>> {
@@ -22,20 +20,20 @@ fn read(path: &Path) -> Result<Vec<Event>> {
     Ok(events)
 }
 
-/// Reads, judges, and says what was found. Exit code 0: nothing is broken; 1: something is; 2: nothing that was found,
-/// but not everything could be decided, or the file is no history.
+/// Prints the findings. The exit code is 0 if the history passes, 1 for a violation, and 2 if it is undecided or
+/// unreadable.
 pub fn check_file(path: &Path, steps_max: u64) -> ExitCode {
     let events = match read(path) {
         Ok(events) => events,
         Err(error) => {
-            eprintln!("chaos-tests: the history {} cannot be judged: {error:#}", path.display());
+            eprintln!("chaos-tests: cannot check the history {}: {error:#}", path.display());
             return ExitCode::from(UNDECIDED);
         }
     };
     let begun = Instant::now();
     let judgement = judge(&events, steps_max);
-    for (promise, what) in judgement.broken.iter().take(SHOWN) {
-        println!("violation: {promise:?}: {what}");
+    for (guarantee, what) in judgement.broken.iter().take(SHOWN) {
+        println!("violation: {guarantee:?}: {what}");
     }
     for what in judgement.unknown.iter().take(SHOWN) {
         println!("unknown: {what}");
@@ -46,7 +44,8 @@ pub fn check_file(path: &Path, steps_max: u64) -> ExitCode {
         _ => ("FAILED", ExitCode::FAILURE),
     };
     println!(
-        "{word}: {} events, {} operations, {} objects in order ({} operations), {} violations, {} undecided, {:.2} s",
+        "{word}: {} events, {} operations, {} objects linearized ({} operations), {} violations, {} \
+             undecided, {:.2} s",
         events.len(),
         judgement.operations,
         judgement.in_order,

@@ -1,52 +1,46 @@
-//! Operations as intervals: between which two places of a history each may have taken effect.
+//! Operations as intervals of positions in a history, and the trait for sequential models.
 
-/// When an operation can take effect no more.
+/// The end of the interval in which an operation can take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ends {
-    /// It took effect before this place.
+    /// It took effect before this position.
     At(u64),
-    /// It took effect before this place, or never.
+    /// It took effect before this position, or never.
     LapsesAt(u64),
     /// It may take effect at any later time, or never.
     Never,
 }
 
-/// An operation that may have taken effect at one moment of this interval.
+/// An operation that takes effect atomically at some point in its interval.
 #[derive(Clone, Debug)]
 pub struct Interval<O> {
-    /// What.
     pub op: O,
-    /// The place from which on it may have taken effect.
     pub begins: u64,
-    /// Until when.
     pub ends: Ends,
-    /// What it is called in a report: who did it, and the number of the event that asked.
+    /// The process and event index, for reports.
     pub label: String,
 }
 
-/// The place of an event of a history, which leaves room before it.
+/// The position of an event. Positions are odd, which leaves one free before each event.
 pub fn place(event: usize) -> u64 {
     u64::try_from(event).unwrap_or(u64::MAX / 4) * 2 + 1
 }
 
-/// The place just before an event.
 pub fn before(event: usize) -> u64 {
     place(event) - 1
 }
 
-/// A sequential object: what each operation does to it, and which results it may have.
+/// The sequential specification of an object.
 pub trait Model {
-    /// What the object remembers.
     type State: Clone + Eq + std::hash::Hash + std::fmt::Debug;
-    /// An operation, with its result where it is known.
+    /// An operation, with its result if known.
     type Op: std::fmt::Debug;
 
-    /// The object at the beginning.
     fn initial(&self) -> Self::State;
 
-    /// The object afterwards; none when the operation cannot have had this result here.
+    /// The next state, or `None` if the operation cannot have this result in this state.
     fn apply(&self, state: &Self::State, op: &Self::Op) -> Option<Self::State>;
 
-    /// Whether the operation leaves every object as it is, except for what it lets others know of it.
-    fn only_looks(&self, op: &Self::Op) -> bool;
+    /// Whether the operation is a read. A read may still fill in values that were unknown.
+    fn is_read(&self, op: &Self::Op) -> bool;
 }

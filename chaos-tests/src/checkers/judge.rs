@@ -1,4 +1,4 @@
-//! Everything that can be said of a history.
+//! Runs all checks on a history.
 
 use super::catalog_history::disks_of;
 use super::catalog_model::CatalogModel;
@@ -8,48 +8,45 @@ use super::lock_history::locks_of;
 use super::lock_model::LockModel;
 use super::oracles;
 use super::oracles::Broken;
-use super::trial::Verdict;
+use super::verdict::Verdict;
 use super::wgl;
 use crate::history::Event;
+use crate::history::Guarantee;
 use crate::history::History;
-use crate::history::Promise;
 use crate::history::pair;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// What was found.
 #[derive(Clone, Debug, Default)]
 pub struct Judgement {
-    /// Promises that were broken.
     pub broken: Vec<Broken>,
-    /// What could not be decided, and why. It is neither right nor wrong.
+    /// The checks that were undecided, and why.
     pub unknown: Vec<String>,
-    /// Operations of the history.
     pub operations: usize,
-    /// Locks and groups of disks for which there is an order.
+    /// How many locks and disk groups were linearized.
     pub in_order: usize,
-    /// Operations within those orders.
+    /// How many operations those had.
     pub ordered: usize,
 }
 
-/// Of so many histories, or fewer, one may be undecided.
+/// At most one history in this many may be undecided.
 const UNDECIDED_ONE_OF: u64 = 50;
 
-/// Whether enough of these histories (seeds, or pieces of one run) were decided for them to count as passed.
+/// Whether enough histories (seeds, or pieces of one run) were decided for a pass.
 pub fn is_decided(undecided: u64, histories: u64) -> bool {
     undecided == 0 || (undecided < histories && undecided <= histories.div_ceil(UNDECIDED_ONE_OF))
 }
 
-/// Judges what happened since the clients stood still last, which they do now, and writes down what it finds.
+/// Checks the events since the last call, and records the findings. All clients must be paused.
 pub fn judge_piece(history: &History, steps_max: u64) {
     history.record().counts.pieces += 1;
     let Some(events) = history.take_piece() else {
         history.record().counts.undecided += 1;
         return;
     };
-    let judgement = judge_whole(&events, steps_max);
-    for (promise, what) in judgement.broken {
-        history.violated(promise, what);
+    let judgement = check_events(&events, steps_max);
+    for (guarantee, what) in judgement.broken {
+        history.violated(guarantee, what);
     }
     for what in &judgement.unknown {
         history.event("info", "checker", "undecided", "", json!(what));
@@ -59,22 +56,22 @@ pub fn judge_piece(history: &History, steps_max: u64) {
     counts.undecided += u64::from(!judgement.unknown.is_empty());
 }
 
-/// Judges a history; of each lock or group of disks at most so many operations are tried.
+/// Checks a history, with at most `steps_max` search steps per lock or disk group.
 pub fn judge(events: &[Event], steps_max: u64) -> Judgement {
     if let Some(first) = events.first().filter(|first| first.index != 0) {
-        let unknown = vec![format!("the history begins with event {}: what was before is not known", first.index)];
+        let unknown = vec![format!("the history starts at event {}, so earlier events are missing", first.index)];
         return Judgement { unknown, ..Judgement::default() };
     }
-    judge_whole(events, steps_max)
+    check_events(events, steps_max)
 }
 
-fn judge_whole(events: &[Event], steps_max: u64) -> Judgement {
+fn check_events(events: &[Event], steps_max: u64) -> Judgement {
     let mut judgement = Judgement::default();
     let operations = match pair(events) {
         Ok(operations) => operations,
-        // Whoever recorded it is wrong, and nothing that was seen counts.
+        // The recorder has a bug, so no other check is meaningful.
         Err(error) => {
-            judgement.broken.push((Promise::Linearizable, format!("this is no history: {error}")));
+            judgement.broken.push((Guarantee::Linearizable, format!("malformed history: {error}")));
             return judgement;
         }
     };
@@ -99,7 +96,7 @@ impl Judgement {
                     self.in_order += 1;
                     self.ordered += intervals.len();
                 }
-                Verdict::Violated(why) => self.broken.push((Promise::Linearizable, format!("{what} {name}: {why}"))),
+                Verdict::Violated(why) => self.broken.push((Guarantee::Linearizable, format!("{what} {name}: {why}"))),
                 Verdict::Unknown { steps } => {
                     let count = intervals.len();
                     self.unknown.push(format!("{what} {name}: {count} operations, undecided after {steps} steps"));
@@ -136,13 +133,13 @@ mod tests {
         granted(&history, "1", 7, 4);
         let token = Token { epoch: 1, index: 4, ordinal: 0 };
         let grant = Grant { lock: "4".to_owned(), token, resource: "user/a".to_owned() };
-        history.record().books[0].held.insert("4".to_owned(), grant);
+        history.record().sessions[0].held.insert("4".to_owned(), grant);
         judge_piece(&history, STEPS);
         assert_eq!((history.violations().len(), history.record().counts.ordered), (0, 1));
-        // Nobody gave it back.
+        // The first client never released it.
         granted(&history, "2", 8, 5);
         judge_piece(&history, STEPS);
-        let broken: Vec<Promise> = history.violations().iter().map(|violation| violation.promise).collect();
-        assert_eq!(broken, [Promise::Linearizable]);
+        let broken: Vec<Guarantee> = history.violations().iter().map(|violation| violation.guarantee).collect();
+        assert_eq!(broken, [Guarantee::Linearizable]);
     }
 }

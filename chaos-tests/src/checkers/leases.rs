@@ -1,5 +1,5 @@
-//! Sessions as a history shows them: how long each lease runs at least, and when what was asked under one can take
-//! effect no more.
+//! Derives sessions from a history: the earliest time at which each lease can expire, and the latest at which its
+//! requests can take effect.
 
 use super::intervals::Ends;
 use super::intervals::before;
@@ -14,19 +14,16 @@ struct Session {
     ttl_ns: Option<u64>,
     /// When the newest acknowledged renewal was sent.
     renewed: u64,
-    /// The first event that told that it is closed. A keepalive that is refused tells less: the leader ends the session,
-    /// and that may take until it has a majority.
+    /// The first acknowledged close. A refused keepalive does not count, because the expiry may still need a majority.
     closed: Option<usize>,
-    /// (sequence, event that answered it) of each request that was answered.
+    /// The sequence number and completion position of each answered request.
     answered: Vec<(u64, usize)>,
 }
 
-/// All sessions of a history.
 #[derive(Clone, Debug, Default)]
 pub struct Leases(BTreeMap<String, Session>);
 
-/// The session under which an operation was asked for. Without one its process is as good: it holds what it was
-/// granted until it gives it back.
+/// An operation's session. Without one, its process acts as a session that never expires.
 pub fn session_of(operation: &Operation) -> String {
     operation.asked_str("session").unwrap_or_else(|| format!("of {}", operation.process))
 }
@@ -36,7 +33,6 @@ fn sequence_of(operation: &Operation) -> Option<u64> {
 }
 
 impl Leases {
-    /// What these operations show.
     pub fn of(operations: &[Operation]) -> Self {
         let mut sessions: BTreeMap<String, Session> = BTreeMap::new();
         for operation in operations {
@@ -69,9 +65,8 @@ impl Leases {
         Self(sessions)
     }
 
-    /// From when on the cluster may end this session by itself: its lease, counted from when the newest acknowledged
-    /// renewal was sent, is over. None while the history lasts, or where the lease's length is not in it, or where
-    /// the session was closed before.
+    /// The interval in which the cluster may expire this session. It starts one lease after the newest acknowledged
+    /// renewal was sent. `None` if that is beyond the history, the lease is unknown, or the session was closed first.
     pub fn runs_out(&self, session: &str, events: &[Event]) -> Option<(u64, Ends)> {
         let session = self.0.get(session)?;
         let lapsed = session.renewed.saturating_add(session.ttl_ns?);
@@ -83,8 +78,8 @@ impl Leases {
         }
     }
 
-    /// Until when an operation may take effect. One without an answer can no more once its session is closed, or a later
-    /// request of its session was answered.
+    /// Until when an operation may take effect. An unknown one lapses when its session is closed, or when a later
+    /// request of the session is answered.
     pub fn ends(&self, operation: &Operation) -> Ends {
         if !matches!(operation.outcome, Outcome::Unknown(_)) {
             return operation.completed.map_or(Ends::Never, |at| Ends::At(place(at)));

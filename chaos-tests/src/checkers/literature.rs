@@ -1,5 +1,5 @@
-//! Histories of a register, a queue and locks that are known to be right or wrong, or whose difficulty is that an
-//! outcome is not known.
+//! Tests with register, queue, lock and catalog histories whose verdict is known, including operations with unknown
+//! outcomes.
 
 use super::brute_force::is_linearizable;
 use super::intervals::Ends;
@@ -7,12 +7,12 @@ use super::intervals::Interval;
 use super::intervals::Model;
 use super::judge::Judgement;
 use super::judge::judge;
-use super::trial::Verdict;
+use super::verdict::Verdict;
 use super::wgl::search;
 use crate::history::Event;
+use crate::history::Guarantee;
 use crate::history::Kind;
 use crate::history::Process;
-use crate::history::Promise;
 use serde_json::Value;
 use serde_json::json;
 use std::collections::VecDeque;
@@ -21,11 +21,10 @@ use std::collections::VecDeque;
 pub enum RegisterOp {
     Write(i8),
     Read(i8),
-    /// From, to, and whether it was told to have been done; none where nobody was told.
+    /// The expected value, the new value, and whether it succeeded, if known.
     Cas(i8, i8, Option<bool>),
 }
 
-/// A register that holds 0 at first.
 pub struct Register;
 
 impl Model for Register {
@@ -36,7 +35,7 @@ impl Model for Register {
         0
     }
 
-    fn only_looks(&self, op: &RegisterOp) -> bool {
+    fn is_read(&self, op: &RegisterOp) -> bool {
         matches!(op, RegisterOp::Read(_))
     }
 
@@ -63,7 +62,7 @@ impl Model for Queue {
         VecDeque::new()
     }
 
-    fn only_looks(&self, _: &(bool, u8)) -> bool {
+    fn is_read(&self, _: &(bool, u8)) -> bool {
         false
     }
 
@@ -126,10 +125,10 @@ fn a_write_without_an_answer_may_be_read_at_any_later_time_and_then_not_be_gone_
 fn reads_of_what_was_never_written_and_stale_reads_are_refused() {
     use RegisterOp::Read;
     use RegisterOp::Write;
-    // Of what a write that failed would have left.
+    // The value of a failed write is read.
     let minimal = [at(0, 1, Write(1)), at(2, 5, Read(3)), at(3, 6, Write(4)), at(7, 8, Read(4))];
     assert!(!agree(&Register, &minimal));
-    // Two reads, one after the other, beside a write: new, and then old.
+    // Two consecutive reads during a write see the new value, then the old.
     assert!(!agree(&Register, &[at(0, 9, Write(1)), at(1, 2, Read(1)), at(3, 4, Read(0))]));
     assert!(agree(&Register, &[at(0, 9, Write(1)), at(1, 2, Read(0)), at(3, 4, Read(1))]));
 }
@@ -141,7 +140,7 @@ fn compare_and_set_orders_what_nothing_else_does() {
     assert!(agree(&Register, &both));
     let twice = [at(0, 9, Cas(0, 1, Some(true))), at(1, 8, Cas(0, 2, Some(true)))];
     assert!(!agree(&Register, &twice));
-    // The one without an answer must have come between.
+    // The unknown operation must have taken effect in between.
     let between = [at(0, 1, Cas(0, 1, Some(true))), lost(2, Cas(1, 0, None)), at(3, 4, Cas(0, 2, Some(true)))];
     assert!(agree(&Register, &between));
 }
@@ -196,9 +195,9 @@ fn story(lines: &[(u64, &str, &str, &str, &str, Value)]) -> Judgement {
     judge(&events, 100_000)
 }
 
-fn promises(judgement: &Judgement) -> Vec<Promise> {
+fn guarantees(judgement: &Judgement) -> Vec<Guarantee> {
     assert_eq!(judgement.unknown, Vec::<String>::new());
-    judgement.broken.iter().map(|(promise, _)| *promise).collect()
+    judgement.broken.iter().map(|(guarantee, _)| *guarantee).collect()
 }
 
 /// Session 7 of client a takes r with token 11 at once; its lease of 3 s is renewed at 1 s.
@@ -219,8 +218,8 @@ fn a_lock_is_granted_to_another_when_a_lease_may_have_run_out_and_not_before() {
         let mut lines = held();
         lines.push((asked, "invoke", "b", "acquire", "r", json!({ "session": 8, "sequence": 1 })));
         lines.push((answered, "ok", "b", "acquire", "r", json!({ "token": "1-12-0", "lock": "12" })));
-        let expected = if right { vec![] } else { vec![Promise::Linearizable] };
-        assert_eq!(promises(&story(&lines)), expected, "asked at {asked}, granted by {answered}");
+        let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
+        assert_eq!(guarantees(&story(&lines)), expected, "asked at {asked}, granted by {answered}");
     }
 }
 
@@ -236,8 +235,8 @@ fn a_session_that_is_not_renewed_any_more_may_hold_its_locks_until_a_majority_kn
         lines.push((4_201, "ok", "c", "locks", "", list(by_a.clone())));
         lines.push((4_300, "invoke", "c", "locks", "", json!(null)));
         lines.push((4_301, "ok", "c", "locks", "", list(last)));
-        let expected = if right { vec![] } else { vec![Promise::Linearizable] };
-        assert_eq!(promises(&story(&lines)), expected);
+        let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
+        assert_eq!(guarantees(&story(&lines)), expected);
     }
 }
 
@@ -248,10 +247,10 @@ fn a_token_that_goes_back_is_seen_by_the_look_and_by_the_search() {
     lines.push((2_001, "ok", "a", "release", "r", json!(null)));
     lines.push((2_002, "invoke", "b", "acquire", "r", json!({ "session": 8, "sequence": 1 })));
     lines.push((2_003, "ok", "b", "acquire", "r", json!({ "token": "1-10-0", "lock": "10" })));
-    assert_eq!(promises(&story(&lines)), [Promise::Tokens, Promise::Linearizable]);
+    assert_eq!(guarantees(&story(&lines)), [Guarantee::Tokens, Guarantee::Linearizable]);
     lines.pop();
     lines.push((2_003, "ok", "b", "acquire", "r", json!({ "token": "1-11-0", "lock": "11" })));
-    assert_eq!(promises(&story(&lines)), [Promise::Tokens, Promise::Linearizable], "given twice");
+    assert_eq!(guarantees(&story(&lines)), [Guarantee::Tokens, Guarantee::Linearizable], "given twice");
 }
 
 #[test]
@@ -262,7 +261,7 @@ fn a_release_without_an_answer_may_have_freed_the_lock_or_not() {
         lines.push((2_001, "info", "a", "release", "r", json!("no answer")));
         lines.push((2_002, "invoke", "b", "acquire", "r", json!({ "session": 8, "sequence": 1 })));
         lines.push((2_003, told.0, "b", "acquire", "r", told.1));
-        assert_eq!(promises(&story(&lines)), []);
+        assert_eq!(guarantees(&story(&lines)), []);
     }
 }
 
@@ -283,10 +282,10 @@ fn a_request_that_a_later_one_of_its_session_overtook_takes_no_effect_any_more()
         (1_109, "fail", "b", "acquire", "q", json!("LOCKED")),
     ];
     lines.extend(others.clone());
-    assert_eq!(promises(&story(&lines)), [Promise::Linearizable], "nobody can have it");
+    assert_eq!(guarantees(&story(&lines)), [Guarantee::Linearizable], "no session can hold it");
     let mut lines = unsure;
     lines.extend(others);
-    assert_eq!(promises(&story(&lines)), [], "session 7 may have it by now");
+    assert_eq!(guarantees(&story(&lines)), [], "session 7 may have it by now");
 }
 
 #[test]
@@ -301,8 +300,8 @@ fn a_list_of_locks_shows_who_has_them_now() {
         let mut lines = held();
         lines.push((1_002, "invoke", "c", "locks", "", json!(null)));
         lines.push((1_003, "ok", "c", "locks", "", list(shown.clone())));
-        let expected = if right { vec![] } else { vec![Promise::Linearizable] };
-        assert_eq!(promises(&story(&lines)), expected, "{shown}");
+        let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
+        assert_eq!(guarantees(&story(&lines)), expected, "{shown}");
     }
 }
 
@@ -316,8 +315,8 @@ fn a_state_that_is_older_than_what_was_told_before_is_seen_and_beside_it_is_not(
             (5, "ok", "c", "show", "d", json!({ "disk": null, "revision": 10, "member": "m2" })),
         ];
         lines.sort_by_key(|(ms, ..)| *ms);
-        let expected = if right { vec![] } else { vec![Promise::Linearizable] };
-        assert_eq!(promises(&story(&lines)), expected);
+        let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
+        assert_eq!(guarantees(&story(&lines)), expected);
     }
 }
 
@@ -330,8 +329,8 @@ fn a_repeated_request_that_is_answered_otherwise_is_seen() {
             (2, "invoke", "a", "repeat", "d", json!({ "id": "x" })),
             (3, "ok", "a", "repeat", "d", json!({ "id": "x", "told": again, "revision": 4 })),
         ];
-        let expected = if right { vec![] } else { vec![Promise::Idempotent] };
-        assert_eq!(promises(&story(&lines)), expected);
+        let expected = if right { vec![] } else { vec![Guarantee::Idempotent] };
+        assert_eq!(guarantees(&story(&lines)), expected);
     }
 }
 
@@ -354,10 +353,10 @@ fn disks_are_shown_as_they_were_left_through_renames_moves_and_snapshots() {
             (11, "ok", "b", "show", "d", json!({ "disk": null, "revision": 9 })),
         ]
     };
-    assert_eq!(promises(&story(&lines(disk("east", &["s"])))), []);
-    assert_eq!(promises(&story(&lines(disk("west", &["s"])))), []);
+    assert_eq!(guarantees(&story(&lines(disk("east", &["s"])))), []);
+    assert_eq!(guarantees(&story(&lines(disk("west", &["s"])))), []);
     for wrong in [disk("north", &["s"]), disk("east", &[]), Value::Null] {
-        assert_eq!(promises(&story(&lines(wrong.clone()))), [Promise::Linearizable], "{wrong}");
+        assert_eq!(guarantees(&story(&lines(wrong.clone()))), [Guarantee::Linearizable], "{wrong}");
     }
 }
 
@@ -393,8 +392,8 @@ fn a_disk_that_went_back_has_no_newer_snapshots() {
         lines.push((9, "ok", "b", "show", "d", json!({ "disk": disk, "revision": 9 })));
         lines
     };
-    assert_eq!(promises(&story(&lines(&["s"]))), []);
-    assert_eq!(promises(&story(&lines(&["s", "t"]))), [Promise::Linearizable]);
+    assert_eq!(guarantees(&story(&lines(&["s"]))), []);
+    assert_eq!(guarantees(&story(&lines(&["s", "t"]))), [Guarantee::Linearizable]);
 }
 
 /// Seed 2444: a name means the disk that has it when the request comes, and the request may wait behind a rename.
@@ -412,7 +411,7 @@ fn a_change_is_of_the_disk_that_had_the_name_when_it_was_asked_for() {
             (8, "ok", "b", "show", "e", json!({ "disk": null, "revision": 9 })),
         ];
         lines.sort_by_key(|(ms, ..)| *ms);
-        let expected = if right { vec![] } else { vec![Promise::Linearizable] };
-        assert_eq!(promises(&story(&lines)), expected);
+        let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
+        assert_eq!(guarantees(&story(&lines)), expected);
     }
 }

@@ -1,5 +1,5 @@
-//! The locks of a history, each with what was done to it: what was asked for by itself, the end of the sessions that
-//! asked for it, and what lists of locks showed. Locks are judged one by one; a session's end is an operation on each.
+//! Translates a history into operations on each lock: acquires, releases, listings, and the end of every session that
+//! may hold it. Each lock is checked separately.
 
 use super::intervals::Ends;
 use super::intervals::Interval;
@@ -11,15 +11,13 @@ use super::lock_model::LockOp;
 use crate::history::Event;
 use crate::history::Operation;
 use crate::history::Outcome;
+use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// Refused because somebody has it, where the request does not wait.
-const LOCKED: &str = "LOCKED";
-
-/// A token as histories have it: epoch-index-ordinal, or a number.
+/// Parses a token in the form epoch-index-ordinal, or a plain number.
 pub fn token_of(value: &Value) -> Option<Token> {
     match value {
         Value::String(text) => text.parse().ok(),
@@ -28,11 +26,10 @@ pub fn token_of(value: &Value) -> Option<Token> {
     }
 }
 
-/// What was done to each lock.
 pub fn locks_of(events: &[Event], operations: &[Operation]) -> BTreeMap<String, Vec<Interval<LockOp>>> {
     let leases = Leases::of(operations);
     let mut locks: BTreeMap<String, Vec<Interval<LockOp>>> = BTreeMap::new();
-    // Whose end frees it: sessions that were, or may have been, granted it.
+    // The sessions that were, or may have been, granted each lock.
     let mut granted_to: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for operation in operations {
         let session = session_of(operation);
@@ -96,7 +93,7 @@ fn acquired(operation: &Operation, session: String) -> Option<LockOp> {
         Outcome::Unknown(_) => Some(LockOp::Acquire(Holder { session, lock: None, token: None })),
         Outcome::Failed(why) => {
             let waited = operation.asked.get("wait_ms").and_then(Value::as_u64).unwrap_or(0) > 0;
-            (why.as_str() == Some(LOCKED) && !waited).then_some(LockOp::Locked)
+            (why.as_str() == Some(Reason::Locked.as_ref()) && !waited).then_some(LockOp::Locked)
         }
     }
 }
@@ -108,7 +105,7 @@ fn released(operation: &Operation, session: String) -> Option<LockOp> {
     }
 }
 
-/// Of a list of locks: each name that was looked for, and who has it.
+/// The holder of each resource that a lock listing covers.
 fn listed(operation: &Operation) -> Vec<(String, Option<Holder>)> {
     let Outcome::Done(told) = &operation.outcome else { return Vec::new() };
     let names = told.get("names").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);

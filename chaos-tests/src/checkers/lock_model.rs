@@ -1,16 +1,13 @@
-//! A lock of one holder with fencing tokens, as one sequential object.
+//! The sequential model of an exclusive lock with fencing tokens.
 
 use super::intervals::Model;
 use sdm_proto::token::Token;
 
-/// Who has it.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Holder {
-    /// Under which session.
     pub session: String,
-    /// The id of the grant, where it was told.
+    /// The grant's id, if known.
     pub lock: Option<String>,
-    /// Its token, where it was told.
     pub token: Option<Token>,
 }
 
@@ -18,17 +15,15 @@ impl std::fmt::Debug for Holder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.token {
             Some(token) => write!(f, "held by session {} with {token}", self.session),
-            None => write!(f, "held by session {} with a token that nobody was told", self.session),
+            None => write!(f, "held by session {} with an unknown token", self.session),
         }
     }
 }
 
-/// The lock.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct Lock {
-    /// Who has it.
     pub holder: Option<Holder>,
-    /// The newest token that it gave, as far as it was told.
+    /// The newest known token.
     pub newest: Token,
 }
 
@@ -41,28 +36,22 @@ impl std::fmt::Debug for Lock {
     }
 }
 
-/// What is done to it.
 #[derive(Clone, PartialEq, Eq)]
 pub enum LockOp {
-    /// Granted: only while nobody has it, under a token above all before.
+    /// Valid only while the lock is free, with a token greater than all earlier ones.
     Acquire(Holder),
-    /// Refused at once, because somebody has it.
+    /// An acquire that was refused because the lock is held.
     Locked,
-    /// Given back by who has it.
     Release {
-        /// Under which session.
         session: String,
-        /// Which grant; any of the session where it was not said.
+        /// `None` matches any grant of the session.
         lock: Option<String>,
     },
-    /// A session ended, closed or because its lease ran out: what it has is free.
+    /// The session was closed or expired, which frees the lock if it holds it.
     End {
-        /// Which session.
         session: String,
-        /// Whether it was closed by who held it.
         closed: bool,
     },
-    /// Somebody asked who has it.
     Read(Option<Holder>),
 }
 
@@ -83,7 +72,6 @@ impl std::fmt::Debug for LockOp {
     }
 }
 
-/// The rules.
 #[derive(Clone, Copy, Debug)]
 pub struct LockModel;
 
@@ -95,7 +83,7 @@ impl Model for LockModel {
         Lock::default()
     }
 
-    fn only_looks(&self, op: &LockOp) -> bool {
+    fn is_read(&self, op: &LockOp) -> bool {
         matches!(op, LockOp::Locked | LockOp::Read(_))
     }
 
@@ -134,7 +122,7 @@ impl Model for LockModel {
     }
 }
 
-/// Whether the lock is as it was read; whoever read may be the first who was told the token.
+/// Applies a read, which may be the first operation to reveal the holder's token.
 fn is_what_was_read(lock: &Lock, seen: Option<&Holder>, mut after: Lock) -> Option<Lock> {
     let (holder, seen) = match (&lock.holder, seen) {
         (None, None) => return Some(after),

@@ -1,7 +1,11 @@
-//! What must hold of a history, whoever recorded it. A linear look at tokens, repeated requests and revisions comes
-//! first (`oracles`); then a search for one order of the operations that explains every answer (`wgl`), for each lock by
-//! itself (`lock_model`, `lock_history`) and for the disks that renames connect (`catalog_model`, `catalog_history`).
-//! `judge` does all of it, `command` on a file, `sample` makes histories to measure it with.
+//! Checks of a history, independent of what recorded it.
+//!
+//! - `oracles`: linear-time checks of tokens, repeated requests and revisions
+//! - `wgl`, `intervals`, `verdict`: the linearizability search
+//! - `lock_model`, `lock_history`, `leases`: its model and input for locks
+//! - `catalog_model`, `catalog_history`: its model and input for disks
+//! - `judge`, `command`: run all checks, in memory or on a file
+//! - `sample`: generates correct histories
 
 mod catalog_history;
 mod catalog_model;
@@ -13,7 +17,7 @@ mod lock_history;
 mod lock_model;
 mod oracles;
 mod sample;
-mod trial;
+mod verdict;
 mod wgl;
 
 #[cfg(test)]
@@ -28,4 +32,4 @@ pub use judge::is_decided;
 pub use judge::judge;
 pub use judge::judge_piece;
 pub use sample::Sample;
-pub use trial::STEPS_MAX;
+pub use verdict::STEPS_MAX;

@@ -1,18 +1,16 @@
-//! What one look along a history shows, without a search: tokens rise and are given once, a repeated request gets the
-//! answer that it got, and nobody is shown a state that is older than what somebody was told before the question.
+//! Checks that need no search: tokens increase and are unique, repeated requests get the same response, and no read
+//! returns a revision older than one acknowledged before the read began.
 
 use super::lock_history::token_of;
+use crate::history::Guarantee;
 use crate::history::Operation;
 use crate::history::Outcome;
-use crate::history::Promise;
 use sdm_proto::token::Token;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// A promise that was broken, and how.
-pub type Broken = (Promise, String);
+pub type Broken = (Guarantee, String);
 
-/// All of it.
 pub fn look(operations: &[Operation]) -> Vec<Broken> {
     let mut broken = tokens(operations);
     broken.extend(answered_once(operations));
@@ -20,7 +18,7 @@ pub fn look(operations: &[Operation]) -> Vec<Broken> {
     broken
 }
 
-/// Of all operations, in the order of the history: the moments at which one is asked for or told.
+/// All invocations and completions in history order, as (position, is completion, operation).
 fn moments(operations: &[Operation]) -> Vec<(usize, bool, &Operation)> {
     let asked = operations.iter().map(|operation| (operation.invoked, false, operation));
     let told = operations.iter().filter_map(|operation| Some((operation.completed?, true, operation)));
@@ -38,7 +36,7 @@ fn token(operation: &Operation) -> Option<Token> {
     }
 }
 
-/// No token is given twice, and each is above all that anybody was told before it was asked for.
+/// Each token must be unique, and greater than all that were acknowledged before its request.
 fn tokens(operations: &[Operation]) -> Vec<Broken> {
     let mut broken = Vec::new();
     let mut given: BTreeMap<Token, &Operation> = BTreeMap::new();
@@ -51,20 +49,20 @@ fn tokens(operations: &[Operation]) -> Vec<Broken> {
             continue;
         }
         if let Some(other) = given.insert(token, operation) {
-            let what = format!("the token {token} was given twice: {} and {}", words(other), words(operation));
-            broken.push((Promise::Tokens, what));
+            let what = format!("token {token} was granted twice: {} and {}", words(other), words(operation));
+            broken.push((Guarantee::Tokens, what));
         }
         let floor = floors.get(&operation.invoked).copied().unwrap_or_default();
         if token < floor {
-            let what = format!("{} got {token} after {floor} had been given", words(operation));
-            broken.push((Promise::Tokens, what));
+            let what = format!("{} got token {token} after {floor} had been granted", words(operation));
+            broken.push((Guarantee::Tokens, what));
         }
         newest = newest.max(token);
     }
     broken
 }
 
-/// What names a request, so that it is done once: its id, or its session and its number there.
+/// A request's idempotency key: its id, or its session and sequence number.
 fn identity(operation: &Operation) -> Option<String> {
     if let Some(id) = operation.asked_str("id") {
         return Some(format!("request {id}"));
@@ -77,12 +75,12 @@ fn identity(operation: &Operation) -> Option<String> {
 }
 
 #[derive(PartialEq)]
-struct Told {
+struct Reply {
     answer: String,
     revision: Option<u64>,
 }
 
-fn told(operation: &Operation) -> Option<Told> {
+fn told(operation: &Operation) -> Option<Reply> {
     let value = operation.result()?;
     let field = |name: &str| value.get(name).and_then(Value::as_str).map(str::to_owned);
     let answer = match value {
@@ -92,13 +90,13 @@ fn told(operation: &Operation) -> Option<Told> {
         }
         _ => String::new(),
     };
-    Some(Told { answer, revision: value.get("revision").and_then(Value::as_u64) })
+    Some(Reply { answer, revision: value.get("revision").and_then(Value::as_u64) })
 }
 
-/// Every answer to one request is the same.
+/// All responses to the same request must be equal.
 fn answered_once(operations: &[Operation]) -> Vec<Broken> {
     let mut broken = Vec::new();
-    let mut first: BTreeMap<String, (&Operation, Told)> = BTreeMap::new();
+    let mut first: BTreeMap<String, (&Operation, Reply)> = BTreeMap::new();
     for operation in operations {
         let (Some(identity), Some(now)) = (identity(operation), told(operation)) else { continue };
         let Some((before, then)) = first.get(&identity) else {
@@ -116,20 +114,20 @@ fn answered_once(operations: &[Operation]) -> Vec<Broken> {
                 now.revision,
                 words(operation)
             );
-            broken.push((Promise::Idempotent, what));
+            broken.push((Guarantee::Idempotent, what));
         }
     }
     broken
 }
 
-/// The log index that an answer shows to have been applied.
+/// The log index that a response proves to be applied.
 fn index_shown(operation: &Operation) -> Option<u64> {
     let revision = operation.result().and_then(|told| told.get("revision")?.as_u64());
     revision.or(token(operation).map(|token| token.index))
 }
 
-/// A read shows a state at least as new as everything that anybody was told before it was asked for. The indexes of one
-/// epoch alone compare.
+/// A read must be at least as new as every response before its invocation. Indexes are comparable only within one
+/// epoch.
 fn revisions(operations: &[Operation]) -> Vec<Broken> {
     let mut epochs = operations.iter().filter_map(token).map(|token| token.epoch);
     if epochs.next().is_some_and(|first| epochs.any(|other| other != first)) {
@@ -137,7 +135,7 @@ fn revisions(operations: &[Operation]) -> Vec<Broken> {
     }
     let mut broken = Vec::new();
     let mut floors: BTreeMap<usize, (u64, u64)> = BTreeMap::new();
-    // The newest index, and the event of the operation that was told it.
+    // The newest index, and the event index of the operation that returned it.
     let mut newest = (0, 0);
     for (_, is_told, operation) in moments(operations) {
         let Some(index) = index_shown(operation) else { continue };
@@ -147,9 +145,8 @@ fn revisions(operations: &[Operation]) -> Vec<Broken> {
         }
         let (floor, by) = floors.get(&operation.invoked).copied().unwrap_or_default();
         if matches!(operation.f.as_str(), "show" | "locks") && index < floor {
-            let what =
-                format!("{} was shown the state at {index}, and [{by}] had shown {floor} before", words(operation));
-            broken.push((Promise::Linearizable, what));
+            let what = format!("{} read revision {index}, but [{by}] had already returned {floor}", words(operation));
+            broken.push((Guarantee::Linearizable, what));
         }
         newest = newest.max((index, operation.index));
     }

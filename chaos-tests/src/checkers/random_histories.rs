@@ -1,5 +1,5 @@
-//! Random histories: right ones are accepted, broken ones are refused, and on thousands of small ones the search says
-//! what a judge says that tries every order.
+//! Tests with random histories: correct ones pass, corrupted ones fail, and the search agrees with the brute-force
+//! checker on thousands of small ones.
 
 use super::brute_force::is_linearizable;
 use super::catalog_model::CatalogModel;
@@ -15,18 +15,17 @@ use super::lock_model::Holder;
 use super::lock_model::LockModel;
 use super::lock_model::LockOp;
 use super::sample::Sample;
-use super::trial::Verdict;
+use super::verdict::Verdict;
 use super::wgl::search;
 use crate::history::Event;
+use crate::history::Guarantee;
 use crate::history::Kind;
-use crate::history::Promise;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sdm_proto::token::Token;
 use serde_json::json;
 
-/// Small histories of each model.
 const SMALL: u64 = 4_000;
 
 fn small<O>(random: &mut StdRng, count: usize, mut op: impl FnMut(&mut StdRng) -> O) -> Vec<Interval<O>> {
@@ -43,7 +42,7 @@ fn small<O>(random: &mut StdRng, count: usize, mut op: impl FnMut(&mut StdRng) -
     (0..count).map(|_| interval(random)).collect()
 }
 
-/// Both judges on each; answers with how many are right.
+/// Compares both checkers on each history, and returns how many were linearizable.
 fn compare<M: Model>(model: &M, mut op: impl FnMut(&mut StdRng) -> M::Op) -> u64 {
     let mut right = 0;
     for seed in 0..SMALL {
@@ -64,7 +63,7 @@ fn compare<M: Model>(model: &M, mut op: impl FnMut(&mut StdRng) -> M::Op) -> u64
     right
 }
 
-/// Up to this answer there is no order; up to the one before there is.
+/// The history up to `place` must not be linearizable, and every shorter prefix must be.
 fn the_prefix_is_the_shortest<M: Model>(model: &M, ops: &[Interval<M::Op>], place: u64) {
     let cut = |last: u64| -> Vec<usize> { (0..ops.len()).filter(|op| ops[*op].begins <= last).collect() };
     let judged = |last: u64| {
@@ -86,7 +85,6 @@ fn the_prefix_is_the_shortest<M: Model>(model: &M, ops: &[Interval<M::Op>], plac
     assert!(place == 0 || judged(place - 1));
 }
 
-/// The same model of borrowed operations.
 struct Borrowed<'a, M>(&'a M);
 
 impl<'a, M: Model> Model for Borrowed<'a, M> {
@@ -97,8 +95,8 @@ impl<'a, M: Model> Model for Borrowed<'a, M> {
         self.0.initial()
     }
 
-    fn only_looks(&self, op: &&'a M::Op) -> bool {
-        self.0.only_looks(op)
+    fn is_read(&self, op: &&'a M::Op) -> bool {
+        self.0.is_read(op)
     }
 
     fn apply(&self, state: &M::State, op: &&'a M::Op) -> Option<M::State> {
@@ -193,13 +191,13 @@ fn one_wrong_answer_in_a_history_is_found() {
         let broken = |change: fn(&mut Event), f: &str, kind: Kind| {
             let mut events = sample(seed);
             change(choose(&mut events, seed, f, kind).expect("there are some"));
-            judge(&events, 1_000_000).broken.into_iter().map(|(promise, _)| promise).collect::<Vec<_>>()
+            judge(&events, 1_000_000).broken.into_iter().map(|(guarantee, _)| guarantee).collect::<Vec<_>>()
         };
         let old_token = |event: &mut Event| event.value["token"] = json!("1-1-0");
-        assert!(broken(old_token, "acquire", Kind::Ok).contains(&Promise::Linearizable), "seed {seed}: an old token");
+        assert!(broken(old_token, "acquire", Kind::Ok).contains(&Guarantee::Linearizable), "seed {seed}: an old token");
         let nobody = |event: &mut Event| event.value["held"]["user/0"] = json!({ "session": 0, "token": "1-1-0" });
-        assert!(broken(nobody, "locks", Kind::Ok).contains(&Promise::Linearizable), "seed {seed}: held by nobody");
+        assert!(broken(nobody, "locks", Kind::Ok).contains(&Guarantee::Linearizable), "seed {seed}: unknown holder");
         let stale = |event: &mut Event| event.value["revision"] = json!(1);
-        assert_eq!(broken(stale, "locks", Kind::Ok), [Promise::Linearizable], "seed {seed}: an old state");
+        assert_eq!(broken(stale, "locks", Kind::Ok), [Guarantee::Linearizable], "seed {seed}: an old state");
     }
 }

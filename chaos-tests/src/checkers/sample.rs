@@ -1,6 +1,5 @@
-//! Random histories of locks as a cluster that keeps every promise would leave them: to measure the checkers, and to
-//! test that they accept what is right. Each operation takes effect at one moment between its events; some are not
-//! answered, and take effect late or never; leases run out under living holders.
+//! Generates random, correct lock histories to test and benchmark the checkers. Each operation takes effect between its
+//! two events. Unanswered ones take effect late or never, and leases can expire under running holders.
 
 use crate::history::Event;
 use crate::history::Kind;
@@ -12,22 +11,16 @@ use serde_json::Value;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// The lease of a session.
 const TTL_MS: u64 = 40;
 
-/// Of a thousand answers, those that are lost.
+/// Lost responses per thousand.
 const LOST: u32 = 12;
 
-/// How large a history.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
-    /// What all choices follow from.
     pub seed: u64,
-    /// Operations, about.
     pub operations: usize,
-    /// Clients.
     pub processes: usize,
-    /// Locks.
     pub keys: usize,
 }
 
@@ -42,7 +35,7 @@ enum Op {
 }
 
 #[derive(Clone, Debug)]
-enum Stage {
+enum Progress {
     Idle,
     Asked(Op),
     Effective(Op, Kind, Value),
@@ -52,19 +45,19 @@ enum Stage {
 struct Client {
     session: Option<u64>,
     sequence: u64,
-    /// An answer was lost: the session is closed before anything else.
+    /// A response was lost, so the client closes its session next.
     unsure: bool,
-    stage: Stage,
+    progress: Progress,
 }
 
 #[derive(Debug)]
 struct Cluster {
     index: u64,
-    /// Renewed when, by session.
+    /// The time of each session's last renewal.
     sessions: BTreeMap<u64, u64>,
     /// (session, token) by lock.
     held: Vec<Option<(u64, u64)>>,
-    /// Requests without an answer that are still on their way.
+    /// Unanswered requests that are still in flight.
     late: Vec<(u64, Op)>,
 }
 
@@ -79,9 +72,8 @@ struct Recorder {
 }
 
 impl Sample {
-    /// Its events.
     pub fn events(self) -> Vec<Event> {
-        let client = Client { session: None, sequence: 0, unsure: false, stage: Stage::Idle };
+        let client = Client { session: None, sequence: 0, unsure: false, progress: Progress::Idle };
         let held = vec![None; self.keys];
         let mut recorder = Recorder {
             random: StdRng::seed_from_u64(self.seed),
@@ -111,7 +103,6 @@ impl Cluster {
         }
     }
 
-    /// Does it, at this moment.
     fn apply(&mut self, op: &Op, session: u64, asked_at: u64) -> (Kind, Value) {
         self.index += 1;
         match op {
@@ -161,7 +152,7 @@ fn words(index: u64) -> String {
 }
 
 impl Recorder {
-    /// What happens by itself: late requests arrive, leases run out.
+    /// Delivers late requests and expires leases.
     fn background(&mut self) {
         if !self.cluster.late.is_empty() && self.random.random_range(0..20) == 0 {
             let (session, op) = self.cluster.late.swap_remove(0);
@@ -176,32 +167,32 @@ impl Recorder {
 
     fn step(&mut self, number: usize) {
         let Some(mut client) = self.clients.get(number).cloned() else { return };
-        client.stage = match client.stage {
-            Stage::Idle => {
+        client.progress = match client.progress {
+            Progress::Idle => {
                 let op = self.choose(&client);
                 let asked = self.words_of(&op, &mut client);
                 self.event(Kind::Invoke, number, &op, asked);
                 self.asked += 1;
-                Stage::Asked(op)
+                Progress::Asked(op)
             }
-            Stage::Asked(op) if self.is_lost(&op) => {
+            Progress::Asked(op) if self.is_lost(&op) => {
                 let late = client.session.filter(|_| self.random.random_range(0..2) == 0);
                 self.cluster.late.extend(late.map(|session| (session, op.clone())));
                 client.unsure = true;
                 self.event(Kind::Info, number, &op, json!("no answer"));
-                Stage::Idle
+                Progress::Idle
             }
-            Stage::Asked(op) => {
+            Progress::Asked(op) => {
                 let asked_at = self.asked_at(number);
                 let (kind, told) = self.cluster.apply(&op, client.session.unwrap_or_default(), asked_at);
-                Stage::Effective(op, kind, told)
+                Progress::Effective(op, kind, told)
             }
-            Stage::Effective(op, _, _) if self.is_lost(&op) => {
+            Progress::Effective(op, _, _) if self.is_lost(&op) => {
                 client.unsure = true;
                 self.event(Kind::Info, number, &op, json!("no answer"));
-                Stage::Idle
+                Progress::Idle
             }
-            Stage::Effective(op, kind, told) => {
+            Progress::Effective(op, kind, told) => {
                 match (&op, kind) {
                     (Op::Open, _) => (client.session, client.sequence) = (told["session"].as_u64(), 0),
                     (Op::Close, _) => (client.session, client.unsure) = (None, false),
@@ -209,7 +200,7 @@ impl Recorder {
                     _ => {}
                 }
                 self.event(kind, number, &op, told);
-                Stage::Idle
+                Progress::Idle
             }
         };
         if let Some(place) = self.clients.get_mut(number) {
@@ -221,7 +212,7 @@ impl Recorder {
         matches!(op, Op::Acquire(_) | Op::Release(_) | Op::Locks) && self.random.random_range(0..1_000) < LOST
     }
 
-    /// When the client asked for what it is doing: its last event.
+    /// The time of the client's current invocation, which is its last event.
     fn asked_at(&self, number: usize) -> u64 {
         let own = Process::Number(number as u64);
         self.events.iter().rev().find(|event| event.process == own).map_or(0, |event| event.time)

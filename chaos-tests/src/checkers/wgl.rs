@@ -1,52 +1,45 @@
-//! The search of Wing and Gong, with Lowe's memory of what was tried: is there one order of the operations, each
-//! within its interval, that the sequential object allows with the results that were told?
+//! The linearizability search of Wing and Gong, with Lowe's memoization.
 //!
-//! The search walks from answer to answer. Before it passes one, the operation that was answered must have taken
-//! effect; operations that are open there may have, too. Which of them did, at which answer, in which state, is all that
-//! the rest depends on: each such point is tried once. So the search also knows the first answer that it cannot pass in
-//! any way, and the history up to there is the shortest without an order.
+//! The search moves from response to response. To pass one, its operation must have taken effect, and other open
+//! operations may have too. The rest of the search depends only on the response, the set of operations taken and the
+//! state, so each such point is visited once. The first response that cannot be passed ends the shortest failing
+//! prefix.
 
 use super::intervals::Ends;
 use super::intervals::Interval;
 use super::intervals::Model;
-use super::trial::Verdict;
-use super::trial::Violation;
+use super::verdict::Verdict;
+use super::verdict::Violation;
 use std::collections::HashSet;
 
-/// Operations of the longest order that are shown, the last ones.
 const ORDER_SHOWN: usize = 8;
 
-/// Open operations that are shown.
 const OPEN_SHOWN: usize = 6;
 
-/// An answer, or the place where an operation that was not answered can take effect no more.
+/// A response, or the position at which an unknown operation lapses.
 #[derive(Clone, Copy, Debug)]
 struct Barrier {
     place: u64,
     op: usize,
-    /// Whether it may be passed though the operation never took effect.
+    /// Whether the barrier can be passed without its operation taking effect.
     optional: bool,
 }
 
-/// One way in which the search can go on.
 #[derive(Clone, Copy, Debug)]
 enum Choice {
-    /// The operation of the barrier never took effect.
+    /// The barrier's operation never takes effect.
     Lapse,
-    /// This one takes effect now.
     Take(usize),
 }
 
-/// A point of the search.
 struct Point<S> {
-    /// The next barrier.
     barrier: usize,
-    /// Operations that took effect and whose own barrier is not passed yet, sorted.
+    /// The operations that took effect and whose own barrier is still ahead, sorted.
     taken: Vec<usize>,
     state: S,
     choices: Vec<Choice>,
     next: usize,
-    /// Which operation led here, and from where, among `steps`.
+    /// The index in `steps` of the step that led here.
     step: usize,
 }
 
@@ -54,18 +47,18 @@ struct Search<'a, M: Model> {
     model: &'a M,
     ops: &'a [Interval<M::Op>],
     barriers: Vec<Barrier>,
-    /// Operations that never lapse, by their beginning.
+    /// The operations that never lapse, sorted by start.
     lasting: Vec<usize>,
-    /// For each barrier the operations with a barrier that are open there.
+    /// For each barrier, the open operations that have a barrier.
     open: Vec<Vec<usize>>,
     seen: HashSet<(usize, Vec<usize>, M::State)>,
-    /// (step before, operation): the orders that were tried, as a tree.
+    /// The orders that were tried, as a tree of (parent step, operation).
     steps: Vec<(usize, usize)>,
-    /// The farthest barrier, the step that led there, the state there.
+    /// The farthest point reached: barrier, operations taken, step and state.
     farthest: Option<(usize, usize, usize, M::State)>,
 }
 
-/// Searches, and gives up after so many operations were tried.
+/// Searches for a linearization, and gives up after `steps_max` steps.
 pub fn search<M: Model>(model: &M, ops: &[Interval<M::Op>], steps_max: u64) -> Verdict {
     let mut search = Search::new(model, ops);
     search.run(steps_max)
@@ -116,7 +109,7 @@ impl<'a, M: Model> Search<'a, M> {
                     let Some(interval) = self.ops.get(op) else { continue };
                     let Some(state) = self.model.apply(&point.state, &interval.op) else { continue };
                     if state == point.state && !matches!(interval.ends, Ends::At(_)) {
-                        // As if it never took effect.
+                        // This is equivalent to the operation never taking effect.
                         continue;
                     }
                     let mut taken = point.taken.clone();
@@ -140,8 +133,8 @@ impl<'a, M: Model> Search<'a, M> {
         self.violated()
     }
 
-    /// Passes the barriers of operations that took effect. An answered operation that only looks, is open and fits
-    /// this state takes effect at once: in every order that goes on from here it can as well stand here.
+    /// Passes the barriers of operations that took effect. An open, answered read that matches the state is taken at
+    /// once, because any valid order from here stays valid with the read moved here.
     fn pass(
         &mut self,
         mut barrier: usize,
@@ -158,7 +151,7 @@ impl<'a, M: Model> Search<'a, M> {
             let before = taken.len();
             for op in self.open.get(barrier).into_iter().flatten() {
                 let (Some(interval), Err(at)) = (self.ops.get(*op), taken.binary_search(op)) else { continue };
-                let answered = matches!(interval.ends, Ends::At(_)) && self.model.only_looks(&interval.op);
+                let answered = matches!(interval.ends, Ends::At(_)) && self.model.is_read(&interval.op);
                 if answered && self.model.apply(state, &interval.op).as_ref() == Some(state) {
                     taken.insert(at, *op);
                     self.steps.push((step, *op));
@@ -171,7 +164,7 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// The point before this barrier; none when there is no barrier any more.
+    /// The search point at this barrier, or `None` after the last barrier.
     fn arrive(&mut self, barrier: usize, taken: Vec<usize>, state: M::State, step: usize) -> Option<Point<M::State>> {
         let next = *self.barriers.get(barrier)?;
         let depth = taken.len();
@@ -220,7 +213,7 @@ impl<'a, M: Model> Search<'a, M> {
     }
 }
 
-/// For each barrier the operations that have begun there and whose own barrier is not before it, soonest first.
+/// For each barrier, the operations that have started and whose own barrier is not earlier, soonest first.
 fn open_at<O>(ops: &[Interval<O>], barriers: &[Barrier]) -> Vec<Vec<usize>> {
     let mut by_beginning: Vec<(u64, usize)> = Vec::new();
     let mut rank = vec![usize::MAX; ops.len()];

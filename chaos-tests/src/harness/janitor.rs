@@ -1,8 +1,7 @@
-//! Removes what a run left that was killed: mounts, loop devices, folders. Only beneath folders whose
-//! name has our prefix and whose lock nobody holds.
+//! Cleans up after killed runs. It only touches directories that have the run prefix and whose lock is free.
 //!
-//! A run mounts in a mount namespace of its own, so the kernel unmounts with its last process, and a
-//! loop device goes with its mount. What is left is mostly the folder.
+//! Each run has its own mount namespace, so the kernel removes its mounts and loop devices with its last process.
+//! Usually only the directory is left.
 
 use crate::harness::loop_fs;
 use crate::harness::run_dir::LOCK;
@@ -13,69 +12,61 @@ use std::fs::File;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// Gives this process, and all that it starts, mounts of its own. To be called before any thread is
-/// started.
-///
-/// # Errors
-/// The kernel refuses.
+/// Moves this process into a new mount namespace. Must be called before any thread is started.
 pub fn own_mounts() -> anyhow::Result<()> {
     // SAFETY: a new mount namespace touches no memory; no other thread exists that would keep the old one.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }?;
     loop_fs::tool("mount", &["--make-rprivate".as_ref(), "/".as_ref()])
 }
 
-/// Gives this process, and all that it starts, a network of its own. As `own_mounts`.
-///
-/// # Errors
-/// The kernel refuses.
+/// Moves this process into a new network namespace. Must be called before any thread is started.
 pub fn own_network() -> anyhow::Result<()> {
     // SAFETY: as with the mounts.
     Ok(unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }?)
 }
 
-/// Removes the folders of dead runs in `base`.
 pub fn clean(base: &Path) {
     let Ok(entries) = std::fs::read_dir(base) else { return };
     for entry in entries.flatten() {
         let ours = entry.file_name().to_string_lossy().starts_with(PREFIX);
         if ours && entry.path().is_dir() && is_dead(&entry.path()) {
-            eprintln!("chaos-tests: removing what a killed run left in {}", entry.path().display());
+            eprintln!("chaos-tests: removing {}, which a killed run left behind", entry.path().display());
             remove(&entry.path());
         }
     }
 }
 
-fn is_dead(folder: &Path) -> bool {
-    match File::open(folder.join(LOCK)) {
+fn is_dead(dir: &Path) -> bool {
+    match File::open(dir.join(LOCK)) {
         Ok(lock) => flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok(),
-        // Killed before it made its lock; the folder holds nothing yet.
-        Err(_) => std::fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none()),
+        // A run that was killed before creating its lock left an empty directory.
+        Err(_) => std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none()),
     }
 }
 
-/// Unmounts all that is mounted beneath a run's folder, and removes it.
-pub fn remove(folder: &Path) {
-    for mount_point in mounted_beneath(folder) {
+/// Unmounts everything under a run directory, and removes it.
+pub fn remove(dir: &Path) {
+    for mount_point in mounted_beneath(dir) {
         if let Err(error) = loop_fs::unmount(&mount_point) {
-            eprintln!("chaos-tests: {} stays mounted: {error:#}", mount_point.display());
+            eprintln!("chaos-tests: cannot unmount {}: {error:#}", mount_point.display());
             return;
         }
     }
-    if let Err(error) = std::fs::remove_dir_all(folder) {
-        eprintln!("chaos-tests: {} stays: {error}", folder.display());
+    if let Err(error) = std::fs::remove_dir_all(dir) {
+        eprintln!("chaos-tests: cannot remove {}: {error}", dir.display());
     }
 }
 
-/// Mount points beneath a folder, the innermost first.
-fn mounted_beneath(folder: &Path) -> Vec<PathBuf> {
+/// The mount points under a directory, innermost first.
+fn mounted_beneath(dir: &Path) -> Vec<PathBuf> {
     let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let points = table.lines().filter_map(|line| line.split(' ').nth(4)).map(unescaped);
-    let mut found: Vec<PathBuf> = points.filter(|point| point.starts_with(folder)).collect();
+    let mut found: Vec<PathBuf> = points.filter(|point| point.starts_with(dir)).collect();
     found.reverse();
     found
 }
 
-/// mountinfo writes blanks and the like as octal numbers.
+/// mountinfo escapes whitespace and backslashes as octal.
 fn unescaped(text: &str) -> PathBuf {
     let mut plain = text.to_owned();
     for (code, character) in [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")] {

@@ -1,9 +1,8 @@
-//! Clock and randomness of this process. While a simulation runs, libc's calls for both answer from the simulation:
-//! the time of the simulated host that runs, and one generator that the seed began. At all other times, and so for every
-//! other scenario of this program, they are the kernel's; only the wall clock may be off there, too.
+//! Overrides libc's clock and randomness. During a simulation they return the simulated host's time and bytes from a
+//! seeded generator. Otherwise they call the kernel, with an optional wall clock offset.
 //!
-//! The idea is mad-turmoil's. That crate is not used because its clock stands at zero outside a simulation, which would
-//! be wrong for everything else that this program does.
+//! The idea comes from mad-turmoil. That crate's clock stays at zero outside a simulation, which would break the other
+//! scenarios.
 
 use rand::Rng;
 use rand::SeedableRng;
@@ -22,17 +21,17 @@ static RANDOM: Mutex<Option<StdRng>> = Mutex::new(None);
 static WALL_AHEAD_MS: AtomicI64 = AtomicI64::new(0);
 static ORIGIN: OnceLock<Instant> = OnceLock::new();
 
-/// What the monotonic clock shows outside every simulated host: far enough from zero to subtract from.
+/// The origin of the monotonic clock, far enough from zero that durations can be subtracted.
 const ORIGIN_S: i64 = 1_000_000;
 
-/// When the simulated world begins, in seconds since 1970.
+/// The Unix time at which a simulation starts.
 const EPOCH_S: u64 = 1_800_000_000;
 
-/// A simulation has clock and randomness of this process until this is dropped.
+/// The simulation controls this process's clock and randomness until this is dropped.
 pub struct Simulated(());
 
 impl Simulated {
-    /// Begins. Once a process: what other threads draw would change what a seed means.
+    /// Call once per process. Random numbers drawn by other threads would change the run.
     pub fn begin(seed: u64) -> Self {
         *RANDOM.lock().unwrap_or_else(PoisonError::into_inner) = Some(StdRng::seed_from_u64(seed));
         SIMULATING.store(true, Ordering::Release);
@@ -52,7 +51,7 @@ pub fn jump_wall_clock(by_ms: i64) {
     WALL_AHEAD_MS.fetch_add(by_ms, Ordering::AcqRel);
 }
 
-/// From now on the wall clock is so far ahead, also of the kernel's where no simulation runs.
+/// Sets the wall clock offset, which also applies outside a simulation.
 pub fn set_wall_clock_ahead(by_ms: i64) {
     WALL_AHEAD_MS.store(by_ms, Ordering::Release);
 }
@@ -62,7 +61,7 @@ pub fn wall_ahead_ms() -> i64 {
     WALL_AHEAD_MS.load(Ordering::Acquire)
 }
 
-/// Time since the start of the simulated process that runs.
+/// The time since the current simulated process started.
 pub fn since_start() -> Duration {
     let now = tokio::time::Instant::now().into_std();
     ORIGIN.get().map(|origin| now.saturating_duration_since(*origin)).unwrap_or_default()
@@ -96,7 +95,7 @@ fn timespec(clock: libc::clockid_t) -> Option<libc::timespec> {
 unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, to: *mut libc::timespec) -> libc::c_int {
     match timespec(clock) {
         Some(time) if !to.is_null() => {
-            // SAFETY: the caller's pointer is one to a timespec.
+            // SAFETY: the caller guarantees that `to` points to a timespec.
             unsafe { to.write(time) };
             0
         }
@@ -123,7 +122,7 @@ unsafe extern "C" fn getrandom(to: *mut libc::c_void, length: libc::size_t, flag
     if SIMULATING.load(Ordering::Acquire) && !to.is_null() {
         let mut random = RANDOM.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(random) = random.as_mut() {
-            // SAFETY: the caller's pointer is one to so many bytes.
+            // SAFETY: the caller guarantees that `to` points to `length` bytes.
             random.fill_bytes(unsafe { std::slice::from_raw_parts_mut(to.cast::<u8>(), length) });
             return libc::ssize_t::try_from(length).unwrap_or(libc::ssize_t::MAX);
         }

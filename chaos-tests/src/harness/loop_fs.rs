@@ -1,7 +1,7 @@
-//! A file system of its own for each member: an image file, mounted through a loop device. Its power
-//! can be cut: everything that was not made durable is gone, as after a real cut.
+//! A file system in an image file, mounted through a loop device. Shutting it down without a flush discards all
+//! unsynced data, like a power cut.
 //!
-//! The image must lie on a real disk; a copy of it while nothing is mounted is a copy of the disk.
+//! The image must be on a real disk.
 
 use anyhow::Context;
 use anyhow::Result;
@@ -17,23 +17,19 @@ use std::time::Instant;
 /// EXT4_IOC_SHUTDOWN and XFS_IOC_GOINGDOWN, which are the same number: _IOR('X', 125, __u32).
 const SHUTDOWN: rustix::ioctl::Opcode = rustix::ioctl::opcode::read::<u32>(b'X', 125);
 
-/// Neither data nor the journal is flushed: what was not made durable before is gone.
+/// The shutdown flag that flushes neither data nor the journal.
 const NO_LOG_FLUSH: u32 = 2;
 
-/// How long a file system may stay busy after its last process was killed.
+/// How long a file system may stay busy after its last process is killed.
 const UNMOUNT_TIME: Duration = Duration::from_secs(20);
 
-/// Which file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FsKind {
-    /// ext4 as mkfs makes it: ordered data, delayed allocation.
     Ext4,
-    /// XFS as mkfs makes it.
     Xfs,
 }
 
 impl FsKind {
-    /// The smallest image that its mkfs takes, in bytes.
     pub const fn bytes_min(self) -> u64 {
         match self {
             FsKind::Ext4 => 16 << 20,
@@ -41,7 +37,6 @@ impl FsKind {
         }
     }
 
-    /// The program that makes it.
     pub const fn maker(self) -> &'static str {
         match self {
             FsKind::Ext4 => "mkfs.ext4",
@@ -59,7 +54,7 @@ impl fmt::Display for FsKind {
     }
 }
 
-/// An image and where it is mounted. Dropping it unmounts.
+/// A mounted image. Dropping it unmounts it.
 #[derive(Debug)]
 pub struct LoopFs {
     image: PathBuf,
@@ -68,14 +63,11 @@ pub struct LoopFs {
 }
 
 impl LoopFs {
-    /// A new file system in `FOLDER/NAME.img`, mounted at `FOLDER/NAME`.
-    ///
-    /// # Errors
-    /// A tool fails.
-    pub fn make(folder: &Path, name: &str, kind: FsKind, bytes: u64) -> Result<Self> {
-        let image = folder.join(format!("{name}.img"));
-        let mount_point = folder.join(name);
-        let file = File::create_new(&image).with_context(|| format!("making {}", image.display()))?;
+    /// Creates a file system in `DIR/NAME.img` and mounts it at `DIR/NAME`.
+    pub fn make(dir: &Path, name: &str, kind: FsKind, bytes: u64) -> Result<Self> {
+        let image = dir.join(format!("{name}.img"));
+        let mount_point = dir.join(name);
+        let file = File::create_new(&image).with_context(|| format!("creating {}", image.display()))?;
         file.set_len(bytes.max(kind.bytes_min()))?;
         drop(file);
         std::fs::create_dir(&mount_point)?;
@@ -85,29 +77,21 @@ impl LoopFs {
         Ok(fs)
     }
 
-    /// Where it is mounted.
     pub fn mount_point(&self) -> &Path {
         &self.mount_point
     }
 
-    /// The file that is its disk.
     pub fn image(&self) -> &Path {
         &self.image
     }
 
-    /// Something that can cut its power later, from any thread.
-    ///
-    /// # Errors
-    /// The mount point cannot be opened.
+    /// A handle that can cut the power later, from any thread.
     pub fn switch(&self) -> Result<PowerSwitch> {
         let root = File::open(&self.mount_point).with_context(|| format!("opening {}", self.mount_point.display()))?;
         Ok(PowerSwitch { root })
     }
 
     /// Mounts it, which replays its journal.
-    ///
-    /// # Errors
-    /// mount refuses.
     pub fn mount(&mut self) -> Result<()> {
         if !self.mounted {
             let arguments = ["-o".as_ref(), "loop".as_ref(), self.image.as_os_str(), self.mount_point.as_os_str()];
@@ -117,10 +101,6 @@ impl LoopFs {
         Ok(())
     }
 
-    /// Unmounts it. Its processes are gone: it may be busy for a moment only.
-    ///
-    /// # Errors
-    /// It stays busy, or umount refuses.
     pub fn unmount(&mut self) -> Result<()> {
         if self.mounted {
             unmount(&self.mount_point)?;
@@ -129,10 +109,7 @@ impl LoopFs {
         Ok(())
     }
 
-    /// Copies the image, holes and all. Nothing may be mounted.
-    ///
-    /// # Errors
-    /// cp fails.
+    /// Copies the image sparsely. It must not be mounted.
     pub fn copy_image(&self, target: &Path) -> Result<()> {
         let arguments = ["--sparse=always".as_ref(), self.image.as_os_str(), target.as_os_str()];
         tool("cp", &arguments)
@@ -142,12 +119,11 @@ impl LoopFs {
 impl Drop for LoopFs {
     fn drop(&mut self) {
         if let Err(error) = self.unmount() {
-            eprintln!("chaos-tests: {} stays mounted: {error:#}", self.mount_point.display());
+            eprintln!("chaos-tests: cannot unmount {}: {error:#}", self.mount_point.display());
         }
     }
 }
 
-/// An open descriptor on a file system's root.
 #[derive(Debug)]
 pub struct PowerSwitch {
     root: File,
@@ -155,9 +131,6 @@ pub struct PowerSwitch {
 
 impl PowerSwitch {
     /// Shuts the file system down without flushing anything. From then on every write fails.
-    ///
-    /// # Errors
-    /// The kernel refuses.
     pub fn cut(self) -> Result<()> {
         // SAFETY: the opcode is the kernel's for both file systems, and it reads one u32 through the
         // pointer, whatever the direction bits in its number say.
@@ -167,10 +140,7 @@ impl PowerSwitch {
     }
 }
 
-/// Unmounts a mount point as soon as nothing holds it.
-///
-/// # Errors
-/// It stays busy.
+/// Unmounts a file system, retrying while it is busy.
 pub fn unmount(mount_point: &Path) -> Result<()> {
     let begun = Instant::now();
     loop {
@@ -181,10 +151,7 @@ pub fn unmount(mount_point: &Path) -> Result<()> {
     }
 }
 
-/// Runs a tool of the host.
-///
-/// # Errors
-/// It is missing, or fails; what it said stands in the error.
+/// Runs a host tool. The error includes its stderr.
 pub fn tool(name: &str, arguments: &[&std::ffi::OsStr]) -> Result<()> {
     let program = find(name).with_context(|| format!("{name} is not installed"))?;
     let output = Command::new(program).args(arguments).env("LC_ALL", "C").output();
@@ -195,11 +162,11 @@ pub fn tool(name: &str, arguments: &[&std::ffi::OsStr]) -> Result<()> {
     Ok(())
 }
 
-/// A program in PATH or among the administrator's: Debian keeps mkfs where only root looks.
+/// Finds a program in PATH or in the sbin directories, where Debian keeps mkfs.
 pub fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let admin = ["/usr/sbin", "/sbin"].map(PathBuf::from);
-    std::env::split_paths(&path).chain(admin).map(|folder| folder.join(name)).find(|file| file.is_file())
+    std::env::split_paths(&path).chain(admin).map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
 #[cfg(test)]

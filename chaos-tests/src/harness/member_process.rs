@@ -1,7 +1,5 @@
-//! What runs in a process of a cluster: this program again, with a hidden subcommand that does what
-//! `sdm coordinator` or `sdm worker` does, by the same call on the same crates. So the program that
-//! breaks things and the members that it breaks are of one build, and a planted bug is compiled into
-//! this program alone.
+//! Hidden subcommands that run a member or a worker through the same calls as `sdm coordinator` and `sdm worker`. The
+//! processes under test therefore come from this build, and planted bugs are compiled into this program only.
 
 use crate::harness;
 use crate::harness::process::CLOCK_VARIABLE;
@@ -26,19 +24,15 @@ use std::time::UNIX_EPOCH;
 use tokio::signal::unix::SignalKind;
 use tokio::signal::unix::signal;
 
-/// The hidden subcommand of a member.
 pub const MEMBER: &str = "member";
 
-/// The hidden subcommand of a worker.
 pub const WORKER: &str = "worker";
 
-/// The hidden subcommand that a worker's I/O processes are started with.
 const IO_PROCESS: &str = "io-process";
 
-/// How often a process looks how late it is to believe that it is.
 const CLOCK_READ_EVERY: Duration = Duration::from_millis(100);
 
-/// Their options: those of `sdm coordinator` and `sdm worker` that are needed here.
+/// The options of `sdm coordinator` and `sdm worker` that the scenarios need.
 #[derive(Parser, Debug)]
 struct Options {
     #[arg(long)]
@@ -61,7 +55,7 @@ struct Options {
     secret_file: PathBuf,
 }
 
-/// Runs what the first argument names, until SIGTERM. None if it names something else.
+/// Runs a hidden subcommand until SIGTERM. Returns `None` if the first argument is not one.
 pub fn run_hidden() -> Option<ExitCode> {
     let named = std::env::args().nth(1)?;
     if named == IO_PROCESS {
@@ -86,17 +80,17 @@ fn log() {
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
 }
 
-/// What a process says when its wall clock jumped, before the seconds since 1970 that it shows then.
+/// A process prints this, followed by its new Unix time, when its wall clock jumps.
 pub const CLOCK_JUMPED: &str = "the wall clock jumped to ";
 
-/// Has the wall clock of this process be as far ahead as this file says, ten times a second.
+/// Polls a file for this process's wall clock offset.
 fn follow_clock(file: PathBuf) -> Result<()> {
     let follow = move || {
         let mut ahead_ms = 0;
         loop {
-            let said = std::fs::read_to_string(&file).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
-            if said != ahead_ms {
-                ahead_ms = said;
+            let output = std::fs::read_to_string(&file).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+            if output != ahead_ms {
+                ahead_ms = output;
                 harness::set_wall_clock_ahead(ahead_ms);
                 let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 eprintln!("{CLOCK_JUMPED}{}", since_1970.as_secs());
@@ -111,7 +105,7 @@ fn follow_clock(file: PathBuf) -> Result<()> {
 fn run(options: Options, worker: bool) -> Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     let parent = rustix::process::getppid().and_then(|parent| u32::try_from(parent.as_raw_nonzero().get()).ok());
-    anyhow::ensure!(parent == Some(options.die_with_parent), "the starter is gone already");
+    anyhow::ensure!(parent == Some(options.die_with_parent), "the parent process has exited");
     log();
     if let Some(file) = std::env::var_os(CLOCK_VARIABLE) {
         follow_clock(file.into())?;

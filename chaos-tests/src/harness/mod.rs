@@ -1,4 +1,11 @@
-//! The harness modules.
+//! Runs real processes, and controls their disks, network and clocks.
+//!
+//! - `cluster`: a cluster of members on separate file systems and hosts
+//! - `process`, `member_process`: starting a process, and what runs inside it
+//! - `loop_fs`: file systems whose power can be cut
+//! - `run_dir`, `janitor`: a run's directory and its cleanup
+//! - `requirements`: whether this host can run a scenario
+//! - `libc_overrides`: simulated time and randomness
 
 pub(crate) mod cluster;
 pub(crate) mod janitor;

@@ -1,21 +1,20 @@
-//! Whether this host lets us do it: root, loop devices, the tools. Found out by trying, not by
-//! guessing. Without it a scenario is skipped, loudly; with `CHAOS_REQUIRE=1` that is a failure.
+//! Probes for root, loop devices and mkfs tools by using them. If one is missing, the scenario is skipped with a
+//! notice, or fails with `CHAOS_REQUIRE=1`.
 
 use crate::harness::loop_fs::FsKind;
 use crate::harness::loop_fs::LoopFs;
-use crate::harness::run_dir::RunFolder;
+use crate::harness::run_dir::RunDir;
 use std::process::ExitCode;
 
-/// Set to 1, what is missing is a failure.
 const REQUIRE: &str = "CHAOS_REQUIRE";
 
-/// Small enough to be made at once, large enough for ext4's mkfs.
+/// The smallest size that mkfs.ext4 accepts.
 const PROBE_BYTES: u64 = 16 << 20;
 
-/// Why these file systems cannot be had here; None if they can.
-pub fn missing(run: &RunFolder, kinds: &[FsKind]) -> Option<String> {
+/// Why this host cannot test these file systems, or `None` if it can.
+pub fn missing(run: &RunDir, kinds: &[FsKind]) -> Option<String> {
     if !rustix::process::geteuid().is_root() {
-        return Some("it needs root, for mounts".to_owned());
+        return Some("mounting file systems requires root".to_owned());
     }
     for kind in kinds {
         let probe = || -> anyhow::Result<()> {
@@ -26,17 +25,17 @@ pub fn missing(run: &RunFolder, kinds: &[FsKind]) -> Option<String> {
             Ok(std::fs::remove_file(image)?)
         };
         if let Err(error) = probe() {
-            return Some(format!("no {kind} on a loop device can be made and shut down here: {error:#}"));
+            return Some(format!("cannot create and shut down {kind} on a loop device: {error:#}"));
         }
     }
     None
 }
 
-/// Says that a scenario was skipped; the exit code that this means.
+/// Reports a skipped scenario, and returns the exit code for it.
 pub fn skipped(scenario: &str, why: &str) -> ExitCode {
     let required = std::env::var_os(REQUIRE).is_some_and(|value| value == "1");
     if required {
-        eprintln!("\nchaos-tests {scenario}: FAILED: {why} ({REQUIRE}=1 demands it)");
+        eprintln!("\nchaos-tests {scenario}: FAILED: {why} ({REQUIRE}=1 is set)");
         return ExitCode::FAILURE;
     }
     eprintln!("\nSKIPPED: chaos-tests {scenario}: {why}");

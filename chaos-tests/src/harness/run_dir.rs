@@ -1,6 +1,5 @@
-//! The folder of one run: images, mount points, logs. Its name begins with the prefix by which the
-//! janitor knows what is ours, and a lock in it says whether the run is alive. It goes with the run;
-//! evidence is moved beside it, under another name.
+//! The directory of one run, for images, mount points and logs. The janitor recognizes it by its prefix, and its lock
+//! shows whether the run is alive. It is removed with the run, so evidence is moved out first.
 
 use crate::harness::janitor;
 use anyhow::Context;
@@ -11,7 +10,6 @@ use std::fs::File;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// What the name of every run's folder begins with.
 pub const PREFIX: &str = "sdm-chaos-";
 
 /// The file whose lock a living run holds.
@@ -19,44 +17,36 @@ pub const LOCK: &str = "lock";
 
 /// A run's folder. Dropping it removes it.
 #[derive(Debug)]
-pub struct RunFolder {
+pub struct RunDir {
     path: PathBuf,
     _lock: File,
 }
 
-impl RunFolder {
-    /// Removes what dead runs left in `base`, and makes a folder for this one.
-    ///
-    /// # Errors
-    /// The file system's.
+impl RunDir {
+    /// Cleans up after dead runs in `base`, and creates the directory of this run.
     pub fn make(base: &Path) -> Result<Self> {
-        std::fs::create_dir_all(base).with_context(|| format!("making {}", base.display()))?;
+        std::fs::create_dir_all(base).with_context(|| format!("creating {}", base.display()))?;
         let base = base.canonicalize()?;
         janitor::clean(&base);
         let path = base.join(format!("{PREFIX}{}", std::process::id()));
-        std::fs::create_dir(&path).with_context(|| format!("making {}", path.display()))?;
+        std::fs::create_dir(&path).with_context(|| format!("creating {}", path.display()))?;
         let lock = File::create_new(path.join(LOCK))?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
         Ok(Self { path, _lock: lock })
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// A folder in it.
-    ///
-    /// # Errors
-    /// The file system's.
-    pub fn folder(&self, name: &str) -> Result<PathBuf> {
+    pub fn dir(&self, name: &str) -> Result<PathBuf> {
         let path = self.path.join(name);
         std::fs::create_dir_all(&path)?;
         Ok(path)
     }
 }
 
-impl Drop for RunFolder {
+impl Drop for RunDir {
     fn drop(&mut self) {
         janitor::remove(&self.path);
     }

@@ -1,6 +1,6 @@
-//! Events in EDN, one operation map a line, as Knossos and Elle read them. A process that was not told how something
-//! ended has crashed for them and never acts again, so it goes on under another number. Names become numbers in operations,
-//! and keywords in faults and notes. What the values are is for `knossos` and `elle`.
+//! Writes events as EDN, one operation map per line, for Knossos and Elle. Those tools treat a process with an unknown
+//! outcome as crashed, so it continues under a new number. Process names become numbers in operations and keywords in
+//! notes.
 
 use super::event::Event;
 use super::event::Kind;
@@ -17,7 +17,7 @@ pub struct Edn {
 }
 
 impl Edn {
-    /// The line of this event, with this function, and this value in EDN.
+    /// Formats an event with this function name and EDN value.
     pub fn line(&mut self, event: &Event, f: &str, value: &str) -> String {
         let fields = fields(event, &self.number(event).to_string(), f, value);
         match event.kind {
@@ -39,7 +39,7 @@ impl Edn {
     }
 }
 
-/// The line of an event that belongs to no operation.
+/// Formats an event that belongs to no operation.
 pub fn note(event: &Event) -> String {
     format!("{{{}}}", fields(event, &keyword(&event.process.to_string()), &event.f, &edn(&event.value)))
 }
@@ -55,19 +55,17 @@ fn fields(event: &Event, process: &str, f: &str, value: &str) -> String {
     format!(":index {index}, :time {time}, :type {kind}, :process {process}, :f {f}, :value {value}")
 }
 
-/// A keyword of whatever text.
 fn keyword(text: &str) -> String {
     let sound = |c: char| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '-' };
     format!(":{}", text.chars().map(sound).collect::<String>())
 }
 
-/// A keyword where that loses nothing; the name of a lock stays the string that it is as an operation's key.
+/// A keyword if the name is a valid one. Otherwise a string, so that a lock name still equals its operation key.
 fn field(name: &str) -> String {
     let keyword = keyword(name);
     if keyword.strip_prefix(':') == Some(name) { keyword } else { quoted(name) }
 }
 
-/// A string in EDN.
 pub fn quoted(text: &str) -> String {
     let mut to = String::from("\"");
     for c in text.chars() {
@@ -84,7 +82,6 @@ pub fn quoted(text: &str) -> String {
     to
 }
 
-/// A JSON value in EDN.
 pub fn edn(value: &Value) -> String {
     match value {
         Value::Null => "nil".to_owned(),

@@ -1,6 +1,6 @@
-//! A history as transactions on Elle's rw-register. Each lock is a register: a grant writes its token, and a list of locks
-//! reads the tokens of those that are held, all at once. Elle wants every value written once and known when it is asked
-//! for, so releases, free locks and grants whose token nobody was told are left out: those are for `checkers`.
+//! Exports a history for Elle's rw-register model. Each lock is a register: a grant writes its token, and a lock
+//! listing reads all held tokens atomically. Elle needs unique, known values, so releases, free locks and grants with
+//! unknown tokens are omitted.
 
 use super::edn;
 use super::operation::Operation;
@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// By their places in the history, the events that are transactions, each with its micro-operations in EDN.
+/// The EDN micro-operations of each event that is a transaction, by position in the history.
 pub fn transactions(operations: &[Operation]) -> BTreeMap<usize, String> {
     let grants: BTreeSet<(String, String)> = operations.iter().filter_map(grant).collect();
     let mut found = BTreeMap::new();
@@ -31,7 +31,6 @@ pub fn transactions(operations: &[Operation]) -> BTreeMap<usize, String> {
     found
 }
 
-/// Lock and token, in EDN.
 fn grant(operation: &Operation) -> Option<(String, String)> {
     let told = operation.result().filter(|_| operation.f == "acquire" && operation.is_done())?;
     Some((edn::quoted(&operation.key), edn::edn(told.get("token")?)))

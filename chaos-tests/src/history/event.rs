@@ -1,29 +1,26 @@
-//! One event of a history: what a process asked, what it was told, or what somebody noted.
+//! One event of a history: an invocation, a completion or a note.
 
 use serde::Deserialize;
 use serde::Serialize;
 use serde_json::Value;
 use std::fmt;
 
-/// What an event says of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// It was asked for.
     Invoke,
-    /// It took effect.
+    /// The operation took effect.
     Ok,
-    /// It took none, and never will.
+    /// The operation did not take effect and never will.
     Fail,
-    /// Whether it took effect, or will at any later time, is not known. Of a process that asked for nothing: a note.
+    /// The operation may have taken effect, or may do so later. Without an invocation, this is a note.
     Info,
 }
 
-/// Who: a client, or in words somebody else. A process does one thing at a time.
+/// A client, the nemesis, an observer or a checker. A process has at most one open operation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Process {
-    /// A client by its number.
     Number(u64),
     /// A client by its name, the nemesis, an observer, a checker.
     Name(String),
@@ -45,25 +42,22 @@ impl fmt::Display for Process {
     }
 }
 
-/// One line of a history.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
-    /// Its number; rises by one from event to event.
+    /// Increases by one with each event.
     pub index: u64,
-    /// When, in nanoseconds of the recorder's clock.
+    /// Nanoseconds on the recorder's clock.
     pub time: u64,
-    /// What it says.
     #[serde(rename = "type")]
     pub kind: Kind,
-    /// Who.
     pub process: Process,
-    /// What is done.
+    /// The operation's name.
     pub f: String,
-    /// On what; empty when on nothing in particular.
+    /// The lock or disk, or empty.
     #[serde(default)]
     pub key: String,
-    /// With what, or with what result.
+    /// The arguments or the result.
     #[serde(default)]
     pub value: Value,
 }

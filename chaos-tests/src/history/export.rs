@@ -1,4 +1,4 @@
-//! Writes a history down in the form of another checker.
+//! Converts a history to the input format of another checker.
 
 use super::edn::Edn;
 use super::elle;
@@ -12,22 +12,17 @@ use anyhow::Result;
 use std::io::BufRead;
 use std::io::Write;
 
-/// Whose form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Target {
-    /// Knossos: EDN, an operation map a line, values as [key {:asked A, :told T}]
+    /// Knossos: EDN, one operation map per line, values as [key {:asked A, :told T}]
     Knossos,
-    /// Elle's rw-register: EDN, grants as writes of their tokens, lists of locks as reads
+    /// Elle's rw-register: EDN, grants as writes of their tokens, lock listings as reads
     Elle,
-    /// porcupine: JSON, a call or a return a line
+    /// Porcupine: JSON, one call or return per line
     Porcupine,
 }
 
 impl Target {
-    /// Reads a history and writes it in this form.
-    ///
-    /// # Errors
-    /// It does not read, makes no sense, or cannot be written.
     pub fn convert(self, from: impl BufRead, to: &mut impl Write) -> Result<()> {
         let events: Vec<Event> = Lines::new(from).collect::<Result<_, _>>()?;
         match self {

@@ -1,6 +1,8 @@
-//! Histories for Knossos. It shows a model the value of an operation's `ok` alone, so that has what was asked as well as what
-//! was told; and it refuses a `fail` whose value is not that of its `invoke`, so the reason stands beside it as `:error`. What is
-//! done on a key has the value `[key value]`, as Jepsen's `independent` takes histories apart. The model is the user's.
+//! Exports a history for Knossos; the user supplies the model.
+//!
+//! Knossos shows the model only the value of an `ok`, so that value holds both arguments and result. A `fail` must
+//! repeat the value of its `invoke`, so the reason goes in `:error`. Keyed operations have the value `[key value]`, as
+//! Jepsen's `independent` expects.
 
 use super::edn;
 use super::edn::Edn;
@@ -10,7 +12,7 @@ use super::operation::Operation;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// A line for each of these events; `operations` are the same, paired.
+/// One line per event. `operations` are the same events, paired.
 pub fn lines(events: &[Event], operations: &[Operation]) -> Vec<String> {
     let mut by_place = BTreeMap::new();
     for operation in operations {

@@ -1,5 +1,5 @@
-//! Histories as JSON lines, read and written one event at a time. What does not read is refused with its line's number
-//! and the reason: a checker that guesses what it read proves nothing.
+//! Reads and writes histories as JSON lines. A malformed line is an error with its line number, because a checker that
+//! guesses at its input proves nothing.
 
 use super::event::Event;
 use std::io;
@@ -7,64 +7,30 @@ use std::io::BufRead;
 use std::io::Read;
 use std::io::Write;
 
-/// Longest line: a list of every lock and its holder is far shorter.
+/// Far longer than a listing of every lock.
 const LINE_BYTES_MAX: usize = 8 << 20;
 
-/// How much of a bad line is shown.
 const SHOWN_CHARS: usize = 120;
 
-/// Why a history does not read.
+/// Why a history cannot be read. Lines count from 1, and times are in nanoseconds.
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
-    /// The file system's.
-    #[error("line {line} of the history cannot be read")]
-    Read {
-        /// The line that was to be read, counted from 1.
-        line: usize,
-        /// Why.
-        source: io::Error,
-    },
-    /// A line that is no event.
+    #[error("cannot read line {line} of the history")]
+    Read { line: usize, source: io::Error },
     #[error(
-        "line {line} of the history is no event: {text}: one JSON object a line is expected, with index, time, type, process and f"
+        "line {line} of the history is not an event: {text}: expected one JSON object per line, with index, \
+             time, type, process and f"
     )]
-    NoEvent {
-        /// Its number, counted from 1.
-        line: usize,
-        /// Its beginning.
-        text: String,
-        /// Why.
-        source: serde_json::Error,
-    },
-    /// A line that is too long for an event.
-    #[error("line {line} of the history is longer than {LINE_BYTES_MAX} bytes, and so no event")]
-    TooLong {
-        /// Its number, counted from 1.
-        line: usize,
-    },
-    /// An event whose number is not the one after the event before.
-    #[error("line {line} of the history is event {index} after event {before}: events are missing or were reordered")]
-    OutOfOrder {
-        /// Its line, counted from 1.
-        line: usize,
-        /// Its number.
-        index: u64,
-        /// The number of the event before.
-        before: u64,
-    },
-    /// An event that is older than the one before.
-    #[error("line {line} of the history is of {time} ns, and the event before of {before} ns")]
-    TimeGoesBack {
-        /// Its line, counted from 1.
-        line: usize,
-        /// Its time in nanoseconds.
-        time: u64,
-        /// The time of the event before.
-        before: u64,
-    },
+    NoEvent { line: usize, text: String, source: serde_json::Error },
+    #[error("line {line} of the history exceeds the limit of {LINE_BYTES_MAX} bytes")]
+    TooLong { line: usize },
+    #[error("line {line} of the history has event {index} after event {before}: events are missing or out of order")]
+    OutOfOrder { line: usize, index: u64, before: u64 },
+    #[error("line {line} of the history has time {time} ns, earlier than the previous event at {before} ns")]
+    TimeGoesBack { line: usize, time: u64, before: u64 },
 }
 
-/// The events of a file, in order. Ends at the first that does not read.
+/// Iterates over the events of a file, and stops after the first error.
 #[derive(Debug)]
 pub struct Lines<R> {
     from: R,
@@ -74,7 +40,6 @@ pub struct Lines<R> {
 }
 
 impl<R: BufRead> Lines<R> {
-    /// Of this file.
     pub fn new(from: R) -> Self {
         Self { from, line: 0, before: None, over: false }
     }
@@ -132,10 +97,6 @@ impl<R: BufRead> Iterator for Lines<R> {
     }
 }
 
-/// Writes one event as a line.
-///
-/// # Errors
-/// The file system's.
 pub fn write_event(to: &mut impl Write, event: &Event) -> io::Result<()> {
     serde_json::to_writer(&mut *to, event)?;
     to.write_all(b"\n")

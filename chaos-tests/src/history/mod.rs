@@ -1,7 +1,10 @@
-//! What happened in a run: what the clients were told (`record`), and every event in the order in which it was seen
-//! (`event`), whole or piece by piece (`piece`), written down and read again as JSON lines (`lines`) in the form of
-//! Jepsen's operations, paired into operations for the checkers (`operation`), and converted for checkers of others
-//! (`edn`, `elle`, `knossos`, `porcupine`). What must hold of it is for `check` and `checkers`.
+//! The record of a run, in the form of Jepsen's histories.
+//!
+//! - `record`: the clients' expectations, the violations and the events
+//! - `event`, `operation`: events, and their pairing into operations
+//! - `piece`: splits a long history for checking
+//! - `lines`: the JSON lines file format
+//! - `export`, `edn`, `elle`, `knossos`, `porcupine`: formats of other checkers
 
 mod edn;
 mod elle;

@@ -1,4 +1,4 @@
-//! Operations: an event that asks, paired with the event of the same process that ends it.
+//! Pairs each invocation with the completion of the same process to form an operation.
 
 use super::event::Event;
 use super::event::Kind;
@@ -6,52 +6,44 @@ use super::event::Process;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// How an operation ended.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// It took effect between its two events; with this result.
+    /// It took effect between its two events, with this result.
     Done(Value),
-    /// It took no effect and never will; for this reason.
+    /// It did not take effect and never will, for this reason.
     Failed(Value),
-    /// It may take effect at any time after it was asked for, or never.
+    /// It may take effect at any time after its invocation, or never.
     Unknown(Value),
 }
 
-/// One operation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Operation {
-    /// Who.
     pub process: Process,
-    /// What.
     pub f: String,
-    /// On what.
     pub key: String,
-    /// With what.
+    /// The arguments.
     pub asked: Value,
-    /// How it ended.
     pub outcome: Outcome,
-    /// Place in the history of the event that asked, counted from 0 ...
+    /// The position of the invocation in the history, counted from 0.
     pub invoked: usize,
-    /// ... its number and its time in nanoseconds.
+    /// The event index of the invocation.
     pub index: u64,
-    /// When it was asked for.
+    /// The time of the invocation in nanoseconds.
     pub time: u64,
-    /// Place of the event that ended it; none when its process never came to that.
+    /// The position of the completion, if the history has one.
     pub completed: Option<usize>,
 }
 
 impl Operation {
-    /// A field of what was asked, in words.
     pub fn asked_str(&self, field: &str) -> Option<String> {
         self.asked.get(field).and_then(words)
     }
 
-    /// A field of the result, in words.
     pub fn told_str(&self, field: &str) -> Option<String> {
         self.result().and_then(|value| value.get(field)).and_then(words)
     }
 
-    /// What it was told, where that is sure.
+    /// The result, unless the outcome is unknown.
     pub fn result(&self) -> Option<&Value> {
         match &self.outcome {
             Outcome::Done(value) | Outcome::Failed(value) => Some(value),
@@ -59,13 +51,12 @@ impl Operation {
         }
     }
 
-    /// Whether it took effect for sure.
     pub fn is_done(&self) -> bool {
         matches!(self.outcome, Outcome::Done(_))
     }
 }
 
-/// A value that names something: a text, or a number.
+/// A string or number as a string.
 fn words(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
@@ -74,50 +65,17 @@ fn words(value: &Value) -> Option<String> {
     }
 }
 
-/// Why events do not pair.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum PairingError {
-    /// An end without a beginning.
-    #[error("event {index}: {process} is told how {f:?} ended, and had not asked for anything")]
-    NotAsked {
-        /// The event's number.
-        index: u64,
-        /// Who.
-        process: Process,
-        /// What.
-        f: String,
-    },
-    /// The end of something else.
-    #[error("event {index}: {process} is told how {f:?} ended, and had asked for {asked:?}")]
-    OtherAsked {
-        /// The event's number.
-        index: u64,
-        /// Who.
-        process: Process,
-        /// What.
-        f: String,
-        /// What it had asked for.
-        asked: String,
-    },
-    /// A process that does two things at once.
-    #[error("event {index}: {process} asks for {f:?} before it was told how {asked:?} ended")]
-    TwoAtOnce {
-        /// The event's number.
-        index: u64,
-        /// Who.
-        process: Process,
-        /// What.
-        f: String,
-        /// What it had asked for.
-        asked: String,
-    },
+    #[error("event {index}: {process} completes {f:?} without having invoked it")]
+    NotAsked { index: u64, process: Process, f: String },
+    #[error("event {index}: {process} completes {f:?}, but had invoked {asked:?}")]
+    OtherAsked { index: u64, process: Process, f: String, asked: String },
+    #[error("event {index}: {process} invokes {f:?} before {asked:?} has completed")]
+    TwoAtOnce { index: u64, process: Process, f: String, asked: String },
 }
 
-/// The operations of a history, in the order in which they were asked for. One whose end is not in the history is
-/// unknown. Notes (an info of a process that asked for nothing) are left out.
-///
-/// # Errors
-/// The events are not those of processes that do one thing at a time.
+/// The operations of a history in invocation order. One without a completion is unknown. Notes are omitted.
 pub fn pair(events: &[Event]) -> Result<Vec<Operation>, PairingError> {
     let mut operations: Vec<Operation> = Vec::new();
     let mut open: BTreeMap<&Process, usize> = BTreeMap::new();

@@ -1,28 +1,28 @@
-//! A piece of a history that is too long to be judged as a whole: from one moment at which all clients stand still to the
-//! next. Of what was before, a piece is given what still matters: who holds what, and what may still take effect.
+//! Splits a history that is too long to check at once, at the moments when all clients are paused. Each piece starts
+//! with the earlier events that still matter: held locks, and requests that may still take effect.
 
 use super::event::Event;
 use super::operation::Operation;
 use super::operation::Outcome;
 use super::operation::pair;
-use super::record::Asked;
-use super::record::Book;
+use super::record::RequestKind;
+use super::record::SessionRecord;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// Where the present piece begins.
+/// The start of the current piece.
 #[derive(Debug, Default)]
 pub struct Piece {
-    /// Number of its first event.
+    /// The index of its first event.
     first: u64,
-    /// What still matters of those before.
+    /// The earlier events that still matter.
     before: Vec<Event>,
-    /// That an earlier piece had more events than are kept: what still matters of it nobody knows.
+    /// An earlier piece overflowed the event buffer, so its effects are unknown.
     is_lost: bool,
 }
 
 impl Piece {
-    /// All that a checker needs; None where the newest events of the history do not go back so far.
+    /// The events to check, or `None` if some have been dropped from `newest`.
     pub fn events<'e>(&self, newest: impl Iterator<Item = &'e Event>) -> Option<Vec<Event>> {
         if self.is_lost {
             return None;
@@ -38,12 +38,12 @@ impl Piece {
         Some(events)
     }
 
-    /// The piece after these events, when every client stands still; the books say what they know then.
-    pub fn after(events: Option<&[Event]>, next: u64, books: &[Book]) -> Self {
+    /// The piece that follows these events. All clients must be paused.
+    pub fn after(events: Option<&[Event]>, next: u64, sessions: &[SessionRecord]) -> Self {
         let Some(events) = events else { return Self { is_lost: true, ..Self::default() } };
-        // Events that do not pair are a finding of their own.
+        // The checker reports events that do not pair.
         let operations = pair(events).unwrap_or_default();
-        let matters = Matters::of(&operations, books);
+        let matters = Relevance::of(&operations, sessions);
         let kept = operations.iter().filter(|operation| matters.keeps(operation));
         let places: BTreeSet<usize> =
             kept.flat_map(|kept| std::iter::once(kept.invoked).chain(kept.completed)).collect();
@@ -52,37 +52,38 @@ impl Piece {
     }
 }
 
-/// What operations of the past say something about the present.
-struct Matters {
-    /// Locks that are held, by id.
+/// Decides which past operations still matter.
+struct Relevance {
+    /// The ids of held locks.
     held: BTreeSet<String>,
-    /// Resources of which it is not known who holds them, or since which request.
+    /// Resources whose holder, or the request that acquired them, is unknown.
     unsure: BTreeSet<String>,
-    /// Where the newest renewal of each session was asked for.
+    /// The position of each session's newest renewal.
     renewed: BTreeMap<String, usize>,
 }
 
-impl Matters {
-    fn of(operations: &[Operation], books: &[Book]) -> Self {
+impl Relevance {
+    fn of(operations: &[Operation], sessions: &[SessionRecord]) -> Self {
         let told: BTreeSet<String> =
             operations.iter().filter(|one| one.f == "acquire").filter_map(|one| one.told_str("lock")).collect();
-        let grants = || books.iter().flat_map(|book| book.held.values());
-        let questions = books.iter().flat_map(|book| &book.open).map(|question| match &question.asked {
-            Asked::Acquire { resource, .. } => resource.clone(),
-            Asked::Release(grant) => grant.resource.clone(),
-        });
+        let grants = || sessions.iter().flat_map(|session_record| session_record.held.values());
+        let pending_resources =
+            sessions.iter().flat_map(|session_record| &session_record.open).map(|pending| match &pending.asked {
+                RequestKind::Acquire { resource, .. } => resource.clone(),
+                RequestKind::Release(grant) => grant.resource.clone(),
+            });
         let untold = grants().filter(|grant| !told.contains(&grant.lock)).map(|grant| grant.resource.clone());
         let renewals = operations.iter().filter(|one| one.f == "keepalive" && one.is_done());
         Self {
             held: grants().map(|grant| grant.lock.clone()).collect(),
-            unsure: questions.chain(untold).collect(),
+            unsure: pending_resources.chain(untold).collect(),
             renewed: renewals.filter_map(|one| Some((one.asked_str("session")?, one.invoked))).collect(),
         }
     }
 
     fn keeps(&self, operation: &Operation) -> bool {
         match operation.f.as_str() {
-            // Whatever a session held went with it. There are few.
+            // These are few, and a close releases all locks of its session.
             "open" | "close" => true,
             "keepalive" => {
                 let newest = operation.asked_str("session").and_then(|session| self.renewed.get(&session).copied());
@@ -90,7 +91,7 @@ impl Matters {
             }
             "acquire" | "release" if self.unsure.contains(&operation.key) => true,
             "acquire" => operation.told_str("lock").is_some_and(|lock| self.held.contains(&lock)),
-            // Disks are few, too, and each is what all that was done to it made of it.
+            // These are few too, and a disk's state depends on all of them.
             "create" | "move" => !matches!(operation.outcome, Outcome::Failed(_)),
             _ => false,
         }
@@ -133,8 +134,8 @@ mod tests {
         ]);
         let token = Token { epoch: 1, index: 4, ordinal: 0 };
         let grant = Grant { lock: "4".into(), token, resource: "user/kept".into() };
-        let book = Book { held: BTreeMap::from([("4".into(), grant)]), ..Book::default() };
-        let piece = Piece::after(Some(&all), 6, &[book]);
+        let session_record = SessionRecord { held: BTreeMap::from([("4".into(), grant)]), ..SessionRecord::default() };
+        let piece = Piece::after(Some(&all), 6, &[session_record]);
         let later = Event { index: 6, ..all[0].clone() };
         let given: Vec<u64> = piece.events([&later].into_iter()).unwrap().iter().map(|event| event.index).collect();
         assert_eq!(given, [0, 1, 6]);

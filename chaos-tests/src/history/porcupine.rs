@@ -1,6 +1,6 @@
-//! Histories for porcupine: its events, a call and a return for each operation, as JSON lines that a few lines of Go turn
-//! into `porcupine.Event{ClientId, Kind, Value, Id}`. An operation whose outcome is not known returns at the end, as
-//! `unknown`, and is to be accepted by the model whether it took effect or not; one that failed is left out.
+//! Exports a history for Porcupine as JSON lines that map to `porcupine.Event{ClientId, Kind, Value, Id}`. Failed
+//! operations are omitted. An unknown operation returns at the end, marked `unknown`, and the model must accept it with
+//! or without its effect.
 
 use super::operation::Operation;
 use super::operation::Outcome;
@@ -8,7 +8,6 @@ use serde_json::Value;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// The lines of these operations.
 pub fn lines(operations: &[Operation]) -> Vec<Value> {
     let mut clients = BTreeMap::new();
     let mut at: Vec<(usize, Value)> = Vec::new();
@@ -19,7 +18,7 @@ pub fn lines(operations: &[Operation]) -> Vec<Value> {
             continue;
         }
         let next = clients.len();
-        // One that waits for ever is a client of its own: porcupine's clients do one thing at a time.
+        // An operation that never returns needs its own client, because each client has one open operation.
         let client = if unknown { operations.len() + id } else { *clients.entry(&operation.process).or_insert(next) };
         let input = json!({ "f": operation.f, "value": operation.asked });
         at.push((

@@ -1,8 +1,7 @@
-//! What the clients were told: every acknowledged operation, every one whose outcome is not known, and
-//! what was seen to contradict a promise. Kept in this process's memory, which no cut reaches.
+//! The in-memory record of a run: what each client expects, the violations, and the most recent events.
 //!
-//! An operation counts as acknowledged when its answer came, as refused when the state machine said
-//! no, and as unknown in every other case: then either outcome is right until the cluster shows which.
+//! An operation is acknowledged if it got a response, refused if the state machine rejected it, and unknown otherwise.
+//! Either outcome of an unknown operation is valid until the cluster shows which occurred.
 
 use super::event::Event;
 use super::event::Kind;
@@ -23,101 +22,87 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// Events kept for evidence: the last minute or more of a run.
+/// Enough for at least the last minute of a run.
 const EVENTS_MAX: usize = 100_000;
 
-/// Results of transactions that are compared. The cluster remembers 10,000, of all clients together.
+/// How many transaction outcomes are verified. The cluster retains 10,000 across all clients.
 const TXNS_MAX: usize = 6_000;
 
-/// Results of noops that are compared. The cluster remembers 1,000.
+/// How many no-op outcomes are verified. The cluster retains 1,000.
 const NOOPS_MAX: usize = 600;
 
-/// Violations that are listed; one fault usually shows in many places.
+/// One bug usually causes many violations, so only the first are kept.
 const VIOLATIONS_MAX: usize = 50;
 
-/// Which promise was broken.
+/// A guarantee of the cluster. The variant names appear in histories and reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Promise {
-    /// What was acknowledged is there.
+pub enum Guarantee {
+    /// Acknowledged changes are not lost.
     Kept,
-    /// What is there was asked for, and what was ended stays so.
+    /// Everything that exists was requested, and deleted things stay deleted.
     NoPhantom,
-    /// Tokens rise and are never given twice; two never hold one lock.
+    /// Tokens increase and are unique, and a lock has one holder.
     Tokens,
-    /// A repeated request gets the recorded answer.
+    /// A repeated request gets the recorded response.
     Idempotent,
-    /// A member opens its folder again.
+    /// A member can reopen its data directory.
     Opens,
-    /// The cluster serves again in time.
+    /// The cluster resumes service in time.
     Serves,
-    /// At an equal index all members have equal states.
+    /// Members at the same index have the same state.
     EqualStates,
-    /// Nothing on the storage is changed by an attempt that is not its own.
+    /// An attempt changes only the storage that it owns.
     Fenced,
-    /// What was told can be put into one order that the calls allow.
+    /// The history is linearizable.
     Linearizable,
 }
 
 /// A promise that was broken, and how it was seen.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// Which.
-    pub promise: Promise,
-    /// How.
+    pub guarantee: Guarantee,
     pub what: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.promise, self.what)
+        write!(f, "{:?}: {}", self.guarantee, self.what)
     }
 }
 
-/// A lock set that was granted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// Its id.
     pub lock: String,
-    /// Its fencing token.
     pub token: Token,
-    /// Its resource.
     pub resource: String,
 }
 
-/// A request of a session whose outcome is not known.
+/// A lock request whose outcome is unknown.
 #[derive(Clone, Debug)]
-pub struct Question {
-    /// Its number. Once a later one is acknowledged it cannot take effect any more.
+pub struct PendingRequest {
+    /// The request cannot take effect once a later sequence number is acknowledged.
     pub sequence: u64,
-    /// What it asked.
-    pub asked: Asked,
+    pub asked: RequestKind,
 }
 
-/// What a request asked.
 #[derive(Clone, Debug)]
-pub enum Asked {
-    /// A lock on this resource, when no token above this one had been seen.
+pub enum RequestKind {
     Acquire {
-        /// The resource.
         resource: String,
-        /// The newest token that was known then.
+        /// The newest token known when the request was sent.
         floor: Token,
     },
-    /// To give this one back.
     Release(Grant),
 }
 
-/// A request that may be repeated, with the answer that must come again.
+/// A request that may be repeated, with its sequence number and the grant that it concerned.
 #[derive(Clone, Debug)]
 pub enum Repeatable {
-    /// Granted under this number.
     Acquire(u64, Grant),
-    /// Released under this number.
     Release(u64, Grant),
 }
 
 impl Repeatable {
-    /// Its number.
     pub fn sequence(&self) -> u64 {
         match self {
             Repeatable::Acquire(sequence, _) | Repeatable::Release(sequence, _) => *sequence,
@@ -125,75 +110,67 @@ impl Repeatable {
     }
 }
 
-/// What one client knows of its session.
+/// What one lock client knows about its session.
 #[derive(Clone, Debug, Default)]
-pub struct Book {
-    /// Its session.
+pub struct SessionRecord {
     pub session: Option<SessionKey>,
-    /// What it holds, by lock id.
+    /// Held locks by id.
     pub held: BTreeMap<String, Grant>,
-    /// What it does not know.
-    pub open: Vec<Question>,
-    /// Number of the last request that was answered ...
+    /// Requests whose outcome is unknown.
+    pub open: Vec<PendingRequest>,
+    /// The sequence number of the last answered request.
     pub answered: u64,
-    /// ... and the request, if nothing was asked since.
+    /// That request, if no other has been sent since.
     pub last: Option<Repeatable>,
 }
 
-/// A transaction that was answered.
+/// A transaction whose outcome a client has seen.
 #[derive(Clone, Debug)]
 pub struct KnownTxn {
-    /// Its request id.
     pub id: String,
-    /// The name that the request gave.
     pub name: String,
-    /// How it ended: committed, aborted or refused.
+    /// `committed`, `aborted` or `refused`.
     pub phase: String,
-    /// The reason of its refusal or abort; empty when it committed.
+    /// The reason code, or empty if it committed.
     pub reason: String,
-    /// Index of its last change, once it was told.
+    /// The log index of its last change, once known.
     pub revision: Option<u64>,
 }
 
-/// Counts for the summary.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
-    /// Operations that were answered, refusals by the state included.
+    /// Operations that got a response, including refusals.
     pub acknowledged: u64,
-    /// Operations that the client gave up without an answer.
+    /// Operations that were abandoned without a response.
     pub unknown: u64,
-    /// Operations that were answered only when repeated.
+    /// Operations that needed more than one attempt.
     pub repeated: u64,
-    /// Comparisons of an acknowledged operation with what a member said afterwards.
+    /// Comparisons of an acknowledged operation with a member's later state.
     pub compared: u64,
-    /// Operations for which there is one order that explains every answer.
+    /// Operations that were linearized.
     pub ordered: u64,
-    /// Pieces of the history in which such an order was looked for ...
+    /// Pieces of the history that were checked.
     pub pieces: u64,
-    /// ... and those in which, for some lock or disk, nobody could say whether there is one.
+    /// Pieces in which some lock or disk was undecided.
     pub undecided: u64,
 }
 
-/// Everything, behind one lock.
 #[derive(Debug, Default)]
 pub struct Record {
-    /// By client.
-    pub books: Vec<Book>,
-    /// Ids of sessions that were closed.
+    /// Indexed by lock client.
+    pub sessions: Vec<SessionRecord>,
     pub closed: HashSet<u64>,
-    /// Who holds a shared resource, as far as it was told and has not begun to give it back.
+    /// The holder of each shared resource, from its grant until its release is sent.
     pub shared: BTreeMap<String, usize>,
-    /// Transactions that were answered, oldest first.
+    /// Outcomes of the transactions that are refused at once, oldest first.
     pub txns: VecDeque<KnownTxn>,
-    /// The same of kind noop, which a worker took part in.
+    /// Outcomes of no-op transactions.
     pub noops: VecDeque<KnownTxn>,
-    /// The same of changes of the catalog.
+    /// Outcomes of catalog changes.
     pub changes: VecDeque<KnownTxn>,
-    /// Request ids that were ever used.
     pub request_ids: HashSet<String>,
-    /// How often the power was cut: clients repeat their last request after each cut.
+    /// The number of power cuts. Clients repeat their last request after each.
     pub cuts: u64,
-    /// Counts for the summary.
     pub counts: Counts,
     newest: Token,
     tokens: HashSet<Token>,
@@ -204,45 +181,48 @@ pub struct Record {
 }
 
 impl Record {
-    /// Notes that a promise was broken.
-    pub fn violated(&mut self, promise: Promise, what: impl Into<String>) {
+    pub fn violated(&mut self, guarantee: Guarantee, what: impl Into<String>) {
         if self.violations.len() < VIOLATIONS_MAX {
-            self.violations.push(Violation { promise, what: what.into() });
+            self.violations.push(Violation { guarantee, what: what.into() });
         }
     }
 
-    /// The newest token that anybody was told.
     pub fn newest_token(&self) -> Token {
         self.newest
     }
 
-    /// A grant was told: its token is new, and above what was known when it was asked for.
+    /// Records a grant. Its token must be new, and greater than `floor`, the newest known when it was requested.
     pub fn granted(&mut self, client: usize, grant: &Grant, floor: Token) {
         if grant.token <= floor {
-            let what = format!("client {client} got {} on {} after {floor} was given", grant.token, grant.resource);
-            self.violated(Promise::Tokens, what);
+            let what = format!(
+                "client {client} got token {} on {} after {floor} had been granted",
+                grant.token, grant.resource
+            );
+            self.violated(Guarantee::Tokens, what);
         }
         if !self.tokens.insert(grant.token) {
-            let what = format!("client {client} got {} on {}, which was given before", grant.token, grant.resource);
-            self.violated(Promise::Tokens, what);
+            let what = format!(
+                "client {client} got token {} on {}, which had been granted before",
+                grant.token, grant.resource
+            );
+            self.violated(Guarantee::Tokens, what);
         }
         self.newest = self.newest.max(grant.token);
         if is_shared(&grant.resource)
             && let Some(other) = self.shared.insert(grant.resource.clone(), client)
         {
             let what = format!("clients {other} and {client} hold {} at once", grant.resource);
-            self.violated(Promise::Tokens, what);
+            self.violated(Guarantee::Tokens, what);
         }
     }
 
-    /// A lock is about to be given back: from now on somebody else may get it.
-    pub fn giving_back(&mut self, client: usize, resource: &str) {
+    /// Call before sending a release: from then on another client may be granted the resource.
+    pub fn begin_release(&mut self, client: usize, resource: &str) {
         if self.shared.get(resource) == Some(&client) {
             self.shared.remove(resource);
         }
     }
 
-    /// A transaction was answered.
     pub fn txn_answered(&mut self, txn: KnownTxn) {
         if self.txns.len() >= TXNS_MAX {
             self.txns.pop_front();
@@ -250,7 +230,6 @@ impl Record {
         self.txns.push_back(txn);
     }
 
-    /// A noop was answered.
     pub fn noop_answered(&mut self, noop: KnownTxn) {
         if self.noops.len() >= NOOPS_MAX {
             self.noops.pop_front();
@@ -258,7 +237,6 @@ impl Record {
         self.noops.push_back(noop);
     }
 
-    /// A change of the catalog came to its end.
     pub fn change_ended(&mut self, change: KnownTxn) {
         if self.changes.len() >= TXNS_MAX {
             self.changes.pop_front();
@@ -266,30 +244,24 @@ impl Record {
         self.changes.push_back(change);
     }
 
-    /// What was broken so far.
     pub fn violations(&self) -> &[Violation] {
         &self.violations
     }
 }
 
-/// Whether several clients ask for this resource.
 pub fn is_shared(resource: &str) -> bool {
     resource.starts_with(SHARED)
 }
 
-/// What the names of resources that all clients want begin with.
+/// The name prefix of the resources that all clients contend for.
 pub const SHARED: &str = "user/chaos/shared/";
 
-/// What the events' times are counted on.
 #[derive(Debug)]
 enum Time {
-    /// This process's own clock since then.
     Since(Instant),
-    /// A simulation's clock, in nanoseconds.
     Simulated(Arc<AtomicU64>),
 }
 
-/// The record, shared by all clients and the checks.
 #[derive(Debug)]
 pub struct History {
     record: Mutex<Record>,
@@ -297,29 +269,26 @@ pub struct History {
 }
 
 impl History {
-    /// An empty one.
     pub fn new(clients: usize) -> Self {
         Self::on(clients, Time::Since(Instant::now()))
     }
 
-    /// An empty one of a simulation, whose clock this is.
+    /// An empty history whose timestamps come from a simulation's clock.
     pub fn of_simulation(clients: usize, now_ns: Arc<AtomicU64>) -> Self {
         Self::on(clients, Time::Simulated(now_ns))
     }
 
     fn on(clients: usize, time: Time) -> Self {
-        let record = Record { books: vec![Book::default(); clients], ..Record::default() };
+        let record = Record { sessions: vec![SessionRecord::default(); clients], ..Record::default() };
         Self { record: Mutex::new(record), time }
     }
 
-    /// The record, for a moment.
     pub fn record(&self) -> MutexGuard<'_, Record> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes an event down: `kind` is invoke, ok, fail or info, `process` who did it, `f` what, `key` on what. A
-    /// process does one thing at a time, and invoke is followed by one of the others of the same `f`; an info of who
-    /// asked for nothing is a note.
+    /// Appends an event. `kind` is invoke, ok, fail or info. Each invoke must be followed by one completion with the
+    /// same `process` and `f`. An info without an invoke is a note.
     pub fn event(&self, kind: &str, process: &str, f: &str, key: &str, value: serde_json::Value) {
         let time = match &self.time {
             Time::Since(begun) => u64::try_from(begun.elapsed().as_nanos()).unwrap_or(u64::MAX),
@@ -341,7 +310,7 @@ impl History {
         record.events.push_back(Event { index, time, kind, process, f, key, value });
     }
 
-    /// The last events, a line each.
+    /// The retained events as JSON lines.
     pub fn events(&self) -> String {
         let mut all = Vec::new();
         for event in &self.record().events {
@@ -351,26 +320,24 @@ impl History {
         String::from_utf8_lossy(&all).into_owned()
     }
 
-    /// The last events; the first of them has the number 0 where none was dropped.
+    /// The retained events. The first has index 0 unless some were dropped.
     pub fn recorded(&self) -> Vec<Event> {
         self.record().events.iter().cloned().collect()
     }
 
-    /// All clients stand still. What a checker needs to judge what happened since they did so last, and with that what it
-    /// needs the next time begins here. None where there was more than is kept.
+    /// Takes the events since the last call, with the earlier ones that still matter. All clients must be paused.
+    /// Returns `None` if events were dropped.
     pub fn take_piece(&self) -> Option<Vec<Event>> {
         let mut record = self.record();
         let events = record.piece.events(record.events.iter());
-        record.piece = Piece::after(events.as_deref(), record.numbered, &record.books);
+        record.piece = Piece::after(events.as_deref(), record.numbered, &record.sessions);
         events
     }
 
-    /// Notes that a promise was broken.
-    pub fn violated(&self, promise: Promise, what: impl Into<String>) {
-        self.record().violated(promise, what);
+    pub fn violated(&self, guarantee: Guarantee, what: impl Into<String>) {
+        self.record().violated(guarantee, what);
     }
 
-    /// What was broken so far.
     pub fn violations(&self) -> Vec<Violation> {
         self.record().violations().to_vec()
     }
@@ -384,8 +351,8 @@ mod tests {
         Grant { lock: index.to_string(), token: Token { epoch: 1, index, ordinal: 0 }, resource: resource.to_owned() }
     }
 
-    fn broken(record: &Record) -> Vec<Promise> {
-        record.violations().iter().map(|violation| violation.promise).collect()
+    fn broken(record: &Record) -> Vec<Guarantee> {
+        record.violations().iter().map(|violation| violation.guarantee).collect()
     }
 
     #[test]
@@ -395,7 +362,7 @@ mod tests {
         assert_eq!(broken(&record), []);
         let floor = record.newest_token();
         record.granted(1, &grant(4, "user/b"), floor);
-        assert_eq!(broken(&record), [Promise::Tokens]);
+        assert_eq!(broken(&record), [Guarantee::Tokens]);
         record.granted(1, &grant(5, "user/c"), Token::default());
         assert_eq!(broken(&record).len(), 2);
     }
@@ -414,10 +381,10 @@ mod tests {
         let shared = format!("{SHARED}1");
         let mut record = Record::default();
         record.granted(0, &grant(1, &shared), Token::default());
-        record.giving_back(0, &shared);
+        record.begin_release(0, &shared);
         record.granted(1, &grant(2, &shared), Token::default());
         assert_eq!(broken(&record), []);
         record.granted(2, &grant(3, &shared), Token::default());
-        assert_eq!(broken(&record), [Promise::Tokens]);
+        assert_eq!(broken(&record), [Guarantee::Tokens]);
     }
 }

@@ -1,6 +1,6 @@
-//! The disk runs full under load: first one member's, then all. The member stops by itself and says
-//! what to do; the others go on; started while the disk is still full it does not pretend; once there
-//! is space it is a member again, and nothing acknowledged is gone.
+//! Fills the disk of one member under load, then the disks of all. A member with a full disk must exit with advice
+//! while the others keep serving, must not panic when restarted on that disk, and must rejoin without data loss once
+//! there is space.
 
 use crate::checkers;
 use crate::harness::cluster::Cluster;
@@ -9,9 +9,9 @@ use crate::harness::cluster::Shape;
 use crate::harness::loop_fs::FsKind;
 use crate::harness::process::Program;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunFolder;
+use crate::harness::run_dir::RunDir;
+use crate::history::Guarantee;
 use crate::history::History;
-use crate::history::Promise;
 use crate::verify;
 use crate::verify::evidence;
 use crate::workload::load::Load;
@@ -23,41 +23,33 @@ use std::time::Duration;
 use std::time::Instant;
 use tokio::runtime::Runtime;
 
-/// Bytes of a member's file system, where its mkfs takes so few.
+/// The size of a member's file system, unless its mkfs needs more.
 const FS_BYTES: u64 = 192 << 20;
 
-/// How long a member may go on writing into the space that its log has already.
+/// How long a member may keep writing into space that its log has already allocated.
 const STOP_TIME: Duration = Duration::from_secs(120);
 
-/// Operations before the first disk is full.
+/// Operations before the first disk is filled.
 const WARM_UP: u64 = 4_000;
 
-/// Operations that the other members must acknowledge while one has stopped.
+/// Operations that the other members must acknowledge while one is down.
 const GO_ON: u64 = 200;
 
-/// What the last words of a member whose disk is full must say.
+/// The advice that a member's log must contain when it exits on a full disk.
 const ADVICE: &str = "free space";
 
-/// What is asked for.
 #[derive(Clone, Debug)]
 pub struct DiskFull {
-    /// On which file systems: one cluster after the other.
+    /// One cluster is tested on each of these file systems.
     pub kinds: Vec<FsKind>,
-    /// What the clients' choices follow from.
     pub seed: u64,
-    /// What runs as a member.
     pub program: Program,
-    /// Where the run's folder is made.
     pub base: PathBuf,
 }
 
 impl DiskFull {
-    /// Runs it.
-    ///
-    /// # Errors
-    /// Something about this host, not about the members.
     pub fn run(&self) -> Result<ExitCode> {
-        let run = RunFolder::make(&self.base)?;
+        let run = RunDir::make(&self.base)?;
         if let Some(why) = requirements::missing(&run, &self.kinds) {
             return Ok(requirements::skipped("disk-full", &why));
         }
@@ -67,14 +59,14 @@ impl DiskFull {
             let mut cluster = Cluster::start(&run, &kind.to_string(), &shape)?;
             let begun = History::new(0);
             verify::await_agreement(&mut cluster, &runtime, &begun, &mut [false; 3]);
-            anyhow::ensure!(begun.violations().is_empty(), "the cluster does not start: {:?}", begun.violations());
+            anyhow::ensure!(begun.violations().is_empty(), "the cluster did not start: {:?}", begun.violations());
             let load = LoadShape { lock_clients: 24, txn_clients: 4, noop_clients: 0, read_clients: 2, disk: None };
             let load = runtime.block_on(async { Load::start(&cluster.addresses(), load, self.seed) })?;
             wait_for_operations(load.history(), WARM_UP);
-            let mut story = Story { kind: *kind, cluster: &mut cluster, load: &load, runtime: &runtime };
-            story.one_member()?;
+            let mut report = Run { kind: *kind, cluster: &mut cluster, load: &load, runtime: &runtime };
+            report.one_member()?;
             if load.history().violations().is_empty() {
-                story.all_members()?;
+                report.all_members()?;
             }
             let counts = load.history().record().counts;
             let violations = load.history().violations();
@@ -99,8 +91,8 @@ impl DiskFull {
             if !violations.is_empty() {
                 let history = load.history().clone();
                 drop(load);
-                let folder = evidence::keep(&run, &mut cluster, &history, &format!("{violations:#?}"))?;
-                println!("evidence in {}", folder.display());
+                let dir = evidence::keep(&run, &mut cluster, &history, &format!("{violations:#?}"))?;
+                println!("evidence in {}", dir.display());
                 return Ok(ExitCode::FAILURE);
             }
             if !is_decided {
@@ -111,20 +103,20 @@ impl DiskFull {
     }
 }
 
-struct Story<'a> {
+struct Run<'a> {
     kind: FsKind,
     cluster: &'a mut Cluster,
     load: &'a Load,
     runtime: &'a Runtime,
 }
 
-impl Story<'_> {
+impl Run<'_> {
     fn one_member(&mut self) -> Result<()> {
         let history = self.load.history().clone();
         let Some(node) = self.cluster.nodes.get_mut(1) else { return Ok(()) };
         node.fill_disk()?;
         let begun = Instant::now();
-        if !stops_with_advice(node, &history) {
+        if !exits_with_advice(node, &history) {
             return Ok(());
         }
         println!(
@@ -135,19 +127,19 @@ impl Story<'_> {
         );
         self.others_go_on(&history);
         let Some(node) = self.cluster.nodes.get_mut(1) else { return Ok(()) };
-        // On a disk that is still full it may end again or serve from what it has; it may not hang or panic.
+        // On a full disk it may exit again or serve from its existing data, but it must not panic.
         node.start()?;
         let ended = node.process().and_then(|process| process.ends_within(Duration::from_secs(5)));
         if let Some(words) = node.panicked() {
-            history.violated(Promise::Opens, format!("started on a full disk: {words}"));
+            history.violated(Guarantee::Opens, format!("started on a full disk: {words}"));
         }
-        let words = node.process().map(|process| process.last_words(3)).unwrap_or_default();
+        let words = node.process().map(|process| process.log_tail(3)).unwrap_or_default();
         println!(
-            "{}: started on the full disk it {}",
+            "{}: restarted on the full disk, the member {}",
             self.kind,
             match ended {
-                Some(status) => format!("ended ({status}): {words}"),
-                None => "runs".to_owned(),
+                Some(status) => format!("exited ({status}): {words}"),
+                None => "keeps running".to_owned(),
             }
         );
         node.free_disk()?;
@@ -162,7 +154,7 @@ impl Story<'_> {
         for node in &mut self.cluster.nodes {
             node.fill_disk()?;
         }
-        // Once two have stopped, nobody writes any more.
+        // Once two members have stopped, the third has no quorum and writes nothing.
         let begun = Instant::now();
         let mut stopped = 0;
         while stopped < 2 && begun.elapsed() < STOP_TIME {
@@ -172,12 +164,12 @@ impl Story<'_> {
         }
         println!("{}: {stopped} members stopped within {:.1} s", self.kind, begun.elapsed().as_secs_f64());
         if stopped < 2 {
-            history.violated(Promise::Opens, "the disks of all members are full, and they go on");
+            history.violated(Guarantee::Opens, "the members kept running although all their disks are full");
         }
         let mut restarted = Vec::new();
         for (number, node) in self.cluster.nodes.iter_mut().enumerate() {
             if node.process().is_some_and(|process| process.ended().is_some()) {
-                stops_with_advice(node, &history);
+                exits_with_advice(node, &history);
                 restarted.push(number);
             }
             node.free_disk()?;
@@ -191,10 +183,9 @@ impl Story<'_> {
         Ok(())
     }
 
-    /// Two members are enough.
     fn others_go_on(&self, history: &History) {
         if !wait_for_operations(history, GO_ON) {
-            history.violated(Promise::Serves, "one member's disk is full, and the others do not go on");
+            history.violated(Guarantee::Serves, "the cluster stopped serving when one member's disk was full");
         }
     }
 
@@ -211,7 +202,7 @@ impl Story<'_> {
     }
 }
 
-/// Waits until the clients have done so many more operations; false if they do not.
+/// Waits until the clients have completed this many more operations. Returns false on timeout.
 fn wait_for_operations(history: &History, operations: u64) -> bool {
     let before = history.record().counts.acknowledged;
     let begun = Instant::now();
@@ -224,23 +215,23 @@ fn wait_for_operations(history: &History, operations: u64) -> bool {
     true
 }
 
-/// Waits until a member whose disk is full ends by itself, and looks at its last words.
-pub fn stops_with_advice(node: &mut Node, history: &History) -> bool {
+/// Waits for a member with a full disk to exit, and checks its output. Returns whether it exited.
+pub fn exits_with_advice(node: &mut Node, history: &History) -> bool {
     let name = node.name().to_owned();
     let panicked = node.panicked();
     let Some(process) = node.process() else { return false };
     let Some(status) = process.ends_within(STOP_TIME) else {
-        history.violated(Promise::Opens, format!("{name} goes on although its disk is full"));
+        history.violated(Guarantee::Opens, format!("{name} kept running although its disk is full"));
         return false;
     };
-    let said = process.said();
-    if status.success() || !said.contains(ADVICE) {
-        let words = process.last_words(6);
-        history.violated(Promise::Opens, format!("{name} ended ({status}) without saying {ADVICE:?}:\n{words}"));
+    let output = process.output();
+    if status.success() || !output.contains(ADVICE) {
+        let words = process.log_tail(6);
+        history.violated(Guarantee::Opens, format!("{name} exited ({status}) without the advice {ADVICE:?}:\n{words}"));
     }
     let panicked = panicked.or_else(|| node.panicked());
     if let Some(words) = panicked {
-        history.violated(Promise::Opens, format!("its disk is full: {words}"));
+        history.violated(Guarantee::Opens, format!("a member panicked on a full disk: {words}"));
     }
     true
 }

@@ -1,8 +1,7 @@
-//! One byte of a stopped member's folder is changed: in the log's database, in a snapshot, in the
-//! identity. Started on it, the member refuses and names what is damaged, or it shows that the byte
-//! did not matter: everything that was acknowledged is still there. Anything between is a finding.
+//! Corrupts one byte in a stopped member's data directory: its log, a snapshot or its identity. The member must either
+//! refuse to start and name the corrupt file, or serve everything that it had acknowledged.
 //!
-//! The cluster has one member, so nobody mends it, and each flip starts from the same folder.
+//! The cluster has one member, so that no peer can repair it. Every flip starts from the same copy of the directory.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::cluster::Node;
@@ -11,7 +10,7 @@ use crate::harness::loop_fs::FsKind;
 use crate::harness::loop_fs::tool;
 use crate::harness::process::Program;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunFolder;
+use crate::harness::run_dir::RunDir;
 use crate::history::History;
 use crate::verify;
 use crate::workload::load::Load;
@@ -31,56 +30,44 @@ use std::time::Duration;
 use std::time::Instant;
 use tokio::runtime::Runtime;
 
-/// Bytes of the member's file system: its folder twice.
+/// Large enough for two copies of the data directory.
 const FS_BYTES: u64 = 1 << 30;
 
-/// How long the clients work at most until there is a snapshot.
+/// How long to wait for the first snapshot.
 const SNAPSHOT_TIME: Duration = Duration::from_secs(120);
 
-/// How long the clients go on after it, so that the log holds entries behind it.
+/// How long the clients continue after the snapshot, so that the log has later entries.
 const AFTER_SNAPSHOT: Duration = Duration::from_secs(3);
 
-/// How long a stop in order may take.
 const STOP_TIME: Duration = Duration::from_secs(20);
 
-/// How long a start on a damaged folder may take until it serves or has ended.
+/// How long a member may take to open a corrupt data directory or to exit.
 const START_TIME: Duration = Duration::from_secs(30);
 
-/// Locks that were granted last: where their names stand in a file, there is an entry or a row that
-/// counts, not one that was overwritten long ago.
+/// How many of the newest locks are targeted. Their names mark live entries and rows, not obsolete data.
 const NEWEST: usize = 64;
 
-/// What is asked for.
 #[derive(Clone, Debug)]
 pub struct FlippedByte {
-    /// Flips in each file.
+    /// Flips per file.
     pub flips: u32,
-    /// What all random choices follow from.
     pub seed: u64,
-    /// What runs as a member.
     pub program: Program,
-    /// Where the run's folder is made.
     pub base: PathBuf,
 }
 
-/// What became of a flip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
-    /// It refused and named the file.
+    /// The member refused to start and named the file.
     Refused,
-    /// It served, and nothing was missing.
+    /// The member served, and nothing was missing.
     Harmless,
-    /// Neither.
     Broken,
 }
 
 impl FlippedByte {
-    /// Runs it.
-    ///
-    /// # Errors
-    /// Something about this host, not about the member.
     pub fn run(&self) -> Result<ExitCode> {
-        let run = RunFolder::make(&self.base)?;
+        let run = RunDir::make(&self.base)?;
         if let Some(why) = requirements::missing(&run, &[FsKind::Ext4]) {
             return Ok(requirements::skipped("flipped-byte", &why));
         }
@@ -91,7 +78,7 @@ impl FlippedByte {
         let load = self.prepare(&mut cluster, &runtime)?;
         let _held = runtime.block_on(load.pause());
         let Some(node) = cluster.nodes.first_mut() else { return Ok(ExitCode::FAILURE) };
-        anyhow::ensure!(node.stop(STOP_TIME), "the member does not stop");
+        anyhow::ensure!(node.stop(STOP_TIME), "the member did not stop");
         let pristine = node.fs().mount_point().join("pristine");
         std::fs::rename(node.data_dir(), &pristine)?;
 
@@ -116,17 +103,17 @@ impl FlippedByte {
         Ok(if broken == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    /// A member with a snapshot and entries behind it.
+    /// Runs the load until the member has a snapshot and later log entries.
     fn prepare(&self, cluster: &mut Cluster, runtime: &Runtime) -> Result<Load> {
         let history = History::new(0);
         verify::await_agreement(cluster, runtime, &history, &mut [false]);
-        anyhow::ensure!(history.violations().is_empty(), "the member does not start: {:?}", history.violations());
+        anyhow::ensure!(history.violations().is_empty(), "the member did not start: {:?}", history.violations());
         let shape = LoadShape { lock_clients: 24, txn_clients: 4, noop_clients: 0, read_clients: 2, disk: None };
         let load = runtime.block_on(async { Load::start(&cluster.addresses(), shape, self.seed) })?;
         let begun = Instant::now();
         let snapshots = cluster.nodes.first().map(|node| node.data_dir().join("snapshots")).unwrap_or_default();
         while !has_snapshot(&snapshots) {
-            anyhow::ensure!(begun.elapsed() < SNAPSHOT_TIME, "no snapshot came to be");
+            anyhow::ensure!(begun.elapsed() < SNAPSHOT_TIME, "the member took no snapshot");
             std::thread::sleep(Duration::from_millis(50));
         }
         std::thread::sleep(AFTER_SNAPSHOT);
@@ -134,24 +121,24 @@ impl FlippedByte {
     }
 }
 
-fn has_snapshot(folder: &Path) -> bool {
-    let names = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
+fn has_snapshot(dir: &Path) -> bool {
+    let names = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
     names
         .into_iter()
         .any(|name| name.to_string_lossy().starts_with("snap-") && !name.to_string_lossy().ends_with("tmp"))
 }
 
-/// All files of a member's folder but its lock, relative to it.
-fn files_of(folder: &Path) -> Result<Vec<PathBuf>> {
+/// The relative paths of all files in a data directory except its lock file.
+fn files_of(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(next) = folders.pop() {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(next) = dirs.pop() {
         for entry in std::fs::read_dir(next)? {
             let path = entry?.path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else if path.file_name().is_some_and(|name| name != "lock") {
-                files.push(path.strip_prefix(folder)?.to_owned());
+                files.push(path.strip_prefix(dir)?.to_owned());
             }
         }
     }
@@ -159,7 +146,7 @@ fn files_of(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// What a file is, without the numbers in its name.
+/// A file's path without the numbers in its name.
 fn kind_of(file: &Path) -> String {
     let name = file.to_string_lossy().into_owned();
     let number = name
@@ -169,16 +156,16 @@ fn kind_of(file: &Path) -> String {
     number.map_or(name.clone(), |((at, _), _)| name.chars().take(at).collect())
 }
 
-/// Names of the locks that were granted last, as they stand in entries and rows.
+/// The names of the newest locks, as they appear in entries and rows.
 fn newest_names(history: &History) -> Vec<Vec<u8>> {
     let record = history.record();
-    let mut grants: Vec<_> = record.books.iter().flat_map(|book| book.held.values()).collect();
+    let mut grants: Vec<_> = record.sessions.iter().flat_map(|session_record| session_record.held.values()).collect();
     grants.sort_by_key(|grant| std::cmp::Reverse(grant.token));
     let names = grants.iter().take(NEWEST).map(|grant| grant.resource.trim_start_matches("user/"));
     names.map(|name| name.as_bytes().to_vec()).collect()
 }
 
-/// Where to flip: anywhere first, then within one of the names, where the file holds any.
+/// Chooses an offset: any non-zero byte for even flips, and the name of a recent lock for odd ones.
 fn offset_in(file: &Path, flip: u32, names: &[Vec<u8>], random: &mut StdRng) -> Result<Option<u64>> {
     let bytes = std::fs::read(file).with_context(|| format!("reading {}", file.display()))?;
     let places: Vec<usize> = if flip.is_multiple_of(2) {
@@ -232,38 +219,38 @@ fn try_flip(
     Ok(if broken { Outcome::Broken } else { Outcome::Harmless })
 }
 
-/// How it ended; None once it says that its disk is open.
+/// Waits until the member exits or logs that its store is open. Returns its exit status if it exited.
 fn ended_or_open(
     process: &mut crate::harness::process::Process,
-    patience: Duration,
+    timeout: Duration,
 ) -> Option<std::process::ExitStatus> {
     let begun = Instant::now();
-    while begun.elapsed() < patience {
+    while begun.elapsed() < timeout {
         if let Some(status) = process.ends_within(Duration::from_millis(20)) {
             return Some(status);
         }
-        if process.said().contains("disk is open") {
+        if process.output().contains("store_opened") {
             return process.ends_within(Duration::from_millis(300));
         }
     }
     None
 }
 
-/// It ended: it must have refused, in words that name the place, and not by a panic.
+/// A member that exited must have named the file in an error, and must not have panicked.
 fn judge_end(node: &mut Node, file: &Path, what: &str) -> Outcome {
     let panicked = node.panicked();
     let Some(process) = node.process() else { return Outcome::Broken };
-    let said = process.said();
+    let output = process.output();
     let told = |line: &&str| line.starts_with("error:") || line.contains(" ERROR ");
-    let refused = said.lines().filter(told).collect::<Vec<_>>().join("\n");
+    let refused = output.lines().filter(told).collect::<Vec<_>>().join("\n");
     let name = file.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    let folder = file.parent().map(|folder| folder.to_string_lossy().into_owned()).unwrap_or_default();
-    // The log is one thing, whatever files its database has.
-    let named = refused.contains(&name) || (!folder.is_empty() && refused.contains(&folder));
+    let dir = file.parent().map(|dir| dir.to_string_lossy().into_owned()).unwrap_or_default();
+    // For the log, naming the directory is enough.
+    let named = refused.contains(&name) || (!dir.is_empty() && refused.contains(&dir));
     if panicked.is_none() && named {
         return Outcome::Refused;
     }
-    eprintln!("BROKEN {what}: it ended without naming the file, or by a panic:\n{}", process.last_words(6));
+    eprintln!("BROKEN {what}: the member panicked, or exited without naming the file:\n{}", process.log_tail(6));
     Outcome::Broken
 }
 

@@ -1,4 +1,10 @@
-//! The scenarios modules.
+//! Scenarios that run real processes, one per subcommand.
+//!
+//! - `power_cut`: power cuts under load
+//! - `real`: network and process faults during a disk move
+//! - `disk_full`, `flipped_byte`: a member's disk is full or corrupt
+//! - `sync_race`: whether the kernel's fdatasync can be trusted during a cut
+//! - `stale_writes`: fencing tokens against paused clients, compared with etcd
 
 pub(crate) mod disk_full;
 pub(crate) mod flipped_byte;

@@ -1,14 +1,13 @@
-//! File systems are shut down under writers that append records, as a member's log does, and sync each of
-//! them. After the next mount every record must be there that was called durable.
+//! Shuts down file systems while writers append and sync records, as a member's log does. Every record that was
+//! reported durable must exist after the next mount.
 //!
-//! It shows what a sync of the kernel is worth at the very moment of a cut, without a member in between:
-//! with `--bare` what fdatasync alone said is believed, otherwise what the members believe, by the very
-//! function that they call (`sdm_raft_store::disk::sync_data`).
+//! This tests the kernel's sync at the moment of a cut, without a member. With `--bare` the writers trust fdatasync
+//! alone. Otherwise they call `sdm_raft_store::disk::sync_data`, as members do.
 
 use crate::harness::loop_fs::FsKind;
 use crate::harness::loop_fs::LoopFs;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunFolder;
+use crate::harness::run_dir::RunDir;
 use crate::scenarios::power_cut;
 use anyhow::Context;
 use anyhow::Result;
@@ -26,52 +25,41 @@ use std::process::ExitCode;
 use std::time::Duration;
 use std::time::Instant;
 
-/// File systems that are shut down together, as the members of a cluster are.
+/// How many file systems are shut down at once, like the members of a cluster.
 const TOGETHER: usize = 3;
 
-/// How long the writers work before a cut, in milliseconds.
 const LOAD_MS: Range<u64> = 20..120;
 
-/// Bytes of a record: whole pages and parts of them.
+/// Covers whole and partial pages.
 const RECORD_BYTES: Range<u64> = 300..4_300;
 
-/// The file of the records.
 const LOG: &str = "log";
 
-/// What is asked for.
 #[derive(Clone, Debug)]
 pub struct SyncRace {
-    /// Cuts of each kind of file system, each of [`TOGETHER`] at once.
+    /// Cuts per kind of file system.
     pub rounds: u32,
-    /// On which file systems.
     pub kinds: Vec<FsKind>,
-    /// Believe fdatasync alone. Success is then that something is lost.
+    /// Trust fdatasync alone. Success then means that a record was lost.
     pub bare: bool,
-    /// What the times of the cuts follow from.
     pub seed: u64,
-    /// Where the run's folder is made.
     pub base: PathBuf,
 }
 
-/// What became of one kind of file system.
 #[derive(Debug, Default)]
 struct Tally {
     shutdowns: u32,
-    /// Records that were called durable.
+    /// Records that were reported durable.
     durable: u64,
-    /// Shutdowns in which the newest of them was called so after the cut had begun.
+    /// Shutdowns in which a record was reported durable after the cut had begun.
     late: u32,
-    /// Shutdowns after which one was not there.
+    /// Shutdowns that lost such a record.
     lost: u32,
 }
 
 impl SyncRace {
-    /// Runs it.
-    ///
-    /// # Errors
-    /// Something about this host.
     pub fn run(&self) -> Result<ExitCode> {
-        let run = RunFolder::make(&self.base)?;
+        let run = RunDir::make(&self.base)?;
         if let Some(why) = requirements::missing(&run, &self.kinds) {
             return Ok(requirements::skipped("sync-race", &why));
         }
@@ -88,9 +76,9 @@ impl SyncRace {
         Ok(if expected { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    fn race(&self, run: &RunFolder, kind: FsKind, random: &mut StdRng) -> Result<Tally> {
-        let folder = run.folder(&kind.to_string())?;
-        let make = |number| LoopFs::make(&folder, &format!("disk-{number}"), kind, kind.bytes_min());
+    fn race(&self, run: &RunDir, kind: FsKind, random: &mut StdRng) -> Result<Tally> {
+        let dir = run.dir(&kind.to_string())?;
+        let make = |number| LoopFs::make(&dir, &format!("disk-{number}"), kind, kind.bytes_min());
         let mut disks = (1..=TOGETHER).map(make).collect::<Result<Vec<_>>>()?;
         let mut tally = Tally::default();
         for round in 1..=self.rounds {
@@ -102,7 +90,7 @@ impl SyncRace {
                 let found = records_in(disk.mount_point())?;
                 tally.take(writer, found, cut_at);
                 if found < writer.durable {
-                    println!("{kind} round {round} disk {}: {}", number + 1, writer.tell(found, cut_at));
+                    println!("{kind} round {round} disk {}: {}", number + 1, writer.describe_loss(found, cut_at));
                 }
                 std::fs::remove_file(disk.mount_point().join(LOG))?;
             }
@@ -110,7 +98,7 @@ impl SyncRace {
         Ok(tally)
     }
 
-    /// Has a writer on each disk, and shuts all of them down. The writers end by the errors that follow.
+    /// Starts a writer on each disk and shuts all disks down. The resulting errors stop the writers.
     fn cut_under_load(&self, disks: &[LoopFs], load: Duration) -> Result<(Instant, Vec<Writer>)> {
         std::thread::scope(|scope| {
             let mut threads = Vec::new();
@@ -133,28 +121,25 @@ impl SyncRace {
     }
 }
 
-/// Who appends records to one file.
 #[derive(Debug)]
 struct Writer {
-    /// Closed when it ended: what is open would keep the file system busy.
+    /// Closed when the writer stops, because an open file would prevent unmounting.
     file: Option<File>,
     bare: bool,
-    /// Records that were called durable.
     durable: u64,
-    /// When the newest of them was written and its sync called, and when that said so.
+    /// When the sync of the newest durable record was called, and when it returned.
     newest: Option<(Instant, Instant)>,
 }
 
 impl Writer {
-    fn begin(folder: &Path, bare: bool) -> Result<Self> {
-        let path = folder.join(LOG);
-        let file = File::create(&path).with_context(|| format!("making {}", path.display()))?;
+    fn begin(dir: &Path, bare: bool) -> Result<Self> {
+        let path = dir.join(LOG);
+        let file = File::create(&path).with_context(|| format!("creating {}", path.display()))?;
         file.sync_all()?;
-        File::open(folder)?.sync_all()?;
+        File::open(dir)?.sync_all()?;
         Ok(Writer { file: Some(file), bare, durable: 0, newest: None })
     }
 
-    /// Until the disk is gone.
     fn write(&mut self) {
         let Some(file) = self.file.take() else { return };
         let mut at = 0;
@@ -176,15 +161,15 @@ impl Writer {
         Ok(at + record.len() as u64)
     }
 
-    fn tell(&self, found: u64, cut_at: Instant) -> String {
+    fn describe_loss(&self, found: u64, cut_at: Instant) -> String {
         let from_cut = |at: Instant| match at.checked_duration_since(cut_at) {
             Some(after) => format!("{:.1} ms after", after.as_secs_f64() * 1e3),
             None => format!("{:.1} ms before", cut_at.duration_since(at).as_secs_f64() * 1e3),
         };
         let newest = self.newest.map(|(called, said)| {
-            format!("; the newest {} the cut began, by a call from {} it", from_cut(said), from_cut(called))
+            format!("; the last sync returned {} the cut began and was called {} it", from_cut(said), from_cut(called))
         });
-        format!("{} records were called durable{}; {found} are there", self.durable, newest.unwrap_or_default())
+        format!("{} records were reported durable{}; {found} exist", self.durable, newest.unwrap_or_default())
     }
 }
 
@@ -201,22 +186,23 @@ impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} shutdowns, {} records called durable, the newest after the cut began {} times; lost {} times",
+            "{} shutdowns, {} records reported durable, {} shutdowns with a sync that succeeded after the \
+                 cut began, {} with data loss",
             self.shutdowns, self.durable, self.late, self.lost
         )
     }
 }
 
-/// The record of a number: its length and its bytes follow from it.
+/// A record whose length and content are derived from its number.
 fn record(number: u64) -> Vec<u8> {
     let length = RECORD_BYTES.start + number.wrapping_mul(7_919) % (RECORD_BYTES.end - RECORD_BYTES.start);
     let bytes = number.to_le_bytes().into_iter().cycle();
     bytes.zip(0..length).map(|(byte, at)| byte ^ at.to_le_bytes()[0]).collect()
 }
 
-/// How many records stand in a folder's file, from the first on without a gap.
-fn records_in(folder: &Path) -> Result<u64> {
-    let bytes = std::fs::read(folder.join(LOG))?;
+/// The number of consecutive valid records at the start of the file.
+fn records_in(dir: &Path) -> Result<u64> {
+    let bytes = std::fs::read(dir.join(LOG))?;
     let mut rest = bytes.as_slice();
     for number in 1.. {
         match rest.strip_prefix(record(number).as_slice()) {
@@ -233,19 +219,19 @@ mod tests {
 
     #[test]
     fn records_are_counted_up_to_the_first_that_is_not_whole() {
-        let folder = tempfile();
+        let dir = tempfile();
         let mut bytes: Vec<u8> = (1..=3).flat_map(record).collect();
-        std::fs::write(folder.join(LOG), &bytes).expect("written");
-        assert_eq!(records_in(&folder).expect("readable"), 3);
+        std::fs::write(dir.join(LOG), &bytes).expect("written");
+        assert_eq!(records_in(&dir).expect("readable"), 3);
         bytes.pop();
-        std::fs::write(folder.join(LOG), &bytes).expect("written");
-        assert_eq!(records_in(&folder).expect("readable"), 2);
-        std::fs::remove_dir_all(folder).expect("removed");
+        std::fs::write(dir.join(LOG), &bytes).expect("written");
+        assert_eq!(records_in(&dir).expect("readable"), 2);
+        std::fs::remove_dir_all(dir).expect("removed");
     }
 
     fn tempfile() -> PathBuf {
-        let folder = std::env::temp_dir().join(format!("sdm-sync-race-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).expect("made");
-        folder
+        let dir = std::env::temp_dir().join(format!("sdm-sync-race-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).expect("made");
+        dir
     }
 }

@@ -1,5 +1,5 @@
-//! A batch of seeds: one child process a seed, some of them at once; sums up, and tells of each failure the seed, how to
-//! repeat it and its last events.
+//! Runs a batch of seeds in parallel, one child process each, and prints a summary. For each failure it prints the last
+//! events and the command that reproduces it.
 
 use super::child;
 use super::invariants::coverage;
@@ -23,43 +23,38 @@ use std::sync::PoisonError;
 use std::time::Duration;
 use std::time::Instant;
 
-/// Events that are shown of a failed seed; all of them are in its folder.
+/// How many events of a failed seed are printed. The trace directory has all of them.
 const EVENTS_SHOWN: usize = 25;
 
-/// Violations that are shown of a failed seed.
 const VIOLATIONS_SHOWN: usize = 6;
 
-/// Files that two runs of a seed must have equal.
+/// Files that must be identical in two runs of a seed.
 const TRACES: [&str; 4] = ["history.jsonl", "log", "storage", "states"];
 
-/// A batch, as the command line gave it.
 #[derive(Clone, Debug)]
 pub struct Batch {
-    /// The seeds.
     pub seeds: Vec<Range<u64>>,
-    /// What the clients do.
     pub workload: Workload,
-    /// A defect that must be found.
+    /// A planted bug that the batch must find.
     pub planted: Option<Planted>,
-    /// Children at once.
     pub jobs: usize,
     /// Run each seed twice and compare the traces.
     pub check_determinism: bool,
-    /// Keep history and log of every seed.
+    /// Keep the history and log of passing seeds too.
     pub keep: bool,
-    /// What the logs hold.
+    /// A log filter, as in `RUST_LOG`.
     pub log: String,
-    /// Folder for traces.
+    /// The parent directory of traces.
     pub base: PathBuf,
 }
 
-/// How long one seed may take, on a machine with much else to do. One that never ends is a finding.
+/// The time limit for one seed on a busy machine. Exceeding it is a violation.
 const CHILD_TIME: Duration = Duration::from_secs(900);
 
-/// What a child says at its end.
+/// The last line of a child's output.
 #[derive(Clone, Debug, Default, Deserialize)]
 struct Report {
-    /// That it said nothing: it died, or was ended.
+    /// The child died or was killed without a report.
     #[serde(skip)]
     is_silent: bool,
     simulated_s: u64,
@@ -69,7 +64,7 @@ struct Report {
     coverage: BTreeMap<String, u64>,
     violations: Vec<String>,
     plan: String,
-    /// What tells the history from that of another run.
+    /// A digest of the history.
     #[serde(default)]
     history: String,
 }
@@ -79,20 +74,16 @@ struct Sum {
     seeds: u64,
     failed: Vec<u64>,
     differed: Vec<u64>,
-    /// Seeds whose child died without a word.
+    /// Seeds whose child produced no report.
     silent: Vec<u64>,
     report: Report,
     covered_in: BTreeMap<String, u64>,
 }
 
 impl Batch {
-    /// Runs the batch; the last line sums up.
-    ///
-    /// # Errors
-    /// A child cannot be started or its folder not be written.
     pub fn run(&self) -> Result<ExitCode> {
         if let Some(planted) = self.planted {
-            // Here already: each child would end at once, and say why to nobody.
+            // Fail here if the bug cannot be planted, because the children's errors are not shown.
             planted.plant()?;
         }
         let begun = Instant::now();
@@ -112,14 +103,13 @@ impl Batch {
             let seed = left.lock().unwrap_or_else(PoisonError::into_inner).next();
             let Some(seed) = seed else { return Ok(()) };
             if self.planted.is_some() && lock(sum).was_found() {
-                // It was found.
                 return Ok(());
             }
             let began = Instant::now();
-            let folder = self.base.join(format!("sim-{seed}"));
+            let dir = self.base.join(format!("sim-{seed}"));
             let traced = self.keep || self.check_determinism;
-            let report = self.child(seed, traced.then_some(folder.as_path()))?;
-            let differs = self.check_determinism && self.differs(seed, &folder)?;
+            let report = self.child(seed, traced.then_some(dir.as_path()))?;
+            let differs = self.check_determinism && self.differs(seed, &dir)?;
             let mut sum = lock(sum);
             println!(
                 "seed {seed}: {} operations, {} unknown, {} s simulated in {:.1} s, {}{}",
@@ -127,15 +117,15 @@ impl Batch {
                 report.unknown,
                 report.simulated_s,
                 began.elapsed().as_secs_f64(),
-                if report.violations.is_empty() { "nothing broken" } else { "BROKEN" },
-                if differs { ", and run again it DIFFERS" } else { "" },
+                if report.violations.is_empty() { "no violations" } else { "BROKEN" },
+                if differs { ", second run DIFFERS" } else { "" },
             );
             let failed = !report.violations.is_empty();
             sum.add(seed, &report, differs);
             if failed {
-                self.tell(seed, &report, &folder, traced)?;
+                self.report_failure(seed, &report, &dir, traced)?;
             } else if traced && !self.keep && !differs {
-                std::fs::remove_dir_all(&folder).context("remove a trace")?;
+                std::fs::remove_dir_all(&dir).context("removing a trace")?;
             }
         }
     }
@@ -146,32 +136,32 @@ impl Batch {
         if let Some(planted) = self.planted {
             command.arg("--planted").arg(planted.word());
         }
-        if let Some(folder) = trace {
-            command.arg("--trace").arg(folder).arg("--log").arg(&self.log);
+        if let Some(dir) = trace {
+            command.arg("--trace").arg(dir).arg("--log").arg(&self.log);
         }
         let output = child::ended_within(CHILD_TIME, &mut command)?;
         let said = String::from_utf8_lossy(&output.stdout);
         let report = said.lines().last().and_then(|line| serde_json::from_str(line).ok());
         Ok(report.unwrap_or_else(|| {
-            let why = format!("the child said nothing: {}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+            let why = format!(
+                "the child process produced no report: {}: {}",
+                output.status,
+                String::from_utf8_lossy(&output.stderr)
+            );
             Report { is_silent: true, violations: vec![why], ..Report::default() }
         }))
     }
 
-    /// Whether another run of the seed leaves another trace.
-    fn differs(&self, seed: u64, folder: &Path) -> Result<bool> {
+    /// Runs the seed again and returns whether its trace differs.
+    fn differs(&self, seed: u64, dir: &Path) -> Result<bool> {
         let again = self.base.join(format!("sim-{seed}-again"));
         self.child(seed, Some(&again))?;
         for name in TRACES {
-            let (one, other) = (std::fs::read(folder.join(name))?, std::fs::read(again.join(name))?);
+            let (one, other) = (std::fs::read(dir.join(name))?, std::fs::read(again.join(name))?);
             if one != other {
                 let at = one.iter().zip(&other).take_while(|(a, b)| a == b).count();
                 let line = one.iter().take(at).filter(|byte| **byte == b'\n').count() + 1;
-                println!(
-                    "seed {seed}: {name} differs at line {line}; see {} and {}",
-                    folder.display(),
-                    again.display()
-                );
+                println!("seed {seed}: {name} differs at line {line}; see {} and {}", dir.display(), again.display());
                 return Ok(true);
             }
         }
@@ -179,28 +169,28 @@ impl Batch {
         Ok(false)
     }
 
-    fn tell(&self, seed: u64, report: &Report, folder: &Path, traced: bool) -> Result<()> {
+    fn report_failure(&self, seed: u64, report: &Report, dir: &Path, traced: bool) -> Result<()> {
         if !traced {
-            // The same again, this time written down.
-            let again = self.child(seed, Some(folder))?;
+            // Run the seed again, this time with a trace.
+            let again = self.child(seed, Some(dir))?;
             if again.history != report.history {
-                println!("  run again it was ANOTHER RUN: what is written down may not show what failed");
+                println!(" the second run DIFFERS: its trace may not show the failure");
             }
         }
         println!("  {}", report.plan);
         for violation in report.violations.iter().take(VIOLATIONS_SHOWN) {
             println!("  violation: {violation}");
         }
-        let history = std::fs::read_to_string(folder.join("history.jsonl")).unwrap_or_default();
+        let history = std::fs::read_to_string(dir.join("history.jsonl")).unwrap_or_default();
         let lines: Vec<&str> = history.lines().collect();
         for line in lines.iter().skip(lines.len().saturating_sub(EVENTS_SHOWN)) {
             println!("  {line}");
         }
-        println!("  history, log and changes of the storage: {}", folder.display());
+        println!(" history, log and storage changes: {}", dir.display());
         let workload = self.workload.word();
         let planted = self.planted.map(|planted| format!(" --planted {}", planted.word())).unwrap_or_default();
         let program = evidence::command_line(self.planted.is_some());
-        println!("  again: {program} sim --seeds {seed} --workload {workload}{planted} --keep");
+        println!(" reproduce: {program} sim --seeds {seed} --workload {workload}{planted} --keep");
         Ok(())
     }
 
@@ -212,7 +202,7 @@ impl Batch {
             .iter()
             .map(|(what, times)| format!("{what} {times} (in {})", sum.covered_in.get(what).copied().unwrap_or(0)))
             .collect();
-        println!("covered, times (in so many seeds): {}", covered.join(", "));
+        println!("coverage, as count (in number of seeds): {}", covered.join(", "));
         let demanded = coverage::of(self.workload);
         let missing = self.missing(sum);
         let is_large = sum.seeds >= coverage::COVERING_SEEDS;
@@ -229,14 +219,15 @@ impl Batch {
             Some(_) => sum.was_found(),
         };
         if undecided > 0 {
-            println!("in {undecided} seeds nobody could say whether there is an order that explains all operations");
+            println!("seeds with an undecided linearizability check: {undecided}");
         }
         let again = match self.check_determinism {
             true => format!(", seeds that differed when run again: {:?}", sum.differed),
             false => String::new(),
         };
         println!(
-            "{}: {seeds} seeds, {} s simulated in {seconds:.0} s, {} operations, {} unknown, {} comparisons, {} faults, {} of {} things covered that a large batch must show, seeds with violations: {:?}{again}",
+            "{}: {seeds} seeds, {} s simulated in {seconds:.0} s, {} operations, {} unknown, {} comparisons, \
+                 {} faults, {} of {} coverage points, seeds with violations: {:?}{again}",
             if passed { "PASSED" } else { "FAILED" },
             sum.report.simulated_s,
             sum.report.operations,
@@ -250,7 +241,7 @@ impl Batch {
         if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 
-    /// What it must have seen and has not, though it is large enough.
+    /// The coverage points that a batch of this size should have reached but did not.
     fn missing(&self, sum: &Sum) -> Vec<&'static str> {
         if self.planted.is_some() {
             return Vec::new();
@@ -265,7 +256,7 @@ fn lock(sum: &Mutex<Sum>) -> MutexGuard<'_, Sum> {
 }
 
 impl Sum {
-    /// Whether a planted defect was found: by somebody who said what is wrong.
+    /// Whether a check found the planted bug. A child that crashed does not count.
     fn was_found(&self) -> bool {
         self.failed.iter().any(|seed| !self.silent.contains(seed))
     }
@@ -292,17 +283,18 @@ impl Sum {
     }
 }
 
-/// Seeds as the command line gives them: A..B without B, or one.
-///
-/// # Errors
-/// It is neither, or no seed is in it.
+/// Parses one seed, or a range `A..B` that excludes B.
 pub fn seeds(text: &str) -> Result<Range<u64>, String> {
     let number = |text: &str| text.parse::<u64>().map_err(|error| format!("{text:?}: {error}"));
     let seeds = match text.split_once("..") {
         Some((from, to)) => number(from)?..number(to)?,
         None => number(text).map(|seed| seed..seed.saturating_add(1))?,
     };
-    if seeds.is_empty() { Err("no seed is in it: B is left out, and must be above A".to_owned()) } else { Ok(seeds) }
+    if seeds.is_empty() {
+        Err("the range is empty: B is excluded and must be greater than A".to_owned())
+    } else {
+        Ok(seeds)
+    }
 }
 
 #[cfg(test)]
@@ -314,7 +306,10 @@ mod tests {
         assert_eq!(seeds("3..7"), Ok(3..7));
         assert_eq!(seeds("9"), Ok(9..10));
         assert!(seeds("a..b").is_err());
-        assert!(seeds("9..3").is_err() && seeds("5..5").is_err(), "it would pass without having shown anything");
+        assert!(
+            seeds("an empty batch would pass without testing anything").is_err() && seeds("5..5").is_err(),
+            "it would pass without having shown anything"
+        );
         assert_eq!(seeds(&format!("{}", u64::MAX - 1)), Ok(u64::MAX - 1..u64::MAX));
     }
 }

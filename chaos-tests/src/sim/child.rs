@@ -1,4 +1,4 @@
-//! A child process that must end in time.
+//! Runs a child process with time and memory limits.
 
 use anyhow::Context;
 use anyhow::Result;
@@ -13,37 +13,33 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 use std::time::Instant;
 
-/// Memory of one run, in bytes. One that grows on and on would take the machine's.
+/// The memory limit of one run in bytes, so that a leak cannot exhaust the machine.
 const MEMORY_MAX: u64 = 4 << 30;
 
-/// Between two looks at how much it has.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a process leaves. It is killed when it takes longer than this, or more memory than a run may have.
-///
-/// # Errors
-/// It cannot be started.
+/// Collects the output of a command, and kills it if it exceeds `time` or `MEMORY_MAX`.
 pub fn ended_within(time: Duration, command: &mut Command) -> Result<Output> {
     let command = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let child = command.spawn().context("start a child")?;
+    let child = command.spawn().context("starting a child process")?;
     let (process, begun) = (Pid::from_child(&child), Instant::now());
     std::thread::scope(|scope| {
         let (ended, end) = mpsc::channel::<()>();
         scope.spawn(move || {
-            while end.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Timeout) {
+            while end.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 if begun.elapsed() >= time || memory_of(process) > MEMORY_MAX {
-                    // It may have ended just now.
+                    // It may have just exited.
                     _ = kill_process(process, Signal::KILL);
                 }
             }
         });
-        let output = child.wait_with_output().context("hear a child");
+        let output = child.wait_with_output().context("reading the output of a child process");
         drop(ended);
         output
     })
 }
 
-/// Bytes that a process has in memory; 0 when it is gone.
+/// The resident memory of a process in bytes, or 0 if it has exited.
 fn memory_of(process: Pid) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero())).unwrap_or_default();
     let resident =

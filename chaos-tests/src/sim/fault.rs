@@ -1,69 +1,61 @@
-//! What can go wrong in a simulation, with what is needed to take it back.
+//! The faults of the simulation. Each carries what is needed to undo it.
 
 use rustix::io::Errno;
 use sdm_raft_store::disk::Crash;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A fault, with what is needed to take it back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Links that lose everything, by direction.
+    /// Directed links that drop all messages.
     Cut(&'static str, BTreeSet<(String, String)>),
-    /// Processes that are dead, with their machines or without.
+    /// Hosts whose process is killed or whose power is cut.
     Down(&'static str, Vec<String>),
-    /// Links whose messages take up to so long.
+    /// Links with this maximum latency.
     Slow(Vec<(String, String)>, Duration),
-    /// Links whose messages are held, to be delivered late.
+    /// Links whose messages are held and delivered late.
     Held(Vec<(String, String)>),
-    /// A member's disk whose syncs take so long.
+    /// A member whose syncs take this long.
     SlowDisk(String, Duration),
     /// A worker whose calls of the storage hang.
     HungStorage(String),
-    /// A domain in which all calls hang, whoever makes them.
+    /// A domain in which every worker's calls hang.
     HungDomain(&'static str),
-    /// A worker of whose calls of the storage one of so many fails with this error.
+    /// A worker for which one storage call in this many fails with this error.
     FailingStorage(String, u32, Errno),
-    /// The storage has no room.
     FullStorage,
-    /// A member's disk that fails: how, and whose. Its process may end by itself.
-    SickDisk(SickDisk, String),
-    /// The wall clocks of all hosts are off by so many milliseconds.
+    /// A member whose disk fails. Its process may exit.
+    DiskFault(DiskFault, String),
+    /// The wall clocks of all hosts are off by this many milliseconds.
     WallClock(i64),
-    /// Links that lose everything, and again do not, and again.
+    /// Links that repeatedly fail and recover.
     Flapping(BTreeSet<(String, String)>),
-    /// Members are killed and started again, one after the other: who is down, and who follows.
+    /// Members are restarted in turn: the one that is down, and those that remain.
     RollingRestart(Option<String>, Vec<String>),
-    /// A worker that nobody hears, and whose calls of the storage hang: as a process that was stopped.
+    /// A worker that is partitioned and whose storage calls hang, like a stopped process.
     Paused(String, BTreeSet<(String, String)>),
 }
 
-/// What fails on a member's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SickDisk {
-    /// Whatever is synced: it is lost then.
+pub enum DiskFault {
+    /// Syncs fail, and their data is lost.
     Syncs,
-    /// Whatever is written.
     Writes,
-    /// So many bytes of room are left.
+    /// Only this many bytes are free.
     Full(u64),
-    /// New files, and so snapshots; the log goes on.
+    /// Creating files fails, which stops snapshots but not the log.
     Files,
-    /// Its power, and with it the machine's, just before the call that comes after so many more. What was not synced is
-    /// gone, or torn.
+    /// The power fails after this many more disk calls. Unsynced data is lost or torn.
     Power(u64, Crash),
 }
 
-/// The processes of all members.
 pub const KILL_OF_ALL: &str = "kill-of-all";
 
-/// The processes of so many members that the others can do nothing.
 pub const KILL_OF_MAJORITY: &str = "kill-of-majority";
 
 /// The power of the shared storage and of all workers.
 pub const STORAGE_POWER_CUT: &str = "storage-power-cut";
 
-/// The power of everything.
 pub const POWER_CUT_OF_EVERYTHING: &str = "power-cut-of-everything";
 
 impl Fault {
@@ -72,7 +64,7 @@ impl Fault {
         matches!(self, Fault::Down(STORAGE_POWER_CUT | POWER_CUT_OF_EVERYTHING, _))
     }
 
-    /// As the coverage has it.
+    /// The fault's coverage point.
     pub fn name(&self) -> &'static str {
         match self {
             Fault::Cut(name, _) | Fault::Down(name, _) => name,
@@ -83,10 +75,10 @@ impl Fault {
             Fault::HungDomain(_) => "hung-domain",
             Fault::FailingStorage(..) => "failing-storage",
             Fault::FullStorage => "full-storage",
-            Fault::SickDisk(SickDisk::Full(_), _) => "disk-full",
-            Fault::SickDisk(SickDisk::Files, _) => "snapshots-fail",
-            Fault::SickDisk(SickDisk::Power(..), _) => "planned-power-cut",
-            Fault::SickDisk(..) => "disk-eio",
+            Fault::DiskFault(DiskFault::Full(_), _) => "disk-full",
+            Fault::DiskFault(DiskFault::Files, _) => "snapshots-fail",
+            Fault::DiskFault(DiskFault::Power(..), _) => "planned-power-cut",
+            Fault::DiskFault(..) => "disk-eio",
             Fault::WallClock(_) => "wall-clock-jump",
             Fault::Flapping(_) => "flapping",
             Fault::RollingRestart(..) => "rolling-restart",

@@ -1,14 +1,15 @@
-//! The simulation: real coordinators and real workers, with their real services, on simulated links, disks and storage,
-//! in one thread, under the simulation's time and randomness. The same seed is the same run, byte for byte.
+//! Deterministic simulation: the real members and workers run in one thread on simulated links, disks, storage, time
+//! and randomness. A seed always produces the same run, byte for byte.
 //!
-//! ```text
-//!  batch ─ one child process a seed ─▶ run ─ turmoil ─ hosts (members, workers) on network, watched storage
-//!                                       │             clients, operator
-//!                                       └ between two steps: nemesis, observer, deletions      verdict, fencing ──▶ history
-//! ```
+//! In each run the cluster forms, clients work under faults, the faults end, and the final state is checked. Some runs
+//! then lose all members and restore a backup.
 //!
-//! Phases: the cluster forms; clients work under faults; everything is healed and clients finish; then what was promised
-//! is compared with what is there; at last all members are lost, and a backup becomes a new cluster. What real disks, kernels and processes do is for the other scenarios.
+//! - `batch`, `child`: one child process per seed
+//! - `plan`, `run`, `shared`: a seed's configuration, main loop and shared state
+//! - `hosts`, `storage`: the product on simulated machines, and the storage that workers share
+//! - `clients`: the workload and the operator
+//! - `fault`, `nemesis`: the faults, injected between steps
+//! - `invariants`: the checks
 
 mod batch;
 mod child;

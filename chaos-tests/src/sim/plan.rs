@@ -1,5 +1,5 @@
-//! What a seed draws before anything runs: how large the cluster is, how fast its links and timers are, who works on it,
-//! for how long. The faults are drawn while it runs (`nemesis`).
+//! The configuration that a seed determines before the run: cluster size, latencies, timers, workload and duration. The
+//! nemesis draws the faults during the run.
 
 use super::clients::operator::DOMAINS;
 use super::clients::operator::SHARE;
@@ -16,76 +16,74 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// What the clients do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Workload {
-    /// Locks and requests that are refused; no worker
+    /// Locks and refused transactions, without workers
     Locks,
-    /// The same, and disks on domains that several workers share
+    /// Locks, transactions, and disks on domains that several workers share
     Disks,
 }
 
-/// A defect that must be found: the first four of what the product stands on, planted in the simulation, all others of
-/// the product itself, in a build with the feature `planted` alone.
+/// A bug that the simulation must find. The first four are in the simulated environment. The others are in the product
+/// and need the `planted` feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Planted {
-    /// A power cut takes the newest batches of the log that were synced: as if the log was not
+    /// A power cut loses the newest synced log batches
     LyingDisk,
-    /// One rename of forty on the storage is answered, and not done
+    /// The storage acknowledges one rename in forty without performing it
     LostRename,
-    /// The shared storage answers syncs, and keeps nothing because of them
+    /// The shared storage acknowledges syncs without making data durable
     StorageNotSynced,
-    /// Leases are counted on a clock that jumps, instead of one that only runs
+    /// Leases use the wall clock instead of a monotonic clock
     JumpingClock,
-    /// The log is not made durable; its witness is
+    /// The log is not synced, but its witness file is
     LogNotSynced,
-    /// Neither the log nor its witness is made durable
+    /// Neither the log nor its witness file is synced
     NothingSynced,
-    /// A vote is answered before it is written anywhere
+    /// A vote is granted before it is written to disk
     VoteNotSynced,
-    /// What a majority has not confirmed within 200 ms is acknowledged all the same
+    /// An entry is acknowledged after 200 ms even without a majority
     AcknowledgeEarly,
-    /// A report of a closed attempt counts as one of the attempt that followed
+    /// A report from a closed attempt is credited to the next attempt
     ClosedReport,
-    /// Names of attempts are garbage as soon as the attempt is assigned
+    /// An attempt's directories become garbage as soon as it is assigned
     CollectRunning,
-    /// Names of an attempt that did not win never become garbage
+    /// The directories of a failed attempt never become garbage
     ForgetGarbage,
-    /// The trash is collected before its retention is over
+    /// The trash is collected before its retention period ends
     TrashEarly,
-    /// A disk is shown whose placement was never published
+    /// A disk becomes visible before its placement is published
     VisibleEarly,
-    /// A copy is resumed from a checkpoint that was never made durable
+    /// A copy resumes from a checkpoint that was never synced
     CheckpointNotSynced,
-    /// The next attempt gets the names of the one before
+    /// An attempt reuses the directory names of the previous attempt
     NamesAgain,
-    /// Snapshots leave out locks, and so who holds which token
+    /// Raft snapshots omit locks and their tokens
     SnapshotForgetsTokens,
-    /// Snapshots leave out finished transactions, and so their request ids
+    /// Raft snapshots omit finished transactions and their request ids
     SnapshotForgetsRequests,
-    /// Members answer reads from what they have, whether or not the leader still leads
+    /// Members serve reads without confirming that the leader still leads
     ReadWithoutIndex,
-    /// A session is renewed while its expiry is on its way
+    /// A session is renewed while its expiry is being committed
     KeepaliveExpiring,
-    /// The leader renews sessions without making sure that it still leads
+    /// The leader renews sessions without confirming that it still leads
     KeepaliveUnconfirmed,
-    /// A new leader does not give everyone the full lease again
+    /// A new leader does not restart every lease
     LeaseNotRenewed,
-    /// The leader ends a lease when it is over by the leader's own clock, however fast that runs
+    /// The leader expires leases without a margin for clock drift
     LeaseWithoutMargin,
-    /// A member that was removed is let in, and told nothing
+    /// A removed member is accepted and never told of its removal
     RemovedStays,
-    /// A member that was removed is let in and keeps its seat: it votes, and counts for every majority
+    /// A removed member is accepted and still counts as a voter
     RemovedVotes,
 }
 
 impl Planted {
-    /// As the command line has it.
     pub fn word(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// The failpoints of the product at which it is planted; none for one of the simulation itself.
+    /// The product's failpoints that plant this bug. Empty for a bug in the simulated environment.
     fn failpoints(self) -> &'static [&'static str] {
         match self {
             Planted::LyingDisk | Planted::LostRename | Planted::StorageNotSynced | Planted::JumpingClock => &[],
@@ -112,15 +110,13 @@ impl Planted {
         }
     }
 
-    /// Plants it in this process.
-    ///
-    /// # Errors
-    /// The product of this build has no place for it.
+    /// Arms the bug's failpoints in this process. Fails in a build without failpoints.
     pub fn plant(self) -> Result<()> {
         for plan in self.failpoints() {
             if !arm(plan) {
                 bail!(
-                    "this build plants no bugs in the product: cargo run --release -p chaos-tests --features planted -- ..."
+                    "this build has no failpoints; use cargo run --release -p chaos-tests --features planted \
+                         -- ..."
                 );
             }
         }
@@ -139,7 +135,6 @@ fn arm(_plan: &str) -> bool {
 }
 
 impl Workload {
-    /// As the command line has it.
     pub fn word(self) -> &'static str {
         match self {
             Workload::Locks => "locks",
@@ -148,43 +143,34 @@ impl Workload {
     }
 }
 
-/// One seed's configuration.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed.
     pub seed: u64,
-    /// What the clients do.
     pub workload: Workload,
-    /// A defect that must be found.
     pub planted: Option<Planted>,
-    /// Members at first, m1 and on.
+    /// The initial number of members.
     pub members: usize,
-    /// Machines beyond those, on which members are started later.
+    /// Extra machines on which members can be added later.
     pub spares: usize,
-    /// Workers, w1 and on.
     pub workers: usize,
-    /// Hosts with clients, c1 and on.
     pub client_hosts: usize,
-    /// By how many feature levels the build that the first members begin with is older. Whoever is started again is of the
-    /// newest.
+    /// How many feature levels older the initial members are. A restarted member is current.
     pub levels_behind: u32,
-    /// Raft's timers.
     pub timing: RaftTiming,
-    /// When members cut their logs.
+    /// When members compact their logs.
     pub log_cut: LogCut,
-    /// Shortest and longest way of a message.
+    /// The minimum and maximum message latency.
     pub latency: (Duration, Duration),
-    /// How much faster than true time each host's clock runs, in millionths, by its name.
+    /// The clock drift of each host, in parts per million.
     pub clocks_fast_ppm: BTreeMap<String, i64>,
-    /// How long a sync of a member's log takes.
     pub sync_time: Duration,
-    /// Longest call of the storage; most are far shorter.
+    /// The longest storage call. Most are much shorter.
     pub call_time: Duration,
-    /// Whether the first two workers reach one domain each, so that what goes to the other domain is pulled from its worker.
+    /// Whether the first two workers reach one domain each, so that copies between domains go through both.
     pub apart: bool,
-    /// Whether the shared storage has the habits of NFS.
+    /// Whether the shared storage has NFS semantics.
     pub nfs: bool,
-    /// Whether all members are lost at the end, and a backup is restored.
+    /// Whether the run ends by losing all members and restoring a backup.
     pub restores: bool,
     /// How long clients work under faults.
     pub work_time: Duration,
@@ -193,11 +179,10 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// What this seed draws.
     pub fn draw(seed: u64, workload: Workload) -> Self {
         let mut random = StdRng::seed_from_u64(seed ^ 0x9e37_79b9_7f4a_7c15);
         let members = *pick(&mut random, &[3, 3, 3, 3, 3, 3, 4, 4, 5, 7]);
-        // With more, a run takes too long.
+        // More machines would make a run too slow.
         let spares = if members > 5 { 0 } else { *pick(&mut random, &[0, 1, 1]) };
         let workers = match workload {
             Workload::Locks => 0,
@@ -232,7 +217,8 @@ impl Plan {
             members,
             spares,
             workers,
-            levels_behind: random.random_range(0..=2),
+            // Two seeds in three start with a rolling upgrade. Only the previous level is supported.
+            levels_behind: random.random_range(0..=2_u32).min(1),
             client_hosts,
             timing,
             log_cut,
@@ -248,41 +234,38 @@ impl Plan {
         }
     }
 
-    /// Beneath which folders a worker works.
+    /// The directories under which a worker may access storage.
     pub fn reach(&self, worker: &str) -> Vec<PathBuf> {
         let own = self.worker_names().iter().position(|name| name == worker).and_then(|number| DOMAINS.get(number));
         vec![PathBuf::from(own.filter(|_| self.apart).map_or(SHARE, |(_, path)| path))]
     }
 
-    /// Names of the machines for members.
     pub fn member_names(&self) -> Vec<String> {
         member_names(self.members + self.spares).collect()
     }
 
-    /// Names of the workers.
     pub fn worker_names(&self) -> Vec<String> {
         worker_names(self.workers).collect()
     }
 
-    /// Names of the hosts with clients.
     pub fn client_names(&self) -> Vec<String> {
         client_names(self.client_hosts).collect()
     }
 
-    /// How much faster than true time this host's clock runs, in millionths.
     pub fn clock_fast_ppm(&self, host: &str) -> i64 {
         self.clocks_fast_ppm.get(host).copied().unwrap_or_default()
     }
 
-    /// Where members are reached.
     pub fn addresses(&self) -> Vec<String> {
         self.member_names().iter().map(|name| format!("{name}:{MEMBER_PORT}")).collect()
     }
 
-    /// Short, for the history.
+    /// A one-line description for the history.
     pub fn words(&self) -> String {
         format!(
-            "{} members, {} levels behind, and {} spare, {} workers, {} client hosts, election {}..{} ms, latency {}..{} ms, sync {} ms, storage {} ms{}, {} s of work, a fault every {} ms, log cut from {} KiB on, {} entries kept",
+            "{} members, {} levels behind, {} spare, {} workers, {} client hosts, election {}..{} ms, \
+                 latency {}..{} ms, sync {} ms, storage {} ms{}, {} s of work, a fault every {} ms, log \
+                 compacted from {} KiB, {} entries kept",
             self.members,
             self.levels_behind,
             self.spares,
@@ -320,17 +303,14 @@ fn client_names(count: usize) -> impl Iterator<Item = String> {
     (1..=count).map(|n| format!("c{n}"))
 }
 
-/// Clocks that are being set right run so fast or slow: as much as chrony does by default (`maxslewrate`), and a little of
-/// their own.
+/// The drift of a slewing clock: chrony's default `maxslewrate`, plus a little natural drift.
 const CLOCK_FAST_PPM: RangeInclusive<i64> = -84_000..=84_000;
 
-/// Where every member listens.
 pub const MEMBER_PORT: u16 = 7400;
 
-/// Where every worker listens.
 pub const WORKER_PORT: u16 = 7500;
 
-/// One of them. None of the lists is empty.
+/// A random element of a non-empty slice.
 pub fn pick<'a, T>(random: &mut StdRng, of: &'a [T]) -> &'a T {
     &of[random.random_range(0..of.len())]
 }

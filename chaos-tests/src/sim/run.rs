@@ -1,15 +1,15 @@
-//! One seed, in a process of its own: builds the simulated hosts, steps them, drives the phases and the nemesis, and
-//! reports. Nothing here waits for real time.
+//! Runs one seed in its own process: builds the hosts, steps them, drives the phases and the nemesis, and prints a
+//! report. Nothing here waits for real time.
 
 use super::clients;
-use super::clients::Knowledge;
+use super::clients::Expectations;
 use super::clients::membership_client;
 use super::clients::operator;
 use super::clients::restore;
 use super::hosts;
 use super::invariants::deletions;
 use super::invariants::log_probe;
-use super::invariants::log_probe::Listening;
+use super::invariants::log_probe::LogProbe;
 use super::invariants::observer;
 use super::nemesis::Nemesis;
 use super::plan::Plan;
@@ -20,7 +20,7 @@ use super::shared::Shared;
 use super::storage::nfs::Nfs;
 use crate::checkers;
 use crate::harness::libc_overrides::Simulated;
-use crate::history::Promise;
+use crate::history::Guarantee;
 use anyhow::Result;
 use serde_json::json;
 use std::fs::File;
@@ -40,39 +40,34 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use turmoil::Sim;
 
-/// A simulation's step: links and timers are no finer. Half of the time of a quiet run goes into steps in which nothing happens;
-/// with steps of 2 ms a seed takes a third longer.
+/// The resolution of links and timers. An idle run spends half its time in empty steps; at 2 ms a seed takes a third
+/// longer.
 const TICK: Duration = Duration::from_millis(4);
 
-/// Segments that a simulated socket holds, and connections that wait to be accepted. turmoil panics past the latter.
+/// The segments that a simulated socket buffers, and its accept backlog. turmoil panics if the backlog overflows.
 const SOCKET_CAPACITY: usize = 65_536;
 
-/// Stack of the simulation's thread: debug builds of services are deep.
+/// Debug builds of the services need a deep stack.
 const STACK_BYTES: usize = 64 << 20;
 
-/// How long clients may take to finish what they began, after everything was healed.
+/// How long clients may take to finish after the faults end.
 const FINISH_TIME: Duration = Duration::from_secs(240);
 
-/// Longest simulated time of a run.
 const RUN_TIME: Duration = Duration::from_secs(1_200);
 
-/// Operations that are tried on one lock or disk to find an order. Histories of a run need some thousands.
+/// The step limit of the linearizability search, per lock or disk. A typical run needs a few thousand.
 const ORDER_STEPS: u64 = 300_000;
 
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// One seed, as its process is told.
 #[derive(Clone, Debug)]
 pub struct SeedRun {
-    /// The seed.
     pub seed: u64,
-    /// What the clients do.
     pub workload: Workload,
-    /// A defect that must be found.
     pub planted: Option<Planted>,
-    /// Folder for history and log, made if missing.
+    /// The directory for the history and log, created if missing.
     pub trace: Option<std::path::PathBuf>,
-    /// What the log holds, as in RUST_LOG.
+    /// A log filter, as in `RUST_LOG`.
     pub log: String,
 }
 
@@ -85,10 +80,7 @@ impl tracing_subscriber::fmt::time::FormatTime for SimTime {
 }
 
 impl SeedRun {
-    /// Runs it, prints the report as one line of JSON, and ends the process.
-    ///
-    /// # Errors
-    /// The folder cannot be written.
+    /// Runs the seed, prints the report as one line of JSON, and exits the process.
     pub fn run(&self) -> Result<ExitCode> {
         if let Some(planted) = self.planted {
             planted.plant()?;
@@ -98,53 +90,53 @@ impl SeedRun {
             PANICS.lock().unwrap_or_else(PoisonError::into_inner).push(panic.to_string());
         }));
         let simulated = Simulated::begin(self.seed);
-        // A thread that has drawn nothing yet: the standard library and rand keep what they drew first by thread.
+        // Use a fresh thread, because the standard library and rand cache their first random seed per thread.
         let run = self.clone();
         let running = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || run.simulate(simulated))?;
         running.join().unwrap_or_else(|_| anyhow::bail!("the simulation panicked: {:?}", PANICS.lock()))
     }
 
-    /// Has the product's words written down where that was asked for, and listened to.
+    /// Installs the log probe and the log writer.
     fn listen(&self) -> Result<()> {
-        let listening = Listening.with_filter(tracing_subscriber::filter::filter_fn(log_probe::listens_to));
-        // The same layers whether or not anything is written: without one of them a seed is another run (seen, not
-        // understood), and what failed would not fail again when it is written down.
+        let probe = LogProbe.with_filter(tracing_subscriber::filter::filter_fn(log_probe::listens_to));
+        // The layers must be the same with and without a trace. Omitting one changes the run (observed, cause unknown),
+        // and a failure would then not recur when it is traced.
         let (log, level): (Box<dyn Write + Send>, &str) = match &self.trace {
             None => (Box::new(std::io::sink()), "off"),
-            Some(folder) => {
-                std::fs::create_dir_all(folder)?;
-                (Box::new(LineWriter::new(File::create(folder.join("log"))?)), &self.log)
+            Some(dir) => {
+                std::fs::create_dir_all(dir)?;
+                (Box::new(LineWriter::new(File::create(dir.join("log"))?)), &self.log)
             }
         };
         let layer = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(SimTime).with_writer(Mutex::new(log));
         let written = layer.with_filter(tracing_subscriber::EnvFilter::new(level));
-        tracing_subscriber::registry().with(written).with(listening).init();
+        tracing_subscriber::registry().with(written).with(probe).init();
         Ok(())
     }
 
     fn simulate(self, simulated: Simulated) -> Result<ExitCode> {
         let plan = Plan { planted: self.planted, ..Plan::draw(self.seed, self.workload) };
         let shared = Shared::new(plan.clone(), plan.client_hosts * clients::LOCK_CLIENTS);
-        let knowledge = Knowledge::default();
+        let expectations = Expectations::default();
         let mut sim = build(&plan);
-        register(&mut sim, &shared, &knowledge);
+        register(&mut sim, &shared, &expectations);
         shared.history.event("info", "nemesis", "plan", &self.seed.to_string(), json!(plan.words()));
         drive(&mut sim, &shared);
         judge(&shared);
-        // What destructors do is no part of the run.
+        // Destructors are not part of the run.
         drop(simulated);
-        if let Some(folder) = &self.trace {
-            self.write_down(folder, &shared)?;
+        if let Some(dir) = &self.trace {
+            self.write_down(dir, &shared)?;
         }
         println!("{}", self.report(&shared, &sim));
         std::process::exit(i32::from(!shared.history.violations().is_empty()));
     }
 
-    fn write_down(&self, folder: &Path, shared: &Shared) -> Result<()> {
-        std::fs::write(folder.join("history.jsonl"), shared.history.events())?;
-        std::fs::write(folder.join("storage"), shared.storage.journal.lines())?;
+    fn write_down(&self, dir: &Path, shared: &Shared) -> Result<()> {
+        std::fs::write(dir.join("history.jsonl"), shared.history.events())?;
+        std::fs::write(dir.join("storage"), shared.storage.journal.lines())?;
         let hashes: Vec<String> = shared.seen().hashes.iter().map(|(at, (hash, _))| format!("{at} {hash}\n")).collect();
-        std::fs::write(folder.join("states"), hashes.concat())?;
+        std::fs::write(dir.join("states"), hashes.concat())?;
         Ok(())
     }
 
@@ -178,7 +170,7 @@ impl SeedRun {
     }
 }
 
-/// Tells two runs apart; the same in every process.
+/// A hash that is the same in every process.
 fn digest(history: &str) -> u64 {
     let mut hasher = std::hash::DefaultHasher::new();
     history.hash(&mut hasher);
@@ -198,7 +190,7 @@ fn build(plan: &Plan) -> Sim<'static> {
     builder.build()
 }
 
-fn register(sim: &mut Sim<'static>, shared: &Arc<Shared>, knowledge: &Knowledge) {
+fn register(sim: &mut Sim<'static>, shared: &Arc<Shared>, expectations: &Expectations) {
     for name in shared.plan.member_names() {
         let (shared, host) = (shared.clone(), name.clone());
         sim.host(name.as_str(), move || hosts::member(host.clone(), shared.clone()));
@@ -208,20 +200,20 @@ fn register(sim: &mut Sim<'static>, shared: &Arc<Shared>, knowledge: &Knowledge)
         sim.host(name.as_str(), move || hosts::worker(host.clone(), shared.clone()));
     }
     for (number, name) in shared.plan.client_names().into_iter().enumerate() {
-        let (shared, host, knowledge) = (shared.clone(), name.clone(), knowledge.clone());
-        sim.host(name.as_str(), move || clients::host(host.clone(), number, shared.clone(), knowledge.clone()));
+        let (shared, host, expectations) = (shared.clone(), name.clone(), expectations.clone());
+        sim.host(name.as_str(), move || clients::host(host.clone(), number, shared.clone(), expectations.clone()));
     }
     let changing = shared.clone();
     sim.host(membership_client::NAME, move || membership_client::host(changing.clone()));
-    let (shared, shelf) = (shared.clone(), knowledge.shelf.clone());
-    sim.host(operator::NAME, move || operator::host(shared.clone(), shelf.clone()));
+    let (shared, expected_disks) = (shared.clone(), expectations.expected_disks.clone());
+    sim.host(operator::NAME, move || operator::host(shared.clone(), expected_disks.clone()));
 }
 
-/// What was told, as a whole.
+/// Runs the history checkers.
 fn judge(shared: &Shared) {
     let judgement = checkers::judge(&shared.history.recorded(), ORDER_STEPS);
-    for (promise, what) in judgement.broken {
-        shared.violated(promise, what);
+    for (guarantee, what) in judgement.broken {
+        shared.violated(guarantee, what);
     }
     for what in &judgement.unknown {
         shared.history.event("info", "checker", "undecided", "", json!(what));
@@ -251,28 +243,28 @@ fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
             Phase::Working => nemesis.step(sim),
             Phase::Healing if *shared.finished.borrow() > shared.plan.client_hosts => shared.enter(Phase::Checking),
             Phase::Healing if since >= FINISH_TIME => {
-                shared.violated(Promise::Serves, "clients do not come to an end after everything was healed");
+                shared.violated(Guarantee::Serves, "the clients did not finish after the faults ended");
                 return;
             }
             Phase::Over => return,
             _ => {}
         }
         if let Err(error) = sim.step() {
-            shared.violated(Promise::Serves, format!("a host ended: {error}"));
+            shared.violated(Guarantee::Serves, format!("a host exited: {error}"));
             return;
         }
         let now_ns = u64::try_from(sim.elapsed().as_nanos()).unwrap_or(u64::MAX);
         shared.now_ns.store(now_ns, Ordering::Relaxed);
         for broken in shared.storage.journal.take_broken() {
-            shared.violated(Promise::Fenced, broken);
+            shared.violated(Guarantee::Fenced, broken);
         }
         observer::look(shared);
         deletions::judge(shared);
         for panic in PANICS.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
-            shared.violated(Promise::Serves, format!("a panic: {panic}"));
+            shared.violated(Guarantee::Serves, format!("a panic: {panic}"));
         }
         if sim.elapsed() >= RUN_TIME {
-            shared.violated(Promise::Serves, format!("the run does not end: it is still {phase:?}"));
+            shared.violated(Guarantee::Serves, format!("the run timed out in phase {phase:?}"));
             return;
         }
     }

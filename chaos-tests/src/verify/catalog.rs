@@ -1,11 +1,12 @@
-//! The catalog's lists, waiting until nothing is open and nothing is garbage, and the storage held against the catalog.
+//! Lists the catalog, waits for transactions and garbage collection to finish, and compares the storage with the
+//! catalog.
 
 use crate::workload::Answer;
 use crate::workload::Endpoints;
-use crate::workload::disks;
-use crate::workload::domains;
-use crate::workload::garbage;
-use crate::workload::transactions;
+use sdm_client::services::disks;
+use sdm_client::services::domains;
+use sdm_client::services::garbage;
+use sdm_client::services::transactions;
 use sdm_proto::limits::PAGE_SIZE_MAX;
 use sdm_proto::wire::v1;
 use sdm_storage_worker::driver::DomainDriver;
@@ -16,16 +17,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-/// How long one question is asked.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long open transactions may take to end, and garbage to be collected, once nothing disturbs them.
+/// How long open transactions and garbage collection may take once all faults have ended.
 pub const SETTLE_TIME: Duration = Duration::from_secs(240);
 
-/// The first page of a list, as long as pages get.
+/// A request for the first page, of the maximum size.
 pub fn first_page() -> Option<v1::PageRequest> {
     page(String::new())
 }
@@ -39,9 +38,9 @@ async fn open_transactions(members: &mut Endpoints) -> Result<Vec<v1::Transactio
         let request = v1::ListTransactionsRequest { page: page(String::new()), open_only: true, ..Default::default() };
         transactions(channel).list_transactions(request).await
     };
-    match members.insist(PATIENCE, call).await.0 {
+    match members.call(TIMEOUT, call).await.0 {
         Answer::Done(list) => Ok(list.items),
-        other => Err(format!("the transactions are not listed: {other:?}")),
+        other => Err(format!("cannot list transactions: {other:?}")),
     }
 }
 
@@ -50,16 +49,13 @@ async fn garbage_rows(members: &mut Endpoints) -> Result<Vec<v1::Garbage>, Strin
         let request = v1::ListGarbageRequest { page: page(String::new()), ..Default::default() };
         garbage(channel).list_garbage(request).await
     };
-    match members.insist(PATIENCE, call).await.0 {
+    match members.call(TIMEOUT, call).await.0 {
         Answer::Done(list) => Ok(list.items),
-        other => Err(format!("the garbage is not listed: {other:?}")),
+        other => Err(format!("cannot list garbage: {other:?}")),
     }
 }
 
-/// Waits until nothing is open and nothing is garbage. With `collect` a collection is asked for.
-///
-/// # Errors
-/// What is left after a time in which all of it should have ended.
+/// Waits until there are no open transactions and no garbage. With `collect`, also requests collections.
 pub async fn await_idle(members: &mut Endpoints, collect: bool) -> Result<(), String> {
     let begun = tokio::time::Instant::now();
     loop {
@@ -80,17 +76,13 @@ pub async fn await_idle(members: &mut Endpoints, collect: bool) -> Result<(), St
         if open.is_empty() && collect {
             let call =
                 |channel| async move { garbage(channel).run_collection(v1::RunCollectionRequest::default()).await };
-            // Refused or not: the list tells.
-            let _ = members.insist(PATIENCE, call).await;
+            // The next listing shows whether it worked.
+            let _ = members.call(TIMEOUT, call).await;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// All disks, as one member lists them.
-///
-/// # Errors
-/// It does not.
 pub async fn all_disks(member: &mut Endpoints) -> Result<Vec<v1::Disk>, String> {
     let mut found = Vec::new();
     let mut token = String::new();
@@ -99,12 +91,12 @@ pub async fn all_disks(member: &mut Endpoints) -> Result<Vec<v1::Disk>, String> 
             let request = v1::ListDisksRequest { page: page(token.clone()), ..Default::default() };
             async move { disks(channel).list_disks(request).await }
         };
-        match member.insist(PATIENCE, call).await.0 {
+        match member.call(TIMEOUT, call).await.0 {
             Answer::Done(list) => {
                 found.extend(list.items);
                 token = list.page.unwrap_or_default().next_page_token;
             }
-            other => return Err(format!("{} does not list the disks: {other:?}", member.address())),
+            other => return Err(format!("{} cannot list disks: {other:?}", member.address())),
         }
         if token.is_empty() {
             return Ok(found);
@@ -116,24 +108,18 @@ async fn all_domains(members: &mut Endpoints) -> Result<Vec<v1::Domain>, String>
     let call = |channel| async move {
         domains(channel).list_domains(v1::ListDomainsRequest { page: page(String::new()) }).await
     };
-    match members.insist(PATIENCE, call).await.0 {
+    match members.call(TIMEOUT, call).await.0 {
         Answer::Done(list) => Ok(list.items),
-        other => Err(format!("the domains are not listed: {other:?}")),
+        other => Err(format!("cannot list domains: {other:?}")),
     }
 }
 
-/// Id of each domain, by name.
-///
-/// # Errors
-/// The domains are not listed.
+/// Domain ids by name.
 pub async fn domain_ids(members: &mut Endpoints) -> Result<BTreeMap<String, String>, String> {
     Ok(all_domains(members).await?.into_iter().map(|domain| (domain.name, domain.id)).collect())
 }
 
-/// Waits until some worker reaches each domain: one that was cut off comes back by itself.
-///
-/// # Errors
-/// The domains that none reaches after a time in which it should have.
+/// Waits until every domain is reachable by some worker. Partitioned workers reconnect by themselves.
 pub async fn await_reach(members: &mut Endpoints) -> Result<(), String> {
     let begun = tokio::time::Instant::now();
     loop {
@@ -146,23 +132,23 @@ pub async fn await_reach(members: &mut Endpoints) -> Result<(), String> {
             let named: Vec<String> = unreached.iter().map(|at| format!("{} ({})", at.name, at.state_reason)).collect();
             return Err(format!("no worker reaches these domains after {} s: {named:?}", SETTLE_TIME.as_secs()));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// How the folder of the domain with this id, beneath `path`, differs from its disks in the catalog.
+/// Describes each difference between the `images` directory of a domain under `path` and its disks in the catalog.
 pub async fn storage_differs<S: Storage>(files: &S, path: &Path, domain: &str, disks: &[&v1::Disk]) -> Vec<String> {
-    let folder = path.join(domain).join("images");
-    let root = match files.open_root(&folder).await {
+    let dir = path.join(domain).join("images");
+    let root = match files.open_root(&dir).await {
         Ok(root) => root,
-        Err(error) => return vec![format!("{} does not open: {error}", folder.display())],
+        Err(error) => return vec![format!("cannot open {}: {error}", dir.display())],
     };
     let names = |path: EntryPath| {
         let root = &root;
         async move {
             match root.list(&path).await {
                 Ok(entries) => Ok(entries.into_iter().map(|entry| entry.name).collect::<BTreeSet<String>>()),
-                Err(error) => Err(format!("{path} is not listed: {error}")),
+                Err(error) => Err(format!("cannot list {path}: {error}")),
             }
         }
     };
@@ -172,7 +158,7 @@ pub async fn storage_differs<S: Storage>(files: &S, path: &Path, domain: &str, d
     };
     let expected: BTreeSet<String> = disks.iter().map(|disk| disk.placement_id.clone()).collect();
     let mut differs: Vec<String> =
-        found.difference(&expected).map(|name| format!("{name} lies there and the catalog does not know it")).collect();
+        found.difference(&expected).map(|name| format!("{name} is on the storage but not in the catalog")).collect();
     for disk in disks {
         let Ok(placement) = EntryPath::root().join(&disk.placement_id) else { continue };
         match names(placement).await {
@@ -184,7 +170,7 @@ pub async fn storage_differs<S: Storage>(files: &S, path: &Path, domain: &str, d
                     wanted.insert(format!("{}.meta", volume.id));
                 }
                 if files != wanted {
-                    differs.push(format!("disk {}: there is {files:?} instead of {wanted:?}", disk.name));
+                    differs.push(format!("disk {}: found {files:?}, expected {wanted:?}", disk.name));
                 }
             }
         }

@@ -1,5 +1,10 @@
-//! What must hold when the clients pause: all members serve and agree, and what they say is what the
-//! clients were told.
+//! Checks of a running cluster while the clients are paused: all members must serve and agree, and their state must
+//! match the responses that the clients recorded.
+//!
+//! - `serving`: waits for service and compares state hashes
+//! - `locks`, `txns`: compare listings with the clients' records
+//! - `catalog`, `orphans`: compare the storage with the catalog
+//! - `evidence`: saves images, logs and the history after a violation
 
 mod catalog;
 pub(crate) mod evidence;
@@ -21,33 +26,33 @@ pub use serving::await_service;
 pub use serving::status;
 
 use crate::checkers;
+use crate::history::Guarantee;
 use crate::history::History;
-use crate::history::Promise;
 use crate::workload::Endpoints;
 use crate::workload::load::Load;
 use std::time::Duration;
 
-/// How long a list may take, with its repetitions.
-const LIST_PATIENCE: Duration = Duration::from_secs(30);
+/// How long a listing may take, including retries.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Operations that are tried on one lock or disk to find an order.
+/// The step limit of the linearizability search, per lock or disk.
 const ORDER_STEPS: u64 = 300_000;
 
-/// Compares what the members say with what the clients were told. The clients pause and the members
-/// agree on an index. What does not hold is noted in the history.
+/// Compares the members' state with the clients' records, and adds violations to the history. The clients must be
+/// paused, and the members at the same index.
 pub async fn compare(load: &Load) {
     compare_members(load.members(), load.history()).await;
     checkers::judge_piece(load.history(), ORDER_STEPS);
 }
 
-/// The same of these members, one by one.
+/// Compares each of these members with the history.
 pub async fn compare_members(mut members: Vec<Endpoints>, history: &History) {
     let mut first: Option<Vec<locks::Listed>> = None;
     for member in &mut members {
         let listed = match locks::list(member).await {
             Ok(listed) => listed,
             Err(why) => {
-                history.violated(Promise::Serves, format!("{} does not list the locks: {why}", member.address()));
+                history.violated(Guarantee::Serves, format!("{} cannot list locks: {why}", member.address()));
                 continue;
             }
         };
@@ -57,8 +62,8 @@ pub async fn compare_members(mut members: Vec<Endpoints>, history: &History) {
                 first = Some(listed);
             }
             Some(first) if *first != listed => {
-                let what = format!("{} lists other locks than the first member", member.address());
-                history.violated(Promise::EqualStates, what);
+                let what = format!("{} and the first member list different locks", member.address());
+                history.violated(Guarantee::EqualStates, what);
             }
             Some(_) => {}
         }

@@ -1,23 +1,20 @@
-//! What a worker that hung or stood still makes after its garbage was collected is an orphan: only an audit finds it.
-//! Whether anything is left afterwards is for `catalog` to say.
+//! Audits domains for orphans: directories that a hung or paused worker created after their garbage was collected.
+//! `catalog` then checks that nothing is left.
 
 use super::await_idle;
-use super::catalog::PATIENCE;
+use super::catalog::TIMEOUT;
 use super::catalog::await_reach;
 use crate::history::History;
 use crate::workload::Answer;
 use crate::workload::Endpoints;
-use crate::workload::Link;
-use crate::workload::garbage;
+use sdm_client::Link;
+use sdm_client::services::garbage;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::audit_domain_response::Message;
 use tonic::Response;
 use tonic::Status;
 
-/// Audits these domains, and waits until the orphans that were found are collected; their names beneath `images/`.
-///
-/// # Errors
-/// A domain cannot be audited, or garbage stays.
+/// Audits these domains and waits until the orphans are collected. Returns their names under `images/`.
 pub async fn collect_orphans(
     members: &mut Endpoints,
     history: &History,
@@ -26,17 +23,18 @@ pub async fn collect_orphans(
     await_reach(members).await?;
     let mut orphans = Vec::new();
     for &name in domains {
-        let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string();
+        let id = sdm_client::new_request_id();
         history.record().request_ids.insert(id.clone());
         let header = Some(v1::MutationHeader { request_id: id, ..v1::MutationHeader::default() });
         let request = v1::AuditDomainRequest { header, domain: name.to_owned(), grace_ms: 1_000, apply: true };
         let call = |channel| audited(channel, request.clone());
-        match members.insist(PATIENCE, call).await.0 {
+        // Two audits at once could start transactions that only one of them reports.
+        match members.call_in_turn(TIMEOUT, call).await.0 {
             Answer::Done((summary, found)) => {
                 orphans.extend(found);
                 history.record().request_ids.extend(summary.transaction_ids);
             }
-            other => return Err(format!("domain {name} cannot be audited: {other:?}")),
+            other => return Err(format!("cannot audit domain {name}: {other:?}")),
         }
     }
     await_idle(members, true).await?;
@@ -58,5 +56,5 @@ async fn audited(
     }
     summary
         .map(|summary| Response::new((summary, orphans)))
-        .ok_or_else(|| Status::unavailable("an audit without a summary"))
+        .ok_or_else(|| Status::unavailable("the audit ended without a summary"))
 }

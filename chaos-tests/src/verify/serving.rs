@@ -1,38 +1,34 @@
-//! Waiting until the cluster serves again and all members are at one index, and comparing their states
-//! there.
+//! Waits until the cluster serves again and all members are at the same index, then compares their state hashes.
 
 use crate::harness::cluster::Cluster;
+use crate::history::Guarantee;
 use crate::history::History;
-use crate::history::Promise;
 use crate::workload::Answer;
 use crate::workload::Endpoints;
-use crate::workload::cluster;
+use sdm_client::services::cluster;
 use sdm_proto::wire::v1;
 use std::time::Duration;
 use std::time::Instant;
 use tokio::runtime::Runtime;
 
-/// How long the members may take from their start until they serve and agree. An election takes 1 to
-/// 4 s, a slow disk as long again.
+/// How long members may take to serve and agree after they start. An election takes 1 to 4 s, and a slow disk can
+/// double that.
 const AGREE_TIME: Duration = Duration::from_secs(60);
 
-/// Pause between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What a member says of its state.
+/// The applied index, state hash and leader that all members report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Agreement {
-    /// The index that it has applied.
     pub index: u64,
-    /// The hash of the state there.
     pub hash: String,
-    /// The leader's name.
     pub leader: String,
 }
 
-/// Waits until all members serve and are at one index; answers with the state there. None, and a
-/// violation in the history, when a member ends, they do not come to agree in time, or their states
-/// differ. The clients pause. `opened` says which members have answered since they were started.
+/// Waits until all members serve and are at the same index. The clients must be paused.
+///
+/// Records a violation and returns `None` if a member exits, the wait times out, or the hashes differ. `opened` tracks
+/// which members have responded since they were started.
 pub fn await_agreement(
     cluster: &mut Cluster,
     runtime: &Runtime,
@@ -43,8 +39,7 @@ pub fn await_agreement(
     await_all(cluster, runtime, history, opened, |answers| agreed(answers, members))
 }
 
-/// Waits until all members serve. The clients may be at work. False, and a violation in the history,
-/// when they do not in time.
+/// Waits until all members serve; the clients may be running. Records a violation and returns false on timeout.
 pub fn await_service(cluster: &mut Cluster, runtime: &Runtime, history: &History, opened: &mut [bool]) -> bool {
     let serving = |answers: &[Answered]| match answers.iter().find_map(|answer| answer.as_ref().err()) {
         Some(why) => Err(Disagreement::Yet(why.clone())),
@@ -56,7 +51,6 @@ pub fn await_service(cluster: &mut Cluster, runtime: &Runtime, history: &History
     await_all(cluster, runtime, history, opened, serving).is_some()
 }
 
-/// A member's answer, or why there is none.
 pub type Answered = Result<v1::GetStatusResponse, String>;
 
 fn await_all<T>(
@@ -66,12 +60,12 @@ fn await_all<T>(
     opened: &mut [bool],
     judge: impl Fn(&[Answered]) -> Result<T, Disagreement>,
 ) -> Option<T> {
-    // Channels belong to a runtime.
+    // Channels must be created inside a runtime.
     let _context = runtime.enter();
     let members = match Endpoints::new(&cluster.addresses(), 0) {
         Ok(endpoints) => endpoints.each(),
         Err(error) => {
-            history.violated(Promise::Serves, format!("{error:#}"));
+            history.violated(Guarantee::Serves, format!("{error:#}"));
             return None;
         }
     };
@@ -80,7 +74,7 @@ fn await_all<T>(
         for (number, node) in cluster.nodes.iter_mut().enumerate() {
             if let Some(death) = node.death() {
                 let served = opened.get(number).copied().unwrap_or_default();
-                history.violated(if served { Promise::Serves } else { Promise::Opens }, death);
+                history.violated(if served { Guarantee::Serves } else { Guarantee::Opens }, death);
                 return None;
             }
         }
@@ -91,27 +85,23 @@ fn await_all<T>(
         match judge(&answers) {
             Ok(state) => return Some(state),
             Err(Disagreement::Final(what)) => {
-                history.violated(Promise::EqualStates, what);
+                history.violated(Guarantee::EqualStates, what);
                 return None;
             }
             Err(Disagreement::Yet(why)) if begun.elapsed() >= AGREE_TIME => {
                 let silent = opened.iter().any(|opened| !opened);
-                let promise = if silent { Promise::Opens } else { Promise::Serves };
-                history.violated(promise, format!("after {} s: {why}", AGREE_TIME.as_secs()));
+                let guarantee = if silent { Guarantee::Opens } else { Guarantee::Serves };
+                history.violated(guarantee, format!("after {} s: {why}", AGREE_TIME.as_secs()));
                 return None;
             }
-            Err(Disagreement::Yet(_)) => std::thread::sleep(LOOK_EVERY),
+            Err(Disagreement::Yet(_)) => std::thread::sleep(POLL_INTERVAL),
         }
     }
 }
 
-/// What a member says of the cluster.
-///
-/// # Errors
-/// It says nothing.
 pub async fn status(member: &Endpoints) -> Answered {
     let call = |channel| async move { cluster(channel).get_status(v1::GetStatusRequest {}).await };
-    match member.ask(call).await {
+    match member.try_call(call).await {
         Answer::Done(status) => Ok(status),
         Answer::Refused(refusal) => Err(format!("{}: {refusal}", member.address())),
         Answer::Unknown(why) => Err(format!("{}: {why}", member.address())),
@@ -132,13 +122,13 @@ async fn ask_all(members: &[Endpoints]) -> Vec<Answered> {
 }
 
 enum Disagreement {
-    /// They may still come to agree.
+    /// The members may still converge.
     Yet(String),
-    /// They never will.
+    /// The members have diverged.
     Final(String),
 }
 
-/// The state, if all members serve, vote, are at one index and have one hash there.
+/// The common state, if all members are voters with a quorum and have the same index and hash.
 fn agreed(answers: &[Answered], members: usize) -> Result<Agreement, Disagreement> {
     let mut found: Option<Agreement> = None;
     for answer in answers {
@@ -156,7 +146,7 @@ fn agreed(answers: &[Answered], members: usize) -> Result<Agreement, Disagreemen
             }
             Some(first) if first.hash != state.hash => {
                 let what = format!(
-                    "at index {} {} has the state {}, another member {}",
+                    "at index {}, {} has state hash {}, but another member has {}",
                     state.index, status.answered_by, state.hash, first.hash
                 );
                 return Err(Disagreement::Final(what));

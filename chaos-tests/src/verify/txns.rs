@@ -1,22 +1,21 @@
-//! The list of transactions against what the clients were told: each that was answered has the
-//! recorded outcome, at the same index for good; none is there that nobody asked for.
+//! Compares a member's transaction list with the clients' records. Every reported outcome must be listed unchanged and
+//! at the same revision, and every listed transaction must have been requested.
 
-use super::LIST_PATIENCE;
+use super::LIST_TIMEOUT;
+use crate::history::Guarantee;
 use crate::history::History;
-use crate::history::Promise;
 use crate::workload::Answer;
 use crate::workload::Endpoints;
-use crate::workload::transactions;
+use sdm_client::services::transactions;
 use sdm_proto::limits::PAGE_SIZE_MAX;
 use sdm_proto::wire::v1;
 use std::collections::BTreeMap;
 
-/// Compares the transactions that a member lists.
 pub async fn compare(member: &mut Endpoints, history: &History) {
     match list(member).await {
         Ok(listed) => compare_all(history, &listed),
         Err(why) => {
-            history.violated(Promise::Serves, format!("{} does not list the transactions: {why}", member.address()));
+            history.violated(Guarantee::Serves, format!("{} cannot list transactions: {why}", member.address()));
         }
     }
 }
@@ -27,7 +26,10 @@ fn compare_all(history: &History, listed: &BTreeMap<String, v1::Transaction>) {
     let mut broken = Vec::new();
     for known in record.txns.iter_mut().chain(&mut record.noops).chain(&mut record.changes) {
         let Some(txn) = listed.get(&known.id) else {
-            broken.push((Promise::Kept, format!("transaction {} ({}) was answered and is gone", known.id, known.name)));
+            broken.push((
+                Guarantee::Kept,
+                format!("transaction {} ({}) was acknowledged but is missing", known.id, known.name),
+            ));
             continue;
         };
         let reason = txn.refusal.as_ref().map(|refusal| refusal.reason.as_str()).unwrap_or_default();
@@ -37,15 +39,15 @@ fn compare_all(history: &History, listed: &BTreeMap<String, v1::Transaction>) {
                 "transaction {} was {} ({}) at {revision}, and now it is {} ({reason}) at {}",
                 known.id, known.phase, known.reason, txn.phase, txn.revision
             );
-            broken.push((Promise::Kept, what));
+            broken.push((Guarantee::Kept, what));
         }
     }
     for id in listed.keys().filter(|id| !record.request_ids.contains(*id)) {
-        broken.push((Promise::NoPhantom, format!("nobody asked for transaction {id}")));
+        broken.push((Guarantee::NoPhantom, format!("no client requested transaction {id}")));
     }
     record.counts.compared += (record.txns.len() + record.noops.len() + record.changes.len()) as u64;
-    for (promise, what) in broken {
-        record.violated(promise, what);
+    for (guarantee, what) in broken {
+        record.violated(guarantee, what);
     }
 }
 
@@ -58,7 +60,7 @@ async fn list(member: &mut Endpoints) -> Result<BTreeMap<String, v1::Transaction
             let request = v1::ListTransactionsRequest { page: Some(page.clone()), ..Default::default() };
             async move { transactions(channel).list_transactions(request).await }
         };
-        let answer = match member.insist(LIST_PATIENCE, call).await.0 {
+        let answer = match member.call(LIST_TIMEOUT, call).await.0 {
             Answer::Done(answer) => answer,
             other => return Err(format!("{other:?}")),
         };
@@ -75,7 +77,7 @@ mod tests {
     use super::*;
     use crate::history::KnownTxn;
 
-    fn broken(listed: &[(&str, &str, u64)]) -> Vec<Promise> {
+    fn broken(listed: &[(&str, &str, u64)]) -> Vec<Guarantee> {
         let history = History::new(0);
         let known = KnownTxn {
             id: "a".into(),
@@ -93,19 +95,19 @@ mod tests {
             ((*id).to_owned(), txn)
         });
         compare_all(&history, &listed.collect());
-        history.violations().iter().map(|violation| violation.promise).collect()
+        history.violations().iter().map(|violation| violation.guarantee).collect()
     }
 
     #[test]
     fn the_recorded_outcome_is_fine_and_any_other_is_not() {
         assert_eq!(broken(&[("a", "NO", 4)]), []);
-        assert_eq!(broken(&[("a", "OTHER", 4)]), [Promise::Kept]);
-        assert_eq!(broken(&[("a", "NO", 5)]), [Promise::Kept]);
-        assert_eq!(broken(&[]), [Promise::Kept]);
+        assert_eq!(broken(&[("a", "OTHER", 4)]), [Guarantee::Kept]);
+        assert_eq!(broken(&[("a", "NO", 5)]), [Guarantee::Kept]);
+        assert_eq!(broken(&[]), [Guarantee::Kept]);
     }
 
     #[test]
     fn a_transaction_that_nobody_asked_for_is_seen() {
-        assert_eq!(broken(&[("a", "NO", 4), ("b", "NO", 4)]), [Promise::NoPhantom]);
+        assert_eq!(broken(&[("a", "NO", 4), ("b", "NO", 4)]), [Guarantee::NoPhantom]);
     }
 }

@@ -1,4 +1,4 @@
-//! The load: clients at work, on a runtime of their own, until they are told to pause.
+//! Runs a mix of clients against a real cluster, and pauses them while the cluster is verified.
 
 use crate::history::History;
 use crate::workload::Endpoints;
@@ -18,21 +18,17 @@ use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 
-/// How often the sessions are renewed: a small part of their lease.
+/// A small fraction of the session lease.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(20);
 
-/// How many clients of which kind.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadShape {
-    /// Those that take locks.
     pub lock_clients: usize,
-    /// Those that begin transactions.
     pub txn_clients: usize,
-    /// Those that begin transactions of kind noop, which need a worker.
+    /// Clients of no-op transactions, which need a worker.
     pub noop_clients: usize,
-    /// Those that only read, from every member.
     pub read_clients: usize,
-    /// A disk that these look at, beside locks.
+    /// A disk that the read clients query in addition to the locks.
     pub disk: Option<&'static str>,
 }
 
@@ -54,7 +50,7 @@ impl Client {
     }
 }
 
-/// Clients at work. Dropping it ends them.
+/// The running clients. Dropping this stops them.
 pub struct Load {
     history: Arc<History>,
     endpoints: Endpoints,
@@ -62,14 +58,11 @@ pub struct Load {
     _tasks: JoinSet<()>,
 }
 
-/// No client does anything until this is dropped.
+/// Keeps all clients paused until it is dropped.
 pub struct Paused(#[allow(dead_code, reason = "held, not read")] OwnedRwLockWriteGuard<()>);
 
 impl Load {
-    /// Starts the clients; they begin at once. To be called on the runtime.
-    ///
-    /// # Errors
-    /// An address does not read as one.
+    /// Starts the clients. Must be called inside a Tokio runtime.
     pub fn start(addresses: &[String], shape: LoadShape, seed: u64) -> Result<Self> {
         let history = Arc::new(History::new(shape.lock_clients));
         let gate = Arc::new(RwLock::new(()));
@@ -116,17 +109,15 @@ impl Load {
         Ok(Self { history, endpoints: Endpoints::new(addresses, 0)?, gate, _tasks: tasks })
     }
 
-    /// What the clients were told.
     pub fn history(&self) -> &Arc<History> {
         &self.history
     }
 
-    /// The members, one by one.
     pub fn members(&self) -> Vec<Endpoints> {
         self.endpoints.each()
     }
 
-    /// Waits until every client has finished what it was doing, and holds them there.
+    /// Waits until every client has finished its current operation, then blocks them all.
     pub async fn pause(&self) -> Paused {
         Paused(self.gate.clone().write_owned().await)
     }

@@ -1,38 +1,38 @@
-//! A client that takes and gives back locks under a session, one request after the other. Locks that
-//! stay held, with their tokens, are the evidence that is looked for after a cut.
+//! A client that acquires and releases locks under one session, one request at a time. After a fault, the locks that it
+//! still holds must exist with the same tokens.
 
 use super::Answer;
 use super::Endpoints;
-use super::endpoints::locks;
-use crate::history::Asked;
 use crate::history::Grant;
+use crate::history::Guarantee;
 use crate::history::History;
-use crate::history::Promise;
-use crate::history::Question;
+use crate::history::PendingRequest;
 use crate::history::Repeatable;
+use crate::history::RequestKind;
 use crate::history::SHARED;
 use crate::history::is_shared;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use sdm_client::services::locks;
+use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The lease: longer than any outage that a run makes, and the longest that the cluster allows.
+/// The longest lease that the cluster allows, which outlasts any outage in a run.
 pub const TTL_MS: u64 = 600_000;
 
-/// Locks that a client holds at once, about. Enough that each cut finds many, few enough to list.
+/// Roughly how many locks a client holds: enough that every fault affects many, few enough to list.
 const HELD_ABOUT: usize = 40;
 
-/// Resources that all clients want.
+/// The number of resources that all clients contend for.
 const SHARED_NAMES: u32 = 8;
 
-/// How long a request is repeated before the client gives it up for good.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a request is retried before the client abandons it.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One client.
 pub struct LockClient {
     number: usize,
     endpoints: Endpoints,
@@ -41,22 +41,20 @@ pub struct LockClient {
     nonce: String,
     sequence: u64,
     names: u64,
-    /// Cuts that this client has seen.
+    /// Power cuts that this client has seen.
     cuts: u64,
 }
 
 impl LockClient {
-    /// The client of this number, with its own source of randomness.
     pub fn new(number: usize, endpoints: Endpoints, history: Arc<History>, random: StdRng) -> Self {
         Self { number, endpoints, history, random, nonce: new_nonce(), sequence: 0, names: 0, cuts: 0 }
     }
 
-    /// Does one thing.
     pub async fn step(&mut self) {
         let (session, held, last, cuts) = {
             let record = self.history.record();
-            let Some(book) = record.books.get(self.number) else { return };
-            (book.session, book.held.len(), book.last.clone(), record.cuts)
+            let Some(session_record) = record.sessions.get(self.number) else { return };
+            (session_record.session, session_record.held.len(), session_record.last.clone(), record.cuts)
         };
         let Some(session) = session else { return self.open().await };
         let first_since_cut = std::mem::replace(&mut self.cuts, cuts) != cuts;
@@ -70,9 +68,9 @@ impl LockClient {
         }
     }
 
-    /// Whether a request without an answer is repeated or given up.
-    fn insists(&mut self) -> Duration {
-        if self.random.random_range(0..4) == 0 { Duration::ZERO } else { PATIENCE }
+    /// Abandons one request in four after the first attempt, so that histories contain unknown outcomes.
+    fn retry_time(&mut self) -> Duration {
+        if self.random.random_range(0..4) == 0 { Duration::ZERO } else { TIMEOUT }
     }
 
     fn event(&self, kind: &str, f: &str, key: &str, value: serde_json::Value) {
@@ -99,18 +97,18 @@ impl LockClient {
             let request = request.clone();
             async move { locks(channel).open_session(request).await }
         };
-        // The nonce opens it once, so this is repeated until it is known.
-        let (answer, again) = self.endpoints.insist(PATIENCE, call).await;
+        // The nonce makes the request idempotent, so it is always retried.
+        let (answer, again) = self.endpoints.call(TIMEOUT, call).await;
         self.counted(&answer, again);
         match answer {
             Answer::Done(opened) => {
                 let told = json!({ "session": opened.session.map(|key| key.id), "ttl_ms": opened.ttl_ms });
                 self.event("ok", "open", &self.nonce, told);
                 let mut record = self.history.record();
-                if let Some(book) = record.books.get_mut(self.number) {
-                    book.session = opened.session;
-                    book.answered = 0;
-                    book.last = None;
+                if let Some(session_record) = record.sessions.get_mut(self.number) {
+                    session_record.session = opened.session;
+                    session_record.answered = 0;
+                    session_record.last = None;
                 }
                 drop(record);
                 self.sequence = 0;
@@ -124,7 +122,6 @@ impl LockClient {
         }
     }
 
-    /// Ends the session: everything under it goes.
     async fn close(&mut self, session: v1::SessionKey) {
         self.event("invoke", "close", &session.id.to_string(), json!({ "session": session.id }));
         self.stop_counting_on_shared();
@@ -132,38 +129,38 @@ impl LockClient {
             let request = v1::CloseSessionRequest { session: Some(session) };
             locks(channel).close_session(request).await
         };
-        let (answer, again) = self.endpoints.insist(PATIENCE, call).await;
+        let (answer, again) = self.endpoints.call(TIMEOUT, call).await;
         self.counted(&answer, again);
         match answer {
             Answer::Done(_) => {
                 self.event("ok", "close", &session.id.to_string(), json!(null));
                 let mut record = self.history.record();
                 record.closed.insert(session.id);
-                if let Some(book) = record.books.get_mut(self.number) {
-                    *book = Default::default();
+                if let Some(session_record) = record.sessions.get_mut(self.number) {
+                    *session_record = Default::default();
                 }
             }
             Answer::Refused(refusal) => {
                 self.event("fail", "close", &session.id.to_string(), json!(refusal.reason));
                 self.refused("close its session", &refusal.to_string());
             }
-            // It is closed again next time; until then nobody knows what it holds.
+            // The next step closes it again. Until then, its locks are in an unknown state.
             Answer::Unknown(why) => {
                 self.event("info", "close", &session.id.to_string(), json!(why));
                 self.history
-                    .violated(Promise::Serves, format!("client {} cannot close its session: {why}", self.number));
+                    .violated(Guarantee::Serves, format!("client {} cannot close its session: {why}", self.number));
             }
         }
     }
 
     fn stop_counting_on_shared(&self) {
         let mut record = self.history.record();
-        let held: Vec<String> = match record.books.get(self.number) {
-            Some(book) => book.held.values().map(|grant| grant.resource.clone()).collect(),
+        let held: Vec<String> = match record.sessions.get(self.number) {
+            Some(session_record) => session_record.held.values().map(|grant| grant.resource.clone()).collect(),
             None => return,
         };
         for resource in held {
-            record.giving_back(self.number, &resource);
+            record.begin_release(self.number, &resource);
         }
     }
 
@@ -178,28 +175,28 @@ impl LockClient {
         let sequence = self.sequence;
         let floor = self.history.record().newest_token();
         self.event("invoke", "acquire", &resource, json!({ "session": session.id, "sequence": sequence }));
-        let patience = self.insists();
-        let (answer, again) = self.send_acquire(session, sequence, &resource, patience).await;
+        let timeout = self.retry_time();
+        let (answer, again) = self.send_acquire(session, sequence, &resource, timeout).await;
         self.counted(&answer, again);
         match answer {
             Answer::Done(granted) => match self.grant_of(&granted, &resource) {
                 Some(grant) => self.was_granted(sequence, grant, floor),
                 None => {
-                    self.event("info", "acquire", &resource, json!("an answer that is none"));
-                    self.refused("acquire", &format!("an answer that is none: {granted:?}"));
+                    self.event("info", "acquire", &resource, json!("malformed response"));
+                    self.refused("acquire", &format!("malformed response: {granted:?}"));
                 }
             },
             Answer::Refused(refusal) => {
                 self.event("fail", "acquire", &resource, json!(refusal.reason));
                 self.answered(sequence, None);
-                // It would be a wonder if somebody else had a name that was just made up.
-                if !(is_shared(&resource) && refusal.reason == "LOCKED") {
+                // No other client can hold a resource whose name was just generated.
+                if !(is_shared(&resource) && refusal.reason == Reason::Locked) {
                     self.refused(&format!("acquire {resource}"), &refusal.to_string());
                 }
             }
             Answer::Unknown(why) => {
                 self.event("info", "acquire", &resource, json!(why));
-                self.unsure(Question { sequence, asked: Asked::Acquire { resource, floor } });
+                self.unsure(PendingRequest { sequence, asked: RequestKind::Acquire { resource, floor } });
             }
         }
     }
@@ -209,7 +206,7 @@ impl LockClient {
         session: v1::SessionKey,
         sequence: u64,
         resource: &str,
-        patience: Duration,
+        timeout: Duration,
     ) -> (Answer<v1::AcquireResponse>, bool) {
         let request = v1::AcquireRequest {
             session: Some(session),
@@ -222,7 +219,7 @@ impl LockClient {
             let request = request.clone();
             async move { locks(channel).acquire(request).await }
         };
-        self.endpoints.insist(patience, call).await
+        self.endpoints.call(timeout, call).await
     }
 
     fn grant_of(&self, granted: &v1::AcquireResponse, resource: &str) -> Option<Grant> {
@@ -234,16 +231,16 @@ impl LockClient {
         self.event("ok", "acquire", &grant.resource, json!({ "token": grant.token.to_string(), "lock": grant.lock }));
         let mut record = self.history.record();
         record.granted(self.number, &grant, floor);
-        if let Some(book) = record.books.get_mut(self.number) {
-            book.held.insert(grant.lock.clone(), grant.clone());
+        if let Some(session_record) = record.sessions.get_mut(self.number) {
+            session_record.held.insert(grant.lock.clone(), grant.clone());
         }
         drop(record);
         self.answered(sequence, Some(Repeatable::Acquire(sequence, grant)));
     }
 
     async fn release(&mut self, session: v1::SessionKey) {
-        let held: Vec<Grant> = match self.history.record().books.get(self.number) {
-            Some(book) => book.held.values().cloned().collect(),
+        let held: Vec<Grant> = match self.history.record().sessions.get(self.number) {
+            Some(session_record) => session_record.held.values().cloned().collect(),
             None => return,
         };
         if held.is_empty() {
@@ -254,12 +251,12 @@ impl LockClient {
         let sequence = self.sequence;
         let asked = json!({ "session": session.id, "sequence": sequence, "lock": grant.lock });
         self.event("invoke", "release", &grant.resource, asked);
-        self.history.record().giving_back(self.number, &grant.resource);
-        let patience = self.insists();
-        let (answer, again) = self.send_release(session, sequence, &grant.lock, patience).await;
+        self.history.record().begin_release(self.number, &grant.resource);
+        let timeout = self.retry_time();
+        let (answer, again) = self.send_release(session, sequence, &grant.lock, timeout).await;
         self.counted(&answer, again);
-        if let Some(book) = self.history.record().books.get_mut(self.number) {
-            book.held.remove(&grant.lock);
+        if let Some(session_record) = self.history.record().sessions.get_mut(self.number) {
+            session_record.held.remove(&grant.lock);
         }
         match answer {
             Answer::Done(_) => {
@@ -273,7 +270,7 @@ impl LockClient {
             }
             Answer::Unknown(why) => {
                 self.event("info", "release", &grant.resource, json!(why));
-                self.unsure(Question { sequence, asked: Asked::Release(grant) });
+                self.unsure(PendingRequest { sequence, asked: RequestKind::Release(grant) });
             }
         }
     }
@@ -283,17 +280,17 @@ impl LockClient {
         session: v1::SessionKey,
         sequence: u64,
         lock: &str,
-        patience: Duration,
+        timeout: Duration,
     ) -> (Answer<v1::ReleaseResponse>, bool) {
         let request = v1::ReleaseRequest { session: Some(session), sequence, lock_id: lock.to_owned() };
         let call = |channel| {
             let request = request.clone();
             async move { locks(channel).release(request).await }
         };
-        self.endpoints.insist(patience, call).await
+        self.endpoints.call(timeout, call).await
     }
 
-    /// Sends the last answered request again: the recorded answer must come.
+    /// Resends the last answered request, which must get the same response.
     async fn repeat(&mut self, session: v1::SessionKey, last: Repeatable) {
         let number = self.number;
         let (Repeatable::Acquire(_, grant) | Repeatable::Release(_, grant)) = &last;
@@ -302,7 +299,7 @@ impl LockClient {
         let mut told = json!(null);
         let wrong = match &last {
             Repeatable::Acquire(sequence, grant) => {
-                let answer = self.send_acquire(session, *sequence, &grant.resource, PATIENCE).await.0;
+                let answer = self.send_acquire(session, *sequence, &grant.resource, TIMEOUT).await.0;
                 if let Answer::Done(again) = &answer {
                     told = json!({ "token": again.token, "lock": again.lock_id });
                 }
@@ -316,7 +313,7 @@ impl LockClient {
                 }
             }
             Repeatable::Release(sequence, grant) => {
-                match self.send_release(session, *sequence, &grant.lock, PATIENCE).await.0 {
+                match self.send_release(session, *sequence, &grant.lock, TIMEOUT).await.0 {
                     Answer::Done(_) => None,
                     Answer::Unknown(why) => {
                         self.event("info", "repeat", &key, json!(why));
@@ -329,32 +326,32 @@ impl LockClient {
         self.event("ok", "repeat", &key, wrong.as_ref().map_or(told, |wrong| json!(wrong)));
         self.history.record().counts.compared += 1;
         if let Some(wrong) = wrong {
-            let what = format!("client {number} repeated request {} and was told {wrong}", last.sequence());
-            self.history.violated(Promise::Idempotent, what);
+            let what = format!("client {number} repeated request {} and got {wrong}", last.sequence());
+            self.history.violated(Guarantee::Idempotent, what);
         }
     }
 
     fn answered(&self, sequence: u64, last: Option<Repeatable>) {
-        if let Some(book) = self.history.record().books.get_mut(self.number) {
-            book.answered = sequence;
-            book.last = last;
+        if let Some(session_record) = self.history.record().sessions.get_mut(self.number) {
+            session_record.answered = sequence;
+            session_record.last = last;
         }
     }
 
-    fn unsure(&self, question: Question) {
-        if let Some(book) = self.history.record().books.get_mut(self.number) {
-            book.last = None;
-            book.open.push(question);
+    fn unsure(&self, pending: PendingRequest) {
+        if let Some(session_record) = self.history.record().sessions.get_mut(self.number) {
+            session_record.last = None;
+            session_record.open.push(pending);
         }
     }
 
-    /// A refusal that nothing excuses: what was acknowledged to this client is not known any more.
+    /// Reports an unexpected refusal, which means that the cluster lost something it had acknowledged.
     fn refused(&self, what: &str, why: &str) {
-        self.history.violated(Promise::Kept, format!("client {} may not {what}: {why}", self.number));
+        self.history
+            .violated(Guarantee::Kept, format!("client {} was refused when it tried to {what}: {why}", self.number));
     }
 }
 
-/// The resources that all clients want.
 pub fn shared_resources() -> impl Iterator<Item = String> {
     (0..SHARED_NAMES).map(|number| format!("{SHARED}{number}"))
 }

@@ -1,4 +1,11 @@
-//! The clients: they change things through any member, and write down what they were told.
+//! Clients that generate load through `sdm-client` and record each request and response in the history.
+//!
+//! - `endpoints`: calls to members, with each result classified as done, refused or unknown
+//! - `follow`: submits a transaction and waits for its outcome
+//! - `locks`, `sessions`: lock requests and session renewal
+//! - `txns`, `noops`: transactions that are refused at once, and transactions that need a worker
+//! - `reads`: reads from individual members
+//! - `load`: runs a mix of these clients against real processes
 
 mod endpoints;
 mod follow;
@@ -11,23 +18,11 @@ mod txns;
 
 pub use endpoints::Answer;
 pub use endpoints::Endpoints;
-pub use endpoints::Link;
-pub use endpoints::attachments;
-pub use endpoints::backups;
-pub use endpoints::cluster;
-pub use endpoints::disks;
-pub use endpoints::domains;
-pub use endpoints::events;
-pub use endpoints::garbage;
-pub use endpoints::locks;
-pub use endpoints::snapshots;
-pub use endpoints::transactions;
-pub use endpoints::volumes;
-pub use endpoints::workers;
-pub use follow::ask_for;
 pub use follow::follow;
 pub use follow::has_ended;
-pub use follow::look;
+pub use follow::read_transaction;
+pub use follow::submit;
+pub use follow::try_submit;
 pub use locks::LockClient;
 pub use locks::shared_resources;
 pub use noops::NoopClient;

@@ -1,48 +1,44 @@
-//! A client that only reads: a disk by its name, or who holds the locks that several clients want, each time from one
-//! member that it chose. Whether what it was shown fits what others did is for the checkers of histories.
+//! A client that reads a disk or the lock list from one randomly chosen member at a time. The history checkers decide
+//! whether the results are consistent with the other operations.
 
 use super::Answer;
 use super::Endpoints;
-use super::endpoints::disks;
-use super::endpoints::locks;
 use crate::history::History;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use sdm_client::services::disks;
+use sdm_client::services::locks;
 use sdm_proto::limits::PAGE_SIZE_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use serde_json::Value;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long one member is asked. One that is cut off does not answer at all.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// A partitioned member never responds, so reads time out early.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Longest pause between two reads: a list of locks is long.
+/// The longest pause between two reads. Listing locks is expensive.
 const PAUSE_MS: u64 = 300;
 
-/// Disks that are read at the end from every member.
+/// How many disks are read from every member at the end.
 const LAST_DISKS: usize = 6;
 
-/// Why there is no disk.
-const NO_DISK: &str = "DISK_NOT_FOUND";
-
-/// Chooses the name of a disk to look at; None: look at locks.
+/// Chooses a disk to read, or `None` to read the locks.
 pub type ChooseDisk = Box<dyn Fn(&mut StdRng) -> Option<String> + Send + Sync>;
 
-/// One client.
 pub struct ReadClient {
     process: String,
     members: Endpoints,
     history: Arc<History>,
     random: StdRng,
-    /// Resources that it looks for in lists of locks.
+    /// The resources whose holders it records.
     resources: Vec<String>,
     disk: ChooseDisk,
 }
 
 impl ReadClient {
-    /// The client of this number, with its own source of randomness.
     pub fn new(
         number: usize,
         members: Endpoints,
@@ -58,7 +54,6 @@ impl ReadClient {
         self.history.event(kind, &self.process, f, key, value);
     }
 
-    /// Reads one thing from one member, and rests.
     pub async fn step(&mut self) {
         let members = self.members.each();
         let Some(member) = members.get(self.random.random_range(0..members.len().max(1))) else { return };
@@ -69,8 +64,8 @@ impl ReadClient {
         tokio::time::sleep(Duration::from_millis(self.random.random_range(0..PAUSE_MS))).await;
     }
 
-    /// When nobody begins anything any more: from each of these members what is there now.
-    pub async fn last_look(&mut self, members: Vec<Endpoints>) {
+    /// Reads the final state from each member, after the other clients have stopped.
+    pub async fn read_final_state(&mut self, members: Vec<Endpoints>) {
         for member in members {
             self.locks(&member).await;
             for _ in 0..LAST_DISKS {
@@ -88,13 +83,13 @@ impl ReadClient {
             let request = v1::GetDiskRequest { disk: name.to_owned() };
             async move { disks(channel).get_disk(request).await }
         };
-        match tokio::time::timeout(PATIENCE, member.ask(call)).await {
+        match tokio::time::timeout(TIMEOUT, member.try_call(call)).await {
             Ok(Answer::Done(v1::GetDiskResponse { disk: Some(disk), revision })) => {
                 let snapshots: Vec<&str> = disk.snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
                 let disk = json!({ "id": disk.id, "domain": disk.domain, "snapshots": snapshots });
                 self.event("ok", "show", name, json!({ "disk": disk, "revision": revision, "member": at }));
             }
-            Ok(Answer::Refused(refusal)) if refusal.reason == NO_DISK => {
+            Ok(Answer::Refused(refusal)) if refusal.reason == Reason::DiskNotFound => {
                 self.event("ok", "show", name, json!({ "disk": null, "member": at }));
             }
             other => self.event("info", "show", name, json!(format!("{other:?}"))),
@@ -109,7 +104,7 @@ impl ReadClient {
             let page = Some(v1::PageRequest { page_size, page_token: String::new() });
             async move { locks(channel).list_locks(v1::ListLocksRequest { page }).await }
         };
-        let list = match tokio::time::timeout(PATIENCE, member.ask(call)).await {
+        let list = match tokio::time::timeout(TIMEOUT, member.try_call(call)).await {
             Ok(Answer::Done(list)) => list,
             other => return self.event("info", "locks", "", json!(format!("{other:?}"))),
         };
@@ -121,7 +116,7 @@ impl ReadClient {
             }
         }
         let page = list.page.unwrap_or_default();
-        // Of what is not on the first page nobody knows whether it is held.
+        // If there are more pages, a resource that is not on the first may still be held.
         let is_told = |name: &&String| page.next_page_token.is_empty() || held.contains_key(*name);
         let names: Vec<&String> = self.resources.iter().filter(is_told).collect();
         let told = json!({ "names": names, "held": held, "revision": page.revision, "member": at });

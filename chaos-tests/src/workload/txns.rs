@@ -1,30 +1,24 @@
-//! A client that begins transactions. No worker reaches what they name, so each of them ends in the
-//! entry that began it, refused; that refusal is recorded under the request's id for good, and is the
-//! evidence that is looked for after a cut.
+//! A client that creates domains on paths that no worker reaches. Each transaction is refused in the log entry that
+//! starts it, and that refusal must stay recorded under the request id after a fault.
 
 use super::Answer;
 use super::Endpoints;
-use super::endpoints::domains;
+use crate::history::Guarantee;
 use crate::history::History;
 use crate::history::KnownTxn;
-use crate::history::Promise;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use sdm_client::services::domains;
+use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Why each of them is refused.
-const EXPECTED: &str = "NO_WORKER_FOR_PATH";
+const EXPECTED: Reason = Reason::NoWorkerForPath;
 
-/// Why a request is refused whose id was used for another one.
-const REUSED: &str = "REQUEST_ID_REUSED";
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a request is repeated before the client gives it up for good.
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// One client.
 pub struct TxnClient {
     number: usize,
     endpoints: Endpoints,
@@ -34,12 +28,10 @@ pub struct TxnClient {
 }
 
 impl TxnClient {
-    /// The client of this number, with its own source of randomness.
     pub fn new(number: usize, endpoints: Endpoints, history: Arc<History>, random: StdRng) -> Self {
         Self { number, endpoints, history, random, names: 0 }
     }
 
-    /// Does one thing.
     pub async fn step(&mut self) {
         match self.random.random_range(0..100) {
             0..8 => self.repeat().await,
@@ -50,12 +42,12 @@ impl TxnClient {
     async fn begin(&mut self) {
         self.names += 1;
         let name = format!("chaos-{}-{}", self.number, self.names);
-        let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string();
+        let id = sdm_client::new_request_id();
         self.history.record().request_ids.insert(id.clone());
         let process = format!("txn-{}", self.number);
         self.history.event("invoke", &process, "begin", &id, json!(name));
-        let patience = if self.random.random_range(0..4) == 0 { Duration::ZERO } else { PATIENCE };
-        let (answer, again) = self.send(&id, &name, patience).await;
+        let timeout = if self.random.random_range(0..4) == 0 { Duration::ZERO } else { TIMEOUT };
+        let (answer, again) = self.send(&id, &name, timeout).await;
         let mut record = self.history.record();
         match &answer {
             Answer::Unknown(_) => record.counts.unknown += 1,
@@ -74,18 +66,19 @@ impl TxnClient {
                 self.history.event("info", &process, "begin", &id, json!(why));
             }
             other => {
-                record.violated(Promise::Idempotent, format!("a new request {id} was answered with {other:?}"));
+                record
+                    .violated(Guarantee::Idempotent, format!("new request {id} got the unexpected response {other:?}"));
                 drop(record);
                 self.history.event("info", &process, "begin", &id, json!(format!("{other:?}")));
             }
         }
     }
 
-    /// An earlier request again, as it was or under another name.
+    /// Resends an earlier request, either unchanged or with another name under the same id.
     async fn repeat(&mut self) {
         let known: Option<KnownTxn> = {
             let record = self.history.record();
-            // Those answered last are the most likely to be lost.
+            // The most recent requests are the most likely to be lost.
             let reach = record.txns.len().min(200);
             let back = if reach == 0 { 0 } else { self.random.random_range(0..reach) };
             record.txns.iter().rev().nth(back).cloned()
@@ -93,14 +86,14 @@ impl TxnClient {
         let Some(known) = known else { return };
         let other_name = self.random.random_range(0..3) == 0;
         let (name, expected) = match other_name {
-            true => (format!("{}-other", known.name), REUSED),
+            true => (format!("{}-other", known.name), Reason::RequestIdReused.as_ref()),
             false => (known.name.clone(), known.reason.as_str()),
         };
         let process = format!("txn-{}", self.number);
         if !other_name {
             self.history.event("invoke", &process, "repeat", &known.id, json!({ "id": known.id }));
         }
-        let (answer, _) = self.send(&known.id, &name, PATIENCE).await;
+        let (answer, _) = self.send(&known.id, &name, TIMEOUT).await;
         if !other_name {
             let (kind, told) = match &answer {
                 Answer::Refused(refusal) => ("ok", json!(refusal.reason)),
@@ -114,13 +107,13 @@ impl TxnClient {
             Answer::Refused(refusal) if refusal.reason == expected => {}
             Answer::Unknown(_) => {}
             other => {
-                let what = format!("request {} was repeated as {name} and answered with {other:?}", known.id);
-                self.history.violated(Promise::Idempotent, what);
+                let what = format!("request {} was repeated as {name} and got {other:?}", known.id);
+                self.history.violated(Guarantee::Idempotent, what);
             }
         }
     }
 
-    async fn send(&mut self, id: &str, name: &str, patience: Duration) -> (Answer<v1::CreateDomainResponse>, bool) {
+    async fn send(&mut self, id: &str, name: &str, timeout: Duration) -> (Answer<v1::CreateDomainResponse>, bool) {
         let request = v1::CreateDomainRequest {
             header: Some(v1::MutationHeader {
                 request_id: id.to_owned(),
@@ -136,6 +129,6 @@ impl TxnClient {
             let request = request.clone();
             async move { domains(channel).create_domain(request).await }
         };
-        self.endpoints.insist(patience, call).await
+        self.endpoints.call(timeout, call).await
     }
 }

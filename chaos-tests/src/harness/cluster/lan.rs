@@ -1,8 +1,8 @@
-//! A network of hosts: each has a network namespace and a control group of its own, all are plugged into one bridge, and
-//! that loses what it is told to lose, in one direction or both.
+//! A network of hosts on one bridge, with packet filters for partitions and loss. Each host has its own network
+//! namespace and cgroup.
 //!
-//! All of it lies in a network namespace of this process (`janitor::own_network`): nothing of the machine's network is
-//! touched, and the kernel takes it away with the last process in it.
+//! Everything is inside this process's network namespace (`janitor::own_network`), so the machine's network is
+//! untouched and the kernel cleans up after the last process.
 
 use super::cgroups::Cgroups;
 use super::late_links::LateLinks;
@@ -17,47 +17,42 @@ use std::fs::File;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// The bridge, and this process's own address at it. No other network is near: any range would do.
+/// The bridge and this process's address on it. The namespace is isolated, so any range works.
 const BRIDGE: &str = "chaos0";
 const HERE: &str = "10.213.0.254/24";
 
-/// What passes between hosts, and between them and this process, is looked at in one place each; ARP is let through.
+/// Drops IP packets between the pairs of hosts in the set `lost`. ARP and this process's traffic always pass.
 const FILTER: &str = "table bridge chaos {
     set lost { type ipv4_addr . ipv4_addr; }
     chain between { type filter hook forward priority 0; ip saddr . ip daddr @lost drop; }
 }";
 
-/// Packets that a lossy network loses, of a hundred, whoever sends them to whom.
 const LOST_PERCENT: u32 = 10;
 
-/// Every host takes packets of so many bytes (RFC 791); what is larger need not fit through each link on the way.
+/// Every host must accept packets of this size (RFC 791).
 const NARROW_BYTES: u32 = 576;
 
-/// What a slow link lets through. What does not fit into its queue is lost, and sent again by the kernel.
+/// The queueing discipline of a slow link. Packets that overflow its queue are dropped.
 const SLOW: &str = "tbf rate 400kbit burst 8kb latency 500ms";
 
-/// Hosts on one bridge.
 #[derive(Debug)]
 pub struct Lan {
     hosts: Vec<Host>,
-    // After the hosts: it removes their groups.
+    // Declared after `hosts`, because dropping it removes their cgroups.
     cgroups: Cgroups,
 }
 
 impl Lan {
-    /// So many hosts; their namespaces are held by files in `folder`, the run's.
-    ///
-    /// # Errors
-    /// A tool fails.
-    pub fn make(folder: &Path, hosts: usize) -> Result<Self> {
+    /// Creates the hosts. Files in the run directory keep their namespaces alive.
+    pub fn make(dir: &Path, hosts: usize) -> Result<Self> {
         run("ip", "link set lo up")?;
         run("ip", &format!("link add {BRIDGE} type bridge forward_delay 0"))?;
         run("ip", &format!("address add {HERE} dev {BRIDGE}"))?;
         run("ip", &format!("link set {BRIDGE} up"))?;
-        let mut lan = Self { hosts: Vec::new(), cgroups: Cgroups::make(folder)? };
+        let mut lan = Self { hosts: Vec::new(), cgroups: Cgroups::make(dir)? };
         for number in 0..hosts {
-            let namespace = folder.join(format!("host-{number}.net"));
-            File::create_new(&namespace).with_context(|| format!("making {}", namespace.display()))?;
+            let namespace = dir.join(format!("host-{number}.net"));
+            File::create_new(&namespace).with_context(|| format!("creating {}", namespace.display()))?;
             lan.plug_in(number, &namespace)?;
             let group = lan.cgroups.add(number)?;
             lan.hosts.push(Host { namespace, group });
@@ -82,41 +77,28 @@ impl Lan {
         Ok(())
     }
 
-    /// Where the process of this host listens.
     pub fn place(&self, number: usize) -> Place {
         Place { address: format!("{}:{PORT}", address(number)), host: self.hosts.get(number).cloned() }
     }
 
-    /// From now on, and at once, these hosts and the others do not hear each other. This process hears all.
-    ///
-    /// # Errors
-    /// nft fails.
+    /// Atomically partitions these hosts from the others. This process still reaches all.
     pub fn part(&self, apart: &[usize]) -> Result<()> {
         let others: Vec<usize> = (0..self.hosts.len()).filter(|number| !apart.contains(number)).collect();
         let pairs = apart.iter().flat_map(|one| others.iter().flat_map(move |other| [(*one, *other), (*other, *one)]));
         lose(pairs)
     }
 
-    /// From now on these two do not hear each other.
-    ///
-    /// # Errors
-    /// nft fails.
+    /// Partitions two hosts from each other.
     pub fn separate(&self, one: usize, other: usize) -> Result<()> {
         lose([(one, other), (other, one)].into_iter())
     }
 
-    /// From now on nobody hears this host, and it hears everybody. This process hears all.
-    ///
-    /// # Errors
-    /// nft fails.
+    /// Drops everything that this host sends to other hosts.
     pub fn mute(&self, host: usize) -> Result<()> {
         lose((0..self.hosts.len()).filter(|other| *other != host).map(|other| (host, other)))
     }
 
-    /// From now on one packet of ten between hosts is lost.
-    ///
-    /// # Errors
-    /// nft fails.
+    /// Drops one packet in ten between hosts.
     pub fn lose_packets(&self) -> Result<()> {
         let rules = format!(
             "add chain bridge chaos lossy {{ type filter hook forward priority 1; }}
@@ -125,18 +107,11 @@ impl Lan {
         tool("nft", &[rules.as_ref()])
     }
 
-    /// None is lost by chance any more.
-    ///
-    /// # Errors
-    /// nft fails.
     pub fn lose_no_packets(&self) -> Result<()> {
         tool("nft", &["flush chain bridge chaos lossy; delete chain bridge chaos lossy".as_ref()])
     }
 
-    /// From now on no packet between hosts arrives that is larger than some links carry. Nobody is told.
-    ///
-    /// # Errors
-    /// nft fails.
+    /// Silently drops packets larger than `NARROW_BYTES` between hosts.
     pub fn lose_large_packets(&self) -> Result<()> {
         let rules = format!(
             "add chain bridge chaos narrow {{ type filter hook forward priority 2; }}
@@ -145,34 +120,20 @@ impl Lan {
         tool("nft", &[rules.as_ref()])
     }
 
-    /// They arrive again.
-    ///
-    /// # Errors
-    /// nft fails.
     pub fn lose_no_large_packets(&self) -> Result<()> {
         tool("nft", &["flush chain bridge chaos narrow; delete chain bridge chaos narrow".as_ref()])
     }
 
-    /// From now on each host is sent so little at a time that all of it comes late.
-    ///
-    /// # Errors
-    /// tc fails.
+    /// Limits the bandwidth to each host.
     pub fn slow_down(&self) -> Result<()> {
         self.each_port(|port| format!("qdisc add dev {port} root {SLOW}"))
     }
 
-    /// Links are as fast as at first.
-    ///
-    /// # Errors
-    /// tc fails.
     pub fn speed_up(&self) -> Result<()> {
         self.each_port(|port| format!("qdisc del dev {port} root"))
     }
 
-    /// From now on, and until that is dropped, everything between hosts comes late.
-    ///
-    /// # Errors
-    /// nft fails, or a thread cannot be started.
+    /// Delays all traffic between hosts until the result is dropped.
     pub fn make_late(&self) -> Result<LateLinks> {
         let namespaces: Vec<PathBuf> = self.hosts.iter().map(|host| host.namespace.clone()).collect();
         LateLinks::begin(&namespaces)
@@ -182,16 +143,13 @@ impl Lan {
         (0..self.hosts.len()).try_for_each(|number| run("tc", &line(&format!("port{number}"))))
     }
 
-    /// Everybody hears everybody again.
-    ///
-    /// # Errors
-    /// nft fails.
+    /// Ends all partitions.
     pub fn heal(&self) -> Result<()> {
         run("nft", "flush set bridge chaos lost")
     }
 }
 
-/// Loses what the first host of each pair sends to the second, and nothing else, at once.
+/// Atomically replaces the set of (sender, receiver) pairs whose packets are dropped.
 fn lose(pairs: impl Iterator<Item = (usize, usize)>) -> Result<()> {
     let lost: Vec<String> = pairs.map(|(from, to)| format!("{} . {}", address(from), address(to))).collect();
     let rules = format!("flush set bridge chaos lost; add element bridge chaos lost {{ {} }}", lost.join(", "));

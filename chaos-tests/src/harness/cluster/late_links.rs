@@ -1,6 +1,5 @@
-//! Links on which everything comes late, in order, and nothing is lost. The kernels that this runs on delay nothing by themselves
-//! (netem is seldom built), so on every host a proxy takes the connections that its processes make, and passes on what
-//! goes through them after a while.
+//! Delays traffic between hosts without loss or reordering. Test kernels often lack netem, so a transparent proxy on
+//! each host delays that host's outgoing connections.
 
 use super::network::PORT;
 use crate::harness::loop_fs::tool;
@@ -31,45 +30,38 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// Where a host's proxy listens, on the host's loopback.
 const PROXY_PORT: u16 = PORT - 1;
 
-/// What the proxies mark their own connections with, which go the straight way.
+/// The socket mark that exempts a proxy's own connections from redirection.
 const MARK: u32 = 7;
 
-/// How late everything comes, in milliseconds, one way.
+/// The one-way delay.
 const LATE_MS: Range<u64> = 50..250;
 
-/// Read at once, at most.
 const PIECE: usize = 64 << 10;
 
-/// Pieces on their way through one connection, at most; with more its sender waits.
+/// The maximum number of buffered pieces per connection, beyond which the sender blocks.
 const ON_THEIR_WAY: usize = 1_024;
 
-/// Pause after a connection that could not be accepted.
 const AGAIN_AFTER: Duration = Duration::from_millis(20);
 
-/// Links that are late until this is dropped.
+/// Delays traffic until it is dropped.
 #[derive(Debug)]
 pub struct LateLinks {
     hosts: Vec<Host>,
     passed: Arc<AtomicU64>,
 }
 
-/// The proxy of one host.
 #[derive(Debug)]
 struct Host {
     namespace: PathBuf,
-    // Dropping it ends the proxy.
+    // Dropping it stops the proxy.
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl LateLinks {
-    /// From now on what the hosts of these network namespaces send each other comes late. Connections that they have are reset.
-    ///
-    /// # Errors
-    /// A tool or a thread fails.
+    /// Starts the proxies in these network namespaces. Existing connections are reset.
     pub fn begin(namespaces: &[PathBuf]) -> Result<Self> {
         let mut all = Self { hosts: Vec::new(), passed: Arc::default() };
         for namespace in namespaces {
@@ -78,13 +70,13 @@ impl LateLinks {
         Ok(all)
     }
 
-    /// How many pieces went through.
+    /// How many pieces the proxies have forwarded.
     pub fn passed(&self) -> u64 {
         self.passed.load(Ordering::Relaxed)
     }
 }
 
-/// Connections to others go to the proxy; those that were made before are reset, or they would go on the straight way.
+/// Redirects new connections to the proxy, and resets existing ones, which would bypass it.
 fn rules() -> String {
     let meant = format!("ip daddr != 127.0.0.0/8 tcp dport {PORT} meta mark != {MARK}");
     format!(
@@ -107,13 +99,13 @@ impl Host {
         let file = File::open(namespace)?;
         let proxy = move || {
             if let Err(error) = serve(&file, &ready, stopped, &passed) {
-                // Whoever waits for it is told; later there is nothing that could fail.
+                // Only startup can fail, and `begin` is waiting for its result.
                 _ = ready.send(Err(error));
             }
         };
         let thread = std::thread::Builder::new().name("late-links".to_owned()).spawn(proxy)?;
         let host = Self { namespace: namespace.to_owned(), stop: Some(stop), thread: Some(thread) };
-        listens.recv().context("a proxy ended at once")??;
+        listens.recv().context("a proxy exited during startup")??;
         nft(namespace, &rules())?;
         Ok(host)
     }
@@ -121,18 +113,18 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // The straight way first: whoever loses a connection makes another at once.
+        // Remove the redirection first, because clients reconnect immediately.
         if let Err(error) = nft(&self.namespace, "delete table ip late") {
-            eprintln!("chaos-tests: links stay late: {error:#}");
+            eprintln!("chaos-tests: cannot remove the link delay: {error:#}");
         }
         self.stop = None;
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            eprintln!("chaos-tests: a proxy of late links panicked");
+            eprintln!("chaos-tests: a delay proxy panicked");
         }
     }
 }
 
-/// The proxy's thread: what it opens lies in that host's network.
+/// Runs a proxy on this thread, inside the host's network namespace.
 fn serve(
     namespace: &File,
     ready: &mpsc::Sender<Result<()>>,
@@ -147,9 +139,9 @@ fn serve(
         let accepting = async {
             loop {
                 match listener.accept().await {
-                    // A connection that breaks is one that both sides see broken.
+                    // Both ends see any error as a broken connection.
                     Ok((caller, _)) => drop(tokio::spawn(pass_on(caller, passed.clone()))),
-                    // That of a caller who has given up, or no descriptor is left for a moment.
+                    // The caller gave up, or descriptors ran out for a moment.
                     Err(_) => tokio::time::sleep(AGAIN_AFTER).await,
                 }
             }
@@ -175,7 +167,7 @@ async fn pass_on(caller: TcpStream, passed: Arc<AtomicU64>) -> std::io::Result<(
     Ok(())
 }
 
-/// Passes on what comes, each piece so much later, in order.
+/// Forwards each piece after a random delay, in order.
 async fn later(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,

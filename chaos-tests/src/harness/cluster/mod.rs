@@ -1,5 +1,8 @@
-//! The cluster under test: members with a file system each, started, killed, cut off their power and
-//! started again on the same folders.
+//! A cluster of real processes, with one loop file system per member.
+//!
+//! - `node`: one member
+//! - `network`: addresses
+//! - `lan`, `cgroups`, `late_links`: separate hosts, with network faults and freezing
 
 mod cgroups;
 mod lan;
@@ -17,24 +20,19 @@ pub use node::Node;
 use crate::harness::loop_fs::FsKind;
 use crate::harness::process::Process;
 use crate::harness::process::Program;
-use crate::harness::run_dir::RunFolder;
+use crate::harness::run_dir::RunDir;
 use anyhow::Result;
 
-/// The worker's number in the network, beyond those of members.
+/// The worker's address number, above those of all members.
 const WORKER_NUMBER: usize = 100;
 
-/// Shape of a cluster.
 #[derive(Clone, Debug)]
 pub struct Shape {
-    /// How many members.
     pub members: usize,
-    /// The file system of each.
     pub fs: FsKind,
-    /// Bytes of each file system.
     pub bytes: u64,
-    /// Whether there is a worker, which reaches its own folder alone; that is never cut.
+    /// Whether to start a worker. It reaches only its own directory, which never loses power.
     pub worker: bool,
-    /// What runs as a member.
     pub program: Program,
 }
 
@@ -43,46 +41,38 @@ pub struct Shape {
 pub struct Cluster {
     /// Its members, the founder first.
     pub nodes: Vec<Node>,
-    /// Its workers.
     pub workers: Vec<Process>,
 }
 
 impl Cluster {
-    /// Makes the file systems and starts all members. They may not serve yet. To be called on a thread
-    /// that lives as long as the cluster.
-    ///
-    /// # Errors
-    /// A tool fails, or a member cannot be started.
-    pub fn start(run: &RunFolder, label: &str, shape: &Shape) -> Result<Self> {
+    /// Creates the file systems and starts all members, without waiting for service. The calling thread must outlive
+    /// the cluster.
+    pub fn start(run: &RunDir, label: &str, shape: &Shape) -> Result<Self> {
         let network = Network::free()?;
         Self::start_at(run, label, shape, |number| network.place(number))
     }
 
-    /// The same, each process in its place by its number: members from 0, the worker at `WORKER_NUMBER`.
-    ///
-    /// # Errors
-    /// As `start`.
-    pub fn start_at(run: &RunFolder, label: &str, shape: &Shape, place: impl Fn(usize) -> Place) -> Result<Self> {
-        let folder = run.folder(label)?;
+    /// Like `start`, with each process at `place(number)`. Members count from 0, and the worker is `WORKER_NUMBER`.
+    pub fn start_at(run: &RunDir, label: &str, shape: &Shape, place: impl Fn(usize) -> Place) -> Result<Self> {
+        let dir = run.dir(label)?;
         let founder = place(0).address;
         let mut cluster = Self { nodes: Vec::new(), workers: Vec::new() };
         for number in 0..shape.members {
             let join = (number > 0).then(|| founder.clone());
             let name = format!("member-{}", number + 1);
-            cluster.nodes.push(Node::make(&folder, &name, place(number), join, shape)?);
+            cluster.nodes.push(Node::make(&dir, &name, place(number), join, shape)?);
         }
         for node in &mut cluster.nodes {
             node.start()?;
         }
         if shape.worker {
             let (address, members) = (place(WORKER_NUMBER).address, cluster.addresses());
-            let (name, own) = ("worker-1", folder.join("worker-1"));
-            cluster.workers.push(shape.program.start_worker(name, &address, &members, &folder, &[&own])?);
+            let (name, own) = ("worker-1", dir.join("worker-1"));
+            cluster.workers.push(shape.program.start_worker(name, &address, &members, &dir, &[&own])?);
         }
         Ok(cluster)
     }
 
-    /// Where the members listen.
     pub fn addresses(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.address().to_owned()).collect()
     }

@@ -1,5 +1,5 @@
-//! Addresses for the members: all of 127/8 is this host, so each cluster takes a network of its own,
-//! and a member that is started again never finds its port taken by somebody's outgoing connection.
+//! Member addresses. Each cluster takes its own /24 within 127/8, so that a restarted member never finds its port taken
+//! by an outgoing connection.
 
 use super::Cgroup;
 use anyhow::Result;
@@ -8,31 +8,26 @@ use std::net::Ipv4Addr;
 use std::net::TcpListener;
 use std::path::PathBuf;
 
-/// Of every process.
 pub const PORT: u16 = 7400;
 
 /// Networks 127.A.B.0/24 that are tried.
 const TRIES: u32 = 1_000;
 
-/// What makes a host of its own.
+/// A separate host: a network namespace and a cgroup.
 #[derive(Clone, Debug)]
 pub struct Host {
-    /// Its network namespace.
     pub namespace: PathBuf,
-    /// What runs there.
     pub group: Cgroup,
 }
 
-/// Where a process lives and listens.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// HOST:PORT.
     pub address: String,
-    /// Its host, if not that of this process.
+    /// `None` means the host of this process.
     pub host: Option<Host>,
 }
 
-/// A network that nobody else on this host uses now.
+/// A loopback network that no other cluster is using.
 #[derive(Clone, Copy, Debug)]
 pub struct Network {
     a: u8,
@@ -40,10 +35,6 @@ pub struct Network {
 }
 
 impl Network {
-    /// Finds one.
-    ///
-    /// # Errors
-    /// None is free.
     pub fn free() -> Result<Self> {
         for attempt in 0..TRIES {
             let number = std::process::id().wrapping_mul(13).wrapping_add(attempt) % (250 * 250);
@@ -55,7 +46,7 @@ impl Network {
         bail!("no loopback network is free")
     }
 
-    /// Where the process with this number, from 0, listens.
+    /// The place of the process with this number, counted from 0.
     pub fn place(self, number: usize) -> Place {
         Place { address: format!("127.{}.{}.{}:{PORT}", self.a, self.b, number + 1), host: None }
     }

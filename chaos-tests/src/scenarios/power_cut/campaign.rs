@@ -1,4 +1,4 @@
-//! One cluster, its load, and the cuts that it has to survive.
+//! Runs a series of power cuts against one cluster under load, and verifies the cluster after each.
 
 use super::PowerCut;
 use super::Victims;
@@ -7,9 +7,9 @@ use super::summary::Summary;
 use crate::harness::cluster::Cluster;
 use crate::harness::cluster::Shape;
 use crate::harness::loop_fs::FsKind;
-use crate::harness::run_dir::RunFolder;
+use crate::harness::run_dir::RunDir;
+use crate::history::Guarantee;
 use crate::history::History;
-use crate::history::Promise;
 use crate::history::Violation;
 use crate::verify;
 use crate::verify::Agreement;
@@ -28,41 +28,37 @@ use std::time::Duration;
 use std::time::Instant;
 use tokio::runtime::Runtime;
 
-/// Bytes of a member's file system: room for a log of many minutes under load.
+/// Large enough for many minutes of log under load.
 const FS_BYTES: u64 = 512 << 20;
 
-/// How long the clients work before a cut, in milliseconds.
 const LOAD_MS: Range<u64> = 300..3_000;
 
-/// How long processes run on without power, in milliseconds; half of the time not at all.
+/// How long processes keep running after a cut. Half of the cuts have no delay.
 const LINGER_MS: Range<u64> = 0..400;
 
-/// How long after a start the power may fail again, in milliseconds: in the election or soon after ...
+/// The delay before a second cut that hits the election or the time soon after it.
 const AGAIN_MS: Range<u64> = 0..3_000;
 
-/// ... or, half of the time, while the member opens its folder.
+/// The delay before a second cut that hits a member while it opens its data directory.
 const OPENING_MS: Range<u64> = 0..150;
 
-/// Of a hundred cuts of all members, those that are followed by another one.
+/// The percentage of cuts of all members that are followed by a second cut.
 const AGAIN_PERCENT: u32 = 20;
 
-/// Clients that begin transactions that are refused at once.
 const TXN_CLIENTS: usize = 4;
 
 /// Clients that begin transactions that a worker takes part in.
 const NOOP_CLIENTS: usize = 4;
 
-/// Clients that only read.
 const READ_CLIENTS: usize = 2;
 
-/// A cluster under load.
 pub struct Campaign<'a> {
     plan: &'a PowerCut,
     runtime: &'a Runtime,
     kind: FsKind,
     random: StdRng,
     crash_images: PathBuf,
-    // The load ends before the cluster.
+    // Declared before `cluster`, so that it is dropped first.
     load: Option<Load>,
     history: std::sync::Arc<History>,
     cluster: Cluster,
@@ -70,13 +66,9 @@ pub struct Campaign<'a> {
 }
 
 impl<'a> Campaign<'a> {
-    /// Starts a cluster and, once it serves, the load.
-    ///
-    /// # Errors
-    /// A tool fails.
     pub fn start(
         plan: &'a PowerCut,
-        run: &RunFolder,
+        run: &RunDir,
         runtime: &'a Runtime,
         kind: FsKind,
         seed: u64,
@@ -111,10 +103,7 @@ impl<'a> Campaign<'a> {
         })
     }
 
-    /// Cuts the power so often, or until something is broken.
-    ///
-    /// # Errors
-    /// A tool fails.
+    /// Cuts the power `cuts` times, or until there is a violation.
     pub fn run(&mut self, cuts: u32, summary: &mut Summary) -> Result<()> {
         for number in 1..=cuts {
             if !self.violations().is_empty() {
@@ -125,7 +114,7 @@ impl<'a> Campaign<'a> {
             let all = match self.plan.victims {
                 Victims::All => true,
                 Victims::One => false,
-                // However few there are, both happen.
+                // Even a short run covers both kinds.
                 Victims::Mixed if number <= 2 => number == 1,
                 Victims::Mixed => self.random.random(),
             };
@@ -139,12 +128,11 @@ impl<'a> Campaign<'a> {
             }
             let agreement = self.settle(&victims)?;
             summary.cut(self.kind, all, again);
-            self.tell(number, cuts, all, again, begun.elapsed(), agreement.as_ref());
+            self.print_progress(number, cuts, all, again, begun.elapsed(), agreement.as_ref());
         }
         Ok(())
     }
 
-    /// Under load, for a random time.
     fn wait_within(&mut self, range: Range<u64>) {
         std::thread::sleep(Duration::from_millis(self.random.random_range(range)));
     }
@@ -157,7 +145,7 @@ impl<'a> Campaign<'a> {
         }
     }
 
-    /// Cuts and starts again, in a random order.
+    /// Cuts the power of the victims, and restarts them in a random order.
     fn cut(&mut self, victims: &[usize]) -> Result<()> {
         let linger = if self.random.random() { 0 } else { self.random.random_range(LINGER_MS) };
         self.history.event("info", "nemesis", "power_cut", "", json!({ "members": victims, "linger_ms": linger }));
@@ -175,12 +163,12 @@ impl<'a> Campaign<'a> {
         Ok(())
     }
 
-    /// Holds the clients, waits until the members agree, and compares.
+    /// Pauses the clients, waits until the members agree, and verifies them.
     fn settle(&mut self, victims: &[usize]) -> Result<Option<Agreement>> {
         let Some(load) = &self.load else { return Ok(None) };
         let mut opened: Vec<bool> = (0..self.cluster.nodes.len()).map(|number| !victims.contains(&number)).collect();
-        // First once with the clients at work, so that a member that does not open is known before
-        // they lose their patience.
+        // Wait for service before pausing the clients, so that a member that cannot start is reported before they time
+        // out.
         let _held = match verify::await_service(&mut self.cluster, self.runtime, &self.history, &mut opened) {
             true => self.runtime.block_on(load.pause()),
             false => return Ok(None),
@@ -192,13 +180,13 @@ impl<'a> Campaign<'a> {
         }
         for node in &mut self.cluster.nodes {
             if let Some(words) = node.panicked() {
-                self.history.violated(Promise::Opens, words);
+                self.history.violated(Guarantee::Opens, words);
             }
         }
         Ok(agreement)
     }
 
-    fn tell(&self, number: u32, of: u32, all: bool, again: bool, took: Duration, state: Option<&Agreement>) {
+    fn print_progress(&self, number: u32, of: u32, all: bool, again: bool, took: Duration, state: Option<&Agreement>) {
         let record = self.history.record();
         println!(
             "{} cut {number}/{of}: {}{}; {} acknowledged, {} unknown so far; {} in {:.1} s",
@@ -207,27 +195,22 @@ impl<'a> Campaign<'a> {
             if again { ", twice" } else { "" },
             record.counts.acknowledged,
             record.counts.unknown,
-            state.map_or_else(|| "NOT WHOLE".to_owned(), |state| format!("whole at index {}", state.index)),
+            state.map_or_else(|| "NO AGREEMENT".to_owned(), |state| format!("members agree at index {}", state.index)),
             took.as_secs_f64(),
         );
     }
 
-    /// What was broken so far.
     pub fn violations(&self) -> Vec<Violation> {
         self.history.violations()
     }
 
-    /// What the clients were told.
     pub fn history(&self) -> &History {
         &self.history
     }
 
     /// Ends the load and the members, and keeps what they leave.
-    ///
-    /// # Errors
-    /// The file system's.
-    pub fn keep_evidence(&mut self, run: &RunFolder, story: &str) -> Result<PathBuf> {
+    pub fn keep_evidence(&mut self, run: &RunDir, report: &str) -> Result<PathBuf> {
         self.load = None;
-        evidence::keep(run, &mut self.cluster, &self.history, story)
+        evidence::keep(run, &mut self.cluster, &self.history, report)
     }
 }

@@ -1,4 +1,4 @@
-//! One cut: power, then processes, then power again.
+//! One power cut: shuts down the file systems, kills the processes, and mounts the file systems again.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::loop_fs::PowerSwitch;
@@ -7,12 +7,9 @@ use std::path::Path;
 use std::sync::Barrier;
 use std::time::Duration;
 
-/// Cuts the power of these members at once, lets their processes run on for a moment (whatever they
-/// acknowledge then must be durable all the same), kills them, and mounts what is left. They are not
-/// started. The images as the cut left them are copied to `crash_images` first.
-///
-/// # Errors
-/// A tool fails.
+/// Cuts the power of these members at once. Their processes run on for `linger`, and anything they acknowledge in that
+/// time must be durable too. The images are copied to `crash_images` before they are mounted again. The members are not
+/// restarted.
 pub fn cut_power(cluster: &mut Cluster, victims: &[usize], linger: Duration, crash_images: &Path) -> Result<()> {
     let mut switches = Vec::new();
     for node in pick(cluster, victims) {
@@ -31,7 +28,6 @@ pub fn cut_power(cluster: &mut Cluster, victims: &[usize], linger: Duration, cra
     Ok(())
 }
 
-/// The victims among the members.
 fn pick<'a>(
     cluster: &'a mut Cluster,
     victims: &'a [usize],
@@ -40,10 +36,7 @@ fn pick<'a>(
     numbered.filter(|(number, _)| victims.contains(number)).map(|(_, node)| node)
 }
 
-/// Throws all switches at once.
-///
-/// # Errors
-/// The kernel refuses one.
+/// Shuts down all these file systems at the same time.
 pub fn throw(switches: Vec<PowerSwitch>) -> Result<()> {
     let together = Barrier::new(switches.len());
     std::thread::scope(|scope| {
@@ -58,7 +51,7 @@ pub fn throw(switches: Vec<PowerSwitch>) -> Result<()> {
             })
             .collect();
         for thrown in throwing {
-            thrown.join().unwrap_or_else(|_| Err(anyhow::anyhow!("a switch panicked")))?;
+            thrown.join().unwrap_or_else(|_| Err(anyhow::anyhow!("a shutdown thread panicked")))?;
         }
         Ok(())
     })

@@ -1,10 +1,11 @@
-//! Power cuts under load: the file systems of all members, or of one, are shut down without flushing
-//! anything, at a random moment; then the processes are killed, the file systems mounted again and the
-//! members started on what is left. After each cut the clients pause, and what the members say is
-//! compared with what the clients were told.
+//! Power cuts under load. At a random moment, the file systems of one member or of all are shut down without flushing.
+//! The members are killed and restarted on what is left, and their state is compared with the clients' records.
 //!
-//! The order matters: power first, processes second. A process that is killed first leaves its dirty
-//! pages to the kernel, which still writes them.
+//! The power must be cut before the processes are killed. Otherwise the kernel would still write their dirty pages.
+//!
+//! - `cut`: one cut
+//! - `campaign`: a series of cuts against one cluster
+//! - `summary`: the result line
 
 mod campaign;
 mod cut;
@@ -13,7 +14,7 @@ mod summary;
 use crate::harness::loop_fs::FsKind;
 use crate::harness::process::Program;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunFolder;
+use crate::harness::run_dir::RunDir;
 use crate::verify::evidence;
 use anyhow::Result;
 use campaign::Campaign;
@@ -24,45 +25,34 @@ use summary::Summary;
 pub use cut::cut_power;
 pub use cut::throw;
 
-/// Whose power is cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Victims {
-    /// All members at once.
+    /// All members at once
     All,
-    /// One member, half of the time the leader.
+    /// One member, the leader half of the time
     One,
-    /// All or one, at random.
+    /// All members or one, at random
     Mixed,
 }
 
-/// What is asked for.
 #[derive(Clone, Debug)]
 pub struct PowerCut {
-    /// How many cuts.
     pub cuts: u32,
-    /// On which file systems: one cluster after the other.
+    /// One cluster is tested on each of these file systems.
     pub kinds: Vec<FsKind>,
-    /// Whose power.
     pub victims: Victims,
-    /// What all random choices follow from. The moments of a run depend on the machine as well.
+    /// Determines all random choices. Timing also depends on the machine.
     pub seed: u64,
-    /// Members of a cluster.
     pub members: usize,
-    /// Clients that take locks.
     pub clients: usize,
-    /// What runs as a member.
     pub program: Program,
-    /// Where the run's folder is made.
     pub base: PathBuf,
 }
 
 impl PowerCut {
-    /// Runs it. With a planted bug, success is that the bug was found.
-    ///
-    /// # Errors
-    /// Something about this host, not about the members.
+    /// Runs the scenario. With a planted bug, success means that the bug was found.
     pub fn run(&self) -> Result<ExitCode> {
-        let run = RunFolder::make(&self.base)?;
+        let run = RunDir::make(&self.base)?;
         if let Some(why) = requirements::missing(&run, &self.kinds) {
             return Ok(requirements::skipped("power-cut", &why));
         }
@@ -74,7 +64,7 @@ impl PowerCut {
             campaign.run(cuts, &mut summary)?;
             summary.took(&campaign);
             if summary.is_broken() {
-                self.tell_broken(&run, &mut campaign, &mut summary);
+                self.report_violations(&run, &mut campaign, &mut summary);
                 break;
             }
         }
@@ -86,29 +76,28 @@ impl PowerCut {
         Ok(if expected { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    /// The cuts of each file system.
+    /// Divides the cuts among the file systems.
     fn shares(&self) -> Vec<(FsKind, u32)> {
         let kinds = u32::try_from(self.kinds.len()).unwrap_or(1).max(1);
         let share = |number: u32| self.cuts / kinds + u32::from(number < self.cuts % kinds);
         (0..).zip(&self.kinds).map(|(number, kind)| (*kind, share(number))).filter(|(_, cuts)| *cuts > 0).collect()
     }
 
-    fn tell_broken(&self, run: &RunFolder, campaign: &mut Campaign<'_>, summary: &mut Summary) {
-        let mut story = format!("{summary}\n\nDo it again: {}\n\n", self.command());
+    fn report_violations(&self, run: &RunDir, campaign: &mut Campaign<'_>, summary: &mut Summary) {
+        let mut report = format!("{summary}\n\nReproduce: {}\n\n", self.command());
         for violation in campaign.violations() {
             eprintln!("BROKEN {violation}");
-            story.push_str(&format!("{violation}\n"));
+            report.push_str(&format!("{violation}\n"));
         }
         if self.program.planted.is_some() {
             return;
         }
-        match campaign.keep_evidence(run, &story) {
-            Ok(folder) => summary.evidence = Some(folder),
-            Err(error) => eprintln!("chaos-tests: the evidence cannot be kept: {error:#}"),
+        match campaign.keep_evidence(run, &report) {
+            Ok(dir) => summary.evidence = Some(dir),
+            Err(error) => eprintln!("chaos-tests: cannot save the evidence: {error:#}"),
         }
     }
 
-    /// The command line that does the same again.
     fn command(&self) -> String {
         let fs = match self.kinds.as_slice() {
             [one] => one.to_string(),

@@ -1,17 +1,16 @@
-//! The last line: what was done, and what was broken.
+//! The result line of `power-cut`: totals and violations over all clusters.
 
 use super::PowerCut;
 use super::campaign::Campaign;
 use crate::checkers;
 use crate::harness::loop_fs::FsKind;
 use crate::history::Counts;
-use crate::history::Promise;
+use crate::history::Guarantee;
 use crate::history::Violation;
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Instant;
 
-/// Counts over all clusters of a run.
 #[derive(Debug)]
 pub struct Summary {
     begun: Instant,
@@ -24,12 +23,10 @@ pub struct Summary {
     twice: u32,
     counts: Counts,
     violations: Vec<Violation>,
-    /// Where the evidence is, if any was kept.
     pub evidence: Option<PathBuf>,
 }
 
 impl Summary {
-    /// Of a run that begins now.
     pub fn new(plan: &PowerCut) -> Self {
         Self {
             begun: Instant::now(),
@@ -46,7 +43,6 @@ impl Summary {
         }
     }
 
-    /// A cut was made.
     pub fn cut(&mut self, kind: FsKind, all: bool, again: bool) {
         match kind {
             FsKind::Ext4 => self.ext4 += 1,
@@ -56,7 +52,6 @@ impl Summary {
         self.twice += u32::from(again);
     }
 
-    /// A cluster is done.
     pub fn took(&mut self, campaign: &Campaign<'_>) {
         let counts = campaign.history().record().counts;
         self.counts.acknowledged += counts.acknowledged;
@@ -69,18 +64,17 @@ impl Summary {
         self.violations.extend(campaign.violations());
     }
 
-    /// Whether any promise was broken.
     pub fn is_broken(&self) -> bool {
         !self.violations.is_empty()
     }
 
-    /// Whether the checkers came to a verdict often enough for a pass.
+    /// Whether the checkers reached a verdict often enough for a pass.
     pub fn is_decided(&self) -> bool {
         checkers::is_decided(self.counts.undecided, self.counts.pieces)
     }
 
-    fn broken(&self, promises: &[Promise]) -> usize {
-        self.violations.iter().filter(|violation| promises.contains(&violation.promise)).count()
+    fn broken(&self, guarantees: &[Guarantee]) -> usize {
+        self.violations.iter().filter(|violation| guarantees.contains(&violation.guarantee)).count()
     }
 }
 
@@ -97,7 +91,7 @@ impl fmt::Display for Summary {
             f,
             "power-cut: {verdict}: {} cuts ({} ext4, {} xfs; {} of all members, {} of them twice, {} of one), \
              {} operations acknowledged ({} when repeated), {} unknown, {} compared, \
-             {} in one order that explains them, {} undecided; {} lost or changed, \
+             {} linearized, {} undecided; {} lost or changed, \
              {} phantoms, {} tokens wrong, {} repetitions wrong, {} members did not open, {} did not serve, \
              {} hash mismatches; {} s, seed {}",
             self.ext4 + self.xfs,
@@ -112,18 +106,18 @@ impl fmt::Display for Summary {
             self.counts.compared,
             self.counts.ordered,
             self.counts.undecided,
-            self.broken(&[Promise::Kept]),
-            self.broken(&[Promise::NoPhantom]),
-            self.broken(&[Promise::Tokens]),
-            self.broken(&[Promise::Idempotent]),
-            self.broken(&[Promise::Opens]),
-            self.broken(&[Promise::Serves]),
-            self.broken(&[Promise::EqualStates]),
+            self.broken(&[Guarantee::Kept]),
+            self.broken(&[Guarantee::NoPhantom]),
+            self.broken(&[Guarantee::Tokens]),
+            self.broken(&[Guarantee::Idempotent]),
+            self.broken(&[Guarantee::Opens]),
+            self.broken(&[Guarantee::Serves]),
+            self.broken(&[Guarantee::EqualStates]),
             self.begun.elapsed().as_secs(),
             self.seed,
         )?;
         match &self.evidence {
-            Some(folder) => write!(f, "; evidence in {}", folder.display()),
+            Some(dir) => write!(f, "; evidence in {}", dir.display()),
             None => Ok(()),
         }
     }

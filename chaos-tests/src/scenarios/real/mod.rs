@@ -1,13 +1,18 @@
-//! Real processes on hosts of their own: a disk moves while something comes between, round after round; after each
-//! everything is healed and must be as it was told.
+//! Real processes in separate network namespaces. Each round injects one fault during a disk move, ends the fault, and
+//! verifies the cluster and the storage.
+//!
+//! - `testbed`: the members, workers, domains and load
+//! - `moved_disk`: the disk and its expected content
+//! - `fault`: the kinds of faults, and one round
+//! - `network_faults`, `process_faults`: how each fault is injected
 
+mod fault;
 mod moved_disk;
-mod network_trouble;
-mod process_trouble;
-mod stage;
-mod trouble;
+mod network_faults;
+mod process_faults;
+mod testbed;
 
-pub use trouble::Trouble;
+pub use fault::Fault;
 
 use crate::checkers;
 use crate::harness::cluster::Lan;
@@ -15,50 +20,41 @@ use crate::harness::loop_fs::FsKind;
 use crate::harness::loop_fs::find;
 use crate::harness::process::Program;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunFolder;
-use crate::history::Promise;
+use crate::harness::run_dir::RunDir;
+use crate::history::Guarantee;
 use crate::verify::evidence;
 use anyhow::Result;
 use clap::ValueEnum;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use stage::MEMBERS;
-use stage::Stage;
-use stage::WORKERS;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 use std::time::Instant;
+use testbed::MEMBERS;
+use testbed::Testbed;
+use testbed::WORKERS;
 
-/// What makes hosts of network namespaces.
 const TOOLS: [&str; 5] = ["ip", "nft", "nsenter", "tc", "unshare"];
 
-/// How often a trouble is tried that came too late for each move so far.
+/// How often a fault is retried if it comes too late to affect the move.
 const TRIES: usize = 5;
 
-/// What is asked for.
 #[derive(Clone, Debug)]
 pub struct Real {
-    /// One after the other, over and over.
-    pub troubles: Vec<Trouble>,
-    /// How long new rounds begin; each trouble has one at least.
+    /// The faults, injected in rotation.
+    pub faults: Vec<Fault>,
+    /// New rounds start until this time has passed. Every fault gets at least one.
     pub time: Duration,
-    /// What all choices follow from.
     pub seed: u64,
-    /// What runs as members and workers.
     pub program: Program,
-    /// Where the run's folder is made.
     pub base: PathBuf,
 }
 
 impl Real {
-    /// Runs it.
-    ///
-    /// # Errors
-    /// Something about this host, not about the cluster.
     pub fn run(&self) -> Result<ExitCode> {
-        let run = RunFolder::make(&self.base)?;
+        let run = RunDir::make(&self.base)?;
         if let Some(tool) = TOOLS.iter().find(|tool| find(tool).is_none()) {
             return Ok(requirements::skipped(
                 "real",
@@ -68,35 +64,39 @@ impl Real {
         if let Some(why) = requirements::missing(&run, &[FsKind::Ext4]) {
             return Ok(requirements::skipped("real", &why));
         }
-        if let Some(trouble) = self.troubles.iter().find(|trouble| !trouble.suits(&self.program)) {
-            anyhow::bail!("{trouble}: only with members that are processes of this program; leave out --sdm");
+        if let Some(fault) = self.faults.iter().find(|fault| !fault.suits(&self.program)) {
+            anyhow::bail!("{fault}: this fault cannot be used with --sdm");
         }
         let lan = match Lan::make(run.path(), MEMBERS + WORKERS) {
             Ok(lan) => lan,
             Err(error) => {
-                return Ok(requirements::skipped("real", &format!("no hosts can be made on a bridge here: {error:#}")));
+                return Ok(requirements::skipped(
+                    "real",
+                    &format!("cannot create network namespaces on a bridge: {error:#}"),
+                ));
             }
         };
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        let mut stage = Stage::set(lan, &run, &runtime, &self.program, self.seed)?;
-        let shown = self.rounds(&mut stage, &run).unwrap_or_else(|error| {
-            // A file system that does not mount after a cut is a finding like any other.
-            stage.history.violated(Promise::Serves, format!("{error:#}"));
+        let mut testbed = Testbed::start(lan, &run, &runtime, &self.program, self.seed)?;
+        let shown = self.rounds(&mut testbed, &run).unwrap_or_else(|error| {
+            // A file system that does not mount after a cut is a violation too.
+            testbed.history.violated(Guarantee::Serves, format!("{error:#}"));
             BTreeMap::new()
         });
-        let counts = stage.history.record().counts;
-        let violations = stage.history.violations();
-        let unseen = self.troubles.iter().find(|trouble| !shown.contains_key(trouble));
+        let counts = testbed.history.record().counts;
+        let violations = testbed.history.violations();
+        let unseen = self.faults.iter().find(|fault| !shown.contains_key(fault));
         let is_decided = checkers::is_decided(counts.undecided, counts.pieces);
         let verdict = match (violations.is_empty(), unseen) {
             (false, _) => "BROKEN".to_owned(),
-            (true, Some(trouble)) => format!("WORTH NOTHING (each {trouble} came too late for its move)"),
+            (true, Some(fault)) => format!("INCONCLUSIVE (the fault \"{fault}\" never affected a move)"),
             (true, None) if !is_decided => "UNDECIDED".to_owned(),
             (true, None) => "PASSED".to_owned(),
         };
-        let moves: Vec<String> = shown.iter().map(|(trouble, rounds)| format!("{rounds} {trouble}")).collect();
+        let moves: Vec<String> = shown.iter().map(|(fault, rounds)| format!("{rounds} {fault}")).collect();
         println!(
-            "real: {verdict}: moves through trouble: {}; {} operations acknowledged, {} unknown, {} compared, {} in one order that explains them, {} undecided, {} violations, seed {}",
+            "real: {verdict}: moves under faults: {}; {} operations acknowledged, {} unknown, {} compared, \
+                 {} linearized, {} undecided, {} violations, seed {}",
             moves.join(", "),
             counts.acknowledged,
             counts.unknown,
@@ -112,45 +112,47 @@ impl Real {
         for violation in &violations {
             eprintln!("BROKEN {violation}");
         }
-        let story = format!("Do it again: {}\n\n{violations:#?}", self.command());
-        println!("evidence in {}", stage.keep_evidence(&run, &story)?.display());
+        let report = format!("Reproduce: {}\n\n{violations:#?}", self.command());
+        println!("evidence in {}", testbed.keep_evidence(&run, &report)?.display());
         Ok(ExitCode::FAILURE)
     }
 
-    /// The command line that draws the same again.
     fn command(&self) -> String {
-        let chosen = if self.troubles == Trouble::all_of(&self.program) { &[][..] } else { &self.troubles };
+        let chosen = if self.faults == Fault::all_of(&self.program) { &[][..] } else { &self.faults };
         let words = chosen.iter().filter_map(ValueEnum::to_possible_value);
         let scenario: String = words.map(|word| format!(" --scenario {}", word.get_name())).collect();
         let (program, options) = (evidence::command_line(false), self.program.options());
         format!("{program} real --minutes {}{scenario} --seed {}{options}", self.time.as_secs() / 60, self.seed)
     }
 
-    /// How many rounds of each trouble were trouble for a move.
-    fn rounds(&self, stage: &mut Stage<'_>, run: &RunFolder) -> Result<BTreeMap<Trouble, u32>> {
+    /// Runs the rounds, and returns how often each fault affected a move.
+    fn rounds(&self, testbed: &mut Testbed<'_>, run: &RunDir) -> Result<BTreeMap<Fault, u32>> {
         let (begun, mut random) = (Instant::now(), StdRng::seed_from_u64(self.seed));
         let mut shown = BTreeMap::new();
-        let rounds = self.troubles.iter().cycle().flat_map(|trouble| [*trouble; TRIES]);
-        for (number, trouble) in rounds.enumerate() {
+        let rounds = self.faults.iter().cycle().flat_map(|fault| [*fault; TRIES]);
+        for (number, fault) in rounds.enumerate() {
             let (turn, again) = (number / TRIES, number % TRIES > 0);
-            let over = turn >= self.troubles.len() && begun.elapsed() >= self.time;
-            if over || !stage.history.violations().is_empty() {
+            let over = turn >= self.faults.len() && begun.elapsed() >= self.time;
+            if over || !testbed.history.violations().is_empty() {
                 break;
             }
-            // Once is enough, a move that was faster than its trouble is none.
-            if again && shown.contains_key(&trouble) {
+            // Retry only a fault that has not affected a move yet.
+            if again && shown.contains_key(&fault) {
                 continue;
             }
             let at = Instant::now();
-            let hit = stage.move_through(trouble, run, &mut random)?;
-            let agreement = stage.settle(trouble)?;
+            let hit = testbed.move_through(fault, run, &mut random)?;
+            let agreement = testbed.settle(fault)?;
             if hit {
-                *shown.entry(trouble).or_default() += 1;
+                *shown.entry(fault).or_default() += 1;
             }
             println!(
-                "{trouble}{}: {} in {:.1} s",
+                "{fault}{}: {} in {:.1} s",
                 if hit { "" } else { ", too late for the move" },
-                agreement.map_or_else(|| "NOT WHOLE".to_owned(), |state| format!("whole at index {}", state.index)),
+                agreement.map_or_else(
+                    || "NO AGREEMENT".to_owned(),
+                    |state| format!("members agree at index {}", state.index)
+                ),
                 at.elapsed().as_secs_f64(),
             );
         }

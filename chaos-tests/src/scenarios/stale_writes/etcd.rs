@@ -1,4 +1,4 @@
-//! Locks of etcd, as its own clients take them. The few messages of its API that are needed stand here by hand.
+//! A minimal client for etcd's lock service, with the few messages that it needs declared by hand.
 
 use std::time::Duration;
 use tonic::Status;
@@ -15,7 +15,7 @@ struct LeaseGrantRequest {
     ttl_s: i64,
 }
 
-/// `etcdserverpb.LeaseGrantResponse`, what is used of it.
+/// The used fields of `etcdserverpb.LeaseGrantResponse`.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct LeaseGranted {
     #[prost(int64, tag = "2")]
@@ -40,19 +40,14 @@ struct LockRequest {
     lease: i64,
 }
 
-/// An answer of which nothing is used.
+/// A response whose fields are ignored.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Nothing {}
 
-/// A client of one etcd.
 #[derive(Clone, Debug)]
 pub struct Etcd(Grpc<Channel>);
 
 impl Etcd {
-    /// Connects when it is first asked.
-    ///
-    /// # Errors
-    /// The address does not read as HOST:PORT.
     pub fn new(address: &str) -> anyhow::Result<Self> {
         let address = address.strip_prefix("http://").unwrap_or(address);
         Ok(Self(Grpc::new(Endpoint::from_shared(format!("http://{address}"))?.connect_lazy())))
@@ -69,10 +64,7 @@ impl Etcd {
         self.0.unary(tonic::Request::new(request), path, codec).await.map(tonic::Response::into_inner)
     }
 
-    /// Waits for the lock of this name, under a new lease; the answer is its id, and how long it runs.
-    ///
-    /// # Errors
-    /// What etcd says: also that the lease ran out meanwhile.
+    /// Grants a lease and waits for the lock under it. Returns the lease's id and duration.
     pub async fn lock(&mut self, name: &str, ttl: Duration) -> Result<(i64, Duration), Status> {
         let ttl_s = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
         let LeaseGranted { id, ttl_s } =
@@ -82,12 +74,12 @@ impl Etcd {
         Ok((id, Duration::from_secs(u64::try_from(ttl_s).unwrap_or_default())))
     }
 
-    /// Gives the lease back, and the lock with it. One that ran out is none.
+    /// Revokes the lease, which releases the lock.
     pub async fn revoke(&mut self, id: i64) {
         let gone: Result<Nothing, Status> =
             self.call("/etcdserverpb.Lease/LeaseRevoke", LeaseRevokeRequest { id }).await;
         if let Err(status) = gone {
-            tracing::debug!(%status, "the lease was over");
+            tracing::debug!(%status, "the lease had already expired");
         }
     }
 }

@@ -1,6 +1,9 @@
-//! Clients that stand still for longer than their lease while they hold a lock, and then go on as if nothing had been: a
-//! page that had to be read, a stopped process, a machine that was moved. No lock service can keep them from writing; the
-//! resource can, where the lock comes with a token. Runs against any sdm, or any etcd, that somebody started.
+//! Clients pause for longer than their lease while holding a lock, and then write anyway. No lock service can prevent
+//! that, but a resource can reject the write if the lock has a fencing token. Runs against an existing sdm cluster or
+//! etcd.
+//!
+//! - `resource`: the protected resource
+//! - `etcd`: the etcd client
 
 mod etcd;
 mod resource;
@@ -10,11 +13,11 @@ use self::resource::Resource;
 use self::resource::Writes;
 use crate::workload::Answer;
 use crate::workload::Endpoints;
-use crate::workload::locks;
 use anyhow::Result;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sdm_client::services::locks;
 use sdm_proto::net::TcpTransport;
 use sdm_proto::net::Transport;
 use sdm_proto::token::Token;
@@ -24,61 +27,51 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
 
-/// The lease: the shortest that sdm gives.
+/// The shortest lease that sdm allows.
 const TTL: Duration = Duration::from_secs(3);
 
-/// Things that the clients want to change.
 const NAMES: u32 = 2;
 
-/// One client of so many stands still while it holds the lock.
+/// One lock holder in this many pauses.
 const STANDS_STILL_ONE_OF: u32 = 4;
 
-/// How long one request may take, the wait for the lock included.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// The time limit of one request, including the wait for the lock.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Whose locks.
 #[derive(Clone, Debug)]
 pub enum Service {
-    /// Those of members of sdm, at these addresses, which demand no secret.
+    /// The addresses of an sdm cluster without a secret.
     Sdm(Vec<String>),
-    /// Those of an etcd at this address.
     Etcd(String),
 }
 
-/// The scenario.
 #[derive(Clone, Debug)]
 pub struct StaleWrites {
-    /// Whose locks.
     pub service: Service,
-    /// Clients show no tokens.
     pub without_tokens: bool,
-    /// How many clients.
     pub clients: usize,
-    /// How long.
     pub time: Duration,
-    /// What all random choices follow from.
     pub seed: u64,
 }
 
 impl StaleWrites {
-    /// Runs it. Exit code 0: no write was let through that came after the lock had gone to another client.
-    ///
-    /// # Errors
-    /// An address does not read as one, or nobody got a lock.
+    /// Runs the scenario. It succeeds if the resource accepted no write from a client that had lost its lock.
     pub fn run(self) -> Result<ExitCode> {
         let writes = tokio::runtime::Runtime::new()?.block_on(self.race())?;
         if writes.in_time == 0 {
-            anyhow::bail!("no client ever got a lock from {:?}: is it running?", self.service);
+            anyhow::bail!("no client acquired a lock from {:?}; check that it is running", self.service);
         }
         let Writes { in_time, refused, let_through } = writes;
         if refused + let_through == 0 {
             anyhow::bail!(
-                "{in_time} writes, and no client stood still until another one had its lock: give more --seconds or --clients"
+                "none of the {in_time} writes came from a client that had lost its lock; increase --seconds \
+                     or --clients"
             );
         }
         let said = if let_through == 0 { "PASSED" } else { "FAILED" };
         println!(
-            "{said}: {in_time} writes under the lock; after it had gone to another client {} more, of which tokens refused {refused} and {let_through} were let through",
+            "{said}: {in_time} writes under the lock, {} stale writes ({refused} refused by their tokens, \
+                 {let_through} accepted)",
             refused + let_through
         );
         Ok(if let_through == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -99,21 +92,17 @@ impl StaleWrites {
     }
 }
 
-/// One client's way to the locks.
 enum Locks {
     Sdm(Endpoints),
     Etcd(Etcd),
 }
 
-/// A lock that was granted.
 struct Held {
     lease: Lease,
-    /// How long it runs unless it is renewed.
     ttl: Duration,
     token: Option<Token>,
 }
 
-/// What ends it.
 enum Lease {
     Sdm(v1::SessionKey),
     Etcd(i64),
@@ -131,7 +120,7 @@ impl Locks {
     async fn take(&mut self, name: &str) -> Result<Held, String> {
         match self {
             Locks::Sdm(members) => take_from_sdm(members, name).await,
-            Locks::Etcd(etcd) => match tokio::time::timeout(PATIENCE, etcd.lock(name, TTL)).await {
+            Locks::Etcd(etcd) => match tokio::time::timeout(TIMEOUT, etcd.lock(name, TTL)).await {
                 Ok(Ok((lease, ttl))) => Ok(Held { lease: Lease::Etcd(lease), ttl, token: None }),
                 Ok(Err(status)) => Err(status.to_string()),
                 Err(_) => Err("not granted in time".to_owned()),
@@ -143,10 +132,9 @@ impl Locks {
         match (self, held.lease) {
             (Locks::Sdm(members), Lease::Sdm(session)) => {
                 let request = v1::CloseSessionRequest { session: Some(session) };
-                // A session that ran out is closed.
-                let _ = members
-                    .insist(PATIENCE, |channel| async move { locks(channel).close_session(request).await })
-                    .await;
+                // An expired session is already closed.
+                let _ =
+                    members.call(TIMEOUT, |channel| async move { locks(channel).close_session(request).await }).await;
             }
             (Locks::Etcd(etcd), Lease::Etcd(lease)) => etcd.revoke(lease).await,
             _ => {}
@@ -161,7 +149,7 @@ async fn take_from_sdm(members: &mut Endpoints, name: &str) -> Result<Held, Stri
         let request = v1::OpenSessionRequest { label: "stale writes".to_owned(), ttl_ms, nonce: nonce.clone() };
         async move { locks(channel).open_session(request).await }
     };
-    let (session, ttl) = match members.insist(PATIENCE, call).await.0 {
+    let (session, ttl) = match members.call(TIMEOUT, call).await.0 {
         Answer::Done(v1::OpenSessionResponse { session: Some(session), ttl_ms, .. }) => {
             (session, Duration::from_millis(ttl_ms))
         }
@@ -174,9 +162,9 @@ async fn take_from_sdm(members: &mut Endpoints, name: &str) -> Result<Held, Stri
         let request = v1::AcquireRequest { session, sequence: 1, resources, wait_ms, why: String::new() };
         async move { locks(channel).acquire(request).await }
     };
-    match members.insist(PATIENCE, call).await.0 {
+    match members.call(TIMEOUT, call).await.0 {
         Answer::Done(granted) => {
-            let token = granted.token.parse().map_err(|_| format!("no token: {:?}", granted.token))?;
+            let token = granted.token.parse().map_err(|_| format!("invalid token {:?}", granted.token))?;
             Ok(Held { lease: Lease::Sdm(session), ttl, token: Some(token) })
         }
         other => Err(format!("{other:?}")),
@@ -203,7 +191,7 @@ impl Client {
                 }
             };
             let read = self.resource.read(&name, held.token.filter(|_| self.shows_tokens));
-            // It renews nothing and looks at no clock: whoever stands still cannot.
+            // A paused client can neither renew its lease nor check the time.
             let still = match self.random.random_range(0..STANDS_STILL_ONE_OF) {
                 0 => held.ttl * 2,
                 _ => Duration::from_millis(self.random.random_range(0..50)),

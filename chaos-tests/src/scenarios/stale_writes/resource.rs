@@ -1,32 +1,30 @@
-//! What the locks protect: things that clients read and write back. It refuses whoever shows an older token than somebody
-//! before, and counts the writes of clients whose lock had gone to another one.
+//! The resource that the locks protect. It rejects writes whose token is older than the newest it has seen, and counts
+//! the writes of clients that had lost their lock.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 
-/// What became of the writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Writes {
-    /// By the last one who had been granted the lock.
+    /// Writes by the latest lock holder.
     pub in_time: u64,
-    /// By others, and refused by their tokens.
+    /// Stale writes that were rejected by their token.
     pub refused: u64,
-    /// By others, and not refused: what somebody wrote in between is lost.
+    /// Stale writes that were accepted. Each is a lost update.
     pub let_through: u64,
 }
 
 #[derive(Debug, Default)]
-struct Thing<T> {
+struct Item<T> {
     grants: u64,
     newest: Option<T>,
 }
 
-/// The things, by the names of their locks. `T`: what tokens are; they are ordered.
+/// The protected items by lock name. `T` is the token type.
 #[derive(Debug)]
-pub struct Resource<T>(Mutex<(BTreeMap<String, Thing<T>>, Writes)>);
+pub struct Resource<T>(Mutex<(BTreeMap<String, Item<T>>, Writes)>);
 
-/// A client that read something under its lock.
 #[derive(Clone, Copy, Debug)]
 pub struct Read<T> {
     grant: u64,
@@ -34,36 +32,33 @@ pub struct Read<T> {
 }
 
 impl<T: Copy + Ord> Resource<T> {
-    /// Nobody has read anything.
     pub fn new() -> Self {
         Self(Mutex::new((BTreeMap::new(), Writes::default())))
     }
 
-    /// The lock was just granted, with this token if there is one, and what it protects is read.
+    /// Reads an item right after its lock was granted.
     pub fn read(&self, name: &str, token: Option<T>) -> Read<T> {
-        let mut things = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let thing = things.0.entry(name.to_owned()).or_insert(Thing { grants: 0, newest: None });
-        // Whoever heard of its grant after a later one had read is late already.
-        let grant = if token < thing.newest { 0 } else { thing.grants + 1 };
-        thing.grants = thing.grants.max(grant);
-        thing.newest = thing.newest.max(token);
+        let mut items = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let item = items.0.entry(name.to_owned()).or_insert(Item { grants: 0, newest: None });
+        // A client that learns of its grant after a later holder has read is already stale.
+        let grant = if token < item.newest { 0 } else { item.grants + 1 };
+        item.grants = item.grants.max(grant);
+        item.newest = item.newest.max(token);
         Read { grant, token }
     }
 
-    /// Writes back what was read, changed.
     pub fn write(&self, name: &str, read: Read<T>) {
-        let mut things = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (things, writes) = &mut *things;
-        let Some(thing) = things.get_mut(name) else { return };
-        let late = read.grant < thing.grants;
-        if read.token.is_some() && read.token < thing.newest {
+        let mut items = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (items, writes) = &mut *items;
+        let Some(item) = items.get_mut(name) else { return };
+        let late = read.grant < item.grants;
+        if read.token.is_some() && read.token < item.newest {
             writes.refused += 1;
             return;
         }
         *(if late { &mut writes.let_through } else { &mut writes.in_time }) += 1;
     }
 
-    /// What became of all writes until now.
     pub fn writes(&self) -> Writes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).1
     }

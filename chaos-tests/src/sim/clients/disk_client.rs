@@ -1,32 +1,31 @@
-//! A client that works on disks: makes, changes and deletes them, and takes them back out of the trash. Each
-//! request has an id, is repeated through other members until it is answered, and is followed to its end; what it was
-//! told is noted as the transaction's outcome and as what must be in the catalog. Most disks are its own; a few are common to
-//! all clients, whose requests get into each other's way there.
+//! A client that creates, changes, deletes and restores disks. It follows each transaction to its outcome and updates
+//! the expected catalog. Most disks belong to one client; a few are shared, so that requests conflict.
 
-use super::disk_op::End;
 use super::disk_op::Op;
+use super::disk_op::OpOutcome;
 use super::disk_op::common;
 use super::disk_op::is_common;
 use super::expected_disks::Disk;
-use super::expected_disks::Known;
-use super::expected_disks::Shelf;
+use super::expected_disks::ExpectedDisks;
+use super::expected_disks::ExpectedState;
 use super::machine::Machine;
 use super::operator::DOMAINS;
 use super::operator::KEPT_MS;
 use super::overlay::GuestError;
+use crate::history::Guarantee;
 use crate::history::History;
 use crate::history::KnownTxn;
-use crate::history::Promise;
 use crate::sim::plan::pick;
 use crate::sim::shared::Shared;
 use crate::workload::Answer;
 use crate::workload::Endpoints;
-use crate::workload::disks;
 use crate::workload::follow;
 use crate::workload::has_ended;
-use crate::workload::transactions;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use sdm_client::services::disks;
+use sdm_client::services::transactions;
+use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_storage_worker::driver::SimulatedStorage;
 use serde_json::json;
@@ -34,70 +33,68 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a request is repeated before the client gives it up.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// How long a transaction is followed.
-const FOLLOWED: Duration = Duration::from_secs(60);
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// For so long the trash of the first domain keeps a disk for sure, however fast the cluster's clock runs.
+/// How long the first domain's trash is certain to keep a disk, however fast the cluster's clock runs.
 const SURELY_KEPT: Duration = Duration::from_millis(KEPT_MS * 4 / 5);
 
-/// That a deleted disk is in the trash no more.
-const TRASH_GONE: [&str; 3] = ["TRASH_NOT_FOUND", "GARBAGE_NOT_FOUND", "DELETION_ASSIGNED"];
+/// Refusals that mean a deleted disk is no longer in the trash.
+const TRASH_GONE: [Reason; 3] = [Reason::TrashNotFound, Reason::GarbageNotFound, Reason::DeletionAssigned];
 
-/// What a change that was to be aborted ends with.
-const ABORTED: &str = "ABORTED";
-
-/// Disks of one client.
 const DISKS_MAX: usize = 6;
 
-/// One step of so many a machine runs on one of the disks.
+/// One step in this many runs a virtual machine on a disk.
 const MACHINE_ONE_OF: usize = 6;
 
-/// One of so many guests crashes and leaves its image dirty.
+/// One guest in this many crashes and leaves its image dirty.
 const CRASH_ONE_OF: u32 = 3;
 
-/// After one of so many machines the leaf is accepted, which gives it a hash.
+/// After one machine in this many, the leaf is accepted, which records its hash.
 const ACCEPT_ONE_OF: u32 = 3;
 
-/// Names of disks that are common to all clients, and how many steps are for one of them.
+/// The number of shared disk names, and how rarely a step uses one.
 const COMMON_DISKS: usize = 3;
 const COMMON_ONE_OF: u32 = 5;
 
-/// One of so many changes that last is to be aborted.
+/// One unfinished transaction in this many is aborted.
 const ABORT_ONE_OF: u32 = 10;
 
-/// One client.
 pub struct DiskClient {
     name: String,
     endpoints: Endpoints,
     shared: Arc<Shared>,
     history: Arc<History>,
-    shelf: Arc<Shelf>,
+    expected_disks: Arc<ExpectedDisks>,
     random: StdRng,
     domains: Vec<String>,
     workers: Vec<String>,
     files: SimulatedStorage,
     names: u64,
-    /// The last request that came to an end, and that end.
+    /// The last request that finished, with its outcome.
     last: Option<(String, Op, KnownTxn)>,
-    /// Disks that it deleted, as they were, and when it asked for that.
-    deleted: Vec<(String, Known, Instant)>,
-    /// The one that it takes back.
-    restoring: Option<(Known, Instant)>,
-    /// Machines that may still have their disk.
+    /// Deleted disks, with their last state and the time of the request.
+    deleted: Vec<(String, ExpectedState, Instant)>,
+    /// The deleted disk that is being restored.
+    restoring: Option<(ExpectedState, Instant)>,
+    /// Machines whose disk may still be attached.
     machines: Vec<Machine>,
 }
 
 impl DiskClient {
-    /// The client of this name, with its own source of randomness.
-    pub fn new(name: String, endpoints: Endpoints, shared: Arc<Shared>, shelf: Arc<Shelf>, random: StdRng) -> Self {
+    pub fn new(
+        name: String,
+        endpoints: Endpoints,
+        shared: Arc<Shared>,
+        expected_disks: Arc<ExpectedDisks>,
+        random: StdRng,
+    ) -> Self {
         Self {
             name,
             endpoints,
             history: shared.history.clone(),
-            shelf,
+            expected_disks,
             random,
             domains: DOMAINS.iter().map(|(name, _)| (*name).to_owned()).collect(),
             workers: shared.plan.worker_names(),
@@ -111,7 +108,6 @@ impl DiskClient {
         }
     }
 
-    /// Does one thing.
     pub async fn step(&mut self) {
         if self.random.random_range(0..8) == 0
             && let Some((id, op, known)) = self.last.clone()
@@ -138,34 +134,31 @@ impl DiskClient {
         self.history.record().request_ids.insert(id.clone());
         self.history.event("invoke", &self.name, op.word(), op.disk(), op.asked(&id));
         let asked = Instant::now();
-        let level = self.shared.seen().feature_level;
-        let end = self.carry_out(&id, &op).await;
+        let end = self.execute(&id, &op).await;
         self.look_for_emptied_trash(&op, &end);
         let (kind, told) = match &end {
-            End::Committed => ("ok", "committed".to_owned()),
-            End::Not(why) => ("fail", why.clone()),
-            End::Unknown(why) => ("info", why.clone()),
+            OpOutcome::Committed => ("ok", "committed".to_owned()),
+            OpOutcome::Failed(why) => ("fail", why.clone()),
+            OpOutcome::Unknown(why) => ("info", why.clone()),
         };
         self.history.event(kind, &self.name, op.word(), op.disk(), json!({ "id": id, "told": told }));
         match end {
-            End::Unknown(_) => self.history.record().counts.unknown += 1,
+            OpOutcome::Unknown(_) => self.history.record().counts.unknown += 1,
             _ => self.history.record().counts.acknowledged += 1,
         }
-        if end == End::Committed {
+        if end == OpOutcome::Committed {
             self.shared.coverage().count(op.done());
         }
         self.learn(&op, &end, asked);
-        if level < 6 {
-            self.excuse_below_level_6(&op, &end);
-        }
-        if let (End::Committed, Op::Create { name, .. }) = (&end, &op) {
+        if let (OpOutcome::Committed, Op::Create { name, .. }) = (&end, &op) {
             self.run_machine(name).await;
         }
     }
 
-    /// A disk in the trash can be taken back for as long as its domain keeps it.
-    fn look_for_emptied_trash(&self, op: &Op, end: &End) {
-        let (Op::Restore { disk }, End::Not(why), Some((Known::There(known), deleted))) = (op, end, &self.restoring)
+    /// A disk in the trash must be restorable for the domain's whole retention period.
+    fn look_for_emptied_trash(&self, op: &Op, end: &OpOutcome) {
+        let (Op::Restore { disk }, OpOutcome::Failed(why), Some((ExpectedState::There(known), deleted))) =
+            (op, end, &self.restoring)
         else {
             return;
         };
@@ -173,20 +166,20 @@ impl DiskClient {
         if known.domain == DOMAINS[0].0
             && !known.is_unsettled
             && since < SURELY_KEPT
-            && TRASH_GONE.contains(&why.as_str())
+            && TRASH_GONE.iter().any(|reason| why == reason)
         {
-            let what = format!("disk {disk} was deleted {since:?} ago, and cannot be restored any more: {why}");
-            self.history.violated(Promise::Kept, what);
+            let what = format!("disk {disk} was deleted only {since:?} ago, but cannot be restored: {why}");
+            self.history.violated(Guarantee::Kept, what);
         }
     }
 
-    /// A machine runs for a moment, and writes into its disk. Returns the id of the disk's leaf.
+    /// Attaches the disk, writes to it as a guest, and detaches it. Returns the id of its leaf.
     async fn run_machine(&mut self, name: &str) -> Option<String> {
         let call = |channel| {
             let request = v1::GetDiskRequest { disk: name.to_owned() };
             async move { disks(channel).get_disk(request).await }
         };
-        let Answer::Done(v1::GetDiskResponse { disk: Some(disk), .. }) = self.endpoints.insist(PATIENCE, call).await.0
+        let Answer::Done(v1::GetDiskResponse { disk: Some(disk), .. }) = self.endpoints.call(TIMEOUT, call).await.0
         else {
             return None;
         };
@@ -202,23 +195,23 @@ impl DiskClient {
     }
 
     async fn write_as_guest(&mut self, name: &str, chain: &[v1::Volume]) {
-        let Known::There(Disk { content: Some(content), .. }) = self.shelf.known(name) else { return };
+        let ExpectedState::There(Disk { content: Some(content), .. }) = self.expected_disks.known(name) else { return };
         let crashes = self.random.random_range(0..CRASH_ONE_OF) == 0;
         let content = match content.write(&self.files, chain, self.random.random(), crashes).await {
             Ok(written) => Some(written),
             Err(GuestError::NoRoom) => None,
             Err(GuestError::Broken(why)) => {
-                let what = format!("disk {name} was acknowledged, and a guest cannot write into it: {why}");
-                self.history.violated(Promise::Kept, what);
+                let what = format!("disk {name} was acknowledged, but a guest cannot write to it: {why}");
+                self.history.violated(Guarantee::Kept, what);
                 None
             }
         };
-        if let Some(Known::There(disk)) = self.shelf.disks().get_mut(name) {
+        if let Some(ExpectedState::There(disk)) = self.expected_disks.disks().get_mut(name) {
             disk.content = content;
         }
     }
 
-    /// When nothing new is begun any more: no disk stays attached.
+    /// Detaches all remaining disks at the end of the run.
     pub async fn end_machines(&mut self) {
         while let Some(machine) = self.machines.last() {
             if machine.stop(&mut self.endpoints, &self.history).await {
@@ -227,13 +220,13 @@ impl DiskClient {
         }
     }
 
-    /// The last request again: it must change nothing, and get the recorded answer.
+    /// Resends the last request, which must change nothing and get the recorded outcome.
     async fn repeat(&mut self, id: &str, op: &Op, known: &KnownTxn) {
         self.history.event("invoke", &self.name, "repeat", op.disk(), json!({ "id": id }));
         let (answer, _) = self.send(id, op).await;
         let (kind, told) = match &answer {
             Answer::Unknown(why) => ("info", json!(why)),
-            Answer::Done(None) => ("info", json!("an answer without a transaction")),
+            Answer::Done(None) => ("info", json!("response without a transaction")),
             Answer::Refused(refusal) => ("ok", json!({ "id": id, "told": refusal.reason })),
             Answer::Done(Some(txn)) => {
                 let reason = txn.refusal.as_ref().map(|refusal| refusal.reason.as_str()).unwrap_or_default();
@@ -251,17 +244,16 @@ impl DiskClient {
         };
         if !same {
             let what = format!("{known:?} was repeated and answered with {answer:?}");
-            self.history.violated(Promise::Idempotent, what);
+            self.history.violated(Guarantee::Idempotent, what);
         }
     }
 
-    /// Its disks, by name.
     fn own(&self) -> Vec<(String, Disk)> {
         let prefix = format!("{}-", self.name);
-        let disks = self.shelf.disks();
+        let disks = self.expected_disks.disks();
         let there =
             disks.iter().filter(|(name, _)| name.starts_with(&prefix)).filter_map(|(name, known)| match known {
-                Known::There(disk) => Some((name.clone(), disk.clone())),
+                ExpectedState::There(disk) => Some((name.clone(), disk.clone())),
                 _ => None,
             });
         there.collect()
@@ -300,7 +292,7 @@ impl DiskClient {
             58..63 => Op::Rename { disk, name: self.new_name() },
             63..68 => Op::Grow { disk },
             68..72 => Op::Copy { disk, name: self.new_name(), domain },
-            // A clone lies where its source does, which nobody knows after a move without an answer.
+            // A clone is in the domain of its source, which is unknown after an unanswered move.
             72..76 if !known.is_unsettled => Op::Clone { disk, name: self.new_name(), domain: known.domain },
             72..79 => Op::Flatten { disk },
             79..82 => Op::Convert { disk, qcow2: dice % 2 == 0 },
@@ -313,7 +305,7 @@ impl DiskClient {
         }
     }
 
-    /// Something that others may do at the same time, or that is impossible by now.
+    /// Chooses an operation on a shared disk, which may conflict with another client's or be invalid.
     fn choose_common(&mut self) -> Op {
         let (disk, name) =
             (common(self.random.random_range(0..COMMON_DISKS)), common(self.random.random_range(0..COMMON_DISKS)));
@@ -332,56 +324,44 @@ impl DiskClient {
         }
     }
 
-    /// What the catalog must show from now on.
-    fn learn(&mut self, op: &Op, end: &End, asked: Instant) {
-        let before = self.shelf.known(op.disk());
-        self.shelf.learn(op, end);
+    /// Updates the expected catalog.
+    fn learn(&mut self, op: &Op, end: &OpOutcome, asked: Instant) {
+        let before = self.expected_disks.known(op.disk());
+        self.expected_disks.learn(op, end);
         match (end, op) {
-            (End::Committed, Op::Delete { disk }) if !is_common(disk) => {
+            (OpOutcome::Committed, Op::Delete { disk }) if !is_common(disk) => {
                 self.deleted.push((disk.clone(), before, asked));
             }
-            (End::Committed, Op::Restore { disk }) => {
-                let known = self.restoring.take().map_or(Known::Anything, |(known, _)| known);
-                self.shelf.disks().insert(disk.clone(), known);
+            (OpOutcome::Committed, Op::Restore { disk }) => {
+                let known = self.restoring.take().map_or(ExpectedState::Anything, |(known, _)| known);
+                self.expected_disks.disks().insert(disk.clone(), known);
             }
             _ => {}
         }
     }
 
-    /// Two defects that members of earlier builds have, and that all others must share until the level has risen.
-    fn excuse_below_level_6(&self, op: &Op, end: &End) {
-        match (end, op) {
-            // Nobody looks whether a growth that was given up had been done.
-            (End::Not(why), Op::Grow { disk }) if why == ABORTED => {
-                self.shelf.disks().insert(disk.clone(), Known::Anything);
-            }
-            (End::Committed | End::Unknown(_), Op::Restore { .. }) => self.shared.seen().restored_below_level_6 = true,
-            _ => {}
-        }
-    }
-
-    async fn carry_out(&mut self, id: &str, op: &Op) -> End {
+    async fn execute(&mut self, id: &str, op: &Op) -> OpOutcome {
         let (answer, again) = self.send(id, op).await;
         match answer {
             Answer::Done(Some(transaction)) => self.follow(id, op, transaction).await,
-            Answer::Done(None) => End::Unknown("an answer without a transaction".to_owned()),
-            // An earlier copy may still be on its way.
-            Answer::Refused(refusal) if again => End::Unknown(refusal.reason),
-            Answer::Refused(refusal) => End::Not(refusal.reason),
-            Answer::Unknown(why) => End::Unknown(why),
+            Answer::Done(None) => OpOutcome::Unknown("response without a transaction".to_owned()),
+            // An earlier copy of the request may still be in flight.
+            Answer::Refused(refusal) if again => OpOutcome::Unknown(refusal.reason),
+            Answer::Refused(refusal) => OpOutcome::Failed(refusal.reason),
+            Answer::Unknown(why) => OpOutcome::Unknown(why),
         }
     }
 
-    async fn follow(&mut self, id: &str, op: &Op, first: v1::Transaction) -> End {
+    async fn follow(&mut self, id: &str, op: &Op, first: v1::Transaction) -> OpOutcome {
         let transaction = match has_ended(&first) {
             true => first,
             false => {
                 if self.random.random_range(0..ABORT_ONE_OF) == 0 {
                     self.abort(id).await;
                 }
-                match follow(&mut self.endpoints, id, FOLLOWED).await {
+                match follow(&mut self.endpoints, id, FOLLOW_TIMEOUT).await {
                     Ok(ended) => ended,
-                    Err(why) => return End::Unknown(why),
+                    Err(why) => return OpOutcome::Unknown(why),
                 }
             }
         };
@@ -390,20 +370,20 @@ impl DiskClient {
         let known = KnownTxn { id, name, phase, reason: reason.clone(), revision: Some(transaction.revision) };
         self.last = Some((known.id.clone(), op.clone(), known.clone()));
         self.history.record().change_ended(known);
-        if transaction.phase == "committed" { End::Committed } else { End::Not(reason) }
+        if transaction.phase == "committed" { OpOutcome::Committed } else { OpOutcome::Failed(reason) }
     }
 
-    /// Wants it undone. How it ends, the transaction tells.
+    /// Requests an abort. The transaction may still commit.
     async fn abort(&mut self, id: &str) {
         let call = |channel| {
             let request = v1::AbortTransactionRequest {
                 id: id.to_owned(),
-                reason: "somebody thought better of it".to_owned(),
+                reason: "aborted by the simulation".to_owned(),
                 dry_run: false,
             };
             async move { transactions(channel).abort_transaction(request).await }
         };
-        if let Answer::Done(_) = self.endpoints.insist(PATIENCE, call).await.0 {
+        if let Answer::Done(_) = self.endpoints.call(TIMEOUT, call).await.0 {
             self.shared.coverage().count("aborts-asked-for");
         }
     }
@@ -416,6 +396,6 @@ impl DiskClient {
             ..v1::MutationHeader::default()
         });
         let call = |channel| op.clone().ask(channel, header.clone());
-        self.endpoints.insist(PATIENCE, call).await
+        self.endpoints.call(TIMEOUT, call).await
     }
 }

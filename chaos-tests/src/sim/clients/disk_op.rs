@@ -1,77 +1,101 @@
-//! What clients ask for of disks: in words for the history, and as a request; and how it ended.
+//! The disk operations of the simulation, each with its gRPC request and its form in the history.
 
-use crate::workload::Link;
-use crate::workload::disks;
-use crate::workload::garbage;
-use crate::workload::snapshots;
-use crate::workload::volumes;
+use sdm_client::Link;
+use sdm_client::services::disks;
+use sdm_client::services::garbage;
+use sdm_client::services::snapshots;
+use sdm_client::services::volumes;
 use sdm_proto::wire::v1;
 use serde_json::Value;
 use serde_json::json;
 use tonic::Response;
 use tonic::Status;
 
-/// Size of a new disk: small, but more than one unit of a copy, so that a checkpoint can lie in its middle.
+/// Small, but larger than one unit of a copy, so that a checkpoint can fall in the middle.
 pub const DISK_BYTES: u64 = 1280 << 10;
 
-/// By how much disks grow.
 pub const GROWTH_BYTES: u64 = 256 << 10;
 
-/// What the names of disks begin with that all clients change, whoever made them.
+/// The name prefix of disks that all clients change.
 const COMMON: &str = "common-";
 
-/// The common disk of this number.
 pub fn common(number: usize) -> String {
     format!("{COMMON}{number}")
 }
 
-/// Whether all clients change this disk.
 pub fn is_common(disk: &str) -> bool {
     disk.starts_with(COMMON)
 }
 
-/// How a request ended, as far as it was told.
+/// The outcome of a request, as far as the client knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
-    /// It is done.
+pub enum OpOutcome {
     Committed,
-    /// Refused or aborted: nothing changed.
-    Not(String),
-    /// Nobody says.
+    /// Refused or aborted with this reason code. Nothing changed.
+    Failed(String),
     Unknown(String),
 }
 
-/// A change.
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// A new disk.
-    Create { name: String, domain: String, qcow2: bool },
-    /// Another disk with the content of this one.
-    Copy { disk: String, name: String, domain: String },
-    /// Another disk in the same domain, which shares what this one holds now.
-    Clone { disk: String, name: String, domain: String },
-    /// It shares nothing any more.
-    Flatten { disk: String },
-    /// Another format.
-    Convert { disk: String, qcow2: bool },
-    /// Away with it, into the trash where its domain has one.
-    Delete { disk: String },
-    /// Back out of the trash.
-    Restore { disk: String },
-    /// Into another domain.
-    Move { disk: String, to: String },
-    /// Another name.
-    Rename { disk: String, name: String },
-    /// Larger, in place.
-    Grow { disk: String },
-    /// A new snapshot.
-    Snapshot { disk: String, name: String },
-    /// A merge; in place, the file above is written into.
-    DeleteSnapshot { disk: String, name: String, in_place: bool },
-    /// Back to a snapshot; newer ones go.
-    Revert { disk: String, name: String },
-    /// Records the hash of a volume again.
-    Accept { disk: String, volume: String },
+    Create {
+        name: String,
+        domain: String,
+        qcow2: bool,
+    },
+    Copy {
+        disk: String,
+        name: String,
+        domain: String,
+    },
+    /// A linked clone in the same domain.
+    Clone {
+        disk: String,
+        name: String,
+        domain: String,
+    },
+    Flatten {
+        disk: String,
+    },
+    Convert {
+        disk: String,
+        qcow2: bool,
+    },
+    Delete {
+        disk: String,
+    },
+    Restore {
+        disk: String,
+    },
+    Move {
+        disk: String,
+        to: String,
+    },
+    Rename {
+        disk: String,
+        name: String,
+    },
+    Grow {
+        disk: String,
+    },
+    Snapshot {
+        disk: String,
+        name: String,
+    },
+    DeleteSnapshot {
+        disk: String,
+        name: String,
+        in_place: bool,
+    },
+    /// Reverts to a snapshot and discards newer ones.
+    Revert {
+        disk: String,
+        name: String,
+    },
+    Accept {
+        disk: String,
+        volume: String,
+    },
 }
 
 fn format(qcow2: bool) -> i32 {
@@ -79,7 +103,7 @@ fn format(qcow2: bool) -> i32 {
 }
 
 impl Op {
-    /// As histories have it.
+    /// The operation's name in the history.
     pub fn word(&self) -> &'static str {
         match self {
             Op::Create { .. } => "create",
@@ -99,7 +123,7 @@ impl Op {
         }
     }
 
-    /// The disk whose place in the catalog it changes.
+    /// The disk whose catalog entry the operation changes.
     pub fn disk(&self) -> &str {
         match self {
             Op::Create { name, .. } | Op::Copy { name, .. } | Op::Clone { name, .. } => name,
@@ -117,7 +141,7 @@ impl Op {
         }
     }
 
-    /// Names that may name another disk afterwards, or none.
+    /// The names that may refer to another disk, or to none, afterwards.
     pub fn names(&self) -> Vec<&str> {
         match self {
             Op::Rename { disk, name } => vec![disk, name],
@@ -125,7 +149,7 @@ impl Op {
         }
     }
 
-    /// As the coverage has it, once it was done.
+    /// The coverage point for a committed operation.
     pub fn done(&self) -> &'static str {
         match self {
             Op::DeleteSnapshot { in_place: true, .. } => "did-merge-in-place",
@@ -146,7 +170,7 @@ impl Op {
         }
     }
 
-    /// What is asked for, for the history.
+    /// The operation's arguments in the history.
     pub fn asked(&self, id: &str) -> Value {
         match self {
             Op::Create { domain, .. } => json!({ "id": id, "domain": domain }),
@@ -163,10 +187,6 @@ impl Op {
         }
     }
 
-    /// Asks for it.
-    ///
-    /// # Errors
-    /// The member's refusal, or that of the network.
     pub async fn ask(
         self,
         channel: Link,

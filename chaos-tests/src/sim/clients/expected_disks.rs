@@ -1,9 +1,9 @@
-//! What the clients know of the disks that they made, and what each request makes of that.
+//! The clients' model of the catalog: the expected state of each disk, and how each operation changes it.
 
 use super::disk_op::DISK_BYTES;
-use super::disk_op::End;
 use super::disk_op::GROWTH_BYTES;
 use super::disk_op::Op;
+use super::disk_op::OpOutcome;
 use super::disk_op::is_common;
 use super::guest::Content;
 use sdm_proto::wire::v1;
@@ -13,92 +13,87 @@ use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
 
-/// What is known of a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Known {
-    /// It is there, and so.
+pub enum ExpectedState {
     There(Disk),
-    /// It is not there.
     Gone,
-    /// Whatever is found is right.
+    /// Any state is acceptable.
     Anything,
 }
 
-/// A disk that is there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disk {
-    /// By name.
     pub domain: String,
-    /// By name, the oldest first, with what guests had written then. There may be others.
+    /// Names and guest content, oldest first. The disk may have other snapshots too.
     pub snapshots: Vec<(String, Option<Content>)>,
-    /// What guests wrote; None where it may be anything.
+    /// What guests wrote, or `None` if unknown.
     pub content: Option<Content>,
-    /// Whether its newest volume is a qcow2 image; None where nobody looked.
+    /// Whether the leaf is qcow2, or `None` if unknown.
     pub qcow2: Option<bool>,
     /// Whether it shares no volume with another disk.
     pub is_alone: bool,
-    /// A request got no answer, and may still take effect: where the disk lies, how large it is and what its volumes are is
-    /// not known. What a guest sees is.
+    /// An unanswered request may still take effect, so the domain, size and volumes are unknown. The guest content is
+    /// still known.
     pub is_unsettled: bool,
 }
 
-/// What all clients know of the disks, by name.
+/// The expected state of every disk, by name.
 #[derive(Debug, Default)]
-pub struct Shelf(Mutex<BTreeMap<String, Known>>);
+pub struct ExpectedDisks(Mutex<BTreeMap<String, ExpectedState>>);
 
-impl Shelf {
-    /// The disks, for a moment.
-    pub fn disks(&self) -> MutexGuard<'_, BTreeMap<String, Known>> {
+impl ExpectedDisks {
+    pub fn disks(&self) -> MutexGuard<'_, BTreeMap<String, ExpectedState>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is known of this one.
-    pub fn known(&self, name: &str) -> Known {
-        self.disks().get(name).cloned().unwrap_or(Known::Gone)
+    pub fn known(&self, name: &str) -> ExpectedState {
+        self.disks().get(name).cloned().unwrap_or(ExpectedState::Gone)
     }
 
-    /// A request has ended so. What the trash gives back, its client knows.
-    pub fn learn(&self, op: &Op, end: &End) {
+    /// Applies the outcome of an operation. After a restore, the caller supplies the disk's earlier state.
+    pub fn learn(&self, op: &Op, end: &OpOutcome) {
         let known = self.known(op.disk());
         let mut disks = self.disks();
         if is_common(op.disk()) {
-            // Others change it meanwhile. What they may find is for the search.
+            // Other clients change it concurrently, so only the linearizability check can judge it.
             for name in op.names() {
-                disks.insert(name.to_owned(), Known::Anything);
+                disks.insert(name.to_owned(), ExpectedState::Anything);
             }
             return;
         }
-        if let (Op::Clone { disk, .. }, End::Committed | End::Unknown(_)) = (op, end)
-            && let Some(Known::There(source)) = disks.get_mut(disk)
+        if let (Op::Clone { disk, .. }, OpOutcome::Committed | OpOutcome::Unknown(_)) = (op, end)
+            && let Some(ExpectedState::There(source)) = disks.get_mut(disk)
         {
-            // What it is written into from now on is a new layer.
+            // Later writes to the source go to a new layer.
             (source.is_alone, source.qcow2) = (false, None);
         }
         let after = match (end, op) {
-            (End::Not(_), _) | (_, Op::Accept { .. }) => known,
-            (End::Committed, Op::Create { domain, qcow2, .. }) => Known::There(Disk::new(domain, *qcow2)),
-            (End::Committed, Op::Copy { disk, domain, .. } | Op::Clone { disk, domain, .. }) => match disks.get(disk) {
-                Some(Known::There(source)) => Known::There(Disk {
-                    domain: domain.clone(),
-                    snapshots: Vec::new(),
-                    qcow2: None,
-                    is_alone: matches!(op, Op::Copy { .. }),
-                    ..source.clone()
-                }),
-                _ => Known::Anything,
-            },
-            (End::Committed, Op::Delete { .. }) => Known::Gone,
-            (End::Committed, Op::Rename { name, .. }) => {
+            (OpOutcome::Failed(_), _) | (_, Op::Accept { .. }) => known,
+            (OpOutcome::Committed, Op::Create { domain, qcow2, .. }) => ExpectedState::There(Disk::new(domain, *qcow2)),
+            (OpOutcome::Committed, Op::Copy { disk, domain, .. } | Op::Clone { disk, domain, .. }) => {
+                match disks.get(disk) {
+                    Some(ExpectedState::There(source)) => ExpectedState::There(Disk {
+                        domain: domain.clone(),
+                        snapshots: Vec::new(),
+                        qcow2: None,
+                        is_alone: matches!(op, Op::Copy { .. }),
+                        ..source.clone()
+                    }),
+                    _ => ExpectedState::Anything,
+                }
+            }
+            (OpOutcome::Committed, Op::Delete { .. }) => ExpectedState::Gone,
+            (OpOutcome::Committed, Op::Rename { name, .. }) => {
                 disks.insert(name.clone(), known);
-                Known::Gone
+                ExpectedState::Gone
             }
-            (End::Unknown(_), Op::Rename { name, .. }) => {
-                disks.insert(name.clone(), Known::Anything);
-                Known::Anything
+            (OpOutcome::Unknown(_), Op::Rename { name, .. }) => {
+                disks.insert(name.clone(), ExpectedState::Anything);
+                ExpectedState::Anything
             }
-            (_, Op::Restore { .. }) => Known::Anything,
+            (_, Op::Restore { .. }) => ExpectedState::Anything,
             (_, op) => match known {
-                Known::There(disk) => disk.after(op, matches!(end, End::Committed)),
+                ExpectedState::There(disk) => disk.after(op, matches!(end, OpOutcome::Committed)),
                 other => other,
             },
         };
@@ -118,8 +113,8 @@ impl Disk {
         }
     }
 
-    /// After this change, or, where nobody told, after what it may have been.
-    fn after(mut self, op: &Op, is_told: bool) -> Known {
+    /// The state after an operation that committed, or that may have.
+    fn after(mut self, op: &Op, is_told: bool) -> ExpectedState {
         self.is_unsettled |= !is_told;
         match op {
             Op::Move { to, .. } => self.domain.clone_from(to),
@@ -142,13 +137,13 @@ impl Disk {
                 self.snapshots.truncate(kept);
                 self.content = self.snapshots.last().and_then(|(_, content)| content.clone());
             }
-            // What a guest sees may be one thing or the other; deleted, it may be there or not.
-            _ => return Known::Anything,
+            // After an unanswered revert or delete, the content or existence of the disk is unknown.
+            _ => return ExpectedState::Anything,
         }
-        Known::There(self)
+        ExpectedState::There(self)
     }
 
-    /// What the catalog's row says otherwise; the others are the catalog's other disks.
+    /// Describes how the catalog's row differs from this state. `others` are all disks in the catalog.
     pub fn differs(&self, row: &v1::Disk, others: &[v1::Disk]) -> Option<String> {
         let snapshots: BTreeSet<&str> = row.snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
         if self.snapshots.iter().any(|(name, _)| !snapshots.contains(name.as_str())) {
@@ -159,7 +154,7 @@ impl Disk {
             others.iter().filter(|other| other.id != row.id).find(has).map(|other| other.name.clone())
         };
         if let Some(other) = row.volumes.iter().filter(|_| self.is_alone).find_map(is_shared) {
-            return Some(format!("it shares a volume with {other}, and was to share none"));
+            return Some(format!("it shares a volume with {other}, but should share none"));
         }
         let leaf = row.volumes.last().filter(|_| !self.is_unsettled)?;
         if row.domain != self.domain {
@@ -190,21 +185,21 @@ mod tests {
 
     #[test]
     fn what_was_acknowledged_is_missed_and_what_was_not_is_not() {
-        let (shelf, disk) = (Shelf::default(), "c1.0-1".to_owned());
-        shelf.learn(&create(&disk), &End::Committed);
-        shelf.learn(&Op::Grow { disk: disk.clone() }, &End::Committed);
-        let Known::There(known) = shelf.known(&disk) else { panic!("it was made") };
+        let (expected_disks, disk) = (ExpectedDisks::default(), "c1.0-1".to_owned());
+        expected_disks.learn(&create(&disk), &OpOutcome::Committed);
+        expected_disks.learn(&Op::Grow { disk: disk.clone() }, &OpOutcome::Committed);
+        let ExpectedState::There(known) = expected_disks.known(&disk) else { panic!("it was made") };
         assert_eq!(known.differs(&row("1", "v", DISK_BYTES + GROWTH_BYTES), &[]), None);
         assert!(known.differs(&row("1", "v", DISK_BYTES), &[]).is_some(), "it did not grow");
         let elsewhere = v1::Disk { domain: "b".to_owned(), ..row("1", "v", DISK_BYTES + GROWTH_BYTES) };
         assert!(known.differs(&elsewhere, &[]).is_some(), "nobody moved it");
         let sharer = row("2", "v", DISK_BYTES);
         assert!(known.differs(&row("1", "v", DISK_BYTES + GROWTH_BYTES), &[sharer]).is_some(), "nobody cloned it");
-        shelf.learn(&Op::Move { disk: disk.clone(), to: "b".to_owned() }, &End::Unknown(String::new()));
-        let Known::There(known) = shelf.known(&disk) else { panic!("it is still there") };
+        expected_disks.learn(&Op::Move { disk: disk.clone(), to: "b".to_owned() }, &OpOutcome::Unknown(String::new()));
+        let ExpectedState::There(known) = expected_disks.known(&disk) else { panic!("it is still there") };
         assert_eq!(known.differs(&elsewhere, &[]), None);
         assert_eq!(known.differs(&row("1", "v", DISK_BYTES), &[]), None, "nothing is known of its size any more");
-        shelf.learn(&Op::Delete { disk: disk.clone() }, &End::Unknown(String::new()));
-        assert_eq!(shelf.known(&disk), Known::Anything);
+        expected_disks.learn(&Op::Delete { disk: disk.clone() }, &OpOutcome::Unknown(String::new()));
+        assert_eq!(expected_disks.known(&disk), ExpectedState::Anything);
     }
 }

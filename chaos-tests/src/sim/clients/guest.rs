@@ -1,5 +1,5 @@
-//! What guests write into disks, and whether it is there at the end: a disk that is visible has its bytes, wherever they
-//! were copied to. Guests reach the storage past the workers, as virtual machines do.
+//! Simulated guest writes, and verification that a disk still has every byte after moves, copies and merges. Like real
+//! virtual machines, guests access the storage directly and not through workers.
 
 use super::image;
 use super::image::Layer;
@@ -13,25 +13,25 @@ use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::driver::SimulatedStorage;
 use std::collections::BTreeSet;
 
-/// Pieces of a disk that are written; the rest are holes.
+/// How many ranges each guest writes. The rest of the disk stays sparse.
 const PIECES: usize = 3;
 
-/// Bytes of a piece: no multiple of a block.
+/// Deliberately not a multiple of the block size.
 const PIECE: usize = 5_000;
 
 /// The last byte of a qcow2 header's incompatible features. Its lowest bit is the dirty bit.
 const DIRTY_BIT_AT: u64 = 79;
 
-/// What one guest wrote into a disk. It follows from a seed.
+/// The writes of one guest, generated from a seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Written {
     seed: u64,
-    /// Size of the disk then.
+    /// The size of the disk at that time.
     bytes: u64,
 }
 
 impl Written {
-    /// Where something was written, and what.
+    /// The offset and data of each write.
     fn pieces(self) -> Vec<(usize, Vec<u8>)> {
         let mut random = StdRng::seed_from_u64(self.seed);
         let last = usize::try_from(self.bytes).unwrap_or_default().saturating_sub(PIECE);
@@ -40,11 +40,11 @@ impl Written {
             random.fill(bytes.as_mut_slice());
             (random.random_range(0..=last), bytes)
         };
-        // One after the other, so that a later one may cover an earlier one.
+        // A later write may overwrite an earlier one.
         (0..PIECES).map(piece).collect()
     }
 
-    fn lay_over(self, image: &mut [u8]) {
+    fn apply_to(self, image: &mut [u8]) {
         for (at, bytes) in self.pieces() {
             if let Some(place) = image.get_mut(at..at + PIECE) {
                 place.copy_from_slice(&bytes);
@@ -53,7 +53,7 @@ impl Written {
     }
 }
 
-/// What guests wrote into a disk, one after the other. A new one is zeros, and so is what it has grown by.
+/// The expected content of a disk: zeros, overlaid with each guest's writes in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Content {
     written: Vec<Written>,
@@ -61,7 +61,6 @@ pub struct Content {
 }
 
 impl Content {
-    /// Of a new disk of this size.
     pub fn of_zeros(bytes: u64) -> Self {
         Self { written: Vec::new(), bytes }
     }
@@ -71,28 +70,23 @@ impl Content {
         Self { bytes: self.bytes + bytes, ..self }
     }
 
-    /// Size of the disk.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// How many guests wrote.
     pub fn guests(&self) -> u64 {
         self.written.len() as u64
     }
 
-    /// All bytes of the disk, which is so large now.
+    /// All expected bytes of the disk at this size.
     fn image(&self, disk_bytes: usize) -> Vec<u8> {
         let mut image = vec![0; disk_bytes];
-        self.written.iter().for_each(|written| written.lay_over(&mut image));
+        self.written.iter().for_each(|written| written.apply_to(&mut image));
         image
     }
 
-    /// Has another guest write into a disk, whose volumes these are, the root first, durably. A guest that `crashes`
-    /// leaves a qcow2 leaf marked dirty.
-    ///
-    /// # Errors
-    /// The volumes are not there, or have no room: then anything may be there.
+    /// Writes and syncs as one more guest. `chain` starts at the root. A guest that `crashes` leaves a qcow2 leaf
+    /// dirty. After an error the content is unknown.
     pub async fn write(
         mut self,
         files: &SimulatedStorage,
@@ -108,8 +102,8 @@ impl Content {
                 file.write_at(&bytes, at as u64)?;
             }
         } else {
-            let mut seen = image::seen_through(files, chain).await?;
-            written.lay_over(&mut seen);
+            let mut seen = image::read_chain(files, chain).await?;
+            written.apply_to(&mut seen);
             let mut layer = Layer::of(&file, beneath.last().map_or("", image::file_name))?;
             let cluster = layer.cluster;
             let touched = |(at, bytes): (usize, Vec<u8>)| at / cluster..=(at + bytes.len() - 1) / cluster;
@@ -124,15 +118,12 @@ impl Content {
         Ok(self)
     }
 
-    /// Compares every byte of a disk, whose volumes these are, the root first.
-    ///
-    /// # Errors
-    /// It cannot be read, or differs.
+    /// Compares every byte of a disk. `chain` starts at the root.
     pub async fn compare(&self, files: &SimulatedStorage, chain: &[v1::Volume]) -> Result<(), String> {
-        let found = image::seen_through(files, chain).await?;
+        let found = image::read_chain(files, chain).await?;
         let largest = self.written.iter().map(|written| written.bytes).max().unwrap_or_default();
         if (found.len() as u64) < largest {
-            return Err(format!("it has {} bytes, and had {largest} when a guest wrote", found.len()));
+            return Err(format!("it has {} bytes, but had {largest} when a guest wrote to it", found.len()));
         }
         let wanted = self.image(found.len());
         if found == wanted {
@@ -151,7 +142,7 @@ mod tests {
     use sdm_storage_worker::driver::Storage;
     use std::path::Path;
 
-    /// Clusters of 4 KiB: header, L1 table, refcount table, refcount block. Nothing is in it yet.
+    /// An empty image with 4 KiB clusters: header, L1 table, refcount table and refcount block.
     fn empty_image() -> Vec<u8> {
         let mut bytes = vec![0; 4 * 4096];
         let mut put = |at: usize, number: &[u8]| bytes[at..at + number.len()].copy_from_slice(number);
@@ -173,10 +164,10 @@ mod tests {
     async fn what_guests_wrote_into_each_layer_is_found_and_one_changed_byte_is_seen() {
         let files = SimulatedStorage::new();
         files.mount(Path::new("/d")).unwrap();
-        let folder = files.open_root(Path::new("/d")).await.unwrap();
-        let raw = folder.open(&EntryPath::parse("v").unwrap(), OpenHow::create(0o600)).await.unwrap();
+        let dir = files.open_root(Path::new("/d")).await.unwrap();
+        let raw = dir.open(&EntryPath::parse("v").unwrap(), OpenHow::create(0o600)).await.unwrap();
         raw.extend_to(1 << 20).unwrap();
-        let over = folder.open(&EntryPath::parse("w").unwrap(), OpenHow::create(0o600)).await.unwrap();
+        let over = dir.open(&EntryPath::parse("w").unwrap(), OpenHow::create(0o600)).await.unwrap();
         over.write_at(&empty_image(), 0).unwrap();
         let volume = |name: &str, format: &str| v1::Volume {
             path: format!("/d/{name}"),

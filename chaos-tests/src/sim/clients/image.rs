@@ -1,6 +1,6 @@
-//! What a guest sees of a disk: the layers of its chain, each raw bytes or a qcow2 image, one over the other. Written from
-//! QEMU's description of the format, and sharing nothing with the product's readers and writers, which it judges. It knows
-//! what the product writes itself: no compressed clusters, no subclusters.
+//! Reads a chain of raw and qcow2 volumes as a guest sees it. It is written from QEMU's format specification and shares
+//! no code with the product that it checks. Compressed clusters and subclusters are unsupported, because sdm never
+//! writes them.
 
 use sdm_proto::wire::v1;
 use sdm_storage_worker::driver::DomainDriver;
@@ -18,30 +18,24 @@ const MAGIC: u64 = 0x5146_49fb;
 /// The incompatible feature that a crashed guest leaves set. It does not affect reads.
 const DIRTY: u64 = 1;
 
-/// In an entry of the L1 or an L2 table: where in the file the next thing lies.
+/// The mask of the file offset in an L1 or L2 entry.
 pub const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
 
-/// In an entry of an L2 table: the cluster is compressed.
+/// The L2 flag of a compressed cluster.
 const COMPRESSED: u64 = 1 << 62;
 
-/// In an entry of an L2 table: the cluster reads as zeros, whatever lies beneath.
+/// The L2 flag of a cluster that reads as zeros, regardless of the backing file.
 pub const ZEROS: u64 = 1;
 
-/// Opens the file of a volume where the catalog says that it is.
-///
-/// # Errors
-/// It is not there.
+/// Opens a volume at its path in the catalog.
 pub async fn open(files: &SimulatedStorage, volume: &v1::Volume, how: OpenHow) -> Result<SimulatedFile, String> {
-    let (folder, name) = volume.path.rsplit_once('/').ok_or("a volume without a path")?;
+    let (dir, name) = volume.path.rsplit_once('/').ok_or("a volume without a path")?;
     let name = EntryPath::parse(name).map_err(|error| error.to_string())?;
-    let folder = files.open_root(Path::new(folder)).await.map_err(|error| error.to_string())?;
-    folder.open(&name, how).await.map_err(|error| error.to_string())
+    let dir = files.open_root(Path::new(dir)).await.map_err(|error| error.to_string())?;
+    dir.open(&name, how).await.map_err(|error| error.to_string())
 }
 
 /// The BLAKE3 of a volume's file, in hex.
-///
-/// # Errors
-/// It is not there.
 pub async fn hash_of(files: &SimulatedStorage, volume: &v1::Volume) -> Result<String, String> {
     let file = open(files, volume, OpenHow::READ).await?;
     let length = file.stat().map_err(|error| error.to_string())?.bytes;
@@ -50,23 +44,20 @@ pub async fn hash_of(files: &SimulatedStorage, volume: &v1::Volume) -> Result<St
     Ok(blake3::hash(&bytes).to_hex().to_string())
 }
 
-/// All bytes that a guest sees through these volumes, the root first.
-///
-/// # Errors
-/// One of them is not there, is damaged, or is shorter than it says.
-pub async fn seen_through(files: &SimulatedStorage, chain: &[v1::Volume]) -> Result<Vec<u8>, String> {
+/// All bytes that a guest sees through this chain, which starts at the root.
+pub async fn read_chain(files: &SimulatedStorage, chain: &[v1::Volume]) -> Result<Vec<u8>, String> {
     let mut seen = Vec::new();
     let mut beneath = "";
     for volume in chain {
         let file = open(files, volume, OpenHow::READ).await?;
         let bytes = usize::try_from(volume.virtual_size).map_err(|error| error.to_string())?;
         if bytes < seen.len() {
-            return Err(format!("{} is smaller than what it lies over", volume.path));
+            return Err(format!("{} is smaller than its backing volume", volume.path));
         }
         seen.resize(bytes, 0);
         let laid = match volume.format.as_str() {
             "raw" => exactly(&file, 0, &mut seen),
-            _ => Layer::of(&file, beneath).and_then(|layer| layer.lay_over(&mut seen)),
+            _ => Layer::of(&file, beneath).and_then(|layer| layer.apply_to(&mut seen)),
         };
         laid.map_err(|why| format!("{}: {why}", volume.path))?;
         beneath = file_name(volume);
@@ -74,7 +65,7 @@ pub async fn seen_through(files: &SimulatedStorage, chain: &[v1::Volume]) -> Res
     Ok(seen)
 }
 
-/// As an image over this volume names it.
+/// The name by which an overlay refers to this volume.
 pub fn file_name(volume: &v1::Volume) -> &str {
     volume.path.rsplit('/').next().unwrap_or_default()
 }
@@ -92,24 +83,20 @@ fn exactly(file: &SimulatedFile, offset: u64, to: &mut [u8]) -> Result<(), Strin
 
 /// A qcow2 image.
 pub struct Layer<'f> {
-    /// Where it lies.
     pub file: &'f SimulatedFile,
-    /// Bytes of a cluster.
+    /// The cluster size in bytes.
     pub cluster: usize,
     bytes: u64,
     /// The L1 table.
     pub tables: Vec<u64>,
-    /// Where the L1 table lies.
+    /// The offset of the L1 table.
     pub tables_at: u64,
-    /// Where the refcount table lies.
+    /// The offset of the refcount table.
     pub refcounts_at: u64,
 }
 
 impl<'f> Layer<'f> {
-    /// The image in this file, which must say itself what lies beneath it: that is where a guest would look.
-    ///
-    /// # Errors
-    /// It is none that sdm makes, or names something else beneath it.
+    /// Parses the header, which must name `beneath` as its backing file, because QEMU would follow that name.
     pub fn of(file: &'f SimulatedFile, beneath: &str) -> Result<Self, String> {
         let mut head = [0; 104];
         exactly(file, 0, &mut head)?;
@@ -118,26 +105,26 @@ impl<'f> Layer<'f> {
         };
         let (magic, version, encryption, incompatible) = (number(0, 4), number(4, 4), number(32, 4), number(72, 8));
         if (magic, version, encryption, incompatible & !DIRTY) != (MAGIC, 3, 0, 0) {
-            return Err(format!("no image that sdm makes: {magic:x}, {version}, {encryption}, {incompatible:x}"));
+            return Err(format!("unexpected qcow2 header: {magic:x}, {version}, {encryption}, {incompatible:x}"));
         }
         let mut named = vec![0; usize::try_from(number(16, 4)).unwrap_or_default().min(1024)];
         exactly(file, number(8, 8), &mut named)?;
         if named != beneath.as_bytes() {
-            return Err(format!("it names {:?} beneath it, and not {beneath:?}", String::from_utf8_lossy(&named)));
+            return Err(format!("its backing file is {:?}, not {beneath:?}", String::from_utf8_lossy(&named)));
         }
         let (tables_at, refcounts_at) = (number(40, 8), number(48, 8));
         let tables = entries(file, tables_at, usize::try_from(number(36, 4)).unwrap_or_default())?;
         Ok(Self { file, cluster: 1 << number(20, 4).min(21), bytes: number(24, 8), tables, tables_at, refcounts_at })
     }
 
-    /// What this image has takes the place of what was seen so far.
-    fn lay_over(&self, seen: &mut [u8]) -> Result<(), String> {
+    /// Overwrites `seen` with the clusters that this image has.
+    fn apply_to(&self, seen: &mut [u8]) -> Result<(), String> {
         if self.bytes != seen.len() as u64 {
-            return Err(format!("it says {} bytes, and the catalog {}", self.bytes, seen.len()));
+            return Err(format!("its header says {} bytes, but the catalog says {}", self.bytes, seen.len()));
         }
         let in_table = self.cluster / 8;
         if self.tables.len() * in_table * self.cluster < seen.len() {
-            return Err("its first table is too short".to_owned());
+            return Err("its L1 table is too short".to_owned());
         }
         for (pieces, table) in seen.chunks_mut(self.cluster * in_table).zip(&self.tables) {
             if table & OFFSET == 0 {
@@ -157,10 +144,6 @@ impl<'f> Layer<'f> {
     }
 }
 
-/// So many entries of a table.
-///
-/// # Errors
-/// The file ends before.
 pub fn entries(file: &SimulatedFile, offset: u64, count: usize) -> Result<Vec<u64>, String> {
     let mut bytes = vec![0; count * 8];
     exactly(file, offset, &mut bytes)?;
@@ -171,7 +154,7 @@ pub fn entries(file: &SimulatedFile, offset: u64, count: usize) -> Result<Vec<u6
 mod tests {
     use super::*;
 
-    /// Clusters of 512 bytes: the header with the name beneath, the L1 table, one L2 table, and one with bytes of 5.
+    /// An image with 512-byte clusters: header, L1 table, L2 table, and one data cluster filled with 5.
     fn image_of_four_clusters(third: u64) -> Vec<u8> {
         let mut bytes = vec![0; 2048];
         let mut put = |at: usize, number: &[u8]| bytes[at..at + number.len()].copy_from_slice(number);
@@ -195,16 +178,16 @@ mod tests {
     async fn seen(image: &[u8]) -> Result<Vec<u8>, String> {
         let files = SimulatedStorage::new();
         files.mount(Path::new("/d")).unwrap();
-        let folder = files.open_root(Path::new("/d")).await.unwrap();
+        let dir = files.open_root(Path::new("/d")).await.unwrap();
         let mut chain = Vec::new();
         for (name, format, bytes) in [("base", "raw", &[7; 1536][..]), ("top", "qcow2", image)] {
-            let file = folder.open(&EntryPath::parse(name).unwrap(), OpenHow::create(0o600)).await.unwrap();
+            let file = dir.open(&EntryPath::parse(name).unwrap(), OpenHow::create(0o600)).await.unwrap();
             file.write_at(bytes, 0).unwrap();
             let (path, format) = (format!("/d/{name}"), format.to_owned());
             let virtual_size = if name == "base" { 1536 } else { 2048 };
             chain.push(v1::Volume { path, format, virtual_size, ..Default::default() });
         }
-        seen_through(&files, &chain).await
+        read_chain(&files, &chain).await
     }
 
     #[tokio::test]
@@ -220,6 +203,6 @@ mod tests {
         assert!(seen(&whole[..1800]).await.unwrap_err().contains("it ends at byte 1800"));
         let mut other = whole;
         other[200] = b'c';
-        assert!(seen(&other).await.unwrap_err().contains("\"case\" beneath it, and not \"base\""));
+        assert!(seen(&other).await.unwrap_err().contains("is \"case\", not \"base\""));
     }
 }

@@ -1,15 +1,18 @@
-//! A client that holds a lock under a short lease and writes to a resource with the lock's token, as long as it believes
-//! that it may and sometimes longer. Three promises are looked at: while a holder's lease runs, counted from when the
-//! keepalive that was acknowledged was sent, its session is not over, and nobody else is granted the lock; and tokens order
-//! the writes, so that the resource can refuse what comes late.
+//! A client that holds a lock under a short lease and writes to a resource with the lock's fencing token, sometimes
+//! after the lease has expired. It renews by hand, so that it can renew late on purpose.
+//!
+//! It checks three properties:
+//! - A session does not end during its lease, counted from when the last acknowledged keepalive was sent.
+//! - No other client is granted the lock during that lease.
+//! - Tokens order the writes, so that the resource can reject late ones.
 
-use crate::history::Promise;
+use crate::history::Guarantee;
 use crate::sim::shared::Shared;
 use crate::workload::Answer;
 use crate::workload::Endpoints;
-use crate::workload::locks;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use sdm_client::services::locks;
 use sdm_proto::limits::lease_kept_ms;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
@@ -20,40 +23,32 @@ use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-/// The lease: the shortest that the cluster gives.
+/// The shortest lease that the cluster allows.
 const TTL: Duration = Duration::from_secs(3);
 
-/// Resources that these clients want.
 const NAMES: u32 = 2;
 
-/// What their names begin with.
 const PREFIX: &str = "user/lease/";
 
-/// The resources that these clients want.
 pub fn lease_resources() -> impl Iterator<Item = String> {
     (0..NAMES).map(|number| format!("{PREFIX}{number}"))
 }
 
-/// Whether these clients want this resource.
 pub fn is_lease(resource: &str) -> bool {
     resource.starts_with(PREFIX)
 }
 
-/// How long one request is repeated.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a request waits for the lock, in milliseconds.
 const WAIT_MS: u64 = 1_500;
 
-/// Between two keepalives.
 const RENEW_EVERY: Duration = Duration::from_millis(700);
 
-/// One keepalive of so many is sent when the leader's patience is over, up to so many milliseconds later: while the cluster ends
-/// the session.
+/// One keepalive in this many is sent just as the leader expires the session, at most `LATE_BY_MS` later.
 const LATE_ONE_OF: u32 = 3;
 const LATE_BY_MS: u64 = 60;
 
-/// How exact the simulated time is.
+/// The resolution of simulated time.
 const EXACT: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Debug)]
@@ -63,7 +58,7 @@ struct Holder {
     until: Duration,
 }
 
-/// The resources: who holds them as far as clients know, and the newest token that wrote.
+/// The protected resources: their holders as far as the clients know, and the newest token that wrote to each.
 #[derive(Debug, Default)]
 pub struct Resources(Mutex<Known>);
 
@@ -71,7 +66,7 @@ pub struct Resources(Mutex<Known>);
 struct Known {
     holders: BTreeMap<String, Holder>,
     newest: BTreeMap<String, Token>,
-    /// For which resource each token was told, and when.
+    /// The resource of each token, and when its grant arrived.
     told: BTreeMap<Token, (String, Duration)>,
 }
 
@@ -80,13 +75,13 @@ impl Resources {
         act(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// A grant was told at this time: nobody else's lease may run.
+    /// Records a grant that arrived at `now`. Returns a violation if another client's lease is still valid.
     fn granted(&self, resource: &str, holder: Holder, now: Duration) -> Option<String> {
         self.with(|known| {
             if known.told.insert(holder.token, (resource.to_owned(), now)).is_some() {
-                return Some(format!("the token {} was given twice", holder.token));
+                return Some(format!("token {} was granted twice", holder.token));
             }
-            // An answer may be so long on its way that its lease is over and the next holder knows first.
+            // A response can be so late that its lease has expired and the next holder has already been told.
             let later = known.told.range(holder.token..).skip(1).filter(|(_, (of, _))| of == resource);
             if later.map(|(_, (_, told))| *told).min().is_some_and(|first| holder.until <= first) {
                 return None;
@@ -108,7 +103,7 @@ impl Resources {
         });
     }
 
-    fn let_go(&self, resource: &str, client: usize) {
+    fn release_hold(&self, resource: &str, client: usize) {
         self.with(|known| {
             if known.holders.get(resource).is_some_and(|holder| holder.client == client) {
                 known.holders.remove(resource);
@@ -116,7 +111,7 @@ impl Resources {
         });
     }
 
-    /// The resource takes a write, or refuses it as late.
+    /// Returns whether the resource accepts a write with this token.
     fn write(&self, resource: &str, token: Token) -> bool {
         self.with(|known| {
             let newest = known.newest.entry(resource.to_owned()).or_insert(token);
@@ -127,7 +122,6 @@ impl Resources {
     }
 }
 
-/// One client.
 pub struct LeaseClient {
     number: usize,
     endpoints: Endpoints,
@@ -137,7 +131,6 @@ pub struct LeaseClient {
 }
 
 impl LeaseClient {
-    /// The client of this number, with its own source of randomness.
     pub fn new(
         number: usize,
         endpoints: Endpoints,
@@ -152,24 +145,24 @@ impl LeaseClient {
         self.shared.history.event(kind, &format!("lease-{}", self.number), f, key, value);
     }
 
-    /// How long a lease really is for which so much is shown by this host's clock.
+    /// The true duration of a lease that lasts `shown` on this host's clock.
     fn believed(&self, shown: Duration) -> Duration {
         let host = self.shared.plan.client_names().into_iter().nth(self.number);
         self.really(shown, &host.unwrap_or_default())
     }
 
-    /// How long the leader really keeps one.
+    /// The true time for which the leader keeps a session.
     fn kept_by_the_leader(&self) -> Duration {
         let kept = Duration::from_millis(lease_kept_ms(TTL.as_millis() as u64));
         self.really(kept, &self.shared.leader().unwrap_or_default())
     }
 
-    /// How long it takes until this host's clock has shown so much.
+    /// The true time that passes while the clock of `host` advances by `shown`.
     fn really(&self, shown: Duration, host: &str) -> Duration {
         shown.mul_f64(1e6 / (1e6 + self.shared.plan.clock_fast_ppm(host) as f64))
     }
 
-    /// A session, a lock under it, some writes, and the lock's end.
+    /// Opens a session, acquires a lock, writes for a while, and closes the session.
     pub async fn step(&mut self) {
         let nonce = uuid::Uuid::from_bytes(self.random.random()).to_string();
         self.event("invoke", "open", &nonce, json!(null));
@@ -179,7 +172,7 @@ impl LeaseClient {
             let request = v1::OpenSessionRequest { label, ttl_ms, nonce: nonce.clone() };
             async move { locks(channel).open_session(request).await }
         };
-        let (answer, _) = self.endpoints.insist(PATIENCE, call).await;
+        let (answer, _) = self.endpoints.call(TIMEOUT, call).await;
         let Answer::Done(v1::OpenSessionResponse { session: Some(session), ttl_ms, .. }) = answer else {
             return self.event("info", "open", &nonce, json!(format!("{answer:?}")));
         };
@@ -207,7 +200,7 @@ impl LeaseClient {
             let request = v1::AcquireRequest { session, sequence: 1, resources, wait_ms: WAIT_MS, why: String::new() };
             async move { locks(channel).acquire(request).await }
         };
-        let (answer, _) = self.endpoints.insist(PATIENCE, call).await;
+        let (answer, _) = self.endpoints.call(TIMEOUT, call).await;
         let Answer::Done(granted) = answer else {
             self.event("info", "acquire", resource, json!(format!("{answer:?}")));
             return None;
@@ -217,18 +210,18 @@ impl LeaseClient {
         let now = self.shared.now();
         let holder = Holder { client: self.number, token, until };
         if let Some(why) = self.resources.granted(resource, holder, now) {
-            self.shared.violated(Promise::Tokens, why);
+            self.shared.violated(Guarantee::Tokens, why);
         }
         Some((granted.lock_id, token, until))
     }
 
-    /// Writes while the lease runs, and sometimes once more when it has run out.
+    /// Writes while the lease is valid, and once more if it expires.
     async fn hold(&mut self, session: v1::SessionKey, resource: &str, token: Token, mut until: Duration) {
-        // Long enough now and then for another leader to be elected and to end a lease that only the old one renews.
+        // Sometimes long enough for a new leader to expire a lease that only the old leader renews.
         let longest = if self.random.random_range(0..3) == 0 { 20_000 } else { 8_000 };
         let for_ms = self.random.random_range(200..longest);
         let done = self.shared.now() + Duration::from_millis(for_ms);
-        // Whoever was renewed that late asks once more: it must still be so.
+        // After a late renewal the client renews once more, to check that the session really survived.
         let mut was_late = false;
         while (self.shared.now() < done || was_late) && self.shared.now() < until {
             self.write(resource, token);
@@ -248,7 +241,7 @@ impl LeaseClient {
                 let request = v1::KeepAliveRequest { sessions: vec![session] };
                 async move { locks(channel).keep_alive(request).await }
             };
-            let asked = tokio::time::timeout(RENEW_EVERY, self.endpoints.ask(call)).await;
+            let asked = tokio::time::timeout(RENEW_EVERY, self.endpoints.try_call(call)).await;
             match asked {
                 Ok(Answer::Done(answer)) if answer.acknowledged.contains(&session) => {
                     self.event("ok", "keepalive", resource, json!(null));
@@ -261,14 +254,14 @@ impl LeaseClient {
                     let now = self.shared.now();
                     if now + EXACT < until {
                         let what =
-                            format!("the session of {resource} is over at {now:?}, and was renewed until {until:?}");
-                        self.shared.violated(Promise::Kept, what);
+                            format!("the session of {resource} had ended at {now:?}, but was renewed until {until:?}");
+                        self.shared.violated(Guarantee::Kept, what);
                     }
                     break;
                 }
                 _ => {
                     self.event("info", "keepalive", resource, json!(null));
-                    self.endpoints.next().await;
+                    self.endpoints.rotate().await;
                 }
             }
         }
@@ -289,15 +282,15 @@ impl LeaseClient {
     async fn release(&mut self, session: v1::SessionKey, resource: &str, lock: &str) {
         let asked = json!({ "session": session.id, "lock": lock });
         self.event("invoke", "close", resource, asked);
-        self.resources.let_go(resource, self.number);
+        self.resources.release_hold(resource, self.number);
         let call = |channel| async move {
             locks(channel).close_session(v1::CloseSessionRequest { session: Some(session) }).await
         };
-        let (answer, _) = self.endpoints.insist(PATIENCE, call).await;
+        let (answer, was_resent) = self.endpoints.call(TIMEOUT, call).await;
         let kind = match answer {
             Answer::Done(_) => "ok",
-            Answer::Refused(_) => "fail",
-            Answer::Unknown(_) => "info",
+            Answer::Refused(_) if !was_resent => "fail",
+            Answer::Refused(_) | Answer::Unknown(_) => "info",
         };
         self.event(kind, "close", resource, json!(null));
     }

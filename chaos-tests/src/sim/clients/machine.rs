@@ -1,31 +1,31 @@
-//! A virtual machine that runs for a moment: its disk is attached to a host as long. It may be that nobody says whether it was,
-//! so it is ended until somebody says that it is.
+//! A short-lived virtual machine, which attaches its disk to a host. The outcome of an attach may be unknown, so
+//! callers retry `stop` until the cluster confirms that the disk is detached.
 
 use crate::history::History;
+use crate::workload::Answer;
 use crate::workload::Endpoints;
-use crate::workload::ask_for;
-use crate::workload::attachments;
 use crate::workload::follow;
+use crate::workload::submit;
+use crate::workload::try_submit;
+use sdm_client::services::attachments;
+use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use std::time::Duration;
 
-/// How long a change of the attachment is followed.
-const FOLLOWED: Duration = Duration::from_secs(30);
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What says that nothing is attached any more, besides an end that was acknowledged.
-const ENDED: [&str; 2] = ["NOT_ATTACHED", "DISK_NOT_FOUND"];
+/// Refusals that also mean that the disk is not attached.
+const ENDED: [Reason; 2] = [Reason::NotAttached, Reason::DiskNotFound];
 
-/// One machine with one disk.
 #[derive(Clone, Debug)]
 pub struct Machine {
-    /// Its disk, by id: the name may change.
+    /// The disk's id, because its name may change.
     pub disk: String,
-    /// The worker of the host that it runs on.
     pub worker: String,
 }
 
 impl Machine {
-    /// Whether its disk is attached now, so that it may write.
+    /// Attaches the disk, and returns whether the machine may write.
     pub async fn start(&self, members: &mut Endpoints, history: &History) -> bool {
         let call = |channel, header| {
             let (disk, worker) = (self.disk.clone(), self.worker.clone());
@@ -33,24 +33,27 @@ impl Machine {
             let request = v1::AttachDiskRequest { header, disk, worker, access, ..Default::default() };
             async move { attachments(channel).attach_disk(request).await }
         };
-        match ask_for(members, history, call).await {
-            Ok(id) => follow(members, &id, FOLLOWED).await.is_ok_and(|ended| ended.phase == "committed"),
+        match submit(members, history, call).await {
+            Ok(id) => follow(members, &id, FOLLOW_TIMEOUT).await.is_ok_and(|ended| ended.phase == "committed"),
             Err(_) => false,
         }
     }
 
-    /// Ends it, and has its disk detached. Whether somebody said that it is.
+    /// Detaches the disk, and returns whether the cluster confirmed it.
     pub async fn stop(&self, members: &mut Endpoints, history: &History) -> bool {
         let call = |channel, header: Option<v1::MutationHeader>| {
             let header =
-                header.map(|header| v1::MutationHeader { reason: "the machine has ended".to_owned(), ..header });
+                header.map(|header| v1::MutationHeader { reason: "the machine has stopped".to_owned(), ..header });
             let (disk, worker) = (self.disk.clone(), self.worker.clone());
             let request = v1::DetachDiskRequest { header, disk, worker, stopped: true };
             async move { attachments(channel).detach_disk(request).await }
         };
-        match ask_for(members, history, call).await {
-            Ok(id) => follow(members, &id, FOLLOWED).await.is_ok_and(|ended| ended.phase == "committed"),
-            Err(why) => ENDED.iter().any(|reason| why.contains(reason)),
+        match try_submit(members, history, call).await {
+            Answer::Done(id) => {
+                follow(members, &id, FOLLOW_TIMEOUT).await.is_ok_and(|ended| ended.phase == "committed")
+            }
+            Answer::Refused(refusal) => ENDED.iter().any(|reason| refusal.reason == *reason),
+            Answer::Unknown(_) => false,
         }
     }
 }

@@ -1,6 +1,5 @@
-//! Whoever changes the membership while everything else goes on: members come on empty disks under their old names or on
-//! spare machines, and go, alive or dead, the leader among them; now and then the leadership is handed over. A change that
-//! was begun is followed to its end, whatever faults there are.
+//! A client that changes the membership during faults. It adds members on empty disks, under old or new names; removes
+//! members, running or not, including the leader; and transfers leadership. Every change is followed to completion.
 
 use crate::sim::hosts::Ended;
 use crate::sim::hosts::network::SimTransport;
@@ -8,10 +7,10 @@ use crate::sim::plan::pick;
 use crate::sim::shared::Shared;
 use crate::workload::Answer;
 use crate::workload::Endpoints;
-use crate::workload::cluster;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sdm_client::services::cluster;
 use sdm_proto::wire::v1;
 use serde_json::json;
 use std::sync::Arc;
@@ -19,17 +18,14 @@ use std::time::Duration;
 
 use crate::sim::shared::Phase;
 
-/// This client's host.
 pub const NAME: &str = "membership";
 
-/// Fewer members are never left: with two, every fault stops everything.
+/// With only two members, every fault would stop the cluster.
 const MEMBERS_MIN: usize = 3;
 
-/// How long one call is repeated before it is looked at anew.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 struct MembershipClient {
     shared: Arc<Shared>,
@@ -37,7 +33,6 @@ struct MembershipClient {
     random: StdRng,
 }
 
-/// Changes the membership until the clients are to pause.
 pub async fn host(shared: Arc<Shared>) -> Ended {
     shared.wait_for(Phase::Working).await;
     let transport = SimTransport::of(NAME, &shared.cuts);
@@ -46,7 +41,6 @@ pub async fn host(shared: Arc<Shared>) -> Ended {
     let mut client = MembershipClient { shared: shared.clone(), members, random };
     while shared.works() {
         let pause = Duration::from_millis(client.random.random_range(1_500..9_000));
-        // Whichever comes first.
         let _ = tokio::time::timeout(pause, shared.wait_for(Phase::Healing)).await;
         if shared.works() {
             client.step().await;
@@ -81,7 +75,7 @@ impl MembershipClient {
         pick(&mut self.random, &members).clone()
     }
 
-    /// Another one leads, if the cluster sees fit.
+    /// Asks for a leadership transfer, which the cluster may refuse.
     async fn hand_over(&mut self) {
         let to = self.some_member();
         self.event("invoke", "hand-over", &to, json!(null));
@@ -89,7 +83,7 @@ impl MembershipClient {
             let request = v1::TransferLeaderRequest { to: to.clone(), from: String::new() };
             async move { cluster(channel).transfer_leader(request).await }
         };
-        let answer = self.members.ask(call).await;
+        let answer = self.members.try_call(call).await;
         let kind = match &answer {
             Answer::Done(done) => {
                 self.shared.coverage().add("leadership-handed-over", u64::from(done.changed));
@@ -101,7 +95,7 @@ impl MembershipClient {
         self.event(kind, "hand-over", &to, json!(format!("{answer:?}")));
     }
 
-    /// A member on an empty disk.
+    /// Starts a member on an empty disk and waits until it is a voter.
     async fn add(&mut self, name: &str) {
         let via = self.some_member();
         if let Some(disk) = self.shared.disks.get(name) {
@@ -115,7 +109,7 @@ impl MembershipClient {
         }
         self.shared.roster_changed();
         while !self.votes(name).await {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.shared.roster().members.insert(name.to_owned());
         self.shared.coverage().count("member-added");
@@ -124,16 +118,15 @@ impl MembershipClient {
 
     async fn votes(&mut self, name: &str) -> bool {
         let call = |channel| async move { cluster(channel).get_status(v1::GetStatusRequest {}).await };
-        let Answer::Done(status) = self.members.insist(PATIENCE, call).await.0 else { return false };
+        let Answer::Done(status) = self.members.call(TIMEOUT, call).await.0 else { return false };
         if !status.has_quorum {
-            self.members.next().await;
+            self.members.rotate().await;
             return false;
         }
         let voter = |member: &&v1::Member| matches!(member.role.as_str(), "leader" | "follower");
         status.members.iter().filter(voter).any(|member| member.name == name && member.reachable)
     }
 
-    /// A member goes, dead or alive.
     async fn remove(&mut self) {
         let leader = self.shared.leader().filter(|name| self.shared.roster().members.contains(name));
         let name = match leader {
@@ -148,11 +141,12 @@ impl MembershipClient {
                 let request = v1::RemoveMemberRequest { member: name.clone() };
                 async move { cluster(channel).remove_member(request).await }
             };
-            let (answer, again) = self.members.insist(PATIENCE, call).await;
+            // A removal has no request id, so an overlapping copy could remove a later member of the same name.
+            let (answer, again) = self.members.call_in_turn(TIMEOUT, call).await;
             is_open |= again;
             match answer {
                 Answer::Done(_) => break,
-                // No copy of it is on its way.
+                // No other copy of the request is in flight.
                 Answer::Refused(refusal) if !is_open => {
                     self.shared.roster().leaving.remove(&name);
                     self.event("fail", "remove", &name, json!(refusal.to_string()));
@@ -160,7 +154,7 @@ impl MembershipClient {
                 }
                 _ => is_open = true,
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.shared.roster().members.remove(&name);
         self.shared.coverage().count("member-removed");

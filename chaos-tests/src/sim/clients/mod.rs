@@ -1,4 +1,11 @@
-//! Hosts with clients: each works until the clients are to pause, and then says that it has finished.
+//! The simulated clients. `host` runs a mix of them until the faults end.
+//!
+//! - `disk_client`, `disk_op`, `expected_disks`: disk operations and the expected catalog
+//! - `machine`, `guest`, `image`, `overlay`: virtual machines that attach disks and write to them
+//! - `lease_client`: locks under short leases
+//! - `membership_client`: adds and removes members
+//! - `operator`: sets up the cluster and runs the final checks
+//! - `restore`: restores a backup after all members are lost
 
 pub(crate) mod disk_client;
 pub(crate) mod disk_op;
@@ -13,8 +20,8 @@ pub(crate) mod overlay;
 pub(crate) mod restore;
 
 use super::clients::disk_client::DiskClient;
-use super::clients::expected_disks::Known;
-use super::clients::expected_disks::Shelf;
+use super::clients::expected_disks::ExpectedDisks;
+use super::clients::expected_disks::ExpectedState;
 use super::clients::lease_client::LeaseClient;
 use super::clients::lease_client::Resources;
 use super::clients::lease_client::lease_resources;
@@ -37,13 +44,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Clients of locks on one host.
+/// Lock clients per host.
 pub const LOCK_CLIENTS: usize = 2;
 
-/// Clients of disks on one host.
+/// Disk clients per host.
 const DISK_CLIENTS: usize = 2;
 
-/// A client's longest pause between two things, so that a run is not filled by one of them.
+/// The longest pause between two operations, so that no client dominates a run.
 const PAUSE_MS: u64 = 240;
 
 enum Client {
@@ -67,27 +74,24 @@ impl Client {
         }
     }
 
-    /// When nothing new is begun any more.
     async fn finish(&mut self, members: Vec<Endpoints>) {
         match self {
-            Client::Read(client) => client.last_look(members).await,
+            Client::Read(client) => client.read_final_state(members).await,
             Client::Disk(client) => client.end_machines().await,
             _ => {}
         }
     }
 }
 
-/// What the clients of one kind know together.
+/// The expectations that clients of the same kind share.
 #[derive(Clone, Debug, Default)]
-pub struct Knowledge {
-    /// Of disks.
-    pub shelf: Arc<Shelf>,
-    /// Of locks under short leases.
+pub struct Expectations {
+    pub expected_disks: Arc<ExpectedDisks>,
     pub resources: Arc<Resources>,
 }
 
-/// The clients of the host with this number, counted from 0.
-pub async fn host(name: String, number: usize, shared: Arc<Shared>, knowledge: Knowledge) -> Ended {
+/// Runs the clients of one host. `number` starts at 0.
+pub async fn host(name: String, number: usize, shared: Arc<Shared>, expectations: Expectations) -> Ended {
     shared.wait_for(Phase::Working).await;
     let transport = SimTransport::of(&name, &shared.cuts);
     let mut seeds = StdRng::seed_from_u64(shared.plan.seed.wrapping_mul(31).wrapping_add(number as u64));
@@ -104,7 +108,7 @@ pub async fn host(name: String, number: usize, shared: Arc<Shared>, knowledge: K
     clients.push(Client::Txn(Box::new(TxnClient::new(100 + number, endpoints, shared.history.clone(), random))));
     let endpoints = Endpoints::over(&transport, &addresses, number)?;
     let random = StdRng::seed_from_u64(seeds.random());
-    let resources = knowledge.resources.clone();
+    let resources = expectations.resources.clone();
     clients.push(Client::Lease(Box::new(LeaseClient::new(number, endpoints, shared.clone(), resources, random))));
     if shared.plan.workload == Workload::Disks {
         let endpoints = Endpoints::over(&transport, &addresses, number)?;
@@ -114,13 +118,13 @@ pub async fn host(name: String, number: usize, shared: Arc<Shared>, knowledge: K
             let endpoints = Endpoints::over(&transport, &addresses, number + local)?;
             let random = StdRng::seed_from_u64(seeds.random());
             let name = format!("{name}.{local}");
-            let client = DiskClient::new(name, endpoints, shared.clone(), knowledge.shelf.clone(), random);
+            let client = DiskClient::new(name, endpoints, shared.clone(), expectations.expected_disks.clone(), random);
             clients.push(Client::Disk(Box::new(client)));
         }
     }
     let endpoints = Endpoints::over(&transport, &addresses, number)?;
     let random = StdRng::seed_from_u64(seeds.random());
-    let (resources, disk) = (lease_resources().chain(shared_resources()).collect(), some_disk(&shared, &knowledge));
+    let (resources, disk) = (lease_resources().chain(shared_resources()).collect(), some_disk(&shared, &expectations));
     let client = ReadClient::new(number, endpoints, shared.history.clone(), random, resources, disk);
     clients.push(Client::Read(Box::new(client)));
     let mut tasks = JoinSet::new();
@@ -132,7 +136,7 @@ pub async fn host(name: String, number: usize, shared: Arc<Shared>, knowledge: K
                 client.step().await;
                 tokio::time::sleep(Duration::from_millis(random.random_range(0..PAUSE_MS))).await;
             }
-            client.finish(shared.standing(&endpoints)).await;
+            client.finish(shared.current_members(&endpoints)).await;
         });
     }
     while tasks.join_next().await.is_some() {}
@@ -141,17 +145,20 @@ pub async fn host(name: String, number: usize, shared: Arc<Shared>, knowledge: K
     Ok(())
 }
 
-/// A disk that somebody made, more often one that should be there.
-fn some_disk(shared: &Shared, knowledge: &Knowledge) -> ChooseDisk {
-    let (has_disks, shelf) = (shared.plan.workload == Workload::Disks, knowledge.shelf.clone());
+/// Chooses a disk that some client created, preferring those that should exist.
+fn some_disk(shared: &Shared, expectations: &Expectations) -> ChooseDisk {
+    let (has_disks, expected_disks) = (shared.plan.workload == Workload::Disks, expectations.expected_disks.clone());
     Box::new(move |random| {
         if !has_disks {
             return None;
         }
         let there_alone = random.random_range(0..4) > 0;
-        let disks = shelf.disks();
-        let names: Vec<&String> =
-            disks.iter().filter(|(_, known)| !there_alone || **known != Known::Gone).map(|(name, _)| name).collect();
+        let disks = expected_disks.disks();
+        let names: Vec<&String> = disks
+            .iter()
+            .filter(|(_, known)| !there_alone || **known != ExpectedState::Gone)
+            .map(|(name, _)| name)
+            .collect();
         names.get(random.random_range(0..names.len().max(1))).map(|name| (*name).clone())
     })
 }

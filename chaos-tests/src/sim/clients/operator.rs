@@ -1,10 +1,9 @@
-//! The operator: waits until the cluster has formed and makes the domains; and at the end, after everything was healed,
-//! demands what a user would: service through every member, nothing open, nothing locked, no garbage, and everything
-//! that was acknowledged.
+//! The simulated operator. It waits for the cluster to form and creates the domains. After all faults have ended, it
+//! waits for the members to converge and runs the final checks.
 
-use super::expected_disks::Shelf;
+use super::expected_disks::ExpectedDisks;
 use super::restore;
-use crate::history::Promise;
+use crate::history::Guarantee;
 use crate::sim::hosts::Ended;
 use crate::sim::hosts::network::SimTransport;
 use crate::sim::invariants::final_checks;
@@ -15,66 +14,62 @@ use crate::sim::shared::Phase;
 use crate::sim::shared::Shared;
 use crate::verify::status;
 use crate::workload::Endpoints;
-use crate::workload::ask_for;
-use crate::workload::domains;
 use crate::workload::follow;
+use crate::workload::submit;
+use sdm_client::services::domains;
 use sdm_proto::wire::v1;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The operator's host.
 pub const NAME: &str = "operator";
 
-/// Beneath this folder workers work.
+/// The directory under which workers may access storage.
 pub const SHARE: &str = "/srv";
 
-/// The domains, and the folders in which they lie.
+/// The name and path of each domain.
 pub const DOMAINS: [(&str, &str); 2] = [("east", "/srv/east"), ("west", "/srv/west")];
 
-/// How long deleted disks of the first domain are kept. Short, for at the end no garbage may be left.
+/// The trash retention of the first domain. It is short because no garbage may remain at the end.
 pub const KEPT_MS: u64 = 10_000;
 
-/// How long the cluster may take to form, and to converge after everything was healed.
+/// How long the cluster may take to form, and to converge after the faults.
 const FORM_TIME: Duration = Duration::from_secs(120);
 const CONVERGE_TIME: Duration = Duration::from_secs(150);
 
-/// Between two looks.
-pub const LOOK_EVERY: Duration = Duration::from_millis(200);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Between two questions while there are faults.
+/// The interval between status requests during faults.
 const ASK_EVERY: Duration = Duration::from_secs(2);
 
-/// How long one question is asked.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Forms, and judges at the end.
-pub async fn host(shared: Arc<Shared>, shelf: Arc<Shelf>) -> Ended {
+pub async fn host(shared: Arc<Shared>, expected_disks: Arc<ExpectedDisks>) -> Ended {
     let transport = SimTransport::of(NAME, &shared.cuts);
     let mut members = Endpoints::over(&transport, &shared.plan.addresses(), 0)?;
     match tokio::time::timeout(FORM_TIME, form(&shared, &mut members)).await {
         Ok(Ok(())) => shared.enter(Phase::Working),
-        Ok(Err(why)) => return over(&shared, &format!("the cluster does not form: {why}")),
-        Err(_) => return over(&shared, "the cluster does not form in time"),
+        Ok(Err(why)) => return over(&shared, &format!("the cluster did not form: {why}")),
+        Err(_) => return over(&shared, "the cluster did not form in time"),
     }
     ask_meanwhile(&shared, &members).await;
     match tokio::time::timeout(CONVERGE_TIME, agreement(&shared, &members)).await {
         Ok(()) => {
-            final_checks::judge(&shared, &mut members, &shelf).await;
+            final_checks::judge(&shared, &mut members, &expected_disks).await;
             if shared.plan.restores {
-                restore::judge(&shared, &mut members, &shelf).await;
+                restore::judge(&shared, &mut members, &expected_disks).await;
             }
         }
         Err(_) => {
             no_removed_voters(&shared, &members).await;
-            shared.violated(Promise::Serves, "the members do not come to agree after everything was healed");
+            shared.violated(Guarantee::Serves, "the members did not converge after the faults ended");
         }
     }
     shared.enter(Phase::Over);
     Ok(())
 }
 
-/// Asks one member after the other how it is, until it is time to check.
+/// Polls the members in turn for their state hashes until the final checks begin.
 async fn ask_meanwhile(shared: &Shared, members: &Endpoints) {
     for member in members.each().iter().cycle() {
         if tokio::time::timeout(ASK_EVERY, shared.wait_for(Phase::Checking)).await.is_ok() {
@@ -87,7 +82,7 @@ async fn ask_meanwhile(shared: &Shared, members: &Endpoints) {
 }
 
 fn over(shared: &Shared, why: &str) -> Ended {
-    shared.violated(Promise::Serves, why);
+    shared.violated(Guarantee::Serves, why);
     shared.enter(Phase::Over);
     Ok(())
 }
@@ -96,14 +91,14 @@ fn votes(member: &v1::Member) -> bool {
     matches!(member.role.as_str(), "leader" | "follower")
 }
 
-/// Names whoever was removed and still has a vote: while there is one, no status is `complete`.
+/// Reports removed members that are still voters, which would keep any status from being `complete`.
 async fn no_removed_voters(shared: &Shared, members: &Endpoints) {
     let meant = shared.roster().members.clone();
-    for member in shared.standing(members) {
+    for member in shared.current_members(members) {
         let Ok(status) = status(&member).await else { continue };
         for voter in status.members.iter().filter(|seated| votes(seated) && !meant.contains(&seated.name)) {
-            let what = format!("{} was removed, and {} counts its vote", voter.name, status.answered_by);
-            shared.violated(Promise::Kept, what);
+            let what = format!("{} was removed, but {} still counts its vote", voter.name, status.answered_by);
+            shared.violated(Guarantee::Kept, what);
         }
     }
 }
@@ -118,9 +113,9 @@ fn complete(shared: &Shared, status: &v1::GetStatusResponse) -> bool {
 }
 
 async fn form(shared: &Shared, members: &mut Endpoints) -> Result<(), String> {
-    for member in shared.standing(members) {
+    for member in shared.current_members(members) {
         while !status(&member).await.is_ok_and(|status| complete(shared, &status)) {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     if shared.plan.workload == Workload::Locks {
@@ -129,17 +124,17 @@ async fn form(shared: &Shared, members: &mut Endpoints) -> Result<(), String> {
     for (name, path) in DOMAINS {
         shared.storage.files.mount(path.as_ref()).map_err(|error| error.to_string())?;
         while let Err(why) = create_domain(shared, members, name, path).await {
-            tracing::info!(name, why, "the domain is not there yet");
-            tokio::time::sleep(LOOK_EVERY).await;
+            tracing::info!(name, why, "the domain is not created yet");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     if shared.plan.planted == Some(Planted::StorageNotSynced) {
-        // The domains are durable: without them nothing would ever be done.
+        // The domains must be durable, or no operation would ever succeed.
         shared.storage.files.forget_syncs();
     }
     while let Err(why) = keep_deleted(shared, members, DOMAINS[0].0).await {
-        tracing::info!(why, "the domain has no trash yet");
-        tokio::time::sleep(LOOK_EVERY).await;
+        tracing::info!(why, "the trash retention is not set yet");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -149,7 +144,7 @@ async fn create_domain(shared: &Shared, members: &mut Endpoints, name: &str, pat
         let request = v1::CreateDomainRequest { header, name: name.to_owned(), path: path.to_owned(), local: false };
         async move { domains(channel).create_domain(request).await }
     };
-    let id = ask_for(members, &shared.history, call).await?;
+    let id = submit(members, &shared.history, call).await?;
     committed(members, &id).await
 }
 
@@ -160,7 +155,7 @@ async fn keep_deleted(shared: &Shared, members: &mut Endpoints, domain: &str) ->
         let request = v1::SetDomainRequest { header, domain: domain.to_owned(), retention };
         async move { domains(channel).set_domain(request).await }
     };
-    let id = ask_for(members, &shared.history, call).await?;
+    let id = submit(members, &shared.history, call).await?;
     committed(members, &id).await
 }
 
@@ -169,17 +164,17 @@ async fn committed(members: &mut Endpoints, id: &str) -> Result<(), String> {
     if ended.phase == "committed" { Ok(()) } else { Err(format!("{:?}", ended.refusal)) }
 }
 
-/// Whether the cluster behaves as the builds of its members can.
+/// Whether the feature level has reached the highest that the members support.
 fn is_upgraded(status: &v1::GetStatusResponse) -> bool {
     status.members.iter().all(|member| member.feature_level_max <= status.feature_level)
 }
 
-/// Waits until all members serve, see each other, behave as the newest build, and are at one index with one state.
+/// Waits until all members serve, see each other, are upgraded, and have the same index and state hash.
 pub async fn agreement(shared: &Shared, members: &Endpoints) {
     loop {
         let mut states = Vec::new();
-        let standing = shared.standing(members);
-        for member in &standing {
+        let current_members = shared.current_members(members);
+        for member in &current_members {
             match status(member).await {
                 Ok(status) if complete(shared, &status) && is_upgraded(&status) => {
                     observer::note_hash(shared, &status.answered_by, status.revision, &status.state_hash);
@@ -190,9 +185,9 @@ pub async fn agreement(shared: &Shared, members: &Endpoints) {
             }
         }
         let same = states.first().is_some_and(|first| states.iter().all(|state| state == first));
-        if states.len() == standing.len() && same {
+        if states.len() == current_members.len() && same {
             return;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,5 +1,5 @@
-//! A guest's writes into a qcow2 image, as QEMU does them: what the image has is overwritten, what it has not gets a new
-//! cluster at the end of the file, and only then its place in the tables.
+//! Guest writes to a qcow2 image, in QEMU's order: an allocated cluster is overwritten, and a new cluster is appended
+//! to the file before the tables refer to it.
 
 use super::image::Layer;
 use super::image::OFFSET;
@@ -9,16 +9,15 @@ use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::StorageError;
 use sdm_storage_worker::driver::StorageErrorKind;
 
-/// In an entry of the L1 or an L2 table: nobody else uses what lies there.
+/// The L1 and L2 flag of a cluster whose refcount is exactly 1.
 const COPIED: u64 = 1 << 63;
 
-/// Why something was not written.
 #[derive(Debug, thiserror::Error)]
 pub enum GuestError {
-    /// Anything may be there.
-    #[error("the storage has no room")]
+    /// The content of the disk is unknown afterwards.
+    #[error("the storage is full")]
     NoRoom,
-    /// The volume is not there, or is no image that can be written.
+    /// The volume is missing or is not a writable image.
     #[error("{0}")]
     Broken(String),
 }
@@ -36,14 +35,10 @@ impl From<StorageError> for GuestError {
 }
 
 impl Layer<'_> {
-    /// Has the cluster of this number hold these bytes.
-    ///
-    /// # Errors
-    /// The storage's, and an image that has no room for it.
     pub fn put(&mut self, number: usize, bytes: &[u8]) -> Result<(), GuestError> {
         let in_table = self.cluster / 8;
         let (slot, place) = (number / in_table, number % in_table);
-        let table = match self.tables.get(slot).ok_or_else(|| "a cluster beyond the first table".to_owned())? & OFFSET {
+        let table = match self.tables.get(slot).ok_or_else(|| "a cluster beyond the L1 table".to_owned())? & OFFSET {
             0 => {
                 let made = self.take(&[])?;
                 self.file.write_at(&(made | COPIED).to_be_bytes(), self.tables_at + slot as u64 * 8)?;
@@ -62,11 +57,11 @@ impl Layer<'_> {
         }
     }
 
-    /// A cluster at the end of the file that begins with these bytes; the rest of it is zeros.
+    /// Appends a cluster with these bytes, padded with zeros, and returns its offset.
     fn take(&self, bytes: &[u8]) -> Result<u64, GuestError> {
         let cluster = self.cluster as u64;
         let made = self.file.stat()?.bytes.next_multiple_of(cluster);
-        // Refcounts of 16 bits, all in the first block: images here are small.
+        // These images are small, so all 16-bit refcounts fit in the first block.
         let counted_at = made / cluster * 2;
         if counted_at >= cluster {
             return Err(GuestError::Broken("an image with more than one block of refcounts".to_owned()));

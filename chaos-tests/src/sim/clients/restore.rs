@@ -1,15 +1,15 @@
-//! When everything has been judged, all members are lost for good, and one of the backups that were made on the way becomes
-//! a new cluster, as an operator does it. That one must grant greater tokens, take the storage over, serve, and lose nothing
-//! that was made after the backup.
+//! Disaster recovery at the end of a run: all members are lost, and a backup taken during the run becomes a new
+//! cluster. That cluster must grant greater tokens, take over the storage, serve, and destroy nothing that was created
+//! after the backup.
 
 use super::disk_op::Op;
 use super::expected_disks::Disk;
-use super::expected_disks::Known;
-use super::expected_disks::Shelf;
+use super::expected_disks::ExpectedDisks;
+use super::expected_disks::ExpectedState;
 use super::guest::Content;
 use super::image;
 use super::operator;
-use crate::history::Promise;
+use crate::history::Guarantee;
 use crate::sim::hosts::network::SimTransport;
 use crate::sim::invariants::final_checks::one_lock;
 use crate::sim::plan::MEMBER_PORT;
@@ -18,13 +18,13 @@ use crate::sim::shared::Shared;
 use crate::verify;
 use crate::workload::Answer;
 use crate::workload::Endpoints;
-use crate::workload::Link;
-use crate::workload::ask_for;
-use crate::workload::backups;
-use crate::workload::disks;
 use crate::workload::follow;
+use crate::workload::submit;
 use anyhow::Context;
 use anyhow::Result;
+use sdm_client::Link;
+use sdm_client::services::backups;
+use sdm_client::services::disks;
 use sdm_coordinator::Core;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::wire::v1;
@@ -50,26 +50,23 @@ use tonic::Status;
 use turmoil::Sim;
 use uuid::Uuid;
 
-/// How long the restored cluster may take until it has its storage, and to make a disk.
+/// How long the restored cluster may take to reconcile its storage, or to create a disk.
 const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(120);
 
-/// Disks of the restored cluster that are copied, at most.
+/// The maximum number of restored disks that are copied.
 const COPIED: usize = 3;
 
-/// Between two tries.
 const TRY_EVERY: Duration = Duration::from_secs(1);
 
-/// The newest backup, and what became of it.
+/// The newest backup, and the cluster that is restored from it.
 #[derive(Debug, Default)]
 pub struct Restoration {
     backup: Mutex<Option<Vec<u8>>>,
-    /// The cluster that is made of it.
     cluster: OnceLock<ClusterId>,
-    /// Its first member's, which was never used before.
+    /// The fresh disk of the restored cluster's first member.
     disk: SimulatedDisk,
 }
 
-/// A file in memory.
 #[derive(Clone, Debug, Default)]
 struct Pages(Arc<Mutex<Vec<u8>>>);
 
@@ -85,35 +82,32 @@ impl FileWriter for Pages {
 }
 
 impl Restoration {
-    /// Whoever begins to serve while clients work makes a backup of what it knows.
+    /// Takes a backup. Called whenever a member starts to serve while the clients are running.
     pub fn back_up(&self, core: &Core, member: &str) {
         let pages = Pages::default();
         let facts = BackupFacts { member: member.to_owned(), sdm_version: "simulated".to_owned(), created_unix_ms: 0 };
-        // Whoever knows no cluster yet has nothing to back up.
+        // A member that has not joined yet has nothing to back up.
         if write_backup(&core.view(), facts, Box::new(pages.clone())).is_ok() {
             let whole = std::mem::take(&mut *pages.0.lock().unwrap_or_else(PoisonError::into_inner));
             *self.backup.lock().unwrap_or_else(PoisonError::into_inner) = Some(whole);
         }
     }
 
-    /// The cluster that workers are to serve, once the first one is lost.
+    /// The id of the restored cluster, once the original is lost.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster.get().copied()
     }
 
-    /// The disk of the new cluster's first member, made from the backup.
-    ///
-    /// # Errors
-    /// The backup is not whole, or cannot be restored.
+    /// Restores the backup onto the disk of the new cluster's first member.
     pub async fn restored_disk(&self, name: &str) -> Result<MemberDisk> {
         let pages = self.backup.lock().unwrap_or_else(PoisonError::into_inner).take().context("no backup")?;
-        // What checks a backup reads a file.
+        // `check_backup` needs a real file.
         let file = std::env::temp_dir().join(format!("sdm-chaos-backup-{}", std::process::id()));
         std::fs::write(&file, pages)?;
         let backup = check_backup(&file);
         std::fs::remove_file(&file)?;
         let plan = RestorePlan {
-            cluster_id: self.cluster().context("no cluster to make")?,
+            cluster_id: self.cluster().context("no cluster id to restore to")?,
             incarnation: Uuid::from_bytes(rand::random()),
             name: name.parse()?,
             address: format!("{name}:{MEMBER_PORT}"),
@@ -124,37 +118,36 @@ impl Restoration {
     }
 }
 
-/// The machine that the new cluster begins on.
 pub fn first_machine(shared: &Shared) -> String {
     shared.plan.member_names().into_iter().next().unwrap_or_default()
 }
 
-/// All machines of members are gone. One is there anew, and the workers are started for it.
+/// Crashes all members, then restarts the first machine and the workers for the restored cluster.
 pub fn lose_members(sim: &mut Sim<'_>, shared: &Shared) {
     for name in shared.plan.member_names() {
         sim.crash(name.as_str());
-        shared.cuts.set_dark(&name, true);
+        shared.cuts.set_powered_off(&name, true);
     }
     let first = first_machine(shared);
-    shared.cuts.set_dark(&first, false);
+    shared.cuts.set_powered_off(&first, false);
     for name in shared.plan.worker_names().into_iter().chain([first]) {
         sim.bounce(name.as_str());
     }
 }
 
-/// Loses all members, restores, and judges the new cluster. Without a backup there is nothing to do.
-pub async fn judge(shared: &Shared, old: &mut Endpoints, shelf: &Shelf) {
+/// Loses all members, restores the backup if there is one, and checks the new cluster.
+pub async fn judge(shared: &Shared, old: &mut Endpoints, expected_disks: &ExpectedDisks) {
     if shared.restoration.backup.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
         return;
     }
-    if let Err(why) = restore(shared, old, shelf).await {
-        shared.violated(Promise::Serves, format!("a cluster that was restored from a backup: {why}"));
+    if let Err(why) = restore(shared, old, expected_disks).await {
+        shared.violated(Guarantee::Serves, format!("the cluster restored from a backup failed: {why}"));
     }
 }
 
-async fn restore(shared: &Shared, old: &mut Endpoints, shelf: &Shelf) -> Result<(), String> {
+async fn restore(shared: &Shared, old: &mut Endpoints, expected_disks: &ExpectedDisks) -> Result<(), String> {
     let before = verify::all_disks(old).await?;
-    // The disks' clients have finished: this is set once.
+    // This runs once per simulation, so the cell is empty.
     _ = shared.restoration.cluster.set(ClusterId::from_uuid(Uuid::from_bytes(rand::random())));
     shared.enter(Phase::Lost);
     let transport = SimTransport::of(operator::NAME, &shared.cuts);
@@ -165,12 +158,15 @@ async fn restore(shared: &Shared, old: &mut Endpoints, shelf: &Shelf) -> Result<
     let newest = shared.history.record().newest_token();
     let token = one_lock(&mut member).await?;
     if token <= newest {
-        shared.violated(Promise::Tokens, format!("after a restore {token} is given, and {newest} was before"));
+        shared.violated(
+            Guarantee::Tokens,
+            format!("token {token} was granted after a restore, but {newest} was granted before it"),
+        );
     }
     let known = verify::all_disks(&mut member).await?;
     for domain in verify::domain_ids(&mut member).await?.into_keys() {
         let begun = tokio::time::Instant::now();
-        // Workers tell a moment later that the domain is theirs now.
+        // Workers report a moment later that they have taken over the domain.
         while let Err(why) = make_disk(shared, &mut member, &domain).await {
             if begun.elapsed() >= TAKEN_OVER_WITHIN {
                 return Err(why);
@@ -178,37 +174,37 @@ async fn restore(shared: &Shared, old: &mut Endpoints, shelf: &Shelf) -> Result<
             tokio::time::sleep(TRY_EVERY).await;
         }
     }
-    let whole = compare(shared, &before, &known, shelf).await;
+    let whole = compare(shared, &before, &known, expected_disks).await;
     for (disk, content) in whole.into_iter().take(COPIED) {
         copy(shared, &mut member, &disk, &content).await?;
     }
     Ok(())
 }
 
-/// Copies a disk that the new cluster holds for whole: every byte of it is read, and held against the hashes that are known.
+/// Copies a disk that the new cluster considers legal, which reads every byte and verifies the known hashes.
 async fn copy(shared: &Shared, member: &mut Endpoints, disk: &v1::Disk, content: &Content) -> Result<(), String> {
     let name = format!("restored-{}", disk.name);
     let op = Op::Copy { disk: disk.name.clone(), name: name.clone(), domain: disk.domain.clone() };
-    let id = ask_for(member, &shared.history, |channel, header| op.clone().ask(channel, header)).await?;
+    let id = submit(member, &shared.history, |channel, header| op.clone().ask(channel, header)).await?;
     let ended = follow(member, &id, TAKEN_OVER_WITHIN).await?;
     if ended.phase != "committed" {
         return Err(format!("disk {} cannot be copied: {:?}", disk.name, ended.refusal));
     }
     let copied = verify::all_disks(member).await?.into_iter().find(|disk| disk.name == name);
-    content.compare(&shared.storage.files, &copied.ok_or("a copy that is not listed")?.volumes).await
+    content.compare(&shared.storage.files, &copied.ok_or("the copy is not listed")?.volumes).await
 }
 
-/// Has the storage taken over, and the cluster released.
+/// Reconciles the storage and releases the suspension.
 async fn take_over(shared: &Shared, member: &mut Endpoints) -> Result<(), String> {
     let begun = tokio::time::Instant::now();
     loop {
-        let told = match member.insist(operator::PATIENCE, reconciled).await.0 {
+        let told = match member.call(operator::TIMEOUT, reconciled).await.0 {
             Answer::Done((summary, adopted)) if summary.failed == 0 => {
                 shared.coverage().add("adopted-after-restore", adopted);
                 let call = |channel| async move {
                     backups(channel).release_suspension(v1::ReleaseSuspensionRequest::default()).await
                 };
-                match member.insist(operator::PATIENCE, call).await.0 {
+                match member.call(operator::TIMEOUT, call).await.0 {
                     Answer::Done(_) => return Ok(()),
                     other => format!("{other:?}"),
                 }
@@ -216,7 +212,7 @@ async fn take_over(shared: &Shared, member: &mut Endpoints) -> Result<(), String
             other => format!("{other:?}"),
         };
         if begun.elapsed() >= TAKEN_OVER_WITHIN {
-            return Err(format!("its storage is not taken over: {told}"));
+            return Err(format!("it did not take over its storage: {told}"));
         }
         tokio::time::sleep(TRY_EVERY).await;
     }
@@ -233,7 +229,7 @@ async fn reconciled(channel: Link) -> Result<Response<(v1::ReconcileSummary, u64
             _ => {}
         }
     }
-    Err(Status::unavailable("a reconciliation without a summary"))
+    Err(Status::unavailable("the reconciliation ended without a summary"))
 }
 
 async fn make_disk(shared: &Shared, member: &mut Endpoints, domain: &str) -> Result<(), String> {
@@ -243,25 +239,32 @@ async fn make_disk(shared: &Shared, member: &mut Endpoints, domain: &str) -> Res
         let request = v1::CreateDiskRequest { header, name, domain, size, format, ..Default::default() };
         async move { disks(channel).create_disk(request).await }
     };
-    let id = ask_for(member, &shared.history, call).await?;
+    let id = submit(member, &shared.history, call).await?;
     match follow(member, &id, TAKEN_OVER_WITHIN).await? {
         ended if ended.phase == "committed" => Ok(()),
-        ended => Err(format!("no disk can be made: {:?}", ended.refusal)),
+        ended => Err(format!("cannot create a disk: {:?}", ended.refusal)),
     }
 }
 
-/// What the old cluster had at last is all there, whether or not the new one knows it; and what that one holds for whole is
-/// whole. Those of the latter whose content is known.
-async fn compare(shared: &Shared, before: &[v1::Disk], known: &[v1::Disk], shelf: &Shelf) -> Vec<(v1::Disk, Content)> {
+/// Checks that the old cluster's final disks are intact, whether or not the new cluster knows them, and that every disk
+/// it considers legal is readable. Returns the legal, detached disks whose content is known.
+async fn compare(
+    shared: &Shared,
+    before: &[v1::Disk],
+    known: &[v1::Disk],
+    expected_disks: &ExpectedDisks,
+) -> Vec<(v1::Disk, Content)> {
     let files = &shared.storage.files;
     let mut contents = BTreeMap::new();
     for disk in before {
-        let Some(Known::There(Disk { content: Some(content), .. })) = shelf.disks().get(&disk.name).cloned() else {
+        let Some(ExpectedState::There(Disk { content: Some(content), .. })) =
+            expected_disks.disks().get(&disk.name).cloned()
+        else {
             continue;
         };
         if let Err(why) = content.compare(files, &disk.volumes).await {
-            let what = format!("a restored cluster touched disk {}, as it was at last: {why}", disk.name);
-            shared.violated(Promise::Kept, what);
+            let what = format!("the restored cluster changed disk {} of the old cluster: {why}", disk.name);
+            shared.violated(Guarantee::Kept, what);
         }
         contents.insert(disk.placement_id.as_str(), content);
     }
@@ -269,17 +272,17 @@ async fn compare(shared: &Shared, before: &[v1::Disk], known: &[v1::Disk], shelf
     for disk in known.iter().filter(|disk| disk.volumes.iter().all(|volume| volume.legal)) {
         let looked = match contents.get(disk.placement_id.as_str()) {
             Some(content) => {
-                // A machine that ran at the backup has its disk still, as far as the new cluster knows.
+                // The new cluster believes that a machine that ran during the backup still has its disk.
                 if disk.attachments.is_empty() {
                     whole.push((disk.clone(), content.clone()));
                 }
                 content.compare(files, &disk.volumes).await
             }
-            None => image::seen_through(files, &disk.volumes).await.map(|_| ()),
+            None => image::read_chain(files, &disk.volumes).await.map(|_| ()),
         };
         if let Err(why) = looked {
-            let what = format!("a restored cluster holds disk {} for whole: {why}", disk.name);
-            shared.violated(Promise::Kept, what);
+            let what = format!("the restored cluster considers disk {} legal: {why}", disk.name);
+            shared.violated(Guarantee::Kept, what);
         }
     }
     let illegal = known.iter().filter(|disk| disk.volumes.iter().any(|volume| !volume.legal)).count();

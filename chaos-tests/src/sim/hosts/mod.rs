@@ -1,5 +1,7 @@
-//! The hosts of a simulation: members and workers as the product runs them, on simulated disks, folders and links. Each
-//! of them may be crashed and started again.
+//! Runs the product's members and workers on simulated hosts, which can be crashed and restarted.
+//!
+//! - `network`: simulated transport and clocks
+//! - `roster`: which machines should run a member
 
 pub(crate) mod network;
 pub(crate) mod roster;
@@ -13,11 +15,12 @@ use super::plan::WORKER_PORT;
 use super::shared::Phase;
 use super::shared::Shared;
 use super::storage::killed_copy;
-use crate::history::Promise;
+use crate::history::Guarantee;
 use sdm_coordinator::MemberConfig;
 use sdm_coordinator::MemberError;
 use sdm_coordinator::Start;
 use sdm_proto::auth::ClusterSecret;
+use sdm_proto::reason::Reason;
 use sdm_proto::runtime::BlockingPool;
 use sdm_raft_store::MemberDisk;
 use sdm_storage_worker::WorkerConfig;
@@ -25,10 +28,10 @@ use serde_json::json;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Everything that a host's software may answer to turmoil.
+/// The result of a turmoil host.
 pub type Ended = turmoil::Result;
 
-/// A machine for a member: its process, from its start until it is killed, for as long as it is to run one.
+/// Runs a member on this machine whenever the roster says that it should have one.
 pub async fn member(name: String, shared: Arc<Shared>) -> Ended {
     if *shared.phase.borrow() == Phase::Lost {
         return run_restored(&name, &shared).await;
@@ -40,12 +43,11 @@ pub async fn member(name: String, shared: Arc<Shared>) -> Ended {
             return Ok(());
         }
         let why = outcome.as_ref().err().map(|error| error.to_string()).unwrap_or_default();
-        let was_removed =
-            matches!(&outcome, Err(MemberError::Refused(refusal)) if REMOVED.contains(&refusal.reason.as_str()));
-        let (leaves, is_sick) = {
+        let was_removed = matches!(&outcome, Err(MemberError::Refused(refusal)) if REMOVED.iter().any(|reason| refusal.reason == *reason));
+        let (leaves, has_failing_disk) = {
             let roster = shared.roster();
-            let is_sick = roster.sick.contains(&name) || roster.without_files.contains(&name);
-            (roster.leaving.contains(&name), is_sick)
+            let has_failing_disk = roster.failing_disk.contains(&name) || roster.without_files.contains(&name);
+            (roster.leaving.contains(&name), has_failing_disk)
         };
         shared.history.event("info", &name, "ended", "", json!(why));
         if was_removed && leaves {
@@ -53,45 +55,43 @@ pub async fn member(name: String, shared: Arc<Shared>) -> Ended {
             shared.roster().running.remove(&name);
             continue;
         }
-        let is_of_the_disk = matches!(outcome, Err(ref error) if is_of_the_disk(error));
-        let mended = shared.roster().mended.remove(&name);
-        if is_of_the_disk && mended.is_some_and(|until| shared.now() < until) {
+        let is_disk_error = matches!(outcome, Err(ref error) if is_disk_error(error));
+        let repaired = shared.roster().repaired.remove(&name);
+        if is_disk_error && repaired.is_some_and(|until| shared.now() < until) {
             continue;
         }
-        if is_sick && is_of_the_disk {
+        if has_failing_disk && is_disk_error {
             shared.coverage().count("member-stopped-by-its-disk");
             shared.roster().stopped.insert(name.clone());
-            // Whoever mends the disk starts the machine again.
+            // The nemesis restarts the machine when it repairs the disk.
             std::future::pending::<()>().await;
         }
-        shared.violated(Promise::Serves, format!("member {name} ended by itself: {why}"));
+        shared.violated(Guarantee::Serves, format!("member {name} exited unexpectedly: {why}"));
         std::future::pending::<()>().await;
     }
 }
 
-/// What members say to one that was removed, and what the cluster answers to one that was removed while its start was
-/// on its way to be recorded.
-const REMOVED: [&str; 2] = ["REMOVED_MEMBER", "MEMBER_NOT_FOUND"];
+/// The refusals that a removed member gets. The second occurs if it was removed before its start was recorded.
+const REMOVED: [Reason; 2] = [Reason::RemovedMember, Reason::MemberNotFound];
 
-/// Whether the disk is why it ended.
-fn is_of_the_disk(error: &MemberError) -> bool {
+fn is_disk_error(error: &MemberError) -> bool {
     matches!(
         error,
         MemberError::Disk(_) | MemberError::Pending { .. } | MemberError::Identity(_) | MemberError::Open(_)
     )
 }
 
-/// The first member of the cluster that is made of a backup.
+/// Runs the first member of the restored cluster.
 async fn run_restored(name: &str, shared: &Shared) -> Ended {
     let disk = shared.restoration.restored_disk(name).await?;
     let outcome = sdm_coordinator::run(config_of(name, shared, Start::Resume, disk)?, std::future::pending()).await;
     if *shared.phase.borrow() < Phase::Over {
-        shared.violated(Promise::Serves, format!("the restored member {name} ended by itself: {outcome:?}"));
+        shared.violated(Guarantee::Serves, format!("restored member {name} exited unexpectedly: {outcome:?}"));
     }
     Ok(())
 }
 
-/// One process of a member, until it ends by itself.
+/// Runs one member process until it exits.
 async fn run_member(name: &str, shared: &Shared) -> Result<Result<(), MemberError>, Box<dyn std::error::Error>> {
     let Some(disk) = shared.disks.get(name) else { return Ok(Ok(())) };
     let founder = shared.plan.member_names().first().cloned().unwrap_or_default();
@@ -109,7 +109,7 @@ async fn run_member(name: &str, shared: &Shared) -> Result<Result<(), MemberErro
     } else {
         shared.roster().outdated.remove(name);
     }
-    shared.roster().mended.remove(name);
+    shared.roster().repaired.remove(name);
     shared.history.event("info", name, "start", "", json!(null));
     let process = shared.applied.process(name);
     let ready = |core| {
@@ -122,7 +122,7 @@ async fn run_member(name: &str, shared: &Shared) -> Result<Result<(), MemberErro
 }
 
 fn config_of(name: &str, shared: &Shared, start: Start, disk: MemberDisk) -> anyhow::Result<MemberConfig> {
-    // Loopback in name: without a secret a member listens nowhere else.
+    // Without a secret, a member only listens on a loopback address.
     let listen = format!("127.0.0.1:{MEMBER_PORT}");
     let mut config = MemberConfig::new(name.parse()?, listen, PathBuf::from("simulated"), start);
     config.advertise = Some(format!("{name}:{MEMBER_PORT}"));
@@ -137,9 +137,9 @@ fn config_of(name: &str, shared: &Shared, start: Start, disk: MemberDisk) -> any
     Ok(config)
 }
 
-/// A worker's process, from its start until it is killed.
+/// Runs a worker until it is killed.
 pub async fn worker(name: String, shared: Arc<Shared>) -> Ended {
-    let Some(folder) = shared.folders.get(&name) else { return Ok(()) };
+    let Some(dir) = shared.dirs.get(&name) else { return Ok(()) };
     let config = WorkerConfig {
         name: name.clone(),
         listen: format!("{name}:{WORKER_PORT}"),
@@ -155,11 +155,11 @@ pub async fn worker(name: String, shared: Arc<Shared>) -> Ended {
         pool: BlockingPool::InPlace,
     };
     shared.history.event("info", &name, "start", "", json!(null));
-    let opened = folder.open()?;
+    let opened = dir.open()?;
     let outcome = sdm_storage_worker::run_in_folder(config, opened, std::future::pending()).await;
     let why = outcome.err().map(|error| error.to_string()).unwrap_or_default();
     if *shared.phase.borrow() < Phase::Over {
-        shared.violated(Promise::Serves, format!("worker {name} ended by itself: {why}"));
+        shared.violated(Guarantee::Serves, format!("worker {name} exited unexpectedly: {why}"));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The simulated side of transport and clock: turmoil's links between hosts by name, and the time of the simulated host.
+//! Simulated implementations of `Transport` and `Clock`, on turmoil's links and time.
 
 use crate::harness::libc_overrides;
 use futures_util::FutureExt;
@@ -15,56 +15,51 @@ use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-/// Which links lose everything, by direction, and which machines are without power. turmoil loses what is sent there; it
-/// also answers a connection attempt that it lost as if nobody listened, and that must not be believed: only a machine
-/// that lives can refuse.
+/// The directed links that drop all messages, and the machines without power. turmoil reports a dropped connection
+/// attempt as refused, but only a reachable machine can refuse, so `SimTransport` hangs instead.
 #[derive(Clone, Debug, Default)]
-pub struct Cuts(Arc<Mutex<Lost>>);
+pub struct NetworkCuts(Arc<Mutex<Lost>>);
 
 #[derive(Debug, Default)]
 struct Lost {
     links: BTreeSet<(String, String)>,
-    dark: BTreeSet<String>,
+    powered_off: BTreeSet<String>,
 }
 
-impl Cuts {
-    /// The links that lose everything from now on.
+impl NetworkCuts {
     pub fn set_links(&self, links: BTreeSet<(String, String)>) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).links = links;
     }
 
-    /// The links that lose everything.
     pub fn links(&self) -> BTreeSet<(String, String)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).links.clone()
     }
 
-    /// A machine loses its power, or has it again.
-    pub fn set_dark(&self, host: &str, dark: bool) {
+    /// Cuts or restores a machine's power.
+    pub fn set_powered_off(&self, host: &str, powered_off: bool) {
         let mut lost = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if dark {
-            lost.dark.insert(host.to_owned());
+        if powered_off {
+            lost.powered_off.insert(host.to_owned());
         } else {
-            lost.dark.remove(host);
+            lost.powered_off.remove(host);
         }
     }
 
     fn answers(&self, from: &str, to: &str) -> bool {
         let lost = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let way = |a: &str, b: &str| !lost.links.contains(&(a.to_owned(), b.to_owned()));
-        way(from, to) && way(to, from) && !lost.dark.contains(to)
+        way(from, to) && way(to, from) && !lost.powered_off.contains(to)
     }
 }
 
-/// A simulated host's way into the network.
 #[derive(Clone, Debug)]
 pub struct SimTransport {
     host: String,
-    cuts: Cuts,
+    cuts: NetworkCuts,
 }
 
 impl SimTransport {
-    /// The way of this host.
-    pub fn of(host: &str, cuts: &Cuts) -> Arc<dyn Transport> {
+    pub fn of(host: &str, cuts: &NetworkCuts) -> Arc<dyn Transport> {
         Arc::new(Self { host: host.to_owned(), cuts: cuts.clone() })
     }
 }
@@ -81,7 +76,7 @@ impl Transport for SimTransport {
             match turmoil::net::TcpStream::connect(address.as_str()).await {
                 Ok(stream) if cuts.answers(&from, to) => Ok(Connection::new(stream, address)),
                 Err(error) if cuts.answers(&from, to) => Err(error),
-                // Nobody answers, and nobody says so.
+                // A real connection attempt would hang too.
                 _ => std::future::pending().await,
             }
         }
@@ -103,7 +98,7 @@ impl Transport for SimTransport {
     }
 }
 
-/// A planted defect: the wall clock, where one that only runs is meant.
+/// A planted bug: the wall clock in place of a monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub struct JumpingClock;
 
@@ -114,7 +109,7 @@ impl Clock for JumpingClock {
 
     fn sleep_until(&self, at_ms: u64) -> BoxFuture<'static, ()> {
         async move {
-            // It may jump meanwhile.
+            // The clock may jump during the sleep.
             while JumpingClock.now_ms() < at_ms {
                 tokio::time::sleep(JUMP_LOOK).await;
             }
@@ -123,17 +118,15 @@ impl Clock for JumpingClock {
     }
 }
 
-/// How often the planted clock is looked at.
 const JUMP_LOOK: Duration = Duration::from_millis(50);
 
-/// The clock of the simulated host that runs, as fast as that host's is.
+/// The monotonic clock of a simulated host, with that host's drift.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimClock {
-    /// How much faster than true time it runs, in millionths.
+    /// How much faster than true time it runs, in parts per million.
     pub fast_ppm: i64,
 }
 
-/// A millionth is one of so many.
 const MILLION: i128 = 1_000_000;
 
 impl Clock for SimClock {
@@ -146,7 +139,7 @@ impl Clock for SimClock {
     fn sleep_until(&self, at_ms: u64) -> BoxFuture<'static, ()> {
         let clock = *self;
         async move {
-            // What a fast clock shows is true a little later, and what a slow one shows earlier: asked again at the end.
+            // With drift, one sleep may not reach the deadline.
             while let Some(left) = at_ms.checked_sub(clock.now_ms()).filter(|left| *left > 0) {
                 tokio::time::sleep(Duration::from_millis(left)).await;
             }

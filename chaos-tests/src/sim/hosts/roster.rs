@@ -1,5 +1,4 @@
-//! Who is a member of the simulated cluster, as far as whoever changes the membership was told, and which machines are to
-//! run one. A member's process is not started again by itself: its machine looks here.
+//! The expected membership of the simulated cluster, and the state of each machine that can run a member.
 
 use crate::sim::plan::Plan;
 use std::collections::BTreeMap;
@@ -9,35 +8,33 @@ use std::time::Duration;
 /// The machines for members, and what is known of each.
 #[derive(Clone, Debug, Default)]
 pub struct Roster {
-    /// Members of the cluster.
     pub members: BTreeSet<String>,
-    /// Machines that are to run one, and through whom it joins; None: as the founder, or through the founder.
+    /// Machines that should run a member, with the member to join through. `None` means the founder.
     pub running: BTreeMap<String, Option<String>>,
-    /// Members whose removal was asked for: their processes may end by themselves.
+    /// Members whose removal was requested. Their processes may exit.
     pub leaving: BTreeSet<String>,
-    /// Machines whose next process is one of an earlier build; every later one is of the newest.
+    /// Machines whose next process simulates an older release. Later processes are current.
     pub older: BTreeSet<String>,
-    /// Machines whose process is one of an earlier build.
+    /// Machines whose running process simulates an older release.
     pub outdated: BTreeSet<String>,
-    /// Members whose disk fails: their processes may end by themselves.
-    pub sick: BTreeSet<String>,
-    /// Machines whose disk takes no new files: who runs there goes on, and nobody can begin there.
+    /// Members with a failing disk. Their processes may exit.
+    pub failing_disk: BTreeSet<String>,
+    /// Machines whose disk cannot create files. A running member continues, but none can start.
     pub without_files: BTreeSet<String>,
-    /// Machines whose disk was mended under a process, and until when that may still end because of it.
-    pub mended: BTreeMap<String, Duration>,
-    /// Machines whose member has ended because of its disk.
+    /// Machines whose disk was repaired under a running process, and until when that process may still exit.
+    pub repaired: BTreeMap<String, Duration>,
+    /// Machines whose member exited because of its disk.
     pub stopped: BTreeSet<String>,
 }
 
 impl Roster {
-    /// At the start: the first so many.
     pub fn new(plan: &Plan) -> Self {
         let members: BTreeSet<String> = plan.member_names().into_iter().take(plan.members).collect();
         let running = members.iter().map(|name| (name.clone(), None)).collect();
         Self { older: members.clone(), members, running, ..Self::default() }
     }
 
-    /// A machine that runs no member and is to run none.
+    /// A machine that is free for a new member.
     pub fn spare(&self, plan: &Plan) -> Option<String> {
         let used = |name: &String| {
             self.members.contains(name) || self.running.contains_key(name) || self.without_files.contains(name)
@@ -61,6 +58,6 @@ mod tests {
         roster.running.remove("m2");
         assert_eq!(roster.spare(&plan).as_deref(), Some("m2"));
         roster.without_files.insert("m2".to_owned());
-        assert_eq!(roster.spare(&plan), None, "nobody can begin there");
+        assert_eq!(roster.spare(&plan), None, "no member can start there");
     }
 }

@@ -1,5 +1,5 @@
-//! The members' applied states, seen from outside the simulated hosts: looking at them sends nothing and changes no run.
-//! What must hold of them is for `observer` and `deletions`.
+//! Direct access to the members' applied states, for `observer` and `deletions`. Reading them sends no messages and so
+//! does not affect the run.
 
 use sdm_coordinator::Core;
 use sdm_raft_store::StateView;
@@ -9,16 +9,16 @@ use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
 
-/// What members have applied. Whoever handed out an order is among them, dead or alive (of a newcomer that does not serve
-/// yet: its leader), so the newest of these states knows why the order was given.
+/// The applied states of running and dead members. They include the member that issued any given order (or its leader,
+/// if it does not serve yet), so the newest state always explains that order.
 #[derive(Debug, Default)]
 pub struct AppliedStates(Mutex<Members>);
 
 #[derive(Debug, Default)]
 struct Members {
-    /// With the index of the state that was taken last.
+    /// Each core, with the index that `take_new` last returned for it.
     serving: BTreeMap<String, (Core, Option<u64>)>,
-    /// The newest state of those that have ended.
+    /// The newest state among members that have exited.
     ended: Option<Arc<StateView>>,
 }
 
@@ -32,14 +32,13 @@ impl Members {
     }
 }
 
-/// Lives as long as a member's process, of which nothing but its last state is kept afterwards.
+/// Lives as long as a member's process, and keeps its last state when dropped.
 pub struct Process<'a> {
     states: &'a AppliedStates,
     name: &'a str,
 }
 
 impl Process<'_> {
-    /// From now on its state counts.
     pub fn serves(&self, core: Core) {
         self.states.members().serving.insert(self.name.to_owned(), (core, None));
     }
@@ -58,17 +57,16 @@ impl AppliedStates {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The process of this member begins.
     pub fn process<'a>(&'a self, name: &'a str) -> Process<'a> {
         Process { states: self, name }
     }
 
-    /// The state with the highest index that any member has had.
+    /// The state with the highest index that any member has applied.
     pub fn newest(&self) -> Option<Arc<StateView>> {
         self.members().newest()
     }
 
-    /// By member, the states that are at another index than when this was asked last.
+    /// The states whose index has changed since the last call, by member.
     pub fn take_new(&self) -> Vec<(String, Arc<StateView>)> {
         let mut new = Vec::new();
         for (name, (core, taken)) in &mut self.members().serving {

@@ -1,11 +1,10 @@
-//! What a batch of seeds must have shown before it counts as passed: a run in which nothing happened proves nothing.
+//! The coverage points that a batch of seeds must reach to pass. A run in which nothing happened proves nothing.
 
 use crate::sim::plan::Workload;
 
-/// A batch of so many seeds must have seen all of the following.
+/// Coverage is enforced for batches of at least this size.
 pub const COVERING_SEEDS: u64 = 50;
 
-/// What every workload can show.
 const MUST_COVER: [&str; 38] = [
     "leader-in-minority",
     "partition",
@@ -47,7 +46,7 @@ const MUST_COVER: [&str; 38] = [
     "states-compared",
 ];
 
-/// What needs workers and disks.
+/// Coverage points that need workers and disks.
 const DISKS_MUST_COVER: [&str; 44] = [
     "worker-kill",
     "storage-power-cut",
@@ -95,7 +94,7 @@ const DISKS_MUST_COVER: [&str; 44] = [
     "aborts-asked-for",
 ];
 
-/// What fifty seeds may by chance not have drawn: it is demanded of so many.
+/// Rare coverage points are enforced only for batches of at least this size.
 const SELDOM_SEEDS: u64 = 400;
 const SELDOM: [&str; 14] = [
     "client-without-leader",
@@ -114,13 +113,12 @@ const SELDOM: [&str; 14] = [
     "struck-at-a-vote",
 ];
 
-/// All that runs with this workload can show.
 pub fn of(workload: Workload) -> Vec<&'static str> {
     let of_disks: &[&str] = if workload == Workload::Disks { &DISKS_MUST_COVER } else { &[] };
     MUST_COVER.iter().chain(of_disks).copied().collect()
 }
 
-/// Whether so many seeds must have shown it.
+/// Whether a batch of this size must reach this coverage point.
 pub fn is_due(what: &str, seeds: u64) -> bool {
     seeds >= SELDOM_SEEDS || !SELDOM.contains(&what)
 }

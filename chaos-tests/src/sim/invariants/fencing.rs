@@ -1,7 +1,9 @@
-//! Fencing where it counts: at the storage. Every change of it is judged when it takes effect, by the order that made it:
-//! an attempt writes beneath its own dot name alone and publishes under its own name alone, once; nothing in a published
-//! placement is written or unlinked except by the orders that are there for that; nothing is written through a link; and
-//! where a volume is written in place, nobody writes into it any more once a later attempt did.
+//! Checks fencing at the storage. Each change is checked against the order that made it, when it takes effect:
+//!
+//! - An attempt writes only under its own dot name, and publishes once, under its own placement id.
+//! - Only orders meant for it write or unlink anything in a published placement.
+//! - Nothing is written through a hard link to another placement.
+//! - No attempt writes a volume in place after a later attempt has done so.
 
 use sdm_proto::token::Token;
 use sdm_storage_worker::order::BuildChain;
@@ -15,40 +17,34 @@ use std::sync::PoisonError;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
-/// What dot names of attempts begin with.
 const DOT: &str = ".sdm-";
 
-/// The kind of the orders that collect garbage.
 const DELETE: &str = "delete";
 
-/// Changes kept for evidence.
 const CHANGES_MAX: usize = 4_000;
 
 /// What an order may change.
 #[derive(Clone, Debug, Default)]
 pub struct OrderLabel {
-    /// Who executes it.
     pub worker: String,
-    /// What it is.
     pub kind: &'static str,
-    /// Dot names beneath which it may do anything.
+    /// The dot names under which it may change anything.
     dots: Vec<String>,
     /// The placement that it may publish.
     publishes: Option<String>,
-    /// The placement that it may take away.
+    /// The placement that it may delete.
     deletes: Option<String>,
     /// The placement in which it may write `.meta` files.
     projects: Option<String>,
-    /// The volume that it may write in place, and in which placement.
+    /// The placement and volume that it may write in place.
     in_place: Option<(String, String)>,
-    /// The attempt whose order it is. Later ones have greater tokens.
+    /// The attempt's token. Later attempts have greater tokens.
     attempt: Option<Token>,
-    /// Whether what it does in published placements is known here at all.
+    /// Whether this module knows the rules for this kind of order.
     judged: bool,
 }
 
 impl OrderLabel {
-    /// Of this order, executed by this worker.
     pub fn of(worker: &str, order: &Order) -> Self {
         let base = Self { worker: worker.to_owned(), judged: true, ..Self::default() };
         let building = |kind, placement: &NewPlacement| Self {
@@ -89,7 +85,7 @@ impl OrderLabel {
             | Order::CheckPlacements(_)
             | Order::HashVolume(_)
             | Order::ReadCatalog(_) => Self { kind: "read", ..base },
-            // They write the domain's own files, and nothing among its placements.
+            // These write the domain's own files and no placements.
             Order::RenameDomain(_) | Order::DetachDomain(_) | Order::WriteCatalog(_) | Order::AttachDomain(_) => {
                 Self { kind: "domain", ..base }
             }
@@ -97,9 +93,9 @@ impl OrderLabel {
         }
     }
 
-    /// Whether a linked volume in its own folder is the one that it may write in place.
+    /// Whether this path is a link, in the attempt's own directory, to the volume that it may write in place.
     fn rebases(&self, path: &str) -> bool {
-        let own = place(path).filter(|(folder, _)| self.dots.iter().any(|dot| dot == folder));
+        let own = place(path).filter(|(dir, _)| self.dots.iter().any(|dot| dot == dir));
         own.is_some_and(|(_, name)| self.in_place.as_ref().is_some_and(|(_, volume)| volume == name))
     }
 }
@@ -110,22 +106,17 @@ fn written_in_place(order: &BuildChain) -> Option<(String, String)> {
     Some((source.at.placement.to_string(), order.rebase.or(order.repair)?.to_string()))
 }
 
-/// One change, by full paths.
+/// A change to the storage, with full paths.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// A new file or folder.
     Create(String),
-    /// A second name for a file.
     Link(String),
-    /// Bytes or size of a file.
     Write(String),
-    /// A name to another one.
     Rename(String, String),
-    /// A name is gone.
     Remove(String),
 }
 
-/// Where in a domain a path lies: the folder beneath `images/`, and what is in it.
+/// Splits a path into the directory under `images/` and the rest.
 fn place(path: &str) -> Option<(&str, &str)> {
     let (_, beneath) = path.split_once("/images/")?;
     Some(beneath.split_once('/').unwrap_or((beneath, "")))
@@ -135,14 +126,14 @@ fn place(path: &str) -> Option<(&str, &str)> {
 struct Entries {
     lines: Vec<String>,
     broken: Vec<String>,
-    /// Placements by who published them, and those that were taken away.
+    /// The worker that published each placement.
     published: BTreeMap<String, String>,
     taken: BTreeSet<String>,
     linked: BTreeSet<String>,
-    /// Folders that a deletion has begun to look for, and those of them that their maker changed afterwards.
+    /// Directories whose deletion has begun, and those that an attempt changed afterwards.
     doomed: BTreeSet<String>,
     made_late: BTreeSet<String>,
-    /// Folders that deletions took away, until somebody asks for them.
+    /// Directories that were deleted since the last `take_deleted`.
     deleted: Vec<String>,
     /// The last attempt that wrote into each volume in place.
     writers: BTreeMap<(String, String), Token>,
@@ -150,11 +141,11 @@ struct Entries {
     repairs: u64,
     sent: u64,
     late: u64,
-    /// Who changed something last that is to be published.
+    /// The worker that last changed a new placement.
     builder: Option<String>,
 }
 
-/// What was changed, by whom, and what of it must not have been.
+/// The record of all storage changes, and of those that violate fencing.
 #[derive(Clone, Debug)]
 pub struct Journal {
     entries: Arc<Mutex<Entries>>,
@@ -162,12 +153,10 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// An empty one.
     pub fn new(now_ns: Arc<AtomicU64>) -> Self {
         Self { entries: Arc::default(), now_ns }
     }
 
-    /// A worker begins an order.
     pub fn begins(&self, order: &OrderLabel) {
         if order.kind == DELETE {
             let names = order.dots.iter().chain(&order.deletes).cloned();
@@ -175,93 +164,89 @@ impl Journal {
         }
     }
 
-    /// A worker begins to repair a dirty leaf.
     pub fn count_repair(&self) {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).repairs += 1;
     }
 
-    /// How many repairs were begun.
     pub fn repairs(&self) -> u64 {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).repairs
     }
 
-    /// The folders that deletions took away since this was asked last.
+    /// The directories that were deleted since the last call.
     pub fn take_deleted(&self) -> Vec<String> {
         std::mem::take(&mut self.entries.lock().unwrap_or_else(PoisonError::into_inner).deleted)
     }
 
-    /// Whether this folder was made or changed after its deletion had begun: only then it may escape the collector.
-    pub fn was_made_late(&self, folder: &str) -> bool {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).made_late.contains(folder)
+    /// Whether this directory was created or changed after its deletion began. Only then may it escape the collector.
+    pub fn was_made_late(&self, dir: &str) -> bool {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).made_late.contains(dir)
     }
 
-    /// A change took effect.
+    /// Records and checks a change that took effect.
     pub fn note(&self, by: &OrderLabel, change: Change) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.changes += 1;
         if by.publishes.is_some() {
             entries.builder = Some(by.worker.clone());
         }
-        note_folder(&mut entries, by, &change);
+        note_dir(&mut entries, by, &change);
         let line =
             format!("{} ms {} {} {change:?}", self.now_ns.load(Ordering::Relaxed) / 1_000_000, by.worker, by.kind);
         if let Some(why) = judge(&mut entries, by, &change) {
-            entries.broken.push(format!("{why}: {line} (may: {by:?})"));
+            entries.broken.push(format!("{why}: {line} (allowed: {by:?})"));
         }
         if entries.lines.len() < CHANGES_MAX {
             entries.lines.push(line);
         }
     }
 
-    /// A worker began to send a placement to another one.
+    /// Counts a transfer of a placement between workers.
     pub fn sends(&self) {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).sent += 1;
     }
 
-    /// How often that was.
     pub fn sent(&self) -> u64 {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).sent
     }
 
-    /// What must not have been, once.
+    /// The violations since the last call.
     pub fn take_broken(&self) -> Vec<String> {
         std::mem::take(&mut self.entries.lock().unwrap_or_else(PoisonError::into_inner).broken)
     }
 
-    /// How many changes there were, and how many placements were published and taken away.
+    /// The numbers of changes, published placements and deleted placements.
     pub fn counts(&self) -> (u64, u64, u64) {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         (entries.changes, entries.published.len() as u64, entries.taken.len() as u64)
     }
 
-    /// Which worker made something for a new placement since this was asked last.
+    /// The worker that last changed a new placement since the last call.
     pub fn take_builder(&self) -> Option<String> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).builder.take()
     }
 
-    /// Publications of a placement whose deletion had been there already: the attempt came late.
+    /// How many placements were published after they had been deleted.
     pub fn late(&self) -> u64 {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).late
     }
 
-    /// The changes, a line each.
     pub fn lines(&self) -> String {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).lines.join("\n")
     }
 }
 
-fn note_folder(entries: &mut Entries, by: &OrderLabel, change: &Change) {
+fn note_dir(entries: &mut Entries, by: &OrderLabel, change: &Change) {
     match change {
         Change::Rename(from, to) if by.kind == DELETE => {
             let Some(((from, _), (to, _))) = place(from).zip(place(to)) else { return };
             entries.deleted.push(from.to_owned());
-            // A deletion that is late itself may leave it under its own name.
+            // A late deletion may leave the directory under the deletion's own dot name.
             if entries.made_late.contains(from) {
                 entries.made_late.insert(to.to_owned());
             }
         }
         Change::Create(path) | Change::Link(path) | Change::Rename(_, path) if by.publishes.is_some() => {
-            let doomed = place(path).and_then(|(folder, _)| entries.doomed.get(folder));
+            let doomed = place(path).and_then(|(dir, _)| entries.doomed.get(dir));
             entries.made_late.extend(doomed.cloned());
         }
         _ => {}
@@ -281,53 +266,53 @@ fn judge(entries: &mut Entries, by: &OrderLabel, change: &Change) -> Option<&'st
     }
     match change {
         Change::Rename(from, to) => {
-            let ((from_folder, from_name), (to_folder, to_name)) = (place(from)?, place(to)?);
+            let ((from_dir, from_name), (to_dir, to_name)) = (place(from)?, place(to)?);
             if from_name.is_empty() && to_name.is_empty() {
-                return judge_folder(entries, by, from_folder, to_folder);
+                return judge_dir(entries, by, from_dir, to_dir);
             }
-            judge_inside(by, from_folder, from_name).or_else(|| judge_inside(by, to_folder, to_name))
+            judge_inside(by, from_dir, from_name).or_else(|| judge_inside(by, to_dir, to_name))
         }
         Change::Write(path) if entries.linked.contains(path) && !by.rebases(path) => {
             Some("bytes of another placement were written")
         }
         Change::Link(path) => {
             entries.linked.insert(path.clone());
-            let (folder, name) = place(path)?;
-            judge_inside(by, folder, name)
+            let (dir, name) = place(path)?;
+            judge_inside(by, dir, name)
         }
         Change::Create(path) | Change::Write(path) | Change::Remove(path) => {
-            let (folder, name) = place(path)?;
-            judge_inside(by, folder, name)
+            let (dir, name) = place(path)?;
+            judge_inside(by, dir, name)
         }
     }
 }
 
-/// Whether these bytes are those of a published volume, by its own name or through a link.
+/// Whether the path is the published volume that the order may write, directly or through a link.
 fn writes_in_place(by: &OrderLabel, path: &str) -> bool {
-    let is_own = |(folder, name): (&str, &str)| {
-        by.in_place.as_ref().is_some_and(|(placement, volume)| placement == folder && volume == name)
+    let is_own = |(dir, name): (&str, &str)| {
+        by.in_place.as_ref().is_some_and(|(placement, volume)| placement == dir && volume == name)
     };
     place(path).is_some_and(is_own) || by.rebases(path)
 }
 
-fn judge_inside(by: &OrderLabel, folder: &str, name: &str) -> Option<&'static str> {
-    if !by.judged || by.dots.iter().any(|dot| dot == folder) {
+fn judge_inside(by: &OrderLabel, dir: &str, name: &str) -> Option<&'static str> {
+    if !by.judged || by.dots.iter().any(|dot| dot == dir) {
         return None;
     }
-    if folder.starts_with(DOT) {
-        return Some("another attempt's folder was changed");
+    if dir.starts_with(DOT) {
+        return Some("another attempt's directory was changed");
     }
-    let is = |placement: &Option<String>| placement.as_deref() == Some(folder);
+    let is = |placement: &Option<String>| placement.as_deref() == Some(dir);
     let volume = !name.is_empty() && !name.contains('.');
     match volume {
-        true if by.in_place.as_ref().is_some_and(|(placement, volume)| placement == folder && volume == name) => None,
+        true if by.in_place.as_ref().is_some_and(|(placement, volume)| placement == dir && volume == name) => None,
         false if is(&by.projects) => None,
-        true => Some("bytes of a published placement were changed by an order that may not"),
-        false => Some("a published placement was changed by an order that may not"),
+        true => Some("a published volume was changed by an order that may not write it"),
+        false => Some("a published placement was changed by an order that may not change it"),
     }
 }
 
-fn judge_folder(entries: &mut Entries, by: &OrderLabel, from: &str, to: &str) -> Option<&'static str> {
+fn judge_dir(entries: &mut Entries, by: &OrderLabel, from: &str, to: &str) -> Option<&'static str> {
     let own = |name: &str| by.dots.iter().any(|dot| dot == name);
     if from.starts_with(DOT) && !to.starts_with(DOT) {
         if entries.taken.contains(to) {
@@ -335,18 +320,18 @@ fn judge_folder(entries: &mut Entries, by: &OrderLabel, from: &str, to: &str) ->
         }
         let before = entries.published.insert(to.to_owned(), by.worker.clone());
         if by.judged && (!own(from) || by.publishes.as_deref() != Some(to)) {
-            return Some("something was published by an attempt that is not its own");
+            return Some("an attempt published a directory or placement that it does not own");
         }
         return before.is_some().then_some("a name was published twice");
     }
     if !from.starts_with(DOT) {
         entries.taken.insert(from.to_owned());
         if by.judged && (by.deletes.as_deref() != Some(from) || !own(to)) {
-            return Some("a published placement was taken away by an order that may not");
+            return Some("a published placement was deleted by an order that may not delete it");
         }
         return None;
     }
-    (by.judged && !(own(from) && own(to))).then_some("another attempt's folder was renamed")
+    (by.judged && !(own(from) && own(to))).then_some("another attempt's directory was renamed")
 }
 
 #[cfg(test)]

@@ -1,25 +1,24 @@
-//! What must hold at the end, when everything was healed and the clients have finished: what clients were told is what
-//! members say; nothing is open, locked or garbage; the catalog is what was acknowledged; the storage is the catalog.
+//! The checks at the end of a run, after all faults have ended and the clients have finished. The members must match
+//! the clients' records, nothing may be open, locked or garbage, and the storage must match the catalog.
 
-use crate::history::Promise;
-use crate::sim::clients::expected_disks::Known;
-use crate::sim::clients::expected_disks::Shelf;
+use crate::history::Guarantee;
+use crate::sim::clients::expected_disks::ExpectedDisks;
+use crate::sim::clients::expected_disks::ExpectedState;
 use crate::sim::clients::image;
 use crate::sim::clients::lease_client::is_lease;
 use crate::sim::clients::operator::DOMAINS;
-use crate::sim::clients::operator::LOOK_EVERY;
-use crate::sim::clients::operator::PATIENCE;
+use crate::sim::clients::operator::POLL_INTERVAL;
+use crate::sim::clients::operator::TIMEOUT;
 use crate::sim::clients::operator::agreement;
 use crate::sim::plan::Workload;
 use crate::sim::shared::Shared;
 use crate::verify;
 use crate::workload::Answer;
 use crate::workload::Endpoints;
-use crate::workload::ask_for;
-use crate::workload::domains;
-use crate::workload::events;
-use crate::workload::locks;
-use crate::workload::volumes;
+use sdm_client::services::domains;
+use sdm_client::services::events;
+use sdm_client::services::locks;
+use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use std::collections::BTreeMap;
@@ -28,51 +27,50 @@ use std::time::Duration;
 use tonic::Response;
 use tonic::Status;
 
-/// Between two looks at a storage that is not what it is to be.
+/// The poll interval while the storage differs from the catalog.
 const PROJECTED_EVERY: Duration = Duration::from_secs(5);
 
-/// How long leases may go on after their clients have finished: the lease, a new leader's patience, and some rest.
+/// How long sessions may outlive their clients: the lease, a new leader's grace period, and a margin.
 const LEASES_TIME: Duration = Duration::from_secs(30);
 
-/// Judges everything.
-pub async fn judge(shared: &Shared, members: &mut Endpoints, shelf: &Shelf) {
+pub async fn judge(shared: &Shared, members: &mut Endpoints, expected_disks: &ExpectedDisks) {
     let disks = shared.plan.workload == Workload::Disks;
     if let Err(why) = verify::await_idle(members, disks).await {
-        shared.violated(Promise::Serves, why);
+        shared.violated(Guarantee::Serves, why);
     }
     if disks {
         match verify::collect_orphans(members, &shared.history, &DOMAINS.map(|(name, _)| name)).await {
             Ok(orphans) => only_late_orphans(shared, &orphans),
-            Err(why) => shared.violated(Promise::Serves, why),
+            Err(why) => shared.violated(Guarantee::Serves, why),
         }
     }
     if let Err(why) = leases_end(members).await {
-        shared.violated(Promise::Serves, why);
+        shared.violated(Guarantee::Serves, why);
     }
     agreement(shared, members).await;
-    verify::compare_members(shared.standing(members), &shared.history).await;
+    verify::compare_members(shared.current_members(members), &shared.history).await;
     service(shared, members).await;
     if disks {
-        catalog(shared, members, shelf).await;
+        catalog(shared, members, expected_disks).await;
     }
     no_locks(shared, members).await;
-    nobody_stays(shared).await;
-    happened(shared, members).await;
+    removed_members_exit(shared).await;
+    count_events(shared, members).await;
 }
 
-/// An audit is there for what was made after its garbage was collected. Anything else the collector has forgotten.
+/// Orphans may only be directories created after their garbage was collected. The collector missed any others.
 fn only_late_orphans(shared: &Shared, orphans: &[String]) {
     for orphan in orphans {
         shared.coverage().count("orphans-collected");
         if !shared.storage.journal.was_made_late(orphan) {
-            let what = format!("an audit finds the orphan {orphan}, which was not made after its deletion began");
-            shared.violated(Promise::NoPhantom, what);
+            let what = format!("an audit found orphan {orphan}, which was not created after its deletion began");
+            shared.violated(Guarantee::NoPhantom, what);
         }
     }
 }
 
-/// A member that was removed ends by itself: it hears of it soon.
-async fn nobody_stays(shared: &Shared) {
+/// Every removed member must exit by itself.
+async fn removed_members_exit(shared: &Shared) {
     let begun = tokio::time::Instant::now();
     loop {
         let roster = shared.roster().clone();
@@ -81,14 +79,14 @@ async fn nobody_stays(shared: &Shared) {
             return;
         }
         if begun.elapsed() >= LEASES_TIME {
-            return shared.violated(Promise::Serves, format!("{stays:?} were removed, and their processes still run"));
+            return shared.violated(Guarantee::Serves, format!("removed members are still running: {stays:?}"));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// What the cluster itself tells of what happened to it, for the coverage.
-async fn happened(shared: &Shared, members: &mut Endpoints) {
+/// Adds the cluster's own events to the coverage.
+async fn count_events(shared: &Shared, members: &mut Endpoints) {
     let call = |channel| async move {
         let mut stream = events(channel)
             .watch_events(v1::WatchEventsRequest { once: true, ..Default::default() })
@@ -102,20 +100,20 @@ async fn happened(shared: &Shared, members: &mut Endpoints) {
         }
         Ok(Response::new(kinds))
     };
-    match members.insist(PATIENCE, call).await.0 {
+    match members.call(TIMEOUT, call).await.0 {
         Answer::Done(kinds) => {
             for kind in EVENTS_COUNTED {
                 shared.coverage().add(kind, kinds.get(kind).copied().unwrap_or_default());
             }
         }
-        other => shared.violated(Promise::Serves, format!("the events are not told: {other:?}")),
+        other => shared.violated(Guarantee::Serves, format!("cannot list events: {other:?}")),
     }
 }
 
 /// Kinds of events that show what a run was worth.
 const EVENTS_COUNTED: [&str; 4] = ["attempt-failed", "garbage-collected", "session-lost", "worker-lost"];
 
-/// Waits until the leases that nobody renews any more are over, and their locks with them.
+/// Waits until the lease clients' sessions have expired and released their locks.
 async fn leases_end(members: &mut Endpoints) -> Result<(), String> {
     let begun = tokio::time::Instant::now();
     loop {
@@ -125,45 +123,42 @@ async fn leases_end(members: &mut Endpoints) -> Result<(), String> {
             return Ok(());
         }
         if begun.elapsed() >= LEASES_TIME {
-            return Err(format!("locks of sessions that nobody renews are still held: {held:?}"));
+            return Err(format!("abandoned sessions still hold locks: {held:?}"));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn all_locks(members: &mut Endpoints) -> Result<Vec<v1::Lock>, String> {
     let call =
         |channel| async move { locks(channel).list_locks(v1::ListLocksRequest { page: verify::first_page() }).await };
-    match members.insist(PATIENCE, call).await.0 {
+    match members.call(TIMEOUT, call).await.0 {
         Answer::Done(list) => Ok(list.items),
-        other => Err(format!("the locks are not listed: {other:?}")),
+        other => Err(format!("cannot list locks: {other:?}")),
     }
 }
 
-/// A lock is taken and given back through every member.
+/// Acquires and releases a lock through every member.
 async fn service(shared: &Shared, members: &Endpoints) {
-    for mut member in shared.standing(members) {
+    for mut member in shared.current_members(members) {
         if let Err(why) = one_lock(&mut member).await {
             shared.violated(
-                Promise::Serves,
-                format!("{} does not serve after everything was healed: {why}", member.address()),
+                Guarantee::Serves,
+                format!("{} does not serve after the faults ended: {why}", member.address()),
             );
         }
     }
 }
 
-/// Takes a lock and gives it back; its token.
-///
-/// # Errors
-/// The member does not serve.
+/// Acquires and releases a lock, and returns its token.
 pub async fn one_lock(member: &mut Endpoints) -> Result<Token, String> {
     let nonce = uuid::Uuid::from_bytes(rand::random()).to_string();
     let call = |channel| {
         let request = v1::OpenSessionRequest { label: "operator".to_owned(), ttl_ms: 60_000, nonce: nonce.clone() };
         async move { locks(channel).open_session(request).await }
     };
-    let Answer::Done(v1::OpenSessionResponse { session, .. }) = member.insist(PATIENCE, call).await.0 else {
-        return Err("no session".to_owned());
+    let Answer::Done(v1::OpenSessionResponse { session, .. }) = member.call(TIMEOUT, call).await.0 else {
+        return Err("cannot open a session".to_owned());
     };
     let call = |channel| {
         let resource = v1::LockedResource { resource: "user/operator".to_owned(), mode: "X".to_owned() };
@@ -171,82 +166,67 @@ pub async fn one_lock(member: &mut Endpoints) -> Result<Token, String> {
         let request = v1::AcquireRequest { session, sequence: 1, resources, wait_ms: 30_000, why: "check".to_owned() };
         async move { locks(channel).acquire(request).await }
     };
-    let granted = match member.insist(PATIENCE, call).await.0 {
+    let granted = match member.call(TIMEOUT, call).await.0 {
         Answer::Done(granted) => granted,
         other => return Err(format!("{other:?}")),
     };
     let call = |channel| async move { locks(channel).close_session(v1::CloseSessionRequest { session }).await };
-    match member.insist(PATIENCE, call).await.0 {
-        Answer::Done(_) => granted.token.parse().map_err(|_| format!("{} is no token", granted.token)),
+    match member.call(TIMEOUT, call).await.0 {
+        Answer::Done(_) => granted.token.parse().map_err(|_| format!("invalid token {}", granted.token)),
         other => Err(format!("{other:?}")),
     }
 }
 
-/// The clients' sessions end, and with them every lock.
+/// Closes the clients' sessions, after which no lock may remain.
 async fn no_locks(shared: &Shared, members: &mut Endpoints) {
-    let sessions: Vec<v1::SessionKey> = shared.history.record().books.iter().filter_map(|book| book.session).collect();
+    let sessions: Vec<v1::SessionKey> =
+        shared.history.record().sessions.iter().filter_map(|session_record| session_record.session).collect();
     for session in sessions {
         let session = Some(session);
         let call = |channel| async move { locks(channel).close_session(v1::CloseSessionRequest { session }).await };
-        if let Answer::Unknown(why) = members.insist(PATIENCE, call).await.0 {
-            shared.violated(Promise::Serves, format!("a session cannot be closed: {why}"));
+        if let Answer::Unknown(why) = members.call(TIMEOUT, call).await.0 {
+            shared.violated(Guarantee::Serves, format!("a session cannot be closed: {why}"));
         }
     }
     match all_locks(members).await {
         Ok(held) if held.is_empty() => {}
-        Ok(held) => shared.violated(Promise::NoPhantom, format!("locks without a session or transaction: {held:?}")),
-        Err(why) => shared.violated(Promise::Serves, why),
+        Ok(held) => shared.violated(Guarantee::NoPhantom, format!("locks without a session or transaction: {held:?}")),
+        Err(why) => shared.violated(Guarantee::Serves, why),
     }
 }
 
-/// Each volume whose hash the catalog has, against the bytes that lie there.
+/// Verifies every volume hash in the catalog against the storage.
 async fn hashes(shared: &Shared, listed: &[v1::Disk]) {
     for volume in listed.iter().flat_map(|disk| &disk.volumes).filter(|volume| !volume.blake3.is_empty()) {
         shared.coverage().count("hashes-compared");
         match image::hash_of(&shared.storage.files, volume).await {
             Ok(found) if found == volume.blake3 => {}
             Ok(found) => {
-                let what = format!("{} has the hash {found}, and the catalog says {}", volume.path, volume.blake3);
-                shared.violated(Promise::Kept, what);
+                let what = format!("{} has hash {found}, but the catalog says {}", volume.path, volume.blake3);
+                shared.violated(Guarantee::Kept, what);
             }
-            Err(why) => shared.violated(Promise::Kept, format!("{}: {why}", volume.path)),
+            Err(why) => shared.violated(Guarantee::Kept, format!("{}: {why}", volume.path)),
         }
     }
 }
 
-/// The product's own comparison of a domain with the catalog, every byte of known hash read.
+/// Runs the product's own domain check, with hashes.
 async fn check_domain(shared: &Shared, members: &mut Endpoints, domain: &str) {
-    let restored_below_level_6 = shared.seen().restored_below_level_6;
     let begun = tokio::time::Instant::now();
     loop {
         match findings(members, domain).await {
-            Err(why) => return shared.violated(Promise::Serves, format!("domain {domain} cannot be checked: {why}")),
+            Err(why) => return shared.violated(Guarantee::Serves, format!("domain {domain} cannot be checked: {why}")),
             Ok(found) if found.is_empty() => return shared.coverage().count("domains-checked"),
             Ok(found) if begun.elapsed() >= verify::SETTLE_TIME => {
-                return shared.violated(Promise::Kept, format!("`domain check` finds in domain {domain}: {found:?}"));
+                return shared.violated(
+                    Guarantee::Kept,
+                    format!("`domain check` reported problems in domain {domain}: {found:?}"),
+                );
             }
-            // Below feature level 6 nobody is told that a disk that came back shares volumes again. It is mended as the
-            // finding itself says.
-            Ok(found) if restored_below_level_6 => {
-                for finding in found.iter().filter(|finding| finding.message.ends_with(": VOLTYPE")) {
-                    repair(shared, members, &finding.disk).await;
-                }
-            }
-            // What a full or failing storage refused to write is written after a pause.
+            // Metadata that a full or failing storage rejected is rewritten after a delay.
             Ok(_) => {}
         }
         tokio::time::sleep(PROJECTED_EVERY).await;
-    }
-}
-
-async fn repair(shared: &Shared, members: &mut Endpoints, disk: &str) {
-    let call = |channel, header| {
-        let request = v1::RepairProjectionRequest { header, disk: disk.to_owned() };
-        async move { volumes(channel).repair_projection(request).await }
-    };
-    match ask_for(members, &shared.history, call).await {
-        Ok(_) => shared.coverage().count("metadata-repaired"),
-        Err(why) => shared.violated(Promise::Serves, format!("what is said of disk {disk} cannot be repaired: {why}")),
     }
 }
 
@@ -259,35 +239,36 @@ async fn findings(members: &mut Endpoints, domain: &str) -> Result<Vec<v1::Domai
             while let Some(said) = stream.message().await? {
                 match said.message {
                     // Guests crash on purpose, and an image stays dirty until something needs it clean.
-                    Some(v1::check_domain_response::Message::Finding(finding)) if finding.reason == "NOT_CLOSED" => {}
+                    Some(v1::check_domain_response::Message::Finding(finding))
+                        if finding.reason == Reason::NotClosed => {}
                     Some(v1::check_domain_response::Message::Finding(finding)) => findings.push(finding),
                     Some(v1::check_domain_response::Message::Summary(_)) => return Ok(Response::new(findings)),
                     None => {}
                 }
             }
-            Err(Status::unavailable("a check without a summary"))
+            Err(Status::unavailable("the check ended without a summary"))
         }
     };
-    match members.insist(PATIENCE, call).await.0 {
+    match members.call_in_turn(TIMEOUT, call).await.0 {
         Answer::Done(findings) => Ok(findings),
         other => Err(format!("{other:?}")),
     }
 }
 
-/// The catalog against what was acknowledged, and the storage against the catalog.
-async fn catalog(shared: &Shared, members: &mut Endpoints, shelf: &Shelf) {
+/// Compares the catalog with the expected disks, and the storage with the catalog.
+async fn catalog(shared: &Shared, members: &mut Endpoints, expected_disks: &ExpectedDisks) {
     let listed = match verify::all_disks(members).await {
         Ok(listed) => listed,
-        Err(why) => return shared.violated(Promise::Serves, why),
+        Err(why) => return shared.violated(Guarantee::Serves, why),
     };
     let by_name: BTreeMap<&str, &v1::Disk> = listed.iter().map(|disk| (disk.name.as_str(), disk)).collect();
-    let known = shelf.disks().clone();
+    let known = expected_disks.disks().clone();
     for (name, known) in &known {
         let disk = by_name.get(name.as_str());
         match (known, disk) {
-            (Known::There(known), Some(disk)) => {
+            (ExpectedState::There(known), Some(disk)) => {
                 if let Some(why) = known.differs(disk, &listed) {
-                    shared.violated(Promise::Kept, format!("disk {name}: {why}"));
+                    shared.violated(Guarantee::Kept, format!("disk {name}: {why}"));
                 }
                 if let Some(content) = &known.content {
                     shared.coverage().count("contents-compared");
@@ -295,13 +276,15 @@ async fn catalog(shared: &Shared, members: &mut Endpoints, shelf: &Shelf) {
                     let layered = disk.volumes.iter().any(|volume| volume.format != "raw");
                     shared.coverage().add("qcow2-compared", u64::from(layered));
                     if let Err(why) = content.compare(&shared.storage.files, &disk.volumes).await {
-                        shared.violated(Promise::Kept, format!("disk {name}: {why}"));
+                        shared.violated(Guarantee::Kept, format!("disk {name}: {why}"));
                     }
                 }
             }
-            (Known::There(_), None) => shared.violated(Promise::Kept, format!("disk {name} is gone: {known:?}")),
-            (Known::Gone, Some(_)) => {
-                shared.violated(Promise::NoPhantom, format!("disk {name} is there, and it was told to be gone"))
+            (ExpectedState::There(_), None) => {
+                shared.violated(Guarantee::Kept, format!("disk {name} is missing: {known:?}"))
+            }
+            (ExpectedState::Gone, Some(_)) => {
+                shared.violated(Guarantee::NoPhantom, format!("disk {name} exists, but should not"))
             }
             _ => {}
         }
@@ -309,19 +292,19 @@ async fn catalog(shared: &Shared, members: &mut Endpoints, shelf: &Shelf) {
     }
     hashes(shared, &listed).await;
     for disk in listed.iter().filter(|disk| !known.contains_key(&disk.name)) {
-        shared.violated(Promise::NoPhantom, format!("nobody asked for disk {}", disk.name));
+        shared.violated(Guarantee::NoPhantom, format!("no client requested disk {}", disk.name));
     }
     let domains = match verify::domain_ids(members).await {
         Ok(domains) => domains,
-        Err(why) => return shared.violated(Promise::Serves, why),
+        Err(why) => return shared.violated(Guarantee::Serves, why),
     };
     for (name, path) in DOMAINS {
         let Some(id) = domains.get(name) else {
-            shared.violated(Promise::Kept, format!("domain {name} is gone"));
+            shared.violated(Guarantee::Kept, format!("domain {name} is missing"));
             continue;
         };
         let own: Vec<&v1::Disk> = listed.iter().filter(|disk| disk.domain == name).collect();
-        // What a full or failing storage refused to write into a placement is written after a pause.
+        // Metadata that a full or failing storage rejected is rewritten after a delay.
         let begun = tokio::time::Instant::now();
         let mut differs = verify::storage_differs(&shared.storage.files, Path::new(path), id, &own).await;
         while !differs.is_empty() && begun.elapsed() < verify::SETTLE_TIME {
@@ -329,7 +312,7 @@ async fn catalog(shared: &Shared, members: &mut Endpoints, shelf: &Shelf) {
             differs = verify::storage_differs(&shared.storage.files, Path::new(path), id, &own).await;
         }
         for why in differs {
-            shared.violated(Promise::Kept, format!("domain {name}: {why}"));
+            shared.violated(Guarantee::Kept, format!("domain {name}: {why}"));
         }
         check_domain(shared, members, name).await;
     }

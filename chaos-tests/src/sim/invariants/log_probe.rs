@@ -1,5 +1,5 @@
-//! What the product says in its log that shows what a run was worth: counted for the coverage, and for a nemesis that
-//! wants to strike at that very moment. A phrase that the product changes shows as something not covered.
+//! Listens for the `event` field in the product's log, to count coverage points and to trigger targeted faults.
+//! An event that the product stops logging shows up as missing coverage.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,105 +14,107 @@ use tracing::field::Visit;
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-/// What the product says, and what that counts as.
-const PHRASES: [(&str, &str); 9] = [
-    ("snapshot taken", "snapshots-taken"),
+/// Each value of the `event` field, with its coverage point.
+const EVENTS: [(&str, &str); 9] = [
+    ("snapshot_taken", "snapshots-taken"),
     (SENDING, "snapshots-sent"),
     (VOTED, "votes-given"),
-    ("snapshot installed", "snapshots-installed"),
-    ("a snapshot was not received", "snapshots-interrupted"),
-    ("a report came too late", "late-reports-refused"),
-    ("its removal is finished", "removals-finished-by-another"),
-    ("raising the feature level", "levels-raised"),
-    ("a snapshot could not be written", "snapshots-not-written"),
+    ("snapshot_installed", "snapshots-installed"),
+    ("snapshot_interrupted", "snapshots-interrupted"),
+    ("late_report_refused", "late-reports-refused"),
+    ("removal_finished", "removals-finished-by-another"),
+    ("feature_level_raising", "levels-raised"),
+    ("snapshot_write_failed", "snapshots-not-written"),
 ];
 
-const SENDING: &str = "sending a snapshot";
-const VOTED: &str = "voted for another member";
+const SENDING: &str = "snapshot_sending";
+const VOTED: &str = "vote_granted";
 
-/// Who says one of these on the level of debugging.
+/// The only module that logs one of these events at debug level.
 const GATEWAY: &str = "sdm_coordinator::gateway::connection";
 
-static HEARD: Mutex<Heard> = Mutex::new(Heard { counts: BTreeMap::new(), receiver: None, votes: Vec::new() });
+static STATE: Mutex<ProbeState> = Mutex::new(ProbeState { counts: BTreeMap::new(), receiver: None, votes: Vec::new() });
 
 #[derive(Debug)]
-struct Heard {
+struct ProbeState {
     counts: BTreeMap<&'static str, u64>,
     receiver: Option<String>,
     votes: Vec<Vote>,
 }
 
-/// A vote that was given.
 #[derive(Clone, Debug)]
 pub struct Vote {
-    /// By whom.
     pub voter: String,
-    /// To whom.
     pub candidate: String,
 }
 
-/// How often each was heard.
 pub fn counts() -> BTreeMap<&'static str, u64> {
-    HEARD.lock().unwrap_or_else(PoisonError::into_inner).counts.clone()
+    STATE.lock().unwrap_or_else(PoisonError::into_inner).counts.clone()
 }
 
-/// To whom a snapshot began to be sent since this was asked last.
+/// The receiver of the last snapshot transfer that started since the previous call.
 pub fn take_receiver() -> Option<String> {
-    HEARD.lock().unwrap_or_else(PoisonError::into_inner).receiver.take()
+    STATE.lock().unwrap_or_else(PoisonError::into_inner).receiver.take()
 }
 
-/// Votes that members gave each other since this was asked last.
+/// The votes granted since the previous call.
 pub fn take_votes() -> Vec<Vote> {
-    std::mem::take(&mut HEARD.lock().unwrap_or_else(PoisonError::into_inner).votes)
+    std::mem::take(&mut STATE.lock().unwrap_or_else(PoisonError::into_inner).votes)
 }
 
-/// Whether this may be one of the phrases.
 pub fn listens_to(metadata: &Metadata<'_>) -> bool {
     let level = metadata.level();
     metadata.target().starts_with("sdm_") && (*level <= Level::INFO || metadata.target() == GATEWAY)
 }
 
-/// The layer that listens.
-pub struct Listening;
+pub struct LogProbe;
 
 #[derive(Default)]
-struct Said {
-    message: String,
+struct EventFields {
+    event: String,
     peer: String,
     member: String,
     candidate: String,
 }
 
-impl Visit for Said {
+impl Visit for EventFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        match field.name() {
-            "message" => self.message = format!("{value:?}"),
-            "peer" => self.peer = format!("{value:?}"),
-            _ => {}
+        if let Some(slot) = self.slot(field) {
+            *slot = format!("{value:?}");
         }
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        match field.name() {
-            "member" => self.member = value.to_owned(),
-            "candidate" => self.candidate = value.to_owned(),
-            _ => self.record_debug(field, &value),
+        if let Some(slot) = self.slot(field) {
+            value.clone_into(slot);
         }
     }
 }
 
-impl<S: Subscriber> Layer<S> for Listening {
+impl EventFields {
+    fn slot(&mut self, field: &Field) -> Option<&mut String> {
+        match field.name() {
+            "event" => Some(&mut self.event),
+            "peer" => Some(&mut self.peer),
+            "member" => Some(&mut self.member),
+            "candidate" => Some(&mut self.candidate),
+            _ => None,
+        }
+    }
+}
+
+impl<S: Subscriber> Layer<S> for LogProbe {
     fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
-        let mut said = Said::default();
-        event.record(&mut said);
-        let Some((phrase, counts_as)) = PHRASES.iter().find(|(phrase, _)| said.message.starts_with(phrase)) else {
+        let mut fields = EventFields::default();
+        event.record(&mut fields);
+        let Some((name, counts_as)) = EVENTS.iter().find(|(name, _)| fields.event == *name) else {
             return;
         };
-        let mut heard = HEARD.lock().unwrap_or_else(PoisonError::into_inner);
-        *heard.counts.entry(counts_as).or_default() += 1;
-        match *phrase {
-            SENDING => heard.receiver = Some(said.peer),
-            VOTED => heard.votes.push(Vote { voter: said.member, candidate: said.candidate }),
+        let mut state = STATE.lock().unwrap_or_else(PoisonError::into_inner);
+        *state.counts.entry(counts_as).or_default() += 1;
+        match *name {
+            SENDING => state.receiver = Some(fields.peer),
+            VOTED => state.votes.push(Vote { voter: fields.member, candidate: fields.candidate }),
             _ => {}
         }
     }

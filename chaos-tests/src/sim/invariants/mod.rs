@@ -1,4 +1,9 @@
-//! The invariants modules.
+//! The simulation's checks.
+//!
+//! - `applied`, `observer`: the members' states, compared after every step
+//! - `fencing`, `deletions`: every change to the shared storage
+//! - `final_checks`: the cluster and the storage at the end of a run
+//! - `coverage`, `log_probe`: evidence that the runs exercised what they should
 
 pub(crate) mod applied;
 pub(crate) mod coverage;

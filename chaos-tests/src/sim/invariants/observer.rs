@@ -1,8 +1,7 @@
-//! The observer: looks at every member's applied state between two steps, notes who leads, and compares the hashes that
-//! members have at one index. It sends nothing: each question would make the leader speak to its followers, and hide what
-//! a quiet cluster does. What members answer when they are asked is for the operator.
+//! Reads every member's applied state between steps, tracks the leader, and compares state hashes at equal indexes. It
+//! sends no requests, because each would make the leader contact its followers and hide how an idle cluster behaves.
 
-use crate::history::Promise;
+use crate::history::Guarantee;
 use crate::sim::shared::Phase;
 use crate::sim::shared::Shared;
 use sdm_raft_store::LeaderId;
@@ -11,7 +10,7 @@ use serde_json::json;
 
 /// Looks at the states that are new since the last step.
 pub fn look(shared: &Shared) {
-    // Whoever comes after them is another cluster.
+    // From here on the members belong to the restored cluster.
     if *shared.phase.borrow() >= Phase::Lost {
         return;
     }
@@ -19,12 +18,10 @@ pub fn look(shared: &Shared) {
         let Some(applied) = view.applied else { continue };
         note_leader(shared, applied.leader_id, &view);
         note_hash(shared, &member, applied.index, &blake3::Hash::from_bytes(view.state.hash()).to_hex());
-        let mut seen = shared.seen();
-        seen.feature_level = seen.feature_level.max(view.state.meta.feature_level);
     }
 }
 
-/// Whoever made the newest entry leads: a new leader begins with an entry of its own.
+/// The author of the newest entry is the leader, because a new leader starts with an entry of its own.
 fn note_leader(shared: &Shared, leader: LeaderId, view: &StateView) {
     let Some(node) = view.membership.membership().get_node(&leader.node_id) else { return };
     if shared.seen().leader.as_ref().is_some_and(|(known, _)| *known >= leader) {
@@ -35,13 +32,13 @@ fn note_leader(shared: &Shared, leader: LeaderId, view: &StateView) {
     shared.history.event("info", "observer", "leader", &node.name, json!({ "term": leader.term }));
 }
 
-/// A member has this hash, in hex, of its state at this index.
+/// Records a member's state hash at an index, and compares it with the first one seen there.
 pub fn note_hash(shared: &Shared, member: &str, index: u64, hash: &str) {
     let (first, who) =
         shared.seen().hashes.entry(index).or_insert_with(|| (hash.to_owned(), member.to_owned())).clone();
     shared.coverage().add("states-compared", u64::from(who != member));
     if first != hash {
-        let what = format!("at index {index} {member} has the state {hash}, and {who} had {first}");
-        shared.violated(Promise::EqualStates, what);
+        let what = format!("at index {index}, {member} has state hash {hash}, but {who} had {first}");
+        shared.violated(Guarantee::EqualStates, what);
     }
 }

@@ -1,9 +1,9 @@
-//! What happens to disks: power that fails under a member or the shared storage, disks that fall ill and are mended.
+//! Disk faults: power cuts of a member or the shared storage, and member disks that fail and are repaired.
 
 use super::Nemesis;
+use crate::sim::fault::DiskFault;
 use crate::sim::fault::KILL_OF_ALL;
 use crate::sim::fault::KILL_OF_MAJORITY;
-use crate::sim::fault::SickDisk;
 use crate::sim::plan::Planted;
 use rand::RngExt;
 use sdm_raft_store::disk::Crash;
@@ -12,12 +12,12 @@ use std::io::ErrorKind;
 use std::time::Duration;
 use turmoil::Sim;
 
-/// How long a process may take to end after its disk refused something: it waits up to 4 s for its open calls, and as
-/// long again for those that still hold its folder.
+/// How long a member may take to exit after a disk error: up to 4 s for open calls, and as long again for those that
+/// still hold its data directory.
 const TIME_TO_END: Duration = Duration::from_secs(9);
 
 impl Nemesis {
-    /// The workers are down; their hosts will be started anew. Some of what was not synced may be there all the same.
+    /// Cuts the power of the shared storage while the workers are down. Some unsynced data may survive.
     pub(super) fn cut_storage(&mut self) {
         if self.random.random_range(0..3) == 0 {
             self.shared.storage.files.crash();
@@ -28,37 +28,37 @@ impl Nemesis {
         if let Some(nfs) = &self.shared.storage.nfs {
             nfs.forget_missing();
         }
-        self.shared.folders.values().for_each(SimulatedFolder::reboot);
+        self.shared.dirs.values().for_each(SimulatedFolder::reboot);
     }
 
-    pub(super) fn sicken(&self, how: SickDisk, host: &str) {
+    pub(super) fn fail_disk(&self, how: DiskFault, host: &str) {
         let Some(disk) = self.shared.disks.get(host) else { return };
         match how {
-            SickDisk::Files => self.shared.roster().without_files.insert(host.to_owned()),
-            _ => self.shared.roster().sick.insert(host.to_owned()),
+            DiskFault::Files => self.shared.roster().without_files.insert(host.to_owned()),
+            _ => self.shared.roster().failing_disk.insert(host.to_owned()),
         };
         match how {
-            SickDisk::Syncs => disk.fail_syncs(ErrorKind::Other),
-            SickDisk::Writes => disk.fail_writes(ErrorKind::Other),
-            SickDisk::Full(bytes) => disk.limit_space(bytes),
-            SickDisk::Power(calls, crash) => disk.crash_after(calls, crash),
-            SickDisk::Files => disk.fail_files(ErrorKind::StorageFull),
+            DiskFault::Syncs => disk.fail_syncs(ErrorKind::Other),
+            DiskFault::Writes => disk.fail_writes(ErrorKind::Other),
+            DiskFault::Full(bytes) => disk.limit_space(bytes),
+            DiskFault::Power(calls, crash) => disk.crash_after(calls, crash),
+            DiskFault::Files => disk.fail_files(ErrorKind::StorageFull),
         }
     }
 
-    /// The disk works again, and the machine is started anew: what a sync had failed for is lost.
-    pub(super) fn mend(&self, sim: &mut Sim<'_>, how: SickDisk, host: &str) {
+    /// Repairs the disk and reboots the machine, which loses any data whose sync had failed.
+    pub(super) fn repair_disk(&self, sim: &mut Sim<'_>, how: DiskFault, host: &str) {
         let Some(disk) = self.shared.disks.get(host) else { return };
         disk.heal();
         disk.slow_syncs(self.plan().sync_time);
         let has_stopped = self.shared.roster().stopped.remove(host);
-        if how == SickDisk::Files {
+        if how == DiskFault::Files {
             self.shared.roster().without_files.remove(host);
             if has_stopped {
                 sim.bounce(host);
             } else {
                 let until = self.shared.now() + TIME_TO_END;
-                self.shared.roster().mended.insert(host.to_owned(), until);
+                self.shared.roster().repaired.insert(host.to_owned(), until);
             }
             return;
         }
@@ -68,7 +68,7 @@ impl Nemesis {
         disk.crash(Crash::LoseUnsynced);
         sim.crash(host);
         sim.bounce(host);
-        self.shared.roster().sick.remove(host);
+        self.shared.roster().failing_disk.remove(host);
     }
 
     pub(super) fn kill(&mut self, sim: &mut Sim<'_>, how: &str, host: &str) {
@@ -76,13 +76,13 @@ impl Nemesis {
             sim.crash(host);
             return;
         };
-        // The disk first: what destructors still write must find it dead.
+        // Crash the disk first, so that writes from destructors do not reach it.
         let crash = match how {
             "kill" | KILL_OF_ALL | KILL_OF_MAJORITY => Crash::KeepUnsynced,
             "torn-power-cut" => Crash::Tear(self.random.random_range(0..6)),
             _ => Crash::LoseUnsynced,
         };
-        self.shared.cuts.set_dark(host, crash != Crash::KeepUnsynced);
+        self.shared.cuts.set_powered_off(host, crash != Crash::KeepUnsynced);
         disk.crash(crash);
         if self.plan().planted == Some(Planted::LyingDisk) && crash != Crash::KeepUnsynced {
             disk.lose_log_end(2);

@@ -1,15 +1,15 @@
-//! Which fault comes next, where it strikes and for how long.
+//! Randomly chooses the next fault, its target and its duration.
 
 use super::Nemesis;
 use super::between;
 use super::millis;
 use crate::sim::clients::operator::DOMAINS;
+use crate::sim::fault::DiskFault;
 use crate::sim::fault::Fault;
 use crate::sim::fault::KILL_OF_ALL;
 use crate::sim::fault::KILL_OF_MAJORITY;
 use crate::sim::fault::POWER_CUT_OF_EVERYTHING;
 use crate::sim::fault::STORAGE_POWER_CUT;
-use crate::sim::fault::SickDisk;
 use crate::sim::plan::pick;
 use rand::RngExt;
 use rand::seq::SliceRandom;
@@ -18,10 +18,10 @@ use sdm_raft_store::disk::Crash;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// With fewer members, whoever hears both neighbours hears all.
+/// In a smaller ring, a member that reaches both neighbours reaches every member.
 const RING_MEMBERS: usize = 4;
 
-/// The links of a ring's members that are no neighbours' links. Each still hears a majority, itself with it.
+/// The links to cut so that each member of a ring reaches only its nearest neighbours, which still form a majority.
 fn across_ring(ring: &[String]) -> BTreeSet<(String, String)> {
     let (count, near) = (ring.len(), (ring.len() / 2).div_ceil(2));
     let is_near = |a: usize, b: usize| (a + count - b) % count <= near || (b + count - a) % count <= near;
@@ -30,7 +30,7 @@ fn across_ring(ring: &[String]) -> BTreeSet<(String, String)> {
 }
 
 impl Nemesis {
-    /// A fault, and for how long; None where what was drawn does not go with what is there.
+    /// Draws a fault and its duration. Returns `None` if it conflicts with an active fault.
     pub(super) fn draw(&mut self) -> Option<(Fault, Duration)> {
         let has_workers = self.plan().workers > 0;
         let dice = self.random.random_range(0..if has_workers { 148 } else { 96 });
@@ -74,7 +74,7 @@ impl Nemesis {
         let with = (others.len() + 1).div_ceil(2).saturating_sub(2);
         let mut side = vec![leader];
         side.extend(others.drain(..self.random.random_range(0..=with)));
-        // Clients and workers are on either side.
+        // Clients and workers land on either side.
         for host in [self.plan().worker_names(), self.plan().client_names()].concat() {
             if self.random.random_range(0..2) == 0 { side.push(host) } else { others.push(host) }
         }
@@ -101,7 +101,7 @@ impl Nemesis {
         Some(Fault::Cut("one-way", links.collect()))
     }
 
-    /// Two halves that only one member connects; or, of many, each member hears a majority, and no two the same one.
+    /// Either two halves joined by one member, or a ring in which every member reaches a different majority.
     fn bridge(&mut self) -> Option<Fault> {
         let mut members = self.members();
         members.shuffle(&mut self.random);
@@ -113,7 +113,7 @@ impl Nemesis {
         Some(Fault::Cut("bridge", between(one, other)))
     }
 
-    /// From all members, or from the one alone that could answer by itself.
+    /// Partitions a client from all members, or only from the leader.
     fn cut_off_client(&mut self) -> Fault {
         let client = pick(&mut self.random, &self.shared.plan.client_names()).clone();
         match self.shared.leader() {
@@ -141,21 +141,21 @@ impl Nemesis {
         Fault::Flapping(between(one, other))
     }
 
-    /// Not of a machine that is down, and of one at a time: a quorum has to be left that can serve.
+    /// Fails one disk at a time, on a running machine, so that a quorum remains.
     fn sick_disk(&mut self) -> Option<Fault> {
         let away = self.away();
         let runs = self.shared.roster().running.clone();
         let up: Vec<String> = runs.into_keys().filter(|name| !away.contains(name)).collect();
-        if up.is_empty() || self.active.iter().any(|active| matches!(active.fault, Fault::SickDisk(..))) {
+        if up.is_empty() || self.active.iter().any(|active| matches!(active.fault, Fault::DiskFault(..))) {
             return None;
         }
         let room = self.random.random_range(0..60_000);
         let torn = Crash::Tear(self.random.random_range(0..6));
         let crash = *pick(&mut self.random, &[Crash::LoseUnsynced, Crash::LoseUnsynced, torn]);
-        let power = SickDisk::Power(self.random.random_range(0..200), crash);
-        let kinds = [SickDisk::Syncs, SickDisk::Writes, SickDisk::Full(room), SickDisk::Files, power, power];
+        let power = DiskFault::Power(self.random.random_range(0..200), crash);
+        let kinds = [DiskFault::Syncs, DiskFault::Writes, DiskFault::Full(room), DiskFault::Files, power, power];
         let how = *pick(&mut self.random, &kinds);
-        Some(Fault::SickDisk(how, pick(&mut self.random, &up).clone()))
+        Some(Fault::DiskFault(how, pick(&mut self.random, &up).clone()))
     }
 
     fn rolling_restart(&mut self) -> Option<Fault> {
@@ -204,7 +204,7 @@ impl Nemesis {
         Some(Fault::Down(how, vec![victim]))
     }
 
-    /// All at once, or a majority, by their power or as processes.
+    /// Kills all members or a majority, or cuts the power of all.
     fn crash_all(&mut self) -> Option<Fault> {
         if !self.away().is_empty() {
             return None;
@@ -250,7 +250,7 @@ impl Nemesis {
     }
 
     fn held_links(&mut self) -> Option<Fault> {
-        // A hold and a cut of one link do not go together.
+        // A link cannot be held and cut at the same time.
         if !self.shared.cuts.links().is_empty()
             || self.active.iter().any(|active| matches!(active.fault, Fault::Held(_)))
         {
@@ -265,7 +265,7 @@ impl Nemesis {
 
     fn slow_disk(&mut self) -> Fault {
         let member = pick(&mut self.random, &self.shared.plan.member_names()).clone();
-        // Now and then it takes longer than an election.
+        // Sometimes a sync takes longer than an election.
         let most = if self.random.random_range(0..4) == 0 { 5_000 } else { 700 };
         Fault::SlowDisk(member, millis(&mut self.random, 50, most))
     }

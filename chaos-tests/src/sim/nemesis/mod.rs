@@ -1,14 +1,19 @@
-//! The nemesis: draws faults while the clients work, and takes each of them back after a while; at the end it heals
-//! everything. It runs between two steps of the simulation, outside every host.
+//! The nemesis injects faults while the clients work, and undoes each after a while. It runs between simulation steps,
+//! outside every host.
+//!
+//! - `draw`: random faults
+//! - `targeted`: faults that are triggered by an event
+//! - `disks`: disk failures and power cuts
 
-mod ambush;
 mod disks;
 mod draw;
+mod targeted;
 
-use self::ambush::Ambush;
+use self::targeted::TargetedFault;
 use crate::harness::libc_overrides;
 use crate::sim::fault::Fault;
 use crate::sim::invariants::log_probe;
+use crate::sim::plan::MEMBER_PORT;
 use crate::sim::plan::Plan;
 use crate::sim::shared::Shared;
 use rand::RngExt;
@@ -21,33 +26,31 @@ use std::sync::Arc;
 use std::time::Duration;
 use turmoil::Sim;
 
-/// What the coverage calls the number of all faults together.
+/// The coverage point that counts all faults.
 pub const FAULTS: &str = "faults";
 
-/// Faults at once, at most: with more, nothing ever happens any more.
+/// With more concurrent faults, the cluster would make no progress.
 const ACTIVE_MAX: usize = 2;
 
-/// One time of so many an ambush is laid instead of a fault.
-const AMBUSH_ONE_OF: u32 = 12;
+/// One fault in this many is a targeted one.
+const TARGETED_ONE_OF: u32 = 12;
 
-/// Room of the simulated storage.
 const CAPACITY_BYTES: u64 = 1 << 40;
 
 struct Active {
     fault: Fault,
     until: Duration,
-    /// When something of it changes that is not its end.
+    /// When a flapping link or a rolling restart next changes.
     turn: Duration,
-    /// Whether it bites now.
+    /// Whether a flapping link is currently cut.
     on: bool,
 }
 
-/// Draws faults and takes them back.
 pub struct Nemesis {
     shared: Arc<Shared>,
     random: StdRng,
     active: Vec<Active>,
-    ambush: Option<Ambush>,
+    targeted: Option<TargetedFault>,
     next: Duration,
 }
 
@@ -55,43 +58,41 @@ fn millis(random: &mut StdRng, from: u64, to: u64) -> Duration {
     Duration::from_millis(random.random_range(from..=to))
 }
 
-/// Both directions between each of one side and each of the other.
+/// All links between the two sides, in both directions.
 fn between(one: &[String], other: &[String]) -> BTreeSet<(String, String)> {
     let pairs = one.iter().flat_map(|a| other.iter().map(move |b| (a.clone(), b.clone())));
     pairs.flat_map(|(a, b)| [(a.clone(), b.clone()), (b, a)]).collect()
 }
 
 impl Nemesis {
-    /// One that has done nothing yet.
     pub fn new(shared: Arc<Shared>) -> Self {
         let random = StdRng::seed_from_u64(shared.plan.seed ^ 0x006e_656d_6573_6973);
-        Self { shared, random, active: Vec::new(), ambush: None, next: Duration::ZERO }
+        Self { shared, random, active: Vec::new(), targeted: None, next: Duration::ZERO }
     }
 
     fn plan(&self) -> &Plan {
         &self.shared.plan
     }
 
-    /// Members of the cluster as it is now.
     fn members(&self) -> Vec<String> {
         self.shared.roster().members.iter().cloned().collect()
     }
 
-    /// Every host that takes part, the operator left out.
+    /// All members, workers and client hosts.
     fn all(&self) -> Vec<String> {
         [self.plan().member_names(), self.plan().worker_names(), self.plan().client_names()].concat()
     }
 
-    /// Takes back what is over, and begins something when it is time.
+    /// Ends expired faults, and starts a new one when it is due.
     pub fn step(&mut self, sim: &mut Sim<'_>) {
         let now = sim.elapsed();
         while let Some(at) = self.active.iter().position(|active| active.until <= now) {
             let over = self.active.remove(at);
-            self.take_back(sim, &over.fault);
+            self.undo(sim, &over.fault);
         }
         self.take_turns(sim, now);
         self.strike_at_snapshots(sim, now);
-        self.spring(sim, now);
+        self.advance_targeted(sim, now);
         if self.next.is_zero() {
             self.next = now + millis(&mut self.random, 500, 3_000);
         }
@@ -103,8 +104,8 @@ impl Nemesis {
         if self.active.len() >= ACTIVE_MAX {
             return;
         }
-        if self.random.random_range(0..AMBUSH_ONE_OF) == 0 {
-            self.lay_ambush(sim, now);
+        if self.random.random_range(0..TARGETED_ONE_OF) == 0 {
+            self.start_targeted(sim, now);
         } else if let Some((fault, time)) = self.draw() {
             self.start(sim, fault, now, time);
         }
@@ -115,7 +116,7 @@ impl Nemesis {
         self.active.push(Active { fault, until: now + time, turn: now, on: true });
     }
 
-    /// What changes while a fault lasts.
+    /// Advances flapping links and rolling restarts.
     fn take_turns(&mut self, sim: &mut Sim<'_>, now: Duration) {
         let mut flapped = false;
         let (mut up, mut down) = (None, None);
@@ -147,11 +148,14 @@ impl Nemesis {
         }
     }
 
-    /// Now and then a snapshot that is on its way is cut short: its receiver dies, or its sender, or the way is cut.
+    /// Sometimes interrupts a snapshot transfer by crashing its receiver or sender, or by cutting their link.
     fn strike_at_snapshots(&mut self, sim: &mut Sim<'_>, now: Duration) {
         let Some(peer) = log_probe::take_receiver() else { return };
         let members = self.plan().member_names();
-        let Some(receiver) = members.iter().find(|name| peer.contains(&format!("at {name}:"))).cloned() else { return };
+        let Some(receiver) = members.iter().find(|name| peer.contains(&format!("{name}:{MEMBER_PORT}"))).cloned()
+        else {
+            return;
+        };
         let sender = self.shared.leader().filter(|name| *name != receiver);
         let away = self.away();
         let (dice, time) = (self.random.random_range(0..8), millis(&mut self.random, 300, 4_000));
@@ -166,20 +170,20 @@ impl Nemesis {
         self.start(sim, fault, now, time);
     }
 
-    /// Takes everything back.
+    /// Ends all faults and completes the upgrade.
     pub fn heal(&mut self, sim: &mut Sim<'_>) {
-        self.ambush = None;
+        self.targeted = None;
         self.leave_unanswered(None);
         if let Some(nfs) = &self.shared.storage.nfs {
-            nfs.answer_writers();
+            nfs.end_outages();
         }
         for over in std::mem::take(&mut self.active) {
-            self.take_back(sim, &over.fault);
+            self.undo(sim, &over.fault);
         }
         self.upgrade(sim);
     }
 
-    /// Whoever still runs an earlier build is started again with the newest.
+    /// Restarts the members that still simulate an older release.
     fn upgrade(&mut self, sim: &mut Sim<'_>) {
         let outdated = std::mem::take(&mut self.shared.roster().outdated);
         if self.plan().levels_behind == 0 {
@@ -191,11 +195,11 @@ impl Nemesis {
         }
     }
 
-    /// Machines that are down, or are to be brought down and up by a fault that lasts.
+    /// Machines that are down, or that an active fault will restart.
     fn away(&self) -> BTreeSet<String> {
         let down = self.active.iter().filter_map(|active| match &active.fault {
             Fault::Down(_, hosts) => Some(hosts.clone()),
-            Fault::SickDisk(_, host) => Some(vec![host.clone()]),
+            Fault::DiskFault(_, host) => Some(vec![host.clone()]),
             Fault::RollingRestart(..) => Some(self.plan().member_names()),
             _ => None,
         });
@@ -228,8 +232,8 @@ impl Nemesis {
             Fault::FailingStorage(worker, of, errno) => self.shared.storage.fail(worker, Some((*of, *errno))),
             Fault::FullStorage => self.shared.storage.files.set_capacity(0),
             Fault::WallClock(by_ms) => libc_overrides::jump_wall_clock(*by_ms),
-            Fault::SickDisk(how, host) => self.sicken(*how, host),
-            // It goes on by turns.
+            Fault::DiskFault(how, host) => self.fail_disk(*how, host),
+            // `take_turns` drives it.
             Fault::RollingRestart(..) => {}
             Fault::Down(how, hosts) => {
                 for host in hosts {
@@ -257,15 +261,15 @@ impl Nemesis {
         }
     }
 
-    fn take_back(&mut self, sim: &mut Sim<'_>, fault: &Fault) {
+    fn undo(&mut self, sim: &mut Sim<'_>, fault: &Fault) {
         self.say("end", fault);
         match fault {
             Fault::Cut(..) | Fault::Flapping(_) => self.apply_cuts(sim, None),
             Fault::Paused(worker, _) => {
                 self.apply_cuts(sim, None);
-                self.let_go(worker);
+                self.release_hold(worker);
             }
-            Fault::HungStorage(worker) => self.let_go(worker),
+            Fault::HungStorage(worker) => self.release_hold(worker),
             Fault::HungDomain(path) => {
                 self.shared.storage.hang(path, false);
                 self.shared.storage.hold_domain(path, false);
@@ -273,7 +277,7 @@ impl Nemesis {
             Fault::FailingStorage(worker, ..) => self.shared.storage.fail(worker, None),
             Fault::FullStorage => self.shared.storage.files.set_capacity(CAPACITY_BYTES),
             Fault::WallClock(by_ms) => libc_overrides::jump_wall_clock(-by_ms),
-            Fault::SickDisk(how, host) => self.mend(sim, *how, host),
+            Fault::DiskFault(how, host) => self.repair_disk(sim, *how, host),
             Fault::RollingRestart(down, _) => {
                 if let Some(host) = down {
                     sim.bounce(host.as_str());
@@ -283,7 +287,7 @@ impl Nemesis {
                 let mut hosts = hosts.clone();
                 hosts.shuffle(&mut self.random);
                 for host in hosts {
-                    self.shared.cuts.set_dark(&host, false);
+                    self.shared.cuts.set_powered_off(&host, false);
                     sim.bounce(host.as_str());
                 }
             }
@@ -296,7 +300,7 @@ impl Nemesis {
                 let cut = self.shared.cuts.links();
                 for (a, b) in links {
                     sim.release(a.as_str(), b.as_str());
-                    // Releasing also takes back what was cut meanwhile.
+                    // Releasing a link also repairs it, so active cuts must be reapplied.
                     for (from, to) in [(a, b), (b, a)] {
                         if cut.contains(&(from.clone(), to.clone())) {
                             sim.partition_oneway(from.as_str(), to.as_str());
@@ -312,8 +316,8 @@ impl Nemesis {
         }
     }
 
-    /// The storage answers this worker again, unless another fault holds it.
-    fn let_go(&self, worker: &str) {
+    /// Resumes this worker's storage calls, unless another fault holds them.
+    fn release_hold(&self, worker: &str) {
         let hangs = self.active.iter().any(|active| active.fault == Fault::HungStorage(worker.to_owned()));
         let is_paused =
             self.active.iter().any(|active| matches!(&active.fault, Fault::Paused(name, _) if name == worker));
@@ -321,7 +325,7 @@ impl Nemesis {
         self.shared.storage.hold(worker, hangs || is_paused);
     }
 
-    /// Makes the links as all cuts that are active want them, with one more that begins.
+    /// Sets the links to the union of all active cuts and `more`.
     fn apply_cuts(&self, sim: &mut Sim<'_>, more: Option<&Fault>) {
         let faults = self.active.iter().filter(|active| active.on).map(|active| &active.fault).chain(more);
         let wanted: BTreeSet<(String, String)> = faults

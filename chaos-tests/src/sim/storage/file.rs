@@ -1,5 +1,5 @@
-//! Open files of the simulated shared storage: calls fail where that is planned, and writes are noted in the journal. Over
-//! NFS a storage that says nothing costs a writer no time: the kernel takes its bytes, and every other call gives up.
+//! An open file on the simulated shared storage, with injected failures and journaled writes. When an NFS server does
+//! not respond, writes are cached by the kernel and all other calls fail.
 
 use super::WatchedStorage;
 use crate::sim::invariants::fencing::Change;
@@ -13,20 +13,19 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 
-/// An open file of the shared storage. Its calls cannot wait: they are done at once.
+/// An open file. Its calls are synchronous and take no simulated time.
 #[derive(Debug)]
 pub(crate) struct WatchedFile {
     pub inner: SimulatedFile,
     pub storage: WatchedStorage,
-    /// Its full path.
     pub name: String,
-    /// Writes of a process that is going to die, by offset, until it syncs. The others are lost with it: their write-back
-    /// fails, and the error goes to the descriptor that is being closed.
+    /// Unsynced writes of a process that is about to be killed, by offset. They are lost with the process: their
+    /// write-back fails, and the error goes to the descriptor that is being closed.
     pub unsent: Mutex<Vec<(u64, Vec<u8>)>>,
 }
 
 impl WatchedFile {
-    /// A call that needs the storage's answer: none comes, or a planned failure.
+    /// Fails a call that needs a response if the server is silent or a failure is injected.
     fn asks(&self, operation: &'static str) -> Result<(), StorageError> {
         if self.storage.is_silent(&self.name) {
             return Err(StorageError::new(operation, &self.name, Errno::IO.into()));

@@ -1,5 +1,5 @@
-//! Copies whose I/O process is killed in their middle while its supervisor lives, as an out-of-memory killer does it. A
-//! local copy takes no simulated time, so no nemesis can come between two of its writes: its end is drawn when it begins.
+//! Kills the I/O process in the middle of a copy while its supervisor survives, as the OOM killer would. A local copy
+//! takes no simulated time, so the nemesis cannot interrupt it; the kill is decided when the copy starts.
 
 use super::Runner;
 use crate::sim::shared::Shared;
@@ -19,35 +19,33 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Of so many copies one is struck, also of those that were resumed.
-const STRUCK_ONE_OF: u32 = 2;
+/// One copy in this many is killed, including resumed ones.
+const KILLED_ONE_OF: u32 = 2;
 
-/// How long a struck copy believes each of its pieces to take: a checkpoint is due after each.
+/// The apparent duration of each piece of such a copy, so that a checkpoint follows every piece.
 const PIECE_MS: u64 = 60_000;
 
-/// Longest time between a checkpoint and the death; after a short one the supervisor has not heard of it.
+/// The longest delay between a checkpoint and the kill. After a short one the supervisor has not seen the checkpoint.
 const DEATH_AFTER_MS: u64 = 600;
 
-/// Between two looks whether the kill has arrived.
-const LOOK_EVERY: Duration = Duration::from_millis(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(4);
 
-/// The I/O processes of this worker.
 pub fn processes(worker: &str, shared: &Arc<Shared>) -> Arc<InProcess> {
     Arc::new_cyclic(|processes| {
         let (runner, processes) = (shared.storage.runner(worker), processes.clone());
-        InProcess::new(Arc::new(Striking { runner, worker: worker.to_owned(), shared: shared.clone(), processes }))
+        InProcess::new(Arc::new(KillingRunner { runner, worker: worker.to_owned(), shared: shared.clone(), processes }))
     })
 }
 
 #[derive(Clone)]
-struct Striking {
+struct KillingRunner {
     runner: Runner,
     worker: String,
     shared: Arc<Shared>,
     processes: Weak<InProcess>,
 }
 
-impl OrderRunner for Striking {
+impl OrderRunner for KillingRunner {
     fn run(&self, order: Order, ports: Ports) -> BoxFuture<'static, Outcome> {
         let is_resumed = match &order {
             Order::BuildPlacement(copy) if matches!(copy.source, Source::Local(_)) => copy.resume.is_some(),
@@ -55,7 +53,7 @@ impl OrderRunner for Striking {
         };
         let this = self.clone();
         async move {
-            let outcome = match this.shared.works() && rand::random_ratio(1, STRUCK_ONE_OF) {
+            let outcome = match this.shared.works() && rand::random_ratio(1, KILLED_ONE_OF) {
                 true => this.strike(order, ports).await,
                 false => this.runner.run(order, ports).await,
             };
@@ -68,8 +66,9 @@ impl OrderRunner for Striking {
     }
 }
 
-impl Striking {
-    /// Runs the copy up to one of its first checkpoints, and kills all I/O processes of its worker. A short one gets away.
+impl KillingRunner {
+    /// Runs the copy to one of its first checkpoints, then kills all I/O processes of the worker. A short copy may
+    /// finish.
     async fn strike(&self, order: Order, mut ports: Ports) -> Outcome {
         let dead = CancelFlag::new();
         let (killed, tell, dies) = (ports.cancel.clone(), ports.checkpoint.clone(), dead.clone());
@@ -93,9 +92,9 @@ impl Striking {
         if let Some(processes) = self.processes.upgrade() {
             processes.kill_all();
         }
-        // The dead say nothing.
+        // A killed process reports nothing.
         while !killed.is_set() {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Outcome::Stopped
     }

@@ -1,5 +1,5 @@
-//! Calls that are done after whoever made them is dead. A process that is killed while it waits for its storage leaves
-//! the kernel a call that was sent already: the storage does it when it answers again, and nobody hears of it.
+//! Storage calls that take effect after their caller has died. If a process is killed while it waits for a call that
+//! was already sent, the server still executes that call when it recovers.
 
 use crate::sim::invariants::fencing::Change;
 use crate::sim::invariants::fencing::Journal;
@@ -11,23 +11,18 @@ use sdm_storage_worker::driver::SimulatedDriver;
 use sdm_storage_worker::driver::StorageError;
 use std::sync::Arc;
 
-/// A call that changes names.
+/// A call that changes the namespace.
 #[derive(Clone, Debug)]
 pub enum NameCall {
-    /// A new folder.
     MakeFolder(EntryPath, u32),
-    /// Another name for what is there.
     Rename(EntryPath, EntryPath),
-    /// One more name for a file.
     Link(EntryPath, EntryPath),
-    /// A file's name goes.
     Unlink(EntryPath),
-    /// An empty folder goes.
     RemoveFolder(EntryPath),
 }
 
 impl NameCall {
-    /// As errors name it.
+    /// The system call's name in errors.
     pub fn word(&self) -> &'static str {
         match self {
             NameCall::MakeFolder(..) => "mkdir",
@@ -38,7 +33,6 @@ impl NameCall {
         }
     }
 
-    /// What it is about first.
     pub fn path(&self) -> &EntryPath {
         match self {
             NameCall::MakeFolder(path, _)
@@ -59,11 +53,7 @@ impl NameCall {
         }
     }
 
-    /// Does it.
-    ///
-    /// # Errors
-    /// The storage's.
-    pub async fn carry_out(&self, driver: &SimulatedDriver) -> Result<(), StorageError> {
+    pub async fn execute(&self, driver: &SimulatedDriver) -> Result<(), StorageError> {
         match self {
             NameCall::MakeFolder(path, mode) => driver.make_folder(path, *mode).await,
             NameCall::Rename(from, to) => driver.rename(from, to).await,
@@ -74,26 +64,22 @@ impl NameCall {
     }
 }
 
-/// One that was sent, and whose caller died.
+/// A call that was sent before its caller died.
 #[derive(Clone, Debug)]
 pub struct LateCall {
-    /// Where it works.
     pub driver: SimulatedDriver,
-    /// The call.
     pub call: NameCall,
-    /// The full path that it is about first.
+    /// The full path of the call's first argument.
     pub at: String,
-    /// What it changes.
     pub change: Change,
-    /// For which order.
     pub label: Arc<OrderLabel>,
 }
 
 impl LateCall {
-    /// Has it take effect, if it can. Whether it did.
+    /// Executes the call, and returns whether it succeeded.
     pub fn arrive(self, journal: &Journal) -> bool {
         // The simulated driver never waits.
-        let done = self.call.carry_out(&self.driver).now_or_never().is_some_and(|done| done.is_ok());
+        let done = self.call.execute(&self.driver).now_or_never().is_some_and(|done| done.is_ok());
         if done {
             journal.note(&self.label, self.change);
         }

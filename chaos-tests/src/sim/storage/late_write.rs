@@ -1,5 +1,5 @@
-//! Bytes that reach the storage late. The kernel of a host takes a write at once and sends it when the storage answers,
-//! whether or not the process that wrote still lives.
+//! Writes that reach the storage late. The kernel accepts a write at once and sends it when the server responds, even
+//! if the writing process has died.
 
 use crate::sim::invariants::fencing::Change;
 use crate::sim::invariants::fencing::Journal;
@@ -10,21 +10,20 @@ use sdm_storage_worker::driver::StorageError;
 use std::sync::Arc;
 use std::sync::Weak;
 
-/// A write that a host's kernel took, and the storage has not.
+/// A write that is cached on a host and has not reached the storage.
 #[derive(Debug)]
 pub struct LateWrite {
     file: SimulatedFile,
-    /// The full path of that file when it was opened.
+    /// The full path of the file when it was opened.
     pub at: String,
     bytes: Vec<u8>,
     offset: u64,
     label: OrderLabel,
-    /// Gone once the order is over that wrote this.
+    /// Dangles once the order that made the write has ended.
     order: Weak<OrderLabel>,
 }
 
 impl LateWrite {
-    /// Of these bytes into this file, for an order.
     pub fn new(file: &SimulatedFile, at: &str, bytes: &[u8], offset: u64, order: &Arc<OrderLabel>) -> Self {
         Self {
             file: file.clone(),
@@ -36,10 +35,7 @@ impl LateWrite {
         }
     }
 
-    /// Has it take effect. Whether it did for an order that was over.
-    ///
-    /// # Errors
-    /// The storage does not take it: whoever syncs the file next is told.
+    /// Executes the write, and returns whether its order had already ended. An error belongs to the file's next sync.
     pub fn arrive(self, journal: &Journal) -> Result<bool, StorageError> {
         self.file.write_at(&self.bytes, self.offset)?;
         journal.note(&self.label, Change::Write(self.at));

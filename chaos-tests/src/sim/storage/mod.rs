@@ -1,6 +1,9 @@
-//! The storage that the workers share: the simulated file system of the domain driver, with calls that take their time,
-//! a gate for each worker at which its calls can be held (a hung mount, a paused process), and a journal of every change
-//! with the attempt that made it. What the journal shows of fencing is judged in `fencing`.
+//! The storage that the workers share. It wraps the driver's simulated file system with call latency, injected errors,
+//! gates that hang a worker's or a domain's calls, and the journal that `fencing` checks.
+//!
+//! - `file`: open files
+//! - `nfs`, `late_call`, `late_write`: NFS semantics
+//! - `killed_copy`: copies that are killed after a checkpoint
 
 pub(crate) mod file;
 pub(crate) mod killed_copy;
@@ -52,36 +55,32 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long a call without an answer waits before it looks whether there will be one.
+/// The poll interval of a call that gets no response.
 const UNANSWERED: Duration = Duration::from_millis(50);
 
-/// How rarely the planted defect strikes.
+/// The `lost-rename` bug drops one rename in this many.
 const RENAMES_PER_LOST: u32 = 40;
 
-/// Calls that no storage refuses for want of space. (A file that is made fails as `create`.)
+/// Calls that never fail with ENOSPC. Creating a file counts as `create`, not `open`.
 const TAKE_NO_SPACE: [&str; 5] = ["open", "read", "list", "stat", "statvfs"];
 
-/// The shared storage, with its gates and its journal.
 #[derive(Clone, Debug)]
 pub struct Storage {
-    /// The file system itself, past the workers' gates and the journal: for guests, and for whoever only looks.
+    /// The file system without gates or journal, for guests and checks.
     pub files: SimulatedStorage,
-    /// What was changed, by whom.
     pub journal: Journal,
     call_time: Duration,
     loses_renames: bool,
     random: Arc<Mutex<StdRng>>,
     gates: Arc<BTreeMap<String, watch::Sender<bool>>>,
-    /// By what their paths begin with: domains whose calls hang for everybody.
+    /// The gate of each domain, by path prefix.
     domains: Arc<BTreeMap<&'static str, watch::Sender<bool>>>,
-    /// By worker: one call of so many fails with this error.
+    /// For each failing worker, one call in this many fails with this error.
     failing: Arc<Mutex<BTreeMap<String, (u32, Errno)>>>,
-    /// Where the storage is reached over it.
     pub nfs: Option<Nfs>,
 }
 
 impl Storage {
-    /// An empty one, with a gate for each worker.
     pub fn new(plan: &Plan, now_ns: Arc<AtomicU64>) -> Self {
         let gates = plan.worker_names().into_iter().map(|name| (name, watch::Sender::new(false))).collect();
         let random = StdRng::seed_from_u64(plan.seed ^ 0x5707_a6e5);
@@ -98,7 +97,7 @@ impl Storage {
         }
     }
 
-    /// Holds this worker's calls from now on, or lets them go.
+    /// Holds or releases this worker's calls.
     pub fn hold(&self, worker: &str, held: bool) {
         if let Some(gate) = self.gates.get(worker) {
             gate.send_replace(held);
@@ -106,7 +105,7 @@ impl Storage {
         self.deliver();
     }
 
-    /// Holds all calls in the domain beneath this path, or lets them go.
+    /// Holds or releases all calls in the domain under this path.
     pub fn hold_domain(&self, path: &str, held: bool) {
         if let Some(gate) = self.domains.get(path) {
             gate.send_replace(held);
@@ -114,21 +113,21 @@ impl Storage {
         self.deliver();
     }
 
-    /// The storage says nothing to this worker, or about this domain, from now on; or it answers again. What hosts write
-    /// over NFS meanwhile they send later.
+    /// Makes the NFS server stop or resume responding to a worker, or for a domain path. Writes made in between are
+    /// sent later.
     pub fn hang(&self, of: &str, hangs: bool) {
         if let Some(nfs) = &self.nfs {
             nfs.silence(of, hangs);
         }
     }
 
-    /// Whether a call of this worker beneath this path waits for the storage.
+    /// Whether this worker's calls under this path are held.
     fn holds(&self, worker: &str, path: &str) -> bool {
         let of_domain = self.domains.iter().filter(|(root, _)| path.starts_with(**root)).map(|(_, gate)| gate);
         self.gates.get(worker).into_iter().chain(of_domain).any(|gate| *gate.borrow())
     }
 
-    /// What dead processes had sent takes effect, where the storage answers again.
+    /// Executes the late writes and calls that the storage now accepts.
     fn deliver(&self) {
         let Some(nfs) = &self.nfs else { return };
         for write in nfs.writes_arriving() {
@@ -143,16 +142,16 @@ impl Storage {
             let (change, label) = (call.change.clone(), call.label.clone());
             if call.arrive(&self.journal) {
                 nfs.arrived();
-                // Linux (`nfs_async_rename_release`) asks anew for the names in a folder in which a rename ended that
-                // nobody waited for any more.
+                // Linux revalidates a directory after a rename whose caller stopped waiting
+                // (`nfs_async_rename_release`).
                 if let Change::Rename(_, name) = &change {
-                    nfs.knows(&label.worker, name);
+                    nfs.invalidate_missing(&label.worker, name);
                 }
             }
         }
     }
 
-    /// From now on one call of so many of this worker fails with this error; None: no more.
+    /// Makes one in this many of a worker's calls fail with this error, or stops that with `None`.
     pub fn fail(&self, worker: &str, how: Option<(u32, Errno)>) {
         let mut failing = self.failing.lock().unwrap_or_else(PoisonError::into_inner);
         match how {
@@ -161,7 +160,6 @@ impl Storage {
         };
     }
 
-    /// Whether this call of this worker fails.
     fn failure(&self, worker: &str, operation: &str) -> Option<Errno> {
         let how = self.failing.lock().unwrap_or_else(PoisonError::into_inner).get(worker).copied();
         let (of, errno) = how?;
@@ -170,12 +168,10 @@ impl Storage {
         (strikes && can_fail_so).then_some(errno)
     }
 
-    /// What runs this worker's orders.
     pub fn runner(&self, worker: &str) -> Runner {
         Runner { storage: self.clone(), worker: worker.to_owned() }
     }
 
-    /// Whether the planted defect strikes.
     fn loses_this_rename(&self) -> bool {
         self.loses_renames
             && self.random.lock().unwrap_or_else(PoisonError::into_inner).random_range(0..RENAMES_PER_LOST) == 0
@@ -207,8 +203,8 @@ impl OrderRunner for Runner {
 }
 
 impl Runner {
-    /// With `dead` the order's process is going to die: from when that is set none of its calls reaches the storage, and
-    /// what it has not synced never does.
+    /// Runs an order. With `dead`, its process will be killed: once the flag is set no call reaches the storage, and
+    /// unsynced writes never do.
     pub fn run_until(&self, order: Order, ports: Ports, dead: Option<CancelFlag>) -> BoxFuture<'static, Outcome> {
         let label = Arc::new(OrderLabel::of(&self.worker, &order));
         self.storage.journal.begins(&label);
@@ -232,7 +228,7 @@ pub(super) struct WatchedStorage {
 }
 
 impl WatchedStorage {
-    /// A call's way to the storage, beneath this path.
+    /// Applies latency, gates and injected errors to a call on this path.
     async fn pass(&self, operation: &'static str, path: &str) -> Result<(), StorageError> {
         let time = self.storage.draw();
         if !time.is_zero() {
@@ -253,32 +249,31 @@ impl WatchedStorage {
         self.may_fail(operation, path)
     }
 
-    /// Whether the storage answers no call for this file now.
+    /// Whether the NFS server currently ignores calls on this path.
     pub(super) fn is_silent(&self, path: &str) -> bool {
         self.storage.nfs.as_ref().is_some_and(|nfs| nfs.is_silent(&self.label.worker, path))
     }
 
-    /// The same of a write, with which it may begin.
+    /// Like `is_silent`, for a write, which may itself trigger an outage.
     pub(super) fn is_silent_from_now(&self, path: &str) -> bool {
         if let Some(nfs) = &self.storage.nfs {
-            nfs.may_fall_silent(&self.label.worker);
+            nfs.maybe_start_outage(&self.label.worker);
         }
         self.is_silent(path)
     }
 
-    /// Whether a write into this file was lost since somebody synced it last.
+    /// Whether a write to this file was lost since its last sync.
     pub(super) fn takes_loss(&self, path: &str) -> bool {
         self.storage.nfs.as_ref().is_some_and(|nfs| nfs.take_lost_write(path))
     }
 
-    /// The host's kernel takes a write that it can send later only.
+    /// Caches a write until the server responds again.
     pub(super) fn write_later(&self, file: &SimulatedFile, path: &str, bytes: &[u8], offset: u64) {
         if let Some(nfs) = &self.storage.nfs {
             nfs.keep_write(&self.label.worker, LateWrite::new(file, path, bytes, offset, &self.label));
         }
     }
 
-    /// Fails where that is planned.
     pub(super) fn may_fail(&self, operation: &'static str, path: &str) -> Result<(), StorageError> {
         if self.dead.as_ref().is_some_and(CancelFlag::is_set) {
             return Err(StorageError::new(operation, path, Errno::IO.into()));
@@ -294,7 +289,7 @@ impl WatchedStorage {
     }
 }
 
-/// A call on its way. When its caller dies before the answer, the storage has it all the same.
+/// A call in flight. If its caller dies before the response, the storage still executes it.
 struct Sent<'s> {
     storage: &'s Storage,
     worker: &'s str,
@@ -327,7 +322,6 @@ impl driver::Storage for WatchedStorage {
     }
 }
 
-/// A folder of the shared storage.
 #[derive(Debug)]
 pub(super) struct WatchedDriver {
     inner: SimulatedDriver,
@@ -340,14 +334,13 @@ impl WatchedDriver {
         if path.as_str().is_empty() { self.root.clone() } else { format!("{}/{path}", self.root) }
     }
 
-    /// This worker's host asked the storage itself.
-    fn knows(&self, name: &str) {
+    /// Invalidates this host's negative cache entries for the name.
+    fn invalidate_missing(&self, name: &str) {
         if let Some(nfs) = &self.storage.storage.nfs {
-            nfs.knows(&self.storage.label.worker, name);
+            nfs.invalidate_missing(&self.storage.label.worker, name);
         }
     }
 
-    /// Changes names.
     async fn change(&self, call: NameCall) -> Result<(), StorageError> {
         let (at, change) = (self.name(call.path()), call.change(|path| self.name(path)));
         let (storage, worker) = (&self.storage.storage, self.storage.label.worker.as_str());
@@ -368,26 +361,26 @@ impl WatchedDriver {
         if matches!(call, NameCall::Rename(..)) && storage.loses_this_rename() {
             return Ok(());
         }
-        let believes = |nfs: &Nfs| !matches!(call, NameCall::MakeFolder(..)) && nfs.takes_for_missing(worker, &at);
+        let believes = |nfs: &Nfs| !matches!(call, NameCall::MakeFolder(..)) && nfs.is_cached_missing(worker, &at);
         if storage.nfs.as_ref().is_some_and(believes) {
             return Err(StorageError::new(call.word(), at, Errno::NOENT.into()));
         }
-        let done = call.carry_out(&self.inner).await;
+        let done = call.execute(&self.inner).await;
         let is_there = done.as_ref().map_or_else(|error| error.is(StorageErrorKind::AlreadyExists), |()| true);
         if let Change::Create(name) | Change::Link(name) | Change::Rename(_, name) = &change
             && is_there
         {
-            self.knows(name);
+            self.invalidate_missing(name);
         }
         done?;
         self.storage.note(change);
-        match storage.nfs.as_ref().and_then(|nfs| nfs.answer_again(&call)) {
+        match storage.nfs.as_ref().and_then(|nfs| nfs.retransmission_error(&call)) {
             Some(errno) => Err(StorageError::new(call.word(), at, errno.into())),
             None => Ok(()),
         }
     }
 
-    /// Looks for a name. Where this worker's host believes that there is none, the real driver has it look at the folder anew.
+    /// Looks up a name. If the host has cached it as missing, the real driver forces a revalidation, so this does too.
     async fn look<T>(
         &self,
         path: &EntryPath,
@@ -396,14 +389,14 @@ impl WatchedDriver {
         let found = found.await;
         let (name, worker) = (self.name(path), self.storage.label.worker.as_str());
         let Some(nfs) = &self.storage.storage.nfs else { return found };
-        if nfs.takes_for_missing(worker, &name) {
+        if nfs.is_cached_missing(worker, &name) {
             if found.is_ok() {
-                nfs.was_wrong();
+                nfs.count_stale_entry();
             }
-            nfs.looked_anew(worker, &name);
+            nfs.revalidate(worker, &name);
         }
         if found.as_ref().is_err_and(|error| error.is(StorageErrorKind::NotFound)) {
-            nfs.was_missing(worker, &name);
+            nfs.cache_missing(worker, &name);
         }
         found
     }
@@ -420,7 +413,7 @@ impl DomainDriver for WatchedDriver {
                 self.storage.may_fail("create", &name)?;
                 let made = self.inner.open(path, how).await?;
                 self.storage.note(Change::Create(name.clone()));
-                self.knows(&name);
+                self.invalidate_missing(&name);
                 made
             }
             _ => self.look(path, self.inner.open(path, how)).await?,
@@ -456,7 +449,7 @@ impl DomainDriver for WatchedDriver {
 
     async fn list(&self, path: &EntryPath) -> Result<Vec<Entry>, StorageError> {
         self.storage.pass("list", &self.name(path)).await?;
-        self.knows(&self.name(path));
+        self.invalidate_missing(&self.name(path));
         self.inner.list(path).await
     }
 

@@ -1,19 +1,18 @@
-//! What befalls the cluster while a disk moves, and what must come of the move: the kinds, and what is common to all.
-//! Those of the network are in `network_trouble`, those of processes and their disks in `process_trouble`.
+//! The kinds of faults in the `real` scenario, and one round: start a move, inject a fault, and wait for the commit.
 
 use super::moved_disk::MovedDisk;
-use super::stage::DOMAINS;
-use super::stage::MEMBERS;
-use super::stage::Stage;
-use super::stage::worker_name;
+use super::testbed::DOMAINS;
+use super::testbed::MEMBERS;
+use super::testbed::Testbed;
+use super::testbed::worker_name;
 use crate::harness::process::Program;
-use crate::harness::run_dir::RunFolder;
-use crate::history::Promise;
+use crate::harness::run_dir::RunDir;
+use crate::history::Guarantee;
 use crate::verify;
 use crate::workload::Endpoints;
 use crate::workload::follow;
 use crate::workload::has_ended;
-use crate::workload::look;
+use crate::workload::read_transaction;
 use anyhow::Context;
 use anyhow::Result;
 use clap::ValueEnum;
@@ -26,55 +25,51 @@ use std::ops::Range;
 use std::time::Duration;
 use std::time::Instant;
 
-/// How long after a worker has the copy the trouble begins, in milliseconds.
+/// The delay between the start of the copy and the fault.
 const INTO_THE_COPY_MS: Range<u64> = 0..150;
 
-/// How long a move may take through all of it: another worker begins once the session of the first is over.
+/// Includes the expiry of a worker's session, after which another worker takes over.
 const MOVED_WITHIN: Duration = Duration::from_secs(150);
 
-/// How long it may take until somebody leads, and says so.
 const LED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Between two looks at whether a worker has the copy.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The kinds of trouble.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Trouble {
-    /// The leader hears no other member, half of the time a worker with it: the others go on without them
+pub enum Fault {
+    /// Partition the leader from the other members, half of the time together with a worker
     LeaderInMinority,
-    /// The leader hears everybody, and nobody hears it
+    /// Drop all packets that the leader sends
     UnheardLeader,
-    /// All hosts hear each other through links of 50 kilobytes a second
+    /// Limit all links to 50 kilobytes per second
     SlowLinks,
-    /// One of ten packets between hosts is lost
+    /// Drop one packet in ten
     LossyLinks,
-    /// All that hosts send each other comes up to a quarter of a second late
+    /// Delay all traffic by up to 250 ms
     LateLinks,
-    /// Packets of more than a few hundred bytes are lost, and nobody is told: a tunnel of which the hosts know nothing
+    /// Silently drop packets of more than a few hundred bytes
     LargePacketsLost,
-    /// Each worker reaches one of the domains, and while the disk is pulled the two do not hear each other
+    /// Give each worker one domain, and partition the workers during the copy
     SeparatedWorkers,
-    /// The power of all members fails at once
+    /// Cut the power of all members at once
     PowerCutOfAll,
-    /// The leader's process is killed, and started again
+    /// Kill the leader and restart it
     KilledLeader,
-    /// The leader's process stands still until another leads, and then goes on
+    /// Pause the leader until another member leads
     PausedLeader,
-    /// The wall clock of each member jumps, by a day back to a day ahead
+    /// Move each member's wall clock by up to a day in either direction
     ClocksJump,
-    /// The leader's disk is full until it has stopped for that
+    /// Fill the leader's disk until it exits
     FullDisk,
-    /// The leader's process can open no file and accept no connection any more
+    /// Exhaust the leader's file descriptors
     NoDescriptors,
-    /// The worker that copies is killed with its I/O processes, and started again
+    /// Kill the copying worker with its I/O processes, and restart it
     KilledWorker,
-    /// The worker that copies stands still until another has done its work, and then goes on
+    /// Pause the copying worker until another has done its work
     PausedWorker,
 }
 
-impl Trouble {
-    /// All of them.
+impl Fault {
     pub const ALL: [Self; 15] = [
         Self::LeaderInMinority,
         Self::UnheardLeader,
@@ -93,23 +88,22 @@ impl Trouble {
         Self::PausedWorker,
     ];
 
-    /// All that can befall members that are processes of this program.
+    /// The faults that work with this program.
     pub fn all_of(program: &Program) -> Vec<Self> {
-        Self::ALL.into_iter().filter(|trouble| trouble.suits(program)).collect()
+        Self::ALL.into_iter().filter(|fault| fault.suits(program)).collect()
     }
 
-    /// Only processes of this program read their wall clock where it can be made to jump.
+    /// Only this program's own member processes have an adjustable wall clock.
     pub fn suits(self, program: &Program) -> bool {
         program.sdm.is_none() || self != Self::ClocksJump
     }
 
-    /// Whether members are started again because of it.
     pub fn restarts_members(self) -> bool {
         matches!(self, Self::PowerCutOfAll | Self::KilledLeader | Self::FullDisk | Self::NoDescriptors)
     }
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::LeaderInMinority => "leader in a minority",
@@ -131,23 +125,19 @@ impl fmt::Display for Trouble {
     }
 }
 
-impl Stage<'_> {
-    /// Moves the disk to the other domain through this trouble. Says whether the trouble was one for the move: else the
-    /// round shows nothing.
-    ///
-    /// # Errors
-    /// A tool fails, or the cluster says nothing of who leads.
-    pub fn move_through(&mut self, trouble: Trouble, run: &RunFolder, random: &mut StdRng) -> Result<bool> {
-        if trouble != Trouble::SeparatedWorkers {
-            return self.move_once(trouble, run, random);
+impl Testbed<'_> {
+    /// Moves the disk to the other domain under this fault. Returns whether the fault affected the move.
+    pub fn move_through(&mut self, fault: Fault, run: &RunDir, random: &mut StdRng) -> Result<bool> {
+        if fault != Fault::SeparatedWorkers {
+            return self.move_once(fault, run, random);
         }
-        self.share_out_domains(true)?;
-        let hit = self.move_once(trouble, run, random)?;
-        self.share_out_domains(false)?;
+        self.restrict_domains(true)?;
+        let hit = self.move_once(fault, run, random)?;
+        self.restrict_domains(false)?;
         Ok(hit)
     }
 
-    fn move_once(&mut self, trouble: Trouble, run: &RunFolder, random: &mut StdRng) -> Result<bool> {
+    fn move_once(&mut self, fault: Fault, run: &RunDir, random: &mut StdRng) -> Result<bool> {
         let to = if self.disk.domain == DOMAINS[0] { DOMAINS[1] } else { DOMAINS[0] };
         let mut members = self.members(random.random_range(0..MEMBERS))?;
         let begun = self.runtime.block_on(async {
@@ -164,75 +154,73 @@ impl Stage<'_> {
             }
             Err(why) => {
                 MovedDisk::moved(&self.history, None);
-                self.history.violated(Promise::Serves, format!("no move begins: {why}"));
+                self.history.violated(Guarantee::Serves, format!("the move did not start: {why}"));
                 return Ok(false);
             }
         };
         std::thread::sleep(Duration::from_millis(random.random_range(INTO_THE_COPY_MS)));
-        self.history.event("info", "nemesis", &trouble.to_string(), "", json!({ "transaction": id }));
-        let hit = match trouble {
-            Trouble::LeaderInMinority => self.leader_alone(&id, &copying, random)?,
-            Trouble::UnheardLeader => self.leader_unheard(&id)?,
-            Trouble::SlowLinks => self.links_are_slow(&mut members, &id)?,
-            Trouble::LossyLinks => self.links_are_lossy(&mut members, &id)?,
-            Trouble::LateLinks => self.links_are_late(&mut members, &id)?,
-            Trouble::LargePacketsLost => self.large_packets_are_lost(&mut members, &id, random)?,
-            Trouble::SeparatedWorkers => self.workers_are_separated(&mut members, &id, &copying)?,
-            Trouble::PowerCutOfAll => self.power_fails(&mut members, &id, run, random)?,
-            Trouble::KilledLeader => self.leader_is_killed(&mut members, &id)?,
-            Trouble::PausedLeader => self.leader_stands_still(&id)?,
-            Trouble::ClocksJump => self.clocks_jump(&mut members, &id, random)?,
-            Trouble::FullDisk => self.leader_has_no_space(&mut members, &id)?,
-            Trouble::NoDescriptors => self.leader_has_no_descriptors(&mut members, &id)?,
-            Trouble::KilledWorker => self.worker_is_killed(&mut members, &id, &copying)?,
-            Trouble::PausedWorker => self.worker_stands_still(&mut members, &id, &copying)?,
+        self.history.event("info", "nemesis", &fault.to_string(), "", json!({ "transaction": id }));
+        let hit = match fault {
+            Fault::LeaderInMinority => self.leader_alone(&id, &copying, random)?,
+            Fault::UnheardLeader => self.leader_unheard(&id)?,
+            Fault::SlowLinks => self.links_are_slow(&mut members, &id)?,
+            Fault::LossyLinks => self.links_are_lossy(&mut members, &id)?,
+            Fault::LateLinks => self.links_are_late(&mut members, &id)?,
+            Fault::LargePacketsLost => self.large_packets_are_lost(&mut members, &id, random)?,
+            Fault::SeparatedWorkers => self.workers_are_separated(&mut members, &id, &copying)?,
+            Fault::PowerCutOfAll => self.power_fails(&mut members, &id, run, random)?,
+            Fault::KilledLeader => self.leader_is_killed(&mut members, &id)?,
+            Fault::PausedLeader => self.leader_stands_still(&id)?,
+            Fault::ClocksJump => self.clocks_jump(&mut members, &id, random)?,
+            Fault::FullDisk => self.leader_has_no_space(&mut members, &id)?,
+            Fault::NoDescriptors => self.leader_has_no_descriptors(&mut members, &id)?,
+            Fault::KilledWorker => self.worker_is_killed(&mut members, &id, &copying)?,
+            Fault::PausedWorker => self.worker_stands_still(&mut members, &id, &copying)?,
         };
         self.history.event("info", "nemesis", "healed", "", json!(null));
         self.disk.domain = to.to_owned();
         Ok(hit)
     }
 
-    /// Whether the move has not ended.
     pub(super) fn is_open(&self, members: &mut Endpoints, id: &str) -> bool {
-        self.runtime.block_on(look(members, id)).is_ok_and(|now| !has_ended(&now))
+        self.runtime.block_on(read_transaction(members, id)).is_ok_and(|now| !has_ended(&now))
     }
 
-    /// Waits until the move has committed, which it must.
+    /// Waits for the move to commit, and records a violation if it does not.
     pub(super) fn is_moved(&self, members: &mut Endpoints, id: &str) -> Option<v1::Transaction> {
         let ended = self.runtime.block_on(follow(members, id, MOVED_WITHIN));
         MovedDisk::moved(&self.history, ended.as_ref().ok().map(|ended| ended.phase == "committed"));
         let why = match ended {
             Ok(ended) if ended.phase == "committed" => return Some(ended),
-            Ok(ended) => format!("a move was given up: {} {:?}", ended.phase, ended.refusal),
-            Err(why) => format!("a move does not end: {why}"),
+            Ok(ended) => format!("the move failed: {} {:?}", ended.phase, ended.refusal),
+            Err(why) => format!("the move did not finish: {why}"),
         };
-        self.history.violated(Promise::Serves, why);
+        self.history.violated(Guarantee::Serves, why);
         None
     }
 
-    /// Waits until this attempt of the move is over; whether it failed.
+    /// Waits for this attempt to end, and returns whether it failed.
     pub(super) fn fails(&self, members: &mut Endpoints, id: &str, copying: &v1::Attempt) -> Result<bool> {
         let begun = Instant::now();
         loop {
-            match self.runtime.block_on(look(members, id)) {
+            match self.runtime.block_on(read_transaction(members, id)) {
                 Ok(now) if has_ended(&now) => return Ok(false),
                 Ok(now) if now.attempt.as_ref().is_none_or(|attempt| attempt.number > copying.number) => {
                     return Ok(true);
                 }
                 _ => {}
             }
-            anyhow::ensure!(begun.elapsed() < MOVED_WITHIN, "an attempt whose source is out of reach does not end");
-            std::thread::sleep(LOOK_EVERY);
+            anyhow::ensure!(begun.elapsed() < MOVED_WITHIN, "an attempt with an unreachable source did not end");
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// The number of the worker that has this attempt.
     pub(super) fn worker(&self, copying: &v1::Attempt) -> Result<usize> {
         let number = (0..self.cluster.workers.len()).find(|number| worker_name(*number) == copying.worker);
         number.with_context(|| format!("there is no worker {:?}", copying.worker))
     }
 
-    /// The number of the leader that one of these members names.
+    /// The number of the leader, according to the first of these members that has a quorum.
     pub(super) fn leader(&self, members: &Endpoints) -> Result<usize> {
         let begun = Instant::now();
         loop {
@@ -243,25 +231,25 @@ impl Stage<'_> {
                     return Ok(number);
                 }
             }
-            anyhow::ensure!(begun.elapsed() < LED_WITHIN, "nobody says who leads");
-            std::thread::sleep(LOOK_EVERY);
+            anyhow::ensure!(begun.elapsed() < LED_WITHIN, "no member reports a leader");
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
-/// Waits until a worker has the copy; None when it is done already.
+/// Waits until a worker has started the copy. Returns `None` if the move has already committed.
 async fn until_copying(members: &mut Endpoints, id: &str) -> Result<Option<v1::Attempt>, String> {
     let begun = Instant::now();
     loop {
-        let now = look(members, id).await?;
+        let now = read_transaction(members, id).await?;
         match now.attempt {
             Some(attempt) => return Ok(Some(attempt)),
             None if now.phase == "committed" => return Ok(None),
             None if has_ended(&now) => return Err(format!("it ended as {}: {:?}", now.phase, now.refusal)),
             None if begun.elapsed() >= MOVED_WITHIN => {
-                return Err(format!("no worker got it: {} {}", now.phase_reason, now.last_error));
+                return Err(format!("it was not assigned to a worker: {} {}", now.phase_reason, now.last_error));
             }
-            None => tokio::time::sleep(LOOK_EVERY).await,
+            None => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Trouble of processes and their disks: killed, without power, without space, standing still.
+//! Process and disk faults during a disk move. Each function returns whether its fault affected the move.
 
-use super::stage::Stage;
-use super::stage::until_live;
-use crate::harness::run_dir::RunFolder;
-use crate::history::Promise;
-use crate::scenarios::disk_full::stops_with_advice;
+use super::testbed::Testbed;
+use super::testbed::until_live;
+use crate::harness::run_dir::RunDir;
+use crate::history::Guarantee;
+use crate::scenarios::disk_full::exits_with_advice;
 use crate::scenarios::power_cut::cut_power;
 use crate::verify;
 use crate::verify::evidence::CRASH_IMAGES;
@@ -17,25 +17,24 @@ use sdm_proto::wire::v1;
 use std::ops::Range;
 use std::time::Duration;
 
-/// How long the processes of members run on without power, in milliseconds.
+/// How long members keep running after their power is cut.
 const LINGER_MS: Range<u64> = 0..300;
 
-/// How far a wall clock jumps at most, in seconds.
+/// The largest jump of a wall clock.
 const DAY_S: i64 = 86_400;
 
-/// After so long a member that accepts no connection will not answer.
+/// A member that has not responded in this time is not accepting connections.
 const UNHEARD: Duration = Duration::from_secs(1);
 
-/// A worker that woke up repeats its reports every 2 s.
+/// A resumed worker repeats its reports every 2 s.
 const LATE: Duration = Duration::from_secs(3);
 
-impl Stage<'_> {
-    /// The power of all members fails.
+impl Testbed<'_> {
     pub(super) fn power_fails(
         &mut self,
         members: &mut Endpoints,
         id: &str,
-        run: &RunFolder,
+        run: &RunDir,
         random: &mut StdRng,
     ) -> Result<bool> {
         let open = self.is_open(members, id);
@@ -48,19 +47,18 @@ impl Stage<'_> {
         Ok(open)
     }
 
-    /// The leader is killed, and started again at once.
     pub(super) fn leader_is_killed(&mut self, members: &mut Endpoints, id: &str) -> Result<bool> {
         let leader = self.leader(&self.members(0)?)?;
         let open = self.is_open(members, id);
-        let node = self.cluster.nodes.get_mut(leader).context("a member that nobody made")?;
+        let node = self.cluster.nodes.get_mut(leader).context("no such member")?;
         node.kill();
         node.start()?;
         self.is_moved(members, id);
         Ok(open)
     }
 
-    /// The leader stands still, its connections open, until another has led the move to its end; then it goes on where it
-    /// was, and must not tell what was true then.
+    /// Freezes the leader, with its connections open, until another leader has finished the move. After it resumes it
+    /// must not serve stale reads.
     pub(super) fn leader_stands_still(&mut self, id: &str) -> Result<bool> {
         let leader = self.leader(&self.members(0)?)?;
         let (paused, mut others) = self.without(leader)?;
@@ -70,20 +68,20 @@ impl Stage<'_> {
         let successor = self.leader(&others)?;
         self.pause_member(leader, false)?;
         if moved {
-            self.tells_of_now(&paused, id);
+            self.check_not_stale(&paused, id);
         }
         Ok(open && successor != leader)
     }
 
     fn pause_member(&mut self, number: usize, paused: bool) -> Result<()> {
-        let node = self.cluster.nodes.get_mut(number).context("a member that nobody made")?;
-        node.process().context("a member that does not run")?.pause(paused)
+        let node = self.cluster.nodes.get_mut(number).context("no such member")?;
+        node.process().context("the member is not running")?.pause(paused)
     }
 
-    /// The wall clocks jump, each another way, and back when the move is over.
+    /// Sets each member's wall clock to a different time until the move ends.
     pub(super) fn clocks_jump(&mut self, members: &mut Endpoints, id: &str, random: &mut StdRng) -> Result<bool> {
         for node in &self.cluster.nodes {
-            // Far enough off to be told from none at all.
+            // Large enough to be distinguishable from no jump.
             let seconds = random.random_range(60..=DAY_S);
             node.set_clock_ahead(if random.random() { seconds } else { -seconds })?;
         }
@@ -95,41 +93,41 @@ impl Stage<'_> {
         Ok(open)
     }
 
-    /// The leader's disk is full, so it stops; the others go on, and it comes back when there is room.
+    /// Fills the leader's disk so that it exits, and restarts it with free space after the move.
     pub(super) fn leader_has_no_space(&mut self, members: &mut Endpoints, id: &str) -> Result<bool> {
         let leader = self.leader(&self.members(0)?)?;
-        let node = self.cluster.nodes.get_mut(leader).context("a member that nobody made")?;
+        let node = self.cluster.nodes.get_mut(leader).context("no such member")?;
         node.fill_disk()?;
-        stops_with_advice(node, &self.history);
-        // Until its log needed more space it went on leading.
+        exits_with_advice(node, &self.history);
+        // It kept leading until its log needed more space.
         let open = self.is_open(members, id);
         self.is_moved(members, id);
-        let node = self.cluster.nodes.get_mut(leader).context("a member that nobody made")?;
+        let node = self.cluster.nodes.get_mut(leader).context("no such member")?;
         node.free_disk()?;
         node.start()?;
         Ok(open)
     }
 
-    /// The leader can open nothing and be called by nobody new. It goes on, or ends and another leads; when it may open
-    /// files again it serves, or is started as a service manager would.
+    /// Exhausts the leader's file descriptors. It may keep running or exit. Afterwards the limit is lifted, or it is
+    /// restarted as a service manager would do.
     pub(super) fn leader_has_no_descriptors(&mut self, members: &mut Endpoints, id: &str) -> Result<bool> {
         let leader = self.leader(&self.members(0)?)?;
         let open = self.is_open(members, id);
-        let node = self.cluster.nodes.get_mut(leader).context("a member that nobody made")?;
-        node.process().context("a member that does not run")?.limit_files(true)?;
+        let node = self.cluster.nodes.get_mut(leader).context("no such member")?;
+        node.process().context("the member is not running")?.limit_files(true)?;
         let (one, _) = self.without(leader)?;
         let answered = self.runtime.block_on(async { tokio::time::timeout(UNHEARD, verify::status(&one)).await });
         self.is_moved(members, id);
-        let node = self.cluster.nodes.get_mut(leader).context("a member that nobody made")?;
+        let node = self.cluster.nodes.get_mut(leader).context("no such member")?;
         if node.death().is_some() {
             node.start()?;
         } else {
-            node.process().context("a member that does not run")?.limit_files(false)?;
+            node.process().context("the member is not running")?.limit_files(false)?;
         }
         Ok(open && !matches!(answered, Ok(Ok(_))))
     }
 
-    /// The worker is killed with all that it started, and begins anew.
+    /// Kills the worker with its I/O processes, and restarts it.
     pub(super) fn worker_is_killed(
         &mut self,
         members: &mut Endpoints,
@@ -141,21 +139,20 @@ impl Stage<'_> {
         Ok(moved.is_some_and(|moved| moved.attempts > copying.number))
     }
 
-    /// The worker stands still, and goes on when another has done its work. It is trouble for the move when another attempt
-    /// had to be made.
+    /// Freezes the worker until another has done its work. This affects the move if it needed another attempt.
     pub(super) fn worker_stands_still(
         &mut self,
         members: &mut Endpoints,
         id: &str,
         copying: &v1::Attempt,
     ) -> Result<bool> {
-        let worker = self.cluster.workers.get(self.worker(copying)?).context("a worker that nobody started")?;
+        let worker = self.cluster.workers.get(self.worker(copying)?).context("no such worker")?;
         worker.pause(true)?;
         let moved = self.is_moved(members, id);
         worker.pause(false)?;
-        // What it does when it wakes up must be over before anybody looks.
+        // Its late work must finish before the checks begin.
         if let Err(why) = self.runtime.block_on(until_live(members, &copying.worker)) {
-            self.history.violated(Promise::Serves, format!("it stood still and does not come back: {why}"));
+            self.history.violated(Guarantee::Serves, format!("the paused worker did not reconnect: {why}"));
         }
         std::thread::sleep(LATE);
         Ok(moved.is_some_and(|moved| moved.attempts > copying.number))

@@ -1,25 +1,25 @@
-//! Trouble between hosts: who does not hear whom, and how slowly.
+//! Network faults during a disk move. Each function returns whether its fault affected the move.
 
-use super::stage::MEMBERS;
-use super::stage::Stage;
-use crate::history::Promise;
+use super::testbed::MEMBERS;
+use super::testbed::Testbed;
+use crate::history::Guarantee;
 use crate::verify;
 use crate::workload::Answer;
 use crate::workload::Endpoints;
 use crate::workload::has_ended;
-use crate::workload::transactions;
 use anyhow::Result;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use sdm_client::services::transactions;
 use sdm_proto::wire::v1;
 use std::ops::Range;
 use std::time::Duration;
 
-/// How long large packets are lost, in milliseconds: through some elections.
+/// Long enough for several elections.
 const LARGE_LOST_MS: Range<u64> = 3_000..12_000;
 
-impl Stage<'_> {
-    /// The leader hears no other member. It is trouble for the move when another member leads before that is over.
+impl Testbed<'_> {
+    /// Partitions the leader from the other members. This affects the move if another member takes over before it ends.
     pub(super) fn leader_alone(&mut self, id: &str, copying: &v1::Attempt, random: &mut StdRng) -> Result<bool> {
         let leader = self.leader(&self.members(0)?)?;
         let mut apart = vec![leader];
@@ -32,14 +32,14 @@ impl Stage<'_> {
         self.is_moved(&mut others, id);
         let successor = self.leader(&others)?;
         if let Ok(told) = self.runtime.block_on(verify::status(&alone)) {
-            anyhow::ensure!(!told.has_quorum || successor == leader, "the bridge loses nothing: {told:?}");
+            anyhow::ensure!(!told.has_quorum || successor == leader, "the partition has no effect: {told:?}");
         }
-        self.tells_of_now(&alone, id);
+        self.check_not_stale(&alone, id);
         self.lan.heal()?;
         Ok(open && successor != leader)
     }
 
-    /// The leader hears everybody, and nobody hears it: it learns of its successor from those who ask for votes.
+    /// Drops the leader's outgoing packets. It learns of its successor from their vote requests.
     pub(super) fn leader_unheard(&mut self, id: &str) -> Result<bool> {
         let leader = self.leader(&self.members(0)?)?;
         let (_, mut others) = self.without(leader)?;
@@ -51,7 +51,7 @@ impl Stage<'_> {
         Ok(open && successor != leader)
     }
 
-    /// Everything takes long; what a link's queue cannot hold is sent again.
+    /// Limits the bandwidth of all links.
     pub(super) fn links_are_slow(&mut self, members: &mut Endpoints, id: &str) -> Result<bool> {
         let open = self.is_open(members, id);
         self.lan.slow_down()?;
@@ -60,7 +60,7 @@ impl Stage<'_> {
         Ok(open)
     }
 
-    /// Some packets are lost, and sent again by the kernel, which waits the longer the more are lost.
+    /// Drops random packets, which makes TCP back off.
     pub(super) fn links_are_lossy(&mut self, members: &mut Endpoints, id: &str) -> Result<bool> {
         let open = self.is_open(members, id);
         self.lan.lose_packets()?;
@@ -69,16 +69,16 @@ impl Stage<'_> {
         Ok(open)
     }
 
-    /// Everything comes late, and in order. Connections are reset at first and at last.
+    /// Delays all traffic without reordering it. Connections are reset at the start and at the end.
     pub(super) fn links_are_late(&mut self, members: &mut Endpoints, id: &str) -> Result<bool> {
         let open = self.is_open(members, id);
         let late = self.lan.make_late()?;
         self.is_moved(members, id);
-        anyhow::ensure!(late.passed() > 0, "nothing went through the proxies");
+        anyhow::ensure!(late.passed() > 0, "no traffic went through the delay proxies");
         Ok(open)
     }
 
-    /// Some link on the way lets small packets through alone, and tells nobody: what is short is heard, and the rest is sent again in vain.
+    /// Silently drops large packets, like a path MTU black hole.
     pub(super) fn large_packets_are_lost(
         &mut self,
         members: &mut Endpoints,
@@ -93,7 +93,7 @@ impl Stage<'_> {
         Ok(open)
     }
 
-    /// The worker that pulls the disk and the one that sends it do not hear each other, until an attempt has failed for it.
+    /// Partitions the two workers of a copy from each other until an attempt has failed.
     pub(super) fn workers_are_separated(
         &mut self,
         members: &mut Endpoints,
@@ -107,23 +107,22 @@ impl Stage<'_> {
         Ok(failed)
     }
 
-    /// A member that no longer leads, or hears no majority, may say nothing of a move that is over. What it says must be
-    /// of now.
-    pub(super) fn tells_of_now(&self, member: &Endpoints, id: &str) {
+    /// A deposed or isolated member may fail to answer for a finished move, but must not report it as unfinished.
+    pub(super) fn check_not_stale(&self, member: &Endpoints, id: &str) {
         let call = |channel| {
             let request = v1::GetTransactionRequest { id: id.to_owned() };
             async move { transactions(channel).get_transaction(request).await }
         };
         if let Answer::Done(v1::GetTransactionResponse { transaction: Some(told), .. }) =
-            self.runtime.block_on(member.ask(call))
+            self.runtime.block_on(member.try_call(call))
             && !has_ended(&told)
         {
-            let what = format!("{} told an old state: {told:?}", member.address());
-            self.history.violated(Promise::Linearizable, what);
+            let what = format!("{} returned a stale transaction: {told:?}", member.address());
+            self.history.violated(Guarantee::Linearizable, what);
         }
     }
 
-    /// One member, and the others.
+    /// Clients for one member, and for all the others.
     pub(super) fn without(&self, number: usize) -> Result<(Endpoints, Endpoints)> {
         let mut members = self.members(0)?.each();
         let one = members.remove(number);

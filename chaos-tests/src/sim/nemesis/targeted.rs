@@ -1,6 +1,5 @@
-//! Ambushes: faults that follow each other, each begun at the instant in which a certain mistake would show. Drawn by
-//! chance they would meet once in thousands of runs. What is waited for is heard in the product's log, or seen at the
-//! storage.
+//! Targeted faults: sequences timed to the moment at which a specific bug would show, which random faults would hit
+//! once in thousands of runs. They are triggered by log events and storage changes.
 
 use super::Nemesis;
 use super::between;
@@ -15,35 +14,34 @@ use sdm_proto::limits::lease_kept_ms;
 use std::time::Duration;
 use turmoil::Sim;
 
-/// How long a member that is to forget or to restart is down.
+/// The downtime of a host that only needs to restart.
 const SHORTLY: Duration = Duration::from_millis(40);
 
-/// How long a vote, or work on a placement, is waited for.
-const PATIENCE: Duration = Duration::from_secs(8);
+/// How long to wait for a vote, or for work on a placement.
+const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long the member that got the vote is alone: time for another one to lead, and to commit something.
+/// How long the candidate is isolated: enough for another member to be elected and commit an entry.
 const ALONE: Duration = Duration::from_secs(7);
 
-/// How long after its return a worker's late report is waited for.
+/// How long to wait for a late report after its worker reconnects.
 const REPORTED_WITHIN: Duration = Duration::from_secs(4);
 
-/// What comes next, and when.
+/// The current stage of a targeted fault.
 #[derive(Debug)]
-pub(super) enum Ambush {
-    /// Two halves of the members reach each other over this one alone; it is about to give somebody its vote.
+pub(super) enum TargetedFault {
+    /// `voter` is the only link between two halves of the cluster, and is about to vote.
     Votes { voter: String, halves: [Vec<String>; 2], until: Duration },
-    /// The vote has arrived at this time. Whoever gave it loses its power, and the way to the half with the one that got
-    /// it: it is asked for the same vote by the half that knows of no election.
+    /// The vote reaches the candidate at `at`. The voter then loses power and is cut off from the candidate's half, so
+    /// the other half asks for its vote in the same term.
     VoteArrives { voter: String, with: Vec<String>, without: Vec<String>, at: Duration },
-    /// Some worker is about to make a placement.
+    /// Waiting for a worker to start building a placement.
     Builds { until: Duration },
-    /// This worker has finished what it does and cannot say so. From this time on nobody else's work comes to an end, so
-    /// that it is back, with a report of an attempt that was closed, while the next attempt runs.
+    /// `worker` is partitioned and cannot report. At `at` the other workers hang, so that it returns with a report for
+    /// a closed attempt while the next attempt is running.
     Reports { worker: String, at: Duration, back: Duration },
-    /// This worker is to get no answer from the storage; once it waits for one it is killed, and the call is done all the
-    /// same, later.
+    /// Waiting for `worker` to block on a storage call. It is then killed, and the call takes effect later.
     Dies { worker: String, until: Duration },
-    /// Until this time more late reports are to be refused than these.
+    /// Waiting for the number of refused late reports to exceed `before`.
     Refuses { until: Duration, before: u64 },
 }
 
@@ -52,14 +50,14 @@ fn late_reports() -> u64 {
 }
 
 impl Nemesis {
-    /// Begins one, where there is none and the members are well.
-    pub(super) fn lay_ambush(&mut self, sim: &mut Sim<'_>, now: Duration) {
-        if self.ambush.is_some() {
+    /// Starts a targeted fault, unless one is in progress or the cluster is unsuitable.
+    pub(super) fn start_targeted(&mut self, sim: &mut Sim<'_>, now: Duration) {
+        if self.targeted.is_some() {
             return;
         }
         if self.plan().workers > 1 && self.random.random_range(0..2) == 0 {
             self.shared.storage.journal.take_builder();
-            self.ambush = Some(Ambush::Builds { until: now + PATIENCE });
+            self.targeted = Some(TargetedFault::Builds { until: now + TIMEOUT });
             return;
         }
         let mut members = self.members();
@@ -69,43 +67,43 @@ impl Nemesis {
         members.shuffle(&mut self.random);
         let second = members.split_off(members.len() / 2);
         let halves = [members, second];
-        self.start(sim, Fault::Cut("bridge", between(&halves[0], &halves[1])), now, PATIENCE + SHORTLY * 4);
+        self.start(sim, Fault::Cut("bridge", between(&halves[0], &halves[1])), now, TIMEOUT + SHORTLY * 4);
         self.start(sim, Fault::Down("power-cut", vec![voter.clone()]), now, SHORTLY);
         log_probe::take_votes();
-        self.ambush = Some(Ambush::Votes { voter, halves, until: now + PATIENCE });
+        self.targeted = Some(TargetedFault::Votes { voter, halves, until: now + TIMEOUT });
     }
 
-    /// The storage answers all calls, but for one of this worker.
+    /// Makes the storage ignore the next namespace call of this worker, or of none.
     pub(super) fn leave_unanswered(&self, worker: Option<&str>) {
         if let Some(nfs) = &self.shared.storage.nfs {
             nfs.answer_all_but(worker);
         }
     }
 
-    /// Strikes when what was waited for is there.
-    pub(super) fn spring(&mut self, sim: &mut Sim<'_>, now: Duration) {
-        self.ambush = match self.ambush.take() {
+    /// Advances the targeted fault when its trigger has occurred.
+    pub(super) fn advance_targeted(&mut self, sim: &mut Sim<'_>, now: Duration) {
+        self.targeted = match self.targeted.take() {
             None => None,
             Some(
-                Ambush::Votes { until, .. }
-                | Ambush::Builds { until }
-                | Ambush::Dies { until, .. }
-                | Ambush::Refuses { until, .. },
+                TargetedFault::Votes { until, .. }
+                | TargetedFault::Builds { until }
+                | TargetedFault::Dies { until, .. }
+                | TargetedFault::Refuses { until, .. },
             ) if until <= now => {
                 self.leave_unanswered(None);
                 None
             }
-            Some(Ambush::Votes { voter, halves, until }) => {
+            Some(TargetedFault::Votes { voter, halves, until }) => {
                 let given = log_probe::take_votes().into_iter().find(|vote| vote.voter == voter);
                 let got_it = |half: &[String]| given.as_ref().is_some_and(|vote| half.contains(&vote.candidate));
                 let at = now + self.plan().latency.1;
                 Some(match halves {
-                    [with, without] if got_it(&with) => Ambush::VoteArrives { voter, with, without, at },
-                    [without, with] if got_it(&with) => Ambush::VoteArrives { voter, with, without, at },
-                    halves => Ambush::Votes { voter, halves, until },
+                    [with, without] if got_it(&with) => TargetedFault::VoteArrives { voter, with, without, at },
+                    [without, with] if got_it(&with) => TargetedFault::VoteArrives { voter, with, without, at },
+                    halves => TargetedFault::Votes { voter, halves, until },
                 })
             }
-            Some(Ambush::VoteArrives { voter, with, without, at }) if at <= now => {
+            Some(TargetedFault::VoteArrives { voter, with, without, at }) if at <= now => {
                 if !self.away().contains(&voter) {
                     self.shared.coverage().count("struck-at-a-vote");
                     let others = [without, vec![voter.clone()]].concat();
@@ -114,29 +112,31 @@ impl Nemesis {
                 }
                 None
             }
-            Some(Ambush::Builds { until }) => Some(match self.shared.storage.journal.take_builder() {
-                None => Ambush::Builds { until },
+            Some(TargetedFault::Builds { until }) => Some(match self.shared.storage.journal.take_builder() {
+                None => TargetedFault::Builds { until },
                 Some(worker) if self.plan().nfs && self.random.random_range(0..4) > 0 => {
                     self.leave_unanswered(Some(&worker));
-                    Ambush::Dies { worker, until: now + PATIENCE }
+                    TargetedFault::Dies { worker, until: now + TIMEOUT }
                 }
                 Some(worker) => {
-                    // So long a leader keeps its session, whose clock may be slow.
+                    // The leader keeps the session this long, and its clock may be slow.
                     let kept = Duration::from_millis(lease_kept_ms(SESSION_TTL.as_millis() as u64));
                     let back = kept + millis(&mut self.random, 2_000, 5_000);
                     let links = between(std::slice::from_ref(&worker), &self.plan().member_names());
                     self.start(sim, Fault::Cut("worker-cut-off", links), now, back);
-                    Ambush::Reports { worker, at: now + SESSION_TTL / 2, back: now + back }
+                    TargetedFault::Reports { worker, at: now + SESSION_TTL / 2, back: now + back }
                 }
             }),
-            Some(Ambush::Reports { worker, at, back }) if at <= now => {
+            Some(TargetedFault::Reports { worker, at, back }) if at <= now => {
                 let others = self.plan().worker_names().into_iter().filter(|name| *name != worker);
                 for other in others.collect::<Vec<_>>() {
                     self.start(sim, Fault::HungStorage(other), now, back.saturating_sub(now) + REPORTED_WITHIN);
                 }
-                Some(Ambush::Refuses { until: back + REPORTED_WITHIN, before: late_reports() })
+                Some(TargetedFault::Refuses { until: back + REPORTED_WITHIN, before: late_reports() })
             }
-            Some(Ambush::Dies { worker, .. }) if self.shared.storage.nfs.as_ref().is_some_and(Nfs::has_caller) => {
+            Some(TargetedFault::Dies { worker, .. })
+                if self.shared.storage.nfs.as_ref().is_some_and(Nfs::has_caller) =>
+            {
                 if !self.away().contains(&worker) {
                     let hangs = millis(&mut self.random, 500, 20_000);
                     self.start(sim, Fault::HungStorage(worker.clone()), now, hangs);
@@ -145,7 +145,7 @@ impl Nemesis {
                 self.leave_unanswered(None);
                 None
             }
-            Some(Ambush::Refuses { before, .. }) if late_reports() > before => {
+            Some(TargetedFault::Refuses { before, .. }) if late_reports() > before => {
                 self.shared.coverage().count("struck-at-a-report");
                 None
             }
