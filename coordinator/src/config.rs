@@ -1,4 +1,4 @@
-//! What a member is told when it starts.
+//! The startup settings of a member.
 
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::names::Name;
@@ -13,7 +13,10 @@ use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// How a member begins. On a folder that already holds one, all three mean `Resume`.
+/// The version that this build reports to the cluster.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// How a member starts. If the data directory already holds a member, all three mean `Resume`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
     /// Founds a new cluster.

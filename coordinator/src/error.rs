@@ -1,5 +1,6 @@
-//! Why a member ended, in the words that its operator needs.
+//! The errors that stop a member, with their reason codes and hints.
 
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::FatalError;
@@ -19,7 +20,7 @@ pub enum MemberError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// What the member has to do next cannot be read or written.
-    #[error("cannot {operation} {file} in the data folder: {source}")]
+    #[error("cannot {operation} {file} in the data directory: {source}")]
     Pending {
         /// What was tried.
         operation: &'static str,
@@ -32,10 +33,10 @@ pub enum MemberError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// An empty folder, and nobody said what to do with it.
-    #[error("the data folder {} holds no member yet", .0.display())]
+    #[error("the data directory {} does not contain a member", .0.display())]
     NothingThere(PathBuf),
     /// The folder is another member's.
-    #[error("the data folder holds member {found}, not {asked}")]
+    #[error("the data directory belongs to member {found}, not {asked}")]
     AnotherName {
         /// The name in the folder.
         found: String,
@@ -43,16 +44,16 @@ pub enum MemberError {
         asked: String,
     },
     /// The identity is there, and what it voted and acknowledged is not.
-    #[error("the data folder says whose it is, and its log is gone")]
+    #[error("the data directory has a member identity, but its Raft log is missing")]
     LogGone,
     /// Without a secret, beyond loopback.
-    #[error("{0} is not a loopback address, and there is no cluster secret")]
+    #[error("refusing to listen on {0} without a cluster secret: it is not a loopback address")]
     Exposed(String),
     /// Others could not reach it.
-    #[error("other members cannot reach this one at {0}")]
+    #[error("other members cannot reach this member at {0}")]
     NotReachable(String),
     /// The port cannot be opened.
-    #[error("cannot listen at {address}: {source}")]
+    #[error("cannot listen on {address}: {source}")]
     Listen {
         /// Where.
         address: String,
@@ -60,24 +61,23 @@ pub enum MemberError {
         source: io::Error,
     },
     /// The server ended by itself.
-    #[error("the server at the member's port ended: {0}")]
+    #[error("the member's gRPC server stopped: {0}")]
     Serve(String),
     /// The cluster refused for good.
     #[error("{0}")]
     Refused(Refusal),
     /// Raft's settings do not fit together.
-    #[error("the settings of Raft are impossible: {0}")]
+    #[error("invalid Raft settings: {0}")]
     Settings(String),
     /// The disk failed.
     #[error(transparent)]
     Disk(#[from] FatalError),
     /// Raft ended, and the disk is not the reason.
-    #[error("Raft ended on this member: {0}")]
+    #[error("Raft stopped on this member: {0}")]
     Raft(String),
 }
 
-const FOLDER_HINT: &str =
-    "starting it again does not mend it: see to the data folder and its disk, or replace the member";
+const FOLDER_HINT: &str = "restarting does not fix this: check the data directory and its disk, or replace the member";
 
 /// One rule for whatever reads a folder, a member as well as who looks into it: damage is told apart from
 /// what a newer version wrote, and from a disk or a host that is in the way.
@@ -95,51 +95,64 @@ impl MemberError {
     pub fn refusal(&self) -> Refusal {
         let (class, reason, hint) = match self {
             Self::Refused(refusal) => return refusal.clone(),
-            Self::Folder(OpenFolderError::InUse { .. }) => (Class::Precondition, "FOLDER_IN_USE", ""),
-            Self::Folder(OpenFolderError::Foreign { .. }) => (Class::Precondition, "FOLDER_NOT_EMPTY", ""),
+            Self::Folder(OpenFolderError::InUse { .. }) => (Class::Precondition, Reason::FolderInUse, ""),
+            Self::Folder(OpenFolderError::Foreign { .. }) => (Class::Precondition, Reason::FolderNotEmpty, ""),
             Self::Folder(OpenFolderError::Log { source, .. }) if source.kind() == io::ErrorKind::InvalidData => {
-                (Class::Aborted, "LOG_UNUSABLE", FOLDER_HINT)
+                (Class::Aborted, Reason::LogUnusable, FOLDER_HINT)
             }
-            Self::Folder(_) => (Class::Internal, "FOLDER_UNUSABLE", ""),
+            Self::Folder(_) => (Class::Internal, Reason::FolderUnusable, ""),
             Self::Identity(IdentityError::Gone(_)) => (
                 Class::Aborted,
-                "IDENTITY_GONE",
-                "keep the folder as it is, and replace the member: start a new one on an empty folder with --join, \
-                 then `sdm member replace OLD --with NEW`; what an interrupted `sdm backup restore` or `sdm bench \
-                 fill` left is removed, and that repeated",
+                Reason::IdentityGone,
+                "leave the data directory unchanged and replace the member: start a new one on an empty \
+                     directory with --join, then run `sdm member replace OLD --with NEW`; if an interrupted `sdm \
+                     backup restore` or `sdm bench fill` left this directory, delete it and repeat that command",
             ),
-            Self::Identity(error) => (unusable(error.is_damage(), error.is_newer()), "IDENTITY_UNUSABLE", FOLDER_HINT),
-            Self::Pending { .. } => {
-                (Class::Internal, "FOLDER_UNUSABLE", "check the data folder, its owner and its disk")
+            Self::Identity(error) => {
+                (unusable(error.is_damage(), error.is_newer()), Reason::IdentityUnusable, FOLDER_HINT)
             }
-            Self::Open(OpenError::Writer(_)) => (Class::Internal, "LOG_UNUSABLE", ""),
-            Self::Open(error) => (unusable(error.is_damage(), error.is_newer()), "LOG_UNUSABLE", FOLDER_HINT),
+            Self::Pending { .. } => {
+                (Class::Internal, Reason::FolderUnusable, "check the data directory, its owner and its disk")
+            }
+            Self::Open(OpenError::Writer(_)) => (Class::Internal, Reason::LogUnusable, ""),
+            Self::Open(error) => (unusable(error.is_damage(), error.is_newer()), Reason::LogUnusable, FOLDER_HINT),
             Self::NothingThere(_) => (
                 Class::Invalid,
-                "NO_MEMBER_HERE",
-                "give --join ADDR with the address of any member of its cluster; --bootstrap founds a new cluster, and is right for its \
-                 first member only",
+                Reason::NoMemberHere,
+                "pass --join ADDR with the address of any member of the cluster; use --bootstrap only for \
+                     the first member of a new cluster",
             ),
-            Self::AnotherName { .. } => {
-                (Class::Conflict, "ANOTHER_NAME", "give that --name, or another --data-dir for a new member")
-            }
+            Self::AnotherName { .. } => (
+                Class::Conflict,
+                Reason::AnotherName,
+                "pass that name as --name, or use another --data-dir for a new member",
+            ),
             Self::LogGone => (
                 Class::Aborted,
-                "LOG_GONE",
-                "this member must not vote again: `sdm member remove` it, then start it with --join on an empty folder",
+                Reason::LogGone,
+                "this member must not vote again: remove it with `sdm member remove`, then start it with \
+                     --join on an empty data directory",
             ),
-            Self::Exposed(_) => {
-                (Class::Denied, "SECRET_NEEDED", "give --secret-file with the cluster's secret, or listen at 127.0.0.1")
+            Self::Exposed(_) => (
+                Class::Denied,
+                Reason::SecretNeeded,
+                "pass --secret-file with the cluster secret, or listen on 127.0.0.1",
+            ),
+            Self::NotReachable(_) => (
+                Class::Invalid,
+                Reason::AdvertiseNeeded,
+                "pass --advertise HOST:PORT with the address at which the other members reach this host",
+            ),
+            Self::Listen { .. } => (
+                Class::Precondition,
+                Reason::CannotListen,
+                "choose another --listen address, or stop the process that uses this one",
+            ),
+            Self::Serve(_) | Self::Settings(_) => (Class::Internal, Reason::MemberFailed, ""),
+            Self::Disk(_) => (Class::Internal, Reason::DiskFailed, ""),
+            Self::Raft(_) => {
+                (Class::Internal, Reason::RaftFailed, "restart the member, and report this error with the member's log")
             }
-            Self::NotReachable(_) => {
-                (Class::Invalid, "ADVERTISE_NEEDED", "give --advertise HOST:PORT, as the other members see this host")
-            }
-            Self::Listen { .. } => {
-                (Class::Precondition, "CANNOT_LISTEN", "choose another --listen, or stop what listens there")
-            }
-            Self::Serve(_) | Self::Settings(_) => (Class::Internal, "MEMBER_FAILED", ""),
-            Self::Disk(_) => (Class::Internal, "DISK_FAILED", ""),
-            Self::Raft(_) => (Class::Internal, "RAFT_FAILED", "start the member again; report this with its log"),
         };
         Refusal::new(class, reason, self.to_string()).hint(hint)
     }

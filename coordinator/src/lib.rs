@@ -1,14 +1,29 @@
-//! The member of sdm: services, proposals, reads, worker gateway and garbage collector.
+//! The sdm coordinator: one member of the Raft cluster, with its gRPC services.
 //!
 //! ```text
-//!  port ─ door ─ guard ─ services, gateway ──┐            collector
-//!                        raft/service        │ propose, read, keep_alive
-//!                             │             Core ── route ─▶ leader (here, or one hop)
-//!                           openraft ◀───────┘ ◀── timekeeper (leader)
-//!                        raft/network ─▶ other members
+//!  port ─ readiness ─ guard ─ services, gateway ──┐            collector
+//!                             raft/service        │ propose, read, keep_alive
+//!                                  │             Core ── leader_routing ─▶ leader (here, or one hop)
+//!                                openraft ◀───────┘ ◀── timekeeper (leader)
+//!                             raft/network ─▶ other members
 //! ```
 //!
-//! It decides nothing about storage: `sdm-state` does, inside `apply`.
+//! This crate makes no decisions about storage. `sdm-state` makes them, inside `apply`.
+//!
+//! # Layout
+//!
+//! Each line imports only the lines above it.
+//!
+//! - `config`, `error`: settings and exit errors.
+//! - `consensus`: [`Core`], the handle for proposals, reads and session leases.
+//! - `raft`, `membership`: Raft RPCs and membership changes.
+//! - `background`: periodic tasks.
+//! - `present`: converts state rows to API messages.
+//! - `request`: helpers that the request handlers share.
+//! - `gateway`: the streams to workers.
+//! - `services`: the gRPC services.
+//! - `server`: routes, readiness, peer checks and health.
+//! - `lifecycle`: bootstrap, join, startup and shutdown.
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,5 @@
-//! A small world for unit tests, made only by commands: cluster, worker `a`, domains nfs1 and nfs2,
-//! and in nfs1 the raw disk web-01 of 1 MiB. It fails loudly where a command is refused.
+//! A state fixture for unit tests, built only from commands: a cluster, worker `a`, the domains nfs1 and nfs2, and
+//! optionally the 1 MiB raw disk web-01 in nfs1. It panics if a command is refused.
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
@@ -60,13 +60,18 @@ pub(crate) fn identity(label: &str) -> WorkerIdentity {
 impl Sample {
     /// Cluster, worker, two domains.
     pub(crate) fn new() -> Self {
+        Self::at_level(sdm_state::tables::members::FEATURE_LEVEL_MAX)
+    }
+
+    /// Like `new`, but founds the cluster at this feature level.
+    pub(crate) fn at_level(feature_level_max: u32) -> Self {
         let mut sample = Self { state: State::default(), index: 0, clock_ms: 1_000 };
         let member = AddMember {
             name: name("m1"),
             address: "m1.example:7400".to_owned(),
             incarnation: "1".to_owned(),
             version: "0.1.0".to_owned(),
-            feature_level_max: 1,
+            feature_level_max,
         };
         let cluster_id = ClusterId::derive("sample", &[]);
         sample.apply(Command::Found(Found {
@@ -248,7 +253,6 @@ impl Sample {
 
     /// Deletes a disk of nfs1 that nobody uses and that can be restored for a minute; its trash.
     pub(crate) fn delete_to_trash(&mut self, disk: &str) -> Token {
-        self.raise_feature_level(2);
         let domain = self.domain("nfs1").id;
         self.begin(Spec::Garbage(GarbageOrder::SetRetention { domain, retention_ms: Some(60_000) }));
         self.delete(disk);

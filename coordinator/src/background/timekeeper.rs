@@ -1,6 +1,5 @@
-//! The timekeeper: while this member leads, it runs the stopwatch, proposes a Tick when something
-//! in the state falls due, and ends sessions that were not heard from. It sleeps until the next
-//! such moment; it decides nothing that `apply` does not decide again.
+//! Advances the cluster clock while this member is the leader: proposes a `Tick` when a deadline in the state is due,
+//! and expires sessions that were not renewed.
 
 use crate::consensus::core::Core;
 use crate::consensus::propose::WriteError;
@@ -63,7 +62,11 @@ async fn lead(core: &Core, leader: LeaderId) {
     };
     core.inner.stopwatch.start(leader, begun.state.meta.clock_ms);
     core.inner.leases.begin(leader, &begun.state, core.clock().now_ms());
-    tracing::info!(term = leader.term, clock_ms = begun.state.meta.clock_ms, "this member leads and keeps the time");
+    tracing::info!(
+        term = leader.term,
+        clock_ms = begun.state.meta.clock_ms,
+        "became the leader and started the cluster clock"
+    );
     drop(begun);
     loop {
         applied.borrow_and_update();
@@ -113,7 +116,7 @@ async fn tick(core: &Core, leader: LeaderId, before: &Arc<StateView>) {
         Ok(_) if tick_due_ms(&core.view()) == tick_due_ms(before) => tokio::time::sleep(PAUSE).await,
         Ok(_) => {}
         Err(error) => {
-            tracing::debug!(?error, "the tick was not written");
+            tracing::debug!(?error, "failed to write a tick");
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -122,20 +125,24 @@ async fn tick(core: &Core, leader: LeaderId, before: &Arc<StateView>) {
 /// Ends sessions, within this leadership only. Until the outcome is known they are not renewed.
 async fn expire(core: &Core, leader: LeaderId, sessions: Vec<SessionRef>) {
     for session in &sessions {
-        tracing::info!(session = session.id, epoch = session.epoch, "nothing was heard within the lease: it expires");
+        tracing::info!(
+            session = session.id,
+            epoch = session.epoch,
+            "expiring a session: no keepalive arrived within its lease"
+        );
     }
     loop {
         let command = Command::ExpireSessions { sessions: sessions.clone() };
         match write_here(core, leader, command.into(), rand::random()).await {
             Ok(_) => return,
             Err(WriteError::NotAppended(refusal) | WriteError::Refused(refusal)) => {
-                tracing::debug!(%refusal, "the expiry was not written");
+                tracing::debug!(%refusal, "failed to write a session expiry");
                 core.inner.leases.not_expired(&sessions);
                 tokio::time::sleep(PAUSE).await;
                 return;
             }
             Err(WriteError::Unknown(refusal)) => {
-                tracing::debug!(%refusal, "whether the expiry was written is not known");
+                tracing::debug!(%refusal, "the outcome of a session expiry is unknown");
                 tokio::time::sleep(PAUSE).await;
             }
         }

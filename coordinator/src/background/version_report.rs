@@ -1,9 +1,8 @@
-//! Versions and feature levels: a member tells the cluster after each start which version it runs
-//! and which behaviour it supports, if that changed; and whoever leads raises the cluster's feature
-//! level as soon as every member, learners included, supports the next one. `apply` looks again.
+//! Reports this member's version and highest feature level after each start. On the leader, also raises the cluster's
+//! feature level as soon as every member, including learners, supports a higher one.
 
+use crate::config::VERSION;
 use crate::consensus::core::Core;
-use crate::lifecycle::join::VERSION;
 use sdm_proto::limits;
 use sdm_state::Command;
 use sdm_state::State;
@@ -62,7 +61,8 @@ async fn raise(core: &Core) {
             let from = view.state.meta.feature_level;
             drop(view);
             let raised = core.propose(Command::RaiseFeatureLevel { level }, Instant::now() + limits::LEADER_WAIT).await;
-            tracing::info!(from, to = level, answer = ?raised.map(|done| done.reply), "raising the feature level");
+            let answer = raised.map(|done| done.reply);
+            tracing::info!(event = "feature_level_raising", from, to = level, ?answer, "raising the feature level");
             tokio::time::sleep(RETRY).await;
             continue;
         }
@@ -93,7 +93,7 @@ mod tests {
     use sdm_state::command::AddMember;
 
     fn sample(levels: &[u32]) -> Sample {
-        let mut sample = Sample::new();
+        let mut sample = Sample::at_level(7);
         sample.apply(Command::ReportMember { id: 1, version: "one".to_owned(), feature_level_max: levels[0] });
         for level in &levels[1..] {
             sample.apply(Command::AddMember(AddMember {
@@ -108,12 +108,14 @@ mod tests {
     }
 
     #[test]
-    fn the_level_rises_to_what_all_support_and_who_holds_it_back_is_named() {
-        assert_eq!(sample(&[1]).state.meta.feature_level, 1, "the sample is at the first level");
-        assert_eq!(next_level(&sample(&[2, 3]).state, 4), Some(2));
-        let held = sample(&[1, 2]).state;
-        assert_eq!(next_level(&held, 4), None);
-        assert_eq!(held_back(&held), Some((2, vec!["m1 (runs one)".to_owned()])));
-        assert_eq!(held_back(&sample(&[1]).state), None, "nobody supports more");
+    fn the_level_rises_to_what_all_members_support_and_outdated_members_are_named() {
+        assert_eq!(next_level(&sample(&[8, 9]).state, 9), Some(8));
+        let held = sample(&[7, 8]).state;
+        assert_eq!(next_level(&held, 8), None);
+        assert_eq!(held_back(&held), Some((8, vec!["m1 (runs one)".to_owned()])));
+        let mut alone = sample(&[7]);
+        assert_eq!(held_back(&alone.state), None, "no member supports a higher level");
+        alone.raise_feature_level(8);
+        assert_eq!(next_level(&alone.state, 8), None);
     }
 }

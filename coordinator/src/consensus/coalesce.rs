@@ -1,6 +1,5 @@
-//! Rounds: many callers ask the same kind of question of the leader at once; whoever waits when a
-//! round starts shares it. One round is in flight at a time, so the cost does not grow with the
-//! callers.
+//! Batches concurrent requests to the leader. All callers that are waiting when a round starts share its result. Only
+//! one round is in flight at a time, so the cost does not grow with the number of callers.
 
 use sdm_proto::refusal::Refusal;
 use std::future::Future;
@@ -19,14 +18,14 @@ pub(crate) struct Waiter<Q, A> {
 }
 
 /// Where callers ask.
-pub(crate) struct Rounds<Q, A> {
+pub(crate) struct Coalescer<Q, A> {
     queue: mpsc::Sender<Waiter<Q, A>>,
 }
 
 /// The other end, for `drive`.
 pub(crate) type Waiters<Q, A> = mpsc::Receiver<Waiter<Q, A>>;
 
-impl<Q, A> Rounds<Q, A> {
+impl<Q, A> Coalescer<Q, A> {
     /// Both ends.
     pub fn new() -> (Self, Waiters<Q, A>) {
         let (queue, waiters) = mpsc::channel(WAITING_MAX);
@@ -89,7 +88,7 @@ mod tests {
 
     #[tokio::test]
     async fn callers_that_wait_together_share_one_round_and_never_an_earlier_one() {
-        let (rounds, waiters) = Rounds::<u32, usize>::new();
+        let (rounds, waiters) = Coalescer::<u32, usize>::new();
         let (started, go) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
         let round = {
             let (started, go) = (started.clone(), go.clone());
@@ -119,7 +118,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_caller_whose_deadline_passes_gets_no_answer() {
-        let (rounds, waiters) = Rounds::<(), ()>::new();
+        let (rounds, waiters) = Coalescer::<(), ()>::new();
         tokio::spawn(drive(waiters, CancellationToken::new(), |_, _| std::future::pending()));
         assert_eq!(rounds.ask((), Instant::now()).await, None);
     }

@@ -1,17 +1,16 @@
-//! The handle that every service and every loop of a member works with: propose, read, keep
-//! sessions alive, look at what was applied. It hides who leads and where. It knows nothing of
-//! what the commands mean.
+//! The handle that services and background tasks use to propose, read, renew sessions and watch the applied state. It
+//! hides which member is the leader, and does not interpret commands.
 
-use crate::consensus::coalesce::Rounds;
-use crate::consensus::display_clock::ShownClock;
-use crate::consensus::forward::Lines;
-use crate::consensus::identity_check::Standing;
+use crate::consensus::coalesce::Coalescer;
+use crate::consensus::display_clock::DisplayClock;
+use crate::consensus::forward::Forwarder;
+use crate::consensus::identity_check::LocalIdentity;
 use crate::consensus::keepalive::Leases;
 use crate::consensus::keepalive::Renewal;
 use crate::consensus::leadership::Leadership;
 use crate::consensus::peers::Peers;
 use crate::consensus::reachability::Reachability;
-use crate::consensus::stop_reason::Ending;
+use crate::consensus::stop_reason::StopReason;
 use crate::consensus::stopwatch::Stopwatch;
 use futures_util::future::BoxFuture;
 use sdm_proto::auth::CallCredentials;
@@ -95,17 +94,17 @@ pub(crate) struct Inner {
     pub leadership: watch::Receiver<Leadership>,
     pub clock: Arc<dyn Clock>,
     pub peers: Peers,
-    pub lines: Lines,
+    pub forwarder: Forwarder,
     pub stopwatch: Stopwatch,
-    pub shown_clock: ShownClock,
+    pub display_clock: DisplayClock,
     pub leases: Leases,
-    pub reads: Rounds<(), LogId>,
-    pub renewals: Rounds<Vec<SessionRef>, Renewal>,
+    pub reads: Coalescer<(), LogId>,
+    pub renewals: Coalescer<Vec<SessionRef>, Renewal>,
     pub reachability: Reachability,
-    pub standing: Standing,
+    pub local: LocalIdentity,
     /// Held by whoever changes the membership.
     pub membership: tokio::sync::Mutex<()>,
-    pub ending: Ending,
+    pub stop_reason: StopReason,
     pub closing: CancellationToken,
 }
 

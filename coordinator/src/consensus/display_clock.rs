@@ -1,6 +1,5 @@
-//! The cluster's clock as people are shown it. It moves only with entries, which may be a minute
-//! apart; what is shown goes on between them with this machine's boot-time clock, so that ages and
-//! remaining times do not stand still. Nothing is ever decided by it.
+//! The cluster clock for display. The real clock advances only with log entries, which may be a minute apart, so this
+//! one adds local elapsed time to keep ages and countdowns moving. No decision uses it.
 
 use crate::consensus::core::Core;
 use sdm_state::State;
@@ -16,9 +15,9 @@ struct Anchor {
 
 /// What this member knows of the clock's course.
 #[derive(Debug, Default)]
-pub(crate) struct ShownClock(Mutex<Anchor>);
+pub(crate) struct DisplayClock(Mutex<Anchor>);
 
-impl ShownClock {
+impl DisplayClock {
     /// The clock as it is shown `now_ms`, given what was applied. It runs on for no longer than one
     /// entry may move the clock: without a quorum the cluster's time stands still.
     pub fn at(&self, clock_ms: u64, run_on_max_ms: u64, now_ms: u64) -> u64 {
@@ -34,7 +33,7 @@ impl Core {
     /// The cluster's clock, for display alone.
     pub(crate) fn shown_clock_ms(&self, state: &State) -> u64 {
         let meta = &state.meta;
-        self.inner.shown_clock.at(meta.clock_ms, meta.settings.clock_step_max_ms, self.clock().now_ms())
+        self.inner.display_clock.at(meta.clock_ms, meta.settings.clock_step_max_ms, self.clock().now_ms())
     }
 }
 
@@ -63,7 +62,7 @@ mod tests {
 
     #[test]
     fn it_runs_on_between_entries_but_not_for_ever_and_never_back() {
-        let clock = ShownClock::default();
+        let clock = DisplayClock::default();
         assert_eq!(clock.at(1_000, 120_000, 50), 1_000);
         assert_eq!(clock.at(1_000, 120_000, 30_050), 31_000);
         assert_eq!(clock.at(20_000, 120_000, 30_060), 20_000, "the cluster's own clock decides");

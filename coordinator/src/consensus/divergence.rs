@@ -1,6 +1,5 @@
-//! Comparing states: this member enters the hashes that its state had after certain entries, and
-//! looks at what all entered. If its state is not that of the majority, it stops; while there is no
-//! majority, writes are refused. What the hashes say is judged by the state crate.
+//! Detects diverged state. Each member reports its state hash at fixed log positions. A member whose hash differs from
+//! the majority's stops, and writes are refused while no hash has a majority. The state crate computes the verdict.
 
 use crate::consensus::core::Core;
 use crate::consensus::propose::WriteError;
@@ -30,8 +29,8 @@ const HASH_SHOWN: usize = 16;
 /// Runs until the member closes.
 pub(crate) async fn run(core: Core) {
     tokio::select! {
-        () = judge(&core) => {}
-        () = enter(&core) => {}
+        () = watch_verdict(&core) => {}
+        () = report_hashes(&core) => {}
         () = core.closing().cancelled() => {}
     }
 }
@@ -46,21 +45,21 @@ fn verdict(view: &StateView) -> Verdict {
 }
 
 /// Looks at what was entered, after every change.
-async fn judge(core: &Core) {
+async fn watch_verdict(core: &Core) {
     let mut applied = core.watch();
-    let mut told = None;
+    let mut logged = None;
     loop {
         applied.borrow_and_update();
         let view = core.view();
         match verdict(&view) {
-            Verdict::Agrees => told = None,
-            Verdict::Parted(parted) => core.inner.ending.end(has_parted(core, &view, &parted)),
+            Verdict::Agrees => logged = None,
+            Verdict::Parted(parted) => core.inner.stop_reason.set(diverged(core, &view, &parted)),
             Verdict::Split(split) => {
-                core.inner.stopwatch.stand();
-                if told != Some(split.index) {
-                    tracing::error!(index = split.index, "{}", is_split(&view, &split));
+                core.inner.stopwatch.pause();
+                if logged != Some(split.index) {
+                    tracing::error!(index = split.index, "{}", no_majority(&view, &split));
                 }
-                told = Some(split.index);
+                logged = Some(split.index);
             }
         }
         drop(view);
@@ -71,7 +70,7 @@ async fn judge(core: &Core) {
 }
 
 /// Enters the last hash, unless that was done.
-async fn enter(core: &Core) {
+async fn report_hashes(core: &Core) {
     let mut applied = core.watch();
     loop {
         applied.borrow_and_update();
@@ -90,7 +89,7 @@ async fn enter(core: &Core) {
         let entered = core.propose(command, Instant::now() + limits::LEADER_WAIT).await;
         match entered.map(|proposed| proposed.reply) {
             Ok(sdm_state::Reply::Refused(refusal)) | Err(refusal) => {
-                tracing::debug!(%refusal, "the state's hash was not entered");
+                tracing::debug!(%refusal, "failed to report the state hash");
                 tokio::time::sleep(RETRY).await;
             }
             Ok(_) => {}
@@ -114,11 +113,11 @@ pub(crate) async fn check(core: &Core, command: &Command) -> Result<(), WriteErr
             match verdict(&view) {
                 Verdict::Agrees => return Ok(()),
                 Verdict::Parted(parted) => {
-                    let reason = has_parted(core, &view, &parted);
+                    let reason = diverged(core, &view, &parted);
                     return Err(WriteError::NotAppended(Refusal { class: Class::Unavailable, ..reason }));
                 }
                 Verdict::Split(split) if may_still_be_decided(&view, &split) => {}
-                Verdict::Split(split) => return Err(WriteError::Refused(is_split(&view, &split))),
+                Verdict::Split(split) => return Err(WriteError::Refused(no_majority(&view, &split))),
             }
             drop(view);
             if applied.changed().await.is_err() {
@@ -131,7 +130,7 @@ pub(crate) async fn check(core: &Core, command: &Command) -> Result<(), WriteErr
     }
     let view = core.view();
     match verdict(&view) {
-        Verdict::Split(split) => Err(WriteError::Refused(is_split(&view, &split))),
+        Verdict::Split(split) => Err(WriteError::Refused(no_majority(&view, &split))),
         _ => Ok(()),
     }
 }
@@ -139,7 +138,7 @@ pub(crate) async fn check(core: &Core, command: &Command) -> Result<(), WriteErr
 /// For status: the refusal that writes get now, if they do.
 pub(crate) fn disagreement(view: &StateView) -> Option<Refusal> {
     match verdict(view) {
-        Verdict::Split(split) => Some(is_split(view, &split)),
+        Verdict::Split(split) => Some(no_majority(view, &split)),
         Verdict::Agrees | Verdict::Parted(_) => None,
     }
 }
@@ -160,35 +159,36 @@ fn names(view: &StateView, ids: &[u64]) -> String {
     ids.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-fn has_parted(core: &Core, view: &StateView, parted: &Parted) -> Refusal {
+fn diverged(core: &Core, view: &StateView, parted: &Parted) -> Refusal {
     let Parted { index, own, majority, with } = parted;
     let name = core.member_name();
     let message = format!(
-        "the state of member {name} is not that of the majority: after entry {index} its hash is {}, that of {} is {}",
+        "the state of member {name} has diverged from the majority: after entry {index} its hash is {}, but \
+             the hash of {} is {}",
         short(own),
         names(view, with),
         short(majority)
     );
     Refusal::new(Class::Internal, Reason::StateDiverged, message).hint(format!(
-        "what it has applied is wrong, do not start it again: keep its data folder for analysis \
-         (`sdm offline replay DIR --to {index}` shows its state there), check the host's memory, remove it \
-         (`sdm member remove {name}`) and join a new member on an empty folder"
+        "do not restart this member, because its state is wrong: keep its data directory for analysis (`sdm \
+             offline replay DIR --to {index}` shows its state at that entry), check the host's memory, remove \
+             the member (`sdm member remove {name}`) and join a new member on an empty data directory"
     ))
 }
 
-fn is_split(view: &StateView, split: &Split) -> Refusal {
+fn no_majority(view: &StateView, split: &Split) -> Refusal {
     let Split { index, hashes } = split;
     let who: Vec<String> =
         hashes.iter().map(|(hash, ids)| format!("{} has {}", names(view, ids), short(hash))).collect();
     let message = format!(
-        "the members' states differ and no majority has the same: after entry {index} {}; nothing is written until \
-         that is settled",
+        "the members' states differ and no state has a majority: after entry {index} {}; writes are refused \
+             until this is resolved",
         who.join(", ")
     );
     let mut refusal = Refusal::new(Class::Precondition, Reason::StateDiverged, message).hint(format!(
-        "start the members that are down: one more may decide. Else stop all, compare their states with `sdm offline \
-         replay DIR --to {index}` on copies of their folders, and `sdm member remove` those that are wrong, or restore a \
-         backup"
+        "start the members that are down, because one more hash may form a majority; otherwise stop all \
+             members, compare their states with `sdm offline replay DIR --to {index}` on copies of their data \
+             directories, and remove the wrong ones with `sdm member remove`, or restore a backup"
     ));
     for (hash, ids) in hashes {
         for id in ids {

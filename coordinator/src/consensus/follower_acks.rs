@@ -1,7 +1,6 @@
-//! How far each follower acknowledged this leader's log. A follower that says later that it lacks an
-//! entry which it had acknowledged lost part of its disk, or goes on from an old copy of it. openraft
-//! takes that for a defect of the leader and panics; here it is kept from openraft, and the follower is
-//! told when it checks in.
+//! Tracks how much of the leader's log each follower has acknowledged. A follower that later lacks an acknowledged
+//! entry has lost data or runs on an old copy of its data directory. openraft would panic on that, so the conflict is
+//! hidden from it, and the follower is stopped at its next check-in.
 
 use openraft::errors::RPCError;
 use openraft::raft::AppendEntriesResponse;
@@ -17,7 +16,7 @@ use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
 
-use crate::raft::network::unreachable;
+use crate::consensus::peers::unreachable;
 
 #[derive(Debug)]
 struct Follower {
@@ -67,7 +66,8 @@ impl Acknowledgements {
                     member = id,
                     lacks = at.index,
                     acknowledged = had.index,
-                    "a member lacks an entry that it had acknowledged: its data folder is an old copy, or was damaged; it is told to stop"
+                    "a member lacks an entry that it had acknowledged and will be stopped: its data \
+                         directory is an old copy or is corrupt"
                 );
             }
             follower.lost = Some(at);
@@ -85,7 +85,7 @@ impl Acknowledgements {
         match self.lacks(id, vote, at) {
             None => Ok(()),
             Some(had) => Err(RPCError::Unreachable(unreachable(format!(
-                "member {id} lacks entry {}, and had acknowledged {}: its data folder is an old copy",
+                "member {id} lacks entry {} but had acknowledged entry {}: its data directory is an old copy",
                 at.index, had.index
             )))),
         }

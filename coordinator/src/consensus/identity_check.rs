@@ -1,14 +1,13 @@
-//! Whether this process is still the member that its folder says, asked of the others: before it votes
-//! or takes entries, and now and then while it runs. A member that was removed stops; so does one
-//! whose folder is an old copy, because what it acknowledged since is missing in it.
+//! Asks the other members whether this process may still act as the member in its data directory: before it votes or
+//! accepts entries, and periodically afterwards. A removed member stops. So does one that runs on an old copy of its
+//! data directory, because the copy lacks entries that the member acknowledged.
 //!
-//! What the others know: how often the folder was started (in their state, and in the entries of their
-//! logs that are not applied yet); a leader also how far the member's log was durable. A restart waits
-//! for so many of them that, with itself, they are a majority (while the voters change: of the old ones
-//! and of the new ones): with fewer it could do nothing anyway. Those that its log calls voters may all have
-//! been replaced since; then a leader is enough that a majority still follows.
-//! What only members that are away know, nobody can say: an old copy whose last start was reported to
-//! them alone is taken for the real one.
+//! The other members know the directory's start count, from their state and their unapplied entries. The leader also
+//! knows how much of the member's log was durable. A restarted member waits until it and the members that answered form
+//! a majority (of both configurations during a change); with fewer it could do nothing anyway. If all voters in its log
+//! have been replaced, one leader with a confirmed quorum is enough.
+//!
+//! Limit: an old copy is not detected if its last start was reported only to members that are down.
 
 use crate::consensus::core::Core;
 use crate::consensus::leader_routing::report_time;
@@ -17,7 +16,6 @@ use crate::consensus::reachability;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver;
-use sdm_proto::auth::WRONG_CLUSTER;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -53,27 +51,24 @@ const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// A wait that lasts is told again after this long.
-const SAY_AGAIN: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Between two looks of a member that runs ...
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// ... and of one that has no seat any more.
-const LOOK_SOON: Duration = Duration::from_millis(300);
+const CHECK_INTERVAL_SHORT: Duration = Duration::from_millis(300);
 
 /// How long a report may take.
 const REPORT_TIME: Duration = Duration::from_secs(4);
 
-/// Refusals that mean that this process must not go on.
-const DECISIVE: [&str; 2] = [REMOVED_MEMBER, OLD_COPY];
-
-/// What members say to one that was removed.
-pub(crate) const REMOVED_MEMBER: &str = "REMOVED_MEMBER";
-
-const OLD_COPY: &str = "OLD_COPY";
+/// Whether this refusal means that the process must stop.
+fn is_fatal(refusal: &Refusal) -> bool {
+    refusal.reason == Reason::RemovedMember || refusal.reason == Reason::OldCopy
+}
 
 /// What a member says of itself when it checks in.
 #[derive(Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct LocalIdentity {
     /// Drawn when its folder became a member.
     pub incarnation: String,
     /// Where the others reach it.
@@ -81,12 +76,12 @@ pub(crate) struct Standing {
     /// This start's number; until it takes part, that of the start before.
     pub starts: AtomicU64,
     /// What its folder held when it started.
-    pub begin: Begin,
+    pub begin: LogAtStart,
 }
 
 /// What a folder held when its process started.
 #[derive(Debug, Default)]
-pub(crate) struct Begin {
+pub(crate) struct LogAtStart {
     /// Index of the last entry; None: there was none, and no snapshot.
     pub log_end: Option<u64>,
     /// Whom it had voted for, and in which term.
@@ -97,22 +92,22 @@ pub(crate) struct Begin {
 
 /// Who knows nothing against it.
 #[derive(Debug, Default)]
-struct Heard {
+struct Responses {
     answered: BTreeSet<NodeId>,
     /// One of them leads, and knew all that was committed before it was asked.
     confirmed: bool,
 }
 
 fn request(core: &Core, is_start: bool) -> CheckInRequest {
-    let standing = &core.inner.standing;
-    let vote = standing.begin.vote;
+    let local = &core.inner.local;
+    let vote = local.begin.vote;
     CheckInRequest {
         node_id: core.node_id(),
-        incarnation: standing.incarnation.clone(),
-        starts: standing.starts.load(Ordering::Acquire),
-        address: standing.address.clone(),
+        incarnation: local.incarnation.clone(),
+        starts: local.starts.load(Ordering::Acquire),
+        address: local.address.clone(),
         // Of a log that grows meanwhile it says nothing.
-        last_index: if is_start { standing.begin.log_end.unwrap_or_default() } else { u64::MAX },
+        last_index: if is_start { local.begin.log_end.unwrap_or_default() } else { u64::MAX },
         term: vote.map_or(0, |vote| vote.term),
         vote_node_id: vote.map_or(0, |vote| vote.node_id),
         confirm: false,
@@ -123,29 +118,29 @@ fn request(core: &Core, is_start: bool) -> CheckInRequest {
 ///
 /// # Errors
 /// `REMOVED_MEMBER`, `OLD_COPY`: it must not go on.
-pub(crate) async fn before_voting(core: &Core, via: Option<&str>) -> Result<(), Refusal> {
+pub(crate) async fn verify_before_voting(core: &Core, via: Option<&str>) -> Result<(), Refusal> {
     let mut pause = RETRY_FIRST;
     let mut time = ASK_TIME;
     let mut said: Option<Instant> = None;
-    if core.inner.standing.begin.log_end.is_some() {
+    if core.inner.local.begin.log_end.is_some() {
         // Raft tells of the membership in its log a moment after it began.
         _ = core.inner.leadership.clone().wait_for(|now| !now.seats.is_empty()).await;
     }
     let mut request = request(core, true);
     loop {
         let voters = core.inner.leadership.borrow().voters.clone();
-        let heard = ask_all(core, via, &request, &voters, time).await?;
-        if are_enough(core.node_id(), &voters, &heard) {
+        let responses = ask_all(core, via, &request, &voters, time).await?;
+        if are_enough(core.node_id(), &voters, &responses) {
             return Ok(());
         }
         // Not at once: where all members are started, nobody could confirm anything yet.
         request.confirm = true;
-        if said.is_none_or(|at| at.elapsed() >= SAY_AGAIN) {
+        if said.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             tracing::warn!(
-                answered = ?heard.answered,
+                answered = ?responses.answered,
                 ?voters,
-                "waiting for other members: they know whether this folder is the one used last (if all of these voters \
-                 were replaced: start it with --join and the address of a member)"
+                "waiting for other members to confirm that this data directory is current (if all of these \
+                     voters were replaced, restart with --join and the address of a member)"
             );
             said = Some(Instant::now());
         }
@@ -157,13 +152,13 @@ pub(crate) async fn before_voting(core: &Core, via: Option<&str>) -> Result<(), 
 
 /// Whether a voter and those that answered it are a majority of each set of voters. Asked for more than
 /// Raft needs, members that could elect would wait for one that is gone. A learner hears one voter.
-fn are_enough(own: NodeId, voters: &[BTreeSet<NodeId>], heard: &Heard) -> bool {
-    let answered = &heard.answered;
-    if heard.confirmed {
+fn are_enough(own: NodeId, voters: &[BTreeSet<NodeId>], responses: &Responses) -> bool {
+    let answered = &responses.answered;
+    if responses.confirmed {
         true
     } else if voters.iter().any(|set| set.contains(&own)) {
-        let heard = |set: &BTreeSet<NodeId>| set.iter().filter(|id| **id == own || answered.contains(id)).count();
-        voters.iter().all(|set| heard(set) > set.len() / 2)
+        let responses = |set: &BTreeSet<NodeId>| set.iter().filter(|id| **id == own || answered.contains(id)).count();
+        voters.iter().all(|set| responses(set) > set.len() / 2)
     } else {
         voters.iter().all(BTreeSet::is_empty) || voters.iter().any(|set| !set.is_disjoint(answered))
     }
@@ -176,7 +171,7 @@ async fn ask_all(
     request: &CheckInRequest,
     voters: &[BTreeSet<NodeId>],
     time: Duration,
-) -> Result<Heard, Refusal> {
+) -> Result<Responses, Refusal> {
     let others = reachability::others(core);
     // A member of its own cluster is asked as that one. Should another cluster answer there, that member lost its folder and
     // founded one by mistake: no reason for the others to stay away.
@@ -195,18 +190,18 @@ async fn ask_all(
     };
     let mut asked: FuturesUnordered<_> =
         all.into_iter().map(|(id, address)| asking(id, address, Duration::ZERO)).collect();
-    let mut heard = Heard::default();
+    let mut responses = Responses::default();
     // What the operator named may belong to somebody else: that is waited for.
     let mut via_is_open = via.is_some();
-    let enough = !via_is_open && are_enough(core.node_id(), voters, &heard);
+    let enough = !via_is_open && are_enough(core.node_id(), voters, &responses);
     let mut until = Instant::now() + if enough { LATE_TIME } else { time };
     while let Ok(Some((asked_id, address, answer))) = tokio::time::timeout_at(until, asked.next()).await {
         via_is_open &= asked_id.is_some();
         silent.remove(&asked_id);
         match answer {
             Ok(answer) => {
-                heard.answered.insert(answer.node_id);
-                heard.confirmed |= answer.confirmed;
+                responses.answered.insert(answer.node_id);
+                responses.confirmed |= answer.confirmed;
                 known.insert((answer.node_id, address));
                 // It may be one that this member never heard of, or be somewhere else now.
                 let leader = (answer.leader_id, answer.leader_address);
@@ -215,8 +210,8 @@ async fn ask_all(
                     asked.push(asking(Some(leader.0), leader.1, Duration::ZERO));
                 }
             }
-            Err(refusal) if DECISIVE.contains(&refusal.reason.as_str()) => return Err(refusal),
-            Err(refusal) if asked_id.is_none() && refusal.reason == WRONG_CLUSTER => {
+            Err(refusal) if is_fatal(&refusal) => return Err(refusal),
+            Err(refusal) if asked_id.is_none() && refusal.reason == Reason::WrongCluster => {
                 return Err(of_another_cluster(via.unwrap_or_default(), &refusal));
             }
             Err(refusal) => {
@@ -228,20 +223,20 @@ async fn ask_all(
         if silent.is_empty() {
             break;
         }
-        if !via_is_open && are_enough(core.node_id(), voters, &heard) {
+        if !via_is_open && are_enough(core.node_id(), voters, &responses) {
             until = until.min(Instant::now() + LATE_TIME);
         }
     }
-    Ok(heard)
+    Ok(responses)
 }
 
 /// The folder is a member's, and `--join` names a member of another cluster: one of them is a mistake.
 fn of_another_cluster(via: &str, theirs: &Refusal) -> Refusal {
     let message =
-        format!("the data folder holds a member of another cluster than the one to join at {via}: {}", theirs.message);
-    Refusal::new(Class::Precondition, WRONG_CLUSTER, message).hint(
-        "to go on as the member that the folder holds, leave out --join or name one of its own cluster; to join the \
-         other cluster, give a new or an empty --data-dir",
+        format!("the data directory belongs to a different cluster than the --join address {via}: {}", theirs.message);
+    Refusal::new(Class::Precondition, Reason::WrongCluster, message).hint(
+        "to resume the member in this data directory, omit --join or name a member of its own cluster; to \
+             join the other cluster, pass a new or empty --data-dir",
     )
 }
 
@@ -255,14 +250,10 @@ async fn ask(
 ) -> Result<CheckInResponse, Refusal> {
     let mut client = match id {
         Some(id) => core.inner.peers.member(id, &address)?,
-        None => core.inner.peers.stranger(&address)?,
+        None => core.inner.peers.unknown_member(&address)?,
     };
     match tokio::time::timeout(time, client.check_in(within(request, time))).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
-        // An earlier build: it knows of no starts.
-        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
-            Ok(CheckInResponse { node_id: id.unwrap_or_default(), ..CheckInResponse::default() })
-        }
         Ok(Err(status)) => Err(from_status(&status)),
         Err(_) => {
             let message = format!("{address} did not answer within {} ms", time.as_millis());
@@ -273,9 +264,10 @@ async fn ask(
 
 fn old_copy(core: &Core, id: NodeId, why: &str) -> Refusal {
     let name = core.view().state.members.get(&id).map_or_else(|| format!("member {id}"), |row| row.name.to_string());
-    let message = format!("the data folder of {name} is an old copy: {why}");
-    Refusal::new(Class::Precondition, OLD_COPY, message).hint(format!(
-        "start it on the folder that it used last; if that is lost: `sdm member remove {name}`, then start it on an empty folder with --join"
+    let message = format!("the data directory of {name} is an old copy: {why}");
+    Refusal::new(Class::Precondition, Reason::OldCopy, message).hint(format!(
+        "start the member on the data directory that it used last; if that is lost, run `sdm member remove \
+             {name}`, then start the member on an empty data directory with --join"
     ))
 }
 
@@ -285,10 +277,10 @@ fn old_copy(core: &Core, id: NodeId, why: &str) -> Refusal {
 /// What that one must not go on for. (The guard in front has refused it if it was removed.)
 pub(crate) async fn answer(core: &Core, request: &CheckInRequest) -> Result<CheckInResponse, Refusal> {
     // Before anything that takes time: who has heard enough waits only a moment for what speaks against it.
-    judge(core, request)?;
+    verify_peer(core, request)?;
     note_address(core, request);
     let confirmed = request.confirm && is_followed(core).await && {
-        judge(core, request)?;
+        verify_peer(core, request)?;
         core.view().membership.membership().get_node(&request.node_id).is_some()
     };
     let leadership = core.inner.leadership.borrow();
@@ -298,7 +290,7 @@ pub(crate) async fn answer(core: &Core, request: &CheckInRequest) -> Result<Chec
 }
 
 /// Refuses whoever must not go on, as far as this member knows.
-fn judge(core: &Core, request: &CheckInRequest) -> Result<(), Refusal> {
+fn verify_peer(core: &Core, request: &CheckInRequest) -> Result<(), Refusal> {
     let id = request.node_id;
     let view = core.view();
     if let Some(removed) = view.state.refuse_removed(id) {
@@ -306,13 +298,17 @@ fn judge(core: &Core, request: &CheckInRequest) -> Result<(), Refusal> {
     }
     let row = view.state.members.get(&id);
     if let Some(row) = row.filter(|row| row.incarnation != request.incarnation) {
-        return Err(old_copy(core, id, &format!("it was made as another folder of member {id}, at {}", row.address)));
+        return Err(old_copy(
+            core,
+            id,
+            &format!("it is not the data directory that member {id} at {} joined with", row.address),
+        ));
     }
     let applied = row.map_or(0, |row| row.starts);
-    let unapplied = core.inner.standing.begin.unapplied_starts.get(&id).copied().unwrap_or_default();
+    let unapplied = core.inner.local.begin.unapplied_starts.get(&id).copied().unwrap_or_default();
     let known = applied.max(unapplied);
     if known > request.starts {
-        let why = format!("it was started {} times, and the cluster knows of {known} starts", request.starts);
+        let why = format!("its start count is {}, but the cluster has recorded {known} starts", request.starts);
         return Err(old_copy(core, id, &why));
     }
     refuse_short_log(core, request)
@@ -324,17 +320,15 @@ fn note_address(core: &Core, request: &CheckInRequest) {
     if request.address.is_empty() {
         return;
     }
-    core.inner.peers.found_at(id, &request.address);
+    core.inner.peers.set_address(id, &request.address);
     let view = core.view();
     let Some(row) = view.state.members.get(&id).filter(|row| row.address != request.address) else { return };
     let command = Command::ReportStart { id, starts: row.starts, address: request.address.clone() };
-    if view.state.check_feature_level(&command).is_ok() {
-        let core = core.clone();
-        tokio::spawn(async move {
-            let reported = core.propose(command, Instant::now() + REPORT_TIME).await;
-            tracing::info!(member = id, reported = reported.is_ok(), "a member is reached elsewhere now");
-        });
-    }
+    let core = core.clone();
+    tokio::spawn(async move {
+        let reported = core.propose(command, Instant::now() + REPORT_TIME).await;
+        tracing::info!(member = id, reported = reported.is_ok(), "a member has a new address");
+    });
 }
 
 /// Whether this member leads, and its view has all that was committed before now.
@@ -347,13 +341,13 @@ async fn is_followed(core: &Core) -> bool {
 fn refuse_short_log(core: &Core, request: &CheckInRequest) -> Result<(), Refusal> {
     let id = request.node_id;
     if let Some(lost) = core.inner.peers.acknowledgements().reverted(id) {
-        return Err(old_copy(core, id, &format!("its log had entry {lost}, and has it no more")));
+        return Err(old_copy(core, id, &format!("its log no longer contains entry {lost}")));
     }
     let Some(own) = core.inner.leadership.borrow().own else { return Ok(()) };
     let matched = core.inner.raft.data_metrics().borrow_watched().replication.as_ref().and_then(|all| *all.get(&id)?);
     match matched.map(|matched| matched.index).filter(|matched| is_short(own, *matched, request)) {
         Some(matched) => {
-            let why = format!("its log ends at entry {}, and it had acknowledged {matched}", request.last_index);
+            let why = format!("its log ends at entry {}, but it had acknowledged entry {matched}", request.last_index);
             Err(old_copy(core, id, &why))
         }
         None => Ok(()),
@@ -369,7 +363,7 @@ fn is_short(own: LeaderId, acknowledged: u64, request: &CheckInRequest) -> bool 
 
 /// Looks now and then whether this process is still a member, and tells the cluster of its start and its
 /// address. Returns when it must not go on.
-pub(crate) async fn stay(core: &Core) -> Refusal {
+pub(crate) async fn monitor(core: &Core) -> Refusal {
     let mut leadership = core.inner.leadership.clone();
     let mut turn = 0;
     loop {
@@ -379,7 +373,7 @@ pub(crate) async fn stay(core: &Core) -> Refusal {
         turn = if asked.is_some() { turn + 1 } else { 0 };
         if let Some((id, node)) = asked {
             match ask(core, Some(id), node.address, request(core, false), ASK_TIME).await {
-                Err(refusal) if DECISIVE.contains(&refusal.reason.as_str()) => return refusal,
+                Err(refusal) if is_fatal(&refusal) => return refusal,
                 Err(refusal) => tracing::debug!(%refusal, "no answer to the check-in"),
                 Ok(_) => {}
             }
@@ -388,9 +382,9 @@ pub(crate) async fn stay(core: &Core) -> Refusal {
         if leadership.borrow().seats.contains_key(&own) {
             let unseated = leadership.wait_for(|now| !now.seats.contains_key(&own));
             // Whether the time is over or the seat is gone: it looks again.
-            _ = tokio::time::timeout(LOOK_EVERY, unseated).await;
+            _ = tokio::time::timeout(CHECK_INTERVAL, unseated).await;
         } else {
-            tokio::time::sleep(LOOK_SOON).await;
+            tokio::time::sleep(CHECK_INTERVAL_SHORT).await;
         }
     }
 }
@@ -398,23 +392,20 @@ pub(crate) async fn stay(core: &Core) -> Refusal {
 /// Tells the cluster what it does not know yet. Only with a seat that is committed: a start that was
 /// reported means that there was one.
 async fn report(core: &Core) {
-    let standing = &core.inner.standing;
-    let starts = standing.starts.load(Ordering::Acquire);
+    let local = &core.inner.local;
+    let starts = local.starts.load(Ordering::Acquire);
     let view = core.view();
     let Some(row) = view.state.members.get(&core.node_id()) else { return };
     let seated = view.membership.membership().get_node(&core.node_id()).is_some();
-    if !seated || row.starts > starts || (row.starts == starts && row.address == standing.address) {
+    if !seated || row.starts > starts || (row.starts == starts && row.address == local.address) {
         return;
     }
-    let command = Command::ReportStart { id: core.node_id(), starts, address: standing.address.clone() };
-    if view.state.check_feature_level(&command).is_err() {
-        return;
-    }
+    let command = Command::ReportStart { id: core.node_id(), starts, address: local.address.clone() };
     let deadline = Instant::now() + REPORT_TIME;
     let proposing = core.propose(command, deadline - report_time(deadline));
     match proposing.await.map(|proposed| proposed.reply) {
-        Ok(Reply::Refused(refusal)) | Err(refusal) => tracing::debug!(%refusal, "this start is not reported yet"),
-        Ok(_) => tracing::info!(start = starts, address = standing.address, "the cluster knows this start"),
+        Ok(Reply::Refused(refusal)) | Err(refusal) => tracing::debug!(%refusal, "failed to report this start"),
+        Ok(_) => tracing::info!(start = starts, address = local.address, "reported this start to the cluster"),
     }
 }
 
@@ -424,17 +415,17 @@ mod tests {
 
     fn enough(own: NodeId, voters: &[&[NodeId]], answered: &[NodeId]) -> bool {
         let set = |ids: &[NodeId]| ids.iter().copied().collect();
-        let heard = Heard { answered: set(answered), confirmed: false };
-        are_enough(own, &voters.iter().map(|ids| set(ids)).collect::<Vec<_>>(), &heard)
+        let responses = Responses { answered: set(answered), confirmed: false };
+        are_enough(own, &voters.iter().map(|ids| set(ids)).collect::<Vec<_>>(), &responses)
     }
 
     #[test]
     fn a_leader_that_is_followed_is_enough_whoever_voted_once() {
         let voters = [[1, 2, 3].into(), [1, 2, 4].into()];
         for own in [3, 9] {
-            let heard = |confirmed| Heard { answered: [8].into(), confirmed };
-            assert!(!are_enough(own, &voters, &heard(false)));
-            assert!(are_enough(own, &voters, &heard(true)));
+            let responses = |confirmed| Responses { answered: [8].into(), confirmed };
+            assert!(!are_enough(own, &voters, &responses(false)));
+            assert!(are_enough(own, &voters, &responses(true)));
         }
     }
 
@@ -485,6 +476,5 @@ mod tests {
         assert!(is_short(own, 80, &ends_at(79, 5, 1)), "an earlier leadership of the same term");
         assert!(!is_short(own, 80, &ends_at(79, 5, 3)), "a later leadership of the same term");
         assert!(!is_short(own, 80, &ends_at(79, 6, 1)));
-        assert!(is_short(own, 80, &ends_at(79, 5, 0)), "an earlier build names nobody");
     }
 }

@@ -1,10 +1,11 @@
-//! Keepalives of sessions: the leader's memory of who was heard from. It is not in the log: a new
-//! leader gives everyone the full lease again.
+//! Session leases, kept in the leader's memory. They are not in the log, so a new leader gives every session a full
+//! lease.
 //!
-//! A keepalive is acknowledged only after the leader's own first entry was applied (it knows every
-//! earlier expiry) and a quorum confirmed, after the keepalive came in, that it still leads (nobody
-//! else expired the session meanwhile); and never between proposing an expiry and learning what
-//! became of it.
+//! The leader acknowledges a keepalive only if:
+//!
+//! - its own first entry is applied, so it knows every earlier expiry;
+//! - a quorum confirmed its leadership after the keepalive arrived, so no other leader has expired the session;
+//! - no expiry of the session is proposed with an unknown outcome.
 
 use crate::consensus::core::Core;
 use crate::consensus::leader_routing::Attempt;

@@ -1,8 +1,7 @@
-//! Finding the leader: whatever only the leader can do is tried here or sent there in one hop, and
-//! tried again when the leader changes or does not answer, until a deadline.
+//! Runs an operation on the leader, locally or over one hop, and retries until a deadline when the leader changes or
+//! does not answer.
 
 use crate::consensus::core::Core;
-use crate::consensus::identity_check::REMOVED_MEMBER;
 use crate::consensus::leadership::Leadership;
 use crate::consensus::reachability;
 use crate::consensus::reachability::PING_TIME;
@@ -83,9 +82,9 @@ impl<T> Attempt<T> {
 
 /// This member does not lead (any more): the caller looks for who does.
 pub(crate) fn not_leader(core: &Core) -> Refusal {
-    let message = format!("member {} does not lead", core.member_name());
+    let message = format!("member {} is not the leader", core.member_name());
     Refusal::new(Class::Unavailable, Reason::NotLeader, message)
-        .hint("ask again: members find the leader by themselves")
+        .hint("retry the request; members find the leader automatically")
 }
 
 /// This process has an id but no seat in the cluster yet, or lost it.
@@ -95,7 +94,7 @@ fn refuse_outsider(core: &Core) -> Result<(), Refusal> {
     }
     let message = format!("{} is not a member of the cluster yet", core.member_name());
     Err(Refusal::new(Class::Unavailable, Reason::NotAMemberYet, message)
-        .hint("it answers as soon as it was admitted; try another endpoint meanwhile"))
+        .hint("try another endpoint until this member has been admitted"))
 }
 
 fn leader_of(core: &Core, leadership: &Leadership) -> Option<Leader> {
@@ -120,8 +119,8 @@ pub(crate) async fn at_leader<T, F>(core: &Core, deadline: Instant, attempt: imp
 where
     F: Future<Output = Attempt<T>>,
 {
-    if let Some(reason) = core.inner.ending.reason() {
-        return Err(ending(core, &reason));
+    if let Some(reason) = core.inner.stop_reason.get() {
+        return Err(stopping_because(core, &reason));
     }
     refuse_outsider(core)?;
     let begun = Instant::now();
@@ -131,13 +130,13 @@ where
     let outcome = {
         // Pinned here: a future that is moved into others takes its room again in each of them.
         let trying = pin!(try_until_done(core, attempt, &mut last));
-        unless_ending(core, tokio::time::timeout_at(deadline - report_time, trying)).await?
+        unless_stopping(core, tokio::time::timeout_at(deadline - report_time, trying)).await?
     };
     match outcome {
         // Said of whoever called the leader: of this member, not of whoever asked here.
-        Ok(Err(refusal)) if refusal.reason == REMOVED_MEMBER => {
-            let told = ending(core, &refusal);
-            core.inner.ending.end(refusal);
+        Ok(Err(refusal)) if refusal.reason == Reason::RemovedMember => {
+            let told = stopping_because(core, &refusal);
+            core.inner.stop_reason.set(refusal);
             Err(told)
         }
         Ok(outcome) => outcome,
@@ -146,26 +145,27 @@ where
 }
 
 /// Kind of the blockers that say where else to ask; their id is an address.
-pub(crate) const ASK_THERE: &str = "ask";
+pub(crate) const REDIRECT_BLOCKER: &str = "ask";
 
 /// Waits for this, unless this member must not go on.
 ///
 /// # Errors
 /// MEMBER_STOPPING.
-pub(crate) async fn unless_ending<T>(core: &Core, waiting: impl Future<Output = T>) -> Result<T, Refusal> {
+pub(crate) async fn unless_stopping<T>(core: &Core, waiting: impl Future<Output = T>) -> Result<T, Refusal> {
     tokio::select! {
         biased;
-        reason = core.inner.ending.wait() => Err(ending(core, &reason)),
+        reason = core.inner.stop_reason.wait() => Err(stopping_because(core, &reason)),
         outcome = waiting => Ok(outcome),
     }
 }
 
 /// This member must not go on, which concerns nobody who asks it: another one answers.
-fn ending(core: &Core, reason: &Refusal) -> Refusal {
+fn stopping_because(core: &Core, reason: &Refusal) -> Refusal {
     let message = format!("member {} is stopping: {}", core.member_name(), reason.message);
     let refusal = Refusal::new(Class::Unavailable, Reason::MemberStopping, message).hint("try another endpoint");
     let others = reachability::others(core).into_values();
-    others.fold(refusal, |refusal, node| refusal.blocker(ASK_THERE, node.address, format!("member {}", node.name)))
+    others
+        .fold(refusal, |refusal, node| refusal.blocker(REDIRECT_BLOCKER, node.address, format!("member {}", node.name)))
 }
 
 async fn try_until_done<T, F>(
@@ -191,7 +191,7 @@ where
         let trying = async {
             match attempt.await {
                 Attempt::Again(refusal) => {
-                    tracing::debug!(reason = refusal.reason, message = %refusal.message, "trying again");
+                    tracing::debug!(reason = refusal.reason, message = %refusal.message, "retrying at the leader");
                     *last = Some(refusal);
                     tokio::time::sleep(pause).await;
                     None
@@ -215,8 +215,8 @@ where
 
 /// Raft has ended on this member, or is about to: where that has a reason, it is told, and who answers instead.
 pub(crate) fn stopping(core: &Core) -> Refusal {
-    if let Some(reason) = core.inner.ending.reason() {
-        return ending(core, &reason);
+    if let Some(reason) = core.inner.stop_reason.get() {
+        return stopping_because(core, &reason);
     }
     Refusal::new(Class::Unavailable, Reason::MemberStopping, format!("member {} is shutting down", core.member_name()))
         .hint("try another endpoint")
@@ -239,7 +239,7 @@ mod tests {
         ] {
             assert!(matches!(Attempt::<()>::of_call(Err(status.clone())), Attempt::Again(_)), "{status:?}");
         }
-        let said = |class| Err(to_status(&Refusal::new(class, "X", "a member said so")));
+        let said = |class| Err(to_status(&Refusal::new(class, Reason::BadMessage, "a member said so")));
         for class in [Class::Internal, Class::Invalid, Class::Denied, Class::Exhausted] {
             assert!(matches!(Attempt::<()>::of_call(said(class)), Attempt::Refused(_)), "{class:?}");
         }
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn somebody_else_at_the_address_of_the_leader_decides_nothing() {
-        for reason in ["WRONG_CLUSTER", "WRONG_EPOCH", "WRONG_PEER"] {
+        for reason in [Reason::WrongCluster, Reason::WrongEpoch, Reason::WrongPeer] {
             let said = Err(to_status(&Refusal::new(Class::Denied, reason, "this is member/1 of another cluster")));
             assert!(matches!(Attempt::<()>::of_call(said), Attempt::Again(_)), "{reason}");
         }

@@ -1,6 +1,5 @@
-//! Who leads, as this member knows it: openraft's server metrics in the few words that the rest of
-//! the member needs. A leader that died stays "known" until another one is elected: who wants to
-//! be sure asks a quorum (`read`).
+//! This member's view of the leader and the Raft membership, derived from openraft's metrics. A dead leader stays in
+//! this view until another is elected; use `read` to confirm the leader with a quorum.
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
@@ -16,7 +15,7 @@ use tokio::sync::watch;
 
 /// One member in Raft's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Seat {
+pub(crate) struct RaftMember {
     /// Its name and address.
     pub node: MemberNode,
     /// Whether it votes; else it is a learner.
@@ -33,7 +32,7 @@ pub(crate) struct Leadership {
     /// This member's own leadership, if it leads.
     pub own: Option<LeaderId>,
     /// Everyone in the membership, this member included once it is one.
-    pub seats: Arc<BTreeMap<NodeId, Seat>>,
+    pub seats: Arc<BTreeMap<NodeId, RaftMember>>,
     /// The sets of voters, of each of which a majority is needed: two while the voters change.
     pub voters: Arc<Vec<BTreeSet<NodeId>>>,
 }
@@ -44,7 +43,8 @@ impl Leadership {
         let leads = metrics.state.is_leader() && vote.committed && vote.leader_id.node_id == metrics.id;
         let membership = metrics.membership_config.membership();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
-        let seat = |(id, node): (&NodeId, &MemberNode)| (*id, Seat { node: node.clone(), voter: voters.contains(id) });
+        let seat =
+            |(id, node): (&NodeId, &MemberNode)| (*id, RaftMember { node: node.clone(), voter: voters.contains(id) });
         Self {
             term: vote.leader_id.term,
             leader: metrics.current_leader,
@@ -83,8 +83,8 @@ pub(crate) fn watch_leadership(
             let now = Leadership::of(&metrics.borrow_and_update());
             sender.send_if_modified(|known| {
                 if (known.leader, known.own) != (now.leader, now.own) {
-                    let name = now.leader_name().unwrap_or("nobody");
-                    tracing::info!(term = now.term, leader = name, own = now.own.is_some(), "leadership");
+                    let name = now.leader_name().unwrap_or("none");
+                    tracing::info!(term = now.term, leader = name, own = now.own.is_some(), "leadership changed");
                 }
                 let changed = *known != now;
                 *known = now;
@@ -107,13 +107,13 @@ mod tests {
         let heard = Leadership { term: 3, leader: Some(1), ..Leadership::default() };
         let node = |address: &str| MemberNode { name: "a".to_owned(), address: address.to_owned() };
         let at = |address: &str| {
-            let seats = Arc::new(BTreeMap::from([(1, Seat { node: node(address), voter: true })]));
+            let seats = Arc::new(BTreeMap::from([(1, RaftMember { node: node(address), voter: true })]));
             Leadership { seats, ..heard.clone() }
         };
         assert!(!at("a:1").has_same_leader(&heard));
         assert!(!at("b:1").has_same_leader(&at("a:1")), "it moved");
         let mut grown = at("a:1");
-        Arc::make_mut(&mut grown.seats).insert(2, Seat { node: node("c:1"), voter: false });
+        Arc::make_mut(&mut grown.seats).insert(2, RaftMember { node: node("c:1"), voter: false });
         assert!(grown.has_same_leader(&at("a:1")), "whoever else belongs to the cluster");
     }
 }

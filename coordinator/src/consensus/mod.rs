@@ -1,4 +1,12 @@
-//! The consensus modules.
+//! [`Core`](core::Core), the handle through which services and background tasks use the Raft cluster, and its parts.
+//!
+//! - `core`: the handle.
+//! - `propose`, `forward`, `read`, `keepalive`: writes, linearizable reads and session leases.
+//! - `leadership`, `leader_routing`, `coalesce`: track the leader, send requests to it, and batch them.
+//! - `peers`, `reachability`: connections to other members, and pings.
+//! - `stopwatch`, `display_clock`: the cluster clock, for log entries and for display.
+//! - `divergence`, `identity_check`, `follower_acks`, `second_cluster`: detect a member that must stop.
+//! - `stop_reason`: records why it must stop.
 
 pub(crate) mod coalesce;
 pub mod core;
@@ -14,6 +22,7 @@ pub(crate) mod peers;
 pub(crate) mod propose;
 pub(crate) mod reachability;
 pub(crate) mod read;
+pub(crate) mod second_cluster;
 pub(crate) mod stop_reason;
 pub(crate) mod stopwatch;
 

@@ -1,8 +1,9 @@
-//! Connections to the other members: one channel for each address and purpose, made when first
-//! used and shared from then on. What is said over them is decided elsewhere.
+//! Connections to the other members: one shared channel per address and purpose, created on first use.
 
 use crate::consensus::Acknowledgements;
+use openraft::errors::Unreachable;
 use sdm_proto::auth::CallCredentials;
+use sdm_proto::auth::Caller;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::limits;
@@ -14,6 +15,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1::member_service_client::MemberServiceClient;
 use sdm_proto::wire::internal::v1::raft_service_client::RaftServiceClient;
 use sdm_raft_store::NodeId;
+use sdm_raft_store::TypeConfig;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -95,7 +97,7 @@ impl Peers {
     }
 
     /// A member says that it is reached here now.
-    pub fn found_at(&self, id: NodeId, address: &str) {
+    pub fn set_address(&self, id: NodeId, address: &str) {
         let mut moved = self.0.moved.lock().unwrap_or_else(PoisonError::into_inner);
         moved.insert(id, address.to_owned());
     }
@@ -109,7 +111,7 @@ impl Peers {
     pub fn reached(&self, id: NodeId, address: &str) {
         let mut missed = self.0.missed.lock().unwrap_or_else(PoisonError::into_inner);
         if missed.remove(&id).is_some_and(|times| times >= MISSED_MIN) {
-            tracing::info!(member = id, address, "a member answers again");
+            tracing::info!(member = id, address, "a member is reachable again");
         }
     }
 
@@ -119,7 +121,7 @@ impl Peers {
         let times = missed.entry(id).or_default();
         *times = times.saturating_add(1);
         if *times == MISSED_MIN {
-            tracing::warn!(member = id, reason, "a member does not answer");
+            tracing::warn!(member = id, reason, "a member is unreachable");
         }
     }
 
@@ -156,7 +158,7 @@ impl Peers {
     }
 
     /// The same at an address of which it is not known who listens there. Not cached.
-    pub fn stranger(&self, address: &str) -> Result<MemberServiceClient<PeerChannel>, Refusal> {
+    pub fn unknown_member(&self, address: &str) -> Result<MemberServiceClient<PeerChannel>, Refusal> {
         let channel = channel(&self.0.transport, address).map_err(|error| bad_address(&error))?;
         let credentials = CallCredentials::internal(self.0.secret.clone(), self.0.identity.clone(), "");
         Ok(limited(MemberServiceClient::new(InterceptedService::new(channel, credentials))))
@@ -168,10 +170,23 @@ fn limited(client: MemberServiceClient<PeerChannel>) -> MemberServiceClient<Peer
 }
 
 fn bad_address(error: &io::Error) -> Refusal {
-    Refusal::new(Class::Invalid, Reason::BadAddress, error.to_string()).hint("give HOST:PORT")
+    Refusal::new(Class::Invalid, Reason::BadAddress, error.to_string()).hint("use the form HOST:PORT")
 }
 
-/// A request with a deadline that the other side sees too.
+/// The prefix of a member's peer name. The member id follows it.
+pub(crate) const MEMBER_PREFIX: &str = "member/";
+
+/// Returns the member id in the caller's peer name, or `None` if the caller is not a member.
+pub(crate) fn node_id_of(caller: &Caller) -> Option<u64> {
+    caller.0.strip_prefix(MEMBER_PREFIX)?.parse().ok()
+}
+
+/// Builds the error that makes openraft back off and retry.
+pub(crate) fn unreachable(reason: impl ToString) -> Unreachable<TypeConfig> {
+    Unreachable::from_string(reason)
+}
+
+/// Wraps `message` in a request whose timeout the server also sees.
 pub(crate) fn within<T>(message: T, time: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(time);

@@ -1,23 +1,19 @@
-//! Proposals: a command goes to the leader (here, or one hop), gets its stamp there, and comes back
-//! with what `apply` said.
+//! Proposes a command: the leader timestamps and appends it, and the caller gets the reply of `apply`.
 //!
-//! The same command is tried again when nobody knows whether an earlier try was appended (a call
-//! that broke, an entry that a new leader may or may not have kept). That is safe because every
-//! command is idempotent in the state: transactions by their id, sessions by nonce and epoch,
-//! session requests by their sequence, attempts and garbage by their token, members by their
-//! incarnation, and the rest say how something is, not what to add. (An order that ends something, or has
-//! it tried now, is refused the second time, which its service knows.) All tries carry the same entropy.
+//! A command is retried when the outcome of an earlier try is unknown, such as after a broken stream or a leader
+//! change. That is safe because every command is idempotent in the state: transactions by id, sessions by nonce and
+//! epoch, session requests by sequence number, attempts and garbage by token, and members by incarnation. The others
+//! set a value instead of adding to one. An abort or a retry request is refused the second time, which its service
+//! handles. All tries carry the same entropy.
 
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
 use crate::consensus::divergence;
-use crate::consensus::forward::Forwarded;
 use crate::consensus::leader_routing::Attempt;
 use crate::consensus::leader_routing::Leader;
 use crate::consensus::leader_routing::at_leader;
 use crate::consensus::leader_routing::not_leader;
 use crate::consensus::leader_routing::stopping;
-use crate::consensus::peers::within;
 use bytes::Bytes;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
@@ -104,8 +100,8 @@ async fn propose_boxed(core: &Core, command: Box<Command>, deadline: Instant) ->
                     if let Err(refusal) = refuse_large(bytes.len()) {
                         return Attempt::Refused(refusal);
                     }
-                    let attempt = forward(core, id, &node, bytes.clone(), entropy, deadline).await;
-                    understood(attempt, &node)
+                    let attempt = forward(core, id, &node, bytes.clone(), entropy).await;
+                    decode_reply(attempt, &node)
                 }
             }
         }
@@ -118,15 +114,19 @@ fn refuse_large(bytes: usize) -> Result<(), Refusal> {
     if bytes <= limits::COMMAND_BYTES_MAX {
         return Ok(());
     }
-    let message = format!("the request takes {bytes} bytes, at most {} are allowed", limits::COMMAND_BYTES_MAX);
-    Err(Refusal::new(Class::Exhausted, Reason::CommandTooLarge, message).hint("split it, or shorten its texts"))
+    let message = format!("the request is {bytes} bytes long, but the limit is {}", limits::COMMAND_BYTES_MAX);
+    Err(Refusal::new(Class::Exhausted, Reason::CommandTooLarge, message)
+        .hint("split the request, or shorten its text fields"))
 }
 
 fn behind(core: &Core, index: u64) -> Refusal {
     let at = core.view().applied_index().unwrap_or_default();
-    let message = format!("it is done as entry {index}, but member {} has applied only up to {at}", core.member_name());
+    let message = format!(
+        "the request was committed as entry {index}, but member {} has only applied entries up to {at}",
+        core.member_name()
+    );
     Refusal::new(Class::Timeout, Reason::MemberBehind, message)
-        .hint("repeat the request under the same id, here or at another endpoint: it answers with the result")
+        .hint("to get the result, repeat the request with the same request id, here or at another endpoint")
 }
 
 /// Writes one entry as the leader of exactly this leadership.
@@ -149,7 +149,7 @@ pub(crate) async fn write_here(
     let stamp_ms = match divergence::agrees(&view) {
         true => inner.stopwatch.stamp(leader, meta.clock_ms, meta.settings.clock_step_max_ms),
         // Entries that may end the split; nothing falls due by them.
-        false => inner.stopwatch.standing_stamp(leader, meta.clock_ms),
+        false => inner.stopwatch.paused_stamp(leader, meta.clock_ms),
     };
     let Some(stamp_ms) = stamp_ms else {
         return Err(WriteError::NotAppended(not_leader(core)));
@@ -178,45 +178,33 @@ pub(crate) async fn write_here(
     match outcome {
         Ok(Ok(written)) => Ok(Proposed { index: written.log_id.index, reply: written.data }),
         Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => {
-            let message = format!("member {} lost the leadership meanwhile", core.member_name());
+            let message = format!("member {} lost leadership during the request", core.member_name());
             Err(WriteError::Unknown(Refusal::new(Class::Unavailable, Reason::OutcomeUnknown, message)))
         }
         Ok(Err(error)) => {
-            tracing::debug!(%error, "an entry was not appended");
+            tracing::debug!(%error, "failed to append an entry");
             Err(WriteError::NotAppended(not_leader(core)))
         }
         Err(_) => Err(WriteError::Unknown(stopping(core))),
     }
 }
 
-/// One hop: over the line to the leader, or by a call to one that knows no lines.
+/// Sends a command to the leader over the forwarding stream.
 async fn forward(
     core: &Core,
     id: NodeId,
     node: &MemberNode,
     command: Bytes,
     entropy: [u8; 16],
-    deadline: Instant,
 ) -> Attempt<ForwardResponse> {
-    let line = match core.inner.lines.to(&core.inner.peers, id, &node.address) {
-        Ok(line) => line,
-        Err(refusal) => return Attempt::Again(refusal),
-    };
-    if let Forwarded::Tried(attempt) = line.forward(command.clone(), entropy).await {
-        return attempt;
+    match core.inner.forwarder.stream_to(&core.inner.peers, id, &node.address) {
+        Ok(stream) => stream.forward(command, entropy).await,
+        Err(refusal) => Attempt::Again(refusal),
     }
-    let mut client = match core.inner.peers.member(id, &node.address) {
-        Ok(client) => client,
-        Err(refusal) => return Attempt::Again(refusal),
-    };
-    let request = ForwardRequest { command, entropy: Bytes::copy_from_slice(&entropy) };
-    let left = deadline.saturating_duration_since(Instant::now());
-    // On the heap, for it is rare and large, and each command would carry room for it.
-    Attempt::of_call(Box::pin(client.forward(within(request, left))).await)
 }
 
 /// The leader's answer with its reply decoded.
-fn understood(attempt: Attempt<ForwardResponse>, node: &MemberNode) -> Attempt<Proposed> {
+fn decode_reply(attempt: Attempt<ForwardResponse>, node: &MemberNode) -> Attempt<Proposed> {
     let answer = match attempt {
         Attempt::Done(answer) => answer,
         Attempt::Refused(refusal) => return Attempt::Refused(refusal),
@@ -228,9 +216,9 @@ fn understood(attempt: Attempt<ForwardResponse>, node: &MemberNode) -> Attempt<P
             Refusal::new(
                 Class::Unsupported,
                 Reason::ReplyUnreadable,
-                format!("the answer of {} to entry {} cannot be read: {error}", node.name, answer.index),
+                format!("cannot decode the reply of {} for entry {}: {error}", node.name, answer.index),
             )
-            .hint("this member runs an older sdm than the leader: upgrade it, or ask another endpoint"),
+            .hint("this member runs an older sdm than the leader: upgrade it, or use another endpoint"),
         ),
     }
 }
@@ -244,14 +232,18 @@ pub(crate) async fn propose_forwarded(
 ) -> Result<Proposed, Refusal> {
     let invalid = |message: String| Refusal::new(Class::Invalid, Reason::BadForward, message);
     if command.len() > limits::COMMAND_BYTES_MAX {
-        return Err(invalid(format!("a forwarded command of {} bytes", command.len())));
+        return Err(invalid(format!("a forwarded command of {} bytes is too large", command.len())));
     }
     let command = envelope::decode_command(command).map_err(|error| match error.is_newer() {
-        true => Refusal::new(Class::Unsupported, Reason::NewerVersion, format!("the leader cannot take it: {error}"))
-            .hint("upgrade all members"),
+        true => Refusal::new(
+            Class::Unsupported,
+            Reason::NewerVersion,
+            format!("the leader cannot decode the command: {error}"),
+        )
+        .hint("upgrade all members"),
         false => invalid(error.to_string()),
     })?;
-    let entropy: [u8; 16] = entropy.try_into().map_err(|_| invalid("entropy has 16 bytes".to_owned()))?;
+    let entropy: [u8; 16] = entropy.try_into().map_err(|_| invalid("the entropy must be 16 bytes long".to_owned()))?;
     Ok(write_here(core, own, Box::new(command), entropy).await?)
 }
 

@@ -1,5 +1,4 @@
-//! Who answers: every other member is asked at once what it is. Status shows it, and a refusal for
-//! want of a quorum names who is missing.
+//! Pings the other members in parallel, for `sdm status` and to name the unreachable members when there is no quorum.
 
 use crate::consensus::core::Core;
 use crate::consensus::peers::within;
@@ -61,7 +60,7 @@ pub(crate) struct Reachability {
 
 impl Reachability {
     /// Connections to the leader are refused here, and no majority has lost it.
-    pub fn is_refused_alone(&self) {
+    pub fn count_refused_alone(&self) {
         self.refused_alone.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -164,10 +163,11 @@ pub(crate) async fn no_quorum(core: &Core, waited: Duration, last: Option<&Refus
     let names: Vec<String> = silent.iter().map(|ping| named(&ping.node.name, ping.id)).collect();
     let who = if names.is_empty() { String::new() } else { format!(", but not {}", names.join(", ")) };
     let last_known = leadership.leader.zip(leadership.leader_name());
-    let last_known = last_known.map_or_else(|| "nobody".to_owned(), |(id, name)| named(name, id));
-    let why = last.map_or_else(String::new, |last| format!("; the last try met: {}", last.message));
+    let last_known = last_known.map_or_else(|| "none".to_owned(), |(id, name)| named(name, id));
+    let why = last.map_or_else(String::new, |last| format!("; last error: {}", last.message));
     let message = format!(
-        "no leader that a majority follows within {:.1} s: member {} reaches {reached} of {voters} voters, itself included{who} (the last leader known is {last_known}{why})",
+        "no leader with a quorum after {:.1} s: member {} reaches {reached} of {voters} voters, itself \
+             included{who} (last known leader: {last_known}{why})",
         waited.as_secs_f64(),
         named(core.member_name().as_str(), core.node_id()),
     );
@@ -176,7 +176,8 @@ pub(crate) async fn no_quorum(core: &Core, waited: Duration, last: Option<&Refus
     let other = last.filter(|last| last.class == Class::Denied && !last.hint.is_empty());
     let other = other.map_or_else(String::new, |last| format!("{}; ", last.hint));
     let mut refusal = Refusal::new(Class::Unavailable, Reason::NoQuorum, message).hint(format!(
-        "{other}a majority of the voters ({needed} of {voters}) must run and reach each other: start the members named, or mend the network; `sdm status` shows who answers",
+        "{other}a majority of the voters ({needed} of {voters}) must be running and connected: start the \
+             listed members or fix the network; `sdm status` shows which members are reachable",
     ));
     for ping in pings.iter() {
         if let Err(error) = &ping.answer {

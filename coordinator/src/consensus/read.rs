@@ -1,7 +1,6 @@
-//! Linearizable reads on any member: one round confirms with a quorum that the leader still leads
-//! and how far the log was committed; when this member has applied that much, its own view
-//! answers. Rounds are shared by all readers that wait when one starts. No lease is trusted: a
-//! clock that runs wrong costs nothing.
+//! Linearizable reads on any member. The leader confirms its leadership and commit index with a quorum, and this member
+//! answers from its own state once it has applied that index. Concurrent readers share a round. No lease is used, so
+//! clock errors cannot cause a stale read.
 
 use crate::consensus::core::Core;
 use crate::consensus::leader_routing::Attempt;
@@ -10,7 +9,7 @@ use crate::consensus::leader_routing::at_leader;
 use crate::consensus::leader_routing::not_leader;
 use crate::consensus::leader_routing::report_time;
 use crate::consensus::leader_routing::stopping;
-use crate::consensus::leader_routing::unless_ending;
+use crate::consensus::leader_routing::unless_stopping;
 use crate::consensus::peers::within;
 use crate::consensus::reachability;
 use openraft::errors::LinearizableReadError;
@@ -43,18 +42,18 @@ pub(crate) async fn read(core: &Core, deadline: Instant) -> Result<Arc<StateView
     let begun = Instant::now();
     let at = confirmed(core, deadline).await?;
     let applied = tokio::time::timeout_at(deadline, core.inner.view.wait_applied(at.index));
-    match unless_ending(core, applied).await? {
+    match unless_stopping(core, applied).await? {
         Ok(view) => Ok(view),
         Err(_) => {
             let own = core.view().applied_index().unwrap_or_default();
             let message = format!(
-                "member {} has applied entries up to {own}, the answer needs {}, and {:.1} s were not enough",
+                "member {} has applied entries up to {own}, but did not reach entry {} within {:.1} s",
                 core.member_name(),
                 at.index,
                 begun.elapsed().as_secs_f64()
             );
             Err(Refusal::new(Class::Timeout, Reason::MemberBehind, message)
-                .hint("ask another endpoint, or again later"))
+                .hint("use another endpoint, or retry later"))
         }
     }
 }
@@ -118,7 +117,7 @@ fn not_followed(core: &Core, followed_by: &BTreeSet<NodeId>) -> Refusal {
     let silent = voters.iter().filter(|(id, _)| **id != core.node_id() && !followed_by.contains(id));
     let silent: Vec<&str> = silent.map(|(_, seat)| seat.node.name.as_str()).collect();
     let message = format!(
-        "{} led and has no majority any more: {} of {} voters did not confirm it ({})",
+        "leader {} lost its quorum: {} of {} voters did not confirm its leadership ({})",
         core.member_name(),
         silent.len(),
         voters.len(),

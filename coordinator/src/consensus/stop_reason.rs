@@ -1,26 +1,26 @@
-//! Why this member must not go on, when it is neither its disk nor Raft that says so: whoever finds
-//! out leaves the reason here, and the member's life ends with it.
+//! Records why this member must stop, for causes other than a disk or Raft failure. Setting a reason shuts the member
+//! down.
 
 use sdm_proto::refusal::Refusal;
 use tokio::sync::watch;
 
 /// A place for the reason. The first one stays.
 #[derive(Debug)]
-pub(crate) struct Ending(watch::Sender<Option<Refusal>>);
+pub(crate) struct StopReason(watch::Sender<Option<Refusal>>);
 
-impl Default for Ending {
+impl Default for StopReason {
     fn default() -> Self {
         Self(watch::Sender::new(None))
     }
 }
 
-impl Ending {
+impl StopReason {
     /// This member must not go on.
-    pub fn end(&self, reason: Refusal) {
+    pub fn set(&self, reason: Refusal) {
         self.0.send_if_modified(|first| {
             let is_first = first.is_none();
             if is_first {
-                tracing::error!(reason = reason.reason, "this member stops: {reason}");
+                tracing::error!(reason = reason.reason, "this member is stopping: {reason}");
                 *first = Some(reason);
             }
             is_first
@@ -28,7 +28,7 @@ impl Ending {
     }
 
     /// The reason, if there is one.
-    pub fn reason(&self) -> Option<Refusal> {
+    pub fn get(&self) -> Option<Refusal> {
         self.0.borrow().clone()
     }
 
@@ -50,13 +50,14 @@ impl Ending {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use sdm_proto::reason::Reason;
     use sdm_proto::refusal::Class;
 
     #[tokio::test]
     async fn the_first_reason_stays() {
-        let ending = Ending::default();
-        ending.end(Refusal::new(Class::Internal, "ONE", "one"));
-        ending.end(Refusal::new(Class::Internal, "TWO", "two"));
-        assert_eq!(ending.wait().await.reason, "ONE");
+        let stop_reason = StopReason::default();
+        stop_reason.set(Refusal::new(Class::Internal, Reason::OldCopy, "one"));
+        stop_reason.set(Refusal::new(Class::Internal, Reason::RemovedMember, "two"));
+        assert_eq!(stop_reason.wait().await.reason, Reason::OldCopy);
     }
 }

@@ -1,8 +1,7 @@
-//! The leader's stopwatch: where the stamps of entries come from. It starts at the cluster's clock
-//! when the leader's own first entry is applied, runs on this machine's boot-time clock, and never
-//! runs ahead of what `apply` would take: cut once, it starts again from the cut, so time that was
-//! lost (a suspended machine, a cluster without quorum) is never caught up in a jump that would
-//! expire everything at once.
+//! The source of the timestamps in log entries. It starts at the cluster clock when the leader's first entry is
+//! applied, and runs on the local boot-time clock. A reading beyond the largest step that `apply` accepts is capped,
+//! and the stopwatch restarts from the cap. Time lost to a suspend or a quorum loss is therefore never caught up in a
+//! jump that would expire everything at once.
 
 use sdm_proto::runtime::Clock;
 use sdm_raft_store::LeaderId;
@@ -10,19 +9,19 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Running {
+struct Anchor {
     leader: LeaderId,
     base_ms: u64,
     started_at_ms: u64,
     /// No time passes until the next stamp that moves it, which starts from the cluster's clock.
-    stands: bool,
+    paused: bool,
 }
 
 /// The stopwatch of this member's leadership, while it has one.
 #[derive(Debug)]
 pub(crate) struct Stopwatch {
     clock: Arc<dyn Clock>,
-    running: watch::Sender<Option<Running>>,
+    running: watch::Sender<Option<Anchor>>,
 }
 
 impl Stopwatch {
@@ -34,23 +33,23 @@ impl Stopwatch {
     /// Starts it for this leadership at the cluster's clock.
     pub fn start(&self, leader: LeaderId, clock_ms: u64) {
         let started_at_ms = self.clock.now_ms();
-        self.running.send_replace(Some(Running { leader, base_ms: clock_ms, started_at_ms, stands: false }));
+        self.running.send_replace(Some(Anchor { leader, base_ms: clock_ms, started_at_ms, paused: false }));
     }
 
     /// Lets no time pass until the next stamp, and gives none up to then to it either: while nobody
     /// knows which state is right, nothing may fall due by it.
-    pub fn stand(&self) {
+    pub fn pause(&self) {
         self.running.send_if_modified(|running| {
             if let Some(running) = running.as_mut() {
-                running.stands = true;
+                running.paused = true;
             }
             false
         });
     }
 
     /// The stamp for an entry of this leadership that is written while the stopwatch stands.
-    pub fn standing_stamp(&self, leader: LeaderId, applied_ms: u64) -> Option<u64> {
-        self.stand();
+    pub fn paused_stamp(&self, leader: LeaderId, applied_ms: u64) -> Option<u64> {
+        self.pause();
         let runs = self.running.borrow().is_some_and(|running| running.leader == leader);
         runs.then_some(applied_ms)
     }
@@ -75,13 +74,13 @@ impl Stopwatch {
         let now = self.clock.now_ms();
         self.running.send_if_modified(|running| {
             let Some(running) = running.as_mut().filter(|running| running.leader == leader) else { return false };
-            if running.stands {
-                *running = Running { leader, base_ms: applied_ms, started_at_ms: now, stands: false };
+            if running.paused {
+                *running = Anchor { leader, base_ms: applied_ms, started_at_ms: now, paused: false };
             }
             let reading = running.base_ms.saturating_add(now.saturating_sub(running.started_at_ms));
             let limit = applied_ms.saturating_add(step_max_ms);
             if reading > limit {
-                *running = Running { leader, base_ms: limit, started_at_ms: now, stands: false };
+                *running = Anchor { leader, base_ms: limit, started_at_ms: now, paused: false };
             }
             stamp = Some(reading.min(limit));
             false
@@ -137,10 +136,10 @@ mod tests {
     fn time_that_passes_while_it_stands_is_nobodys() {
         let (clock, stopwatch) = running();
         clock.advance(700);
-        assert_eq!(stopwatch.standing_stamp(leader(1), 1_000_000), Some(1_000_000));
+        assert_eq!(stopwatch.paused_stamp(leader(1), 1_000_000), Some(1_000_000));
         clock.advance(50_000);
-        assert_eq!(stopwatch.standing_stamp(leader(1), 1_000_000), Some(1_000_000));
-        assert_eq!(stopwatch.standing_stamp(leader(2), 1_000_000), None);
+        assert_eq!(stopwatch.paused_stamp(leader(1), 1_000_000), Some(1_000_000));
+        assert_eq!(stopwatch.paused_stamp(leader(2), 1_000_000), None);
         clock.advance(50_000);
         assert_eq!(stopwatch.stamp(leader(1), 1_000_000, STEP), Some(1_000_000), "it starts anew");
         clock.advance(10);

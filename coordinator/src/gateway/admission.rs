@@ -1,6 +1,5 @@
-//! Admitting a worker: it goes on with its live session or gets a new one, always after a
-//! linearizable read, so that nothing it was told before by another member is newer than what it is
-//! told here.
+//! Resumes a worker's session or opens a new one. A linearizable read comes first, so that this member never sends the
+//! worker older state than another member already did.
 
 use super::hello::CheckedHello;
 use crate::consensus::core::Core;
@@ -40,7 +39,7 @@ pub(super) async fn admit(core: &Core, hello: CheckedHello) -> Result<Admitted, 
     let worker = hello.identity.id;
     if let Some(session) = hello.session.filter(|session| is_live(&view.state, &hello, *session)) {
         renew(&call, session).await?;
-        tracing::info!(%worker, session = session.id, "a worker goes on with its session");
+        tracing::info!(%worker, session = session.id, "a worker resumed its session");
         return Ok(admitted(core, &view.state, worker, session));
     }
     let open = OpenSession {
@@ -51,19 +50,21 @@ pub(super) async fn admit(core: &Core, hello: CheckedHello) -> Result<Admitted, 
     };
     let answered = call.propose(Command::OpenSession(open)).await?;
     let Reply::Session { session, .. } = answered.reply else {
-        let message = format!("opening a session was answered with: {}", answered.reply);
+        let message = format!("unexpected reply when opening a session: {}", answered.reply);
         return Err(Refusal::new(Class::Internal, Reason::UnexpectedReply, message));
     };
     if !owns(&answered.view.state, worker, session) {
-        let message = "the session is not this worker's, or is over already";
-        return Err(Refusal::new(Class::Unavailable, Reason::SessionLost, message).hint("say hello again"));
+        let message = "the session has ended or belongs to another worker";
+        return Err(
+            Refusal::new(Class::Unavailable, Reason::SessionLost, message).hint("reconnect to open a new session")
+        );
     }
     // One that an earlier hello opened has used up a part of its lease already.
     let opened_now = session.epoch == answered.index;
     if !opened_now {
         renew(&call, session).await?;
     }
-    tracing::info!(%worker, session = session.id, opened_now, "a worker has its session");
+    tracing::info!(%worker, session = session.id, opened_now, "a worker opened a session");
     Ok(admitted(core, &answered.view.state, worker, session))
 }
 
@@ -73,8 +74,8 @@ async fn renew(call: &Call<'_>, session: SessionRef) -> Result<(), Refusal> {
     if call.keep_alive(session).await? {
         return Ok(());
     }
-    let message = format!("session {} is over, or about to be", session.id);
-    Err(Refusal::new(Class::Unavailable, Reason::SessionLost, message).hint("say hello again"))
+    let message = format!("session {} has expired or is expiring", session.id);
+    Err(Refusal::new(Class::Unavailable, Reason::SessionLost, message).hint("reconnect to open a new session"))
 }
 
 fn check_cluster(state: &State, remembered: &str, member: &str) -> Result<(), Refusal> {
@@ -82,11 +83,11 @@ fn check_cluster(state: &State, remembered: &str, member: &str) -> Result<(), Re
     if remembered.is_empty() || remembered == own {
         return Ok(());
     }
-    let message = format!("the worker belongs to cluster {remembered}, member {member} to cluster {own}");
-    Err(Refusal::new(Class::Denied, Reason::WrongCluster, message)
-        .hint(format!(
-            "check --coordinators; if this cluster was restored from a backup of that one, admit the worker anew: its usual command with --readmit {own}"
-        )))
+    let message = format!("the worker belongs to cluster {remembered}, but member {member} belongs to cluster {own}");
+    Err(Refusal::new(Class::Denied, Reason::WrongCluster, message).hint(format!(
+        "check --coordinators; if this cluster was restored from a backup of the worker's cluster, \
+                 restart the worker with --readmit {own}"
+    )))
 }
 
 /// Whether this very process holds this very session.

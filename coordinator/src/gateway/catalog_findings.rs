@@ -1,4 +1,4 @@
-//! Applies a worker's comparison of a detached domain's catalog with its storage to the rows that are about to be attached.
+//! Applies a worker's comparison of a detached domain's catalog with its storage to the rows that are being attached.
 
 use sdm_proto::wire::internal::v1::PlacementFinding;
 use sdm_state::remedies::BARRED_BY_ATTACH;

@@ -1,15 +1,14 @@
-//! One worker's connection after its welcome: sets out whenever they change, pings answered when the
-//! leader acknowledged, reports into the log. It ends with the stream, with the session, or with the
-//! member; nothing else happens then.
+//! The event loop of one admitted worker. It sends the assignment set whenever that changes, answers keepalives once
+//! the leader has acknowledged them, and proposes reports. It ends with the stream, the session or the member.
 
 use super::admission::Admitted;
 use super::admission::owns;
 use super::delivery::deliver;
 use super::orders;
+use super::report_queue::PushResult;
 use super::report_queue::ReportQueue;
-use super::report_queue::Taken;
 use super::reports;
-use super::reports::shows;
+use super::reports::is_recorded;
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
 use futures_util::future::BoxFuture;
@@ -92,12 +91,12 @@ enum Finished {
 }
 
 enum Event {
-    Heard(Option<WorkerMessage>),
+    Received(Option<WorkerMessage>),
     Broken(Status),
     Applied,
     Finished(Finished),
-    Room(OwnedPermit<Outgoing>),
-    Over(&'static str),
+    SendPermit(OwnedPermit<Outgoing>),
+    Close(&'static str),
 }
 
 /// The connection.
@@ -118,7 +117,7 @@ pub(super) struct Connection {
     answers: VecDeque<Out>,
     look_at_set: bool,
     /// Where the members were when the worker was told last.
-    told_members: Vec<String>,
+    sent_members: Vec<String>,
     sent: Option<FullSet>,
     /// Entry from which on the set is sent again although nothing in it changed: a worker that
     /// repeats a report learns from it that nobody asks any more.
@@ -138,7 +137,7 @@ struct Goodbye {
 }
 
 /// That the connection is over, with what the worker is told if it still listens.
-struct Over(Option<Box<Outgoing>>);
+struct Closed(Option<Box<Outgoing>>);
 
 impl Connection {
     /// Runs a connection until it ends; answers with what the worker reads.
@@ -161,7 +160,7 @@ impl Connection {
             reporting_domains: false,
             answers: VecDeque::from([Out::Welcome(admitted.welcome)]),
             look_at_set: true,
-            told_members: Vec::new(),
+            sent_members: Vec::new(),
             sent: None,
             repeat_from: None,
             unread_until: None,
@@ -174,7 +173,7 @@ impl Connection {
     async fn run(mut self) {
         loop {
             let event = self.next_event().await;
-            if let Err(Over(last_word)) = self.on_event(event) {
+            if let Err(Closed(last_word)) = self.on_event(event) {
                 if let Some(last_word) = last_word {
                     // A worker that does not read it finds out by its lease.
                     let _ = self.outgoing.send_timeout(*last_word, SEND_WITHIN).await;
@@ -201,19 +200,19 @@ impl Connection {
         };
         let room = self.outgoing.clone().reserve_owned();
         tokio::select! {
-            () = self.core.closing().cancelled() => Event::Over("the member shuts down"),
+            () = self.core.closing().cancelled() => Event::Close("the member is shutting down"),
             permit = room, if to_send => match permit {
-                Ok(permit) => Event::Room(permit),
-                Err(_) => Event::Over("the worker listens no more"),
+                Ok(permit) => Event::SendPermit(permit),
+                Err(_) => Event::Close("the worker closed the connection"),
             },
-            () = unread => Event::Over("the worker reads nothing"),
+            () = unread => Event::Close("the worker stopped reading"),
             changed = self.applied.changed() => match changed {
                 Ok(()) => Event::Applied,
-                Err(_) => Event::Over("the member shuts down"),
+                Err(_) => Event::Close("the member is shutting down"),
             },
             Some(finished) = self.underway.next() => Event::Finished(finished),
             heard = self.inbound.message() => match heard {
-                Ok(message) => Event::Heard(message),
+                Ok(message) => Event::Received(message),
                 Err(status) => Event::Broken(status),
             },
         }
@@ -222,33 +221,33 @@ impl Connection {
     /// The worker says nothing more, and need not listen.
     async fn next_event_after_goodbye(&mut self, until: Instant) -> Event {
         tokio::select! {
-            () = self.core.closing().cancelled() => Event::Over("the member shuts down"),
-            () = tokio::time::sleep_until(until) => Event::Over("its goodbye found no leader in time"),
+            () = self.core.closing().cancelled() => Event::Close("the member is shutting down"),
+            () = tokio::time::sleep_until(until) => Event::Close("timed out closing the session: no leader"),
             Some(finished) = self.underway.next() => Event::Finished(finished),
         }
     }
 
-    fn on_event(&mut self, event: Event) -> Result<(), Over> {
+    fn on_event(&mut self, event: Event) -> Result<(), Closed> {
         match event {
-            Event::Room(permit) => {
+            Event::SendPermit(permit) => {
                 self.unread_until = None;
                 self.send(permit);
             }
             Event::Applied => {
                 self.applied.borrow_and_update();
                 if !owns(&self.core.view().state, self.worker, self.session) {
-                    return Err(self.session_over("the cluster ended it"));
+                    return Err(self.session_over("ended by the cluster"));
                 }
                 self.look_at_set = true;
             }
             Event::Finished(finished) => self.on_finished(finished)?,
-            Event::Heard(Some(WorkerMessage { message })) => self.on_message(message)?,
-            Event::Heard(None) => return Err(self.over("the worker ended the stream")),
+            Event::Received(Some(WorkerMessage { message })) => self.on_message(message)?,
+            Event::Received(None) => return Err(self.over("the worker closed the stream")),
             Event::Broken(status) => {
-                tracing::debug!(worker = %self.worker, %status, "a worker's stream broke");
-                return Err(Over(None));
+                tracing::debug!(worker = %self.worker, %status, "a worker's stream failed");
+                return Err(Closed(None));
             }
-            Event::Over(why) => return Err(self.over(why)),
+            Event::Close(why) => return Err(self.over(why)),
         }
         self.begin_reports();
         self.begin_domains();
@@ -256,33 +255,34 @@ impl Connection {
         Ok(())
     }
 
-    fn on_message(&mut self, message: Option<In>) -> Result<(), Over> {
+    fn on_message(&mut self, message: Option<In>) -> Result<(), Closed> {
         match message {
             Some(In::KeepAlive(ping)) => self.on_ping(ping.sequence),
             Some(In::Report(report)) => {
                 let clock_ms = self.core.view().state.meta.clock_ms;
-                let heard = reports::report(report, clock_ms).map_err(|error| self.nonsense(&error))?;
-                if self.reports.push(heard.token, heard.sequence, heard.report) == Taken::Full {
-                    tracing::warn!(worker = %self.worker, token = %heard.token, "too many reports wait; it will be repeated");
+                let heard = reports::report(report, clock_ms).map_err(|error| self.invalid_report(&error))?;
+                if self.reports.push(heard.token, heard.sequence, heard.report) == PushResult::Full {
+                    tracing::warn!(worker = %self.worker, token = %heard.token, "the report queue is full; the worker will repeat this report");
                 }
             }
             Some(In::Domains(domains)) => {
                 for item in domains.items {
                     let DomainReport { domain, sight } =
-                        reports::domain(item).map_err(|error| self.nonsense(&error))?;
+                        reports::domain(item).map_err(|error| self.invalid_report(&error))?;
                     if self.domains.len() >= DOMAINS_MAX && !self.domains.contains_key(&domain) {
-                        tracing::error!(worker = %self.worker, %domain, "too many domains; this one's state is not told on");
+                        tracing::error!(worker = %self.worker, %domain, "too many domains; dropping the report for this domain");
                         continue;
                     }
                     self.domains.insert(domain, sight);
                 }
             }
             Some(In::Hello(_)) => {
-                let refusal = Refusal::new(Class::Invalid, Reason::BadHello, "a second hello in one session");
-                return Err(Over(Some(Box::new(Err(to_status(&refusal))))));
+                let refusal =
+                    Refusal::new(Class::Invalid, Reason::BadHello, "the worker sent a second hello in one session");
+                return Err(Closed(Some(Box::new(Err(to_status(&refusal))))));
             }
             Some(In::Goodbye(_)) => {
-                tracing::info!(worker = %self.worker, session = self.session.id, "a worker says goodbye");
+                tracing::info!(worker = %self.worker, session = self.session.id, "a worker is shutting down");
                 self.goodbye = Some(Goodbye { until: Instant::now() + GOODBYE_WITHIN, closing: false });
             }
             // A newer worker may say more than this member understands.
@@ -314,7 +314,7 @@ impl Connection {
     /// attempt is and whether a command is connected, until a set no longer names the attempt.
     fn begin_reports(&mut self) {
         while let Some((token, report)) = self.reports.next() {
-            if shows(&self.core.view().state, self.worker, token, &report) {
+            if is_recorded(&self.core.view().state, self.worker, token, &report) {
                 self.reports.finished(token);
                 continue;
             }
@@ -360,7 +360,7 @@ impl Connection {
         self.underway.push(Box::pin(async move { Finished::Closed(delivery.await) }));
     }
 
-    fn on_finished(&mut self, finished: Finished) -> Result<(), Over> {
+    fn on_finished(&mut self, finished: Finished) -> Result<(), Closed> {
         match finished {
             Finished::Ping { sequence, acknowledged } => {
                 self.pings -= 1;
@@ -377,30 +377,30 @@ impl Connection {
                 self.reporting_domains = false;
                 self.on_answer(answer, None)
             }
-            Finished::Closed(Ok(_)) => Err(self.session_over("the worker said goodbye")),
+            Finished::Closed(Ok(_)) => Err(self.session_over("the worker shut down")),
             Finished::Closed(Err(refusal)) => {
-                tracing::warn!(worker = %self.worker, %refusal, "a session was not closed: its lease runs out");
-                Err(Over(None))
+                tracing::warn!(worker = %self.worker, %refusal, "failed to close a session; its lease will expire");
+                Err(Closed(None))
             }
         }
     }
 
-    fn on_answer(&mut self, answer: Result<Proposed, Refusal>, token: Option<Token>) -> Result<(), Over> {
+    fn on_answer(&mut self, answer: Result<Proposed, Refusal>, token: Option<Token>) -> Result<(), Closed> {
         let (index, refusal) = match answer {
             Ok(Proposed { index, reply: Reply::Refused(refusal) }) => (Some(index), refusal),
             Ok(_) => return Ok(()),
             Err(refusal) => (None, refusal),
         };
         let token = token.map(|token| token.to_string()).unwrap_or_default();
-        match refusal.reason.as_str() {
-            // Normal after a repetition, or when the attempt was given to somebody else.
-            "ATTEMPT_CLOSED" => {
-                tracing::debug!(worker = %self.worker, token, "a report came too late");
+        match refusal.reason.parse() {
+            // Expected after a repeated report, or when the attempt was reassigned.
+            Ok(Reason::AttemptClosed) => {
+                tracing::debug!(event = "late_report_refused", worker = %self.worker, token, "refused a late report");
                 self.repeat_from = index.max(self.repeat_from);
                 self.look_at_set = true;
             }
-            "SESSION_EXPIRED" | "NOT_A_WORKER" => return Err(self.session_over(refusal.message.as_str())),
-            _ => tracing::error!(worker = %self.worker, token, %refusal, "what a worker said was refused"),
+            Ok(Reason::SessionExpired | Reason::NotAWorker) => return Err(self.session_over(refusal.message.as_str())),
+            _ => tracing::error!(worker = %self.worker, token, %refusal, "a worker's report was refused"),
         }
         Ok(())
     }
@@ -414,9 +414,9 @@ impl Connection {
         let view = self.core.view();
         let state = &view.state;
         // Rows change with each start of a member; the addresses hardly ever.
-        if !state.members.values().map(|member| &member.address).eq(&self.told_members) {
-            self.told_members = state.members.values().map(|member| member.address.clone()).collect();
-            let message = Out::Members(Members { addresses: self.told_members.clone() });
+        if !state.members.values().map(|member| &member.address).eq(&self.sent_members) {
+            self.sent_members = state.members.values().map(|member| member.address.clone()).collect();
+            let message = Out::Members(Members { addresses: self.sent_members.clone() });
             permit.send(Ok(GatewayMessage { message: Some(message) }));
             return;
         }
@@ -438,26 +438,26 @@ impl Connection {
             items: set.assignments.iter().map(orders::assignment).collect(),
             domains: state.domains_to_probe(self.worker).iter().map(orders::domain).collect(),
         };
-        tracing::debug!(worker = %self.worker, index = message.applied_index, items = message.items.len(), "sending a set");
+        tracing::debug!(worker = %self.worker, index = message.applied_index, items = message.items.len(), "sending assignments");
         self.sent = Some(set);
         permit.send(Ok(GatewayMessage { message: Some(Out::Assignments(message)) }));
     }
 
-    fn over(&self, why: &str) -> Over {
-        tracing::info!(worker = %self.worker, session = self.session.id, why, "a worker's connection ends");
-        Over(None)
+    fn over(&self, why: &str) -> Closed {
+        tracing::info!(worker = %self.worker, session = self.session.id, why, "a worker's connection ended");
+        Closed(None)
     }
 
-    fn session_over(&self, why: &str) -> Over {
-        tracing::info!(worker = %self.worker, session = self.session.id, why, "a worker's session is over");
+    fn session_over(&self, why: &str) -> Closed {
+        tracing::info!(worker = %self.worker, session = self.session.id, why, "a worker's session ended");
         let message = Out::SessionEnded(SessionEnded { message: format!("session {}: {why}", self.session.id) });
-        Over(Some(Box::new(Ok(GatewayMessage { message: Some(message) }))))
+        Closed(Some(Box::new(Ok(GatewayMessage { message: Some(message) }))))
     }
 
-    fn nonsense(&self, error: &reports::BadReport) -> Over {
-        tracing::error!(worker = %self.worker, %error, "a worker sent what makes no sense");
+    fn invalid_report(&self, error: &reports::BadReport) -> Closed {
+        tracing::error!(worker = %self.worker, %error, "a worker sent an invalid report");
         let refusal = Refusal::new(Class::Invalid, Reason::BadReport, error.to_string())
-            .hint("run the same release of sdm on worker and members");
-        Over(Some(Box::new(Err(to_status(&refusal)))))
+            .hint("run the same sdm release on workers and members");
+        Closed(Some(Box::new(Err(to_status(&refusal)))))
     }
 }

@@ -1,5 +1,5 @@
-//! Delivering what a worker says into the log: proposed again and again until `apply` answered or the
-//! connection ends. A repetition is harmless: only the current attempt is believed, once.
+//! Proposes a worker's report until `apply` replies or the connection ends. Retries are safe, because the state accepts
+//! a report only for the current attempt, and only once.
 
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
@@ -22,7 +22,7 @@ pub(super) async fn deliver(core: Core, command: Command) -> Result<Proposed, Re
         let deadline = Instant::now() + limits::CALL_TIMEOUT;
         match core.propose(command.clone(), deadline).await {
             Err(refusal) if is_passing(&refusal) => {
-                tracing::debug!(kind = command.kind(), %refusal, "not proposed yet; trying again");
+                tracing::debug!(kind = command.kind(), %refusal, "retrying a proposal");
                 tokio::time::sleep(PAUSE).await;
             }
             answer => return answer,

@@ -1,5 +1,4 @@
-//! A worker's first message: waited for with a limit and checked in full before anything of it
-//! reaches the cluster.
+//! Receives a worker's first message with a timeout, and validates it before any of it is proposed.
 
 use sdm_proto::auth::Caller;
 use sdm_proto::reason::Reason;
@@ -44,16 +43,16 @@ pub(super) async fn first_message(
     let first = match tokio::time::timeout(HELLO_WITHIN, inbound.message()).await {
         Ok(Ok(first)) => first,
         Ok(Err(status)) => {
-            return Err(Refusal::new(Class::Unavailable, Reason::WorkerGone, format!("the stream broke: {status}")));
+            return Err(Refusal::new(Class::Unavailable, Reason::WorkerGone, format!("the stream failed: {status}")));
         }
         Err(_) => {
-            let message = format!("no hello came within {} s", HELLO_WITHIN.as_secs());
-            return Err(Refusal::new(Class::Timeout, Reason::NoHello, message).hint("connect again"));
+            let message = format!("the worker sent no hello within {} s", HELLO_WITHIN.as_secs());
+            return Err(Refusal::new(Class::Timeout, Reason::NoHello, message).hint("reconnect"));
         }
     };
     match first.and_then(|message| message.message) {
         Some(Message::Hello(hello)) => check(hello, caller),
-        _ => Err(wrong("the first message of a session is a hello")),
+        _ => Err(wrong("the first message of a session must be a hello")),
     }
 }
 
@@ -61,8 +60,8 @@ fn check(hello: v1::Hello, caller: Option<&Caller>) -> Result<CheckedHello, Refu
     let id = hello.worker_id.parse().map_err(|error| wrong(format!("worker id: {error}")))?;
     let own_name = format!("worker/{id}");
     if let Some(Caller(caller)) = caller.filter(|Caller(caller)| !caller.is_empty() && *caller != own_name) {
-        let message = format!("the call is {caller}'s, its hello is {own_name}'s");
-        return Err(Refusal::new(Class::Denied, Reason::WrongPeer, message).hint("a worker speaks for itself alone"));
+        let message = format!("the caller is {caller}, but its hello names {own_name}");
+        return Err(Refusal::new(Class::Denied, Reason::WrongPeer, message).hint("a worker must send its own id"));
     }
     let name = hello.name.parse().map_err(|error: sdm_proto::names::BadName| {
         Refusal::new(Class::Invalid, Reason::BadName, error.to_string()).hint("choose another --name for the worker")
@@ -80,7 +79,7 @@ fn check(hello: v1::Hello, caller: Option<&Caller>) -> Result<CheckedHello, Refu
     }
     for (field, text) in fields.into_iter().chain([("version", &hello.version)]) {
         if text.len() > FIELD_BYTES_MAX {
-            return Err(wrong(format!("the {field} has {} bytes, at most {FIELD_BYTES_MAX} are taken", text.len())));
+            return Err(wrong(format!("the {field} is {} bytes long, but the limit is {FIELD_BYTES_MAX}", text.len())));
         }
     }
     check_address(&hello.address)?;
@@ -106,25 +105,23 @@ fn check_address(address: &str) -> Result<(), Refusal> {
     if host_and_port.is_some() {
         return Ok(());
     }
-    Err(Refusal::new(Class::Invalid, Reason::BadAddress, format!("{address:?} is not HOST:PORT"))
-        .hint("give the worker an address at which members, commands and workers reach it: --advertise HOST:PORT"))
+    Err(Refusal::new(Class::Invalid, Reason::BadAddress, format!("{address:?} is not HOST:PORT")).hint(
+        "start the worker with --advertise HOST:PORT, using an address that members, clients and other \
+             workers can reach",
+    ))
 }
 
 fn check_reach(reach: &[String]) -> Result<(), Refusal> {
     if reach.len() > PREFIXES_MAX {
-        return Err(wrong(format!("{} prefixes, at most {PREFIXES_MAX} are taken", reach.len())));
+        return Err(wrong(format!("the worker has {} --reach paths, but the limit is {PREFIXES_MAX}", reach.len())));
     }
     let plain = |prefix: &&String| prefix.starts_with('/') && prefix.len() <= PREFIX_BYTES_MAX;
     match reach.iter().find(|prefix| !plain(prefix)) {
         None => Ok(()),
         Some(prefix) => {
             let shown: String = prefix.chars().take(256).collect();
-            Err(Refusal::new(
-                Class::Invalid,
-                Reason::BadPath,
-                format!("{shown:?} is not the absolute path of a folder"),
-            )
-            .hint("give --reach absolute paths"))
+            Err(Refusal::new(Class::Invalid, Reason::BadPath, format!("{shown:?} is not an absolute directory path"))
+                .hint("pass absolute paths to --reach"))
         }
     }
 }
@@ -135,12 +132,12 @@ fn session_of(id: &str, epoch: u64) -> Result<Option<SessionRef>, Refusal> {
         return Ok(None);
     }
     let id =
-        id.parse().map_err(|_| wrong(format!("{:?} is not a session", id.chars().take(64).collect::<String>())))?;
+        id.parse().map_err(|_| wrong(format!("{:?} is not a session id", id.chars().take(64).collect::<String>())))?;
     Ok(Some(SessionRef { id, epoch }))
 }
 
 fn wrong(message: impl Into<String>) -> Refusal {
-    Refusal::new(Class::Invalid, Reason::BadHello, message).hint("run the same release of sdm on worker and members")
+    Refusal::new(Class::Invalid, Reason::BadHello, message).hint("run the same sdm release on workers and members")
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! The worker gateway: any member serves any worker. What a worker is to do is derived from the
-//! state whenever that changes, so a lost message or a lost member is never lost work; what it
-//! reports becomes commands. A broken stream means nothing: the lease decides.
+//! The worker gateway. Any member can serve any worker. Assignments are derived from the state after each change, so a
+//! lost message or member loses no work, and reports become commands. A broken stream does not end a session; only its
+//! lease does.
 //!
 //! ```text
 //!  worker ── Hello ──▶ admission ── linearizable read, OpenSession ──▶ Core
@@ -9,6 +9,12 @@
 //!         ◀─ Pong ────┤            ── keep_alive ─────────────────────▶ leader
 //!         ── Report ──┘            ── ReportAttempt, ReportDomains ───▶ Core
 //! ```
+//!
+//! - `hello`, `admission`: validate the first message, and open or resume the session.
+//! - `connection`: the event loop of one stream.
+//! - `orders`: converts assignments to wire messages.
+//! - `reports`, `catalog_findings`: convert wire reports to state values.
+//! - `report_queue`, `delivery`: queue and propose reports.
 
 mod admission;
 mod catalog_findings;

@@ -1,4 +1,4 @@
-//! What the state orders, as messages to a worker. One to one; nothing is added or decided.
+//! Converts assignments from the state to wire messages, field by field.
 
 use sdm_proto::ids::VolumeId;
 use sdm_proto::wire::internal::v1;
@@ -260,7 +260,6 @@ mod tests {
     use super::*;
     use crate::test_state::Sample;
     use sdm_proto::ids::WorkerId;
-    use sdm_state::Command;
     use sdm_state::tables::txn::Spec;
 
     fn orders(sample: &Sample, worker: WorkerId) -> Vec<v1::Assignment> {
@@ -337,7 +336,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_is_built_of_links_and_a_new_leaf_and_a_growing_leaf_says_how_far() {
-        let mut sample = with_chains();
+        let mut sample = Sample::with_disk();
         let row = sample.disk("web-01").clone();
         let (name, description) = ("s1".parse().unwrap(), "words".to_owned());
         sample.begin(Spec::CreateSnapshot { disk: row.id, name, description });
@@ -351,20 +350,11 @@ mod tests {
         let (base, leaf) = (base.volume.clone().unwrap(), leaf.volume.clone().unwrap());
         assert_eq!((leaf.parent_id, leaf.format.as_str()), (base.volume_id, "qcow2"));
 
-        let mut sample = with_chains();
+        let mut sample = Sample::with_disk();
         sample.begin(Spec::ResizeDisk { disk: row.id, size: 1 << 30 });
         let (_, WireOrder::Resize(resize)) = only(&sample, "a") else { panic!("a leaf that grows") };
         assert_eq!((resize.placement_id, resize.new_size), (row.placement.to_string(), 1 << 30));
         assert_eq!(resize.volume.unwrap().volume_id, row.volumes[0].to_string());
-    }
-
-    /// With a disk, in a cluster that knows chains.
-    fn with_chains() -> Sample {
-        let mut sample = Sample::with_disk();
-        let (version, feature_level_max) = ("0.1.0".to_owned(), 2);
-        sample.apply(Command::ReportMember { id: 1, version, feature_level_max });
-        sample.apply(Command::RaiseFeatureLevel { level: 2 });
-        sample
     }
 
     fn layer_of(from: WireFrom, role: i32, sequence: u32) -> (Option<WireFrom>, v1::layer::Role, u32) {
@@ -373,7 +363,7 @@ mod tests {
 
     #[test]
     fn what_a_placement_is_to_say_carries_name_words_and_legality() {
-        let mut sample = with_chains();
+        let mut sample = Sample::with_disk();
         let row = sample.disk("web-01").clone();
         sample.begin(Spec::SetVolumeLegality { disk: row.id, volume: row.volumes[0], legal: false });
         let (_, WireOrder::Project(project)) = only(&sample, "a") else { panic!("words") };

@@ -1,6 +1,5 @@
-//! Reports on their way into the log: those of one attempt one after the other, those of different
-//! attempts side by side. It forgets nothing that a worker would not say again: a full queue drops,
-//! and the worker repeats.
+//! Queues a worker's reports for proposal: in order within one attempt, concurrently across attempts. A full queue
+//! drops reports, which is safe because the worker repeats them.
 
 use sdm_proto::token::Token;
 use sdm_state::tables::work::Report;
@@ -17,7 +16,7 @@ const RUNNING_MAX: usize = sdm_proto::limits::ASSIGNMENTS_MAX;
 
 /// What became of a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Taken {
+pub(super) enum PushResult {
     /// It will be proposed.
     New,
     /// It is on its way already.
@@ -33,7 +32,7 @@ struct Waiting {
 }
 
 #[derive(Debug, Default)]
-struct Line {
+struct AttemptQueue {
     /// Number of the report that is being proposed.
     running: Option<u64>,
     waiting: VecDeque<Waiting>,
@@ -42,7 +41,7 @@ struct Line {
 /// The queue of one connection.
 #[derive(Debug, Default)]
 pub(super) struct ReportQueue {
-    lines: BTreeMap<Token, Line>,
+    attempts: BTreeMap<Token, AttemptQueue>,
     /// Attempts with something to propose and nothing being proposed, first come first served.
     ready: VecDeque<Token>,
     waiting: usize,
@@ -51,31 +50,31 @@ pub(super) struct ReportQueue {
 
 impl ReportQueue {
     /// Takes a report in.
-    pub(super) fn push(&mut self, token: Token, sequence: u64, report: Report) -> Taken {
+    pub(super) fn push(&mut self, token: Token, sequence: u64, report: Report) -> PushResult {
         let full = self.waiting >= WAITING_MAX;
-        let known = self.lines.get(&token).is_some_and(|line| {
-            line.running == Some(sequence) || line.waiting.iter().any(|waiting| waiting.sequence == sequence)
+        let known = self.attempts.get(&token).is_some_and(|queue| {
+            queue.running == Some(sequence) || queue.waiting.iter().any(|waiting| waiting.sequence == sequence)
         });
         if known {
-            return Taken::Known;
+            return PushResult::Known;
         }
         if full {
-            return Taken::Full;
+            return PushResult::Full;
         }
-        let line = self.lines.entry(token).or_default();
+        let queue = self.attempts.entry(token).or_default();
         let newer = Waiting { sequence, report };
         // A later checkpoint says all that the one before said.
-        match line.waiting.back_mut() {
+        match queue.waiting.back_mut() {
             Some(last) if is_checkpoint(&last.report) && is_checkpoint(&newer.report) => *last = newer,
             _ => {
-                line.waiting.push_back(newer);
+                queue.waiting.push_back(newer);
                 self.waiting += 1;
-                if line.running.is_none() && line.waiting.len() == 1 {
+                if queue.running.is_none() && queue.waiting.len() == 1 {
                     self.ready.push_back(token);
                 }
             }
         }
-        Taken::New
+        PushResult::New
     }
 
     /// The next report that may be proposed; it counts as being proposed from now on.
@@ -84,9 +83,9 @@ impl ReportQueue {
             return None;
         }
         let token = self.ready.pop_front()?;
-        let line = self.lines.get_mut(&token)?;
-        let Waiting { sequence, report } = line.waiting.pop_front()?;
-        line.running = Some(sequence);
+        let queue = self.attempts.get_mut(&token)?;
+        let Waiting { sequence, report } = queue.waiting.pop_front()?;
+        queue.running = Some(sequence);
         self.waiting -= 1;
         self.running += 1;
         Some((token, report))
@@ -94,16 +93,16 @@ impl ReportQueue {
 
     /// Whether nothing waits and nothing is being proposed.
     pub(super) fn is_empty(&self) -> bool {
-        self.lines.is_empty()
+        self.attempts.is_empty()
     }
 
     /// The proposal for this attempt was answered.
     pub(super) fn finished(&mut self, token: Token) {
-        let Some(line) = self.lines.get_mut(&token).filter(|line| line.running.is_some()) else { return };
-        line.running = None;
+        let Some(queue) = self.attempts.get_mut(&token).filter(|queue| queue.running.is_some()) else { return };
+        queue.running = None;
         self.running -= 1;
-        if line.waiting.is_empty() {
-            self.lines.remove(&token);
+        if queue.waiting.is_empty() {
+            self.attempts.remove(&token);
         } else {
             self.ready.push_back(token);
         }
@@ -139,19 +138,19 @@ mod tests {
         assert_eq!(queue.next(), Some((token(1), Report::Stopped)));
         queue.finished(token(1));
         queue.finished(token(2));
-        assert!(queue.lines.is_empty());
+        assert!(queue.attempts.is_empty());
         assert_eq!((queue.waiting, queue.running), (0, 0));
     }
 
     #[test]
     fn a_repetition_of_what_is_on_its_way_is_not_proposed_again() {
         let mut queue = ReportQueue::default();
-        assert_eq!(queue.push(token(1), 7, Report::Stopped), Taken::New);
-        assert_eq!(queue.push(token(1), 7, Report::Stopped), Taken::Known);
+        assert_eq!(queue.push(token(1), 7, Report::Stopped), PushResult::New);
+        assert_eq!(queue.push(token(1), 7, Report::Stopped), PushResult::Known);
         queue.next();
-        assert_eq!(queue.push(token(1), 7, Report::Stopped), Taken::Known);
+        assert_eq!(queue.push(token(1), 7, Report::Stopped), PushResult::Known);
         queue.finished(token(1));
-        assert_eq!(queue.push(token(1), 7, Report::Stopped), Taken::New);
+        assert_eq!(queue.push(token(1), 7, Report::Stopped), PushResult::New);
     }
 
     #[test]
@@ -170,14 +169,14 @@ mod tests {
     fn what_waits_and_what_runs_is_bounded() {
         let mut queue = ReportQueue::default();
         for index in 0..WAITING_MAX as u64 {
-            assert_eq!(queue.push(token(index), index, Report::Stopped), Taken::New);
+            assert_eq!(queue.push(token(index), index, Report::Stopped), PushResult::New);
         }
-        assert_eq!(queue.push(token(1 << 40), 1, Report::Stopped), Taken::Full);
+        assert_eq!(queue.push(token(1 << 40), 1, Report::Stopped), PushResult::Full);
         let mut running = 0;
         while queue.next().is_some() {
             running += 1;
         }
         assert_eq!(running, RUNNING_MAX);
-        assert_eq!(queue.push(token(1 << 40), 1, Report::Stopped), Taken::New);
+        assert_eq!(queue.push(token(1 << 40), 1, Report::Stopped), PushResult::New);
     }
 }

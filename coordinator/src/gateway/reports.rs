@@ -1,6 +1,5 @@
-//! What workers report, as values of the state. Total: whatever a worker sends becomes a value or a
-//! reason why not. Texts are cut, since a report that is refused for its length would be repeated
-//! for ever.
+//! Converts a worker's wire reports to state values. Long texts are truncated instead of refused, because the worker
+//! would repeat a refused report forever.
 
 use super::catalog_findings::bar_differing_disks;
 use sdm_proto::ids::WorkerId;
@@ -35,10 +34,10 @@ const BLOCKERS_MAX: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum BadReport {
     /// The attempt's name.
-    #[error("a report for no attempt: {0}")]
+    #[error("invalid attempt token in a report: {0}")]
     Token(#[from] NotAToken),
     /// Nothing in it.
-    #[error("the report on attempt {0} says nothing that this member understands")]
+    #[error("the report for attempt {0} has no outcome that this member understands")]
     Empty(Token),
     /// An id.
     #[error("{what}: {source}")]
@@ -49,16 +48,16 @@ pub(super) enum BadReport {
         source: sdm_proto::ids::NotAnId,
     },
     /// A hash.
-    #[error("a BLAKE3 hash has 32 bytes, not {0}")]
+    #[error("a BLAKE3 hash must be 32 bytes long, not {0}")]
     Hash(usize),
     /// A chain.
-    #[error("{0} volumes in one report, at most {VOLUMES_MAX} make sense")]
+    #[error("the report lists {0} volumes, but the limit is {VOLUMES_MAX}")]
     TooManyVolumes(usize),
 }
 
 /// A report that was understood.
 #[derive(Debug, PartialEq)]
-pub(super) struct Heard {
+pub(super) struct ParsedReport {
     /// On which attempt.
     pub token: Token,
     /// Its number, the same in a repetition.
@@ -68,12 +67,12 @@ pub(super) struct Heard {
 }
 
 /// A report on an attempt, received at `clock_ms` on the cluster's clock.
-pub(super) fn report(message: v1::Report, clock_ms: u64) -> Result<Heard, BadReport> {
+pub(super) fn report(message: v1::Report, clock_ms: u64) -> Result<ParsedReport, BadReport> {
     let token = message.token.parse()?;
     let report = match message.outcome.ok_or(BadReport::Empty(token))? {
         Outcome::Checkpoint(v1::Checkpoint { durable_bytes }) => Report::Checkpoint { durable_bytes },
         Outcome::Sender(v1::SenderState { connected }) => Report::Peer { connected },
-        Outcome::Done(done) if !done.catalog.is_empty() => piece_of(&done, clock_ms),
+        Outcome::Done(done) if !done.catalog.is_empty() => catalog_report(&done, clock_ms),
         Outcome::Done(v1::Done { volumes, bytes, .. }) => {
             if volumes.len() > VOLUMES_MAX {
                 return Err(BadReport::TooManyVolumes(volumes.len()));
@@ -86,15 +85,15 @@ pub(super) fn report(message: v1::Report, clock_ms: u64) -> Result<Heard, BadRep
         }
         Outcome::Stopped(v1::Stopped {}) => Report::Stopped,
     };
-    Ok(Heard { token, sequence: message.sequence, report })
+    Ok(ParsedReport { token, sequence: message.sequence, report })
 }
 
 /// A piece of a domain's catalog, as others wrote it: what does not read is refused by whoever looked.
-fn piece_of(done: &v1::Done, clock_ms: u64) -> Report {
+fn catalog_report(done: &v1::Done, clock_ms: u64) -> Report {
     let bad = |why: String| {
-        let message = format!("a piece of the domain's catalog does not read: {}", cut(why));
+        let message = format!("cannot parse a part of the domain's catalog: {}", cut(why));
         Report::Refused(
-            Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint("the domain is left as it is"),
+            Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint("the domain was not changed"),
         )
     };
     match serde_json::from_str::<DomainCatalog>(&done.catalog) {
@@ -106,14 +105,14 @@ fn piece_of(done: &v1::Done, clock_ms: u64) -> Report {
                 contents: Box::new(catalog.contents),
             }
         }
-        Ok(catalog) => bad(format!("it is of version {}", catalog.version)),
+        Ok(catalog) => bad(format!("unsupported version {}", catalog.version)),
         Err(error) => bad(error.to_string()),
     }
 }
 
 /// Whether the state shows already what this worker reports on an open attempt. Only for reports
 /// that say how something is; one that ends an attempt is always news.
-pub(super) fn shows(state: &State, worker: WorkerId, token: Token, report: &Report) -> bool {
+pub(super) fn is_recorded(state: &State, worker: WorkerId, token: Token, report: &Report) -> bool {
     let work = state.attempts_of(worker).find(|(of, _)| *of == token).and_then(|(_, owner)| state.work_of(owner));
     let Some(attempt) = work.and_then(|work| work.attempt.as_ref()) else { return false };
     match report {
@@ -127,7 +126,8 @@ pub(super) fn shows(state: &State, worker: WorkerId, token: Token, report: &Repo
 
 /// What a worker sees of a domain.
 pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadReport> {
-    let domain = message.domain_id.parse().map_err(|source| BadReport::Id { what: "a report on no domain", source })?;
+    let domain =
+        message.domain_id.parse().map_err(|source| BadReport::Id { what: "invalid domain id in a report", source })?;
     let error = (!message.reachable).then(|| match (message.message.as_str(), message.reason.as_str()) {
         ("", "") => "not reachable".to_owned(),
         ("", reason) => cut_to(ITEM_BYTES_MAX, reason.to_owned()),
@@ -150,7 +150,8 @@ fn volume(result: v1::VolumeResult) -> Result<VolumeResult, BadReport> {
         [] => None,
         bytes => Some(<[u8; 32]>::try_from(bytes).map_err(|_| BadReport::Hash(bytes.len()))?),
     };
-    let volume = result.volume_id.parse().map_err(|source| BadReport::Id { what: "a result for no volume", source })?;
+    let volume =
+        result.volume_id.parse().map_err(|source| BadReport::Id { what: "invalid volume id in a report", source })?;
     let v1::VolumeResult { virtual_size, file_size, allocated_bytes, .. } = result;
     Ok(VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3 })
 }
@@ -193,7 +194,7 @@ mod tests {
     use sdm_proto::ids::DomainId;
     use sdm_proto::ids::VolumeId;
 
-    fn report(message: v1::Report) -> Result<Heard, BadReport> {
+    fn report(message: v1::Report) -> Result<ParsedReport, BadReport> {
         super::report(message, 0)
     }
 
@@ -232,7 +233,7 @@ mod tests {
             allocated_bytes: 4096,
             blake3,
         };
-        let refusal = Refusal::new(Class::Exhausted, "NO_SPACE", "4096 bytes are missing")
+        let refusal = Refusal::new(Class::Exhausted, Reason::NoSpace, "4096 bytes are missing")
             .hint("free some")
             .blocker("domain", "nfs1", "is full");
         for report_meant in [
@@ -275,7 +276,7 @@ mod tests {
         sample.begin_import("web-01", "nfs1");
         let worker = sample.worker("a").identity.id;
         let (token, _) = sample.state.attempts_of(worker).last().unwrap();
-        let known = |sample: &Sample, report| shows(&sample.state, worker, token, &report);
+        let known = |sample: &Sample, report| is_recorded(&sample.state, worker, token, &report);
         assert!(known(&sample, Report::Peer { connected: false }));
         assert!(!known(&sample, Report::Peer { connected: true }));
         sample.connect_peer();
@@ -286,7 +287,7 @@ mod tests {
         assert!(!known(&sample, Report::Checkpoint { durable_bytes: 8192 }));
         assert!(!known(&sample, Report::Stopped));
         let another = Token { index: token.index + 1, ..token };
-        assert!(!shows(&sample.state, worker, another, &Report::Checkpoint { durable_bytes: 4096 }));
+        assert!(!is_recorded(&sample.state, worker, another, &Report::Checkpoint { durable_bytes: 4096 }));
     }
 
     #[test]

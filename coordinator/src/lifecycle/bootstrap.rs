@@ -1,16 +1,13 @@
-//! Founding a cluster: one member, alone, and its first entry. Each step looks whether it was done
-//! already, so a process that died in the middle finishes at its next start.
+//! Creates a cluster with one member and writes its founding entry. Each step is idempotent, so the next start finishes
+//! an interrupted bootstrap.
 
+use crate::config::VERSION;
 use crate::consensus::core::Core;
 use crate::error::MemberError;
-use crate::lifecycle::join::VERSION;
 use openraft::errors::InitializeError;
 use openraft::errors::RaftError;
 use sdm_proto::limits;
 use sdm_proto::names::Name;
-use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
 use sdm_raft_store::Identity;
 use sdm_raft_store::MemberNode;
 use sdm_raft_store::Raft;
@@ -60,32 +57,6 @@ pub(crate) async fn initialize(raft: &Raft, identity: &Identity, address: &str) 
     }
 }
 
-/// How old a cluster may be, on its own clock, to count as founded by mistake. One that has run for longer is somebody's, and
-/// a wrong address given elsewhere must not end it.
-const YOUNG_MS: u64 = 10 * 60 * 1000;
-
-/// A member of another cluster looks here for one of its own. Where that one was started with `--bootstrap` on a folder that
-/// was emptied, or whose mount is missing, it founded a second cluster, and clients that know this address would be given
-/// locks by both. So a young cluster that is this member alone, and has no storage, ends.
-pub(crate) fn another_cluster_calls(core: &Core, meant: &str, said: &Refusal) {
-    let state = &core.view().state;
-    let alone = {
-        // What a newcomer has applied may be from when its cluster had one member.
-        let leadership = core.inner.leadership.borrow();
-        leadership.own.is_some() && leadership.seats.len() == 1
-    };
-    if !alone || state.members.len() != 1 || !state.domains.is_empty() || state.meta.clock_ms > YOUNG_MS {
-        tracing::warn!("another cluster looks for its {meant} here: {}", said.message);
-        return;
-    }
-    let message =
-        format!("this member founded a cluster of its own where another one has its {meant}: {}", said.message);
-    core.inner.ending.end(Refusal::new(Class::Precondition, Reason::SecondCluster, message).hint(
-        "if this host's member lost its folder: start it on an empty one with --join ADDR and without --bootstrap; if this is \
-         to be a new cluster: remove that member from the other one first (`sdm member list` there shows its id and name), or use another port",
-    ));
-}
-
 /// Proposes the cluster's first entry until it is in the state.
 pub(crate) async fn found(core: &Core, identity: &Identity, address: &str) -> Result<(), MemberError> {
     let command = Command::Found(Found {
@@ -106,12 +77,12 @@ pub(crate) async fn found(core: &Core, identity: &Identity, address: &str) -> Re
             Ok(proposed) => match proposed.reply {
                 Reply::Refused(refusal) => return Err(MemberError::Refused(refusal)),
                 _ => {
-                    tracing::info!(cluster = %identity.cluster_id, pool = %identity.pool_id, "the cluster is founded");
+                    tracing::info!(cluster = %identity.cluster_id, pool = %identity.pool_id, "bootstrapped the cluster");
                     return Ok(());
                 }
             },
             Err(refusal) => {
-                tracing::warn!("the cluster is not founded yet, trying on: {refusal}");
+                tracing::warn!("failed to bootstrap the cluster, retrying: {refusal}");
                 tokio::time::sleep(RETRY).await;
             }
         }

@@ -1,8 +1,9 @@
-//! Becoming a member: an id is asked for at any member, then, once this process serves, its
-//! admission. Both are repeated until they are answered; a repetition changes nothing twice.
+//! Joins a cluster: requests a member id from any member, then requests admission once this process serves Raft. Both
+//! requests are idempotent and are retried until they are answered.
 
+pub(crate) use crate::config::VERSION;
 use crate::consensus::core::Core;
-use crate::consensus::leader_routing::ASK_THERE;
+use crate::consensus::leader_routing::REDIRECT_BLOCKER;
 use crate::consensus::peers::PeerChannel;
 use crate::consensus::peers::Peers;
 use crate::consensus::peers::within;
@@ -34,7 +35,7 @@ const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(3);
 
 /// A wait that lasts tells its cause again after this long.
-const SAY_AGAIN: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long an id may take: an election and a proposal.
 const JOIN_TIME: Duration = Duration::from_secs(20);
@@ -45,9 +46,6 @@ const ADMIT_TIME: Duration = Duration::from_secs(60);
 
 /// How long somebody who answered already may take to say what it is.
 const ASK_TIME: Duration = Duration::from_secs(2);
-
-/// The version that this build shows to others.
-pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Asks for an id until it gets one.
 ///
@@ -62,12 +60,12 @@ pub(crate) async fn ask_for_id(
     feature_level_max: u32,
 ) -> Result<Identity, MemberError> {
     // Refused at once where it is no address.
-    peers.stranger(via).map_err(MemberError::Refused)?;
+    peers.unknown_member(via).map_err(MemberError::Refused)?;
     if via == address {
-        let message = format!("--join: {via} is the address of this member itself");
+        let message = format!("--join: {via} is this member's own address");
         return Err(MemberError::Refused(
             Refusal::new(Class::Invalid, Reason::JoinsItself, message)
-                .hint("name another member of the cluster to join; only where there is no cluster yet, the first member starts with --bootstrap"),
+                .hint("name another member of the cluster; use --bootstrap only for the first member of a new cluster"),
         ));
     }
     let request = JoinRequest {
@@ -79,10 +77,10 @@ pub(crate) async fn ask_for_id(
     };
     let mut at = via.to_owned();
     let response = until_answered(&format!("join the cluster of {via}"), async || {
-        let mut client = peers.stranger(&at)?;
+        let mut client = peers.unknown_member(&at)?;
         let call = client.join(within(request.clone(), JOIN_TIME));
         let outcome = answer(peers, JOIN_TIME, &at, call).await;
-        if let Some(next) = outcome.as_ref().err().and_then(elsewhere) {
+        if let Some(next) = outcome.as_ref().err().and_then(redirect_address) {
             tracing::info!(from = at, to = next, "asking another member of that cluster");
             at = next;
         }
@@ -93,14 +91,14 @@ pub(crate) async fn ask_for_id(
 }
 
 /// Where a member that stops says that others are.
-fn elsewhere(refusal: &Refusal) -> Option<String> {
-    let stops = refusal.reason == "MEMBER_STOPPING";
-    refusal.blockers.iter().find(|blocker| stops && blocker.kind == ASK_THERE).map(|blocker| blocker.id.clone())
+fn redirect_address(refusal: &Refusal) -> Option<String> {
+    let stops = refusal.reason == Reason::MemberStopping;
+    refusal.blockers.iter().find(|blocker| stops && blocker.kind == REDIRECT_BLOCKER).map(|blocker| blocker.id.clone())
 }
 
 fn identity(name: &Name, incarnation: Uuid, response: &JoinResponse) -> Result<Identity, MemberError> {
     let unreadable = |what: &str| {
-        let message = format!("the answer to the join carries no {what}");
+        let message = format!("the join response has no valid {what}");
         MemberError::Refused(
             Refusal::new(Class::Unsupported, Reason::BadMessage, message).hint("use the same version of sdm"),
         )
@@ -122,7 +120,7 @@ fn identity(name: &Name, incarnation: Uuid, response: &JoinResponse) -> Result<I
 pub(crate) async fn ask_for_admission(core: &Core, via: &str, stay_learner: bool) -> Result<String, MemberError> {
     let request = AdmitRequest { node_id: core.node_id(), stay_learner };
     let asking = until_answered("be admitted", async || {
-        let (address, mut client) = whom_to_ask(core, via)?;
+        let (address, mut client) = admission_endpoint(core, via)?;
         let call = client.admit(within(request, ADMIT_TIME));
         answer(&core.inner.peers, ADMIT_TIME, &address, call).await
     });
@@ -136,14 +134,14 @@ pub(crate) async fn ask_for_admission(core: &Core, via: &str, stay_learner: bool
 }
 
 /// The leader, once this member knows it; before that the member it joined at.
-fn whom_to_ask(core: &Core, via: &str) -> Result<(String, MemberServiceClient<PeerChannel>), Refusal> {
+fn admission_endpoint(core: &Core, via: &str) -> Result<(String, MemberServiceClient<PeerChannel>), Refusal> {
     let leader = core.inner.leadership.borrow().remote_leader().map(|(id, node)| (id, node.address.clone()));
     match leader {
         Some((id, address)) if id != core.node_id() => {
             let client = core.inner.peers.member(id, &address)?;
             Ok((address, client))
         }
-        _ => Ok((via.to_owned(), core.inner.peers.stranger(via)?)),
+        _ => Ok((via.to_owned(), core.inner.peers.unknown_member(via)?)),
     }
 }
 
@@ -168,13 +166,13 @@ async fn answer<T>(
 
 /// Something answers that knows no joins.
 async fn no_member(peers: &Peers, address: &str) -> Refusal {
-    let what = if is_worker(peers, address).await { "a worker" } else { "something that is no member of sdm" };
+    let what = if is_worker(peers, address).await { "a worker" } else { "a service that is not an sdm member" };
     Refusal::new(
         Class::Invalid,
         Reason::NotAMember,
-        format!("--join: {what} answers at {address}, and only members take joins"),
+        format!("--join: {what} is listening at {address}, but only members accept joins"),
     )
-    .hint("give the address of a member: `sdm member list` shows them; a worker's own is not one")
+    .hint("pass the address of a member, not of a worker; `sdm member list` shows the addresses")
 }
 
 /// Whether a worker's services are there.
@@ -186,7 +184,7 @@ async fn is_worker(peers: &Peers, address: &str) -> bool {
 }
 
 /// Whether the same question may be answered later.
-fn may_change(refusal: &Refusal) -> bool {
+fn is_retryable(refusal: &Refusal) -> bool {
     matches!(refusal.class, Class::Unavailable | Class::Timeout | Class::Aborted | Class::Internal)
 }
 
@@ -196,13 +194,13 @@ async fn until_answered<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<T, R
     loop {
         let refusal = match ask().await {
             Ok(answer) => return Ok(answer),
-            Err(refusal) if may_change(&refusal) => refusal,
+            Err(refusal) if is_retryable(&refusal) => refusal,
             Err(refusal) => return Err(MemberError::Refused(refusal)),
         };
         // The operator shall see why it waits, whenever he looks, and not each try.
-        let is_news = said.as_ref().is_none_or(|(at, last)| *last != refusal.reason || at.elapsed() >= SAY_AGAIN);
+        let is_news = said.as_ref().is_none_or(|(at, last)| *last != refusal.reason || at.elapsed() >= LOG_INTERVAL);
         if is_news {
-            tracing::warn!(reason = refusal.reason, "cannot {what} yet, trying on: {refusal}");
+            tracing::warn!(reason = refusal.reason, "cannot {what} yet, retrying: {refusal}");
             said = Some((Instant::now(), refusal.reason));
         }
         // Members that were started together shall not ask together for ever.
@@ -218,13 +216,15 @@ mod tests {
 
     #[test]
     fn only_a_member_that_stops_sends_elsewhere() {
-        let refusal = |reason: &str| {
-            Refusal::new(Class::Unavailable, reason, "")
-                .blocker("member", "a", "does not answer")
-                .blocker(ASK_THERE, "b:7400", "member b")
+        let refusal = |reason: Reason| {
+            Refusal::new(Class::Unavailable, reason, "").blocker("member", "a", "does not answer").blocker(
+                REDIRECT_BLOCKER,
+                "b:7400",
+                "member b",
+            )
         };
-        assert_eq!(elsewhere(&refusal("MEMBER_STOPPING")).as_deref(), Some("b:7400"));
-        assert_eq!(elsewhere(&refusal("NO_QUORUM")), None);
-        assert_eq!(elsewhere(&Refusal::new(Class::Unavailable, "MEMBER_STOPPING", "")), None);
+        assert_eq!(redirect_address(&refusal(Reason::MemberStopping)).as_deref(), Some("b:7400"));
+        assert_eq!(redirect_address(&refusal(Reason::NoQuorum)), None);
+        assert_eq!(redirect_address(&Refusal::new(Class::Unavailable, Reason::MemberStopping, "")), None);
     }
 }

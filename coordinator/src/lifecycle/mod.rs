@@ -1,4 +1,10 @@
-//! The lifecycle modules.
+//! Starts and stops a member.
+//!
+//! - `run`: the startup and shutdown sequence.
+//! - `bootstrap`, `join`: create a cluster, or join one.
+//! - `tasks`: starts and stops Raft and the background tasks.
+//! - `setup_marker`: the file that records an unfinished bootstrap or join.
+//! - `start_counter`: the file that counts starts, to detect old copies of the data directory.
 
 pub(crate) mod bootstrap;
 pub(crate) mod join;

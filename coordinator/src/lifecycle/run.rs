@@ -1,25 +1,24 @@
-//! The life of a member: its folder, its identity, its Raft, its port, its loops, its end. What
-//! each of them does is elsewhere; here is the order in which they come and go.
+//! The startup and shutdown sequence of a member.
 //!
 //! ```text
-//!  folder ─ listen ─ identity (read, founded or joined) ─ Raft ─ internal services ─ admitted ─ public services
+//!  data directory ─ listen ─ identity (read, bootstrap or join) ─ Raft ─ internal services ─ admission ─ public API
 //! ```
 
 use crate::config::MemberConfig;
 use crate::config::Start;
 use crate::consensus::core::Core;
 use crate::consensus::identity_check;
-use crate::consensus::identity_check::Standing;
+use crate::consensus::identity_check::LocalIdentity;
 use crate::consensus::peers::Peers;
 use crate::error::MemberError;
 use crate::lifecycle::bootstrap;
 use crate::lifecycle::join;
-use crate::lifecycle::setup_marker::Pending;
-use crate::lifecycle::setup_marker::PendingFile;
-use crate::lifecycle::start_counter::StartsFile;
-use crate::lifecycle::tasks::Running;
+use crate::lifecycle::setup_marker::SetupMarker;
+use crate::lifecycle::setup_marker::SetupStep;
+use crate::lifecycle::start_counter::StartCounter;
+use crate::lifecycle::tasks::Tasks;
 use crate::server;
-use crate::server::readiness::Door;
+use crate::server::readiness::ReadinessGate;
 use crate::server::readiness::Stage;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
@@ -65,15 +64,15 @@ pub async fn run_with(
     };
     let closed = disk.closed();
     let outcome = run_on(config, disk, shutdown, ready).await;
-    let_go(closed).await;
-    tracing::debug!("the folder is free");
+    wait_released(closed).await;
+    tracing::debug!("released the data directory");
     outcome
 }
 
 /// Waits until nothing holds the folder any more.
-async fn let_go(closed: Closed) {
+async fn wait_released(closed: Closed) {
     if tokio::time::timeout(CLOSE_TIME, closed.wait()).await.is_err() {
-        tracing::warn!("something still holds the data folder; it is let go when the process ends");
+        tracing::warn!("the data directory is still in use and will be released when the process exits");
     }
 }
 
@@ -83,9 +82,9 @@ async fn run_on(
     shutdown: impl Future<Output = ()> + Send,
     ready: impl FnOnce(Core) + Send,
 ) -> Result<(), MemberError> {
-    let pending_file = PendingFile::of(&disk);
+    let setup_marker = SetupMarker::of(&disk);
     let known = IdentityFile::of(&disk).read().await?;
-    let pending = next_step(&config, &disk, known.as_ref(), &pending_file).await?;
+    let pending = next_step(&config, &disk, known.as_ref(), &setup_marker).await?;
     refuse_exposed(&config)?;
     let (bound, incoming) = listen(&config).await?;
     let address = reachable_at(&config, &bound)?;
@@ -93,30 +92,30 @@ async fn run_on(
 
     let health = HealthReporter::new();
     server::health::begin(&health).await;
-    let door = Door::new(server::standard(&health));
+    let gate = ReadinessGate::new(server::standard(&health));
     let closing = CancellationToken::new();
-    let serving = serve(door.clone(), incoming, closing.clone());
+    let serving = serve(gate.clone(), incoming, closing.clone());
 
-    let mut life = Life { config, disk, pending_file, address, health, door, closing: closing.clone(), running: None };
+    let mut life = Member { config, disk, setup_marker, address, health, gate, closing: closing.clone(), tasks: None };
     let mut serving = std::pin::pin!(serving);
     let outcome = tokio::select! {
         outcome = life.live(known, pending, ready) => outcome,
-        served = &mut serving => Err(served.err().unwrap_or_else(|| MemberError::Serve("it stopped".to_owned()))),
+        served = &mut serving => Err(served.err().unwrap_or_else(|| MemberError::Serve("unexpected exit".to_owned()))),
         () = shutdown => {
             tracing::info!("shutting down");
             Ok(())
         }
     };
     let close = async {
-        if let Some(running) = life.running.as_ref().filter(|_| outcome.is_ok()) {
-            running.hand_over().await;
+        if let Some(tasks) = life.tasks.as_ref().filter(|_| outcome.is_ok()) {
+            tasks.hand_over().await;
         }
         closing.cancel();
     };
     // The port serves on until the last call has ended.
     let (served, ()) = tokio::join!(tokio::time::timeout(CLOSE_TIME, serving), close);
     if served.is_err() {
-        tracing::warn!("some calls did not end in time");
+        tracing::warn!("timed out waiting for open calls to finish");
     }
     tracing::debug!("the port is closed");
     life.end().await;
@@ -128,19 +127,19 @@ async fn next_step(
     config: &MemberConfig,
     disk: &MemberDisk,
     known: Option<&Identity>,
-    file: &PendingFile,
-) -> Result<Option<Pending>, MemberError> {
+    file: &SetupMarker,
+) -> Result<Option<SetupStep>, MemberError> {
     let pending = file.read().await?;
     if let Some(identity) = known {
         if identity.name != config.name.as_str() {
             let asked = config.name.to_string();
             return Err(MemberError::AnotherName { found: identity.name.clone(), asked });
         }
-        if let (Start::Join(via), Some(Pending::Joining { incarnation, .. })) = (&config.start, &pending) {
+        if let (Start::Join(via), Some(SetupStep::Joining { incarnation, .. })) = (&config.start, &pending) {
             // It has an id and no seat yet. The member it asked first may be lost for good.
             let via = via.clone();
-            tracing::info!(via, "the folder's member is not admitted yet: it asks this one");
-            let next = Pending::Joining { via, stay_learner: config.stay_learner, incarnation: *incarnation };
+            tracing::info!(via, "this member is not admitted yet, requesting admission");
+            let next = SetupStep::Joining { via, stay_learner: config.stay_learner, incarnation: *incarnation };
             file.write(next.clone()).await?;
             return Ok(Some(next));
         }
@@ -148,24 +147,25 @@ async fn next_step(
             tracing::info!(
                 name = identity.name,
                 node = identity.node_id,
-                "the folder holds a member already: it goes on as that one (--join names one more member to ask about it)"
+                "the data directory already contains a member, resuming it (--join only adds an address for \
+                     the identity check)"
             );
         }
         return Ok(pending);
     }
     IdentityFile::of(disk).refuse_remains().await?;
-    if StartsFile::of(disk).read().await? > 0 {
-        return Err(IdentityError::Gone("a count of starts").into());
+    if StartCounter::of(disk).read().await? > 0 {
+        return Err(IdentityError::Gone("a start counter").into());
     }
     let next = match (&config.start, pending) {
         (Start::Resume, None) => return Err(MemberError::NothingThere(config.data_dir.clone())),
         (Start::Resume, Some(pending)) => pending,
-        (Start::Bootstrap, _) => Pending::Founding,
+        (Start::Bootstrap, _) => SetupStep::Founding,
         // The same incarnation: an id that was given to an earlier try is this one's.
-        (Start::Join(via), Some(Pending::Joining { incarnation, .. })) => {
-            Pending::Joining { via: via.clone(), stay_learner: config.stay_learner, incarnation }
+        (Start::Join(via), Some(SetupStep::Joining { incarnation, .. })) => {
+            SetupStep::Joining { via: via.clone(), stay_learner: config.stay_learner, incarnation }
         }
-        (Start::Join(via), _) => Pending::Joining {
+        (Start::Join(via), _) => SetupStep::Joining {
             via: via.clone(),
             stay_learner: config.stay_learner,
             incarnation: bootstrap::random_uuid(),
@@ -200,35 +200,35 @@ fn reachable_at(config: &MemberConfig, bound: &str) -> Result<String, MemberErro
     if anywhere || port == 0 { Err(MemberError::NotReachable(address)) } else { Ok(address) }
 }
 
-async fn serve(door: Door, incoming: Incoming, closing: CancellationToken) -> Result<(), MemberError> {
-    let serving = net::server().serve_with_incoming_shutdown(door, incoming, closing.cancelled_owned());
+async fn serve(gate: ReadinessGate, incoming: Incoming, closing: CancellationToken) -> Result<(), MemberError> {
+    let serving = net::server().serve_with_incoming_shutdown(gate, incoming, closing.cancelled_owned());
     serving.await.map_err(|error| MemberError::Serve(error.to_string()))
 }
 
 /// A member on its way.
-struct Life {
+struct Member {
     config: MemberConfig,
     disk: MemberDisk,
-    pending_file: PendingFile,
+    setup_marker: SetupMarker,
     address: String,
     health: HealthReporter,
-    door: Door,
+    gate: ReadinessGate,
     closing: CancellationToken,
-    running: Option<Running>,
+    tasks: Option<Tasks>,
 }
 
-impl Life {
+impl Member {
     /// From an identity, or the way to one, to the end.
     async fn live(
         &mut self,
         known: Option<Identity>,
-        pending: Option<Pending>,
+        pending: Option<SetupStep>,
         ready: impl FnOnce(Core) + Send,
     ) -> Result<(), MemberError> {
         let own = OwnIdentity::default();
         let peers = Peers::new(self.config.transport.clone(), self.config.secret.clone(), own.clone());
         // Whoever was started before may have voted: what is in its folder may be old.
-        let returns = known.is_some();
+        let is_restart = known.is_some();
         let identity = match (known, &pending) {
             (Some(identity), _) => identity,
             (None, pending) => self.new_identity(&peers, pending.as_ref()).await?,
@@ -240,88 +240,88 @@ impl Life {
         });
         IdentityFile::of(&self.disk).claim().await?;
         let opened = sdm_raft_store::open(&self.disk).await?;
-        let starts_file = StartsFile::of(&self.disk);
-        let standing = Standing {
+        let start_counter = StartCounter::of(&self.disk);
+        let local = LocalIdentity {
             incarnation: identity.incarnation.to_string(),
             address: self.address.clone(),
-            starts: AtomicU64::new(starts_file.read().await?),
-            ..Standing::default()
+            starts: AtomicU64::new(start_counter.read().await?),
+            ..LocalIdentity::default()
         };
-        let running = Running::start(&self.config, opened, peers, standing, !returns, self.closing.clone()).await?;
-        let running = self.running.insert(running);
-        if returns && pending.is_none() && running.core.inner.standing.begin.log_end.is_none() {
+        let tasks = Tasks::start(&self.config, opened, peers, local, !is_restart, self.closing.clone()).await?;
+        let tasks = self.tasks.insert(tasks);
+        if is_restart && pending.is_none() && tasks.core.inner.local.begin.log_end.is_none() {
             return Err(MemberError::LogGone);
         }
-        let core = running.core.clone();
-        self.door.let_raft(!returns);
-        self.door.open(Stage::Inside, server::all(&core, &self.health));
+        let core = tasks.core.clone();
+        self.gate.allow_raft(!is_restart);
+        self.gate.open(Stage::Joining, server::all(&core, &self.health));
 
-        let taking_part = TakingPart { core: core.clone(), door: self.door.clone(), starts_file, returns };
+        let activation = Activation { core: core.clone(), gate: self.gate.clone(), start_counter, is_restart };
         let via = match &self.config.start {
             Start::Join(via) => Some(via.clone()),
             Start::Bootstrap | Start::Resume => None,
         };
-        let mut taking_part = std::pin::pin!(taking_part.begin(via));
-        let mut takes_part = false;
+        let mut activation = std::pin::pin!(activation.begin(via));
+        let mut is_active = false;
         {
             // One that returns and waits for the others shows what it knows meanwhile.
-            let becoming = become_member(core.clone(), &identity, &self.address, pending, &self.pending_file);
+            let becoming = become_member(core.clone(), &identity, &self.address, pending, &self.setup_marker);
             let mut becoming = std::pin::pin!(becoming);
             // Removed by an entry that nobody knew to be committed when it asked, it would wait for its seat for ever: once
             // the others have a leader they tell.
-            let mut staying = std::pin::pin!(identity_check::stay(&core));
+            let mut staying = std::pin::pin!(identity_check::monitor(&core));
             loop {
                 tokio::select! {
-                    took = &mut taking_part, if !takes_part => {
+                    took = &mut activation, if !is_active => {
                         took?;
-                        takes_part = true;
-                        running.may_elect();
+                        is_active = true;
+                        tasks.enable_elections();
                     }
-                    refusal = &mut staying, if takes_part => return Err(MemberError::Refused(refusal)),
+                    refusal = &mut staying, if is_active => return Err(MemberError::Refused(refusal)),
                     became = &mut becoming => {
                         became?;
                         break;
                     }
-                    failed = running.failed() => return Err(failed),
+                    failed = tasks.failed() => return Err(failed),
                 }
             }
         }
-        self.door.admit(Stage::Open);
-        running.serve(self.health.clone());
+        self.gate.admit(Stage::Open);
+        tasks.serve(self.health.clone());
         tracing::info!(node = identity.node_id, name = identity.name, cluster = %identity.cluster_id, "this process is a member");
         ready(core);
-        if !takes_part {
+        if !is_active {
             tokio::select! {
-                took = &mut taking_part => took?,
-                failed = running.failed() => return Err(failed),
+                took = &mut activation => took?,
+                failed = tasks.failed() => return Err(failed),
             }
-            running.may_elect();
+            tasks.enable_elections();
         }
-        Err(running.failed().await)
+        Err(tasks.failed().await)
     }
 
-    async fn new_identity(&self, peers: &Peers, pending: Option<&Pending>) -> Result<Identity, MemberError> {
+    async fn new_identity(&self, peers: &Peers, pending: Option<&SetupStep>) -> Result<Identity, MemberError> {
         let identity = match pending {
             None => return Err(MemberError::NothingThere(self.config.data_dir.clone())),
-            Some(Pending::Founding) => bootstrap::new_identity(&self.config.name),
-            Some(Pending::Joining { via, incarnation, .. }) => {
+            Some(SetupStep::Founding) => bootstrap::new_identity(&self.config.name),
+            Some(SetupStep::Joining { via, incarnation, .. }) => {
                 let (name, level) = (&self.config.name, self.config.feature_level_max);
                 join::ask_for_id(peers, name, via, &self.address, *incarnation, level).await?
             }
         };
         IdentityFile::of(&self.disk).write(&identity).await?;
-        tracing::info!(node = identity.node_id, cluster = %identity.cluster_id, "the folder is this member's now");
+        tracing::info!(node = identity.node_id, cluster = %identity.cluster_id, "wrote the member identity to the data directory");
         Ok(identity)
     }
 
     /// Ends what runs and lets the folder go.
     async fn end(self) {
-        if let Some(running) = self.running {
-            running.end().await;
-            tracing::debug!("Raft and the loops have ended");
+        if let Some(tasks) = self.tasks {
+            tasks.end().await;
+            tracing::debug!("stopped Raft and the background tasks");
         }
         // Routes hold the core, and the core the folder.
-        self.door.open(Stage::Outside, tonic::service::Routes::default());
+        self.gate.open(Stage::Starting, tonic::service::Routes::default());
     }
 }
 
@@ -330,12 +330,12 @@ async fn become_member(
     core: Core,
     identity: &Identity,
     address: &str,
-    pending: Option<Pending>,
-    file: &PendingFile,
+    pending: Option<SetupStep>,
+    file: &SetupMarker,
 ) -> Result<(), MemberError> {
     match &pending {
-        Some(Pending::Founding) => bootstrap::initialize(&core.inner.raft, identity, address).await?,
-        Some(Pending::Joining { via, stay_learner, .. }) => {
+        Some(SetupStep::Founding) => bootstrap::initialize(&core.inner.raft, identity, address).await?,
+        Some(SetupStep::Joining { via, stay_learner, .. }) => {
             let role = join::ask_for_admission(&core, via, *stay_learner).await?;
             tracing::info!(role, "admitted");
         }
@@ -343,10 +343,10 @@ async fn become_member(
     }
     let mut leadership = core.inner.leadership.clone();
     if leadership.wait_for(|now| now.seats.contains_key(&identity.node_id)).await.is_err() {
-        return Err(MemberError::Raft("it stopped".to_owned()));
+        return Err(MemberError::Raft("unexpected exit".to_owned()));
     }
     // An earlier start may have founded it, and others may have removed this member since: it would ask them in vain.
-    if pending == Some(Pending::Founding) && core.view().state.meta.cluster_id != Some(identity.cluster_id) {
+    if pending == Some(SetupStep::Founding) && core.view().state.meta.cluster_id != Some(identity.cluster_id) {
         bootstrap::found(&core, identity, address).await?;
     }
     if pending.is_some() {
@@ -356,26 +356,26 @@ async fn become_member(
 }
 
 /// The way from a process that runs to one that votes and takes entries.
-struct TakingPart {
+struct Activation {
     core: Core,
-    door: Door,
-    starts_file: StartsFile,
+    gate: ReadinessGate,
+    start_counter: StartCounter,
     /// It was started before.
-    returns: bool,
+    is_restart: bool,
 }
 
-impl TakingPart {
+impl Activation {
     async fn begin(self, via: Option<String>) -> Result<(), MemberError> {
-        if self.returns {
-            identity_check::before_voting(&self.core, via.as_deref()).await.map_err(MemberError::Refused)?;
+        if self.is_restart {
+            identity_check::verify_before_voting(&self.core, via.as_deref()).await.map_err(MemberError::Refused)?;
         }
         // Counted before anything is acknowledged: a copy of the folder from before counts fewer.
-        let starts = &self.core.inner.standing.starts;
+        let starts = &self.core.inner.local.starts;
         let number = starts.load(Ordering::Acquire) + 1;
-        self.starts_file.write(number).await?;
+        self.start_counter.write(number).await?;
         starts.store(number, Ordering::Release);
-        self.door.let_raft(true);
-        tracing::info!(start = number, "this process takes part");
+        self.gate.allow_raft(true);
+        tracing::info!(start = number, "this member now takes part in Raft");
         Ok(())
     }
 }
@@ -389,9 +389,9 @@ mod tests {
     #[tokio::test]
     async fn a_member_without_a_seat_asks_whom_it_is_told_last_under_its_old_incarnation() {
         let disk = SimulatedDisk::new().start();
-        let file = PendingFile::of(&disk);
+        let file = SetupMarker::of(&disk);
         let incarnation = Uuid::from_u128(7);
-        let joining = |via: &str, stay_learner| Pending::Joining { via: via.to_owned(), stay_learner, incarnation };
+        let joining = |via: &str, stay_learner| SetupStep::Joining { via: via.to_owned(), stay_learner, incarnation };
         file.write(joining("a:7400", false)).await.unwrap();
         let identity = Identity {
             node_id: 3,

@@ -1,6 +1,5 @@
-//! What a member still has to do before it is one: finish its founding, or its admission. Written
-//! before the first step is taken and removed after the last, so that a process that died between
-//! two of them goes on where it was, whatever it is told at its next start.
+//! A file that records an unfinished bootstrap or join. It is written before the first step and removed after the last,
+//! so that a restart continues the setup whatever its flags say.
 
 use crate::error::MemberError;
 use sdm_raft_store::MemberDisk;
@@ -21,7 +20,7 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// What is still to be done.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Pending {
+pub(crate) enum SetupStep {
     /// This member founds its cluster.
     Founding,
     /// It joins one.
@@ -37,11 +36,11 @@ pub(crate) enum Pending {
 
 /// Where that is kept: in the member's folder.
 #[derive(Clone, Debug)]
-pub(crate) struct PendingFile {
+pub(crate) struct SetupMarker {
     disk: MemberDisk,
 }
 
-impl PendingFile {
+impl SetupMarker {
     /// That of this disk's member.
     pub fn of(disk: &MemberDisk) -> Self {
         Self { disk: disk.clone() }
@@ -58,12 +57,12 @@ impl PendingFile {
     }
 
     /// What is still to be done.
-    pub async fn read(&self) -> Result<Option<Pending>, MemberError> {
+    pub async fn read(&self) -> Result<Option<SetupStep>, MemberError> {
         self.on_disk("read", read).await
     }
 
     /// Keeps it: durable when this returns.
-    pub async fn write(&self, pending: Pending) -> Result<(), MemberError> {
+    pub async fn write(&self, pending: SetupStep) -> Result<(), MemberError> {
         self.on_disk("write", move |files| write(files, Some(&pending))).await
     }
 
@@ -83,14 +82,14 @@ impl PendingFile {
     }
 }
 
-fn write(files: &dyn Files, pending: Option<&Pending>) -> io::Result<()> {
+fn write(files: &dyn Files, pending: Option<&SetupStep>) -> io::Result<()> {
     let mut file = files.create(TEMPORARY)?;
     file.append(&serde_json::to_vec_pretty(&pending)?)?;
     file.sync()?;
     files.publish(TEMPORARY, PENDING_FILE)
 }
 
-fn read(files: &dyn Files) -> io::Result<Option<Pending>> {
+fn read(files: &dyn Files) -> io::Result<Option<SetupStep>> {
     let file = match files.open(PENDING_FILE) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -112,10 +111,10 @@ mod tests {
         let machine = SimulatedDisk::new();
         let restarted = || {
             machine.crash(Crash::LoseUnsynced);
-            PendingFile::of(&machine.start())
+            SetupMarker::of(&machine.start())
         };
         assert_eq!(restarted().read().await.unwrap(), None);
-        let pending = Pending::Joining { via: "a:1".to_owned(), stay_learner: true, incarnation: Uuid::from_u128(7) };
+        let pending = SetupStep::Joining { via: "a:1".to_owned(), stay_learner: true, incarnation: Uuid::from_u128(7) };
         restarted().write(pending.clone()).await.unwrap();
         let file = restarted();
         assert_eq!(file.read().await.unwrap(), Some(pending));

@@ -1,6 +1,6 @@
-//! How often this member's folder was started: counted up and fsynced before each start takes part in
-//! anything. The cluster keeps the highest count that it was told. A folder that counts fewer is an old
-//! copy: it lacks what was acknowledged since, and a vote from it could undo that.
+//! A file that counts the starts of a data directory. The count is incremented and synced before the member takes part
+//! in Raft, and the cluster records the highest count. A directory with a lower count is an old copy: it lacks
+//! acknowledged entries, and its vote could undo them.
 
 use crate::error::MemberError;
 use sdm_raft_store::MemberDisk;
@@ -27,11 +27,11 @@ struct Stored {
 
 /// Where the count is kept: in the member's folder.
 #[derive(Clone, Debug)]
-pub(crate) struct StartsFile {
+pub(crate) struct StartCounter {
     disk: MemberDisk,
 }
 
-impl StartsFile {
+impl StartCounter {
     /// That of this disk's member.
     pub fn of(disk: &MemberDisk) -> Self {
         Self { disk: disk.clone() }
@@ -75,7 +75,7 @@ fn read(files: &dyn Files) -> io::Result<u64> {
     read_exact_at(file.as_ref(), &mut bytes, 0)?;
     let stored: Stored = serde_json::from_slice(&bytes)?;
     if crc32c::crc32c(&stored.starts.to_le_bytes()) != stored.crc32c {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "its checksum is wrong"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch"));
     }
     Ok(stored.starts)
 }
@@ -90,7 +90,7 @@ mod tests {
     async fn a_count_that_was_written_is_there_after_a_crash() {
         let machine = SimulatedDisk::new();
         for starts in 0..3 {
-            let file = StartsFile::of(&machine.start());
+            let file = StartCounter::of(&machine.start());
             assert_eq!(file.read().await.unwrap(), starts);
             file.write(starts + 1).await.unwrap();
             machine.crash(Crash::LoseUnsynced);

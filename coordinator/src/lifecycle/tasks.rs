@@ -1,30 +1,29 @@
-//! What runs while a member runs: Raft and the loops around it, started together and ended
-//! together.
+//! Starts and stops Raft together with the background tasks.
 
 use crate::background::collector::Collector;
 use crate::background::timekeeper;
 use crate::background::version_report;
 use crate::config::MemberConfig;
 use crate::consensus::coalesce;
-use crate::consensus::coalesce::Rounds;
+use crate::consensus::coalesce::Coalescer;
 use crate::consensus::core::Core;
 use crate::consensus::core::Handle;
 use crate::consensus::core::Inner;
 use crate::consensus::display_clock;
-use crate::consensus::display_clock::ShownClock;
+use crate::consensus::display_clock::DisplayClock;
 use crate::consensus::divergence;
-use crate::consensus::forward::Lines;
+use crate::consensus::forward::Forwarder;
 use crate::consensus::forward::leader_probe;
 use crate::consensus::identity_check;
-use crate::consensus::identity_check::Begin;
-use crate::consensus::identity_check::Standing;
+use crate::consensus::identity_check::LocalIdentity;
+use crate::consensus::identity_check::LogAtStart;
 use crate::consensus::keepalive;
 use crate::consensus::keepalive::Leases;
 use crate::consensus::leadership::watch_leadership;
 use crate::consensus::peers::Peers;
 use crate::consensus::reachability::Reachability;
 use crate::consensus::read;
-use crate::consensus::stop_reason::Ending;
+use crate::consensus::stop_reason::StopReason;
 use crate::consensus::stopwatch::Stopwatch;
 use crate::error::MemberError;
 use crate::membership;
@@ -48,23 +47,23 @@ use tokio_util::sync::CancellationToken;
 use tonic_health::server::HealthReporter;
 
 /// Raft and the loops around it.
-pub(crate) struct Running {
+pub(crate) struct Tasks {
     pub core: Core,
     raft: Raft,
     fatal: Fatal,
     loops: JoinSet<()>,
 }
 
-impl Running {
+impl Tasks {
     /// Starts Raft on an opened disk.
     ///
-    /// `standing`: what it says of itself to others. `votes`: whether it may stand for election at once;
-    /// else when `may_elect` is called.
+    /// `local`: what it says of itself to others. `votes`: whether it may stand for election at once;
+    /// else when `enable_elections` is called.
     pub async fn start(
         config: &MemberConfig,
         mut opened: Opened,
         peers: Peers,
-        standing: Standing,
+        local: LocalIdentity,
         votes: bool,
         closing: CancellationToken,
     ) -> Result<Self, MemberError> {
@@ -75,8 +74,8 @@ impl Running {
         let settings = Arc::new(openraft::Config { enable_elect: votes, ..settings });
         opened.snapshot_trigger.pays_from(config.log_cut.growth_bytes);
         opened.replay().await.map_err(|error| not_started(&opened.fatal, &error))?;
-        let begin = begin_of(&mut opened).await.map_err(|error| not_started(&opened.fatal, &error))?;
-        let standing = Standing { begin, ..standing };
+        let begin = read_log_at_start(&mut opened).await.map_err(|error| not_started(&opened.fatal, &error))?;
+        let local = LocalIdentity { begin, ..local };
         // openraft's members keep to a leader for as long as an election may take.
         let network = PeerNetwork::new(peers.clone(), Duration::from_millis(settings.election_timeout_max));
         let node_id = opened.identity.node_id;
@@ -87,8 +86,8 @@ impl Running {
         let (leadership, follow) = watch_leadership(&raft);
         loops.spawn(follow);
         loops.spawn(drive_snapshots(raft.clone(), opened.snapshot_trigger));
-        let (reads, readers) = Rounds::new();
-        let (renewals, renewers) = Rounds::new();
+        let (reads, readers) = Coalescer::new();
+        let (renewals, renewers) = Coalescer::new();
         let core = Core {
             inner: Handle::new(Inner {
                 name: config.name.clone(),
@@ -100,16 +99,16 @@ impl Running {
                 leadership,
                 clock: config.clock.clone(),
                 peers,
-                lines: Lines::default(),
+                forwarder: Forwarder::default(),
                 stopwatch: Stopwatch::new(config.clock.clone()),
-                shown_clock: ShownClock::default(),
+                display_clock: DisplayClock::default(),
                 leases: Leases::default(),
                 reads,
                 renewals,
                 reachability: Reachability::default(),
-                standing,
+                local,
                 membership: tokio::sync::Mutex::default(),
-                ending: Ending::default(),
+                stop_reason: StopReason::default(),
                 closing: closing.clone(),
             }),
         };
@@ -134,7 +133,7 @@ impl Running {
         let core = self.core.clone();
         self.loops.spawn(async move {
             tokio::select! {
-                reason = identity_check::stay(&core) => core.inner.ending.end(reason),
+                reason = identity_check::monitor(&core) => core.inner.stop_reason.set(reason),
                 () = core.closing().cancelled() => {}
             }
         });
@@ -146,16 +145,16 @@ impl Running {
         let raft_ended = async { while leadership.changed().await.is_ok() {} };
         tokio::select! {
             fatal = self.fatal.wait() => MemberError::Disk(fatal),
-            reason = self.core.inner.ending.wait() => MemberError::Refused(reason),
+            reason = self.core.inner.stop_reason.wait() => MemberError::Refused(reason),
             () = raft_ended => match self.fatal.get() {
                 Some(fatal) => MemberError::Disk(fatal),
-                None => MemberError::Raft("it stopped by itself".to_owned()),
+                None => MemberError::Raft("unexpected exit".to_owned()),
             },
         }
     }
 
     /// It may stand for election from now on.
-    pub fn may_elect(&mut self) {
+    pub fn enable_elections(&mut self) {
         self.raft.runtime_config().elect(true);
         // It asks for elections of its own.
         self.loops.spawn(leader_probe::run(self.core.clone()));
@@ -172,7 +171,7 @@ impl Running {
     /// Ends everything. The closing token is cancelled already.
     pub async fn end(mut self) {
         if self.raft.shutdown().await.is_err() {
-            tracing::warn!("Raft did not end in order");
+            tracing::warn!("Raft did not shut down cleanly");
         }
         // None of them leaves anything half done.
         self.loops.shutdown().await;
@@ -188,12 +187,12 @@ fn not_started(fatal: &Fatal, error: &dyn std::error::Error) -> MemberError {
 }
 
 /// Entries that are looked through at once.
-const LOOK_ENTRIES: u64 = 1_000;
+const SCAN_BATCH_ENTRIES: u64 = 1_000;
 
 /// What the folder holds before Raft runs on it: its metrics tell that only after a while. Among it
 /// the starts that members reported in entries which this member will not apply before it hears of a
 /// leader: after a power cut of all, the newest report may stand there.
-async fn begin_of(opened: &mut Opened) -> io::Result<Begin> {
+async fn read_log_at_start(opened: &mut Opened) -> io::Result<LogAtStart> {
     let log = opened.log_store.get_log_state().await?;
     let committed = opened.log_store.read_committed().await?.map(|id| id.index);
     let applied = opened.view.load().applied_index();
@@ -204,9 +203,9 @@ async fn begin_of(opened: &mut Opened) -> io::Result<Begin> {
     let mut from = known.map_or(0, |index| index + 1);
     let mut starts = BTreeMap::new();
     loop {
-        let entries = reader.try_get_log_entries(from..from + LOOK_ENTRIES).await?;
+        let entries = reader.try_get_log_entries(from..from + SCAN_BATCH_ENTRIES).await?;
         let Some(last) = entries.last() else {
-            return Ok(Begin { log_end, vote, unapplied_starts: starts });
+            return Ok(LogAtStart { log_end, vote, unapplied_starts: starts });
         };
         from = last.log_id.index + 1;
         for entry in &entries {

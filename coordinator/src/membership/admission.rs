@@ -1,5 +1,5 @@
-//! Admission of a joined process into Raft's membership: a learner first, then, when it has caught
-//! up, a voter. Done by the leader; asked again after any failure, it goes on where it was.
+//! Adds a joining member to Raft: first as a learner, then as a voter once it has caught up. Runs on the leader, and a
+//! retry continues where the last try stopped.
 
 use crate::consensus::core::Core;
 use crate::consensus::leader_routing::Attempt;
@@ -8,7 +8,7 @@ use crate::consensus::leader_routing::at_leader;
 use crate::consensus::leader_routing::not_leader;
 use crate::consensus::leader_routing::stopping;
 use crate::consensus::peers::within;
-use crate::membership::Picture;
+use crate::membership::CurrentMembership;
 use crate::membership::refusal_of;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
@@ -31,9 +31,6 @@ const ADMIT_TIME: Duration = Duration::from_secs(50);
 /// How long one request waits for the newcomer to catch up.
 const CATCH_UP_TIME: Duration = Duration::from_secs(40);
 
-/// Reason of the refusal when that was not long enough.
-pub(crate) const NOT_CAUGHT_UP: &str = "NOT_CAUGHT_UP";
-
 /// How far a learner may lag behind the leader and count as caught up: what the cluster replicates
 /// within a moment. A voter that lags more would hold up every commit that needs it.
 pub(crate) const LAG_ENTRIES_MAX: u64 = 100;
@@ -54,7 +51,7 @@ pub(crate) async fn admit(
             Leader::Here(own) => match admit_here(core, own, id, stay_learner).await {
                 Ok(role) => Attempt::Done(role),
                 // The asker shall hear why it waits, and asks again.
-                Err(refusal) if refusal.reason == NOT_CAUGHT_UP => Attempt::Refused(refusal),
+                Err(refusal) if refusal.reason == Reason::NotCaughtUp => Attempt::Refused(refusal),
                 Err(refusal) => Attempt::of_refusal(refusal),
             },
             Leader::There(..) if forwarded => Attempt::Refused(not_leader(core)),
@@ -83,12 +80,12 @@ async fn admit_here(core: &Core, leader: LeaderId, id: NodeId, stay_learner: boo
             let row = joined(&view.state, id)?;
             (MemberNode { name: row.name.to_string(), address: row.address.clone() }, stay_learner || row.learner)
         };
-        let picture = Picture::now(core);
-        if !picture.nodes.contains_key(&id) {
+        let membership = CurrentMembership::now(core);
+        if !membership.nodes.contains_key(&id) {
             tracing::info!(member = id, name = node.name, address = node.address, "admitting a learner");
             core.inner.raft.add_learner(id, node, false).await.map_err(|error| refusal_of(core, error))?;
         }
-        if stay_learner && !picture.voters.contains(&id) {
+        if stay_learner && !membership.voters.contains(&id) {
             return Ok("learner");
         }
     }
@@ -97,11 +94,11 @@ async fn admit_here(core: &Core, leader: LeaderId, id: NodeId, stay_learner: boo
     refuse_lost_leadership(core, leader)?;
     // It may have been removed meanwhile: a seat that nobody's row belongs to would vote for ever.
     joined(&core.view().state, id)?;
-    let picture = Picture::now(core);
+    let membership = CurrentMembership::now(core);
     // Of a voter this only finishes a change that an earlier leader left half done.
-    if !picture.voters.contains(&id) || picture.joint {
-        tracing::info!(member = id, "the learner has caught up and becomes a voter");
-        picture.change(core, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await?;
+    if !membership.voters.contains(&id) || membership.joint {
+        tracing::info!(member = id, "promoting a learner that has caught up");
+        membership.change(core, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await?;
     }
     Ok("voter")
 }
@@ -115,8 +112,9 @@ fn refuse_lost_leadership(core: &Core, leader: LeaderId) -> Result<(), Refusal> 
 /// change of the membership can come between.
 fn joined(state: &State, id: NodeId) -> Result<&Member, Refusal> {
     state.members.get(&id).ok_or_else(|| {
-        Refusal::new(Class::NotFound, Reason::MemberNotFound, format!("there is no member {id}"))
-            .hint("it never joined this cluster, or was removed: use an empty data folder and --join")
+        Refusal::new(Class::NotFound, Reason::MemberNotFound, format!("there is no member {id}")).hint(
+            "the member never joined this cluster or was removed: start it with --join on an empty data directory",
+        )
     })
 }
 
@@ -142,11 +140,13 @@ pub(crate) async fn caught_up(core: &Core, id: NodeId, lag_max: u64, time: Durat
         let last = metrics.last_log.map_or(0, |id| id.index);
         let at = metrics.replication.as_ref().and_then(|all| all.get(&id).cloned().flatten()).map_or(0, |id| id.index);
         let message = format!(
-            "{name} at {address} lacks {} entries of the log (it has {at} of {last}) and did not catch up within {time:?}",
+            "{name} at {address} did not catch up within {time:?}: its log lags by {} (it is at entry {at} \
+                 of {last})",
             last.saturating_sub(at)
         );
-        return Err(Refusal::new(Class::Unavailable, NOT_CAUGHT_UP, message).hint(
-            "a large state takes a while; if it stays so, see that the members reach that address (--advertise)",
+        return Err(Refusal::new(Class::Unavailable, Reason::NotCaughtUp, message).hint(
+            "a large state takes time to transfer; if the lag persists, check that the members can reach \
+                 that address (--advertise)",
         ));
     };
     match near {
@@ -165,8 +165,6 @@ mod tests {
     #[test]
     fn a_member_that_was_removed_while_it_was_admitted_gets_no_seat() {
         let mut sample = Sample::new();
-        sample.apply(Command::ReportMember { id: 1, version: String::new(), feature_level_max: 2 });
-        sample.apply(Command::RaiseFeatureLevel { level: 2 });
         assert_eq!(joined(&sample.state, 1).map(|row| row.id), Ok(1));
         sample.apply(Command::RemoveMember { id: 1 });
         let refusal = joined(&sample.state, 1).unwrap_err();

@@ -1,5 +1,5 @@
-//! Raft's membership as it is at one moment, and the changes that are proposed only while it is still
-//! so: whoever judged that a change is safe judged this very membership.
+//! The Raft membership at one moment. A change is proposed only if the membership is still the same, so it applies to
+//! the membership that its safety checks saw.
 
 use crate::consensus::core::Core;
 use crate::consensus::leader_routing::not_leader;
@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 
 /// Who is in Raft's membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Picture {
+pub(crate) struct CurrentMembership {
     /// The entry that said so.
     log_id: Option<LogId>,
     /// The voters. Of a joint configuration: those that it leads to.
@@ -34,7 +34,7 @@ pub(crate) struct Picture {
     pub nodes: BTreeMap<NodeId, MemberNode>,
 }
 
-impl From<&StoredMembership> for Picture {
+impl From<&StoredMembership> for CurrentMembership {
     fn from(stored: &StoredMembership) -> Self {
         let membership = stored.membership();
         let configs = membership.get_joint_config();
@@ -47,7 +47,7 @@ impl From<&StoredMembership> for Picture {
     }
 }
 
-impl Picture {
+impl CurrentMembership {
     /// As this member sees it now.
     pub fn now(core: &Core) -> Self {
         let metrics = core.inner.raft.server_metrics();
@@ -84,7 +84,7 @@ impl Picture {
     /// As `change`.
     pub async fn settle(&self, core: &Core) -> Result<bool, Refusal> {
         if self.joint {
-            tracing::info!(voters = self.names(&self.voters), "a change of the membership is finished");
+            tracing::info!(voters = self.names(&self.voters), "finishing an interrupted membership change");
             self.change(core, ChangeMembers::AddVoterIds(BTreeSet::new())).await?;
         }
         Ok(self.joint)
@@ -95,7 +95,7 @@ impl Picture {
 pub(crate) fn refusal_of(core: &Core, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Refusal {
     let changing = |error: String| {
         Refusal::new(Class::Unavailable, Reason::MembershipChanging, error)
-            .hint("another change of the membership is under way; this one is tried again")
+            .hint("another membership change is in progress; this change will be retried")
     };
     match error {
         RaftError::Fatal(_) => stopping(core),

@@ -1,7 +1,7 @@
-//! The leader's side of a change: look, judge, do. One change at a time on this leader, and Raft itself
-//! refuses one that was judged by an older membership.
+//! Validates and executes a membership change on the leader. Changes run one at a time, and Raft refuses one that was
+//! validated against an older membership.
 
-use super::current::Picture;
+use super::current::CurrentMembership;
 use super::quorum::Reach;
 use super::quorum::keep_majority;
 use super::transfer_leader;
@@ -52,15 +52,15 @@ pub(crate) async fn change_here(
     let _alone = core.inner.membership.lock().await;
     // What is answered without an entry must be as of now.
     let view = core.read(Instant::now() + limits::LEADER_WAIT / 2).await?;
-    let picture = Picture::now(core);
-    if picture.settle(core).await? {
+    let membership = CurrentMembership::now(core);
+    if membership.settle(core).await? {
         return Err(Refusal::new(
             Class::Unavailable,
             Reason::MembershipChanging,
-            "an earlier change was finished first",
+            "an earlier membership change had to be finished first",
         ));
     }
-    let leader = Leading { core, own, view, picture };
+    let leader = ChangeContext { core, own, view, membership };
     match change {
         Change::Add(add) => leader.announce(&add.name, &add.address, add.learner).await,
         Change::Promote(who) => leader.promote(who).await,
@@ -71,19 +71,19 @@ pub(crate) async fn change_here(
 }
 
 /// What a leader looks at.
-struct Leading<'a> {
+struct ChangeContext<'a> {
     core: &'a Core,
     own: LeaderId,
     view: Arc<StateView>,
-    picture: Picture,
+    membership: CurrentMembership,
 }
 
 fn not_found(who: &str) -> Refusal {
     Refusal::new(Class::NotFound, Reason::MemberNotFound, format!("there is no member {who}"))
-        .hint("`sdm member list` names all")
+        .hint("`sdm member list` shows all members")
 }
 
-impl Leading<'_> {
+impl ChangeContext<'_> {
     fn member(&self, who: &str) -> Result<&Member, Refusal> {
         let find = |is: &dyn Fn(&Member) -> bool| self.view.state.members.values().find(|member| is(member));
         // A name first: one may look like the id of another.
@@ -92,21 +92,23 @@ impl Leading<'_> {
     }
 
     /// One that is in Raft's membership.
-    fn seated(&self, who: &str) -> Result<&Member, Refusal> {
+    fn admitted(&self, who: &str) -> Result<&Member, Refusal> {
         let announced = |known: &AnnouncedMember| known.name.as_str() == who;
         if self.view.state.meta.announced_members.iter().any(announced) {
-            let message = format!("{who} is expected and has not joined yet");
+            let message = format!("{who} was announced but has not joined yet");
             return Err(Refusal::new(Class::Precondition, Reason::NotJoined, message).hint(format!(
                 "start it: sdm coordinator --name {who} --listen HOST:PORT --data-dir DIR --join MEMBER"
             )));
         }
         let member = self.member(who)?;
-        if self.picture.nodes.contains_key(&member.id) {
+        if self.membership.nodes.contains_key(&member.id) {
             return Ok(member);
         }
-        let message = format!("{} has an id ({}) and was not admitted yet", member.name, member.id);
-        Err(Refusal::new(Class::Precondition, Reason::NotJoined, message)
-            .hint(format!("see that its process runs and reaches the members; it was at {}", member.address)))
+        let message = format!("{} has an id ({}) but has not been admitted yet", member.name, member.id);
+        Err(Refusal::new(Class::Precondition, Reason::NotJoined, message).hint(format!(
+            "check that its process is running and can reach the members; its last address was {}",
+            member.address
+        )))
     }
 
     /// The note of a member that was removed and has no successor under its name.
@@ -119,7 +121,7 @@ impl Leading<'_> {
 
     fn answer(&self, changed: bool, message: String) -> ChangeMembershipResponse {
         let index = self.core.view().applied_index().unwrap_or_default();
-        let now = Picture::now(self.core);
+        let now = CurrentMembership::now(self.core);
         let voters = now.voters.iter().map(|id| now.name(*id)).collect();
         let leader = self.core.inner.leadership.borrow().leader_name().unwrap_or_default().to_owned();
         ChangeMembershipResponse { changed, message, hint: String::new(), index, voters, leader }
@@ -136,7 +138,7 @@ impl Leading<'_> {
         let pings = reachability::ping_all(self.core, PING_TIME).await;
         let silent = pings.iter().filter_map(|ping| Some((ping.id, ping.answer.as_ref().err()?.message.to_string())));
         let mut reach = Reach { silent: silent.collect(), ..Reach::default() };
-        reach.names = self.picture.nodes.iter().map(|(id, node)| (*id, node.name.clone())).collect();
+        reach.names = self.membership.nodes.iter().map(|(id, node)| (*id, node.name.clone())).collect();
         reach
     }
 
@@ -148,9 +150,9 @@ impl Leading<'_> {
         if let Ok(known) = self.member(announced.name.as_str()) {
             // It came: a repetition of the announcement finds it, also while it catches up or when it was promoted since.
             let as_said = (announced.address.is_empty() || announced.address == known.address)
-                && (learner == known.learner || learner != self.picture.voters.contains(&known.id));
+                && (learner == known.learner || learner != self.membership.voters.contains(&known.id));
             if as_said {
-                let message = format!("{} (id {}) is a member already", known.name, known.id);
+                let message = format!("{} (id {}) is already a member", known.name, known.id);
                 return Ok(self.answer(false, message));
             }
         }
@@ -160,7 +162,7 @@ impl Leading<'_> {
         }
         let role = if learner { "learner" } else { "voter" };
         let place = if address.is_empty() { String::new() } else { format!(" from {address}") };
-        let (name, own) = (&announced.name, self.picture.nodes.get(&self.core.node_id()));
+        let (name, own) = (&announced.name, self.membership.nodes.get(&self.core.node_id()));
         let via = own.map_or("ANY_MEMBER", |node| node.address.as_str());
         let listen = if address.is_empty() { "HOST:PORT" } else { address };
         Ok(ChangeMembershipResponse {
@@ -170,34 +172,34 @@ impl Leading<'_> {
     }
 
     async fn promote(&self, who: &str) -> Result<ChangeMembershipResponse, Refusal> {
-        let member = self.seated(who)?;
+        let member = self.admitted(who)?;
         let (id, name) = (member.id, &member.name);
-        if self.picture.voters.contains(&id) {
-            return Ok(self.answer(false, format!("{name} votes")));
+        if self.membership.voters.contains(&id) {
+            return Ok(self.answer(false, format!("{name} is already a voter")));
         }
-        self.fit_to_vote(member, &self.reach().await).await?;
-        self.picture.change(self.core, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await?;
-        Ok(self.answer(true, format!("{name} votes now")))
+        self.check_can_vote(member, &self.reach().await).await?;
+        self.membership.change(self.core, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await?;
+        Ok(self.answer(true, format!("{name} is now a voter")))
     }
 
     /// A voter that is dead or far behind would hold up every commit that needs it.
-    async fn fit_to_vote(&self, member: &Member, reach: &Reach) -> Result<(), Refusal> {
+    async fn check_can_vote(&self, member: &Member, reach: &Reach) -> Result<(), Refusal> {
         let (id, name) = (member.id, &member.name);
         if let Some(why) = reach.silent.get(&id) {
-            let message = format!("{name} cannot become a voter: it does not answer at {}: {why}", member.address);
+            let message = format!("{name} cannot become a voter: it is unreachable at {}: {why}", member.address);
             return Err(Refusal::new(Class::Precondition, Reason::MemberUnreachable, message)
-                .hint("start it, or mend the network, and repeat this"));
+                .hint("start the member or fix the network, then retry"));
         }
-        let mut voters = self.picture.voters.clone();
+        let mut voters = self.membership.voters.clone();
         voters.insert(id);
-        keep_majority(&format!("{name} as a voter"), &voters, reach)?;
+        keep_majority(&format!("making {name} a voter"), &voters, reach)?;
         self.caught_up(id, admission::LAG_ENTRIES_MAX).await
     }
 
     /// Who asks shall hear at once that it lags, instead of waiting on.
     async fn caught_up(&self, id: NodeId, lag_max: u64) -> Result<(), Refusal> {
         admission::caught_up(self.core, id, lag_max, CATCH_UP_TIME).await.map_err(|refusal| match refusal.class {
-            Class::Unavailable if refusal.reason == admission::NOT_CAUGHT_UP => {
+            Class::Unavailable if refusal.reason == Reason::NotCaughtUp => {
                 Refusal { class: Class::Precondition, ..refusal }
             }
             _ => refusal,
@@ -208,7 +210,7 @@ impl Leading<'_> {
         let announced = self.view.state.meta.announced_members.iter().find(|known| known.name.as_str() == who);
         if let Some(known) = announced {
             self.write(Command::WithdrawMember { name: known.name.clone() }).await?;
-            return Ok(self.answer(true, format!("{who} is not expected any more")));
+            return Ok(self.answer(true, format!("{who} is no longer expected to join")));
         }
         let member = match self.member(who) {
             Ok(member) => member,
@@ -216,125 +218,114 @@ impl Leading<'_> {
                 return self.removed(who).map(|message| self.answer(false, message)).ok_or(unknown);
             }
         };
-        self.refuse_old_members()?;
         let (id, name) = (member.id, &member.name);
-        if self.picture.voters.contains(&id) {
-            let mut voters = self.picture.voters.clone();
+        if self.membership.voters.contains(&id) {
+            let mut voters = self.membership.voters.clone();
             voters.remove(&id);
             keep_majority(&format!("removing {name}"), &voters, &self.reach().await)?;
             if id == self.core.node_id() {
-                return Err(self.step_aside().await);
+                return Err(self.transfer_before_removal().await);
             }
             if !failpoint::skips("plant.removed-votes") {
-                self.picture.change(self.core, ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await?;
+                self.membership.change(self.core, ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await?;
             }
-        } else if self.picture.nodes.contains_key(&id) {
-            self.picture.change(self.core, ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await?;
+        } else if self.membership.nodes.contains_key(&id) {
+            self.membership.change(self.core, ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await?;
         }
         self.write(Command::RemoveMember { id }).await?;
         Ok(ChangeMembershipResponse {
-            hint: format!(
-                "its process stops by itself, also when it is started again; its id {id} is never given again"
-            ),
-            ..self.answer(true, format!("{name} (id {id}) is removed"))
+            hint: format!("its process stops automatically, even after a restart; id {id} is never reused"),
+            ..self.answer(true, format!("removed {name} (id {id})"))
         })
-    }
-
-    /// The row can only be removed where every member understands that: to be known before Raft's
-    /// membership is changed.
-    fn refuse_old_members(&self) -> Result<(), Refusal> {
-        self.view.state.check_feature_level(&Command::RemoveMember { id: 0 })
     }
 
     async fn replace(&self, replace: &Replace) -> Result<ChangeMembershipResponse, Refusal> {
         let Replace { old, new, only_voter } = replace;
-        let arriving = self.seated(new)?;
+        let arriving = self.admitted(new)?;
         let (id, name) = (arriving.id, &arriving.name);
-        let votes = self.picture.voters.contains(&id);
+        let votes = self.membership.voters.contains(&id);
         let leaving = match self.member(old) {
             Ok(leaving) => leaving,
             Err(unknown) => {
                 let removed = self.removed(old).filter(|_| votes).ok_or(unknown)?;
-                return Ok(self.answer(false, format!("{removed}, and {name} votes")));
+                return Ok(self.answer(false, format!("{removed}, and {name} is a voter")));
             }
         };
         if leaving.id == id {
             let message = format!("{old} and {new} are the same member (id {id})");
-            return Err(Refusal::new(Class::Invalid, Reason::SameMember, message).hint("name the one that shall come"));
+            return Err(
+                Refusal::new(Class::Invalid, Reason::SameMember, message).hint("name the new member with --with")
+            );
         }
         if votes {
             self.refuse_swapped_names(leaving, name)?;
-            self.refuse_a_mere_removal(leaving, name, id, *only_voter)?;
+            self.refuse_shrinking(leaving, name, id, *only_voter)?;
         }
-        self.refuse_old_members()?;
         let reach = self.reach().await;
         if !votes {
-            self.fit_to_vote(arriving, &reach).await?;
+            self.check_can_vote(arriving, &reach).await?;
         }
-        let mut voters = self.picture.voters.clone();
+        let mut voters = self.membership.voters.clone();
         voters.remove(&leaving.id);
         voters.insert(id);
         keep_majority(&format!("replacing {} with {name}", leaving.name), &voters, &reach)?;
         if leaving.id == self.core.node_id() {
-            if self.picture.voters.len() == 1 {
+            if self.membership.voters.len() == 1 {
                 // The only voter: somebody must be there to lead.
-                self.picture.change(self.core, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await?;
+                self.membership.change(self.core, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await?;
             }
-            return Err(self.step_aside().await);
+            return Err(self.transfer_before_removal().await);
         }
         let in_and_out = vec![
             ChangeMembers::AddVoterIds(BTreeSet::from([id])),
-            if self.picture.voters.contains(&leaving.id) {
+            if self.membership.voters.contains(&leaving.id) {
                 ChangeMembers::RemoveVoters(BTreeSet::from([leaving.id]))
             } else {
                 ChangeMembers::RemoveNodes(BTreeSet::from([leaving.id]))
             },
         ];
-        self.picture.change(self.core, ChangeMembers::Batch(in_and_out)).await?;
+        self.membership.change(self.core, ChangeMembers::Batch(in_and_out)).await?;
         self.write(Command::RemoveMember { id: leaving.id }).await?;
-        Ok(self.answer(true, format!("{} (id {}) is removed, and {name} votes in its place", leaving.name, leaving.id)))
+        Ok(self.answer(true, format!("removed {} (id {}); {name} replaces it as a voter", leaving.name, leaving.id)))
     }
 
     /// Where the one that shall come votes, and the one that shall go is a learner or not admitted yet, it would go for
     /// nothing. One that had a seat (its start is known) and has none was taken out by an earlier try.
     fn refuse_swapped_names(&self, leaving: &Member, name: &Name) -> Result<(), Refusal> {
-        let taken_out = !self.picture.nodes.contains_key(&leaving.id) && leaving.starts > 0;
-        if self.picture.voters.contains(&leaving.id) || taken_out {
+        let taken_out = !self.membership.nodes.contains_key(&leaving.id) && leaving.starts > 0;
+        if self.membership.voters.contains(&leaving.id) || taken_out {
             return Ok(());
         }
         let old = &leaving.name;
-        let message = format!("{old} does not vote, and {name} does already: {name} can take no place of {old}");
+        let message = format!("{name} cannot replace {old}: {name} is already a voter and {old} is not");
         Err(Refusal::new(Class::Precondition, Reason::AlreadyVotes, message).hint(format!(
-            "if {old} shall vote in the place of {name}: sdm member replace {name} --with {old}; if {old} shall go: sdm member remove {old}"
+            "to replace {name} with {old}: sdm member replace {name} --with {old}; to remove {old}: sdm \
+                 member remove {old}"
         )))
     }
 
     /// A replacement by one that votes beside the one that goes would only take a voter away. Let through
     /// where that one was the only voter at the request's begin: it is replaced by way of two.
-    fn refuse_a_mere_removal(
-        &self,
-        leaving: &Member,
-        name: &Name,
-        id: NodeId,
-        was_only_voter: bool,
-    ) -> Result<(), Refusal> {
-        let voters = &self.picture.voters;
+    fn refuse_shrinking(&self, leaving: &Member, name: &Name, id: NodeId, was_only_voter: bool) -> Result<(), Refusal> {
+        let voters = &self.membership.voters;
         let goes_on = was_only_voter && *voters == BTreeSet::from([leaving.id, id]);
         if !voters.contains(&leaving.id) || goes_on {
             return Ok(());
         }
         let old = &leaving.name;
         let message = format!(
-            "{name} votes already, beside {old} (voters: {}): replacing {old} with it would leave a voter less",
-            self.picture.names(voters)
+            "{name} and {old} are both voters already (voters: {}): replacing {old} with {name} would leave \
+                 one voter fewer",
+            self.membership.names(voters)
         );
         Err(Refusal::new(Class::Precondition, Reason::AlreadyVotes, message).hint(format!(
-            "to shrink the cluster: sdm member remove {old}; to replace {old}: start a new one with --learner, and name that"
+            "to shrink the cluster: sdm member remove {old}; to replace {old}, start a new member with \
+                 --learner and name it as the replacement"
         )))
     }
 
     /// This member is to go: another one leads first, and does it. Always to be tried again, there.
-    async fn step_aside(&self) -> Refusal {
+    async fn transfer_before_removal(&self) -> Refusal {
         let until = Instant::now() + SUCCESSOR_TIME;
         let mut changes = self.core.watch();
         loop {
@@ -345,51 +336,52 @@ impl Leading<'_> {
             // Heartbeats are not watched; the log moves when a new voter is.
             let waited = tokio::time::timeout(SUCCESSOR_TIME / 20, changes.changed()).await;
             if Instant::now() > until || matches!(waited, Ok(Err(_))) {
-                let message = "no other voter could lead: none that answered within a second has nearly all of the log";
+                let message = "no other voter can become the leader: none is both reachable and up to date";
                 return Refusal::new(Class::Unavailable, Reason::NoSuccessor, message);
             }
         }
     }
 
     async fn transfer(&self, transfer: &TransferLeader) -> Result<ChangeMembershipResponse, Refusal> {
-        let own = self.picture.name(self.core.node_id());
+        let own = self.membership.name(self.core.node_id());
         // An earlier try of this request may have handed over, and not heard of it: `from` led at its begin.
         let leads = |name: &str| {
             let changed = !transfer.from.is_empty() && transfer.from != name;
-            self.answer(changed, format!("{name} leads{}", if changed { " now" } else { "" }))
+            self.answer(changed, format!("{name} is {}the leader", if changed { "now " } else { "" }))
         };
         let to: NodeId = if transfer.to.is_empty() {
             if !transfer.from.is_empty() && transfer.from != own {
                 return Ok(leads(&own));
             }
             transfer_leader::successor(self.core).ok_or_else(|| {
-                let message =
-                    format!("{own} leads, and no other voter that answered within a second has nearly all of the log");
+                let message = format!("{own} remains the leader: no other voter is both reachable and up to date");
                 Refusal::new(Class::Precondition, Reason::NoSuccessor, message)
-                    .hint("`sdm member list` shows who votes")
+                    .hint("`sdm member list` shows the voters")
             })?
         } else {
-            self.seated(&transfer.to)?.id
+            self.admitted(&transfer.to)?.id
         };
         if to == self.core.node_id() {
             return Ok(leads(&own));
         }
-        let name = self.picture.name(to);
-        if !self.picture.voters.contains(&to) {
-            let message = format!("{name} is a learner, and only voters lead");
+        let name = self.membership.name(to);
+        if !self.membership.voters.contains(&to) {
+            let message = format!("{name} is a learner, and only a voter can be the leader");
             return Err(Refusal::new(Class::Precondition, Reason::NotAVoter, message)
-                .hint(format!("`sdm member promote {name}` makes it one")));
+                .hint(format!("`sdm member promote {name}` makes it a voter")));
         }
         if let Some(why) = self.reach().await.silent.get(&to) {
-            let message = format!("{name} does not answer: {why}");
-            return Err(Refusal::new(Class::Precondition, Reason::MemberUnreachable, message).hint("name another one"));
+            let message = format!("{name} is unreachable: {why}");
+            return Err(
+                Refusal::new(Class::Precondition, Reason::MemberUnreachable, message).hint("choose another member")
+            );
         }
         // Writes stop until it has the whole log, and a transfer cannot be taken back.
         self.caught_up(to, transfer_leader::LAG_ENTRIES_MAX).await?;
         if transfer_leader::transfer(self.core, to).await {
-            return Ok(self.answer(true, format!("{name} leads now")));
+            return Ok(self.answer(true, format!("{name} is now the leader")));
         }
-        let message = format!("{name} did not take the leadership over in time");
+        let message = format!("timed out waiting for {name} to become the leader");
         Err(Refusal::new(Class::Unavailable, Reason::NotTransferred, message))
     }
 }

@@ -1,16 +1,21 @@
-//! Changes of the membership: asked at any member, done by the leader, one after another. Each looks
-//! at what is so already, so a repetition (after an answer that was lost, a leader that died in the
-//! middle) goes on where the one before was.
+//! Membership changes. Any member accepts a request, and the leader executes one change at a time. Each step is
+//! idempotent, so a retry after a lost reply or a leader crash continues where the last try stopped.
 //!
 //! ```text
 //!  join      row in the state ─▶ learner in Raft ─▶ caught up ─▶ voter
 //!  remove    (leader: hands over first) ─▶ out of Raft, through a joint configuration ─▶ row removed
 //! ```
 //!
-//! Raft's membership goes first when a member leaves: a member whose row is gone is told that it is
-//! removed and stops, and its vote may be needed for the very change that takes it out. A removal that
-//! stopped in between leaves a row without a seat, and a joint configuration at worst; one that nobody
-//! waited for may cross an admission and leave a seat without a row: `keeper` ends them all.
+//! A leaving member is removed from Raft before its row is deleted: a member without a row stops, and its vote may be
+//! needed for its own removal. An interrupted removal can leave a row without a Raft member, or a joint configuration.
+//! A removal that races with an admission can leave a Raft member without a row.
+//!
+//! - `admission`: adds a joining member as a learner, then as a voter.
+//! - `execute`: add, promote, remove, replace and leadership transfer, on the leader.
+//! - `current`: the current Raft membership, and changes that are conditional on it.
+//! - `quorum`: refuses changes that would lose the quorum.
+//! - `reconciler`: finishes interrupted changes.
+//! - `transfer_leader`: picks a successor and hands leadership to it.
 
 pub(crate) mod admission;
 mod current;
@@ -19,7 +24,7 @@ mod quorum;
 pub(crate) mod reconciler;
 mod transfer_leader;
 
-pub(crate) use current::Picture;
+pub(crate) use current::CurrentMembership;
 pub(crate) use current::refusal_of;
 pub(crate) use execute::change_here;
 pub(crate) use transfer_leader::successor;
@@ -39,10 +44,10 @@ use tokio::time::Instant;
 
 /// Whether nobody else votes, as this member sees it now. `who`: a name or an id.
 pub(crate) fn is_only_voter(core: &Core, who: &str) -> bool {
-    let picture = Picture::now(core);
-    let mut voters = picture.voters.iter();
-    let only = voters.next().filter(|_| voters.next().is_none() && !picture.joint);
-    only.is_some_and(|id| picture.name(*id) == who || who.parse() == Ok(*id))
+    let membership = CurrentMembership::now(core);
+    let mut voters = membership.voters.iter();
+    let only = voters.next().filter(|_| voters.next().is_none() && !membership.joint);
+    only.is_some_and(|id| membership.name(*id) == who || who.parse() == Ok(*id))
 }
 
 /// Whether this member is called so and has a row, as it knows.

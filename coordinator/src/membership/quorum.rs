@@ -1,4 +1,4 @@
-//! Whether a set of voters can go on: pure, so that each refusal is a test.
+//! Checks that a membership change leaves a reachable majority of voters.
 
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -34,9 +34,10 @@ impl Reach {
 /// Refuses a change after which these voters had no majority that answers. `doing`: "removing c".
 pub(super) fn keep_majority(doing: &str, voters: &BTreeSet<NodeId>, reach: &Reach) -> Result<(), Refusal> {
     if voters.is_empty() {
-        let message = format!("{doing} would leave no voter: a cluster has at least one");
+        let message = format!("{doing} would leave the cluster without a voter");
         return Err(Refusal::new(Class::Precondition, Reason::LastVoter, message).hint(
-            "join another member first (`sdm coordinator --join`), or `sdm member replace` this one with a learner",
+            "join another member first (`sdm coordinator --join`), or replace this member with a learner \
+                 (`sdm member replace`)",
         ));
     }
     let (answering, silent): (Vec<NodeId>, Vec<NodeId>) = voters.iter().partition(|id| reach.answers(**id));
@@ -44,21 +45,20 @@ pub(super) fn keep_majority(doing: &str, voters: &BTreeSet<NodeId>, reach: &Reac
     if answering.len() >= needed {
         return Ok(());
     }
-    let who = if answering.is_empty() { "nobody".to_owned() } else { reach.list(&answering) };
+    let who = if answering.is_empty() { "none".to_owned() } else { reach.list(&answering) };
     let message = format!(
-        "{doing} would leave {} voters, of which {} answer ({who}) and {} do not ({}): a majority is {needed}",
+        "{doing} would lose the quorum: it needs {needed} of {} voters (reachable: {who}; unreachable: {})",
         voters.len(),
-        answering.len(),
-        silent.len(),
         reach.list(&silent),
     );
     let mut refusal = Refusal::new(Class::Precondition, Reason::QuorumWouldBeLost, message).hint(format!(
-        "start {} first; what is lost for good is removed first (`sdm member remove`), and where the majority itself is lost, `sdm backup restore` makes a new cluster",
+        "start {} first, or first remove members that are permanently lost (`sdm member remove`); if the \
+             majority is permanently lost, `sdm backup restore` creates a new cluster",
         reach.list(&silent)
     ));
     for id in silent {
         let why = reach.silent.get(&id).cloned().unwrap_or_default();
-        refusal = refusal.blocker("member", reach.name(id), format!("does not answer: {why}"));
+        refusal = refusal.blocker("member", reach.name(id), format!("unreachable: {why}"));
     }
     Err(refusal)
 }
@@ -84,8 +84,8 @@ mod tests {
         let refusal = left(&[1, 2], &[2]).unwrap_err();
         assert_eq!(refusal.reason, "QUORUM_WOULD_BE_LOST");
         assert_eq!(
-            refusal.message,
-            "removing c would leave 2 voters, of which 1 answer (a) and 1 do not (b): a majority is 2".into()
+            refusal.message.as_str(),
+            "removing c would lose the quorum: it needs 2 of 2 voters (reachable: a; unreachable: b)"
         );
         assert_eq!(refusal.blockers.len(), 1);
         assert!(

@@ -1,8 +1,8 @@
-//! What a leader finishes by itself: a change of the membership whose leader died in the middle, a seat
-//! that was given to a member while it was removed, and a member that moved to another address. Each
-//! look plans from what is committed; a plan that could not be done is made anew at the next look.
+//! Repairs the Raft membership on the leader: finishes a change that an earlier leader left incomplete, drops a member
+//! whose admission raced with its removal, and updates changed addresses. Each pass plans from the committed state, so
+//! the next pass retries a failed repair.
 
-use super::Picture;
+use super::CurrentMembership;
 use crate::consensus::core::Core;
 use crate::consensus::propose::write_here;
 use openraft::ChangeMembers;
@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Between two looks. Nothing here is urgent: the cluster works meanwhile.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// One thing to finish.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,50 +30,50 @@ enum Repair {
     DropRow(NodeId),
     /// Take the seat of a member that was removed: its admission and its removal crossed. Nobody takes
     /// calls of it any more, so as a voter it would only count against the majority.
-    DropSeat(NodeId),
+    RemoveFromRaft(NodeId),
     /// Its row has another address than its seat.
     Move(NodeId, MemberNode),
 }
 
-fn plan(picture: &Picture, applied: &Picture, state: &State) -> Option<Repair> {
-    if picture.joint {
+fn plan(membership: &CurrentMembership, applied: &CurrentMembership, state: &State) -> Option<Repair> {
+    if membership.joint {
         return Some(Repair::Settle);
     }
-    let seated = |id: &NodeId| picture.nodes.contains_key(id) || applied.nodes.contains_key(id);
+    let seated = |id: &NodeId| membership.nodes.contains_key(id) || applied.nodes.contains_key(id);
     let gone = state.members.values().find(|row| row.starts > 0 && !seated(&row.id));
     if let Some(row) = gone {
         return Some(Repair::DropRow(row.id));
     }
     // An id that the state does not know yet is none that was removed.
-    if let Some(id) = picture.nodes.keys().find(|id| state.was_removed(**id)) {
-        return Some(Repair::DropSeat(*id));
+    if let Some(id) = membership.nodes.keys().find(|id| state.was_removed(**id)) {
+        return Some(Repair::RemoveFromRaft(*id));
     }
     state.members.values().find_map(|row| {
-        let seat = picture.nodes.get(&row.id)?;
+        let seat = membership.nodes.get(&row.id)?;
         let node = MemberNode { address: row.address.clone(), ..seat.clone() };
         (node != *seat).then_some(Repair::Move(row.id, node))
     })
 }
 
-async fn execute(core: &Core, own: LeaderId, picture: &Picture, repair: Repair) -> Result<(), Refusal> {
+async fn execute(core: &Core, own: LeaderId, membership: &CurrentMembership, repair: Repair) -> Result<(), Refusal> {
     match repair {
-        Repair::Settle => picture.settle(core).await.map(|_| ()),
+        Repair::Settle => membership.settle(core).await.map(|_| ()),
         Repair::DropRow(id) => {
-            tracing::info!(member = id, "its removal is finished");
+            tracing::info!(event = "removal_finished", member = id, "finishing the interrupted removal of a member");
             write_here(core, own, Command::RemoveMember { id }.into(), rand::random()).await?;
             Ok(())
         }
-        Repair::DropSeat(_) if failpoint::skips("plant.removed-votes") => Ok(()),
-        Repair::DropSeat(id) => {
-            tracing::info!(member = id, "it was removed, and its seat goes, too");
+        Repair::RemoveFromRaft(_) if failpoint::skips("plant.removed-votes") => Ok(()),
+        Repair::RemoveFromRaft(id) => {
+            tracing::info!(member = id, "dropping a removed member from the Raft membership");
             let one = BTreeSet::from([id]);
-            let votes = picture.voters.contains(&id);
+            let votes = membership.voters.contains(&id);
             let out = if votes { ChangeMembers::RemoveVoters(one) } else { ChangeMembers::RemoveNodes(one) };
-            picture.change(core, out).await
+            membership.change(core, out).await
         }
         Repair::Move(id, node) => {
-            tracing::info!(member = id, name = node.name, address = node.address, "it is reached elsewhere now");
-            picture.change(core, ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await
+            tracing::info!(member = id, name = node.name, address = node.address, "updating the address of a member");
+            membership.change(core, ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await
         }
     }
 }
@@ -83,8 +83,8 @@ pub(crate) async fn run(core: Core) {
     let mut leadership = core.inner.leadership.clone();
     let keep = async {
         while leadership.wait_for(|now| now.own.is_some()).await.is_ok() {
-            tokio::time::sleep(LOOK_EVERY).await;
-            look(&core).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            reconcile(&core).await;
         }
     };
     tokio::select! {
@@ -93,7 +93,7 @@ pub(crate) async fn run(core: Core) {
     }
 }
 
-async fn look(core: &Core) {
+async fn reconcile(core: &Core) {
     // Whoever changes something now finishes it himself.
     let Ok(_alone) = core.inner.membership.try_lock() else { return };
     let Some(own) = core.inner.leadership.borrow().own else { return };
@@ -102,10 +102,10 @@ async fn look(core: &Core) {
     if view.applied.is_none_or(|at| at.leader_id != own) {
         return;
     }
-    let picture = Picture::now(core);
-    let Some(repair) = plan(&picture, &Picture::from(&view.membership), &view.state) else { return };
-    if let Err(refusal) = execute(core, own, &picture, repair.clone()).await {
-        tracing::debug!(?repair, %refusal, "to be tried again");
+    let membership = CurrentMembership::now(core);
+    let Some(repair) = plan(&membership, &CurrentMembership::from(&view.membership), &view.state) else { return };
+    if let Err(refusal) = execute(core, own, &membership, repair.clone()).await {
+        tracing::debug!(?repair, %refusal, "a membership repair failed and will be retried");
     }
 }
 
@@ -125,19 +125,17 @@ mod tests {
         let mut sample = Sample::new();
         let founder = sample.state.members.get(&1).expect("the founder").clone();
         let seat = node(founder.name.as_str(), &founder.address);
-        let mut picture = Picture::default();
-        picture.nodes.insert(1, seat.clone());
-        picture.voters.insert(1);
-        let at_rest = picture.clone();
-        assert_eq!(plan(&picture, &picture, &sample.state), None);
+        let mut membership = CurrentMembership::default();
+        membership.nodes.insert(1, seat.clone());
+        membership.voters.insert(1);
+        let at_rest = membership.clone();
+        assert_eq!(plan(&membership, &membership, &sample.state), None);
 
-        picture.joint = true;
-        assert_eq!(plan(&picture, &at_rest, &sample.state), Some(Repair::Settle));
+        membership.joint = true;
+        assert_eq!(plan(&membership, &at_rest, &sample.state), Some(Repair::Settle));
 
-        sample.apply(Command::ReportMember { id: 1, version: String::new(), feature_level_max: 2 });
-        sample.apply(Command::RaiseFeatureLevel { level: 2 });
         // No start was reported: it may be about to get its seat.
-        let empty = Picture::default();
+        let empty = CurrentMembership::default();
         assert_eq!(plan(&empty, &empty, &sample.state), None);
         sample.apply(Command::ReportStart { id: 1, starts: 1, address: founder.address.clone() });
         assert_eq!(plan(&empty, &empty, &sample.state), Some(Repair::DropRow(1)));
@@ -152,26 +150,24 @@ mod tests {
     #[test]
     fn the_seat_of_a_member_that_was_removed_is_taken_and_that_of_a_later_one_is_not() {
         let mut sample = Sample::new();
-        sample.apply(Command::ReportMember { id: 1, version: String::new(), feature_level_max: 2 });
-        sample.apply(Command::RaiseFeatureLevel { level: 2 });
         let add = Command::AddMember(AddMember {
             name: "m2".parse().unwrap(),
             address: "m2:1".to_owned(),
             incarnation: "2".to_owned(),
             version: String::new(),
-            feature_level_max: 2,
+            feature_level_max: sample.state.meta.feature_level,
         });
         let Reply::Member(id) = sample.apply(add) else { panic!("it gets an id") };
         let founder = &sample.state.members.get(&1).expect("the founder").address;
-        let mut picture = Picture::default();
-        picture.nodes = [(1, node("m1", founder)), (id, node("m2", "m2:1"))].into();
-        picture.voters = [1].into();
-        assert_eq!(plan(&picture, &picture, &sample.state), None);
+        let mut membership = CurrentMembership::default();
+        membership.nodes = [(1, node("m1", founder)), (id, node("m2", "m2:1"))].into();
+        membership.voters = [1].into();
+        assert_eq!(plan(&membership, &membership, &sample.state), None);
         sample.apply(Command::RemoveMember { id });
-        assert_eq!(plan(&picture, &picture, &sample.state), Some(Repair::DropSeat(id)));
-        picture.nodes.remove(&id);
+        assert_eq!(plan(&membership, &membership, &sample.state), Some(Repair::RemoveFromRaft(id)));
+        membership.nodes.remove(&id);
         // Its row is in an entry that is not applied here yet.
-        picture.nodes.insert(id + 1_000, node("m3", "m3:1"));
-        assert_eq!(plan(&picture, &picture, &sample.state), None);
+        membership.nodes.insert(id + 1_000, node("m3", "m3:1"));
+        assert_eq!(plan(&membership, &membership, &sample.state), None);
     }
 }

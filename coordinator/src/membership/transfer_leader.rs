@@ -1,4 +1,4 @@
-//! Handing the leadership to a named successor, so that nobody waits for an election timeout.
+//! Transfers leadership to a chosen successor, so that the cluster does not wait for an election timeout.
 
 use crate::consensus::core::Core;
 use openraft::Instant;
@@ -40,13 +40,13 @@ pub(crate) fn successor(core: &Core) -> Option<NodeId> {
 /// taken back. From here on this leader takes no more writes and sends no heartbeats, so when the
 /// successor does not stand in time, the cluster waits until the others elect.
 pub(crate) async fn transfer(core: &Core, to: NodeId) -> bool {
-    tracing::info!(successor = to, "handing over the leadership");
+    tracing::info!(successor = to, "transferring leadership");
     let mut leadership = core.inner.leadership.clone();
     if core.inner.raft.trigger().transfer_leader(to).await.is_err() {
         return false;
     }
     let over = leadership.wait_for(|now| now.own.is_none() && now.leader == Some(to));
     let handed = matches!(tokio::time::timeout(HAND_OVER_TIME, over).await, Ok(Ok(_)));
-    tracing::info!(successor = to, handed, "the leadership");
+    tracing::info!(successor = to, handed, "the leadership transfer ended");
     handed
 }

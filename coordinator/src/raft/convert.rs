@@ -1,5 +1,4 @@
-//! openraft's values on the wire and back. What cannot be read is an error of the sender's; it is
-//! never guessed.
+//! Converts openraft types to and from wire messages. A missing or unknown field is an error and never gets a default.
 
 use openraft::StoredMembership;
 use openraft::raft::AppendEntriesRequest;
@@ -31,16 +30,16 @@ use std::collections::BTreeSet;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WireError {
     /// A part that is always there is missing.
-    #[error("a message of another member lacks its {0}")]
+    #[error("a message from another member has no {0}")]
     Missing(&'static str),
     /// The command in an entry cannot be read.
-    #[error("the command in entry {index} cannot be read: {source}")]
+    #[error("cannot decode the command in entry {index}: {source}")]
     Command { index: u64, source: EnvelopeError },
     /// A membership cannot be read.
-    #[error("a membership cannot be read: {0}")]
+    #[error("cannot decode a membership: {0}")]
     Membership(String),
     /// A kind of entry that this version does not know.
-    #[error("entry {index} is of kind {kind}, which this version of sdm does not know: run a newer one on this member")]
+    #[error("entry {index} has the unknown kind {kind}: run a newer sdm on this member")]
     Kind { index: u64, kind: u8 },
 }
 

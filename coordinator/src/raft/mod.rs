@@ -1,9 +1,13 @@
-//! Raft's own traffic: this member's calls to others (`network`, `stream`, `snapshot`), others'
-//! calls to it (`service`), and both sides' one way of writing openraft's values on the wire
-//! (`convert`). Nothing here decides; `acknowledged` notes what followers said that they have.
+//! The Raft RPCs between members.
+//!
+//! - `network`: outgoing calls, for openraft.
+//! - `stream`: pipelined log replication.
+//! - `snapshot`: snapshot transfer, both ends.
+//! - `service`: incoming calls.
+//! - `convert`: openraft types to and from wire messages.
 
 mod convert;
-pub(crate) mod network;
+mod network;
 mod service;
 mod snapshot;
 mod stream;

@@ -1,6 +1,5 @@
-//! This member's calls to one other member on behalf of Raft. Three channels for each peer, a
-//! deadline on every call, and one answer to every failure of the way: `Unreachable`, on which
-//! openraft waits before it tries again.
+//! Outgoing Raft calls to one peer. Each peer has three channels, and each call has a deadline. Every transport failure
+//! becomes `Unreachable`, which makes openraft back off and retry.
 
 use super::convert;
 use super::convert::WireError;
@@ -9,6 +8,7 @@ use super::stream;
 use crate::consensus::peers::PeerChannel;
 use crate::consensus::peers::Peers;
 use crate::consensus::peers::Purpose;
+use crate::consensus::peers::unreachable;
 use crate::consensus::peers::within;
 use futures_util::Stream;
 use futures_util::StreamExt;
@@ -55,19 +55,19 @@ const RETRY_MAX: Duration = Duration::from_millis(800);
 #[derive(Clone, Debug)]
 pub(crate) struct PeerNetwork {
     peers: Peers,
-    loyalty: Duration,
+    leader_lease: Duration,
 }
 
 impl PeerNetwork {
-    /// `loyalty`: how long a peer that heard from its leader votes for nobody else.
-    pub fn new(peers: Peers, loyalty: Duration) -> Self {
-        Self { peers, loyalty }
+    /// `leader_lease`: how long a peer that heard from its leader votes for nobody else.
+    pub fn new(peers: Peers, leader_lease: Duration) -> Self {
+        Self { peers, leader_lease }
     }
 
     fn client(&self, target: NodeId, node: &MemberNode, purpose: Purpose) -> PeerClient {
         let client = self.peers.raft(target, &node.address, purpose).map_err(|error| error.to_string());
-        let (peers, loyalty) = (self.peers.clone(), self.loyalty);
-        PeerClient { peers, loyalty, target, address: node.address.clone(), purpose, client }
+        let (peers, leader_lease) = (self.peers.clone(), self.leader_lease);
+        PeerClient { peers, leader_lease, target, address: node.address.clone(), purpose, client }
     }
 }
 
@@ -91,17 +91,12 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
 #[derive(Clone, Debug)]
 pub(crate) struct PeerClient {
     peers: Peers,
-    loyalty: Duration,
+    leader_lease: Duration,
     target: NodeId,
     address: String,
     purpose: Purpose,
     /// Or why its address cannot be used.
     client: Result<RaftServiceClient<PeerChannel>, String>,
-}
-
-/// The peer cannot be reached, or does not make sense: openraft waits and tries again.
-pub(crate) fn unreachable(reason: impl ToString) -> Unreachable<TypeConfig> {
-    Unreachable::from_string(reason)
 }
 
 impl From<WireError> for RPCError<TypeConfig> {
@@ -176,7 +171,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let vote = Arc::new(OnceLock::new());
             let of_requests = Arc::clone(&vote);
             let input = input.inspect(move |request| _ = of_requests.set(request.vote));
-            let output = stream::session(client, peer, self.loyalty, input);
+            let output = stream::session(client, peer, self.leader_lease, input);
             Ok(output.map(move |answer| known.on_stream(target, vote.get().copied(), answer)).boxed())
         })
     }

@@ -1,5 +1,4 @@
-//! Other members' Raft calls to this one. The guard in front has checked the cluster, the epoch and
-//! that the call is meant for this member; here they are handed to openraft.
+//! Passes incoming Raft calls to openraft. The guard has already checked the cluster, the epoch and the addressee.
 
 use super::convert;
 use super::convert::WireError;
@@ -27,9 +26,6 @@ use tonic::Streaming;
 /// Snapshots taken at once: a second one would only be thrown away.
 const SNAPSHOTS_AT_ONCE: usize = 1;
 
-/// Reason of a refusal, and of this member's end.
-const NEWER_VERSION: &str = "NEWER_VERSION";
-
 /// The server side of Raft.
 #[derive(Clone, Debug)]
 pub(crate) struct RaftServer {
@@ -47,19 +43,19 @@ impl RaftServer {
 /// up the cluster as a voter that lags for ever.
 fn end_for_newer(core: &Core, error: &WireError) {
     if error.is_newer() {
-        core.inner.ending.end(newer(error.to_string()));
+        core.inner.stop_reason.set(newer(error.to_string()));
     }
 }
 
 /// The refusal of what only a newer sdm can read.
 pub(super) fn newer(message: String) -> Refusal {
-    Refusal::new(Class::Unsupported, NEWER_VERSION, message)
-        .hint("start this member on its folder with the sdm of the other members")
+    Refusal::new(Class::Unsupported, Reason::NewerVersion, message)
+        .hint("restart this member on the same data directory with the sdm version that the other members run")
 }
 
 impl From<WireError> for Status {
     fn from(error: WireError) -> Self {
-        tracing::error!(%error, "a call of another member cannot be read");
+        tracing::error!(%error, "cannot decode a call from another member");
         to_status(&Refusal::new(Class::Invalid, Reason::BadMessage, error.to_string()))
     }
 }
@@ -72,9 +68,9 @@ fn stopped(error: impl std::fmt::Display) -> Status {
 /// Of the requests of a stream that Raft works on, in their order: whether each is news alone, and answered only if it is
 /// refused.
 #[derive(Clone, Default)]
-struct UnderWay(Arc<Mutex<VecDeque<bool>>>);
+struct InFlight(Arc<Mutex<VecDeque<bool>>>);
 
-impl UnderWay {
+impl InFlight {
     fn begin(&self, is_news: bool) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push_back(is_news);
     }
@@ -102,7 +98,7 @@ impl RaftService for RaftServer {
         // The first request that is broken or cannot be read ends the input: what follows it would
         // leave a gap.
         let core = self.core.clone();
-        let news = UnderWay::default();
+        let news = InFlight::default();
         let coming = news.clone();
         let input = request.into_inner().scan((), move |(), message| {
             let read = message.ok().and_then(|message| match convert::read_append(&message) {
@@ -111,7 +107,7 @@ impl RaftService for RaftServer {
                     Some(request)
                 }
                 Err(error) => {
-                    tracing::error!(%error, "entries of the leader cannot be read");
+                    tracing::error!(%error, "cannot decode entries from the leader");
                     end_for_newer(&core, &error);
                     None
                 }
@@ -139,7 +135,7 @@ impl RaftService for RaftServer {
             let seats = self.core.inner.leadership.borrow().seats.clone();
             let candidate = seats.get(&asking.node_id).map_or("unknown", |seat| seat.node.name.as_str());
             let member = self.core.member_name().as_str();
-            tracing::info!(member, candidate, term = asking.term, "voted for another member");
+            tracing::info!(event = "vote_granted", member, candidate, term = asking.term, "voted for another member");
         }
         Ok(Response::new(convert::vote_response(&response)))
     }
@@ -155,19 +151,22 @@ impl RaftService for RaftServer {
         request: Request<Streaming<wire::InstallSnapshotRequest>>,
     ) -> Result<Response<wire::InstallSnapshotResponse>, Status> {
         let Ok(_receiving) = self.receiving.try_acquire() else {
-            let refusal =
-                Refusal::new(Class::Unavailable, Reason::SnapshotUnderWay, "this member receives one already");
+            let refusal = Refusal::new(
+                Class::Unavailable,
+                Reason::SnapshotUnderWay,
+                "this member is already receiving a snapshot",
+            );
             return Err(to_status(&refusal));
         };
         let received = snapshot::receive(&self.core.inner.snapshots, request.into_inner()).await;
         let (vote, file) = received.map_err(|refusal| {
-            tracing::warn!(%refusal, "a snapshot was not received");
-            if refusal.reason == NEWER_VERSION {
-                self.core.inner.ending.end(refusal.clone());
+            tracing::warn!(event = "snapshot_interrupted", %refusal, "failed to receive a snapshot");
+            if refusal.reason == Reason::NewerVersion {
+                self.core.inner.stop_reason.set(refusal.clone());
             }
             to_status(&refusal)
         })?;
-        tracing::info!(bytes = file.length(), "a snapshot was received");
+        tracing::info!(bytes = file.length(), "received a snapshot");
         let response = self.core.inner.raft.install_full_snapshot(vote, file.into_snapshot()).await.map_err(stopped)?;
         Ok(Response::new(wire::InstallSnapshotResponse { vote: Some(convert::vote(&response.vote)) }))
     }

@@ -1,11 +1,10 @@
-//! Sending a snapshot file to a peer, piece by piece, and taking one from a peer. A transfer may be
-//! long; only one that stands still is ended. Each piece carries a checksum, so that a broken one ends
-//! the transfer at once; what counts is the hash over the whole file at its end.
+//! Sends and receives snapshot files in chunks. A transfer may be slow, but it fails when it stalls. A checksum on each
+//! chunk detects corruption early, and the hash of the entire file is verified at the end.
 
 use super::convert;
-use super::network::unreachable;
 use super::service::newer;
 use crate::consensus::peers::PeerChannel;
+use crate::consensus::peers::unreachable;
 use futures_util::Stream;
 use futures_util::StreamExt;
 use openraft::errors::StreamingError;
@@ -44,11 +43,11 @@ fn piece(message: Message) -> wire::InstallSnapshotRequest {
 }
 
 /// Gives the connection a piece, once there is room for it.
-async fn hand_on(pieces: &mpsc::Sender<wire::InstallSnapshotRequest>, message: Message) -> Result<(), String> {
+async fn send_chunk(pieces: &mpsc::Sender<wire::InstallSnapshotRequest>, message: Message) -> Result<(), String> {
     match tokio::time::timeout(STALL_TIME, pieces.send(piece(message))).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err("the connection is closed".to_owned()),
-        Err(_) => Err(format!("nothing was taken for {STALL_TIME:?}")),
+        Err(_) => Err(format!("the peer accepted no data for {STALL_TIME:?}")),
     }
 }
 
@@ -58,12 +57,12 @@ async fn feed(
     header: wire::SnapshotHeader,
     pieces: mpsc::Sender<wire::InstallSnapshotRequest>,
 ) -> Result<(), String> {
-    hand_on(&pieces, Message::Header(header)).await?;
+    send_chunk(&pieces, Message::Header(header)).await?;
     let mut chunks = std::pin::pin!(file.chunks(limits::PIECE_BYTES));
     while let Some(chunk) = chunks.next().await {
-        hand_on(&pieces, Message::Chunk(chunk.map_err(|error| format!("reading the snapshot: {error}"))?)).await?;
+        send_chunk(&pieces, Message::Chunk(chunk.map_err(|error| format!("reading the snapshot: {error}"))?)).await?;
     }
-    hand_on(&pieces, Message::End(wire::SnapshotEnd { blake3: file.hash().to_vec().into() })).await
+    send_chunk(&pieces, Message::End(wire::SnapshotEnd { blake3: file.hash().to_vec().into() })).await
 }
 
 /// Sends a snapshot and waits until the peer has installed it.
@@ -82,7 +81,7 @@ pub(crate) async fn send(
         last_membership: convert::stored_membership(&meta.last_membership).map_err(|e| failed(e.to_string()))?.into(),
         file_bytes: file.length(),
     };
-    tracing::info!(peer, bytes = file.length(), "sending a snapshot");
+    tracing::info!(event = "snapshot_sending", peer, bytes = file.length(), "sending a snapshot");
     let (pieces, receiver) = mpsc::channel(PIECES_WAITING);
     let transfer = async {
         let mut call = std::pin::pin!(client.install_snapshot(ReceiverStream::new(receiver)));
@@ -114,15 +113,15 @@ pub(crate) async fn send(
 }
 
 fn broken(reason: impl Into<String>) -> Refusal {
-    Refusal::new(Class::Aborted, Reason::SnapshotBroken, reason).hint("the sender begins again by itself")
+    Refusal::new(Class::Aborted, Reason::SnapshotBroken, reason).hint("the sender retries automatically")
 }
 
 /// The message of a request, its piece checked.
 fn checked(request: wire::InstallSnapshotRequest) -> Result<Message, Refusal> {
-    let message = request.message.ok_or_else(|| broken("an empty piece of a snapshot"))?;
+    let message = request.message.ok_or_else(|| broken("received an empty snapshot message"))?;
     match (&message, request.chunk_crc32c) {
-        (Message::Chunk(bytes), Some(sum)) if crc32c::crc32c(bytes) != sum => {
-            Err(broken("a piece of the snapshot was changed on its way"))
+        (Message::Chunk(bytes), sum) if sum != Some(crc32c::crc32c(bytes)) => {
+            Err(broken("a snapshot chunk failed its checksum"))
         }
         _ => Ok(message),
     }
@@ -135,18 +134,19 @@ where
     match tokio::time::timeout(STALL_TIME, stream.next()).await {
         Ok(Some(Ok(request))) => checked(request),
         Ok(None) => Err(broken("the snapshot ended early")),
-        Ok(Some(Err(status))) => Err(broken(format!("the snapshot broke off: {}", status.message()))),
-        Err(_) => Err(broken(format!("nothing of the snapshot came for {STALL_TIME:?}"))),
+        Ok(Some(Err(status))) => Err(broken(format!("the snapshot transfer failed: {}", status.message()))),
+        Err(_) => Err(broken(format!("no snapshot data arrived for {STALL_TIME:?}"))),
     }
 }
 
 /// Whose fault it is: this member's disk, an older build's, or the sender's.
-fn not_taken(error: SnapshotError) -> Refusal {
+fn receive_error(error: SnapshotError) -> Refusal {
     match error {
         SnapshotError::Io(error) => {
             Refusal::new(Class::Internal, Reason::SnapshotNotStored, format!("the snapshot cannot be stored: {error}"))
                 .hint(
-                    "free space on its data folder's file system, or check its disk; the sender begins again by itself",
+                    "free space on the file system of the member's data directory, or check its disk; the \
+                         sender retries automatically",
                 )
         }
         error if error.is_newer() => newer(error.to_string()),
@@ -160,22 +160,22 @@ pub(crate) async fn receive(
     mut stream: Streaming<wire::InstallSnapshotRequest>,
 ) -> Result<(Vote, SnapshotFile), Refusal> {
     let Message::Header(header) = next(&mut stream).await? else {
-        return Err(broken("a snapshot begins with its header"));
+        return Err(broken("the snapshot does not start with a header"));
     };
     let vote = convert::read_vote(header.vote.as_ref()).map_err(|error| broken(error.to_string()))?;
     let mut receiver =
-        SnapshotReceiver::begin(folder, header.file_bytes).await.map_err(|error| not_taken(error.into()))?;
+        SnapshotReceiver::begin(folder, header.file_bytes).await.map_err(|error| receive_error(error.into()))?;
     loop {
         match next(&mut stream).await? {
-            Message::Chunk(bytes) => receiver.append(bytes).await.map_err(not_taken)?,
-            Message::Header(_) => return Err(broken("a second header in a snapshot")),
+            Message::Chunk(bytes) => receiver.append(bytes).await.map_err(receive_error)?,
+            Message::Header(_) => return Err(broken("the snapshot has a second header")),
             Message::End(end) => {
                 let hash: [u8; 32] =
-                    end.blake3.as_ref().try_into().map_err(|_| broken("the hash of a snapshot has 32 bytes"))?;
-                let file = receiver.finish(hash).await.map_err(not_taken)?;
+                    end.blake3.as_ref().try_into().map_err(|_| broken("the snapshot hash must be 32 bytes long"))?;
+                let file = receiver.finish(hash).await.map_err(receive_error)?;
                 let announced = header.last_log_id.as_ref().map(convert::read_log_id);
                 if file.meta().last_log_id != announced {
-                    return Err(broken("the snapshot is not the one that was announced"));
+                    return Err(broken("the snapshot does not match its header"));
                 }
                 return Ok((vote, file));
             }
@@ -202,29 +202,26 @@ mod tests {
         };
         let sender = async {
             for _ in 0..4 {
-                hand_on(&pieces, chunk()).await.unwrap();
+                send_chunk(&pieces, chunk()).await.unwrap();
             }
         };
         tokio::join!(reader, sender);
         assert!(begun.elapsed() > STALL_TIME * 2, "it may be long");
         let begun = Instant::now();
-        let why = hand_on(&pieces, chunk()).await.unwrap_err();
-        assert!(why.contains("nothing was taken") && begun.elapsed() >= STALL_TIME, "{why}");
+        let why = send_chunk(&pieces, chunk()).await.unwrap_err();
+        assert!(why.contains("accepted no data") && begun.elapsed() >= STALL_TIME, "{why}");
         let mut silent = futures_util::stream::pending();
         let why = next(&mut silent).await.unwrap_err();
-        assert!(why.message.as_str().contains("nothing of the snapshot came"), "{why}");
+        assert!(why.message.as_str().contains("no snapshot data arrived"), "{why}");
     }
 
     #[test]
-    fn a_piece_that_was_changed_on_its_way_is_refused_and_one_without_a_checksum_is_not() {
+    fn a_chunk_with_a_wrong_or_missing_checksum_is_refused() {
         let chunk = || Message::Chunk(Bytes::from_static(b"rows"));
         assert_eq!(checked(piece(chunk())).ok(), Some(chunk()));
         let mut changed = piece(chunk());
         changed.message = Some(Message::Chunk(Bytes::from_static(b"rowz")));
         assert_eq!(checked(changed).map_err(|refusal| refusal.reason), Err("SNAPSHOT_BROKEN".into()));
-        assert_eq!(
-            checked(wire::InstallSnapshotRequest { message: Some(chunk()), chunk_crc32c: None }).ok(),
-            Some(chunk())
-        );
+        assert!(checked(wire::InstallSnapshotRequest { message: Some(chunk()), chunk_crc32c: None }).is_err());
     }
 }

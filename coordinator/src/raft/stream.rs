@@ -1,11 +1,11 @@
-//! Pipelined replication to one peer: requests go out while earlier ones are not answered yet,
-//! answers come in their order. The input is pulled only by whoever polls the output: when
-//! openraft drops the session, nothing of the next one is swallowed by this one.
+//! Pipelined replication to one peer: requests are sent before earlier ones are answered, and answers arrive in order.
+//! The input is read only while the output is polled, so a session that openraft drops cannot consume requests of the
+//! next one.
 
 use super::convert;
 use super::convert::Range;
-use super::network::unreachable;
 use crate::consensus::peers::PeerChannel;
+use crate::consensus::peers::unreachable;
 use futures_util::Stream;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
@@ -37,14 +37,14 @@ const ANSWER_TIME: Duration = Duration::from_secs(4);
 type Answer = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// That something is committed, on its way.
-struct Held {
+struct HeldCommit {
     news: wire::AppendRequest,
     /// Over when all that was ready had its turn, and the connections were looked at.
     turn: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
 /// A request that is not answered yet.
-struct Asked {
+struct SentRequest {
     range: Range,
     /// When it was taken from the input, which openraft counts from.
     sent: Instant,
@@ -60,27 +60,27 @@ struct Session<S> {
     requests: Option<mpsc::Sender<wire::AppendRequest>>,
     /// None before the first request is there.
     responses: Option<Streaming<wire::AppendResponse>>,
-    in_flight: VecDeque<Asked>,
+    in_flight: VecDeque<SentRequest>,
     /// How long a peer follows nobody else once it heard from its leader.
-    loyalty: Duration,
+    leader_lease: Duration,
     /// How far the peer said last that it has the log.
     matching: Option<LogId>,
-    /// Whether the peer knows requests that want no answer.
-    knows_news: bool,
+    /// Whether the peer has answered on this stream. Until then an empty request is a probe, which needs an answer.
+    has_answered: bool,
     /// News that waits for entries to travel with, and how long.
-    held: Option<Held>,
+    held: Option<HeldCommit>,
     deadline: Instant,
     over: bool,
 }
 
-/// The output of a session over this input. `loyalty`: how long a peer that heard from its leader votes for nobody else.
+/// The output of a session over this input. `leader_lease`: how long a peer that heard from its leader votes for nobody else.
 ///
 /// It connects only once there is something to send: openraft waits out its backoff where the input
 /// is pulled, so connecting first would try a dead peer again at once, without end.
 pub(crate) fn session<'s, S>(
     client: RaftServiceClient<PeerChannel>,
     peer: String,
-    loyalty: Duration,
+    leader_lease: Duration,
     input: S,
 ) -> BoxStream<'s, Answer>
 where
@@ -94,9 +94,9 @@ where
         requests: None,
         responses: None,
         in_flight: VecDeque::new(),
-        loyalty,
+        leader_lease,
         matching: None,
-        knows_news: false,
+        has_answered: false,
         held: None,
         deadline: Instant::now(),
         over: false,
@@ -135,7 +135,7 @@ where
                     }
                 }
                 () = turn(self.held.as_mut()), if self.held.is_some() => {
-                    if let Some(Held { news, .. }) = self.held.take()
+                    if let Some(HeldCommit { news, .. }) = self.held.take()
                         && let Err(reason) = self.send(news)
                     {
                         return Some(self.fail(reason));
@@ -172,16 +172,16 @@ where
             self.requests = None;
             return Ok(());
         };
-        let asked = Asked { range: convert::range(&request), sent: Instant::now() };
+        let asked = SentRequest { range: convert::range(&request), sent: Instant::now() };
         let mut message = convert::append(&request).map_err(|error| error.to_string())?;
         // That an entry is committed is half of what members say to each other under little load. An answer
         // would tell nothing: what the peer has, it said or will say of the entries themselves.
-        message.news = self.knows_news && request.entries.is_empty();
+        message.news = self.has_answered && request.entries.is_empty();
         if message.news {
             // Whoever waits for the entry itself comes first, and entries that come meanwhile carry the news.
             match &mut self.held {
                 Some(held) => held.news = message,
-                None => self.held = Some(Held { news: message, turn: Box::pin(tokio::task::yield_now()) }),
+                None => self.held = Some(HeldCommit { news: message, turn: Box::pin(tokio::task::yield_now()) }),
             }
             return Ok(());
         }
@@ -207,12 +207,12 @@ where
             Ok(None) => return self.fail("the stream ended early".to_owned()),
             Err(status) => return self.fail(status.message().to_owned()),
         };
-        self.knows_news |= response.knows_news;
+        self.has_answered = true;
         self.deadline = Instant::now() + ANSWER_TIME;
         // Of news alone only a refusal is told. What lacks the entry before the news lacks those after it.
         let asked = self.in_flight.pop_front().map(|asked| asked.range);
         match convert::read_stream_response(asked.unwrap_or((self.matching, None)), &response) {
-            Ok(Ok(_)) if asked.is_none() => self.fail("an answer to nothing".to_owned()),
+            Ok(Ok(_)) if asked.is_none() => self.fail("received an answer without a request".to_owned()),
             Ok(result) => {
                 self.matching = result.as_ref().ok().copied().flatten().max(self.matching);
                 // After a refusal the peer reads no further, and neither do we.
@@ -229,7 +229,7 @@ where
     /// that was taken after the peer spoke. That is true only as long as the peer follows nobody else; taken later, it would have a
     /// linearizable read count a word from before it. (A quarter of the time is for clocks that run unlike.)
     fn follows_until(&self) -> Option<Instant> {
-        self.in_flight.front().map(|asked| asked.sent + self.loyalty * 3 / 4)
+        self.in_flight.front().map(|asked| asked.sent + self.leader_lease * 3 / 4)
     }
 
     fn fail(&mut self, reason: String) -> Answer {
@@ -239,7 +239,7 @@ where
 }
 
 /// Waits until what is held back is to go.
-async fn turn(held: Option<&mut Held>) {
+async fn turn(held: Option<&mut HeldCommit>) {
     match held {
         Some(held) => held.turn.as_mut().await,
         None => std::future::pending().await,
@@ -281,7 +281,7 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
     use std::sync::atomic::Ordering;
 
-    const LOYALTY: Duration = Duration::from_secs(2);
+    const LEADER_LEASE: Duration = Duration::from_secs(2);
 
     /// Nobody is there, and it counts who asks.
     #[derive(Debug, Default)]
@@ -313,7 +313,7 @@ mod tests {
         let nowhere = Arc::new(Nowhere::default());
         let peers = Peers::new(nowhere.clone(), ClusterSecret::default(), OwnIdentity::default());
         let client = peers.raft(2, "nowhere:1", Purpose::Replication).unwrap();
-        (nowhere, session(client, "member 2".to_owned(), LOYALTY, input))
+        (nowhere, session(client, "member 2".to_owned(), LEADER_LEASE, input))
     }
 
     #[tokio::test]
@@ -328,7 +328,7 @@ mod tests {
     async fn nothing_is_taken_while_an_answer_is_so_late_that_the_peer_may_follow_another_leader() {
         let now = Instant::now();
         let mut input = futures_util::stream::iter([1, 2]);
-        assert_eq!(next_request(&mut input, None, Some(now + LOYALTY)).await, Some(1));
+        assert_eq!(next_request(&mut input, None, Some(now + LEADER_LEASE)).await, Some(1));
         assert!(futures_util::poll!(std::pin::pin!(next_request(&mut input, None, Some(now)))).is_pending());
         assert_eq!(next_request(&mut input, None, None).await, Some(2), "nothing was lost");
     }

@@ -1,5 +1,4 @@
-//! One unary call on its way through the member: its deadline, linearizable reads, and proposals
-//! whose answer is shown from a view that holds them.
+//! The context of one unary call: linearizable reads and proposals under one deadline.
 
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;

@@ -1,4 +1,10 @@
-//! The request modules.
+//! Helpers that the request handlers share.
+//!
+//! - `call`: the deadline, reads and proposals of one unary call.
+//! - `mutation`: request ids, idempotent retries and dry runs.
+//! - `resolve`: looks up names and ids.
+//! - `page`: pagination.
+//! - `progress`, `worker_call`: direct calls to workers.
 
 pub(crate) mod call;
 pub(crate) mod mutation;

@@ -1,6 +1,5 @@
-//! Every mutation's way in: its request id is looked up before any name is resolved, so that a
-//! repetition gets the recorded answer whatever happened to the names since; only then names become
-//! ids and the transaction is proposed. `apply` looks the id up again and decides.
+//! Begins the transaction for a mutating request. The request id is looked up before any name is resolved, so that a
+//! retry gets the recorded result even if the names have changed since. `apply` checks the id again.
 
 use crate::consensus::core::Core;
 use crate::present;
@@ -103,8 +102,8 @@ impl Mutation {
             _ if header.no_wait_lock => 0,
             0 => LOCK_WAIT_DEFAULT_MS,
             given if given > LOCK_WAIT_MAX_MS => {
-                let message = format!("a lock can be waited for at most 24 h, not {} s", given / 1000);
-                return Err(Refusal::new(Class::Invalid, Reason::BadLockWait, message).hint("wait for less"));
+                let message = format!("the lock wait is {} s, but the limit is 24 h", given / 1000);
+                return Err(Refusal::new(Class::Invalid, Reason::BadLockWait, message).hint("use a shorter lock wait"));
             }
             given => given,
         };
@@ -154,7 +153,8 @@ impl Mutation {
             return Begun { transaction: Some(transaction), plan: None };
         }
         let known = format!(
-            "request id {} is known, its transaction is {}: a repetition changes nothing and answers with it",
+            "request id {} was already used, and its transaction is {}: repeating the request changes \
+                 nothing and returns that transaction",
             transaction.id, transaction.phase
         );
         let (summary, objects, revision) = (transaction.summary, transaction.objects, state.applied_index());
@@ -229,8 +229,10 @@ impl Mutation {
 fn under_of(under: v1::UnderToken) -> Result<Under, Refusal> {
     let token = under.token.parse().map_err(|_| {
         let shown: String = under.token.chars().take(64).collect();
-        Refusal::new(Class::Invalid, Reason::BadToken, format!("{shown:?} is not a fencing token"))
-            .hint("it is epoch-index-ordinal, as Acquire answered it; `sdm lock acquire` sets SDM_LOCK_TOKEN to it")
+        Refusal::new(Class::Invalid, Reason::BadToken, format!("{shown:?} is not a fencing token")).hint(
+            "a token has the form epoch-index-ordinal, as returned by Acquire; `sdm lock acquire` sets it in \
+                 SDM_LOCK_TOKEN",
+        )
     })?;
     Ok(Under { session: SessionRef { id: under.session_id, epoch: under.session_epoch }, token })
 }
@@ -243,21 +245,17 @@ fn refuse_foreign_lock(state: &State, under: bool, granted_by: &str) -> Result<(
         return Ok(());
     }
     let shown: String = granted_by.chars().take(64).collect();
-    let whose =
-        if shown.is_empty() { "a cluster that it does not name".to_owned() } else { format!("cluster {shown}") };
-    let message = format!("the lock that this is to run under was granted by {whose}, and this is {own}");
+    let whose = if shown.is_empty() { "an unspecified cluster".to_owned() } else { format!("cluster {shown}") };
+    let message = format!("the request's lock was granted by {whose}, but this is cluster {own}");
     Err(Refusal::new(Class::Precondition, Reason::WrongCluster, message)
-        .hint("give --endpoints of the cluster that `sdm lock acquire` asked, or run this outside of its lock"))
+        .hint("pass the --endpoints of the cluster that `sdm lock acquire` used, or run the command outside the lock"))
 }
 
-const NEW_ID: &str = "repeat it under a new request id (sdm request-id)";
+const NEW_ID: &str = "retry with a new request id (sdm request-id)";
 
-/// The recorded refusal is what a repetition gets, for ever; only a new id asks anew.
+/// Extends the hint of a recorded refusal, which every retry with the same request id gets again.
 fn as_recorded(refusal: &Refusal) -> Refusal {
-    if refusal.hint.as_str().contains("new request id") {
-        return refusal.clone();
-    }
-    let again = "this is the recorded answer; for another try use a new request id (sdm request-id)";
+    let again = "this is the recorded result for this request id (get a new request id with `sdm request-id`)";
     let hint = if refusal.hint.is_empty() { again.to_owned() } else { format!("{}; {again}", refusal.hint) };
     refusal.clone().hint(hint)
 }
@@ -279,7 +277,7 @@ fn request_id_of(text: &str) -> Result<TxnId, Refusal> {
     text.parse().map_err(|_| {
         let shown: String = text.chars().take(64).collect();
         Refusal::new(Class::Invalid, Reason::BadRequestId, format!("{shown:?} is not a request id"))
-            .hint("it is a UUID; draw one with sdm request-id, or leave it out")
+            .hint("a request id is a UUID; generate one with `sdm request-id`, or omit it")
     })
 }
 
@@ -288,7 +286,7 @@ fn check_length(field: &str, text: &str, most: usize) -> Result<(), Refusal> {
         return Ok(());
     }
     let reason = format!("{}_TOO_LONG", field.to_ascii_uppercase());
-    let message = format!("the {field} has {} bytes, at most {most} are kept", text.len());
+    let message = format!("the {field} is {} bytes long, but the limit is {most}", text.len());
     Err(Refusal::new(Class::Invalid, &reason, message).hint(format!("shorten the {field}")))
 }
 
@@ -311,7 +309,10 @@ mod tests {
     fn a_lock_must_say_its_cluster_where_another_one_may_have_granted_the_same() {
         let mut state = Sample::with_disk().state;
         let own = state.cluster_id().to_string();
-        assert!(refuse_foreign_lock(&state, true, "").is_ok(), "of an earlier build, and there is no other cluster");
+        assert!(
+            refuse_foreign_lock(&state, true, "the field is optional in a cluster that was never restored").is_ok(),
+            "of an earlier build, and there is no other cluster"
+        );
         state.meta.restored = Some(Restored { ancestors: Vec::new(), epoch: 1, index: 9, suspended: false });
         assert_eq!(
             refuse_foreign_lock(&state, true, "").map_err(|refusal| refusal.reason),
@@ -376,10 +377,10 @@ mod tests {
     }
 
     #[test]
-    fn a_recorded_refusal_says_once_that_another_try_needs_another_id() {
-        let refusal = Refusal::new(Class::Conflict, "DISK_EXISTS", "there is one").hint("choose another name");
+    fn a_recorded_refusal_explains_that_a_retry_needs_a_new_id() {
+        let refusal = Refusal::new(Class::Conflict, Reason::DiskExists, "there is one").hint("choose another name");
         let recorded = as_recorded(&refusal);
         assert!(recorded.hint.as_str().starts_with("choose another name; "));
-        assert_eq!(as_recorded(&recorded), recorded);
+        assert!(recorded.hint.as_str().contains("new request id"));
     }
 }

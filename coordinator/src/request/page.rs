@@ -1,6 +1,5 @@
-//! Pages of a list: how many rows, and after which key. A page token is the key of the last row that
-//! was shown, so a page costs the same wherever it lies, and rows that come or go between two pages
-//! shift nothing. Clients take tokens as opaque.
+//! Pagination. A page token holds the key of the last row returned, so every page costs the same and concurrent changes
+//! do not shift rows between pages. Tokens are opaque to clients.
 
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
@@ -60,8 +59,8 @@ impl<K: Display + FromStr + Ord + Clone + Default> Page<K> {
 }
 
 fn bad_token(list: &str) -> Refusal {
-    Refusal::new(Class::Invalid, Reason::BadPageToken, format!("the page token is not one of the list of {list}"))
-        .hint("begin again without a page token")
+    Refusal::new(Class::Invalid, Reason::BadPageToken, format!("the page token is not valid for the list of {list}"))
+        .hint("restart the listing without a page token")
 }
 
 #[cfg(test)]

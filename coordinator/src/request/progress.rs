@@ -1,5 +1,5 @@
-//! Live progress, asked from the workers themselves: it changes too often for the log. A worker that
-//! does not answer in time has no progress to show; nothing depends on it.
+//! Fetches live job progress from the workers, because it changes too often for the log. Progress is for display only,
+//! and is omitted if a worker does not answer in time.
 
 use crate::consensus::core::Core;
 use futures_util::stream::FuturesUnordered;
@@ -84,11 +84,11 @@ impl ProgressReader {
         match tokio::time::timeout(ANSWER_WITHIN, client.get_progress(request)).await {
             Ok(Ok(response)) => response.into_inner().progress,
             Ok(Err(status)) => {
-                tracing::debug!(worker = %question.worker, address = question.address, %status, "no progress");
+                tracing::debug!(worker = %question.worker, address = question.address, %status, "failed to fetch progress");
                 HashMap::new()
             }
             Err(_) => {
-                tracing::debug!(worker = %question.worker, address = question.address, "no progress in time");
+                tracing::debug!(worker = %question.worker, address = question.address, "timed out fetching progress");
                 HashMap::new()
             }
         }
@@ -100,7 +100,7 @@ impl ProgressReader {
             return Some(channel.clone());
         }
         let channel = net::channel(self.core.transport(), address)
-            .inspect_err(|error| tracing::warn!(address, %error, "a worker advertises an address that is none"))
+            .inspect_err(|error| tracing::warn!(address, %error, "a worker advertises an invalid address"))
             .ok()?;
         if channels.len() >= CHANNELS_MAX {
             channels.clear();

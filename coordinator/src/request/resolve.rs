@@ -1,5 +1,5 @@
-//! From what a user writes to an id: a UUID is an id, everything else must be a name, so the two
-//! cannot be confused. What is unknown is refused with what there is instead.
+//! Resolves names and ids in requests. A UUID is always an id and anything else must be a name, so the two cannot be
+//! confused. A failed lookup suggests existing names.
 
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
@@ -19,7 +19,7 @@ use uuid::Uuid;
 const SUGGESTIONS_MAX: usize = 5;
 
 /// Rows that are looked at for names like the one that was meant: bounds a refusal's cost.
-const ROWS_LOOKED_AT_MAX: usize = 2_000;
+const ROWS_SCANNED_MAX: usize = 2_000;
 
 /// A new name, checked.
 ///
@@ -38,8 +38,8 @@ pub(crate) fn new_name(text: &str) -> Result<Name, Refusal> {
 /// It is no UUID.
 pub(crate) fn txn_id(text: &str) -> Result<TxnId, Refusal> {
     text.parse().map_err(|_| {
-        let message = format!("{:?} is not the id of a transaction", short(text));
-        Refusal::new(Class::Invalid, Reason::BadRequestId, message).hint("it is a UUID; see sdm txn list")
+        let message = format!("{:?} is not a transaction id", short(text));
+        Refusal::new(Class::Invalid, Reason::BadRequestId, message).hint("a transaction id is a UUID; see sdm txn list")
     })
 }
 
@@ -51,8 +51,8 @@ pub(crate) fn begins_a_kind(of: &str, text: &str, known: &[&str]) -> Result<(), 
     if known.iter().any(|kind| kind.starts_with(text)) {
         return Ok(());
     }
-    let message = format!("no kind of {of} begins with {:?}", short(text));
-    Err(Refusal::new(Class::Invalid, Reason::BadKind, message).hint(format!("there are: {}", known.join(", "))))
+    let message = format!("no {of} kind starts with {:?}", short(text));
+    Err(Refusal::new(Class::Invalid, Reason::BadKind, message).hint(format!("known kinds: {}", known.join(", "))))
 }
 
 /// The domain that this text names.
@@ -66,7 +66,7 @@ pub(crate) fn domain<'a>(state: &'a State, text: &str) -> Result<&'a Domain, Ref
     };
     found.ok_or_else(|| {
         let names = state.domains.values().map(|domain| domain.name.as_str());
-        unknown("domain", "DOMAIN_NOT_FOUND", text, state.domains.len(), names)
+        unknown("domain", Reason::DomainNotFound, text, state.domains.len(), names)
     })
 }
 
@@ -83,10 +83,10 @@ pub(crate) fn disk<'a>(state: &'a State, text: &str) -> Result<&'a Disk, Refusal
         if is_in_trash(state, text) {
             let message = format!("there is no disk {text}: it was deleted, and is in the trash");
             return Refusal::new(Class::NotFound, Reason::DiskNotFound, message)
-                .hint(format!("sdm gc trash restore {text}; what else is there: sdm gc trash list"));
+                .hint(format!("to restore it: sdm gc trash restore {text}; to list the trash: sdm gc trash list"));
         }
         let names = state.disks.values().map(|disk| disk.name.as_str());
-        unknown("disk", "DISK_NOT_FOUND", text, state.disks.len(), names)
+        unknown("disk", Reason::DiskNotFound, text, state.disks.len(), names)
     })
 }
 
@@ -130,7 +130,7 @@ pub(crate) fn worker_where<'a>(
     };
     found.ok_or_else(|| {
         let names = state.workers.values().map(|worker| worker.identity.name.as_str());
-        unknown("worker", "WORKER_NOT_FOUND", text, state.workers.len(), names)
+        unknown("worker", Reason::WorkerNotFound, text, state.workers.len(), names)
     })
 }
 
@@ -140,7 +140,7 @@ pub(crate) fn worker_where<'a>(
 /// It is nowhere: a defect.
 pub(crate) fn domain_of<'a>(state: &'a State, disk: &Disk) -> Result<&'a Domain, Refusal> {
     state.domain_of(disk).ok_or_else(|| {
-        Refusal::new(Class::Internal, Reason::DiskNowhere, format!("disk {} lies in no domain", disk.name))
+        Refusal::new(Class::Internal, Reason::DiskNowhere, format!("disk {} is not in any domain", disk.name))
     })
 }
 
@@ -162,18 +162,18 @@ pub(crate) fn snapshot<'a>(state: &'a State, disk: &Disk, text: &str) -> Result<
     let message = match chain().find(|volume| named(volume)) {
         Some(volume) if volume.disk != disk.id => {
             let owner = state.disks.get(&volume.disk).map_or("a deleted disk", |owner| owner.name.as_str());
-            format!("{text} is a snapshot of {owner}, which disk {} shares, and none of its own", disk.name)
+            format!("{text} is a snapshot of {owner}; disk {} only shares it", disk.name)
         }
-        Some(_) => format!("volume {text} of disk {} is no snapshot", disk.name),
+        Some(_) => format!("volume {text} of disk {} is not a snapshot", disk.name),
         None => format!("disk {} has no snapshot {text}", disk.name),
     };
     let names: Vec<&str> =
         own().filter_map(|volume| Some(volume.snapshot.as_ref()?.name.as_str())).take(SUGGESTIONS_MAX).collect();
     let is_layer = |volume: &Volume| named(volume) && disk.volumes.last() != Some(&volume.id);
     let hint = match names.as_slice() {
-        _ if chain().any(is_layer) => format!("to have it taken into the layer above: sdm disk flatten {}", disk.name),
-        [] => format!("it has none; sdm disk tree {}", disk.name),
-        names => format!("there is {}; sdm snapshot list {}", names.join(", "), disk.name),
+        _ if chain().any(is_layer) => format!("to merge it into the layer above: sdm disk flatten {}", disk.name),
+        [] => format!("the disk has no snapshots; see sdm disk tree {}", disk.name),
+        names => format!("existing snapshots: {}; see sdm snapshot list {}", names.join(", "), disk.name),
     };
     Err(Refusal::new(Class::NotFound, Reason::SnapshotNotFound, message).hint(hint))
 }
@@ -192,14 +192,13 @@ pub(crate) fn snapshot_if_any(state: &State, disk: &Disk, text: &str) -> Result<
 /// It is no id, or there is no such volume.
 pub(crate) fn volume<'a>(state: &'a State, text: &str) -> Result<&'a Volume, Refusal> {
     let Ok(uuid) = Uuid::try_parse(text) else {
-        let message = format!("{:?} is not the id of a volume", short(text));
-        return Err(
-            Refusal::new(Class::Invalid, Reason::BadVolumeId, message).hint("it is a UUID; see sdm disk tree DISK")
-        );
+        let message = format!("{:?} is not a volume id", short(text));
+        return Err(Refusal::new(Class::Invalid, Reason::BadVolumeId, message)
+            .hint("a volume id is a UUID; see sdm disk tree DISK"));
     };
     state.volumes.get(&sdm_proto::ids::Id::from_uuid(uuid)).ok_or_else(|| {
         Refusal::new(Class::NotFound, Reason::VolumeNotFound, format!("there is no volume {text}"))
-            .hint("those of a disk: sdm disk tree DISK")
+            .hint("to list the volumes of a disk: sdm disk tree DISK")
     })
 }
 
@@ -207,8 +206,9 @@ pub(crate) fn volume<'a>(state: &'a State, text: &str) -> Result<&'a Volume, Ref
 pub(crate) fn unknown_txn(state: &State, id: TxnId) -> Refusal {
     let settings = &state.meta.settings;
     Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("there is no transaction {id}")).hint(format!(
-        "a request that was refused before it began (a name that is not there, a bad value) is recorded nowhere and changed \
-         nothing; finished transactions are forgotten after {} h, and when {} others finished later; sdm txn list",
+        "a request that was refused before it began (unknown name, invalid value) is not recorded and \
+             changed nothing; a finished transaction is forgotten after {} h, or once {} newer ones have \
+             finished; see sdm txn list",
         settings.request_window_ms / 3_600_000,
         settings.finished_txns_max
     ))
@@ -228,26 +228,26 @@ impl Reference {
     }
 }
 
-fn unknown<'a>(noun: &str, reason: &str, text: &str, count: usize, names: impl Iterator<Item = &'a str>) -> Refusal {
+fn unknown<'a>(noun: &str, reason: Reason, text: &str, count: usize, names: impl Iterator<Item = &'a str>) -> Refusal {
     let message = format!("there is no {noun} {text}");
     let (list, first) = match noun {
         "worker" => ("sdm worker list", "start one on a host: `sdm worker`"),
-        "domain" => ("sdm domain list", "make one: sdm domain create NAME --path PATH"),
-        _ => ("sdm disk list", "make one: sdm disk create NAME --domain DOMAIN --size 40GiB"),
+        "domain" => ("sdm domain list", "create one: sdm domain create NAME --path PATH"),
+        _ => ("sdm disk list", "create one: sdm disk create NAME --domain DOMAIN --size 40GiB"),
     };
     let hint = if count == 0 {
-        format!("there is no {noun} at all yet; {first}")
+        format!("there are no {noun}s yet; {first}")
     } else {
-        let mut near: Vec<&str> = names.take(ROWS_LOOKED_AT_MAX).collect();
+        let mut near: Vec<&str> = names.take(ROWS_SCANNED_MAX).collect();
         if count > SUGGESTIONS_MAX {
-            near.retain(|name| is_like(name, text));
+            near.retain(|name| is_similar(name, text));
             near.truncate(SUGGESTIONS_MAX);
         }
         near.sort_unstable();
         match (near.is_empty(), count > SUGGESTIONS_MAX) {
             (true, _) => format!("see {list}"),
             (false, true) => format!("did you mean {}? See {list}", near.join(" or ")),
-            (false, false) => format!("there is {}", near.join(", ")),
+            (false, false) => format!("existing {noun}s: {}", near.join(", ")),
         }
     };
     Refusal::new(Class::NotFound, reason, message).hint(hint)
@@ -255,7 +255,7 @@ fn unknown<'a>(noun: &str, reason: &str, text: &str, count: usize, names: impl I
 
 /// Whether a slip of the hand could have made one of the other: they begin and end alike up to one
 /// place, or one begins with the other.
-fn is_like(name: &str, text: &str) -> bool {
+fn is_similar(name: &str, text: &str) -> bool {
     let (name, text) = (name.to_ascii_lowercase(), text.to_ascii_lowercase());
     if name.starts_with(&text) || text.starts_with(&name) {
         return true;
@@ -321,7 +321,7 @@ mod tests {
         let sample = Sample::with_disk();
         let refusal = domain(&sample.state, "nfs3").unwrap_err();
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::NotFound, "DOMAIN_NOT_FOUND"));
-        assert_eq!(refusal.hint, "there is nfs1, nfs2".into());
+        assert_eq!(refusal.hint.as_str(), "existing domains: nfs1, nfs2");
         let refusal = domain(&State::default(), "nfs1").unwrap_err();
         assert!(refusal.hint.as_str().contains("sdm domain create"), "{}", refusal.hint);
     }
@@ -354,10 +354,10 @@ mod tests {
 
     #[test]
     fn slips_of_the_hand_are_recognized() {
-        assert!(is_like("web-01", "web-1"));
-        assert!(is_like("web-01", "web-02"));
-        assert!(is_like("web-01", "wb-01"));
-        assert!(is_like("web-01", "WEB"));
-        assert!(!is_like("web-01", "db-7"));
+        assert!(is_similar("web-01", "web-1"));
+        assert!(is_similar("web-01", "web-02"));
+        assert!(is_similar("web-01", "wb-01"));
+        assert!(is_similar("web-01", "WEB"));
+        assert!(!is_similar("web-01", "db-7"));
     }
 }

@@ -1,5 +1,4 @@
-//! Questions to workers that touch storage but are no transaction: which worker is asked, and how long
-//! for an answer.
+//! Direct calls to workers that read storage outside a transaction: the choice of worker, and the timeouts.
 
 use crate::consensus::core::Core;
 use sdm_proto::auth::CallCredentials;

@@ -1,5 +1,5 @@
-//! grpc.health.v1: SERVING while this member can answer linearizable requests. A probe asks a
-//! quorum now and then, so a follower whose leader is gone notices without traffic.
+//! The `grpc.health.v1` status: `SERVING` while this member can serve linearizable reads. A periodic probe lets an idle
+//! follower notice that its leader is gone.
 
 use crate::consensus::core::Core;
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub(crate) async fn run(core: Core, reporter: HealthReporter) {
             // A linearizable read: a leader is known, a quorum follows it, this member is up to date.
             let serves = core.read(Instant::now() + PROBE_TIME).await.is_ok();
             if serves != served {
-                tracing::info!(serves, "health");
+                tracing::info!(serves, "health status changed");
                 let status = if serves { ServingStatus::Serving } else { ServingStatus::NotServing };
                 report(&reporter, status).await;
                 served = serves;

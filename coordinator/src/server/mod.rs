@@ -1,4 +1,9 @@
-//! The server modules.
+//! The member's gRPC port.
+//!
+//! - `routes`: the services and their guards.
+//! - `readiness`: enables the services in stages during startup.
+//! - `peer_auth`: checks calls from other members.
+//! - `health`: the standard health service.
 
 pub(crate) mod health;
 pub(crate) mod peer_auth;

@@ -1,6 +1,5 @@
-//! The member's one port. What stands behind it grows while the member comes to life: first only
-//! health and reflection, then what members say among themselves, then the public services. Who
-//! asks too early is told so, and a client goes on to another endpoint.
+//! Enables services in stages during startup: health and reflection, then peer RPCs, then the public API. Earlier calls
+//! are refused, and clients try the next endpoint.
 
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -24,9 +23,9 @@ use tower::Service;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
     /// The process has no id in a cluster yet.
-    Outside,
+    Starting,
     /// It has one, and waits to be admitted: other members may call.
-    Inside,
+    Joining,
     /// It is a member.
     Open,
 }
@@ -39,8 +38,8 @@ const STANDARD: &str = "/grpc.";
 impl Stage {
     fn admits(self, path: &str) -> bool {
         match self {
-            Self::Outside => path.starts_with(STANDARD),
-            Self::Inside => path.starts_with(STANDARD) || path.starts_with(INTERNAL),
+            Self::Starting => path.starts_with(STANDARD),
+            Self::Joining => path.starts_with(STANDARD) || path.starts_with(INTERNAL),
             Self::Open => true,
         }
     }
@@ -48,16 +47,16 @@ impl Stage {
 
 /// The service behind the port. Clones share its state.
 #[derive(Clone, Debug)]
-pub(crate) struct Door {
+pub(crate) struct ReadinessGate {
     inside: Arc<RwLock<(Stage, Routes)>>,
     /// Raft's calls are let in.
     raft: Arc<AtomicBool>,
 }
 
-impl Door {
+impl ReadinessGate {
     /// Closed to all but these.
     pub fn new(standard: Routes) -> Self {
-        Self { inside: Arc::new(RwLock::new((Stage::Outside, standard))), raft: Arc::new(AtomicBool::new(true)) }
+        Self { inside: Arc::new(RwLock::new((Stage::Starting, standard))), raft: Arc::new(AtomicBool::new(true)) }
     }
 
     /// Puts these behind it.
@@ -66,7 +65,7 @@ impl Door {
     }
 
     /// Whether Raft's calls are let in: not before it is known that this process is still a member.
-    pub fn let_raft(&self, may: bool) {
+    pub fn allow_raft(&self, may: bool) {
         self.raft.store(may, Ordering::Release);
     }
 
@@ -79,17 +78,17 @@ impl Door {
 fn too_early() -> http::Response<Body> {
     let refusal =
         Refusal::new(Class::Unavailable, Reason::NotAMemberYet, "this process is not a member of a cluster yet")
-            .hint("it answers as soon as it has joined; try another endpoint meanwhile");
+            .hint("try another endpoint until this process has joined");
     to_status(&refusal).into_http()
 }
 
 fn not_checked() -> http::Response<Body> {
-    let message = "this member has just started and asks the others whether its folder is the one used last";
-    to_status(&Refusal::new(Class::Unavailable, Reason::CheckingIn, message).hint("it takes part in a moment"))
-        .into_http()
+    let message =
+        "this member has just started and is verifying with the other members that its data directory is current";
+    to_status(&Refusal::new(Class::Unavailable, Reason::CheckingIn, message).hint("retry in a moment")).into_http()
 }
 
-impl Service<http::Request<Body>> for Door {
+impl Service<http::Request<Body>> for ReadinessGate {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
@@ -121,8 +120,8 @@ mod tests {
         let internal = "/sdm.internal.v1.RaftService/Vote";
         let health = "/grpc.health.v1.Health/Check";
         let admitted = |stage: Stage| [health, internal, public].map(|path| stage.admits(path));
-        assert_eq!(admitted(Stage::Outside), [true, false, false]);
-        assert_eq!(admitted(Stage::Inside), [true, true, false]);
+        assert_eq!(admitted(Stage::Starting), [true, false, false]);
+        assert_eq!(admitted(Stage::Joining), [true, true, false]);
         assert_eq!(admitted(Stage::Open), [true, true, true]);
     }
 }

@@ -1,7 +1,7 @@
-//! Which services stand behind the port, and which guard in front of each: public ones ask for the
-//! secret, internal ones also for the cluster, the epoch and the addressee.
+//! Registers the gRPC services with their guards. Public services require the secret; internal ones also check the
+//! cluster, the epoch and the addressee.
 
-use super::peer_auth::Insiders;
+use super::peer_auth::PeerAuth;
 use crate::consensus::core::Core;
 use crate::gateway::WorkerGateway;
 use crate::raft::RaftServer;
@@ -70,7 +70,7 @@ static REFLECTION: LazyLock<Routes> = LazyLock::new(|| {
     match (builder().build_v1(), builder().build_v1alpha()) {
         (Ok(v1), Ok(v1alpha)) => Routes::new(v1).add_service(v1alpha),
         (Err(error), _) | (_, Err(error)) => {
-            tracing::error!(%error, "reflection is not served");
+            tracing::error!(%error, "failed to start the reflection service");
             Routes::default()
         }
     }
@@ -88,8 +88,8 @@ pub(crate) fn all(core: &Core, health: &HealthReporter) -> Routes {
     let public = Guard::of_member(core.secret().clone(), core.identity().clone());
     let internal = Guard::internal(core.secret().clone(), core.identity().clone());
     let newcomers = Guard::with_newcomers(core.secret().clone(), core.identity().clone());
-    let internal = Insiders::new(internal, core);
-    let members = Insiders::new(newcomers.clone(), core);
+    let internal = PeerAuth::new(internal, core);
+    let members = PeerAuth::new(newcomers.clone(), core);
     let raft = RaftServer::new(core.clone());
     standard(health)
         .add_service(guarded!(RaftServiceServer, raft, internal))

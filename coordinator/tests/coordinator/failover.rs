@@ -1,4 +1,4 @@
-//! What follows when the leader's process ends: its connections tell, long before Raft's timers.
+//! Tests that followers detect the exit of the leader's process from broken connections, before Raft's timers expire.
 
 use crate::cluster;
 use cluster::Cluster;

@@ -1,4 +1,4 @@
-//! Workers and watchers of a cluster of three, while members die or are cut off.
+//! Tests workers and watches on a three-member cluster while members crash or are partitioned.
 
 use crate::cluster;
 use crate::stage;

@@ -1,5 +1,4 @@
-//! Workers and their sessions, against a real member: who is let in, who goes on, who is told that it
-//! is over.
+//! Tests how worker sessions are opened, resumed and ended.
 
 use crate::stage;
 use sdm_proto::refusal::Class;
@@ -77,7 +76,9 @@ async fn a_worker_that_says_goodbye_is_gone_at_once_and_what_it_said_before_coun
     worker.send(In::Goodbye(Goodbye {})).await;
     loop {
         match worker.next().await.unwrap() {
-            Some(Out::SessionEnded(ended)) => break assert!(ended.message.contains("goodbye"), "{}", ended.message),
+            Some(Out::SessionEnded(ended)) => {
+                break assert!(ended.message.contains("the worker shut down"), "{}", ended.message);
+            }
             Some(_) => {}
             None => panic!("the stream ended without a word"),
         }

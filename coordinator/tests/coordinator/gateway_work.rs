@@ -1,5 +1,4 @@
-//! What workers are told to do and what becomes of their reports, against a real member and its
-//! collector.
+//! Tests worker assignments and reports against a real member and its garbage collector.
 
 use crate::stage;
 use sdm_proto::wire::internal::v1::Checkpoint;

@@ -1,5 +1,11 @@
-//! The tests of a member, one program: several in one process over a network that can be cut, and one on a stage
-//! with workers that a script plays. `cargo test -p sdm-coordinator --test coordinator services_lock` runs one module.
+//! Integration tests that run members in one process. To run one module: `cargo test -p sdm-coordinator --test
+//! coordinator services_lock`.
+//!
+//! - `cluster`: a fixture with several members on a network that can be partitioned.
+//! - `stage`: a fixture with one member and scripted workers.
+//! - `member_*`, `failover`: Raft, membership and time.
+//! - `gateway_*`: worker sessions and assignments.
+//! - `services_*`: the public API.
 
 mod cluster;
 mod failover;

@@ -1,5 +1,4 @@
-//! Changes of the membership: each does what it says at whichever member it is asked, once, and none
-//! takes the quorum away.
+//! Tests that membership changes work through any member, are idempotent, and never lose the quorum.
 
 use crate::cluster;
 use cluster::Cluster;
@@ -157,7 +156,7 @@ async fn the_leader_can_be_removed_by_name_or_id() {
 async fn a_name_that_is_the_number_of_another_member_means_its_own() {
     let mut cluster = Cluster::of(&["a", "1"]).await;
     assert_eq!(cluster.core("a").await.node_id(), 1);
-    assert!(remove(&mut cluster, "a", "1").await.unwrap().message.starts_with("1 (id "));
+    assert!(remove(&mut cluster, "a", "1").await.unwrap().message.starts_with("removed 1 (id "));
     voters_are(&mut cluster, "a", &["a"]).await;
 }
 
@@ -167,7 +166,7 @@ async fn announcing_who_came_and_does_not_vote_yet_changes_nothing() {
     start_learner(&mut cluster, "l");
     cluster.core("l").await;
     let again = add(&mut cluster, "a", "l", "", false).await.unwrap();
-    assert!(!again.changed && again.message.contains("is a member already"), "{again:?}");
+    assert!(!again.changed && again.message.contains("is already a member"), "{again:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -177,10 +176,7 @@ async fn what_would_leave_no_majority_is_refused_with_names_and_numbers() {
     cluster.leader("a").await;
     let refusal = remove(&mut cluster, "a", "b").await.unwrap_err();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "QUORUM_WOULD_BE_LOST"));
-    assert!(
-        refusal.message.as_str().contains("2 voters, of which 1 answer (a) and 1 do not (c): a majority is 2"),
-        "{refusal}"
-    );
+    assert!(refusal.message.as_str().contains("it needs 2 of 2 voters (reachable: a; unreachable: c)"), "{refusal}");
     assert!(refusal.hint.as_str().contains("start c first"), "{refusal}");
     // The dead one may go, and then the other, too.
     assert!(remove(&mut cluster, "b", "c").await.unwrap().changed);
@@ -218,7 +214,7 @@ async fn a_dead_member_is_replaced_in_one_step_and_stops_when_it_comes_back() {
     cluster.core("d").await;
     assert!(replace(&mut cluster, "d", "c", "d").await.unwrap().changed);
     let again = replace(&mut cluster, "a", "c", "d").await.unwrap();
-    assert!(!again.changed && again.message.contains("d votes"), "{again:?}");
+    assert!(!again.changed && again.message.contains("d is a voter"), "{again:?}");
     voters_are(&mut cluster, "a", &["a", "b", "d"]).await;
     // Only now the others can do without one of them.
     cluster.kill("a");
@@ -272,7 +268,7 @@ async fn a_voter_of_two_is_replaced_by_a_learner_and_never_by_the_other_one() {
         let refusal = replace(&mut cluster, at, old, new).await.unwrap_err();
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "ALREADY_VOTES"), "{refusal}");
         assert!(
-            refusal.message.as_str().contains("a voter less") && refusal.hint.as_str().contains("--learner"),
+            refusal.message.as_str().contains("one voter fewer") && refusal.hint.as_str().contains("--learner"),
             "{refusal}"
         );
     }
@@ -358,7 +354,7 @@ async fn the_leadership_goes_to_whom_it_is_given() {
         assert!(!transfer(&mut cluster, "c", to).await.unwrap().changed, "{to} leads already");
     }
     let anybody = transfer(&mut cluster, "b", "").await.unwrap();
-    assert!(anybody.message.contains("leads"), "{anybody:?}");
+    assert!(anybody.message.contains("the leader"), "{anybody:?}");
     cluster.status_until("a", |status| !["", "a"].contains(&status.leader.as_str())).await;
     start_learner(&mut cluster, "l");
     cluster.core("l").await;

@@ -1,4 +1,4 @@
-//! Members as a cluster: proposing and reading anywhere, losing and regaining members.
+//! Tests proposals and reads on every member, and the loss and return of members.
 
 use crate::cluster;
 use cluster::Cluster;

@@ -1,5 +1,5 @@
-//! Who may not take part: a folder that is an old copy, that lost its log, or whose member was removed;
-//! a call that reached somebody else; and a member that comes back from a partition deposes nobody.
+//! Tests that old copies, members without a log, removed members and misdirected calls are refused, and that a member
+//! returning from a partition does not depose the leader.
 
 use crate::cluster;
 use cluster::Cluster;
@@ -75,7 +75,7 @@ async fn an_old_copy_of_a_folder_is_told_to_stop_before_it_votes() {
     cluster.start("c", Start::Resume);
     let refusal = ended_as(&mut cluster, "c", "OLD_COPY").await;
     assert!(
-        refusal.message.as_str().contains("started 1 times") && refusal.message.as_str().contains("2 starts"),
+        refusal.message.as_str().contains("start count is 1") && refusal.message.as_str().contains("2 starts"),
         "{refusal}"
     );
     assert!(refusal.hint.as_str().contains("sdm member remove c"), "{refusal}");
@@ -156,7 +156,7 @@ async fn whatever_is_left_of_a_member_without_its_identity_is_neither_founded_no
         (folder.join("nothing yet"), "witness"),
         (folder.join("witness"), "a log"),
         (folder.join("log"), "snapshots"),
-        (snapshots.clone(), "a count of starts"),
+        (snapshots.clone(), "a start counter"),
     ] {
         if lose.is_dir() { std::fs::remove_dir_all(&lose) } else { std::fs::remove_file(&lose) }.ok();
         if left == "snapshots" {

@@ -1,5 +1,4 @@
-//! Becoming a member: in whatever state a start was interrupted, the next one finishes; and whoever
-//! does not belong here is told so.
+//! Tests that a restart finishes an interrupted bootstrap or join, and that invalid joins are refused.
 
 use crate::cluster;
 use cluster::Cluster;

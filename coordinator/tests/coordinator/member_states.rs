@@ -1,5 +1,4 @@
-//! Members whose states part, and members of several versions: who stops, what is refused, and when
-//! the feature level rises.
+//! Tests diverged states, mixed versions and raising the feature level.
 
 use crate::cluster;
 use cluster::Cluster;
@@ -160,11 +159,11 @@ async fn three_members_with_three_states_refuse_writes() {
 async fn the_level_of_an_older_cluster_is_raised_once_its_members_run_this_build() {
     let mut cluster = on_simulated_disks(&["a"]).await;
     cluster.kill("a");
-    // As an older build would have founded it.
+    // Make the founding entry look like that of a level-7 build.
     forge_first_entry(&cluster.disks["a"], |entry| {
         let level = position(entry, b"feature_level_max").expect("a level");
-        entry[level + 17] = 1;
-        entry[2] = 1;
+        entry[level + 17] = 7;
+        entry[2] = 7;
     });
     cluster.start("a", Start::Resume);
     cluster.core("a").await;

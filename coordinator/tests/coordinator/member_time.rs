@@ -1,4 +1,4 @@
-//! Time in a cluster: the leader's ticks and the leases of sessions, on clocks that the test moves.
+//! Tests the leader's ticks and session leases on simulated clocks.
 
 use crate::cluster;
 use cluster::Cluster;

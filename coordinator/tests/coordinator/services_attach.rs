@@ -1,5 +1,4 @@
-//! A detached domain is taken in as its catalog said when it was read, or not at all: the member names what it read, and
-//! the worker takes the domain only while its mark says the same.
+//! Tests that a detached domain is attached only if its catalog has not changed since the member read it.
 
 use crate::stage;
 use sdm_proto::auth::Guard;

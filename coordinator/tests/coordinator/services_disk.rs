@@ -1,4 +1,4 @@
-//! The public services against a real member: repetitions, names, waiting, watching, collecting.
+//! Tests the public services against a real member: retries, name lookup, waiting, watching and garbage collection.
 
 use crate::stage;
 use sdm_proto::refusal::Class;

@@ -1,5 +1,4 @@
-//! `LockService`: clients' sessions and the locks they take, wait for and give back, at one member and
-//! at several.
+//! Tests `LockService` on one and on several members: client sessions, and acquiring, awaiting and releasing locks.
 
 use crate::cluster;
 use cluster::Cluster;

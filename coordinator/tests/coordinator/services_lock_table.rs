@@ -1,5 +1,5 @@
-//! The lock table, events and explanations over gRPC: sets on the catalog, waits that are granted by a push, tokens in
-//! mutation headers, orders of operators with their dry runs, streams that go on by index.
+//! Tests the lock table, events and explanations over gRPC: catalog locks, waits, tokens in mutation headers, admin
+//! requests with dry runs, and resumed event streams.
 
 use crate::stage;
 use futures_util::StreamExt;

@@ -1,4 +1,4 @@
-//! Transactions that do nothing, from a client's call through a worker's stream to the outcome.
+//! Tests no-op transactions from the client's call through the worker's stream to the result.
 
 use crate::stage;
 use sdm_proto::refusal::Refusal;

@@ -1,5 +1,4 @@
-//! Live progress: asked from the worker that does the work, shown in lists and watches, and missed by
-//! nobody when the worker does not answer.
+//! Tests that lists and watches show live progress, and still work when the worker does not answer.
 
 use crate::stage;
 use sdm_proto::auth::Guard;

@@ -1,6 +1,8 @@
-//! The garbage collector: every member has one, none is special. It looks at its own applied state
-//! and proposes the deletion of what is due; `apply` checks each again and picks the worker. Nothing
-//! is remembered here, so a member that dies loses no collection.
+//! The garbage collector. Every member runs one: it proposes the deletion of garbage that is due in its applied state,
+//! and `apply` checks each item again and picks the worker. The collector keeps no state, so a crash loses no work.
+//!
+//! - `plan`: selects what to delete.
+//! - `run`: the loop.
 
 mod plan;
 mod run;

@@ -1,4 +1,4 @@
-//! What to collect now, and when to look again: a pure function of the state and the time.
+//! Selects the garbage to delete now and the time of the next check. A pure function of the state and the clock.
 
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
@@ -17,7 +17,7 @@ const BATCH_MAX: usize = 256;
 
 /// Garbage looked at in one place, so that a heap of it costs no more than a little: a batch, and as many
 /// again of which it is told that they are left.
-const LOOKED_AT_MAX: usize = 2 * BATCH_MAX;
+const SCAN_MAX: usize = 2 * BATCH_MAX;
 
 /// What to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Plan {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} to collect, {} postponed, {} out of reach", self.collect.len(), self.postponed, self.unreached)
+        write!(f, "{} to collect, {} postponed, {} unreachable", self.collect.len(), self.postponed, self.unreached)
     }
 }
 
@@ -43,9 +43,9 @@ impl fmt::Display for Plan {
 const DELETIONS_AT_ONCE: usize = limits::ASSIGNMENTS_MAX / 2;
 
 /// How many deletions more each worker may be given.
-struct Room(BTreeMap<WorkerId, usize>);
+struct DeletionSlots(BTreeMap<WorkerId, usize>);
 
-impl Room {
+impl DeletionSlots {
     fn of(state: &State) -> Self {
         let left = |worker: &Worker| {
             let attempts = state.attempts_of(worker.identity.id);
@@ -71,19 +71,19 @@ pub fn plan(state: &State, clock_ms: u64) -> Plan {
     if state.is_suspended() {
         return plan;
     }
-    let (waiting, mut room) = (state.waiting_garbage(), None);
+    let (waiting, mut slots) = (state.waiting_garbage(), None);
     for place in waiting.places() {
         // All of a domain's garbage has the same deleters; each folder of no domain has its own.
         let reached = place
             .map(|domain| !state.is_domain_locked(domain) && state.workers_reaching(domain).any(Worker::takes_work));
-        let most_looked_at = place.map_or(usize::MAX, |_| LOOKED_AT_MAX);
+        let most_looked_at = place.map_or(usize::MAX, |_| SCAN_MAX);
         let due = waiting.at(place).take_while(|(from_ms, _)| *from_ms <= clock_ms);
         for (_, id) in due.take(most_looked_at) {
             let deleted = || state.garbage.get(&id).is_some_and(|garbage| deleter_exists(state, garbage));
             if !reached.unwrap_or_else(deleted) {
                 plan.unreached += 1;
             } else if plan.collect.len() < most
-                && room.get_or_insert_with(|| Room::of(state)).take(|worker| reaches(state, place, *worker))
+                && slots.get_or_insert_with(|| DeletionSlots::of(state)).take(|worker| reaches(state, place, *worker))
             {
                 plan.collect.push(id);
             } else {
@@ -120,9 +120,9 @@ mod tests {
     #[test]
     fn a_worker_is_given_so_many_deletions_and_no_more() {
         let ids = [1, 2].map(|n| WorkerId::from_uuid(uuid::Uuid::from_u128(n)));
-        let mut room = Room(BTreeMap::from([(ids[0], 1), (ids[1], 3)]));
-        assert!((0..3).all(|_| room.take(|id| *id == ids[1])));
-        assert!(!room.take(|id| *id == ids[1]) && room.take(|_| true) && !room.take(|_| true));
+        let mut slots = DeletionSlots(BTreeMap::from([(ids[0], 1), (ids[1], 3)]));
+        assert!((0..3).all(|_| slots.take(|id| *id == ids[1])));
+        assert!(!slots.take(|id| *id == ids[1]) && slots.take(|_| true) && !slots.take(|_| true));
     }
 
     fn now(sample: &Sample) -> Plan {

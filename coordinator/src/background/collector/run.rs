@@ -1,6 +1,5 @@
-//! The loop of a member's collector: sleeps until the state changes or something falls due, waits a
-//! moment of its own so that the members do not all propose the same, looks again, and proposes what
-//! is left.
+//! The collector loop. It sleeps until the state changes or garbage is due, waits a random time so that members do not
+//! all propose the same deletions, and proposes what is still left.
 
 use super::plan::Plan;
 use super::plan::plan;
@@ -28,13 +27,13 @@ const BACKOFF_MAX_MS: u64 = 30_000;
 /// The cluster's clock as it probably is now: the state's, and what passed here since it moved. Only a
 /// guess of when to propose; the entry's own stamp decides.
 #[derive(Clone, Copy, Debug, Default)]
-struct ClockGuess {
+struct ClockEstimate {
     clock_ms: u64,
     seen_ms: u64,
 }
 
-impl ClockGuess {
-    fn look(&mut self, clock_ms: u64, now_ms: u64) {
+impl ClockEstimate {
+    fn update(&mut self, clock_ms: u64, now_ms: u64) {
         if clock_ms != self.clock_ms {
             *self = Self { clock_ms, seen_ms: now_ms };
         }
@@ -55,7 +54,7 @@ impl ClockGuess {
 pub struct Collector {
     core: Core,
     changes: watch::Receiver<Option<u64>>,
-    guess: ClockGuess,
+    estimate: ClockEstimate,
     backoff_ms: u64,
 }
 
@@ -63,24 +62,24 @@ impl Collector {
     /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
-        Self { changes: core.watch(), core, guess: ClockGuess::default(), backoff_ms: BACKOFF_FIRST_MS }
+        Self { changes: core.watch(), core, estimate: ClockEstimate::default(), backoff_ms: BACKOFF_FIRST_MS }
     }
 
     /// Runs until the member shuts down.
     pub async fn run(mut self) {
         let closing = self.core.closing().clone();
-        closing.run_until_cancelled(async move { while self.turn().await {} }).await;
+        closing.run_until_cancelled(async move { while self.run_once().await {} }).await;
     }
 
     /// One look; false when the member is gone.
-    async fn turn(&mut self) -> bool {
-        let seen = self.look();
+    async fn run_once(&mut self) -> bool {
+        let seen = self.current_plan();
         if seen.collect.is_empty() {
-            return self.rest(seen.next_due_ms).await;
+            return self.wait_for_work(seen.next_due_ms).await;
         }
         let moment_ms = rand::rng().random_range(JITTER_MS);
         self.pause(moment_ms).await;
-        let plan = self.look();
+        let plan = self.current_plan();
         if !plan.collect.is_empty() {
             self.execute(plan).await;
         }
@@ -88,19 +87,19 @@ impl Collector {
     }
 
     /// The plan for the newest view; later changes will wake.
-    fn look(&mut self) -> Plan {
+    fn current_plan(&mut self) -> Plan {
         self.changes.borrow_and_update();
         let view = self.core.view();
         let now_ms = self.core.clock().now_ms();
-        self.guess.look(view.state.meta.clock_ms, now_ms);
-        plan(&view.state, self.guess.at(now_ms))
+        self.estimate.update(view.state.meta.clock_ms, now_ms);
+        plan(&view.state, self.estimate.at(now_ms))
     }
 
     /// Until something changes, or the next garbage falls due.
-    async fn rest(&mut self, next_due_ms: Option<u64>) -> bool {
+    async fn wait_for_work(&mut self, next_due_ms: Option<u64>) -> bool {
         let due = async {
             match next_due_ms {
-                Some(at_ms) => self.core.clock().sleep_until(self.guess.when(at_ms)).await,
+                Some(at_ms) => self.core.clock().sleep_until(self.estimate.when(at_ms)).await,
                 None => std::future::pending().await,
             }
         };
@@ -118,7 +117,7 @@ impl Collector {
         let answer = self.core.propose(Command::Collect { garbage: plan.collect.clone() }, deadline).await;
         match answer.map(|proposed| proposed.reply) {
             Ok(Reply::Collected(assigned)) if !assigned.is_empty() => {
-                tracing::info!(asked, assigned = assigned.len(), %plan, "garbage is being deleted");
+                tracing::info!(asked, assigned = assigned.len(), %plan, "deleting garbage");
                 self.backoff_ms = BACKOFF_FIRST_MS;
                 return;
             }
@@ -141,13 +140,13 @@ mod tests {
 
     #[test]
     fn the_guess_runs_on_between_entries_and_starts_anew_with_each_move_of_the_clock() {
-        let mut guess = ClockGuess::default();
-        guess.look(10_000, 500);
-        assert_eq!(guess.at(700), 10_200);
-        assert_eq!(guess.when(10_200), 700);
-        guess.look(10_000, 900);
-        assert_eq!(guess.at(1_000), 10_500);
-        guess.look(10_100, 1_000);
-        assert_eq!((guess.at(1_000), guess.when(10_050)), (10_100, 1_000));
+        let mut estimate = ClockEstimate::default();
+        estimate.update(10_000, 500);
+        assert_eq!(estimate.at(700), 10_200);
+        assert_eq!(estimate.when(10_200), 700);
+        estimate.update(10_000, 900);
+        assert_eq!(estimate.at(1_000), 10_500);
+        estimate.update(10_100, 1_000);
+        assert_eq!((estimate.at(1_000), estimate.when(10_050)), (10_100, 1_000));
     }
 }

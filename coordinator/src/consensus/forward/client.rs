@@ -1,7 +1,5 @@
-//! A line: the stream over which this member forwards commands to one leader. Commands that wait
-//! when the stream can take more go in one message; each is answered when the leader is done with
-//! it, in any order. When the line breaks, nobody knows what became of what was not answered: the
-//! caller tries again, as after any broken call.
+//! The follower's end of the forwarding stream. Waiting commands are sent in one message, and replies arrive in any
+//! order. If the stream breaks, the outcome of unanswered commands is unknown and their callers retry.
 
 use crate::consensus::leader_routing::Attempt;
 use crate::consensus::peers::PeerChannel;
@@ -12,7 +10,6 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
-use sdm_proto::status::refusal_in;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::forward_answer::Outcome;
 use sdm_proto::wire::internal::v1::member_service_client::MemberServiceClient;
@@ -30,7 +27,6 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
 use tonic::Status;
 
 /// Commands that wait for the line; past it, callers wait for a place.
@@ -41,8 +37,8 @@ pub(crate) const IN_FLIGHT_MAX: usize = 4096;
 
 /// Bytes of the commands that wait for the line or for their answers. A command may be large: without
 /// this, four thousand of them would be a gigabyte, here and at the leader.
-pub(crate) const LINE_BYTES_MAX: usize = 16 << 20;
-const _: () = assert!(LINE_BYTES_MAX >= limits::COMMAND_BYTES_MAX);
+pub(crate) const STREAM_BYTES_MAX: usize = 16 << 20;
+const _: () = assert!(STREAM_BYTES_MAX >= limits::COMMAND_BYTES_MAX);
 
 /// Commands in one message, and their bytes: far below what a message may hold.
 const BATCH_MAX: usize = 256;
@@ -68,17 +64,9 @@ struct Answer {
     _room: OwnedSemaphorePermit,
 }
 
-/// What a leader did with a command, or that it has no lines.
-pub(crate) enum Forwarded {
-    /// Done, refused, or unknown.
-    Tried(Attempt<wire::ForwardResponse>),
-    /// The leader is of an earlier version, which takes calls only.
-    CallsOnly,
-}
-
 /// One line. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Line {
+pub(crate) struct ForwardStream {
     id: NodeId,
     address: String,
     queue: mpsc::Sender<Waiting>,
@@ -86,10 +74,9 @@ pub(crate) struct Line {
     opened: Arc<AtomicBool>,
     /// Whether this line, or one before it to the same leader, was open.
     reached: Arc<AtomicBool>,
-    calls_only: Arc<AtomicBool>,
 }
 
-impl Line {
+impl ForwardStream {
     /// Completes when the line has ended.
     pub async fn ended(&self) {
         self.queue.closed().await;
@@ -106,23 +93,14 @@ impl Line {
         self.reached.load(Ordering::Relaxed)
     }
 
-    /// Whether its leader turned out to know no lines.
-    pub fn calls_only(&self) -> bool {
-        self.calls_only.load(Ordering::Relaxed)
-    }
-
     /// Sends a command and waits for its answer, for as long as the line holds.
-    pub async fn forward(&self, command: Bytes, entropy: [u8; 16]) -> Forwarded {
-        if self.calls_only() {
-            return Forwarded::CallsOnly;
-        }
+    pub async fn forward(&self, command: Bytes, entropy: [u8; 16]) -> Attempt<wire::ForwardResponse> {
         match self.answer(command, entropy).await {
-            Some(Ok(response)) => Forwarded::Tried(Attempt::Done(response)),
-            Some(Err(refusal)) => Forwarded::Tried(Attempt::of_refusal(refusal)),
-            None if self.calls_only() => Forwarded::CallsOnly,
+            Some(Ok(response)) => Attempt::Done(response),
+            Some(Err(refusal)) => Attempt::of_refusal(refusal),
             None => {
-                let message = format!("the connection to the leader, member {} at {}, broke", self.id, self.address);
-                Forwarded::Tried(Attempt::Again(Refusal::new(Class::Unavailable, Reason::LeaderLost, message)))
+                let message = format!("lost the connection to the leader, member {} at {}", self.id, self.address);
+                Attempt::Again(Refusal::new(Class::Unavailable, Reason::LeaderLost, message))
             }
         }
     }
@@ -130,7 +108,7 @@ impl Line {
     /// None: the line has ended.
     async fn answer(&self, command: Bytes, entropy: [u8; 16]) -> Option<Result<wire::ForwardResponse, Refusal>> {
         // The room comes back when the line ends, and then the queue takes nothing.
-        let bytes = u32::try_from(command.len().min(LINE_BYTES_MAX)).ok()?;
+        let bytes = u32::try_from(command.len().min(STREAM_BYTES_MAX)).ok()?;
         let room = self.room.clone().acquire_many_owned(bytes).await.ok()?;
         let (sender, answered) = oneshot::channel();
         let answer = Answer { sender, _room: room };
@@ -141,49 +119,46 @@ impl Line {
 
 /// The line that this member has.
 #[derive(Default)]
-pub(crate) struct Lines {
-    current: Mutex<Option<Line>>,
+pub(crate) struct Forwarder {
+    current: Mutex<Option<ForwardStream>>,
 }
 
-impl Lines {
+impl Forwarder {
     /// The line to this leader; opened if there is none, or the one there has ended.
     ///
     /// # Errors
     /// The leader's address cannot be used.
-    pub fn to(&self, peers: &Peers, id: NodeId, address: &str) -> Result<Line, Refusal> {
+    pub fn stream_to(&self, peers: &Peers, id: NodeId, address: &str) -> Result<ForwardStream, Refusal> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        let same = |line: &&Line| line.id == id && line.address == address;
-        if let Some(line) = current.as_ref().filter(same)
-            && (!line.queue.is_closed() || line.calls_only())
+        let same = |stream: &&ForwardStream| stream.id == id && stream.address == address;
+        if let Some(stream) = current.as_ref().filter(same)
+            && !stream.queue.is_closed()
         {
-            return Ok(line.clone());
+            return Ok(stream.clone());
         }
         let client = peers.member(id, address)?;
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
-        let (opened, calls_only) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
-        let reached = current.as_ref().filter(same).map(|line| Arc::clone(&line.reached)).unwrap_or_default();
-        let line = Line {
+        let opened = Arc::<AtomicBool>::default();
+        let reached = current.as_ref().filter(same).map(|stream| Arc::clone(&stream.reached)).unwrap_or_default();
+        let stream = ForwardStream {
             id,
             address: address.to_owned(),
             queue,
-            room: Arc::new(Semaphore::new(LINE_BYTES_MAX)),
+            room: Arc::new(Semaphore::new(STREAM_BYTES_MAX)),
             opened: opened.clone(),
             reached: reached.clone(),
-            calls_only: calls_only.clone(),
         };
         tokio::spawn(async move {
             let mut waiting = waiting;
             if let Err(status) = run(client, &mut waiting, [&opened, &reached]).await {
-                let told = refusal_in(&status).is_some();
-                calls_only.store(status.code() == Code::Unimplemented && !told, Ordering::Relaxed);
-                tracing::debug!(member = id, reason = %from_status(&status).message, "the line to the leader ended");
+                tracing::debug!(member = id, reason = %from_status(&status).message, "the forwarding stream to the leader ended");
             }
             // Whoever waits learns of the end from here on.
             drop(waiting);
         });
         // The line before, if there was one, ends when its last user lets it go.
-        *current = Some(line.clone());
-        Ok(line)
+        *current = Some(stream.clone());
+        Ok(stream)
     }
 
     /// Lets the line go: there is no leader to talk to.
@@ -199,17 +174,18 @@ async fn run(mut client: Client, queue: &mut mpsc::Receiver<Waiting>, open: [&At
     let (messages, outgoing) = mpsc::channel(MESSAGES_MAX);
     let opening = client.forward_stream(ReceiverStream::new(outgoing));
     let opened = tokio::time::timeout(OPEN_TIME, opening).await;
-    let mut answers = opened.map_err(|_| Status::unavailable("the leader opened no line in time"))??.into_inner();
+    let mut answers =
+        opened.map_err(|_| Status::unavailable("timed out opening the forwarding stream to the leader"))??.into_inner();
     for open in open {
         open.store(true, Ordering::Relaxed);
     }
-    let mut waiting = Table::default();
+    let mut waiting = InFlight::default();
     let (mut received, mut unsent) = (Vec::new(), VecDeque::new());
     loop {
         tokio::select! {
             message = answers.message() => match message? {
                 Some(message) => waiting.answer(message)?,
-                None => return Err(Status::unavailable("the leader ended the line")),
+                None => return Err(Status::unavailable("the leader closed the forwarding stream")),
             },
             count = queue.recv_many(&mut received, BATCH_MAX), if unsent.is_empty() && waiting.has_room() => {
                 if count == 0 {
@@ -227,12 +203,12 @@ async fn run(mut client: Client, queue: &mut mpsc::Receiver<Waiting>, open: [&At
 
 /// Who waits for which answer.
 #[derive(Default)]
-struct Table {
+struct InFlight {
     last: u64,
     answers: BTreeMap<u64, Answer>,
 }
 
-impl Table {
+impl InFlight {
     fn has_room(&self) -> bool {
         self.answers.len() < IN_FLIGHT_MAX
     }
@@ -257,7 +233,7 @@ impl Table {
             let outcome = match answer.outcome {
                 Some(Outcome::Done(response)) => Ok(response),
                 Some(Outcome::Refused(refusal)) => Err(Refusal::from(&refusal)),
-                None => return Err(Status::internal("the leader gave an answer without an outcome")),
+                None => return Err(Status::internal("the leader sent a reply without an outcome")),
             };
             if let Some(waiting) = self.answers.remove(&answer.number) {
                 // Whoever gave up meanwhile needs no answer.
@@ -282,20 +258,20 @@ mod tests {
     #[tokio::test]
     async fn commands_wait_for_room_and_learn_when_the_line_ends() {
         let (queue, mut received) = mpsc::channel(QUEUE_MAX);
-        let room = Arc::new(Semaphore::new(LINE_BYTES_MAX));
-        let (opened, reached, calls_only) = (Arc::default(), Arc::default(), Arc::default());
-        let line = Line { id: 1, address: "a:1".to_owned(), queue, room, opened, reached, calls_only };
+        let room = Arc::new(Semaphore::new(STREAM_BYTES_MAX));
+        let (opened, reached) = (Arc::default(), Arc::default());
+        let stream = ForwardStream { id: 1, address: "a:1".to_owned(), queue, room, opened, reached };
         let forward = |bytes: usize| {
-            let line = line.clone();
-            tokio::spawn(async move { line.answer(vec![7; bytes].into(), [1; 16]).await })
+            let stream = stream.clone();
+            tokio::spawn(async move { stream.answer(vec![7; bytes].into(), [1; 16]).await })
         };
-        let first = forward(LINE_BYTES_MAX);
+        let first = forward(STREAM_BYTES_MAX);
         let waiting = received.recv().await.unwrap();
         let second = forward(10);
         tokio::task::yield_now().await;
         assert!(received.try_recv().is_err(), "there was no room for it");
         let done = wire::ForwardResponse { index: 9, reply: Bytes::new() };
-        let mut table = Table::default();
+        let mut table = InFlight::default();
         table.batch(&mut VecDeque::from([waiting]));
         assert!(received.try_recv().is_err(), "the leader has not answered yet");
         let items = vec![wire::ForwardAnswer { number: 1, outcome: Some(Outcome::Done(done.clone())) }];
@@ -303,7 +279,7 @@ mod tests {
         assert_eq!(first.await.unwrap(), Some(Ok(done)));
         let waiting = received.recv().await.unwrap();
         assert_eq!(waiting.command.len(), 10);
-        let third = forward(LINE_BYTES_MAX);
+        let third = forward(STREAM_BYTES_MAX);
         tokio::task::yield_now().await;
         drop((received, waiting));
         assert_eq!((second.await.unwrap(), third.await.unwrap()), (None, None));
@@ -311,7 +287,7 @@ mod tests {
 
     #[test]
     fn a_message_takes_what_waits_up_to_its_size() {
-        let mut table = Table::default();
+        let mut table = InFlight::default();
         let (mut unsent, mut answered): (VecDeque<_>, Vec<_>) =
             [10, BATCH_BYTES_MAX, 20, 30].map(waiting).into_iter().unzip();
         assert_eq!(table.batch(&mut unsent).items.len(), 2);
@@ -319,7 +295,7 @@ mod tests {
         assert_eq!(rest.items.iter().map(|item| item.number).collect::<Vec<_>>(), [3, 4]);
         assert!(unsent.is_empty());
         let done = wire::ForwardResponse { index: 9, reply: Bytes::new() };
-        let refused = Refusal::new(Class::Precondition, "LOCKED", "held");
+        let refused = Refusal::new(Class::Precondition, Reason::Locked, "held");
         let items = vec![
             wire::ForwardAnswer { number: 4, outcome: Some(Outcome::Done(done.clone())) },
             wire::ForwardAnswer { number: 1, outcome: Some(Outcome::Refused((&refused).into())) },

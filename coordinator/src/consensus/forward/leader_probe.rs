@@ -1,18 +1,15 @@
-//! The lifeline: every member that follows holds a line to the leader, also when it has nothing to
-//! forward. When the leader's process ends, however it ends, the kernel of its host breaks the line
-//! and refuses new connections, milliseconds later and long before Raft's timers run out. Then this
-//! member asks the other voters whether they have lost the leader too. When a majority has, it no
-//! longer counts on the leader's lease, and asks for votes.
+//! Fast failover when the leader's process exits.
 //!
-//! A member is not asked to see this in one moment: on a host that is busy, its own look or another's
-//! answer may come too late. It looks again for as long as the leader that it had a line to refuses it
-//! and nobody else leads, and stands again when votes were split.
+//! Every follower keeps a forwarding stream open to the leader, even when idle. When the leader's process exits, its
+//! kernel breaks the stream and refuses new connections long before Raft's timers expire. The follower then asks the
+//! other voters whether they have lost the leader too. If a majority has, it drops the leader's lease and starts an
+//! election. It repeats the probe while the old leader refuses connections and no new leader is known, because a busy
+//! host may miss one attempt, and it retries after a split vote.
 //!
-//! One member alone may be wrong: a firewall or a proxy refuses in the name of a leader that lives.
-//! The lease that it gave up would not come back while the leader leads on, so that it would take part
-//! in deposing it ever after; hence the question. Raft is safe whenever elections are held. A host that
-//! loses power, or a network that drops packets, refuses nothing: those are found out by the timers,
-//! as ever.
+//! The majority is needed because a firewall or proxy can refuse connections to a live leader. A lease that was dropped
+//! does not come back during that leadership, so the follower would support every later attempt to depose the leader.
+//! Raft is safe whenever elections are held. Power loss and dropped packets refuse nothing, and are left to Raft's
+//! timers.
 
 use crate::consensus::core::Core;
 use crate::consensus::reachability;
@@ -71,18 +68,18 @@ const REOPEN_PAUSE: Duration = Duration::from_millis(250);
 pub(crate) async fn run(core: Core) {
     let mut leadership = core.inner.leadership.clone();
     let watch = async {
-        let mut stood = None;
+        let mut last_election = None;
         loop {
             let known = leadership.borrow_and_update().clone();
             let changed = leadership.wait_for(|now| now.term != known.term || !now.has_same_leader(&known));
             let remote = known.remote_leader().filter(|(id, _)| *id != core.node_id());
             let hold = async {
                 match remote {
-                    Some((id, node)) => hold(&core, id, node, &mut stood).await,
+                    Some((id, node)) => hold(&core, id, node, &mut last_election).await,
                     None => {
-                        core.inner.lines.close();
-                        if let Some(stood) = stood.filter(|_| known.leader.is_none()) {
-                            stand_again(&core, stood).await;
+                        core.inner.forwarder.close();
+                        if let Some(last_election) = last_election.filter(|_| known.leader.is_none()) {
+                            retry_election(&core, last_election).await;
                         }
                         std::future::pending().await
                     }
@@ -98,42 +95,42 @@ pub(crate) async fn run(core: Core) {
         () = watch => {}
         () = core.closing().cancelled() => {}
     }
-    core.inner.lines.close();
+    core.inner.forwarder.close();
 }
 
 /// Holds a line to this leader, and acts when it breaks for good. Dropped when somebody else leads.
-/// `stood`: when this member stood for election last.
-async fn hold(core: &Core, id: NodeId, node: &MemberNode, stood: &mut Option<Instant>) {
+/// `last_election`: when this member stood for election last.
+async fn hold(core: &Core, id: NodeId, node: &MemberNode, last_election: &mut Option<Instant>) {
     let (mut alone, mut said) = (false, false);
     loop {
         // Only a line that was open tells something by its end: where it never was, the leader may be
         // elsewhere.
-        let had_line = match core.inner.lines.to(&core.inner.peers, id, &node.address) {
-            Ok(line) if line.calls_only() => std::future::pending().await,
-            Ok(line) => {
-                line.ended().await;
-                alone &= !line.was_open();
-                line.reached()
+        let had_stream = match core.inner.forwarder.stream_to(&core.inner.peers, id, &node.address) {
+            Ok(stream) => {
+                stream.ended().await;
+                alone &= !stream.was_open();
+                stream.reached()
             }
             Err(refusal) => {
-                tracing::debug!(%refusal, "no line to the leader");
+                tracing::debug!(%refusal, "cannot open a forwarding stream to the leader");
                 false
             }
         };
-        if had_line && is_gone(core, &node.address).await {
+        if had_stream && is_gone(core, &node.address).await {
             let asking = if alone { Duration::ZERO } else { ASKING_TIME };
             if is_lost_by_majority(core, id, asking).await {
                 if !std::mem::replace(&mut said, true) {
                     tracing::info!(leader = node.name, "the leader's process is gone");
                 }
-                *stood = Some(Instant::now());
-                stand(core, id).await;
+                *last_election = Some(Instant::now());
+                start_election(core, id).await;
             } else if !std::mem::replace(&mut alone, true) {
-                core.inner.reachability.is_refused_alone();
+                core.inner.reachability.count_refused_alone();
                 tracing::warn!(
                     leader = node.name,
                     address = node.address,
-                    "connections to the leader are refused here, but no majority has lost it: see to the network"
+                    "the leader refuses connections from this member, but a majority still reaches it: check \
+                         the network"
                 );
             }
         }
@@ -172,8 +169,8 @@ pub(crate) async fn has_lost(core: &Core, leader: NodeId) -> bool {
         let Some((_, node)) = leadership.remote_leader() else { return false };
         node.address.clone()
     };
-    let line = core.inner.lines.to(&core.inner.peers, leader, &address);
-    let holds = line.is_ok_and(|line| line.was_open() && line.ended().now_or_never().is_none());
+    let stream = core.inner.forwarder.stream_to(&core.inner.peers, leader, &address);
+    let holds = stream.is_ok_and(|stream| stream.was_open() && stream.ended().now_or_never().is_none());
     !holds && is_refused(core, &address, ANSWER_PROBE_TIME).await
 }
 
@@ -223,7 +220,7 @@ fn is_majority(configs: &[BTreeSet<NodeId>], of: &BTreeSet<NodeId>) -> bool {
 }
 
 /// Gives up the lease of a leader that is gone, and stands for election in turn.
-async fn stand(core: &Core, gone: NodeId) {
+async fn start_election(core: &Core, gone: NodeId) {
     let raft = &core.inner.raft;
     let vote = raft.server_metrics().borrow_watched().vote;
     if !vote.committed || vote.leader_id.node_id != gone {
@@ -251,16 +248,16 @@ async fn stand(core: &Core, gone: NodeId) {
 }
 
 /// Nobody leads, and this member stood lately: its votes were split, or lost on the way.
-async fn stand_again(core: &Core, stood: Instant) {
+async fn retry_election(core: &Core, last_election: Instant) {
     let mut time = VOTE_TIME;
     loop {
         let part = f64::from(rand::random::<u8>()) / f64::from(u8::MAX);
         tokio::time::sleep(time.mul_f64(1.0 + part)).await;
         time *= 2;
-        if stood.elapsed() > CANDIDACY || core.inner.raft.trigger().elect(true).await.is_err() {
+        if last_election.elapsed() > CANDIDACY || core.inner.raft.trigger().elect(true).await.is_err() {
             return;
         }
-        tracing::info!("nobody has a majority yet: it stands for election again");
+        tracing::info!("no candidate has a majority yet, starting another election");
     }
 }
 

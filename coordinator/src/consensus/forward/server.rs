@@ -1,8 +1,8 @@
-//! The leader's end of the other members' lines: each command is written as if it had come by a call
-//! of its own; answers that are ready at the same time go back in one message.
+//! The leader's end of the forwarding streams. Each command is proposed separately, and replies that are ready at the
+//! same time are sent in one message.
 
 use super::client::IN_FLIGHT_MAX;
-use super::client::LINE_BYTES_MAX;
+use super::client::STREAM_BYTES_MAX;
 use crate::consensus::core::Core;
 use crate::consensus::leader_routing::not_leader;
 use crate::consensus::propose::propose_forwarded;
@@ -75,11 +75,11 @@ async fn work(
             () = &mut over => return Some(not_leader(core)),
             Some(first) = writing.next(), if !writing.is_empty() => {
                 let place = output.reserve().await.ok()?;
-                let (answers, done) = together(first, &mut writing);
+                let (answers, done) = batch_answers(first, &mut writing);
                 bytes -= done;
                 place.send(Ok(answers));
             }
-            message = input.message(), if writing.len() < IN_FLIGHT_MAX && bytes < LINE_BYTES_MAX => {
+            message = input.message(), if writing.len() < IN_FLIGHT_MAX && bytes < STREAM_BYTES_MAX => {
                 let Ok(Some(batch)) = message else { return None };
                 bytes += batch.items.iter().map(|item| item.command.len()).sum::<usize>();
                 writing.extend(batch.items.into_iter().map(|item| write(core, own, item)));
@@ -92,7 +92,7 @@ async fn work(
 type Written = (wire::ForwardAnswer, usize);
 
 /// This answer and whatever else is ready, and the bytes of their commands.
-fn together<F: Future<Output = Written>>(
+fn batch_answers<F: Future<Output = Written>>(
     (first, mut done): Written,
     writing: &mut FuturesUnordered<F>,
 ) -> (wire::ForwardAnswers, usize) {

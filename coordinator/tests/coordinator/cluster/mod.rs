@@ -1,5 +1,5 @@
-//! A small cluster for tests: each member on a thread and a runtime of its own, so that it can be
-//! killed as a process is, with real folders, over a network in memory that can be cut.
+//! A fixture with several members on real data directories and an in-memory network that can be partitioned. Each
+//! member has its own thread and runtime, so that it can be killed like a process.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;

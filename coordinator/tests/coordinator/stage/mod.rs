@@ -1,5 +1,4 @@
-//! A stage for tests: one member in this process, on a network and a disk in memory, and workers that
-//! a script plays. Everything between a client's call and a worker's order is the product's own.
+//! A fixture with one real member on an in-memory network and disk, and fake workers.
 
 pub mod worker;
 

@@ -1,5 +1,4 @@
-//! A worker that a test plays: it speaks the gateway's protocol by hand, or obeys by itself and does
-//! nothing but claim success.
+//! A fake worker. A test either drives its gateway messages or lets it report success for every assignment.
 
 use super::MEMBER;
 use super::PATIENCE;
