@@ -1,5 +1,4 @@
-//! Compiles the protobuf packages in pure Rust (no protoc to install) and keeps the descriptor set
-//! for gRPC reflection.
+//! Compiles the `.proto` files without `protoc`, and saves the descriptor set for gRPC reflection.
 
 use prost::Message;
 use std::error::Error;

@@ -1,6 +1,5 @@
-//! What every call carries and what every server checks first: the cluster's secret, and between
-//! members and workers the cluster's id, its epoch and who speaks to whom. A shared secret comes
-//! first; mTLS can stand behind the same interceptors later.
+//! gRPC interceptors for authentication. Every call carries the cluster secret. Calls between members and workers also
+//! carry the cluster id, the epoch, the sender and the intended receiver.
 
 use crate::reason::Reason;
 use crate::refusal::Class;
@@ -28,7 +27,7 @@ const TO: &str = "sdm-to";
 /// Shortest secret, in bytes: 128 bits when it is random hex or better.
 pub const SECRET_BYTES_MIN: usize = 16;
 
-/// The shared secret of a cluster, or none (then nothing listens beyond loopback).
+/// The shared secret of a cluster. Without one, servers listen only on loopback addresses.
 #[derive(Clone, Default)]
 pub struct ClusterSecret {
     bearer: Option<Arc<str>>,
@@ -41,32 +40,24 @@ impl std::fmt::Debug for ClusterSecret {
 }
 
 impl ClusterSecret {
-    /// From the secret's bytes; white space at the ends does not count.
-    ///
-    /// # Errors
-    /// It is shorter than `SECRET_BYTES_MIN`.
+    /// Ignores surrounding whitespace. Fails if fewer than `SECRET_BYTES_MIN` bytes remain.
     pub fn from_bytes(bytes: &[u8]) -> io::Result<Self> {
         let secret = bytes.trim_ascii();
         if secret.len() < SECRET_BYTES_MIN {
-            let message = format!("the secret has {} bytes, at least {SECRET_BYTES_MIN} are needed", secret.len());
+            let message = format!("the secret must have at least {SECRET_BYTES_MIN} bytes, but has {}", secret.len());
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
-        // What travels is derived, so the file's own bytes never do.
+        // Only a derived value is sent, never the secret itself.
         let derived = blake3::derive_key("sdm 2026 call credential", secret);
         Ok(Self { bearer: Some(format!("Bearer {}", blake3::Hash::from_bytes(derived).to_hex()).into()) })
     }
 
-    /// From a file.
-    ///
-    /// # Errors
-    /// It cannot be read, or holds too little.
     pub fn from_file(path: &Path) -> io::Result<Self> {
         let in_file =
             |error: io::Error| io::Error::new(error.kind(), format!("secret file {}: {error}", path.display()));
         Self::from_bytes(&std::fs::read(path).map_err(in_file)?).map_err(in_file)
     }
 
-    /// Whether there is one.
     #[must_use]
     pub fn is_set(&self) -> bool {
         self.bearer.is_some()
@@ -85,12 +76,10 @@ impl ClusterSecret {
     }
 }
 
-/// Who this process is within its cluster: what internal calls carry and check.
+/// The identity that internal calls carry and verify.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// Id of the cluster.
     pub cluster_id: String,
-    /// Its epoch.
     pub epoch: u64,
     /// "member/3" or "worker/UUID".
     pub name: String,
@@ -101,27 +90,24 @@ pub struct PeerIdentity {
 pub struct OwnIdentity(Arc<RwLock<Option<PeerIdentity>>>);
 
 impl OwnIdentity {
-    /// What it is now.
     #[must_use]
     pub fn get(&self) -> Option<PeerIdentity> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sets it.
     pub fn set(&self, identity: PeerIdentity) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(identity);
     }
 }
 
-/// The cluster that public calls are meant for, once somebody knows it: whoever has a session there must not renew or
-/// close one of the same number elsewhere. Clones share it.
+/// The cluster that a client's calls must go to, once it is known. Prevents renewing or closing a session with the same
+/// number in another cluster. Clones share the value.
 #[derive(Clone, Debug, Default)]
 pub struct MeantCluster(Arc<OnceLock<String>>);
 
 impl MeantCluster {
-    /// It is this one, for good.
+    /// Sets the cluster. Only the first call has an effect.
     pub fn set(&self, cluster_id: &str) {
-        // Told twice it stays the first.
         let _ = self.0.set(cluster_id.to_owned());
     }
 }
@@ -141,7 +127,7 @@ impl CallCredentials {
         Self { secret, identity: None, meant: MeantCluster::default() }
     }
 
-    /// For public services of this cluster alone, as soon as it is known.
+    /// Restricts calls to the given cluster.
     #[must_use]
     pub fn meant_for(self, meant: MeantCluster) -> Self {
         Self { meant, ..self }
@@ -155,7 +141,7 @@ impl CallCredentials {
 }
 
 fn text(value: &str) -> Result<MetadataValue<tonic::metadata::Ascii>, Status> {
-    value.parse().map_err(|_| Status::internal(format!("{value:?} cannot stand in a header")))
+    value.parse().map_err(|_| Status::internal(format!("{value:?} is not a valid header value")))
 }
 
 impl Interceptor for CallCredentials {
@@ -177,12 +163,12 @@ impl Interceptor for CallCredentials {
     }
 }
 
-/// Who calls, as an internal call says; in the request's extensions once the guard passed it.
+/// The sender of an internal call. [`Guard`] adds it to the request's extensions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller(pub String);
 
-/// Server side: refuses a call without the secret, and an internal call of another cluster, of
-/// another epoch, or meant for somebody else, before anything of it is read.
+/// Server side: before reading a request, refuses it if it lacks the secret or names another cluster, epoch or
+/// receiver.
 #[derive(Clone, Debug)]
 pub struct Guard {
     secret: ClusterSecret,
@@ -199,7 +185,7 @@ impl Guard {
         Self { secret, identity: None, newcomers: false, member: None }
     }
 
-    /// For public services of this member: also that a call which names a cluster means this one.
+    /// For a member's public services: also refuses calls that name another cluster.
     #[must_use]
     pub fn of_member(secret: ClusterSecret, member: OwnIdentity) -> Self {
         Self { member: Some(member), ..Self::public(secret) }
@@ -218,17 +204,17 @@ impl Guard {
         Self { secret, identity: Some(identity), newcomers: true, member: None }
     }
 
-    fn check_meant(own: &OwnIdentity, metadata: &MetadataMap) -> Result<(), Refusal> {
+    fn check_cluster(own: &OwnIdentity, metadata: &MetadataMap) -> Result<(), Refusal> {
         let meant = metadata.get(CLUSTER).and_then(|value| value.to_str().ok()).unwrap_or_default();
         match own.get() {
             Some(identity) if !meant.is_empty() && meant != identity.cluster_id => {
                 let message = format!(
-                    "the caller's session is of cluster {meant}, this is {} of cluster {}",
+                    "the caller's session belongs to cluster {meant}, but this is {} of cluster {}",
                     identity.name, identity.cluster_id
                 );
-                // Another endpoint may be of the right one.
-                Err(Refusal::new(Class::Unavailable, WRONG_CLUSTER, message)
-                    .hint("give --endpoints of one cluster alone: `sdm status` tells each one's id"))
+                // Unavailable, because another endpoint may belong to the right cluster.
+                Err(Refusal::new(Class::Unavailable, Reason::WrongCluster, message)
+                    .hint("pass --endpoints of a single cluster; `sdm status` shows an endpoint's cluster id"))
             }
             _ => Ok(()),
         }
@@ -246,46 +232,38 @@ impl Guard {
                 Reason::NotAMemberYet,
                 "this process has not joined a cluster yet",
             )
-            .hint("it answers as soon as it has joined; try another endpoint meanwhile"));
+            .hint("try another endpoint, or retry after the process has joined"));
         };
         if cluster != identity.cluster_id {
             let message = format!(
-                "{from:?} belongs to cluster {cluster:?}, this is {} of cluster {}",
+                "{from:?} belongs to cluster {cluster:?}, but this is {} of cluster {}",
                 identity.name, identity.cluster_id
             );
-            return Err(Refusal::new(Class::Denied, WRONG_CLUSTER, message)
+            return Err(Refusal::new(Class::Denied, Reason::WrongCluster, message)
                 .hint("check the address: two clusters must not share one"));
         }
         if epoch != identity.epoch.to_string() {
-            let message = format!("{from:?} is of epoch {epoch:?}, this cluster is at epoch {}", identity.epoch);
-            return Err(Refusal::new(Class::Denied, WRONG_EPOCH, message).hint(
-                "one of the two goes on from an old copy of its data folder: start it on the folder that it used last",
-            ));
+            let message = format!("{from:?} is in epoch {epoch:?}, but this cluster is in epoch {}", identity.epoch);
+            return Err(Refusal::new(Class::Denied, Reason::WrongEpoch, message)
+                .hint("one process runs on an old copy of its data directory; restart it on the most recent one"));
         }
         if !to.is_empty() && to != identity.name {
-            let message = format!("the call is for {to}, this is {}", identity.name);
-            return Err(Refusal::new(Class::Denied, WRONG_PEER, message)
-                .hint("an address changed hands: compare `sdm member list` with what listens there"));
+            let message = format!("the call is for {to}, but this is {}", identity.name);
+            return Err(Refusal::new(Class::Denied, Reason::WrongPeer, message)
+                .hint("another process now uses this address; check the addresses in `sdm member list`"));
         }
         Ok(Caller(from.to_owned()))
     }
 }
 
-/// Reason of the refusal of a caller that belongs to another cluster.
-pub const WRONG_CLUSTER: &str = "WRONG_CLUSTER";
-
-const WRONG_EPOCH: &str = "WRONG_EPOCH";
-
-const WRONG_PEER: &str = "WRONG_PEER";
-
-/// Whether a call met somebody else than it was for: the guard refused it before anything of it was read.
-/// Whoever is meant may be found elsewhere, or come back.
+/// Whether the call reached the wrong peer, whose guard refused it unread. A retry is safe.
 #[must_use]
 pub fn met_another(refusal: &Refusal) -> bool {
-    refusal.class == Class::Denied && [WRONG_CLUSTER, WRONG_EPOCH, WRONG_PEER].contains(&refusal.reason.as_str())
+    refusal.class == Class::Denied
+        && matches!(refusal.reason.parse(), Ok(Reason::WrongCluster | Reason::WrongEpoch | Reason::WrongPeer))
 }
 
-/// Whom an internal call is for (`member/3`, `worker/UUID`); empty where the caller does not know.
+/// The intended receiver of an internal call (`member/3`, `worker/UUID`). Empty if the caller does not know it.
 #[must_use]
 pub fn addressee(metadata: &MetadataMap) -> &str {
     metadata.get(TO).and_then(|value| value.to_str().ok()).unwrap_or_default()
@@ -296,11 +274,11 @@ impl Interceptor for Guard {
         if !self.secret.admits(request.metadata()) {
             let refusal =
                 Refusal::new(Class::Denied, Reason::BadSecret, "the call does not carry this cluster's secret")
-                    .hint("give the cluster's secret file with --secret-file (or SDM_SECRET_FILE)");
+                    .hint("pass the cluster's secret file with --secret-file (or SDM_SECRET_FILE)");
             return Err(to_status(&refusal));
         }
         if let Some(own) = &self.member {
-            Self::check_meant(own, request.metadata()).map_err(|refusal| to_status(&refusal))?;
+            Self::check_cluster(own, request.metadata()).map_err(|refusal| to_status(&refusal))?;
         }
         if let Some(own) = &self.identity {
             let caller = self.check_identity(own, request.metadata()).map_err(|refusal| to_status(&refusal))?;
@@ -331,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_clusters_secret_opens_the_door() {
+    fn only_the_clusters_secret_is_accepted() {
         let door = || Guard::public(secret("correct horse battery"));
         assert_eq!(outcome(CallCredentials::public(secret("correct horse battery\n")), door()), Ok(()));
         assert_eq!(outcome(CallCredentials::public(secret("wrong horse battery!")), door()), Err("BAD_SECRET".into()));
@@ -355,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_a_session_at_one_cluster_is_not_taken_by_another() {
+    fn a_client_bound_to_one_cluster_is_refused_by_another() {
         let none = ClusterSecret::default();
         let (guard, meant) = (Guard::of_member(none.clone(), identity("c1", 1, "member/2")), MeantCluster::default());
         let call = || CallCredentials::public(none.clone()).meant_for(meant.clone());

@@ -1,26 +1,26 @@
-//! Named places at which a test makes the program fail, stop or die. Which places exist is decided where they stand:
-//! around log writes and storage calls. They are in debug builds, where nothing happens at them without a plan, and in
-//! those with the feature `failpoints`; in what users run `hit` is empty.
+//! Named points at which a test can make the program fail, hang or abort. They exist in debug builds and with the
+//! feature `failpoints`; in a normal release build they compile to nothing.
 //!
-//! A process reads its plan once, from `SDM_FAILPOINTS`: `name=action[@N];...` where the action is
-//! `eio`, `enospc`, `abort` (as SIGKILL would), `hang` or `pause`, and N is the call at which it begins
-//! (1 by default). A pause holds call N alone, until its plan is taken back. Tests in the same process use `arm`,
-//! `disarm` and `is_paused`. A few places ask `skips`
-//! instead: the action `skip` leaves the call out, to plant a bug that a test must find.
+//! A process reads its plan once from `SDM_FAILPOINTS`, as `name=action[@N];...`. N is the first call that is affected
+//! (default 1). The actions are:
+//! - `eio`, `enospc`: return that error.
+//! - `abort`: end the process without cleanup.
+//! - `hang`: block forever.
+//! - `pause`: block call N only, until `disarm` is called.
+//! - `skip`: make `skips` return true, to plant a bug that a test must find.
+//!
+//! Tests in the same process use `arm`, `disarm` and `is_paused`.
 
 use std::io;
 
-/// Passes, or fails as planned for this name.
-///
-/// # Errors
-/// EIO or ENOSPC where the plan says so.
+/// Does nothing in this build.
 #[cfg(not(any(debug_assertions, feature = "failpoints")))]
 #[inline(always)]
 pub fn hit(_name: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the call that stands here is to be left out. Always false in this build.
+/// Always false in this build.
 #[cfg(not(any(debug_assertions, feature = "failpoints")))]
 #[inline(always)]
 pub const fn skips(_name: &str) -> bool {
@@ -61,10 +61,10 @@ mod planned {
         Mutex::new(plans)
     });
 
-    /// Whether there ever was a plan: without one nobody waits for the plans' lock.
+    /// Lets callers skip the lock on `PLANS` when no plan was ever set.
     static ANY: AtomicBool = AtomicBool::new(false);
 
-    static TAKEN_BACK: Condvar = Condvar::new();
+    static DISARMED: Condvar = Condvar::new();
 
     fn parse(item: &str) -> Option<(String, Plan)> {
         let (name, rest) = item.trim().split_once('=')?;
@@ -81,8 +81,7 @@ mod planned {
         Some((name.to_owned(), Plan { action, from_call: from_call.parse().ok()?, calls: 0, paused: false }))
     }
 
-    /// Plans an action (in the form of the environment variable) for a name; false when it cannot
-    /// be read.
+    /// Adds a plan in the syntax of `SDM_FAILPOINTS`. Returns false if it cannot be parsed.
     pub fn arm(item: &str) -> bool {
         let Some((name, plan)) = parse(item) else { return false };
         PLANS.lock().unwrap_or_else(PoisonError::into_inner).insert(name, plan);
@@ -90,10 +89,10 @@ mod planned {
         true
     }
 
-    /// Takes the plan for a name back; a call that is paused there goes on.
+    /// Removes the plan for `name` and resumes a call that is paused there.
     pub fn disarm(name: &str) {
         PLANS.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
-        TAKEN_BACK.notify_all();
+        DISARMED.notify_all();
     }
 
     /// Whether a call is paused at this name.
@@ -105,14 +104,11 @@ mod planned {
         let mut plans = PLANS.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(plan) = plans.get_mut(name) else { return };
         plan.paused = true;
-        let taken_back = TAKEN_BACK.wait_while(plans, |plans| plans.get(name).is_some_and(|plan| plan.paused));
-        drop(taken_back);
+        let disarmed = DISARMED.wait_while(plans, |plans| plans.get(name).is_some_and(|plan| plan.paused));
+        drop(disarmed);
     }
 
-    /// Passes, or fails as planned for this name.
-    ///
-    /// # Errors
-    /// EIO or ENOSPC where the plan says so.
+    /// Performs the action planned for `name`, if any.
     pub fn hit(name: &str) -> io::Result<()> {
         match next_action(name) {
             None | Some(Action::Skip) => Ok(()),
@@ -128,12 +124,12 @@ mod planned {
         }
     }
 
-    /// Whether the plan says that the call that stands here is left out.
+    /// Whether the caller should skip the operation at `name`.
     pub fn skips(name: &str) -> bool {
         matches!(next_action(name), Some(Action::Skip))
     }
 
-    /// What is planned for this call of the name, which it counts.
+    /// Counts a call and returns the action planned for it.
     fn next_action(name: &str) -> Option<Action> {
         let plans = LazyLock::force(&PLANS);
         if !ANY.load(Ordering::Acquire) {
@@ -142,7 +138,7 @@ mod planned {
         let mut plans = plans.lock().unwrap_or_else(PoisonError::into_inner);
         let plan = plans.get_mut(name)?;
         plan.calls += 1;
-        // Who comes after a paused call is somebody else.
+        // A pause affects one call only.
         let is_planned = match plan.action {
             Action::Pause => plan.calls == plan.from_call,
             _ => plan.calls >= plan.from_call,

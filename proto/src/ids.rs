@@ -1,5 +1,4 @@
-//! Ids: one type each, so that a disk's id is never taken for a volume's. What they name, and who
-//! draws them, is the state's affair.
+//! Typed UUIDs, so that the id of a disk cannot be passed as the id of a volume.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -37,44 +36,33 @@ pub enum Txn {}
 /// Marks the identity of a worker.
 pub enum Worker {}
 
-/// Id of a cluster.
 pub type ClusterId = Id<Cluster>;
-/// Id of a pool.
 pub type PoolId = Id<Pool>;
-/// Id of a storage domain.
 pub type DomainId = Id<Domain>;
-/// Id of a disk.
 pub type DiskId = Id<Disk>;
-/// Id of a volume.
 pub type VolumeId = Id<Volume>;
-/// Id of a placement.
 pub type PlacementId = Id<Placement>;
-/// Id of a transaction.
 pub type TxnId = Id<Txn>;
-/// Identity of a worker.
 pub type WorkerId = Id<Worker>;
 
 impl<K> Id<K> {
-    /// Takes a UUID as it is.
     #[must_use]
     pub const fn from_uuid(uuid: Uuid) -> Self {
         Self { uuid, kind: PhantomData }
     }
 
-    /// The UUID itself.
     #[must_use]
     pub const fn uuid(self) -> Uuid {
         self.uuid
     }
 
-    /// Its sixteen bytes.
     #[must_use]
     pub const fn bytes(&self) -> &[u8] {
         self.uuid.as_bytes()
     }
 
-    /// The id that belongs to these bytes: the same for the same purpose and parts, for ever. The
-    /// result is marked as a UUID of version 4, which is what oVirt's tools expect to read.
+    /// Derives an id from `purpose` and `parts`. The result is stored, so this function must never change. The id is
+    /// marked as a version 4 UUID, which oVirt's tools expect.
     #[must_use]
     pub fn derive(purpose: &str, parts: &[&[u8]]) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key("sdm 2026 derived ids");
@@ -133,7 +121,6 @@ impl<K> fmt::Debug for Id<K> {
     }
 }
 
-/// The text is not a UUID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a UUID")]
 pub struct NotAnId {

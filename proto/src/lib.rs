@@ -1,8 +1,17 @@
-//! The contract of sdm: what members, workers, commands and tests agree on. Plain values (ids,
-//! names, tokens, limits, refusals) always; the generated protobuf packages and what every
-//! connection needs (credentials, transport, clock) with the feature `grpc`.
+//! Types and protocols shared by members, workers and clients. The rules of the cluster are in `sdm-state`.
 //!
-//! It decides nothing: rules of the cluster live in the state crate.
+//! Plain values, which are all that the state crate may use:
+//! - `ids`, `names`, `token`, `request_id`: identifiers and fencing tokens.
+//! - `refusal`, `reason`, `text`: errors, their stable codes, and display text.
+//! - `limits`: sizes and timeouts that several crates must agree on.
+//! - `failpoint`: fault injection for tests.
+//!
+//! With the feature `grpc`:
+//! - `wire`: the generated messages and services.
+//! - `status`: conversion between refusals and gRPC statuses.
+//! - `auth`: the cluster secret and peer identity checks.
+//! - `net`: connections, channels and listeners.
+//! - `runtime`: the clock, the blocking pool and the check after fsync.
 
 #![forbid(unsafe_code)]
 

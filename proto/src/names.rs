@@ -1,5 +1,5 @@
-//! Names that users give: 1–128 of `[A-Za-z0-9._-]`, first a letter or digit, never parseable as a
-//! UUID, so that a name and an id cannot be confused anywhere.
+//! Validation of names and paths. A name has 1 to 128 characters from `[A-Za-z0-9._-]` and starts with a letter or
+//! digit. It never parses as a UUID, so names and ids cannot be confused.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -9,11 +9,10 @@ use std::str::FromStr;
 /// Longest name, in bytes. It fits oVirt's description field and a resource name in every message.
 pub const NAME_BYTES_MAX: usize = 128;
 
-/// Longest path of a domain, in bytes: with a domain's and a placement's folder and a file name it
-/// stays far below the kernel's 4096.
+/// Longest domain path. Leaves room for the directories and files under it within the kernel's limit of 4096.
 pub const DOMAIN_PATH_BYTES_MAX: usize = 1024;
 
-/// Whether a text can be the path of a domain: absolute, in its one plain spelling, not too long.
+/// Whether `path` is absolute, normalized and short enough for a domain.
 #[must_use]
 pub fn is_domain_path(path: &str) -> bool {
     let parts_ok = path.split('/').skip(1).all(|part| !matches!(part, "" | "." | ".."));
@@ -21,10 +20,10 @@ pub fn is_domain_path(path: &str) -> bool {
     plain && path.len() <= DOMAIN_PATH_BYTES_MAX
 }
 
-/// Longest name of a user's lock beneath `user/`, in bytes: it stands in every refusal and list.
+/// Longest lock name under `user/`.
 pub const LOCK_NAME_BYTES_MAX: usize = 200;
 
-/// Whether a text can be the name of a user's lock, beneath `user/`: 1 to 200 letters, digits and `._:@+-/`.
+/// Whether `name` is valid under `user/`: 1 to 200 letters, digits and `._:@+-/`.
 #[must_use]
 pub fn is_lock_name(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._:@+-/".contains(&byte);
@@ -36,40 +35,28 @@ pub fn is_lock_name(name: &str) -> bool {
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
 
-/// Why a text is no name.
+/// Why a string is not a valid name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadName {
-    /// Nothing there.
     #[error("a name must not be empty")]
     Empty,
-    /// Over the limit.
-    #[error("a name has at most {NAME_BYTES_MAX} characters, this one has {length}")]
-    TooLong {
-        /// Its bytes.
-        length: usize,
-    },
-    /// A character that is not allowed.
+    #[error("a name has at most {NAME_BYTES_MAX} characters, but this one has {length}")]
+    TooLong { length: usize },
     #[error(
-        "{name:?} is not a name: {character:?} is not allowed at position {position} (letters, digits, '.', '_' and '-' are, and the first must be a letter or digit)"
+        "{name:?} is not a name: {character:?} is not allowed at position {position} \
+         (use letters, digits, '.', '_' and '-', and start with a letter or digit)"
     )]
     Character {
-        /// The whole text.
         name: String,
-        /// The first offender.
         character: char,
-        /// Its place, from 1.
+        /// Starts at 1.
         position: usize,
     },
-    /// Reads as an id.
-    #[error("{name:?} is not a name: it reads as a UUID, and those are ids")]
-    IsUuid {
-        /// The whole text.
-        name: String,
-    },
+    #[error("{name:?} is not a name: UUIDs are reserved for ids")]
+    IsUuid { name: String },
 }
 
 impl Name {
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

@@ -29,757 +29,759 @@ use strum::EnumString;
 #[serde(into = "String", try_from = "String")]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum Reason {
-    /// ?
+    /// The transaction was aborted.
     Aborted,
-    /// ?
+    /// The abort was recorded, but takes effect only once the worker is known to have stopped writing.
     AbortRecorded,
-    /// ?
+    /// The member has no address that other members can use, so `--advertise` is required.
     AdvertiseNeeded,
-    /// ?
+    /// `--listen` is a wildcard address, so `--advertise` is required.
     AdvertiseRequired,
-    /// ?
+    /// The disk already has an attachment that conflicts with the request.
     AlreadyAttached,
-    /// ?
+    /// The cluster has already been bootstrapped.
     AlreadyFounded,
-    /// ?
+    /// The disk or volume already has the requested format or legality.
     AlreadySo,
-    /// ?
+    /// The disk is already in the target domain.
     AlreadyThere,
-    /// ?
+    /// The replacement member is already a voter.
     AlreadyVotes,
-    /// ?
+    /// The name matches several objects and needs a type prefix such as `disk/`.
     Ambiguous,
-    /// ?
+    /// The name matches several items in the trash, so an id is required.
     AmbiguousName,
-    /// ?
+    /// The member tried to join from another address than the announced one.
     AnnouncedElsewhere,
-    /// ?
+    /// The member is already announced with another address or role.
     AnnouncedOtherwise,
-    /// ?
+    /// The data directory belongs to a member with a different name.
     AnotherName,
-    /// ?
-    AnyMember,
-    /// ?
+    /// The worker cannot decode an assignment, usually because it needs an upgrade.
     AssignmentUnreadable,
-    /// ?
+    /// The operation is not allowed while the disk is attached to a host.
     Attached,
-    /// ?
+    /// The session that owned an attachment has ended, and the host may still be writing.
     AttachmentUnfenced,
-    /// ?
+    /// The transaction was aborted because all its attempts failed.
     AttemptsUsedUp,
-    /// ?
+    /// A worker reported on an attempt that has already been closed.
     AttemptClosed,
-    /// ?
+    /// The backup file is corrupt.
     BackupDamaged,
-    /// ?
+    /// The backup could not be written or transferred completely.
     BackupInterrupted,
-    /// ?
+    /// The backup was written by a newer version of sdm.
     BackupNewer,
-    /// ?
+    /// The attach request does not specify read or write access.
     BadAccess,
-    /// ?
+    /// An address is not a usable HOST:PORT.
     BadAddress,
-    /// ?
+    /// A member's response is incomplete or of the wrong type.
     BadAnswer,
-    /// ?
+    /// A placement chosen for adoption is not a valid candidate.
     BadCandidate,
-    /// ?
+    /// A membership request between members contains no change.
     BadChange,
-    /// ?
+    /// A member's identity check contains inconsistent data.
     BadCheckIn,
-    /// ?
+    /// The clone kind is unknown.
     BadCloneKind,
-    /// ?
+    /// The value is not a cluster id.
     BadClusterId,
-    /// ?
+    /// The worker's options are invalid.
     BadConfiguration,
-    /// ?
+    /// The request names no garbage items, or too many.
     BadCount,
-    /// ?
+    /// The description is too long or contains control characters.
     BadDescription,
-    /// ?
+    /// The catalog stored in a detached domain is corrupt or inconsistent.
     BadDomainCatalog,
-    /// ?
+    /// The value is not a domain id.
     BadDomainId,
-    /// ?
+    /// The value is not a duration such as 30s or 5m.
     BadDuration,
-    /// ?
+    /// The sizes requested for a generated benchmark catalog are invalid.
     BadFill,
-    /// ?
+    /// The demo's directory cannot be used or removed.
     BadFolder,
-    /// ?
+    /// The disk format is missing or unknown.
     BadFormat,
-    /// ?
+    /// The leader cannot accept a command that another member forwarded.
     BadForward,
-    /// ?
+    /// The value is not a garbage id.
     BadGarbageId,
-    /// ?
+    /// A worker's hello message is invalid.
     BadHello,
-    /// ?
+    /// A join request is invalid.
     BadJoin,
-    /// ?
+    /// The filter matches no kind of transaction, event or garbage.
     BadKind,
-    /// ?
+    /// The value is not a lock id.
     BadLockId,
-    /// ?
+    /// The lock set is empty, too large or otherwise invalid.
     BadLockSet,
-    /// ?
+    /// The environment variables that pass a lock to a child command are incomplete or invalid.
     BadLockToken,
-    /// ?
+    /// The lock wait exceeds 24 hours.
     BadLockWait,
-    /// ?
+    /// A message from a member or worker lacks a required field.
     BadMessage,
-    /// ?
+    /// The lock mode is unknown, or not allowed for this resource.
     BadMode,
-    /// ?
+    /// The value is not a valid name.
     BadName,
-    /// ?
+    /// The session nonce is empty or too long.
     BadNonce,
-    /// ?
+    /// The name or id to explain is empty or too long.
     BadObject,
-    /// ?
+    /// An internal error caused the source file to be read out of order or incompletely.
     BadOrder,
-    /// ?
+    /// The page token does not belong to this list.
     BadPageToken,
-    /// ?
+    /// The path is not absolute, not normalized or too long.
     BadPath,
-    /// ?
+    /// The value is not the number of a collection plan.
     BadPlan,
-    /// ?
+    /// Only raw volumes can be preallocated.
     BadPreallocation,
-    /// ?
+    /// A member cannot decode a worker's report.
     BadReport,
-    /// ?
+    /// A request to a worker is incomplete or exceeds a limit.
     BadRequest,
-    /// ?
+    /// The request id is not a UUID.
     BadRequestId,
-    /// ?
+    /// The value is not a resource that can be locked.
     BadResource,
-    /// ?
+    /// The call does not carry the cluster's secret.
     BadSecret,
-    /// ?
+    /// The secret file cannot be read or is too short.
     BadSecretFile,
-    /// ?
+    /// A session's sequence numbers must start at 1.
     BadSequence,
-    /// ?
+    /// The session id is missing or invalid.
     BadSession,
-    /// ?
+    /// The value is not a size such as 40GiB, or is too small.
     BadSize,
-    /// ?
+    /// The value is not a fencing token.
     BadToken,
-    /// ?
+    /// The value is not a transaction id.
     BadTransactionId,
-    /// ?
+    /// The value is not a volume id.
     BadVolumeId,
-    /// ?
-    BlockSize,
-    /// ?
+    /// The demo cannot kill one of its processes.
     CannotKill,
-    /// ?
+    /// The process cannot listen on its address.
     CannotListen,
-    /// ?
+    /// The demo cannot start one of its processes.
     CannotStart,
-    /// ?
+    /// The demo cannot write its sample image.
     CannotWrite,
-    /// ?
+    /// The domain was detached again after its catalog was read.
     CatalogChanged,
-    /// ?
+    /// The disk has several volumes, so copying it into one requires `--collapse`.
     ChainNotCollapsed,
-    /// ?
+    /// The disk's volume chain is too long for this operation.
     ChainTooLong,
-    /// ?
+    /// The catalog changed while the request waited for its locks, and the request no longer applies.
     ChangedWhileWaiting,
-    /// ?
+    /// The member has just started and is still verifying its identity with the other members.
     CheckingIn,
-    /// ?
+    /// The domain check ended before it was complete.
     CheckBrokeOff,
-    /// ?
+    /// Some garbage could not be deleted.
     CollectionFailed,
-    /// ?
+    /// The program to run under the lock was not found.
     CommandNotFound,
-    /// ?
+    /// The program to run under the lock could not be executed.
     CommandNotRun,
-    /// ?
+    /// The request is too large for a Raft log entry.
     CommandTooLarge,
-    /// ?
+    /// The requested events are too old and have been discarded.
     Compacted,
-    /// ?
+    /// The command needs confirmation, and none was given for this object.
     ConfirmationNeeded,
-    /// ?
+    /// The request id belongs to an import of a file with different contents.
     ContentDiffers,
-    /// ?
+    /// An internal error occurred; report it as a bug.
     Defect,
-    /// ?
+    /// Deletion of the garbage item has already been assigned to a worker.
     DeletionAssigned,
-    /// ?
+    /// A step of the demo failed or timed out.
     DemoFailed,
-    /// ?
+    /// A disk or template with this name already exists.
     DiskExists,
-    /// ?
+    /// The member stopped because of an I/O error or corruption in its data directory.
     DiskFailed,
-    /// ?
+    /// The disk or snapshot includes an illegal volume and must not be used.
     DiskIllegal,
-    /// ?
+    /// The disk or template does not exist.
     DiskNotFound,
-    /// ?
+    /// The catalog has no placement for the disk.
     DiskNowhere,
-    /// ?
+    /// The domain must be in maintenance for this operation.
     DomainActive,
-    /// ?
+    /// The domain's metadata on storage is corrupt.
     DomainCorrupt,
-    /// ?
+    /// The domain was deleted, and its directory is being removed.
     DomainDeleted,
-    /// ?
+    /// A domain with this name or id already exists.
     DomainExists,
-    /// ?
+    /// The domain was removed from the catalog as permanently lost.
     DomainForgotten,
-    /// ?
+    /// The domain is in maintenance and accepts no new operations.
     DomainInMaintenance,
-    /// ?
+    /// Disks, attachments, locks or running work still use the domain.
     DomainInUse,
-    /// ?
+    /// Reconciliation skipped a domain that was being attached or removed when the backup was taken.
     DomainLeftOut,
-    /// ?
+    /// The status check found a domain in maintenance.
     DomainMaintenance,
-    /// ?
+    /// The path exists, but the domain is not there.
     DomainMissing,
-    /// ?
+    /// The domain still belongs to a pool and must be detached first.
     DomainNotDetached,
-    /// ?
+    /// The domain does not exist.
     DomainNotFound,
-    /// ?
+    /// The path already contains another domain of this pool.
     DomainPathInUse,
-    /// ?
+    /// Another domain in the catalog already has this path.
     DomainPathTaken,
-    /// ?
+    /// The domain cannot be forgotten because a worker can still reach it.
     DomainReached,
-    /// ?
+    /// The domain was detached and belongs to no pool.
     DomainReleased,
-    /// ?
+    /// The domain belongs to a pool and cannot be attached.
     DomainTaken,
-    /// ?
+    /// The domain has too many disks to be detached.
     DomainTooLarge,
-    /// ?
+    /// No live worker can access the domain.
     DomainUnreachable,
-    /// ?
+    /// A member's response lacks the expected result.
     EmptyAnswer,
-    /// ?
+    /// The file to import is empty.
     EmptyFile,
-    /// ?
+    /// A member returned the same page token again.
     EndlessPages,
-    /// ?
+    /// The cluster's epoch changed during reconciliation.
     EpochChanged,
-    /// ?
+    /// The cluster has an even number of voters, which tolerates no more failures than one voter fewer.
     EvenVoters,
-    /// ?
+    /// The placement on storage was created by another attempt than the catalog records.
     EvidenceMismatch,
-    /// ?
+    /// The exported file could not be finalized.
     ExportFailed,
-    /// ?
+    /// The export with this request id has finished, and its data cannot be sent again.
     ExportIsOver,
-    /// ?
+    /// The cluster's feature level is too low for the operation, or a member does not support the level.
     FeatureLevel,
-    /// ?
+    /// The operation needs proof that a host has stopped writing.
     FenceRequired,
-    /// ?
+    /// The file changed while it was being read.
     FileChanged,
-    /// ?
+    /// The output file already exists.
     FileExists,
-    /// ?
+    /// The file does not exist.
     FileNotFound,
-    /// ?
+    /// The file cannot be read.
     FileNotReadable,
-    /// ?
+    /// The file cannot be written.
     FileNotWritable,
-    /// ?
+    /// Generating the benchmark catalog failed.
     FillFailed,
-    /// ?
+    /// Offline inspection found corruption in the data directory.
     FolderDamaged,
-    /// ?
+    /// Another process is using the data directory.
     FolderInUse,
-    /// ?
+    /// The directory must be empty, but contains other files.
     FolderNotEmpty,
-    /// ?
+    /// The directory of the output file does not exist.
     FolderNotFound,
-    /// ?
+    /// The data directory cannot be read or written, or is corrupt.
     FolderUnusable,
-    /// ?
+    /// The path contains an oVirt domain that sdm did not create.
     ForeignDomain,
-    /// ?
+    /// A volume file is corrupt or does not have its recorded format.
     FormatWrong,
-    /// ?
+    /// The garbage item is on hold.
     GarbageHeld,
-    /// ?
+    /// The garbage item does not exist, or was already deleted or restored.
     GarbageNotFound,
-    /// ?
+    /// The audit's grace period exceeds one hour.
     GraceTooLong,
-    /// ?
+    /// The data that was read or received does not have the expected hash.
     HashMismatch,
-    /// ?
+    /// A check found that a volume's contents differ from its recorded hash.
     HashWrong,
-    /// ?
+    /// The operation is not possible for a disk that has snapshots.
     HasSnapshots,
-    /// ?
+    /// Several hosts with this name have the disk attached.
     HostAmbiguous,
-    /// ?
+    /// The disk is attached to several hosts, so the request must name one.
     HostNeeded,
-    /// ?
+    /// The data directory contains a member's data but no identity file.
     IdentityGone,
-    /// ?
+    /// The member's identity file is unreadable, corrupt or of an unsupported version.
     IdentityUnusable,
-    /// ?
+    /// The status check found volumes that are marked illegal.
     IllegalVolumes,
-    /// ?
+    /// The imported image is empty.
     ImageEmpty,
-    /// ?
+    /// The requested event index is beyond the end of the log.
     IndexInFuture,
-    /// ?
+    /// A worker hit an internal error; report it as a bug.
+    Internal,
+    /// The command was interrupted by a signal.
     Interrupted,
-    /// ?
+    /// A worker received an inconsistent work order.
     InvalidOrder,
-    /// ?
+    /// The cluster does not support merging in place.
     InPlaceUnsupported,
-    /// ?
+    /// A check found that another process has the volume open for writing.
+    InUse,
+    /// Probing the domain failed with an I/O error.
     IoError,
-    /// ?
+    /// A worker's operation failed with an I/O error.
     IoFailed,
-    /// ?
+    /// `--join` names the joining member's own address.
     JoinsItself,
-    /// ?
+    /// The change would leave the cluster without a voter.
     LastVoter,
-    /// ?
+    /// The connection to the leader broke.
     LeaderLost,
-    /// ?
+    /// The leader did not answer in time.
     LeaderSilent,
-    /// ?
+    /// A conflicting lock is held, and the request does not wait.
     Locked,
-    /// ?
+    /// The transaction no longer held its locks when it tried to commit.
     LocksLost,
-    /// ?
+    /// An operator broke the lock or ended the wait for it.
     LockBroken,
-    /// ?
+    /// A later request of the same session cancelled the wait for the lock.
     LockGivenUp,
-    /// ?
+    /// The lock does not exist.
     LockNotFound,
-    /// ?
+    /// The lock has not been granted yet.
     LockNotHeld,
-    /// ?
+    /// The lock belongs to another session.
     LockOfAnother,
-    /// ?
+    /// The lock belongs to a transaction, not to a session.
     LockOfTransaction,
-    /// ?
+    /// The transaction was aborted because it timed out waiting for its locks.
     LockWaitOver,
-    /// ?
+    /// The session's lock request timed out and was not granted.
     LockWaitTimeout,
-    /// ?
+    /// The member has lost its Raft log and must be replaced.
     LogGone,
-    /// ?
+    /// The member's Raft log or snapshots are unreadable, corrupt or of an unsupported version.
     LogUnusable,
-    /// ?
+    /// A placement's ownership mark is missing or does not match the catalog.
     MarkWrong,
-    /// ?
+    /// Another membership change is in progress.
     MembershipChanging,
-    /// ?
+    /// Raft rejected the membership change.
     MembershipRefused,
-    /// ?
+    /// The member has not yet applied the log entries that it needs to answer.
     MemberBehind,
-    /// ?
+    /// A member with this name or address already exists.
     MemberExists,
-    /// ?
+    /// The member's gRPC server failed, or its Raft settings are invalid.
     MemberFailed,
-    /// ?
+    /// The member does not exist.
     MemberNotFound,
-    /// ?
+    /// The data directory cannot be inspected while its member is running.
     MemberRunning,
-    /// ?
+    /// The member is shutting down and cannot accept the request.
     MemberStopping,
-    /// ?
+    /// The member is shutting down, and the watch or wait can continue at another member.
     MemberStops,
-    /// ?
+    /// A member does not answer.
     MemberUnreachable,
-    /// ?
+    /// A volume's oVirt metadata (.meta) file is missing or differs from the catalog.
     MetadataWrong,
-    /// ?
+    /// A snapshot needs an explicit name when `--request-id` is given.
     NameMissing,
-    /// ?
+    /// The revert would delete newer snapshots, and the request does not allow that.
     NewerSnapshots,
-    /// ?
+    /// The data or request comes from a newer version of sdm.
     NewerVersion,
-    /// ?
+    /// The operation stopped because the client disconnected.
     NobodyListens,
-    /// ?
+    /// No operation of the benchmark succeeded.
     NothingDone,
-    /// ?
+    /// No object has this name or id.
     NothingKnown,
-    /// ?
+    /// The request specifies no setting to change.
     NothingToSet,
-    /// ?
+    /// A placement found after a restore cannot be adopted.
     NotAdoptable,
-    /// ?
+    /// The disk is not attached, or not to this host.
     NotAttached,
-    /// ?
+    /// The file is not an sdm backup.
     NotABackup,
-    /// ?
+    /// The session belongs to a worker, not to a client.
     NotAClient,
-    /// ?
+    /// The domain's path is not a directory.
     NotADirectory,
-    /// ?
+    /// The path is not a regular file.
     NotAFile,
-    /// ?
+    /// The process at this address is not a cluster member.
     NotAMember,
-    /// ?
+    /// The process has not finished joining a cluster.
     NotAMemberYet,
-    /// ?
+    /// The domain's path is not a mount point, and `--local` was not given.
     NotAMountPoint,
-    /// ?
+    /// The volume is the disk's leaf, not a snapshot.
     NotASnapshot,
-    /// ?
+    /// The name refers to a disk, not a template.
     NotATemplate,
-    /// ?
+    /// The member is a learner and cannot become the leader.
     NotAVoter,
-    /// ?
+    /// The session belongs to a client, not to a worker.
     NotAWorker,
-    /// ?
+    /// The learner has not caught up with the leader's log.
     NotCaughtUp,
-    /// ?
+    /// A qcow2 image was not closed cleanly, or closing a session timed out.
     NotClosed,
-    /// ?
+    /// The name typed at the confirmation prompt does not match.
     NotConfirmed,
-    /// ?
+    /// The cluster has not been bootstrapped yet.
     NotFounded,
-    /// ?
+    /// The garbage item is not in the trash.
     NotInTrash,
-    /// ?
+    /// The member has not finished joining.
     NotJoined,
-    /// ?
+    /// The new size is not larger than the disk's current size.
     NotLarger,
-    /// ?
+    /// The member is not the leader.
     NotLeader,
-    /// ?
+    /// The path is outside the prefixes that the queried worker may access.
     NotReached,
-    /// ?
+    /// A merge in place could not change the volume's backing file, and the chain is unchanged.
     NotRebased,
-    /// ?
+    /// Some domains have not been reconciled since the restore.
     NotReconciled,
-    /// ?
+    /// The garbage item holds no disk that can be restored.
     NotRestorable,
-    /// ?
+    /// The cluster was not restored from a backup, so there is nothing to reconcile.
     NotRestored,
-    /// ?
+    /// The chosen member did not become the leader in time.
     NotTransferred,
-    /// ?
+    /// The worker cannot write to the domain's path.
     NotWritable,
-    /// ?
+    /// This version of sdm does not support the operation.
     NotYet,
-    /// ?
+    /// An internal error caused the client to lose an endpoint's response.
     NoAnswer,
-    /// ?
+    /// The operation needs one live worker that can access both domains.
     NoCommonWorker,
-    /// ?
+    /// The domain has no catalog of its disks because sdm did not detach it.
     NoDomainCatalog,
-    /// ?
+    /// A worker connected, but sent no hello message in time.
     NoHello,
-    /// ?
+    /// The request needs a live worker, and there is none.
     NoLiveWorker,
-    /// ?
+    /// The directory is not a member's data directory.
     NoMember,
-    /// ?
+    /// The data directory is empty, and neither `--bootstrap` nor `--join` was given.
     NoMemberHere,
-    /// ?
+    /// The demo cannot find a free local port.
     NoPort,
-    /// ?
+    /// A child process could not be started.
     NoProcess,
-    /// ?
+    /// The member cannot reach a leader that has a majority of the voters.
     NoQuorum,
-    /// ?
+    /// The process could not start its async runtime.
     NoRuntime,
-    /// ?
+    /// An internal error started a transaction that has no work for a worker.
     NoShape,
-    /// ?
+    /// The domain or file system does not have enough free space.
     NoSpace,
-    /// ?
+    /// No other voter is reachable and up to date enough to become the leader.
     NoSuccessor,
-    /// ?
+    /// A process of the demo is not running.
     NoSuchProcess,
-    /// ?
+    /// There is no trash to purge.
     NoTrash,
-    /// ?
+    /// The status check found no live worker.
     NoWorker,
-    /// ?
+    /// No live worker may access the path.
     NoWorkerForPath,
-    /// ?
+    /// The member was started on an outdated copy of its data directory.
     OldCopy,
-    /// ?
+    /// `--die-with-parent` could not be set up, or the parent process has already exited.
     Orphaned,
-    /// ?
+    /// The domain belongs to another cluster or epoch of this pool.
     OtherClustersDomain,
-    /// ?
+    /// The disk moved to another domain while the lock request was waiting.
     OtherLocks,
-    /// ?
+    /// The path contains a domain of another sdm pool.
     OtherPoolsDomain,
-    /// ?
+    /// The request may or may not have been committed; repeat it with the same request id.
     OutcomeUnknown,
-    /// ?
+    /// The command could not write its output.
     OutputFailed,
-    /// ?
+    /// An assignment names a path outside the prefixes that the worker may access.
     OutOfReach,
-    /// ?
+    /// The domain's path does not exist on the worker's host.
     PathMissing,
-    /// ?
+    /// A disk's directory is missing from storage.
     PlacementMissing,
-    /// ?
+    /// The collection plan has already been applied.
     PlanApplied,
-    /// ?
+    /// Items of the collection plan have changed, so nothing was deleted.
     PlanChanged,
-    /// ?
+    /// The collection plan has expired.
     PlanExpired,
-    /// ?
+    /// The collection plan does not exist.
     PlanNotFound,
-    /// ?
+    /// A worker's I/O process exited unexpectedly.
     ProcessDied,
-    /// ?
+    /// A process of the demo exited unexpectedly.
     ProcessEnded,
-    /// ?
+    /// The qcow2 image has a backing file that is not allowed.
     Qcow2BackingFile,
-    /// ?
+    /// The qcow2 image is marked corrupt, or its tables are inconsistent.
     Qcow2Corrupt,
-    /// ?
+    /// The qcow2 image uses an external data file, which is not supported.
     Qcow2DataFile,
-    /// ?
+    /// The qcow2 image was not closed cleanly.
     Qcow2Dirty,
-    /// ?
+    /// The qcow2 image is encrypted, which is not supported.
     Qcow2Encrypted,
-    /// ?
+    /// The file is not a valid qcow2 image.
     Qcow2Invalid,
-    /// ?
+    /// The qcow2 image refers to data beyond the end of the file.
     Qcow2Truncated,
-    /// ?
+    /// The qcow2 image uses a feature or size that sdm does not support.
     Qcow2Unsupported,
-    /// ?
+    /// The membership change would leave no majority of reachable voters.
     QuorumWouldBeLost,
-    /// ?
+    /// The member stopped because of a fatal Raft error.
     RaftFailed,
-    /// ?
+    /// The export was aborted because no client read its data in time.
     ReaderGone,
-    /// ?
+    /// The operation requires a reason.
     ReasonMissing,
-    /// ?
+    /// Confirming that a host is down or has stopped writing requires a reason.
     ReasonNeeded,
-    /// ?
+    /// The reason is too long.
     ReasonTooLong,
-    /// ?
+    /// The member ended the reconciliation before it was complete.
     ReconciliationCut,
-    /// ?
+    /// The member was removed from the cluster.
     RemovedMember,
-    /// ?
+    /// A member cannot decode the leader's reply.
     ReplyUnreadable,
-    /// ?
+    /// The request id was not issued by this cluster.
     RequestIdForeign,
-    /// ?
+    /// The request id was already used for a different request.
     RequestIdReused,
-    /// ?
+    /// The request id or sequence number is too old for the cluster to remember its result.
     RequestTooOld,
-    /// ?
+    /// The transaction was open when the backup was taken, and the restore aborted it.
     Restored,
-    /// ?
+    /// The retention exceeds the maximum.
     RetentionTooLong,
-    /// ?
+    /// A gRPC call failed with a status that carries no sdm reason code.
     RpcFailed,
-    /// ?
+    /// A member cannot be replaced with itself.
     SameMember,
-    /// ?
+    /// The member bootstrapped a new cluster at an address that an existing cluster uses.
     SecondCluster,
-    /// ?
+    /// A member without a secret can listen only on a loopback address.
     SecretNeeded,
-    /// ?
+    /// `--listen` is not a loopback address, so a secret is required.
     SecretRequired,
-    /// ?
+    /// The worker's gRPC server could not start, or failed.
     ServerFailed,
-    /// ?
+    /// The session has expired or was closed.
     SessionExpired,
-    /// ?
+    /// The session is no longer being renewed, so its locks cannot be relied on.
     SessionLost,
-    /// ?
+    /// Releasing a session's lock requires the id of that session.
     SessionNotNamed,
-    /// ?
+    /// The operation would change a volume that other disks share.
     SharedVolume,
-    /// ?
+    /// The cluster has a single voter and tolerates no failure.
     SingleVoter,
-    /// ?
+    /// The worker was asked for a size that is zero or too large.
     SizeInvalid,
-    /// ?
+    /// The size of the data differs from the announced or recorded size.
     SizeMismatch,
-    /// ?
+    /// The size exceeds the maximum disk size.
     SizeTooLarge,
-    /// ?
+    /// The resize request gives both a new size and an increment.
     SizeTwice,
-    /// ?
+    /// The size is not a multiple of the sector size.
     SizeUnaligned,
-    /// ?
+    /// A check found that a volume's size differs from the catalog.
     SizeWrong,
-    /// ?
+    /// The size is zero or missing.
     SizeZero,
-    /// ?
+    /// The transfer of a Raft snapshot between members was interrupted or corrupted.
     SnapshotBroken,
-    /// ?
+    /// The disk already has a snapshot with this name.
     SnapshotExists,
-    /// ?
+    /// The disk has no such snapshot.
     SnapshotNotFound,
-    /// ?
+    /// A member could not store a Raft snapshot that it received.
     SnapshotNotStored,
-    /// ?
+    /// The member is already receiving a Raft snapshot.
     SnapshotUnderWay,
-    /// ?
+    /// The import was aborted because no client sent data in time.
     SourceGone,
-    /// ?
+    /// The source worker of a copy was ordered to stop sending.
     SourceStopped,
-    /// ?
+    /// The worker cannot read from the source worker of a copy.
     SourceUnreachable,
-    /// ?
+    /// The replicated state differs between members.
     StateDiverged,
-    /// ?
+    /// The worker stopped the operation before it finished.
     Stopped,
-    /// ?
+    /// I/O on the domain did not complete in time.
     StorageHangs,
-    /// ?
+    /// The file system lacks a feature that the operation needs.
     StorageUnsupported,
-    /// ?
+    /// The messages of a data stream are out of order, overlapping or too large.
     StreamInvalid,
-    /// ?
+    /// The cluster was restored from a backup and refuses changes until it is reconciled and released.
     Suspended,
-    /// ?
+    /// Linked clones still use the template.
     TemplateInUse,
-    /// ?
+    /// Templates are read-only.
     TemplateReadOnly,
-    /// ?
+    /// The worker has no running attempt with this transfer ticket.
     TicketUnknown,
-    /// ?
+    /// The command timed out, and the operation may still complete.
     TimedOut,
-    /// ?
+    /// The lock that the request runs under does not cover all the resources it needs.
     TokenDoesNotCover,
-    /// ?
+    /// Another transaction is already running under this lock.
     TokenInUse,
-    /// ?
+    /// The lock that the request runs under is no longer held.
     TokenStale,
-    /// ?
+    /// The cluster has reached its limit of attachments.
     TooManyAttachments,
-    /// ?
+    /// The member is already writing the maximum number of backups.
     TooManyBackups,
-    /// ?
+    /// A message on the lock stream contains too many calls.
     TooManyCalls,
-    /// ?
+    /// The volume is shared by too many disks for this operation.
     TooManyClones,
-    /// ?
+    /// The reconcile request names too many clusters.
     TooManyClusters,
-    /// ?
+    /// The cluster has reached its limit of disks, or the request names too many.
     TooManyDisks,
-    /// ?
+    /// The cluster has reached its limit of domains.
     TooManyDomains,
-    /// ?
+    /// The cluster has reached its limit of forgotten domains.
     TooManyForgotten,
-    /// ?
+    /// The lock table is full.
     TooManyLocks,
-    /// ?
+    /// The cluster has reached its limit of members.
     TooManyMembers,
-    /// ?
+    /// The cluster has reached its limit of sessions, or a keepalive names too many.
     TooManySessions,
-    /// ?
+    /// The cluster has reached its limit of open transactions.
     TooManyTransactions,
-    /// ?
+    /// A reconciliation command names too many volumes.
     TooManyVolumes,
-    /// ?
+    /// The cluster has reached its limit of workers.
     TooManyWorkers,
-    /// ?
+    /// The command line tool found no transaction with this id.
     TransactionNotFound,
-    /// ?
+    /// A transaction is still running under the lock.
     TransactionUnderLock,
-    /// ?
+    /// Another stream is already using this transfer ticket.
     TransferBusy,
-    /// ?
+    /// The transferred data failed verification.
     TransferDamaged,
-    /// ?
+    /// Reading or writing the local file of a transfer failed.
     TransferFailed,
-    /// ?
+    /// The transfer's attempt was stopped.
     TransferInterrupted,
-    /// ?
+    /// The trash contains no such disk.
     TrashNotFound,
-    /// ?
+    /// The request met a transient condition and can be repeated.
     TryAgain,
-    /// ?
+    /// The transaction has already committed and cannot be aborted.
     TxnCommitted,
-    /// ?
+    /// The transaction is making its final catalog changes and cannot be aborted.
     TxnEnding,
-    /// ?
+    /// A transaction is waiting for proof that a lost worker has stopped writing.
     TxnFencing,
-    /// ?
+    /// The transaction has already finished.
     TxnFinal,
-    /// ?
+    /// The merge in place has passed the point at which it can be aborted.
     TxnGoesForward,
-    /// ?
+    /// The transaction does not exist, or finished too long ago.
     TxnNotFound,
-    /// ?
+    /// The transaction is not waiting for a retry, or has not finished yet.
     TxnRunning,
-    /// ?
+    /// The transaction is waiting for locks, not for a retry.
     TxnWaitsForLocks,
-    /// ?
+    /// No endpoint can serve the request.
     Unavailable,
-    /// ?
+    /// The domain contains an unexpected entry, such as a symbolic link, a device or an unknown name.
     UnexpectedEntry,
-    /// ?
+    /// A worker's I/O process returned the wrong type of result.
     UnexpectedOutcome,
-    /// ?
+    /// The state machine returned the wrong type of reply.
     UnexpectedReply,
-    /// ?
+    /// The member does not support a call on the lock stream.
     UnknownCall,
-    /// ?
+    /// A check found a file or directory that the catalog does not know.
     UnknownName,
-    /// ?
+    /// The connection failed or broke, or no member answered.
     Unreachable,
-    /// ?
+    /// A check could not read the storage.
+    Unreadable,
+    /// The command line is invalid.
     Usage,
-    /// ?
+    /// The deleted disk cannot be restored because a volume that it shares has changed.
     VolumeChanged,
-    /// ?
+    /// Another process, such as QEMU, has the volume or file open.
     VolumeInUse,
-    /// ?
+    /// A volume is missing from storage or from the catalog.
     VolumeMissing,
-    /// ?
+    /// The volume does not exist.
     VolumeNotFound,
-    /// ?
+    /// The volume file has another hard link and must not be changed in place.
     VolumeShared,
-    /// ?
+    /// No disk uses the volume.
     VolumeUnused,
-    /// ?
+    /// The purge request must give either ids or `all`.
     WhatToPurge,
-    /// ?
+    /// The worker is already inspecting the maximum number of domains.
     WorkerBusy,
-    /// ?
+    /// The worker is drained and accepts no new work.
     WorkerDraining,
-    /// ?
+    /// The worker's connection to the member broke.
     WorkerGone,
-    /// ?
+    /// Attempts, transactions or attachments still refer to the worker.
     WorkerInUse,
-    /// ?
+    /// The operation is not allowed while the worker is live.
     WorkerLive,
-    /// ?
+    /// The worker has lost its session.
     WorkerLost,
-    /// ?
+    /// Another live worker has this name.
     WorkerNameInUse,
-    /// ?
+    /// The worker does not exist.
     WorkerNotFound,
-    /// ?
+    /// A member cannot connect to the worker.
     WorkerUnreachable,
-    /// ?
+    /// The caller and the server belong to different clusters.
     WrongCluster,
-    /// ?
+    /// The caller and the server are in different epochs of the cluster.
     WrongEpoch,
-    /// ?
+    /// The call reached, or came from, a different member or worker than expected.
     WrongPeer,
-    /// ?
+    /// The session is not the worker's most recent one.
     WrongSession,
-    /// ?
+    /// A worker reported a volume with a different size than requested.
     WrongSize,
-    /// ?
+    /// A worker reported different volumes than requested.
     WrongVolumes,
 }
 

@@ -1,6 +1,5 @@
-//! Request ids. Any UUID names a request; one that the cluster issued also carries the cluster's
-//! clock (a UUID of version 8: 48 bits of milliseconds, then random bits), so a late copy can be
-//! refused after its result was forgotten. What "late" means is the state's affair.
+//! Request ids that embed the cluster clock. Any UUID is a valid request id. One that the cluster issues is a version 8
+//! UUID whose first 48 bits are milliseconds, so a late retry can be refused after its result was forgotten.
 
 use crate::ids::TxnId;
 use uuid::Uuid;

@@ -1,6 +1,5 @@
-//! Refusals on the wire: google.rpc.Status with ErrorInfo (reason, hint), PreconditionFailure (one
-//! violation a blocker) and RequestInfo. Both directions stand here, so that they stay each other's
-//! inverse.
+//! Converts refusals to and from `google.rpc.Status`: `ErrorInfo` carries the reason and the hint, and
+//! `PreconditionFailure` carries one violation per blocker.
 
 use crate::reason::Reason;
 use crate::refusal::Blocker;
@@ -37,7 +36,7 @@ pub fn code_of(class: Class) -> Code {
     CODES.iter().find(|(of, _, _)| *of == class).map_or(Code::Unknown, |(_, code, _)| *code)
 }
 
-/// A word for a class, as it stands in JSON and in `Refusal` messages.
+/// The name of a class in JSON and in `v1::Refusal`.
 #[must_use]
 pub fn word_of(class: Class) -> &'static str {
     CODES.iter().find(|(of, _, _)| *of == class).map_or("internal", |(_, _, word)| *word)
@@ -71,9 +70,8 @@ pub fn to_status(refusal: &Refusal) -> Status {
     Status::with_error_details(code_of(refusal.class), refusal.message.clone(), details)
 }
 
-/// The refusal that a gRPC status carries. None when it has no details of ours: then nobody of sdm
-/// said it (a broken connection, a deadline of the way, a foreign server), and whether the call was
-/// carried out is not known.
+/// The refusal in a gRPC status. `None` means that the status did not come from sdm (a broken connection, a deadline,
+/// another server), so the call may or may not have taken effect.
 #[must_use]
 pub fn refusal_in(status: &Status) -> Option<Refusal> {
     let details = status.get_error_details();
@@ -97,18 +95,17 @@ pub fn refusal_in(status: &Status) -> Option<Refusal> {
     })
 }
 
-/// The refusal that a gRPC status carries, or one of our making when it carries none: UNREACHABLE
-/// for a connection that broke or was never there, RPC_FAILED for what a stranger said.
+/// Like [`refusal_in`], but falls back to UNREACHABLE for connection errors and to RPC_FAILED for all others.
 #[must_use]
 pub fn from_status(status: &Status) -> Refusal {
     refusal_in(status).unwrap_or_else(|| {
         let message = format!("{} ({:?})", status.message(), status.code());
         match status.code() {
-            // A connection that is reset in the middle of a call is any of these.
+            // A connection reset during a call can produce any of these codes.
             Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal => {
                 Refusal::new(Class::Unavailable, Reason::Unreachable, message)
             }
-            code => Refusal::new(class_of(code), "RPC_FAILED", message),
+            code => Refusal::new(class_of(code), Reason::RpcFailed, message),
         }
     })
 }
@@ -154,7 +151,7 @@ mod tests {
     use super::*;
 
     fn sample(class: Class) -> Refusal {
-        Refusal::new(class, "DISK_IN_USE", "disk web-01 cannot be deleted: job-3 copies it")
+        Refusal::new(class, Reason::Locked, "disk web-01 cannot be deleted: job-3 copies it")
             .hint("sdm job list")
             .blocker("job", "job-3", "copies it to nfs2")
             .blocker("lock", "17", "held since 4 s")
@@ -165,6 +162,9 @@ mod tests {
         for (class, _, _) in CODES {
             assert_eq!(from_status(&to_status(&sample(*class))), sample(*class));
             assert_eq!(Refusal::from(&v1::Refusal::from(&sample(*class))), sample(*class));
+            // `Text` always compares equal, so compare the display form too.
+            assert_eq!(from_status(&to_status(&sample(*class))).to_string(), sample(*class).to_string());
+            assert_eq!(Refusal::from(&v1::Refusal::from(&sample(*class))).to_string(), sample(*class).to_string());
         }
     }
 

@@ -1,6 +1,5 @@
-//! Fencing tokens and the names on storage that are derived from them. A token is drawn by the
-//! state (epoch of the cluster, index of the entry, ordinal within it), never repeats and never
-//! goes back; so do the names.
+//! Fencing tokens, and the names on storage that are derived from them. Tokens only increase, so neither a token nor a
+//! derived name is ever reused.
 
 use crate::ids::ClusterId;
 use crate::ids::DomainId;
@@ -17,7 +16,7 @@ pub struct Token {
     pub epoch: u64,
     /// Log index of the entry that gave it.
     pub index: u64,
-    /// Which one of that entry's.
+    /// Orders the tokens of one entry.
     pub ordinal: u32,
 }
 
@@ -30,9 +29,8 @@ impl Token {
         bytes
     }
 
-    /// The folder's name while an attempt with this token builds it. It begins with a dot, so
-    /// oVirt's globs never see it, and carries eight digits of the cluster's id, so two clusters
-    /// restored from one backup cannot meet under it.
+    /// The name of a directory while the attempt with this token builds it. The leading dot hides it from oVirt. Eight
+    /// digits of the cluster id keep two clusters restored from one backup from using the same name.
     #[must_use]
     pub fn dot_name(self, cluster: ClusterId) -> String {
         let digest = cluster.uuid().simple().to_string();
@@ -51,7 +49,7 @@ impl Token {
         DomainId::derive("domain", &[cluster.uuid().as_bytes(), &self.bytes()])
     }
 
-    /// A secret that belongs to this token: who has not seen the entry's entropy cannot guess it.
+    /// A transfer secret for this token. It cannot be guessed without the log entry's entropy.
     #[must_use]
     pub fn ticket(self, entropy: &[u8; 16], purpose: &str) -> Vec<u8> {
         let mut hasher = blake3::Hasher::new_derive_key("sdm 2026 transfer tickets");
@@ -68,7 +66,6 @@ impl fmt::Display for Token {
     }
 }
 
-/// The text is not a token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a token (epoch-index-ordinal)")]
 pub struct NotAToken {

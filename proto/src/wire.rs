@@ -1,4 +1,4 @@
-//! The generated messages and services.
+//! The messages and services generated from the `.proto` files.
 
 #![allow(missing_docs, reason = "generated from the documented .proto files")]
 #![allow(clippy::all, reason = "generated code")]
@@ -8,9 +8,8 @@ pub mod v1 {
     tonic::include_proto!("sdm.v1");
 }
 
-/// What members and workers speak among themselves. Not promised to anybody else.
+/// The protocol between members and workers. It is not a public API.
 pub mod internal {
-    /// Its first and only version.
     pub mod v1 {
         tonic::include_proto!("sdm.internal.v1");
     }

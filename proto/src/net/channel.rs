@@ -1,6 +1,5 @@
-//! gRPC channels and servers with the settings that every connection needs: a connect timeout and
-//! HTTP/2 pings, because a channel without them stays blocked for good after a partition; window
-//! and frame sizes for streams of file pieces.
+//! Builds gRPC channels and servers with the shared settings: a connect timeout, HTTP/2 pings that detect partitions,
+//! and window and frame sizes for file streams.
 
 use super::transport::Transport;
 use crate::limits;

@@ -1,5 +1,5 @@
-//! TCP connections that a process accepts: no more than leave it descriptors for everything else, and none that says
-//! nothing. Whoever has no descriptor left for its log has to end.
+//! TCP listener that caps open connections, so that the log never runs out of file descriptors, and closes connections
+//! that send no first byte in time.
 
 use super::transport::Connection;
 use super::transport::Incoming;
@@ -23,37 +23,36 @@ use tokio::sync::Semaphore;
 use tokio::time::Sleep;
 
 /// Descriptors that accepted connections leave free: for the log, snapshots, calls to others and I/O processes.
-const KEPT_FREE: u64 = 256;
+const RESERVED_DESCRIPTORS: u64 = 256;
 
 /// Connections that are accepted however few descriptors there are.
-const AT_LEAST: u64 = 64;
+const CONNECTIONS_MIN: u64 = 64;
 
-/// How long a new connection may say nothing. A caller begins with HTTP/2's preface, and only after it are there pings.
-const FIRST_WORD_WITHIN: Duration = Duration::from_secs(10);
+/// Timeout for a connection's first byte. HTTP/2 pings start only after the client's preface.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Pause after a connection could not be accepted: most reasons last for a while.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How many connections this process may accept. It is first given as many descriptors as it may have: what a process
-/// begins with, often 1,024, is meant for programs that use `select`.
+/// Raises the soft limit on open files to the hard limit, and returns how many connections may be accepted.
 pub(crate) fn connections_max() -> usize {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // Should that fail, it keeps what it began with, which is read next.
+    // On failure the old limit stays, and is read below.
     _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let most = files.saturating_sub(KEPT_FREE).max(AT_LEAST);
+    let most = files.saturating_sub(RESERVED_DESCRIPTORS).max(CONNECTIONS_MIN);
     usize::try_from(most).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
 }
 
-/// Accepts connections, so many at the same time; further ones wait until one ends.
+/// Accepts up to `most` connections at a time. Further ones wait.
 pub(crate) fn accept(listener: TcpListener, most: usize) -> Incoming {
     let slots = Arc::new(Semaphore::new(most));
     Box::pin(futures_util::stream::unfold((listener, slots), |(listener, slots)| async move {
-        // Nobody closes it.
+        // The semaphore is never closed.
         let slot = Arc::clone(&slots).acquire_owned().await.ok()?;
         let accepted = listener.accept().await.and_then(|(stream, peer)| {
             stream.set_nodelay(true)?;
-            let silent_until = Some(Box::pin(tokio::time::sleep(FIRST_WORD_WITHIN)));
+            let silent_until = Some(Box::pin(tokio::time::sleep(FIRST_BYTE_TIMEOUT)));
             Ok(Connection::new(Accepted { stream, silent_until, _slot: slot }, peer.to_string()))
         });
         if accepted.is_err() {
@@ -65,7 +64,7 @@ pub(crate) fn accept(listener: TcpListener, most: usize) -> Incoming {
 
 struct Accepted {
     stream: TcpStream,
-    /// Until it has said something.
+    /// Cleared after the first read.
     silent_until: Option<Pin<Box<Sleep>>>,
     _slot: OwnedSemaphorePermit,
 }
@@ -79,7 +78,7 @@ impl AsyncRead for Accepted {
             *silent_until = None;
             return read;
         }
-        let silent = || io::Error::new(io::ErrorKind::TimedOut, "it said nothing");
+        let silent = || io::Error::new(io::ErrorKind::TimedOut, "the client sent no data in time");
         until.as_mut().poll(cx).map(|()| Err(silent()))
     }
 }
@@ -134,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_says_nothing_is_hung_up_on_and_who_has_spoken_is_not() {
+    async fn only_a_connection_that_never_sends_times_out() {
         let (address, mut incoming) = listening(2).await;
         let _silent = TcpStream::connect(address).await.unwrap();
         let mut accepted = incoming.next().await.unwrap().unwrap();
@@ -146,7 +145,7 @@ mod tests {
         caller.flush().await.unwrap();
         tokio::task::yield_now().await;
         assert_eq!(accepted.read_u8().await.unwrap(), 7);
-        let waited = tokio::time::timeout(10 * FIRST_WORD_WITHIN, accepted.read_u8()).await;
+        let waited = tokio::time::timeout(10 * FIRST_BYTE_TIMEOUT, accepted.read_u8()).await;
         assert!(waited.is_err(), "it may be silent from then on: {waited:?}");
     }
 }

@@ -1,4 +1,9 @@
-//! The net modules.
+//! Network connections.
+//!
+//! - `transport`: the `Transport` trait and its TCP implementation.
+//! - `listener`: limits on accepted TCP connections.
+//! - `channel`: gRPC channels and servers with the shared settings.
+//! - `simulated`: an in-memory network for tests.
 
 mod channel;
 mod listener;

@@ -1,5 +1,4 @@
-//! The simulated side of the transport: hosts in one process, joined by memory. A test cuts and
-//! heals links; a cut breaks what is open, as a reset would, and refuses what is new.
+//! An in-memory `Transport` for tests. Cutting a link resets its open connections and refuses new ones.
 
 use super::transport::Connection;
 use super::transport::Incoming;

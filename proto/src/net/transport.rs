@@ -1,5 +1,4 @@
-//! The transport seam: byte connections to an address and from a listener. What is spoken over
-//! them, and with which deadlines, is decided above (`channel`).
+//! The `Transport` trait, which provides byte connections, and its TCP implementation.
 
 use super::listener;
 use futures_util::future::BoxFuture;
@@ -12,7 +11,6 @@ use tokio::io::AsyncRead;
 use tokio::io::AsyncWrite;
 use tokio::io::ReadBuf;
 
-/// What a connection is made of.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
@@ -29,8 +27,7 @@ impl Connection {
     }
 }
 
-/// Connections that a listener accepted. An item is an error when accepting one failed; the
-/// listener goes on.
+/// Accepted connections. The stream continues after an error.
 pub type Incoming = BoxStream<'static, io::Result<Connection>>;
 
 /// How connections are made.

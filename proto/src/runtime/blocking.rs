@@ -1,5 +1,4 @@
-//! The blocking pool seam: where short blocking work of a member or a supervisor runs (its own
-//! small files, never a domain's path). A simulation has no threads, so its side runs in place.
+//! Runs short blocking work on a process's own files, never on a domain. Simulations have no threads and run it inline.
 
 /// Where blocking closures run.
 #[derive(Debug, Clone, Copy, Default)]
@@ -12,10 +11,7 @@ pub enum BlockingPool {
 }
 
 impl BlockingPool {
-    /// Runs the closure and answers with its value.
-    ///
-    /// # Errors
-    /// The closure panicked or the runtime is shutting down.
+    /// Runs `work`. Fails if it panics or the runtime is shutting down.
     pub async fn run<T, F>(self, work: F) -> std::io::Result<T>
     where
         T: Send + 'static,

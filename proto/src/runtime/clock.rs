@@ -1,6 +1,5 @@
-//! The clock seam: monotonic milliseconds, and sleeping until one of them. The real side counts the
-//! time a machine was suspended too (CLOCK_BOOTTIME), because a lease runs out during it. Wall
-//! clocks are shown to people and never compared, so they are no part of it.
+//! Monotonic clocks. The real one uses `CLOCK_BOOTTIME`, because leases also expire while a machine is suspended.
+//! Wall-clock time is only displayed and never compared.
 
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
@@ -21,8 +20,7 @@ pub trait Clock: Send + Sync + std::fmt::Debug + 'static {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BootClock;
 
-/// A suspended machine wakes with its timers late by the time it slept; looking again this often
-/// bounds how late a sleeper notices.
+/// Timers do not run during a suspend, so a long sleep checks the clock again this long before its end.
 const RECHECK: Duration = Duration::from_secs(1);
 
 impl Clock for BootClock {
@@ -61,7 +59,7 @@ impl Default for SimulatedClock {
 }
 
 impl SimulatedClock {
-    /// Moves the clock forward and wakes whoever slept until a time that has come.
+    /// Advances the clock and wakes the sleepers that are due.
     pub fn advance(&self, by_ms: u64) {
         let now = self.now_ms.fetch_add(by_ms, Ordering::SeqCst) + by_ms;
         self.moved.send_replace(now);
@@ -77,8 +75,7 @@ impl Clock for SimulatedClock {
         let mut moved = self.moved.subscribe();
         let now_ms = Arc::clone(&self.now_ms);
         Box::pin(async move {
-            // The sender lives in every clone of the clock; when all are gone, nobody can ever
-            // wake this sleeper, and it stays asleep as it should.
+            // Once every clone of the clock is dropped, time cannot advance, so the sleep never ends.
             if moved.wait_for(|_| now_ms.load(Ordering::SeqCst) >= at_ms).await.is_err() {
                 std::future::pending::<()>().await;
             }

@@ -1,4 +1,8 @@
-//! The runtime modules.
+//! Operating system services.
+//!
+//! - `clock`: the monotonic clock, real or simulated.
+//! - `blocking`: where blocking work runs.
+//! - `sync_check`: detects a file system that failed during an fsync.
 
 mod blocking;
 mod clock;

@@ -1,9 +1,8 @@
-//! Whether a file system still serves: what members and workers ask after each sync before they tell anybody that
-//! something is durable.
+//! Checks that a file system is still working after an fsync, before the data is reported as durable.
 //!
-//! A sync that is under way while its file system gives up, because it cannot write its journal, may return without an
-//! error although what it was for is lost; XFS syncs a folder without an error even long after. From that moment on it refuses
-//! what would change something, and to ask for a change that changes nothing costs some microseconds (docs/adr/0011).
+//! If a file system shuts down because it cannot write its journal, an fsync in progress can succeed although the data
+//! is lost. XFS even reports success for later directory syncs. It does refuse all modifications from then on, so these
+//! functions request one that changes nothing. That takes a few microseconds.
 
 use rustix::fs::fremovexattr;
 use rustix::fs::fstat;
@@ -12,27 +11,22 @@ use rustix::io::pwrite;
 use std::io;
 use std::os::fd::AsFd;
 
-/// One that nobody sets.
+/// An attribute that is never set.
 const ATTRIBUTE: &str = "user.sdm.served";
 
-/// Asks the file system of a file that is open for writing: XFS refuses to tell its length, ext4 to write no bytes.
-///
-/// # Errors
-/// It gave up: nothing that was written since is known to be there.
+/// Fails if the file system of `file`, which must be open for writing, has shut down. XFS then fails `fstat`, and ext4
+/// fails an empty write.
 pub fn file_is_served(file: impl AsFd) -> io::Result<()> {
     fstat(&file)?;
     pwrite(&file, &[], 0)?;
     Ok(())
 }
 
-/// Asks the file system of a folder: both refuse to remove an attribute, which is not there.
-///
-/// # Errors
-/// It gave up, or was made read-only.
+/// Fails if the directory's file system has shut down or become read-only.
 pub fn folder_is_served(folder: impl AsFd) -> io::Result<()> {
     match fremovexattr(folder, ATTRIBUTE) {
         Err(error @ (Errno::IO | Errno::ROFS)) => Err(error.into()),
-        // That there is none, or that the file system knows no attributes, is an answer.
+        // A missing attribute, or no support for attributes, shows that the file system works.
         _ => Ok(()),
     }
 }
