@@ -128,11 +128,7 @@ impl DomainInventory {
             }
             Kind::DotName => {
                 self.counts.dot_names += 1;
-                self.add_item(
-                    "temporary directory of an unfinished creation or deletion",
-                    name,
-                    "being built or deleted when it was left".to_owned(),
-                );
+                self.add_item("dot-name", name, "temporary directory of an unfinished creation or deletion".to_owned());
             }
             Kind::Other => {
                 self.counts.others += 1;
@@ -182,7 +178,7 @@ impl DomainInventory {
 
     /// Call after the last page. Reports every placement that was not found as missing.
     pub(crate) fn finish(mut self, state: &State) -> Self {
-        for (placement, disk) in std::mem::add_page(&mut self.expected) {
+        for (placement, disk) in std::mem::take(&mut self.expected) {
             self.missing.push(disk);
             self.add_item(
                 "missing",

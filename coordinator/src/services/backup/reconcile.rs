@@ -277,7 +277,7 @@ impl Reconciliation {
             match ask(worker, address).await {
                 Ok(answer) => return Ok(answer),
                 Err(refusal) => {
-                    tracing::warn!(%worker, domain = %domain.name, %refusal, "a worker failed to read or adopt the domain");
+                    tracing::warn!(%worker, domain = %domain.name, %refusal, "a call to a worker failed");
                     last = Some(refusal);
                 }
             }
@@ -305,8 +305,8 @@ fn unread(domain: &Domain) -> v1::DomainReading {
 /// Reports a domain that was entering or leaving the catalog when the backup was made.
 fn left_out(domain: &Domain) -> v1::DomainReading {
     let (directory, local) = (format!("{}/{}", domain.path, domain.id), if domain.local { " --local" } else { "" });
-    let message = "the domain was being attached, detached or forgotten when the backup was made: it is removed from the \
-         catalog after the release, and its storage is not changed";
+    let message = "the domain was being attached, detached or forgotten when the backup was made: it is removed from \
+         the catalog after the release, and its storage is not changed";
     let hint = format!(
         "after that, attach the domain if its ownership mark says that it was released: `sdm domain attach \
              {directory}{local}`"

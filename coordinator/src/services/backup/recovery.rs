@@ -95,9 +95,6 @@ impl Recovery {
     }
 
     /// Adopts what can be adopted, unless it is a dry run, and reports every disk that has an unknown placement.
-    ///
-    /// # Errors
-    /// The cluster does not answer.
     pub(crate) async fn run(
         self,
         core: &Core,

@@ -113,7 +113,7 @@ impl DomainCheck {
             match self.ask(&(worker, address), request.clone()).await {
                 Ok(answer) => return Ok((answer.findings, worker)),
                 Err(refusal) => {
-                    tracing::warn!(%worker, domain = %self.domain.name, %refusal, "a worker failed to check the domain");
+                    tracing::warn!(%worker, domain = %self.domain.name, %refusal, "a domain check failed");
                     last = Some(refusal);
                 }
             }
@@ -208,10 +208,9 @@ pub(crate) fn present_finding(
         Some(Reason::FormatWrong | Reason::SizeWrong) => {
             "check the storage and restore the file from a backup".to_owned()
         }
-        "the guest crashed, and no action is needed: QEMU rebuilds the refcounts when a guest starts, and \
-             sdm rebuilds them before it freezes or changes the volume; do not repair the file by hand" => {
-            "its guest crashed, and nothing needs to be done: QEMU rebuilds the refcounts when a guest \
-                         starts, and sdm does before it freezes or changes the volume; do not repair the file by hand"
+        Some(Reason::NotClosed) => {
+            "the guest crashed, and no action is needed: QEMU rebuilds the refcounts when a guest starts, and \
+             sdm rebuilds them before it freezes or changes the volume; do not repair the file by hand"
                 .to_owned()
         }
         _ if finding.foreign_volume => {

@@ -198,7 +198,7 @@ async fn read_catalog(
     }
     let owners = state.workers.values().filter(|worker| worker.takes_work() && worker.owns_path(&request.path));
     let owners = worker_call::addresses(owners);
-    let nobody = || {
+    let no_owner = || {
         Refusal::new(
             Class::Precondition,
             Reason::NoWorkerForPath,
@@ -206,7 +206,7 @@ async fn read_catalog(
         )
         .hint("start a worker whose --reach covers the path (sdm worker list)")
     };
-    let mut last = nobody();
+    let mut last = no_owner();
     for (worker, address) in owners {
         let (domain_id, path, local) = (id.to_string(), request.path.clone(), request.local);
         let inspect = wire::InspectDomainRequest {
@@ -242,8 +242,8 @@ fn parse_catalog(state: &State, id: DomainId, page: &wire::InspectDomainResponse
         let before = restored.is_some_and(|at| at.ancestors.iter().any(|id| id.to_string() == page.cluster_id));
         let hint = if before {
             format!(
-                "this cluster was restored from a backup of that cluster, which still owns the domain; if that cluster is \
-                 gone, import each disk: {IMPORT_CHAIN_HINT}"
+                "this cluster was restored from a backup of that cluster, which still owns the domain; if that cluster \
+                 is gone, import each disk: {IMPORT_CHAIN_HINT}"
             )
         } else {
             "detach the domain from that cluster first: sdm domain maintenance NAME, sdm domain detach NAME".to_owned()

@@ -112,7 +112,7 @@ fn in_garbage(state: &State, text: &str) -> Vec<Object> {
     let is_disk = |disk: &Disk| disk.name.as_str() == word || Some(disk.id.uuid()) == id;
     let is_meant = |row: &&Garbage| {
         (may_be("disk") && row.trash.as_ref().is_some_and(|kept| is_disk(&kept.disk)))
-            || (may_be("placement") && row.placement.is_some_and(|folder| Some(folder.uuid()) == id))
+            || (may_be("placement") && row.placement.is_some_and(|placement| Some(placement.uuid()) == id))
             || (may_be("domain") && row.place.whole_domain && Some(row.place.domain.uuid()) == id)
     };
     state.garbage.values().filter(is_meant).map(|row| Object::Garbage(row.id)).take(super::parts::NAMED_MAX).collect()
@@ -312,9 +312,9 @@ mod tests {
         let mut sample = Sample::with_disk();
         let disk = sample.disk("web-01").clone();
         let trash = sample.delete_to_trash("web-01");
-        let (id, folder) = (disk.id, disk.placement);
+        let (id, placement) = (disk.id, disk.placement);
         let words = ["web-01".into(), "disk/web-01".into(), id.to_string(), format!("disk/{id}")];
-        for text in words.into_iter().chain([folder.to_string(), format!("placement/{folder}")]) {
+        for text in words.into_iter().chain([placement.to_string(), format!("placement/{placement}")]) {
             assert_eq!(find(&sample.state, &text), Ok(vec![Object::Garbage(trash)]), "{text}");
         }
         assert_eq!(find(&sample.state, "domain/web-01").unwrap_err().reason, "NOTHING_KNOWN");

@@ -138,7 +138,7 @@ impl Scan {
             match self.list_through(&worker).await {
                 Ok(listing) => return Ok((listing, worker.0)),
                 Err(refusal) => {
-                    tracing::warn!(worker = %worker.0, domain = %self.domain.name, %refusal, "a worker failed to list the domain");
+                    tracing::warn!(worker = %worker.0, domain = %self.domain.name, %refusal, "a listing failed");
                     last = Some(refusal);
                 }
             }

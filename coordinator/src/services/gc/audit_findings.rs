@@ -340,7 +340,7 @@ mod tests {
             (name.clone(), seen),
             (token.dot_name(sample.state.cluster_id()), ListedEntry::DotName(token)),
         ]);
-        // Listed while its attempt goes on.
+        // Listed while its attempt is running.
         let found = compare(&before, &sample, &listing, &listing);
         assert!(found.orphans.is_empty(), "{:?}", kinds(&found));
         // Against a state from before the attempt, both would be orphans. That is why the state is read last.
@@ -414,7 +414,7 @@ mod tests {
             assert_eq!(told(newer, txn), "later");
         }
         let older = Token { epoch, index: 1, ordinal: 9 };
-        assert_eq!(told(older, forgotten), "unknown", "whether it won nobody will ever know");
+        assert_eq!(told(older, forgotten), "unknown", "its outcome can never be known");
         assert_eq!(told(Token { epoch: epoch + 1, ..older }, forgotten), "unknown");
         assert_eq!(told(Token { epoch: epoch + 1, ..newer }, forgotten), "unknown");
     }
