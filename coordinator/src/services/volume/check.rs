@@ -22,10 +22,7 @@ use sdm_state::tables::txn::Spec;
 use std::time::Duration;
 
 /// Findings that do not keep a guest from using the disk. QEMU repairs an image that was not closed.
-const HARMLESS: [Reason; 3] = [Reason::MetadataWrong, Reason::UnknownName, Reason::NotClosed];
-
-/// The finding for a volume that a process has open for writing.
-const IN_USE: &str = "IN_USE";
+const HARMLESS: [Reason; 4] = [Reason::MetadataWrong, Reason::UnknownName, Reason::NotClosed, Reason::InUse];
 
 /// How many findings a refusal names.
 const NAMED_MAX: usize = 8;
@@ -128,7 +125,7 @@ async fn refuse_writer(
     worker: WorkerId,
     findings: &[wire::PlacementFinding],
 ) -> Result<(), Refusal> {
-    let Some(found) = findings.iter().find(|finding| finding.reason == IN_USE) else { return Ok(()) };
+    let Some(found) = findings.iter().find(|finding| finding.reason == Reason::InUse) else { return Ok(()) };
     // A transaction that started during the test may be the writer.
     let after = Call::begin(core).read().await?;
     let Some(disk) = before.disks.get(&disk).filter(|_| is_testable(before, spec) && is_testable(&after.state, spec))
@@ -149,7 +146,7 @@ async fn refuse_damaged(
     mut findings: Vec<wire::PlacementFinding>,
     consequence: &str,
 ) -> Result<(), Refusal> {
-    let is_harmless = |code: &String| code == IN_USE || HARMLESS.iter().any(|reason| code == reason);
+    let is_harmless = |code: &String| HARMLESS.iter().any(|reason| code == reason);
     // With a foreign volume on top, the catalog's leaf is a frozen layer that must not be written.
     findings.retain(|finding| finding.foreign_volume || !is_harmless(&finding.reason));
     if findings.is_empty() {
