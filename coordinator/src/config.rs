@@ -19,48 +19,44 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// How a member starts. If the data directory already holds a member, all three mean `Resume`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// Founds a new cluster.
+    /// Creates a new cluster.
     Bootstrap,
     /// Joins the cluster that the member at this `host:port` belongs to.
     Join(String),
-    /// Goes on as the member that the folder holds.
+    /// Resumes the member in the data directory.
     Resume,
 }
 
-/// What a member is told when it starts.
+/// The startup settings of a member.
 #[derive(Clone, Debug)]
 pub struct MemberConfig {
-    /// Its name, unique in the cluster.
+    /// The member's name, unique in the cluster.
     pub name: Name,
-    /// `host:port` to listen at; the only port that is opened.
+    /// The `host:port` to listen on. The member opens no other port.
     pub listen: String,
-    /// `host:port` at which others reach it; the bound address when not given.
+    /// The `host:port` that peers connect to. Defaults to the bound address.
     pub advertise: Option<String>,
-    /// Its folder.
     pub data_dir: PathBuf,
-    /// How it begins.
     pub start: Start,
     /// Stays a learner: it never votes.
     pub stay_learner: bool,
-    /// The cluster's secret. Without one it listens on loopback only.
+    /// The cluster secret. Without one, the member listens only on loopback.
     pub secret: ClusterSecret,
     /// How connections are made.
     pub transport: Arc<dyn Transport>,
-    /// What leases and deadlines are counted on.
+    /// The clock for leases and deadlines.
     pub clock: Arc<dyn Clock>,
-    /// Raft's timers.
     pub timing: RaftTiming,
-    /// When the log is cut. Other figures than the usual ones are for tests, whose logs are short.
+    /// When to snapshot and purge the log. Only tests change the default.
     pub log_cut: LogCut,
-    /// The highest feature level that it supports. A lower one than this build's is for tests: it is then a member of an
-    /// earlier build, as far as the others know.
+    /// The highest feature level to report. Tests lower it to simulate an older build.
     pub feature_level_max: u32,
     /// Takes the place of `data_dir`, for simulations.
     pub disk: Option<MemberDisk>,
 }
 
 impl MemberConfig {
-    /// A member on the real clock, network and disk, without a secret, that becomes a voter.
+    /// Creates the settings of a voter that uses the real clock, network and disk, and no secret.
     #[must_use]
     pub fn new(name: Name, listen: impl Into<String>, data_dir: impl Into<PathBuf>, start: Start) -> Self {
         Self {

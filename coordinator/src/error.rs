@@ -10,32 +10,25 @@ use sdm_raft_store::identity::IdentityError;
 use std::io;
 use std::path::PathBuf;
 
-/// Why a member did not start or could not go on.
+/// Why a member failed to start or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
-    /// The folder cannot be a member's.
+    /// The data directory cannot be opened.
     #[error(transparent)]
     Folder(#[from] OpenFolderError),
-    /// Who the folder's member is cannot be read or written.
+    /// The identity file cannot be read or written.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// What the member has to do next cannot be read or written.
+    /// The setup marker or the start counter cannot be read or written.
     #[error("cannot {operation} {file} in the data directory: {source}")]
-    Pending {
-        /// What was tried.
-        operation: &'static str,
-        /// The file.
-        file: &'static str,
-        /// Why not.
-        source: io::Error,
-    },
+    Pending { operation: &'static str, file: &'static str, source: io::Error },
     /// Log or snapshots cannot be used.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// An empty folder, and nobody said what to do with it.
+    /// The data directory is empty, and neither `--bootstrap` nor `--join` was given.
     #[error("the data directory {} does not contain a member", .0.display())]
     NothingThere(PathBuf),
-    /// The folder is another member's.
+    /// The data directory belongs to a member with another name.
     #[error("the data directory belongs to member {found}, not {asked}")]
     AnotherName {
         /// The name in the folder.
@@ -43,33 +36,27 @@ pub enum MemberError {
         /// The name that was given.
         asked: String,
     },
-    /// The identity is there, and what it voted and acknowledged is not.
+    /// The identity exists, but the record of its votes and acknowledged entries does not.
     #[error("the data directory has a member identity, but its Raft log is missing")]
     LogGone,
-    /// Without a secret, beyond loopback.
+    /// The listen address is not loopback, and there is no secret.
     #[error("refusing to listen on {0} without a cluster secret: it is not a loopback address")]
     Exposed(String),
-    /// Others could not reach it.
+    /// The advertised address has no usable host or port.
     #[error("other members cannot reach this member at {0}")]
     NotReachable(String),
     /// The port cannot be opened.
     #[error("cannot listen on {address}: {source}")]
-    Listen {
-        /// Where.
-        address: String,
-        /// Why not.
-        source: io::Error,
-    },
+    Listen { address: String, source: io::Error },
     /// The server ended by itself.
     #[error("the member's gRPC server stopped: {0}")]
     Serve(String),
-    /// The cluster refused for good.
+    /// The cluster refused this member permanently.
     #[error("{0}")]
     Refused(Refusal),
     /// Raft's settings do not fit together.
     #[error("invalid Raft settings: {0}")]
     Settings(String),
-    /// The disk failed.
     #[error(transparent)]
     Disk(#[from] FatalError),
     /// Raft ended, and the disk is not the reason.
@@ -79,8 +66,7 @@ pub enum MemberError {
 
 const FOLDER_HINT: &str = "restarting does not fix this: check the data directory and its disk, or replace the member";
 
-/// One rule for whatever reads a folder, a member as well as who looks into it: damage is told apart from
-/// what a newer version wrote, and from a disk or a host that is in the way.
+/// Classifies an unreadable file as corrupt, written by a newer version, or blocked by an I/O error.
 fn unusable(is_damage: bool, is_newer: bool) -> Class {
     match (is_damage, is_newer) {
         (true, _) => Class::Aborted,
@@ -90,7 +76,7 @@ fn unusable(is_damage: bool, is_newer: bool) -> Class {
 }
 
 impl MemberError {
-    /// As a refusal: for a program the class, for people what to do next.
+    /// Converts the error to a refusal with a class, a reason code and a hint.
     #[must_use]
     pub fn refusal(&self) -> Refusal {
         let (class, reason, hint) = match self {

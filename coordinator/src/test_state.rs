@@ -32,7 +32,6 @@ use sdm_state::tables::workers::DomainSight;
 use sdm_state::tables::workers::Worker;
 use sdm_state::tables::workers::WorkerIdentity;
 
-/// The world.
 pub(crate) struct Sample {
     pub(crate) state: State,
     index: u64,
@@ -90,7 +89,6 @@ impl Sample {
         sample
     }
 
-    /// The same with the disk.
     pub(crate) fn with_disk() -> Self {
         let mut sample = Self::new();
         sample.make_disk("web-01");
@@ -159,7 +157,6 @@ impl Sample {
         self.apply(Command::CloseSession(session));
     }
 
-    /// A worker's session.
     pub(crate) fn session(&self, label: &str) -> SessionRef {
         let id = self.worker(label).session.unwrap();
         self.state.sessions.get(&id).unwrap().reference()

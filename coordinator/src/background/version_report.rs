@@ -77,8 +77,7 @@ async fn raise(core: &Core) {
     }
 }
 
-/// Who keeps the cluster at its level while others support a higher one: that level, and their names
-/// and versions.
+/// Returns the highest level that any member supports, and the members that keep the cluster below it.
 pub(crate) fn held_back(state: &State) -> Option<(u32, Vec<String>)> {
     let highest = state.members.values().map(|member| member.feature_level_max).max()?;
     let low = state.members.values().filter(|member| member.feature_level_max < highest);

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Callers that wait for a round. Past it, callers wait for a place.
+/// The queue length. Further callers wait for a free slot.
 const WAITING_MAX: usize = 4096;
 
 pub(crate) struct Waiter<Q, A> {
@@ -17,7 +17,7 @@ pub(crate) struct Waiter<Q, A> {
     answer: oneshot::Sender<Result<A, Refusal>>,
 }
 
-/// Where callers ask.
+/// The callers' end of the queue.
 pub(crate) struct Coalescer<Q, A> {
     queue: mpsc::Sender<Waiter<Q, A>>,
 }
@@ -26,13 +26,12 @@ pub(crate) struct Coalescer<Q, A> {
 pub(crate) type Waiters<Q, A> = mpsc::Receiver<Waiter<Q, A>>;
 
 impl<Q, A> Coalescer<Q, A> {
-    /// Both ends.
     pub fn new() -> (Self, Waiters<Q, A>) {
         let (queue, waiters) = mpsc::channel(WAITING_MAX);
         (Self { queue }, waiters)
     }
 
-    /// Asks in the next round. None: the deadline passed, or the member is closing.
+    /// Joins the next round. Returns `None` if the deadline passes or the member shuts down.
     pub async fn ask(&self, question: Q, deadline: Instant) -> Option<Result<A, Refusal>> {
         let (answer, answered) = oneshot::channel();
         let asking = async {
@@ -66,7 +65,7 @@ where
             }
             let outcome = round(questions, deadline).await;
             for answer in answers {
-                // Whoever gave up meanwhile needs no answer.
+                // The caller may have timed out.
                 let _ = answer.send(outcome.clone());
             }
         }

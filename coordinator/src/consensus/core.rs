@@ -37,7 +37,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// What became of a proposal.
+/// The result of a proposal.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposed {
     /// Log index of its entry.
@@ -52,9 +52,8 @@ pub struct Core {
     pub(crate) inner: Handle,
 }
 
-/// What leads to the parts of the handle. Behind it the compiler need not look at them again for every future that
-/// holds a handle while it waits, and the types of openraft and of the state are deep (docs/adr/0021). For the
-/// same reason the futures of [`Core`] are boxed.
+/// Hides `Inner` behind a trait object. Otherwise the compiler walks the deep openraft and state types again for every
+/// future that holds a [`Core`], which slows the build. The futures of [`Core`] are boxed for the same reason.
 #[derive(Clone)]
 pub(crate) struct Handle(Arc<dyn Parts>);
 
@@ -102,7 +101,6 @@ pub(crate) struct Inner {
     pub renewals: Coalescer<Vec<SessionRef>, Renewal>,
     pub reachability: Reachability,
     pub local: LocalIdentity,
-    /// Held by whoever changes the membership.
     pub membership: tokio::sync::Mutex<()>,
     pub stop_reason: StopReason,
     pub closing: CancellationToken,
@@ -118,9 +116,8 @@ impl std::fmt::Debug for Core {
 }
 
 impl Core {
-    /// Proposes through the leader (this member or one hop) and waits for the answer of `apply`.
-    /// While no leader is known the request is held. Afterwards [`Core::view`] on this member
-    /// contains the entry.
+    /// Proposes a command through the leader and returns the reply of `apply`. Waits while no leader is known.
+    /// Afterwards [`Core::view`] on this member contains the entry.
     ///
     /// # Errors
     /// COMMAND_TOO_LARGE; NO_QUORUM when the deadline passed (the command may still be applied:
@@ -130,8 +127,7 @@ impl Core {
         Box::pin(crate::consensus::propose::propose(self, command, deadline))
     }
 
-    /// The same for whom the answer says all: this member may not have applied the entry yet, which at a
-    /// follower takes until the leader's next message.
+    /// Like [`Core::propose`], but does not wait until this member has applied the entry.
     ///
     /// # Errors
     /// As [`Core::propose`], MEMBER_BEHIND excepted.
@@ -156,8 +152,8 @@ impl Core {
         Box::pin(crate::consensus::read::read(self, deadline))
     }
 
-    /// Renews sessions at the leader; answers with those that it renewed. Their lease counts from
-    /// the moment this was called. The others are unknown, expired, or about to be.
+    /// Renews sessions at the leader and returns the renewed ones, whose leases count from this call. The others are
+    /// unknown, expired or expiring.
     ///
     /// # Errors
     /// NO_QUORUM when the deadline passed.
@@ -169,38 +165,36 @@ impl Core {
         Box::pin(crate::consensus::keepalive::keep_alive(self, sessions, deadline))
     }
 
-    /// What this member has applied: perhaps old, never wrong.
+    /// Returns the locally applied state, which may be stale.
     #[must_use]
     pub fn view(&self) -> Arc<StateView> {
         self.inner.view.load()
     }
 
-    /// Changes whenever something was applied: the index of the last entry.
+    /// Watches the index of the last applied entry.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Option<u64>> {
         self.inner.view.changes()
     }
 
-    /// Watches one row of the applied state: a lock set, or a transaction with its step or job. It is not woken by what
-    /// happens to others, so any number of requests may wait.
+    /// Watches one lock set, or one transaction with its step or job. Changes to other rows do not wake the watcher, so
+    /// waiting requests stay cheap.
     #[must_use]
     pub fn watch_row(&self, row: Touched) -> RowWatch {
         self.inner.view.watch_row(row)
     }
 
-    /// This member's name.
     #[must_use]
     pub fn member_name(&self) -> &Name {
         &self.inner.name
     }
 
-    /// How often connections to the leader were refused here while a majority still had it.
+    /// Counts how often the leader refused this member's connections while a majority still reached it.
     #[must_use]
     pub fn refused_alone(&self) -> u64 {
         self.inner.reachability.refused_alone()
     }
 
-    /// This member's id.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.inner.node_id
@@ -218,13 +212,12 @@ impl Core {
         self.inner.peers.transport()
     }
 
-    /// The cluster's secret.
     #[must_use]
     pub fn secret(&self) -> &ClusterSecret {
         self.inner.peers.secret()
     }
 
-    /// Who this member is to others.
+    /// The identity that this member presents to peers.
     #[must_use]
     pub fn identity(&self) -> &OwnIdentity {
         self.inner.peers.identity()

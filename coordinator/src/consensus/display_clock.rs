@@ -13,13 +13,13 @@ struct Anchor {
     seen_at_ms: u64,
 }
 
-/// What this member knows of the clock's course.
+/// Extrapolates the cluster clock between log entries.
 #[derive(Debug, Default)]
 pub(crate) struct DisplayClock(Mutex<Anchor>);
 
 impl DisplayClock {
-    /// The clock as it is shown `now_ms`, given what was applied. It runs on for no longer than one
-    /// entry may move the clock: without a quorum the cluster's time stands still.
+    /// Returns the display time at `now_ms`. It runs ahead by at most `run_on_max_ms`, because cluster time stops
+    /// without a quorum.
     pub fn at(&self, clock_ms: u64, run_on_max_ms: u64, now_ms: u64) -> u64 {
         let mut anchor = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if clock_ms > anchor.clock_ms {
@@ -37,8 +37,7 @@ impl Core {
     }
 }
 
-/// Looks at each entry when it is applied, so that nobody's question is the first to see it. Ends
-/// with the member.
+/// Updates the anchor as each entry is applied, so that it does not depend on when a request arrives.
 pub(crate) async fn run(core: Core) {
     let mut applied = core.watch();
     let looking = async {

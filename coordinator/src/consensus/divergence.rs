@@ -16,11 +16,10 @@ use sdm_state::tables::state_hashes::hex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Pause after a hash that could not be entered.
+/// The pause after a failed hash report.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How long a write is held while states differ and a voter that might decide has not entered its
-/// hash: it does so within a round trip, or it is down.
+/// How long a write waits for the hash of a voter that could break a tie. A live voter reports within a round trip.
 const UNDECIDED: Duration = Duration::from_secs(2);
 
 /// Characters of a hash that tell it from others, for people.
@@ -35,7 +34,7 @@ pub(crate) async fn run(core: Core) {
     }
 }
 
-/// Whether nothing is known against this state.
+/// Whether no reported hash contradicts this member's state.
 pub(crate) fn agrees(view: &StateView) -> bool {
     verdict(view) == Verdict::Agrees
 }
@@ -44,7 +43,7 @@ fn verdict(view: &StateView) -> Verdict {
     view.state.hash_verdict(|| view.membership.membership().voter_ids().collect())
 }
 
-/// Looks at what was entered, after every change.
+/// Checks the reported hashes after every applied entry.
 async fn watch_verdict(core: &Core) {
     let mut applied = core.watch();
     let mut logged = None;
@@ -69,7 +68,7 @@ async fn watch_verdict(core: &Core) {
     }
 }
 
-/// Enters the last hash, unless that was done.
+/// Reports the latest state hash, unless it is already recorded.
 async fn report_hashes(core: &Core) {
     let mut applied = core.watch();
     loop {
@@ -97,10 +96,10 @@ async fn report_hashes(core: &Core) {
     }
 }
 
-/// Lets a command through to the log, perhaps only after a moment.
+/// Checks that a command may be appended. May wait briefly for a missing hash.
 ///
 /// # Errors
-/// STATE_DIVERGED. From a member that has parted as something to try again: another one will lead.
+/// `STATE_DIVERGED`. It is retryable if only this member has diverged, because another member will become the leader.
 pub(crate) async fn check(core: &Core, command: &Command) -> Result<(), WriteError> {
     if command.passes_a_split() || agrees(&core.view()) {
         return Ok(());

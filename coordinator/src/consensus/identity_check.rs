@@ -66,7 +66,7 @@ fn is_fatal(refusal: &Refusal) -> bool {
     refusal.reason == Reason::RemovedMember || refusal.reason == Reason::OldCopy
 }
 
-/// What a member says of itself when it checks in.
+/// What a member reports about itself at a check-in.
 #[derive(Debug, Default)]
 pub(crate) struct LocalIdentity {
     /// Drawn when its folder became a member.
@@ -79,7 +79,7 @@ pub(crate) struct LocalIdentity {
     pub begin: LogAtStart,
 }
 
-/// What a folder held when its process started.
+/// The contents of the data directory when the process started.
 #[derive(Debug, Default)]
 pub(crate) struct LogAtStart {
     /// Index of the last entry; None: there was none, and no snapshot.
@@ -90,7 +90,7 @@ pub(crate) struct LogAtStart {
     pub unapplied_starts: BTreeMap<NodeId, u64>,
 }
 
-/// Who knows nothing against it.
+/// The members that answered a check-in without an objection.
 #[derive(Debug, Default)]
 struct Responses {
     answered: BTreeSet<NodeId>,
@@ -114,7 +114,7 @@ fn request(core: &Core, is_start: bool) -> CheckInRequest {
     }
 }
 
-/// Waits until enough of the others know nothing against this process. `via`: one more to ask.
+/// Waits until enough members have no objection to this process. `via` is an extra address to ask.
 ///
 /// # Errors
 /// `REMOVED_MEMBER`, `OLD_COPY`: it must not go on.
@@ -164,7 +164,7 @@ fn are_enough(own: NodeId, voters: &[BTreeSet<NodeId>], responses: &Responses) -
     }
 }
 
-/// The others that know nothing against it.
+/// Checks in with all other members and collects their responses.
 async fn ask_all(
     core: &Core,
     via: Option<&str>,
@@ -240,7 +240,6 @@ fn of_another_cluster(via: &str, theirs: &Refusal) -> Refusal {
     )
 }
 
-/// Asks one.
 async fn ask(
     core: &Core,
     id: Option<NodeId>,
@@ -272,11 +271,8 @@ fn old_copy(core: &Core, id: NodeId, why: &str) -> Refusal {
 }
 
 /// This member's answer to another one.
-///
-/// # Errors
-/// What that one must not go on for. (The guard in front has refused it if it was removed.)
 pub(crate) async fn answer(core: &Core, request: &CheckInRequest) -> Result<CheckInResponse, Refusal> {
-    // Before anything that takes time: who has heard enough waits only a moment for what speaks against it.
+    // Verify before the slow quorum check, because a caller with enough responses waits only briefly for objections.
     verify_peer(core, request)?;
     note_address(core, request);
     let confirmed = request.confirm && is_followed(core).await && {
@@ -289,7 +285,7 @@ pub(crate) async fn answer(core: &Core, request: &CheckInRequest) -> Result<Chec
     Ok(CheckInResponse { node_id: core.node_id(), leader_id, leader_address, confirmed })
 }
 
-/// Refuses whoever must not go on, as far as this member knows.
+/// Refuses a peer that was removed or runs on an old copy of its data directory.
 fn verify_peer(core: &Core, request: &CheckInRequest) -> Result<(), Refusal> {
     let id = request.node_id;
     let view = core.view();
@@ -314,7 +310,7 @@ fn verify_peer(core: &Core, request: &CheckInRequest) -> Result<(), Refusal> {
     refuse_short_log(core, request)
 }
 
-/// Where it is now. It may not be heard by the leader before that knows the new address.
+/// Records a peer's new address. The leader cannot reach the peer until it knows that address.
 fn note_address(core: &Core, request: &CheckInRequest) {
     let id = request.node_id;
     if request.address.is_empty() {
@@ -361,8 +357,8 @@ fn is_short(own: LeaderId, acknowledged: u64, request: &CheckInRequest) -> bool 
     acknowledged > request.last_index && voted <= own
 }
 
-/// Looks now and then whether this process is still a member, and tells the cluster of its start and its
-/// address. Returns when it must not go on.
+/// Periodically reports this start and address, and checks in with a peer. Returns the reason when this process must
+/// stop.
 pub(crate) async fn monitor(core: &Core) -> Refusal {
     let mut leadership = core.inner.leadership.clone();
     let mut turn = 0;
@@ -389,8 +385,8 @@ pub(crate) async fn monitor(core: &Core) -> Refusal {
     }
 }
 
-/// Tells the cluster what it does not know yet. Only with a seat that is committed: a start that was
-/// reported means that there was one.
+/// Reports this start and address if they are new. Only a committed Raft member reports, because the reconciler takes a
+/// reported start as proof of admission.
 async fn report(core: &Core) {
     let local = &core.inner.local;
     let starts = local.starts.load(Ordering::Acquire);

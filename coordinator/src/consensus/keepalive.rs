@@ -41,7 +41,7 @@ use tokio::time::Instant;
 #[derive(Clone, Debug)]
 pub(crate) struct Renewal {
     sessions: Arc<BTreeSet<SessionRef>>,
-    /// What the leader had applied by then; 0 of a leader that does not say so.
+    /// The leader's applied index at the renewal.
     index: u64,
 }
 
@@ -63,7 +63,7 @@ struct Lease {
 }
 
 impl Lease {
-    /// One that was promised for so long, now. Its holder's clock may run slower than this member's.
+    /// A lease granted now, with a margin because the holder's clock may run slower.
     fn given(now_ms: u64, ttl_ms: u64) -> Self {
         let kept_ms =
             if failpoint::skips("plant.lease-without-margin") { ttl_ms } else { limits::lease_kept_ms(ttl_ms) };
@@ -227,8 +227,8 @@ impl Leases {
 
 /// See `Core::keep_alive`.
 ///
-/// A member that hears the leader, and gets none of its entries, keeps nobody: what waits for a worker, and who broke a
-/// lock, would be told to nobody for as long as it is so.
+/// Waits until this member has applied what the leader had. A member that receives no entries must not keep sessions
+/// alive, because their holders would never learn of new work or of broken locks.
 pub(crate) async fn keep_alive(
     core: &Core,
     sessions: Vec<SessionRef>,
@@ -247,7 +247,7 @@ pub(crate) async fn keep_alive(
     }
 }
 
-/// One round, for `rounds::drive`: all keepalives that wait, in one request to the leader.
+/// Sends all waiting keepalives to the leader in one request, for `coalesce::drive`.
 pub(crate) async fn round(core: Core, asked: Vec<Vec<SessionRef>>, deadline: Instant) -> Result<Renewal, Refusal> {
     let sessions: BTreeSet<SessionRef> = asked.into_iter().flatten().collect();
     let sessions: Vec<SessionRef> = sessions.into_iter().collect();

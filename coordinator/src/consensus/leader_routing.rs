@@ -29,16 +29,13 @@ const RETRY_MAX: Duration = Duration::from_millis(500);
 /// Where the leader is.
 #[derive(Clone, Debug)]
 pub(crate) enum Leader {
-    /// This member.
     Here(LeaderId),
-    /// Another one.
     There(NodeId, MemberNode),
 }
 
-/// What one try gave.
+/// The result of one try.
 #[derive(Debug)]
 pub(crate) enum Attempt<T> {
-    /// It is done.
     Done(T),
     /// It is refused for good.
     Refused(Refusal),
@@ -47,10 +44,9 @@ pub(crate) enum Attempt<T> {
 }
 
 impl<T> Attempt<T> {
-    /// Of a call to another member. What cannot be answered now is tried again; the rest is final.
-    /// A status that no member gave (a connection that broke in the middle) says nothing about the
-    /// call, and every call here may be repeated. Nor does somebody else who listens at the leader's address:
-    /// its host may have lost its folder, and the next leader is about to be elected.
+    /// Classifies the result of a call to another member. Every such call is idempotent, so transport errors and
+    /// temporary refusals are retried. So is a refusal by a different process at the leader's address: that host may
+    /// have lost its data directory, and a new leader is about to be elected.
     pub fn of_call(outcome: Result<Response<T>, Status>) -> Self {
         match outcome {
             Ok(response) => Self::Done(response.into_inner()),
@@ -62,7 +58,6 @@ impl<T> Attempt<T> {
         }
     }
 
-    /// Of a refusal.
     pub fn of_refusal(refusal: Refusal) -> Self {
         match refusal.class {
             Class::Unavailable | Class::Timeout => Self::Again(refusal),
@@ -87,7 +82,7 @@ pub(crate) fn not_leader(core: &Core) -> Refusal {
         .hint("retry the request; members find the leader automatically")
 }
 
-/// This process has an id but no seat in the cluster yet, or lost it.
+/// Refuses requests while this process is not in the Raft membership.
 fn refuse_outsider(core: &Core) -> Result<(), Refusal> {
     if core.inner.leadership.borrow().seats.contains_key(&core.node_id()) {
         return Ok(());
@@ -106,7 +101,7 @@ fn leader_of(core: &Core, leadership: &Leadership) -> Option<Leader> {
     }
 }
 
-/// How much of the time up to this deadline is for finding out who is missing, if it comes to that.
+/// The part of the time until `deadline` that is reserved for finding out which members are unreachable.
 pub(crate) fn report_time(deadline: Instant) -> Duration {
     PING_TIME.min(deadline.saturating_duration_since(Instant::now()) / 4)
 }
@@ -133,7 +128,7 @@ where
         unless_stopping(core, tokio::time::timeout_at(deadline - report_time, trying)).await?
     };
     match outcome {
-        // Said of whoever called the leader: of this member, not of whoever asked here.
+        // The refusal is about this member, not about its client.
         Ok(Err(refusal)) if refusal.reason == Reason::RemovedMember => {
             let told = stopping_because(core, &refusal);
             core.inner.stop_reason.set(refusal);
@@ -144,7 +139,7 @@ where
     }
 }
 
-/// Kind of the blockers that say where else to ask; their id is an address.
+/// The kind of blocker whose id is another address to try.
 pub(crate) const REDIRECT_BLOCKER: &str = "ask";
 
 /// Waits for this, unless this member must not go on.
@@ -159,7 +154,7 @@ pub(crate) async fn unless_stopping<T>(core: &Core, waiting: impl Future<Output 
     }
 }
 
-/// This member must not go on, which concerns nobody who asks it: another one answers.
+/// A retryable refusal that redirects the client to the other members.
 fn stopping_because(core: &Core, reason: &Refusal) -> Refusal {
     let message = format!("member {} is stopping: {}", core.member_name(), reason.message);
     let refusal = Refusal::new(Class::Unavailable, Reason::MemberStopping, message).hint("try another endpoint");
@@ -213,7 +208,7 @@ where
     }
 }
 
-/// Raft has ended on this member, or is about to: where that has a reason, it is told, and who answers instead.
+/// The refusal for a member that is shutting down, with the reason if there is one.
 pub(crate) fn stopping(core: &Core) -> Refusal {
     if let Some(reason) = core.inner.stop_reason.get() {
         return stopping_because(core, &reason);

@@ -22,7 +22,7 @@ pub(crate) struct RaftMember {
     pub voter: bool,
 }
 
-/// Who leads whom. Each request takes a copy, which shares what is large.
+/// The leader and the membership as this member knows them. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leadership {
     /// The term that this member has seen last.

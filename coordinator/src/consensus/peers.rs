@@ -66,7 +66,6 @@ struct Shared {
 pub(crate) struct Peers(Arc<Shared>);
 
 impl Peers {
-    /// Nobody yet.
     pub fn new(transport: Arc<dyn Transport>, secret: ClusterSecret, identity: OwnIdentity) -> Self {
         Self(Arc::new(Shared {
             transport,
@@ -157,7 +156,7 @@ impl Peers {
         Ok(limited(MemberServiceClient::new(channel)))
     }
 
-    /// The same at an address of which it is not known who listens there. Not cached.
+    /// Like `member`, for an address whose member id is unknown. Not cached.
     pub fn unknown_member(&self, address: &str) -> Result<MemberServiceClient<PeerChannel>, Refusal> {
         let channel = channel(&self.0.transport, address).map_err(|error| bad_address(&error))?;
         let credentials = CallCredentials::internal(self.0.secret.clone(), self.0.identity.clone(), "");

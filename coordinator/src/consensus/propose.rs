@@ -61,7 +61,7 @@ impl From<WriteError> for Refusal {
 /// See `Core::propose`.
 pub(crate) async fn propose(core: &Core, command: Command, deadline: Instant) -> Result<Proposed, Refusal> {
     let proposed = propose_answer(core, command, deadline).await?;
-    // The leader applied it; whoever asked here shall find it here.
+    // Wait for the local apply, so that the caller can read its own write.
     applied_here(core, proposed.index, deadline).await?;
     Ok(proposed)
 }
@@ -109,7 +109,7 @@ async fn propose_boxed(core: &Core, command: Box<Command>, deadline: Instant) ->
     .await
 }
 
-/// Of so many bytes for the command alone.
+/// Refuses a command that exceeds the size limit.
 fn refuse_large(bytes: usize) -> Result<(), Refusal> {
     if bytes <= limits::COMMAND_BYTES_MAX {
         return Ok(());

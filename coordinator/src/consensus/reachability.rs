@@ -33,15 +33,14 @@ pub(crate) struct Ping {
     pub answer: Result<PingResponse, Refusal>,
 }
 
-/// A verdict counts as old news within this time after it ...
+/// How long a finding of lost quorum stays valid.
 const LOST_LATELY: Duration = Duration::from_secs(2);
 
-/// ... when whoever got it had waited at least this long, longer than an election, or when it only
-/// confirmed an earlier one.
+/// The wait, longer than an election, after which a failed request counts as a finding of lost quorum.
 const LOST_AFTER: Duration = Duration::from_secs(5);
 
-/// How long the next request is held then. A command asks twice or more, and its user shall not wait
-/// anew each time. A leader that is found meanwhile is asked all the same.
+/// How long a request waits for a leader while that finding is valid. A CLI command makes several requests and should
+/// not wait the full timeout for each.
 const HELD_WHEN_LOST: Duration = Duration::from_millis(1500);
 
 fn is_lately(at: Instant, now: Instant) -> bool {
@@ -150,7 +149,7 @@ fn named(name: &str, id: NodeId) -> String {
     format!("{name} (id {id})")
 }
 
-/// The refusal for want of a leader that a quorum follows. `last` is what the last try met.
+/// Builds the `NO_QUORUM` refusal. `last` is the error of the last try.
 pub(crate) async fn no_quorum(core: &Core, waited: Duration, last: Option<&Refusal>, time: Duration) -> Refusal {
     let pings = core.inner.reachability.recent(core, time).await;
     let leadership = core.inner.leadership.borrow().clone();
@@ -172,7 +171,7 @@ pub(crate) async fn no_quorum(core: &Core, waited: Duration, last: Option<&Refus
         named(core.member_name().as_str(), core.node_id()),
     );
     core.inner.reachability.judged(reached < needed, waited, Instant::now());
-    // Somebody else may listen where the leader should, which no start of a member mends.
+    // Another process may be listening at the leader's address, which starting a member would not fix.
     let other = last.filter(|last| last.class == Class::Denied && !last.hint.is_empty());
     let other = other.map_or_else(String::new, |last| format!("{}; ", last.hint));
     let mut refusal = Refusal::new(Class::Unavailable, Reason::NoQuorum, message).hint(format!(

@@ -69,7 +69,7 @@ pub(crate) async fn confirmed(core: &Core, deadline: Instant) -> Result<LogId, R
     }
 }
 
-/// One round, for `rounds::drive`.
+/// Runs one read round, for `coalesce::drive`.
 pub(crate) async fn round(core: Core, deadline: Instant) -> Result<LogId, Refusal> {
     at_leader(&core, deadline, |leader| {
         let core = &core;

@@ -4,7 +4,7 @@
 use sdm_proto::refusal::Refusal;
 use tokio::sync::watch;
 
-/// A place for the reason. The first one stays.
+/// Holds the first reason to stop.
 #[derive(Debug)]
 pub(crate) struct StopReason(watch::Sender<Option<Refusal>>);
 

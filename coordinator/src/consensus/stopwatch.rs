@@ -36,8 +36,7 @@ impl Stopwatch {
         self.running.send_replace(Some(Anchor { leader, base_ms: clock_ms, started_at_ms, paused: false }));
     }
 
-    /// Lets no time pass until the next stamp, and gives none up to then to it either: while nobody
-    /// knows which state is right, nothing may fall due by it.
+    /// Pauses until the next call of `stamp`, so that nothing expires while the members' states disagree.
     pub fn pause(&self) {
         self.running.send_if_modified(|running| {
             if let Some(running) = running.as_mut() {

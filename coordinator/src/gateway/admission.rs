@@ -20,18 +20,13 @@ use sdm_state::command::SessionRef;
 /// A worker that was let in.
 #[derive(Debug)]
 pub(super) struct Admitted {
-    /// Who.
     pub worker: WorkerId,
-    /// Its session.
     pub session: SessionRef,
     /// What it is told first.
     pub welcome: Welcome,
 }
 
 /// Lets a worker in.
-///
-/// # Errors
-/// Another cluster's, a name in use, no quorum.
 pub(super) async fn admit(core: &Core, hello: CheckedHello) -> Result<Admitted, Refusal> {
     let call = Call::begin(core);
     let view = call.read().await?;
@@ -68,8 +63,8 @@ pub(super) async fn admit(core: &Core, hello: CheckedHello) -> Result<Admitted, 
     Ok(admitted(core, &answered.view.state, worker, session))
 }
 
-/// Has the leader count a session's lease from now on: the worker counts its own from its hello, and
-/// must never believe in it for longer than the leader does.
+/// Restarts the lease at the leader. The worker counts its lease from its hello, and must never assume that it lasts
+/// longer than the leader does.
 async fn renew(call: &Call<'_>, session: SessionRef) -> Result<(), Refusal> {
     if call.keep_alive(session).await? {
         return Ok(());

@@ -73,7 +73,7 @@ type Outgoing = Result<GatewayMessage, Status>;
 /// What a worker reads.
 pub(super) type Stream = ReceiverStream<Outgoing>;
 
-/// Everything a worker is to do and to look at.
+/// The assignments and domains that a worker is sent.
 #[derive(Clone, Debug, PartialEq)]
 struct FullSet {
     assignments: Vec<Assignment>,
@@ -82,7 +82,7 @@ struct FullSet {
     domains: [u64; 4],
 }
 
-/// Something that was waited for.
+/// The result of a background operation.
 enum Finished {
     Ping { sequence: u64, acknowledged: bool },
     Report { token: Token, answer: Result<Proposed, Refusal> },
@@ -99,7 +99,6 @@ enum Event {
     Close(&'static str),
 }
 
-/// The connection.
 pub(super) struct Connection {
     core: Core,
     worker: WorkerId,
@@ -136,7 +135,7 @@ struct Goodbye {
     closing: bool,
 }
 
-/// That the connection is over, with what the worker is told if it still listens.
+/// The end of the connection, with an optional last message for the worker.
 struct Closed(Option<Box<Outgoing>>);
 
 impl Connection {
@@ -351,7 +350,7 @@ impl Connection {
         self.underway.push(Box::pin(async move { Finished::Domains(delivery.await) }));
     }
 
-    /// Once everything that a worker said before its goodbye is told on.
+    /// Closes the session once all reports from before the goodbye have been proposed.
     fn begin_closing(&mut self) {
         let told = self.reports.is_empty();
         let Some(goodbye) = self.goodbye.as_mut().filter(|goodbye| told && !goodbye.closing) else { return };

@@ -14,9 +14,6 @@ use tokio::time::Instant;
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Proposes until there is an answer.
-///
-/// # Errors
-/// The command can never be proposed.
 pub(super) async fn deliver(core: Core, command: Command) -> Result<Proposed, Refusal> {
     loop {
         let deadline = Instant::now() + limits::CALL_TIMEOUT;

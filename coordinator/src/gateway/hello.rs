@@ -24,7 +24,6 @@ const PREFIX_BYTES_MAX: usize = 1024;
 /// A hello that was found to be well-formed.
 #[derive(Debug)]
 pub(super) struct CheckedHello {
-    /// Who it is.
     pub identity: WorkerIdentity,
     /// The cluster it remembers; empty at its first start.
     pub cluster_id: String,
@@ -33,9 +32,6 @@ pub(super) struct CheckedHello {
 }
 
 /// Waits for the hello and checks it.
-///
-/// # Errors
-/// It does not come, is something else, or something in it is wrong.
 pub(super) async fn first_message(
     inbound: &mut Streaming<v1::WorkerMessage>,
     caller: Option<&Caller>,

@@ -40,14 +40,12 @@ use tonic::Response;
 use tonic::Status;
 use tonic::Streaming;
 
-/// The service.
 #[derive(Clone)]
 pub struct WorkerGateway {
     core: Core,
 }
 
 impl WorkerGateway {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { core }

@@ -14,7 +14,6 @@ use sdm_state::assignments::Order;
 use sdm_state::assignments::Target;
 use sdm_state::tables::catalog::Volume;
 
-/// An assignment.
 pub(super) fn assignment(assignment: &Assignment) -> v1::Assignment {
     v1::Assignment {
         token: assignment.token.to_string(),

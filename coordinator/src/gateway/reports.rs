@@ -33,24 +33,14 @@ const BLOCKERS_MAX: usize = 32;
 /// A message that makes no sense.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum BadReport {
-    /// The attempt's name.
     #[error("invalid attempt token in a report: {0}")]
     Token(#[from] NotAToken),
-    /// Nothing in it.
     #[error("the report for attempt {0} has no outcome that this member understands")]
     Empty(Token),
-    /// An id.
     #[error("{what}: {source}")]
-    Id {
-        /// Of what.
-        what: &'static str,
-        /// Why not.
-        source: sdm_proto::ids::NotAnId,
-    },
-    /// A hash.
+    Id { what: &'static str, source: sdm_proto::ids::NotAnId },
     #[error("a BLAKE3 hash must be 32 bytes long, not {0}")]
     Hash(usize),
-    /// A chain.
     #[error("the report lists {0} volumes, but the limit is {VOLUMES_MAX}")]
     TooManyVolumes(usize),
 }
@@ -58,11 +48,9 @@ pub(super) enum BadReport {
 /// A report that was understood.
 #[derive(Debug, PartialEq)]
 pub(super) struct ParsedReport {
-    /// On which attempt.
     pub token: Token,
     /// Its number, the same in a repetition.
     pub sequence: u64,
-    /// What happened.
     pub report: Report,
 }
 
@@ -88,7 +76,7 @@ pub(super) fn report(message: v1::Report, clock_ms: u64) -> Result<ParsedReport,
     Ok(ParsedReport { token, sequence: message.sequence, report })
 }
 
-/// A piece of a domain's catalog, as others wrote it: what does not read is refused by whoever looked.
+/// Parses one part of a domain's catalog. A parse error becomes a refusal of the attempt.
 fn catalog_report(done: &v1::Done, clock_ms: u64) -> Report {
     let bad = |why: String| {
         let message = format!("cannot parse a part of the domain's catalog: {}", cut(why));

@@ -42,7 +42,6 @@ pub(crate) fn new_identity(name: &Name) -> Identity {
     }
 }
 
-/// A new UUID.
 pub(crate) fn random_uuid() -> Uuid {
     uuid::Builder::from_random_bytes(rand::random()).into_uuid()
 }

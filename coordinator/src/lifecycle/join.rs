@@ -48,9 +48,6 @@ const ADMIT_TIME: Duration = Duration::from_secs(60);
 const ASK_TIME: Duration = Duration::from_secs(2);
 
 /// Asks for an id until it gets one.
-///
-/// # Errors
-/// The cluster refuses for good.
 pub(crate) async fn ask_for_id(
     peers: &Peers,
     name: &Name,
@@ -90,7 +87,7 @@ pub(crate) async fn ask_for_id(
     identity(name, incarnation, &response)
 }
 
-/// Where a member that stops says that others are.
+/// Returns the address that a stopping member redirects to.
 fn redirect_address(refusal: &Refusal) -> Option<String> {
     let stops = refusal.reason == Reason::MemberStopping;
     refusal.blockers.iter().find(|blocker| stops && blocker.kind == REDIRECT_BLOCKER).map(|blocker| blocker.id.clone())
@@ -114,9 +111,6 @@ fn identity(name: &Name, incarnation: Uuid, response: &JoinResponse) -> Result<I
 }
 
 /// Asks to be admitted until it is done: as a learner, then as a voter unless it stays one.
-///
-/// # Errors
-/// The cluster refuses for good.
 pub(crate) async fn ask_for_admission(core: &Core, via: &str, stay_learner: bool) -> Result<String, MemberError> {
     let request = AdmitRequest { node_id: core.node_id(), stay_learner };
     let asking = until_answered("be admitted", async || {
@@ -197,13 +191,13 @@ async fn until_answered<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<T, R
             Err(refusal) if is_retryable(&refusal) => refusal,
             Err(refusal) => return Err(MemberError::Refused(refusal)),
         };
-        // The operator shall see why it waits, whenever he looks, and not each try.
+        // Log each new cause, and repeat it periodically instead of on every try.
         let is_news = said.as_ref().is_none_or(|(at, last)| *last != refusal.reason || at.elapsed() >= LOG_INTERVAL);
         if is_news {
             tracing::warn!(reason = refusal.reason, "cannot {what} yet, retrying: {refusal}");
             said = Some((Instant::now(), refusal.reason));
         }
-        // Members that were started together shall not ask together for ever.
+        // Jitter keeps members that started together from retrying in lockstep.
         let jitter = f64::from(rand::random::<u8>()) / 512.0;
         tokio::time::sleep(pause.mul_f64(0.75 + jitter)).await;
         pause = (pause * 2).min(RETRY_MAX);

@@ -39,20 +39,13 @@ use tonic_health::server::HealthReporter;
 /// How long the leadership's hand-over and the calls that are open may go on when the member closes.
 const CLOSE_TIME: Duration = Duration::from_secs(4);
 
-/// Runs a member until it is told to stop or cannot go on. When it returns, its folder can be
-/// opened again.
-///
-/// # Errors
-/// Whatever keeps it from being a member; see `MemberError::refusal` for what to do.
+/// Runs a member until `shutdown` completes or the member fails. On return, the data directory can be opened again.
 pub async fn run(config: MemberConfig, shutdown: impl Future<Output = ()> + Send) -> Result<(), MemberError> {
     run_with(config, shutdown, |_| ()).await
 }
 
-/// The same; hands out the member's core once this process is a member. Whoever keeps it keeps the
-/// folder from being opened again.
-///
-/// # Errors
-/// As `run`.
+/// Like [`run`], but passes the [`Core`] to `ready` once this process is a member. The data directory stays locked
+/// while a clone of it exists.
 pub async fn run_with(
     config: MemberConfig,
     shutdown: impl Future<Output = ()> + Send,
@@ -122,7 +115,7 @@ async fn run_on(
     outcome
 }
 
-/// What is still to be done before this is a member, written down before it is begun.
+/// Determines the remaining setup step and records it before it starts.
 async fn next_step(
     config: &MemberConfig,
     disk: &MemberDisk,
@@ -180,7 +173,7 @@ fn host_of(address: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Without a secret anybody who reaches the port rules the storage.
+/// Without a secret, any client that reaches the port would control the storage.
 fn refuse_exposed(config: &MemberConfig) -> Result<(), MemberError> {
     let host = host_of(&config.listen);
     let loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
@@ -205,7 +198,7 @@ async fn serve(gate: ReadinessGate, incoming: Incoming, closing: CancellationTok
     serving.await.map_err(|error| MemberError::Serve(error.to_string()))
 }
 
-/// A member on its way.
+/// The state of a member from startup to shutdown.
 struct Member {
     config: MemberConfig,
     disk: MemberDisk,
@@ -227,7 +220,7 @@ impl Member {
     ) -> Result<(), MemberError> {
         let own = OwnIdentity::default();
         let peers = Peers::new(self.config.transport.clone(), self.config.secret.clone(), own.clone());
-        // Whoever was started before may have voted: what is in its folder may be old.
+        // A restarted member may have voted before, and its data directory may be an old copy.
         let is_restart = known.is_some();
         let identity = match (known, &pending) {
             (Some(identity), _) => identity,
@@ -267,8 +260,7 @@ impl Member {
             // One that returns and waits for the others shows what it knows meanwhile.
             let becoming = become_member(core.clone(), &identity, &self.address, pending, &self.setup_marker);
             let mut becoming = std::pin::pin!(becoming);
-            // Removed by an entry that nobody knew to be committed when it asked, it would wait for its seat for ever: once
-            // the others have a leader they tell.
+            // A removal may commit after the first check-in. Without further check-ins, the member would wait forever.
             let mut staying = std::pin::pin!(identity_check::monitor(&core));
             loop {
                 tokio::select! {
@@ -355,7 +347,7 @@ async fn become_member(
     Ok(())
 }
 
-/// The way from a process that runs to one that votes and takes entries.
+/// Verifies and counts this start, then lets the member vote and accept entries.
 struct Activation {
     core: Core,
     gate: ReadinessGate,

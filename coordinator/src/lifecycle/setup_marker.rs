@@ -18,18 +18,17 @@ const TEMPORARY: &str = "identity.json.pending.tmp";
 /// A larger file is not ours.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// What is still to be done.
+/// The setup that is still unfinished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SetupStep {
     /// This member founds its cluster.
     Founding,
-    /// It joins one.
     Joining {
         /// A member of it.
         via: String,
         /// It shall never vote.
         stay_learner: bool,
-        /// Tells the repetition of a join from somebody else under the same name.
+        /// Distinguishes a repeated join from another process with the same name.
         incarnation: Uuid,
     },
 }
@@ -41,7 +40,6 @@ pub(crate) struct SetupMarker {
 }
 
 impl SetupMarker {
-    /// That of this disk's member.
     pub fn of(disk: &MemberDisk) -> Self {
         Self { disk: disk.clone() }
     }
@@ -66,8 +64,7 @@ impl SetupMarker {
         self.on_disk("write", move |files| write(files, Some(&pending))).await
     }
 
-    /// Nothing is left to do: durable when this returns. What was done long ago must not come back with a power cut, for
-    /// whom it asks may be gone by then.
+    /// Durably clears the marker. It must not reappear after a power cut, because the member that it names may be gone.
     pub async fn clear(&self) -> Result<(), MemberError> {
         self.on_disk("remove", |files| match files.open(PENDING_FILE) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

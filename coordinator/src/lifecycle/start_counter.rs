@@ -32,7 +32,6 @@ pub(crate) struct StartCounter {
 }
 
 impl StartCounter {
-    /// That of this disk's member.
     pub fn of(disk: &MemberDisk) -> Self {
         Self { disk: disk.clone() }
     }
@@ -47,7 +46,7 @@ impl StartCounter {
         done.map_err(|source| MemberError::Pending { operation, file: STARTS_FILE, source })
     }
 
-    /// How often it was started; 0: never, or by a build that did not count.
+    /// Returns the start count, or 0 if the file does not exist.
     pub async fn read(&self) -> Result<u64, MemberError> {
         self.on_disk("read", read).await
     }

@@ -57,8 +57,7 @@ pub(crate) struct Tasks {
 impl Tasks {
     /// Starts Raft on an opened disk.
     ///
-    /// `local`: what it says of itself to others. `votes`: whether it may stand for election at once;
-    /// else when `enable_elections` is called.
+    /// If `votes` is false, the member starts no election until `enable_elections` is called.
     pub async fn start(
         config: &MemberConfig,
         mut opened: Opened,
@@ -189,9 +188,8 @@ fn not_started(fatal: &Fatal, error: &dyn std::error::Error) -> MemberError {
 /// Entries that are looked through at once.
 const SCAN_BATCH_ENTRIES: u64 = 1_000;
 
-/// What the folder holds before Raft runs on it: its metrics tell that only after a while. Among it
-/// the starts that members reported in entries which this member will not apply before it hears of a
-/// leader: after a power cut of all, the newest report may stand there.
+/// Reads the log before Raft starts, because Raft's metrics lag. Includes start reports in unapplied entries: after a
+/// power cut of all members, the newest report may be among them.
 async fn read_log_at_start(opened: &mut Opened) -> io::Result<LogAtStart> {
     let log = opened.log_store.get_log_state().await?;
     let committed = opened.log_store.read_committed().await?.map(|id| id.index);

@@ -103,7 +103,7 @@ async fn admit_here(core: &Core, leader: LeaderId, id: NodeId, stay_learner: boo
     Ok("voter")
 }
 
-/// Who leads anew after somebody else did may not have applied yet what that one removed.
+/// A re-elected leader may not have applied the removals of the leader before it yet.
 fn refuse_lost_leadership(core: &Core, leader: LeaderId) -> Result<(), Refusal> {
     if core.inner.leadership.borrow().own == Some(leader) { Ok(()) } else { Err(not_leader(core)) }
 }

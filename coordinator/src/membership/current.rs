@@ -21,7 +21,7 @@ use sdm_raft_store::TypeConfig;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// Who is in Raft's membership.
+/// The Raft membership at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CurrentMembership {
     /// The entry that said so.
@@ -30,7 +30,6 @@ pub(crate) struct CurrentMembership {
     pub voters: BTreeSet<NodeId>,
     /// It is on its way from one set of voters to another.
     pub joint: bool,
-    /// Everybody, learners too.
     pub nodes: BTreeMap<NodeId, MemberNode>,
 }
 
@@ -66,8 +65,7 @@ impl CurrentMembership {
         names.join(", ")
     }
 
-    /// Has Raft change it, through a joint configuration where the voters change. Who is no voter
-    /// afterwards, and was one, is out of it altogether.
+    /// Applies a change if the membership is still this one. A removed voter does not remain as a learner.
     ///
     /// # Errors
     /// MEMBERSHIP_CHANGING when it is not this any more, NOT_LEADER: to be tried again.
@@ -77,11 +75,7 @@ impl CurrentMembership {
         changed.map(|_| ()).map_err(|error| refusal_of(core, error))
     }
 
-    /// Ends a joint configuration that somebody left. True: there was one, and it is another
-    /// membership now.
-    ///
-    /// # Errors
-    /// As `change`.
+    /// Finishes an interrupted joint configuration. Returns true if there was one, which makes `self` outdated.
     pub async fn settle(&self, core: &Core) -> Result<bool, Refusal> {
         if self.joint {
             tracing::info!(voters = self.names(&self.voters), "finishing an interrupted membership change");

@@ -40,10 +40,7 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 /// How long a new voter may take to be known as one that could lead.
 const SUCCESSOR_TIME: Duration = Duration::from_secs(2);
 
-/// Does it, as the leader of this leadership.
-///
-/// # Errors
-/// Why it cannot be; what is Unavailable is worth another try, here or at the leader then.
+/// Executes a change as the leader `own`. An `Unavailable` refusal can be retried.
 pub(crate) async fn change_here(
     core: &Core,
     own: LeaderId,
@@ -70,7 +67,7 @@ pub(crate) async fn change_here(
     }
 }
 
-/// What a leader looks at.
+/// The state against which the leader validates one change.
 struct ChangeContext<'a> {
     core: &'a Core,
     own: LeaderId,
@@ -196,7 +193,7 @@ impl ChangeContext<'_> {
         self.caught_up(id, admission::LAG_ENTRIES_MAX).await
     }
 
-    /// Who asks shall hear at once that it lags, instead of waiting on.
+    /// Like `admission::caught_up`, but a lag is a final refusal instead of a retry.
     async fn caught_up(&self, id: NodeId, lag_max: u64) -> Result<(), Refusal> {
         admission::caught_up(self.core, id, lag_max, CATCH_UP_TIME).await.map_err(|refusal| match refusal.class {
             Class::Unavailable if refusal.reason == Reason::NotCaughtUp => {
@@ -289,8 +286,8 @@ impl ChangeContext<'_> {
         Ok(self.answer(true, format!("removed {} (id {}); {name} replaces it as a voter", leaving.name, leaving.id)))
     }
 
-    /// Where the one that shall come votes, and the one that shall go is a learner or not admitted yet, it would go for
-    /// nothing. One that had a seat (its start is known) and has none was taken out by an earlier try.
+    /// Refuses to replace a non-voter with a voter, which suggests swapped arguments. A member with a recorded start
+    /// that is not in the Raft membership was removed by an earlier try.
     fn refuse_swapped_names(&self, leaving: &Member, name: &Name) -> Result<(), Refusal> {
         let taken_out = !self.membership.nodes.contains_key(&leaving.id) && leaving.starts > 0;
         if self.membership.voters.contains(&leaving.id) || taken_out {
@@ -304,8 +301,8 @@ impl ChangeContext<'_> {
         )))
     }
 
-    /// A replacement by one that votes beside the one that goes would only take a voter away. Let through
-    /// where that one was the only voter at the request's begin: it is replaced by way of two.
+    /// Refuses a replacement when both members vote, which would only remove a voter. Replacing a sole voter is exempt,
+    /// because that passes through two voters.
     fn refuse_shrinking(&self, leaving: &Member, name: &Name, id: NodeId, was_only_voter: bool) -> Result<(), Refusal> {
         let voters = &self.membership.voters;
         let goes_on = was_only_voter && *voters == BTreeSet::from([leaving.id, id]);
@@ -324,7 +321,7 @@ impl ChangeContext<'_> {
         )))
     }
 
-    /// This member is to go: another one leads first, and does it. Always to be tried again, there.
+    /// Transfers leadership so that the next leader can remove this member. Always returns a retryable refusal.
     async fn transfer_before_removal(&self) -> Refusal {
         let until = Instant::now() + SUCCESSOR_TIME;
         let mut changes = self.core.watch();

@@ -91,7 +91,7 @@ pub(crate) async fn change(core: &Core, change: Change) -> Result<wire::ChangeMe
     // Its own removal may reach a member before the answer does: then it asked once more, and heard that it is so already.
     done.changed |= goes;
     if !goes {
-        // Whoever asked here shall see it here; a member that was taken out hears no more.
+        // Let the caller read its own change. A removed member receives no more entries.
         _ = tokio::time::timeout_at(deadline, core.inner.view.wait_applied(done.index)).await;
     }
     Ok(done)

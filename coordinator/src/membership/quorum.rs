@@ -7,10 +7,9 @@ use sdm_raft_store::NodeId;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// Who answers, and why the others do not.
+/// The reachability of the members.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reach {
-    /// Everybody by name.
     pub names: BTreeMap<NodeId, String>,
     /// Why a member does not answer. Who is not in it answers.
     pub silent: BTreeMap<NodeId, String>,
@@ -31,7 +30,7 @@ impl Reach {
     }
 }
 
-/// Refuses a change after which these voters had no majority that answers. `doing`: "removing c".
+/// Refuses a change that leaves `voters` without a reachable majority. `doing` names the change, as in "removing c".
 pub(super) fn keep_majority(doing: &str, voters: &BTreeSet<NodeId>, reach: &Reach) -> Result<(), Refusal> {
     if voters.is_empty() {
         let message = format!("{doing} would leave the cluster without a voter");

@@ -94,7 +94,7 @@ pub(crate) async fn run(core: Core) {
 }
 
 async fn reconcile(core: &Core) {
-    // Whoever changes something now finishes it himself.
+    // A change in progress finishes itself.
     let Ok(_alone) = core.inner.membership.try_lock() else { return };
     let Some(own) = core.inner.leadership.borrow().own else { return };
     let view = core.view();

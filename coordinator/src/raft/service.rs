@@ -65,8 +65,7 @@ fn stopped(error: impl std::fmt::Display) -> Status {
     to_status(&Refusal::new(Class::Unavailable, Reason::MemberStopping, message))
 }
 
-/// Of the requests of a stream that Raft works on, in their order: whether each is news alone, and answered only if it is
-/// refused.
+/// For each request in flight, in order: whether it only carries a commit index, and so is answered only if refused.
 #[derive(Clone, Default)]
 struct InFlight(Arc<Mutex<VecDeque<bool>>>);
 

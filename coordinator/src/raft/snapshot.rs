@@ -139,7 +139,7 @@ where
     }
 }
 
-/// Whose fault it is: this member's disk, an older build's, or the sender's.
+/// Attributes the error to this member's disk, its older version, or the sender.
 fn receive_error(error: SnapshotError) -> Refusal {
     match error {
         SnapshotError::Io(error) => {

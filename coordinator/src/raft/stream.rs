@@ -36,7 +36,7 @@ const ANSWER_TIME: Duration = Duration::from_secs(4);
 
 type Answer = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
-/// That something is committed, on its way.
+/// A commit notification that waits for entries to be sent with.
 struct HeldCommit {
     news: wire::AppendRequest,
     /// Over when all that was ready had its turn, and the connections were looked at.
@@ -178,7 +178,7 @@ where
         // would tell nothing: what the peer has, it said or will say of the entries themselves.
         message.news = self.has_answered && request.entries.is_empty();
         if message.news {
-            // Whoever waits for the entry itself comes first, and entries that come meanwhile carry the news.
+            // Yield first, so that waiters run and new entries can carry the commit index.
             match &mut self.held {
                 Some(held) => held.news = message,
                 None => self.held = Some(HeldCommit { news: message, turn: Box::pin(tokio::task::yield_now()) }),
@@ -225,9 +225,9 @@ where
 
     /// Until when a request may be taken from the input while another one is not answered.
     ///
-    /// openraft takes an answer for the peer's word as of the newest request that it covers: also of one without entries
-    /// that was taken after the peer spoke. That is true only as long as the peer follows nobody else; taken later, it would have a
-    /// linearizable read count a word from before it. (A quarter of the time is for clocks that run unlike.)
+    /// openraft counts an answer as confirming the newest request that it covers, even an empty one taken after the
+    /// peer answered. That is valid only within the peer's leader lease; later, a linearizable read could count a
+    /// confirmation from before the read. A quarter of the lease is the margin for clock drift.
     fn follows_until(&self) -> Option<Instant> {
         self.in_flight.front().map(|asked| asked.sent + self.leader_lease * 3 / 4)
     }

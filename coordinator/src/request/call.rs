@@ -20,11 +20,9 @@ pub(crate) fn answer<T>(outcome: Result<T, Refusal>) -> Result<Response<T>, Stat
     outcome.map(Response::new).map_err(|refusal| to_status(&refusal))
 }
 
-/// How long a call may take here. Less than a caller waits who sets no deadline of its own, so that
-/// a refusal which says why reaches it instead of a bare timeout.
+/// Shorter than the default client timeout, so that the client gets a refusal with a cause instead of a bare timeout.
 const ANSWER_WITHIN: Duration = limits::LEADER_WAIT;
 
-/// A call.
 pub(crate) struct Call<'a> {
     core: &'a Core,
     deadline: Instant,
@@ -46,18 +44,11 @@ impl<'a> Call<'a> {
         Self { core, deadline: Instant::now() + ANSWER_WITHIN }
     }
 
-    /// A view that holds everything that was answered to anybody before the call began.
-    ///
-    /// # Errors
-    /// No quorum, or no leader in time.
+    /// Returns a linearizable view of the state.
     pub(crate) async fn read(&self) -> Result<Arc<StateView>, Refusal> {
         self.core.read(self.deadline).await
     }
 
-    /// Proposes a command.
-    ///
-    /// # Errors
-    /// It could not be proposed in time, or `apply` refused it.
     pub(crate) async fn propose(&self, command: Command) -> Result<Answered, Refusal> {
         let Proposed { index, reply } = self.core.propose(command, self.deadline).await?;
         match reply {
@@ -66,10 +57,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Proposes a command whose answer says all: no view holds its entry for sure.
-    ///
-    /// # Errors
-    /// It could not be proposed in time, or `apply` refused it.
+    /// Proposes a command without waiting until this member has applied it.
     pub(crate) fn propose_answer(
         &self,
         command: Command,
@@ -85,25 +73,16 @@ impl<'a> Call<'a> {
     }
 
     /// Waits until this member's view holds an entry.
-    ///
-    /// # Errors
-    /// It did not in time.
     pub(crate) async fn applied_here(&self, index: u64) -> Result<(), Refusal> {
         self.core.applied_here(index, self.deadline).await
     }
 
     /// Has the leader renew a session; whether it did.
-    ///
-    /// # Errors
-    /// No quorum, or no leader in time.
     pub(crate) async fn keep_alive(&self, session: SessionRef) -> Result<bool, Refusal> {
         Ok(self.keep_all_alive(vec![session]).await?.contains(&session))
     }
 
     /// Has the leader renew sessions; those that it did.
-    ///
-    /// # Errors
-    /// No quorum, or no leader in time.
     pub(crate) async fn keep_all_alive(&self, sessions: Vec<SessionRef>) -> Result<Vec<SessionRef>, Refusal> {
         self.core.keep_alive(sessions, self.deadline).await
     }

@@ -22,7 +22,7 @@ use sdm_state::tables::txn::Spec;
 /// How long a mutation waits for locks when it does not say.
 const LOCK_WAIT_DEFAULT_MS: u64 = 5 * 60_000;
 
-/// Longest wait for locks: nobody remembers a longer one, nor does the cluster its request id.
+/// The longest lock wait. The cluster does not remember a request id for longer.
 const LOCK_WAIT_MAX_MS: u64 = 24 * 3_600_000;
 
 /// A copy of a request that reaches the log later than this is refused as too old. Long enough for an
@@ -35,8 +35,8 @@ const LATE_COPY_MAX_MS: u64 = 10 * 60_000;
 const INITIATOR_BYTES_MAX: usize = 256;
 const REASON_BYTES_MAX: usize = 1024;
 
-/// Tells two requests under one id apart: the request as the user gave it, names and all. How long it
-/// waits and who asks do not count, so a repetition may come from elsewhere and with more patience.
+/// Detects the reuse of a request id for a different request. It excludes the initiator and the lock wait, so a retry
+/// may change those.
 pub(crate) struct RequestHash(blake3::Hasher);
 
 impl RequestHash {
@@ -46,7 +46,6 @@ impl RequestHash {
         hash.text("kind", kind)
     }
 
-    /// With this text.
     pub(crate) fn text(mut self, field: &str, value: &str) -> Self {
         for part in [field, value] {
             self.0.update(&(part.len() as u64).to_le_bytes());
@@ -55,7 +54,6 @@ impl RequestHash {
         self
     }
 
-    /// With this number.
     pub(crate) fn number(self, field: &str, value: u64) -> Self {
         self.text(field, &value.to_string())
     }
@@ -79,10 +77,9 @@ pub(crate) struct Mutation {
     granted_by: String,
 }
 
-/// What a mutation is answered with: the transaction, or its plan if it was to be done for show.
+/// The result of a mutation: the transaction, or the plan of a dry run.
 #[derive(Debug, Default)]
 pub(crate) struct Begun {
-    /// As it is now.
     pub transaction: Option<v1::Transaction>,
     /// Of a dry run.
     pub plan: Option<v1::DryRun>,
@@ -90,9 +87,6 @@ pub(crate) struct Begun {
 
 impl Mutation {
     /// From its header and the hash of all else in it.
-    ///
-    /// # Errors
-    /// Something in the header is not what it should be.
     pub(crate) fn parse(header: Option<v1::MutationHeader>, hash: RequestHash) -> Result<Self, Refusal> {
         let header = header.unwrap_or_default();
         let id = if header.request_id.is_empty() { None } else { Some(request_id_of(&header.request_id)?) };
@@ -115,9 +109,6 @@ impl Mutation {
 
     /// Begins the transaction, or finds the one that is known under the request's id, and answers
     /// with it as it is then. A dry run answers with the plan, from the same view and the same code.
-    ///
-    /// # Errors
-    /// The recorded or the new refusal, or why nothing could be asked.
     pub(crate) async fn begin(
         self,
         core: &Core,
@@ -162,7 +153,7 @@ impl Mutation {
         Begun { transaction: None, plan: Some(plan) }
     }
 
-    /// Its id, where whoever asks has given one.
+    /// The request id, if the caller gave one.
     pub(crate) fn id(&self) -> Option<TxnId> {
         self.id
     }
@@ -179,9 +170,6 @@ impl Mutation {
 
     /// Begins a transaction that resolves no names and may be forgotten and done again: nothing is
     /// read before it is proposed. Answers with its id, new or known.
-    ///
-    /// # Errors
-    /// The recorded or the new refusal, or why nothing could be asked.
     pub(crate) async fn begin_unread(self, core: &Core, spec: Spec) -> Result<TxnId, Refusal> {
         let view = core.view();
         let id = self.id.unwrap_or_else(|| request_id::issue(view.state.meta.clock_ms, rand::random()));
@@ -237,8 +225,8 @@ fn under_of(under: v1::UnderToken) -> Result<Under, Refusal> {
     Ok(Under { session: SessionRef { id: under.session_id, epoch: under.session_epoch }, token })
 }
 
-/// Two clusters that were restored from one backup count their tokens and sessions alike: there a lock has to say
-/// whose it is, which clients of earlier builds do not.
+/// Two clusters restored from one backup issue the same tokens and session ids, so a restored cluster requires the
+/// optional cluster id of the lock.
 fn refuse_foreign_lock(state: &State, under: bool, granted_by: &str) -> Result<(), Refusal> {
     let own = state.cluster_id().to_string();
     if !under || granted_by == own || (granted_by.is_empty() && state.meta.restored.is_none()) {

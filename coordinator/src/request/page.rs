@@ -19,9 +19,6 @@ pub(crate) struct Page<K> {
 
 impl<K: Display + FromStr + Ord + Clone + Default> Page<K> {
     /// The page of this list that the request wants.
-    ///
-    /// # Errors
-    /// The token is not one of this list's.
     pub(crate) fn parse(list: &'static str, request: Option<&v1::PageRequest>) -> Result<Self, Refusal> {
         let size = request.map_or(0, |page| usize::try_from(page.page_size).unwrap_or(usize::MAX));
         let size = if size == 0 { limits::PAGE_SIZE_DEFAULT } else { size.min(limits::PAGE_SIZE_MAX) };

@@ -34,7 +34,7 @@ pub(crate) struct ProgressReader {
     channels: Arc<Mutex<HashMap<String, Channel>>>,
 }
 
-/// Where to ask about some attempts.
+/// The attempts to ask one worker about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Question {
     worker: WorkerId,
@@ -60,7 +60,6 @@ impl Question {
 }
 
 impl ProgressReader {
-    /// Over this member's core.
     pub(crate) fn new(core: Core) -> Self {
         Self { core, channels: Arc::default() }
     }

@@ -22,9 +22,6 @@ const SUGGESTIONS_MAX: usize = 5;
 const ROWS_SCANNED_MAX: usize = 2_000;
 
 /// A new name, checked.
-///
-/// # Errors
-/// It is no name.
 pub(crate) fn new_name(text: &str) -> Result<Name, Refusal> {
     text.parse::<Name>().map_err(|error| {
         Refusal::new(Class::Invalid, Reason::BadName, error.to_string())
@@ -32,10 +29,6 @@ pub(crate) fn new_name(text: &str) -> Result<Name, Refusal> {
     })
 }
 
-/// A transaction's id.
-///
-/// # Errors
-/// It is no UUID.
 pub(crate) fn txn_id(text: &str) -> Result<TxnId, Refusal> {
     text.parse().map_err(|_| {
         let message = format!("{:?} is not a transaction id", short(text));
@@ -43,10 +36,7 @@ pub(crate) fn txn_id(text: &str) -> Result<TxnId, Refusal> {
     })
 }
 
-/// Checks the beginning of a kind of thing, by which a list is narrowed; an empty one is that of all kinds.
-///
-/// # Errors
-/// No kind begins so: the list would be empty for ever, and nobody would know why.
+/// Checks that `text` is a prefix of a known kind, because any other filter would silently match nothing.
 pub(crate) fn begins_a_kind(of: &str, text: &str, known: &[&str]) -> Result<(), Refusal> {
     if known.iter().any(|kind| kind.starts_with(text)) {
         return Ok(());
@@ -56,9 +46,6 @@ pub(crate) fn begins_a_kind(of: &str, text: &str, known: &[&str]) -> Result<(), 
 }
 
 /// The domain that this text names.
-///
-/// # Errors
-/// It is neither a name nor an id, or there is no such domain.
 pub(crate) fn domain<'a>(state: &'a State, text: &str) -> Result<&'a Domain, Refusal> {
     let found = match Reference::parse(text)? {
         Reference::Id(uuid) => state.domains.get(&sdm_proto::ids::Id::from_uuid(uuid)),
@@ -71,9 +58,6 @@ pub(crate) fn domain<'a>(state: &'a State, text: &str) -> Result<&'a Domain, Ref
 }
 
 /// The disk that this text names.
-///
-/// # Errors
-/// It is neither a name nor an id, or there is no such disk.
 pub(crate) fn disk<'a>(state: &'a State, text: &str) -> Result<&'a Disk, Refusal> {
     let found = match Reference::parse(text)? {
         Reference::Id(uuid) => state.disks.get(&sdm_proto::ids::Id::from_uuid(uuid)),
@@ -104,17 +88,11 @@ pub(crate) fn waits(state: &State, row: &Garbage) -> bool {
 
 /// The worker that this text names. Names are labels: of several that had one, the live one is meant, or the one that
 /// was lost last.
-///
-/// # Errors
-/// It is neither a name nor an id, or there is no such worker.
 pub(crate) fn worker<'a>(state: &'a State, text: &str) -> Result<&'a Worker, Refusal> {
     worker_where(state, text, Worker::is_live)
 }
 
-/// As `worker`, where one with this name is preferred that is so.
-///
-/// # Errors
-/// It is neither a name nor an id, or there is no such worker.
+/// Like `worker`, but prefers a worker for which `is_meant` is true.
 pub(crate) fn worker_where<'a>(
     state: &'a State,
     text: &str,
@@ -135,9 +113,6 @@ pub(crate) fn worker_where<'a>(
 }
 
 /// The domain where a disk lies.
-///
-/// # Errors
-/// It is nowhere: a defect.
 pub(crate) fn domain_of<'a>(state: &'a State, disk: &Disk) -> Result<&'a Domain, Refusal> {
     state.domain_of(disk).ok_or_else(|| {
         Refusal::new(Class::Internal, Reason::DiskNowhere, format!("disk {} is not in any domain", disk.name))
@@ -145,9 +120,6 @@ pub(crate) fn domain_of<'a>(state: &'a State, disk: &Disk) -> Result<&'a Domain,
 }
 
 /// The snapshot of a disk that this text names: its volume.
-///
-/// # Errors
-/// It is neither a name nor an id, or the disk has no such snapshot.
 pub(crate) fn snapshot<'a>(state: &'a State, disk: &Disk, text: &str) -> Result<&'a Volume, Refusal> {
     let reference = Reference::parse(text)?;
     let chain = || disk.volumes.iter().filter_map(|id| state.volumes.get(id));
@@ -179,17 +151,11 @@ pub(crate) fn snapshot<'a>(state: &'a State, disk: &Disk, text: &str) -> Result<
 }
 
 /// The same where none may be named.
-///
-/// # Errors
-/// As `snapshot`.
 pub(crate) fn snapshot_if_any(state: &State, disk: &Disk, text: &str) -> Result<Option<VolumeId>, Refusal> {
     if text.is_empty() { Ok(None) } else { snapshot(state, disk, text).map(|volume| Some(volume.id)) }
 }
 
 /// The volume of this id.
-///
-/// # Errors
-/// It is no id, or there is no such volume.
 pub(crate) fn volume<'a>(state: &'a State, text: &str) -> Result<&'a Volume, Refusal> {
     let Ok(uuid) = Uuid::try_parse(text) else {
         let message = format!("{:?} is not a volume id", short(text));
@@ -253,8 +219,7 @@ fn unknown<'a>(noun: &str, reason: Reason, text: &str, count: usize, names: impl
     Refusal::new(Class::NotFound, reason, message).hint(hint)
 }
 
-/// Whether a slip of the hand could have made one of the other: they begin and end alike up to one
-/// place, or one begins with the other.
+/// Whether the names differ in one position, or one is a prefix of the other.
 fn is_similar(name: &str, text: &str) -> bool {
     let (name, text) = (name.to_ascii_lowercase(), text.to_ascii_lowercase());
     if name.starts_with(&text) || text.starts_with(&name) {

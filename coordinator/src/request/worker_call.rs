@@ -53,9 +53,6 @@ pub(crate) fn owners(state: &State, domain: &Domain) -> Vec<WorkerAddress> {
 }
 
 /// Asks one worker once.
-///
-/// # Errors
-/// What it answered, or that it did not.
 pub(crate) async fn ask<T, F>(
     core: &Core,
     worker: WorkerId,
@@ -69,9 +66,6 @@ where
 }
 
 /// The same with a time of its own.
-///
-/// # Errors
-/// What it answered, or that it did not.
 pub(crate) async fn ask_for<T, F>(
     within: Duration,
     core: &Core,

@@ -26,7 +26,6 @@ const SERVICES: &[&str] = &[
     "sdm.v1.GcService",
 ];
 
-/// Nothing serves yet.
 pub(crate) async fn begin(reporter: &HealthReporter) {
     report(reporter, ServingStatus::NotServing).await;
 }

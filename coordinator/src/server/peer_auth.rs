@@ -16,7 +16,7 @@ use tonic::Request;
 use tonic::Status;
 use tonic::service::Interceptor;
 
-/// See the file's first lines.
+/// The interceptor for calls between members.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerAuth {
     guard: Guard,
@@ -24,7 +24,6 @@ pub(crate) struct PeerAuth {
 }
 
 impl PeerAuth {
-    /// Behind this guard.
     pub fn new(guard: Guard, core: &Core) -> Self {
         Self { guard, core: core.clone() }
     }

@@ -19,7 +19,7 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service;
 
-/// Who gets in.
+/// The startup stage, which determines the enabled services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
     /// The process has no id in a cluster yet.
@@ -32,7 +32,6 @@ pub(crate) enum Stage {
 
 const INTERNAL: &str = "/sdm.internal.";
 const RAFT: &str = "/sdm.internal.v1.RaftService/";
-/// Health and reflection.
 const STANDARD: &str = "/grpc.";
 
 impl Stage {
@@ -45,7 +44,7 @@ impl Stage {
     }
 }
 
-/// The service behind the port. Clones share its state.
+/// The root service of the port. Clones share its state.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadinessGate {
     inside: Arc<RwLock<(Stage, Routes)>>,
@@ -64,12 +63,11 @@ impl ReadinessGate {
         *self.inside.write().unwrap_or_else(PoisonError::into_inner) = (stage, routes.prepare());
     }
 
-    /// Whether Raft's calls are let in: not before it is known that this process is still a member.
+    /// Enables or disables Raft calls. A restarted member enables them only after its identity check.
     pub fn allow_raft(&self, may: bool) {
         self.raft.store(may, Ordering::Release);
     }
 
-    /// Lets more in.
     pub fn admit(&self, stage: Stage) {
         self.inside.write().unwrap_or_else(PoisonError::into_inner).0 = stage;
     }

@@ -83,7 +83,6 @@ pub(crate) fn standard(health: &HealthReporter) -> Routes {
     REFLECTION.clone().add_service(health)
 }
 
-/// Everything.
 pub(crate) fn all(core: &Core, health: &HealthReporter) -> Routes {
     let public = Guard::of_member(core.secret().clone(), core.identity().clone());
     let internal = Guard::internal(core.secret().clone(), core.identity().clone());

@@ -76,7 +76,7 @@ async fn a_move_runs_through_checkpoints_to_its_commit_and_the_collector_has_the
     worker.report(&assignment.token, Outcome::Checkpoint(Checkpoint { durable_bytes: 1 << 19 })).await;
     until("the checkpoint is recorded", async || {
         let txn = stage.transaction(&begun.id).await.unwrap();
-        (txn.phase_reason == "copying at worker a, 50 % durable").then_some(())
+        (txn.phase_reason == "copying on worker a, 50 % copied").then_some(())
     })
     .await;
     worker.report(&assignment.token, success(&assignment)).await;

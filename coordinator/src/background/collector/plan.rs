@@ -15,11 +15,9 @@ use std::fmt;
 /// either, and one entry stays small.
 const BATCH_MAX: usize = 256;
 
-/// Garbage looked at in one place, so that a heap of it costs no more than a little: a batch, and as many
-/// again of which it is told that they are left.
+/// Limits the scan of one domain: one batch, plus as many again to count as postponed.
 const SCAN_MAX: usize = 2 * BATCH_MAX;
 
-/// What to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// To be deleted now, by rising id.
@@ -38,11 +36,11 @@ impl fmt::Display for Plan {
     }
 }
 
-/// Deletions that a worker is given at once. It hears of its oldest `ASSIGNMENTS_MAX` attempts, and the other half is for
-/// what somebody waits for.
+/// The most deletions per worker. A worker receives only its oldest `ASSIGNMENTS_MAX` attempts, and half of those are
+/// kept for transactions.
 const DELETIONS_AT_ONCE: usize = limits::ASSIGNMENTS_MAX / 2;
 
-/// How many deletions more each worker may be given.
+/// The free deletion slots of each worker.
 struct DeletionSlots(BTreeMap<WorkerId, usize>);
 
 impl DeletionSlots {
@@ -55,7 +53,7 @@ impl DeletionSlots {
         Self(state.workers.values().filter(|worker| worker.takes_work()).map(left).collect())
     }
 
-    /// Takes a place at whichever of these has the most.
+    /// Takes a slot from the matching worker that has the most.
     fn take(&mut self, among: impl Fn(&WorkerId) -> bool) -> bool {
         let most = self.0.iter_mut().filter(|(id, left)| **left > 0 && among(id)).max_by_key(|(_, left)| **left);
         most.map(|(_, left)| *left -= 1).is_some()

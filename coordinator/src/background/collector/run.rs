@@ -59,7 +59,6 @@ pub struct Collector {
 }
 
 impl Collector {
-    /// Over this member's core.
     #[must_use]
     pub fn new(core: Core) -> Self {
         Self { changes: core.watch(), core, estimate: ClockEstimate::default(), backoff_ms: BACKOFF_FIRST_MS }

@@ -29,7 +29,7 @@ use tokio::sync::oneshot;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Commands that wait for the line; past it, callers wait for a place.
+/// The queue length. Further callers wait for a free slot.
 const QUEUE_MAX: usize = 1024;
 
 /// Commands that the leader works on at once for one line. Past it they wait here.
@@ -58,13 +58,13 @@ struct Waiting {
     answer: Answer,
 }
 
-/// Who waits for an answer, and the room that the command takes until then.
+/// The caller's reply channel, and the byte budget that its command holds until the reply.
 struct Answer {
     sender: oneshot::Sender<Result<wire::ForwardResponse, Refusal>>,
     _room: OwnedSemaphorePermit,
 }
 
-/// One line. Clones share it.
+/// A forwarding stream to one leader. Clones share it.
 #[derive(Clone)]
 pub(crate) struct ForwardStream {
     id: NodeId,
@@ -87,8 +87,8 @@ impl ForwardStream {
         self.opened.load(Ordering::Relaxed)
     }
 
-    /// Whether its leader ever answered, on this line or one before it: whoever needs a line opens it, and
-    /// one that broke may not be the one that is asked.
+    /// Whether this stream or an earlier one to the same leader was ever open. Any caller may have replaced a broken
+    /// stream before the probe sees it.
     pub fn reached(&self) -> bool {
         self.reached.load(Ordering::Relaxed)
     }
@@ -117,7 +117,7 @@ impl ForwardStream {
     }
 }
 
-/// The line that this member has.
+/// Holds this member's current forwarding stream.
 #[derive(Default)]
 pub(crate) struct Forwarder {
     current: Mutex<Option<ForwardStream>>,
@@ -125,9 +125,6 @@ pub(crate) struct Forwarder {
 
 impl Forwarder {
     /// The line to this leader; opened if there is none, or the one there has ended.
-    ///
-    /// # Errors
-    /// The leader's address cannot be used.
     pub fn stream_to(&self, peers: &Peers, id: NodeId, address: &str) -> Result<ForwardStream, Refusal> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let same = |stream: &&ForwardStream| stream.id == id && stream.address == address;
@@ -161,7 +158,7 @@ impl Forwarder {
         Ok(stream)
     }
 
-    /// Lets the line go: there is no leader to talk to.
+    /// Drops the stream, because there is no remote leader.
     pub fn close(&self) {
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -169,7 +166,7 @@ impl Forwarder {
 
 type Client = MemberServiceClient<PeerChannel>;
 
-/// Runs a line until it breaks or nobody uses it any more.
+/// Runs a stream until it breaks or its last user drops it.
 async fn run(mut client: Client, queue: &mut mpsc::Receiver<Waiting>, open: [&AtomicBool; 2]) -> Result<(), Status> {
     let (messages, outgoing) = mpsc::channel(MESSAGES_MAX);
     let opening = client.forward_stream(ReceiverStream::new(outgoing));
@@ -201,7 +198,7 @@ async fn run(mut client: Client, queue: &mut mpsc::Receiver<Waiting>, open: [&At
     }
 }
 
-/// Who waits for which answer.
+/// The commands that await a reply, by sequence number.
 #[derive(Default)]
 struct InFlight {
     last: u64,
@@ -236,7 +233,7 @@ impl InFlight {
                 None => return Err(Status::internal("the leader sent a reply without an outcome")),
             };
             if let Some(waiting) = self.answers.remove(&answer.number) {
-                // Whoever gave up meanwhile needs no answer.
+                // The caller may have timed out.
                 _ = waiting.sender.send(outcome);
             }
         }

@@ -39,8 +39,8 @@ const PROBE_TIME: Duration = Duration::from_millis(300);
 const ANSWER_TIME: Duration = Duration::from_millis(200);
 const ANSWER_PROBE_TIME: Duration = Duration::from_millis(100);
 
-/// For how long the others are asked when a line broke, and the pause before they are asked again: they
-/// lose the leader within the same milliseconds, but not at once. Whoever was alone asks once a look.
+/// How long and how often to ask the other voters after the stream broke. They notice the loss at slightly different
+/// times. A member that was alone last time asks only once per probe.
 const ASKING_TIME: Duration = Duration::from_secs(1);
 const ASKING_PAUSE: Duration = Duration::from_millis(25);
 
@@ -98,13 +98,11 @@ pub(crate) async fn run(core: Core) {
     core.inner.forwarder.close();
 }
 
-/// Holds a line to this leader, and acts when it breaks for good. Dropped when somebody else leads.
-/// `last_election`: when this member stood for election last.
+/// Keeps a stream to this leader open, and starts an election if the leader is gone. Dropped when the leader changes.
 async fn hold(core: &Core, id: NodeId, node: &MemberNode, last_election: &mut Option<Instant>) {
     let (mut alone, mut said) = (false, false);
     loop {
-        // Only a line that was open tells something by its end: where it never was, the leader may be
-        // elsewhere.
+        // Only the end of a stream that was open is evidence. Otherwise the leader may just be at another address.
         let had_stream = match core.inner.forwarder.stream_to(&core.inner.peers, id, &node.address) {
             Ok(stream) => {
                 stream.ended().await;
@@ -138,7 +136,7 @@ async fn hold(core: &Core, id: NodeId, node: &MemberNode, last_election: &mut Op
     }
 }
 
-/// Whether nothing listens there any more, as its host says.
+/// Whether the host refuses connections to this address.
 async fn is_gone(core: &Core, address: &str) -> bool {
     for _ in 0..PROBES {
         match tokio::time::timeout(PROBE_TIME, core.transport().connect(address.to_owned())).await {
@@ -157,8 +155,7 @@ async fn is_refused(core: &Core, address: &str, time: Duration) -> bool {
     matches!(tried, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// For a member that asks: whether this one has lost that leader. What is so now counts, not what was
-/// a heartbeat ago.
+/// Tells a peer whether this member has lost `leader`, using a fresh probe instead of the last heartbeat.
 pub(crate) async fn has_lost(core: &Core, leader: NodeId) -> bool {
     let address = {
         let leadership = core.inner.leadership.borrow();
@@ -233,8 +230,7 @@ async fn start_election(core: &Core, gone: NodeId) {
     };
     // A learner waits for the others.
     let Some(turn) = turn.and_then(|turn| u32::try_from(turn).ok()) else { return };
-    // Who is named as the successor would stand at once, whatever the others know; named is the one
-    // that is gone, so that this only ends the lease here.
+    // A named successor would start an election at once. Naming the dead leader only ends the local lease.
     if raft.handle_transfer_leader(TransferLeaderRequest::new(vote, gone, None)).await.is_err() {
         return;
     }
@@ -247,7 +243,7 @@ async fn start_election(core: &Core, gone: NodeId) {
     }
 }
 
-/// Nobody leads, and this member stood lately: its votes were split, or lost on the way.
+/// Retries the election while there is no leader, because votes were split or lost.
 async fn retry_election(core: &Core, last_election: Instant) {
     let mut time = VOTE_TIME;
     loop {

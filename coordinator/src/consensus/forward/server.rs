@@ -31,9 +31,6 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 pub(crate) type Answers = ReceiverStream<Result<wire::ForwardAnswers, Status>>;
 
 /// Serves a line for as long as this member leads.
-///
-/// # Errors
-/// It does not.
 pub(crate) fn serve(core: &Core, input: Streaming<wire::ForwardBatch>) -> Result<Answers, Refusal> {
     let Some(own) = core.inner.leadership.borrow().own else { return Err(not_leader(core)) };
     let (output, answers) = mpsc::channel(MESSAGES_MAX);

@@ -83,7 +83,6 @@ enum End {
     Killed,
 }
 
-/// One member's thread.
 pub struct Running {
     end: Option<oneshot::Sender<End>>,
     thread: Option<JoinHandle<Option<Result<(), MemberError>>>>,
