@@ -306,10 +306,7 @@ mod tests {
         assert_eq!(seeds("3..7"), Ok(3..7));
         assert_eq!(seeds("9"), Ok(9..10));
         assert!(seeds("a..b").is_err());
-        assert!(
-            seeds("an empty batch would pass without testing anything").is_err() && seeds("5..5").is_err(),
-            "it would pass without having shown anything"
-        );
+        assert!(seeds("9..3").is_err() && seeds("5..5").is_err(), "an empty batch would pass without testing anything");
         assert_eq!(seeds(&format!("{}", u64::MAX - 1)), Ok(u64::MAX - 1..u64::MAX));
     }
 }

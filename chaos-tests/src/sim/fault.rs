@@ -25,7 +25,7 @@ pub enum Fault {
     FailingStorage(String, u32, Errno),
     FullStorage,
     /// A member whose disk fails. Its process may exit.
-    DiskFault(DiskFault, String),
+    FailingDisk(DiskFault, String),
     /// The wall clocks of all hosts are off by this many milliseconds.
     WallClock(i64),
     /// Links that repeatedly fail and recover.
@@ -75,10 +75,10 @@ impl Fault {
             Fault::HungDomain(_) => "hung-domain",
             Fault::FailingStorage(..) => "failing-storage",
             Fault::FullStorage => "full-storage",
-            Fault::DiskFault(DiskFault::Full(_), _) => "disk-full",
-            Fault::DiskFault(DiskFault::Files, _) => "snapshots-fail",
-            Fault::DiskFault(DiskFault::Power(..), _) => "planned-power-cut",
-            Fault::DiskFault(..) => "disk-eio",
+            Fault::FailingDisk(DiskFault::Full(_), _) => "disk-full",
+            Fault::FailingDisk(DiskFault::Files, _) => "snapshots-fail",
+            Fault::FailingDisk(DiskFault::Power(..), _) => "planned-power-cut",
+            Fault::FailingDisk(..) => "disk-eio",
             Fault::WallClock(_) => "wall-clock-jump",
             Fault::Flapping(_) => "flapping",
             Fault::RollingRestart(..) => "rolling-restart",

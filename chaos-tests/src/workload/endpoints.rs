@@ -38,7 +38,7 @@ impl<T> From<Result<T, sdm_client::Error>> for Answer<T> {
             Ok(response) => return Answer::Done(response),
             Err(error) => error,
         };
-        // A member can report these classes after it has proposed the request, and RPC_FAILED is not a member's decision.
+        // A member can report these classes after it has proposed the request, and RPC_FAILED is not a decision.
         let is_undecided = error.kind != ErrorKind::Refused
             || matches!(error.refusal.class, Class::Unavailable | Class::Timeout | Class::Internal | Class::Aborted)
             || error.refusal.reason == Reason::RpcFailed;

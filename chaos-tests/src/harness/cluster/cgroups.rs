@@ -47,8 +47,8 @@ impl Cgroups {
         let path = self.path.join(format!("host-{host}"));
         std::fs::create_dir(&path)?;
         anyhow::ensure!(
-            path.join("this kernel has no cgroup.kill; Linux 5.14 or later is required").exists(),
-            "this kernel kills no control groups (Linux 5.14 does)"
+            path.join("cgroup.kill").exists(),
+            "this kernel has no cgroup.kill; Linux 5.14 or later is required"
         );
         Ok(Cgroup { path })
     }

@@ -146,7 +146,7 @@ impl Nemesis {
         let away = self.away();
         let runs = self.shared.roster().running.clone();
         let up: Vec<String> = runs.into_keys().filter(|name| !away.contains(name)).collect();
-        if up.is_empty() || self.active.iter().any(|active| matches!(active.fault, Fault::DiskFault(..))) {
+        if up.is_empty() || self.active.iter().any(|active| matches!(active.fault, Fault::FailingDisk(..))) {
             return None;
         }
         let room = self.random.random_range(0..60_000);
@@ -155,7 +155,7 @@ impl Nemesis {
         let power = DiskFault::Power(self.random.random_range(0..200), crash);
         let kinds = [DiskFault::Syncs, DiskFault::Writes, DiskFault::Full(room), DiskFault::Files, power, power];
         let how = *pick(&mut self.random, &kinds);
-        Some(Fault::DiskFault(how, pick(&mut self.random, &up).clone()))
+        Some(Fault::FailingDisk(how, pick(&mut self.random, &up).clone()))
     }
 
     fn rolling_restart(&mut self) -> Option<Fault> {

@@ -199,7 +199,7 @@ impl Nemesis {
     fn away(&self) -> BTreeSet<String> {
         let down = self.active.iter().filter_map(|active| match &active.fault {
             Fault::Down(_, hosts) => Some(hosts.clone()),
-            Fault::DiskFault(_, host) => Some(vec![host.clone()]),
+            Fault::FailingDisk(_, host) => Some(vec![host.clone()]),
             Fault::RollingRestart(..) => Some(self.plan().member_names()),
             _ => None,
         });
@@ -232,7 +232,7 @@ impl Nemesis {
             Fault::FailingStorage(worker, of, errno) => self.shared.storage.fail(worker, Some((*of, *errno))),
             Fault::FullStorage => self.shared.storage.files.set_capacity(0),
             Fault::WallClock(by_ms) => libc_overrides::jump_wall_clock(*by_ms),
-            Fault::DiskFault(how, host) => self.fail_disk(*how, host),
+            Fault::FailingDisk(how, host) => self.fail_disk(*how, host),
             // `take_turns` drives it.
             Fault::RollingRestart(..) => {}
             Fault::Down(how, hosts) => {
@@ -277,7 +277,7 @@ impl Nemesis {
             Fault::FailingStorage(worker, ..) => self.shared.storage.fail(worker, None),
             Fault::FullStorage => self.shared.storage.files.set_capacity(CAPACITY_BYTES),
             Fault::WallClock(by_ms) => libc_overrides::jump_wall_clock(-by_ms),
-            Fault::DiskFault(how, host) => self.repair_disk(sim, *how, host),
+            Fault::FailingDisk(how, host) => self.repair_disk(sim, *how, host),
             Fault::RollingRestart(down, _) => {
                 if let Some(host) = down {
                     sim.bounce(host.as_str());
