@@ -1,10 +1,10 @@
-//! What `apply` costs in a small and in a large state, and what its longest pause is while a
-//! snapshot of the large one is written. The state machine runs here by itself: no log, no network,
-//! so that nothing else is measured.
+//! Measures `apply` in a small and a large state, and its longest pause while a snapshot is written. The state machine
+//! runs without a log or a network.
 //!
-//! `cargo bench -p sdm-raft-store --bench apply -- [VOLUMES [FOLDER]]`; `SDM_BENCH_BETWEEN_US=0` applies without
-//! a rest between two entries. `SDM_BENCH_ALONE=1` does the operations once, in a state of so many volumes alone, and
-//! times nothing: for a tool that counts instructions.
+//! `cargo bench -p sdm-raft-store --bench apply -- [VOLUMES [DIRECTORY]]`
+//!
+//! - `SDM_BENCH_BETWEEN_US=0` removes the pause between entries.
+//! - `SDM_BENCH_ALONE=1` runs the operations once, untimed, in the large state only, for counting instructions.
 
 #[path = "apply/operations.rs"]
 mod operations;

@@ -1,9 +1,7 @@
-//! The log on a real folder under the load of a long life: a million entries and more, in batches as
-//! Raft appends them, with snapshots and purges as a member does them. Tells what the log takes of
-//! disk and memory, how fast it is, how long its worst write took, and how long it takes to open
-//! again.
+//! Appends a million or more entries to a real log, with snapshots and purges. Reports disk and memory use, throughput,
+//! the slowest write and the time to reopen.
 //!
-//! `cargo bench -p sdm-raft-store --bench churn -- ENTRIES [FOLDER]`
+//! `cargo bench -p sdm-raft-store --bench churn -- ENTRIES [DIRECTORY]`
 
 use openraft::storage::RaftLogStorage;
 use openraft::storage::RaftSnapshotBuilder;
@@ -66,7 +64,7 @@ fn entry(index: u64) -> LogEntry {
     }
 }
 
-/// What is on the disk: the log's segments; the rest of the folder.
+/// What is on the disk: the log's segments; the rest of the directory.
 #[derive(Default)]
 struct Space {
     database: u64,

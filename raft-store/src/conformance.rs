@@ -1,5 +1,5 @@
-//! openraft's own storage suite on both sides of the disk seam. It lives in the crate because it
-//! begins logs where it likes, which the store refuses outside of tests.
+//! Runs openraft's storage test suite on the real and the simulated disk. It is inside the crate because it starts logs
+//! at arbitrary indexes, which the public API refuses.
 
 use crate::disk::MemberDisk;
 use crate::disk::SimulatedDisk;

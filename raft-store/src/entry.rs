@@ -1,6 +1,5 @@
-//! What a log entry carries, with its bytes: encoded once, by the leader that proposes it, and handed on
-//! as they are to the log, to each follower and to the follower's log. Clones share both, so that
-//! passing an entry through openraft's queues moves a pointer.
+//! A state machine entry together with its encoded bytes. The leader encodes an entry once, and the same bytes go to
+//! every member's log. Clones are cheap.
 
 use sdm_state::Entry;
 use sdm_state::encoding::envelope;
@@ -30,16 +29,12 @@ impl EncodedEntry {
         Self(Arc::new(Shared { entry, bytes }))
     }
 
-    /// Reads an entry and keeps the bytes as another member wrote them.
-    ///
-    /// # Errors
-    /// The bytes are damaged, of something else, or of a newer version.
+    /// Decodes an entry and keeps the original bytes, including fields that this build does not know.
     pub fn decode(bytes: &[u8]) -> Result<Self, EnvelopeError> {
         let entry = envelope::decode_entry(bytes)?;
         Ok(Self(Arc::new(Shared { entry, bytes: bytes.to_vec() })))
     }
 
-    /// Its envelope.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.0.bytes
@@ -78,7 +73,7 @@ impl fmt::Display for EncodedEntry {
     }
 }
 
-/// In text, for whoever looks into a folder, it is the entry alone.
+/// Serializes only the entry, for offline inspection.
 impl Serialize for EncodedEntry {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         Entry::serialize(self, to)

@@ -1,18 +1,21 @@
-//! The first failure of this member's disk, kept for good. After it nothing is written or
-//! acknowledged any more; whoever runs the member waits for it and ends the process. It says what
-//! failed and what the operator does next, it never tries again: after a failed fsync the kernel
-//! may have dropped the data and report success the next time. A new start is another matter: it
-//! reads the log from the disk, without the kernel's copy, and knows only what is durable.
+//! Records the first failure of the member's disk. After it, nothing is written or acknowledged and the process exits.
+//!
+//! A failed write is never retried, because after a failed fsync the kernel may drop the data and report success the
+//! next time. A restart is safe: it reads the log from disk, not from the page cache.
 
 use std::fmt;
 use std::io;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// What an operator does with a member whose disk lost what it had acknowledged. It must not start
-/// again: it could vote twice, or take part in a majority without what it acknowledged.
-pub(crate) const REPLACE_MEMBER: &str = "keep the data folder for analysis and do not start it again; start a new member under another name with an \
-     empty folder and --join, then give it the old one's place: sdm member replace OLD --with NEW";
+/// The hint for a member that lost acknowledged data. Restarting it could make it vote twice, or count towards a
+/// majority without the entries that it acknowledged.
+pub(crate) const REPLACE_MEMBER: &str = "keep the data directory for analysis and do not restart this member; \
+    start a new member under another name with an empty directory and --join, \
+    then replace the old one: sdm member replace OLD --with NEW";
+
+/// Follows the version number in errors about data from before the first release.
+pub(crate) const OLD_BUILD: &str = "which is from an unsupported development build of sdm";
 
 /// Why the member stopped.
 #[derive(Clone, Debug)]
@@ -23,12 +26,11 @@ pub struct FatalError {
 }
 
 impl FatalError {
-    /// What failed (as in "writing the log") and the error that it met.
+    /// `operation` names what failed, such as "writing the log".
     pub fn new(operation: impl Into<String>, error: io::Error) -> Self {
         FatalError { operation: operation.into(), kind: error.kind(), source: Arc::new(error) }
     }
 
-    /// The kind of the error underneath.
     pub fn kind(&self) -> io::ErrorKind {
         self.kind
     }
@@ -36,18 +38,19 @@ impl FatalError {
     fn hint(&self) -> String {
         match self.kind {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                "free space on the file system of the data folder, then start this member again".to_owned()
+                "free space on the file system of the data directory, then start this member again".to_owned()
             }
-            io::ErrorKind::InvalidData => format!("what was read is damaged: {REPLACE_MEMBER}"),
+            io::ErrorKind::InvalidData => format!("the data is damaged: {REPLACE_MEMBER}"),
             io::ErrorKind::NotFound => {
-                "look who deleted it; where there are other members, start a new one under another name with an empty folder and \
-                 --join, then give it the old one's place (sdm member replace OLD --with NEW); else see `sdm backup restore`"
+                "find out what deleted the file; if there are other members, start a new one under another \
+                     name with an empty directory and --join, then replace the old one (sdm member replace OLD \
+                     --with NEW); otherwise see `sdm backup restore`"
                     .to_owned()
             }
             io::ErrorKind::Unsupported => "start this member with the newer version of sdm".to_owned(),
             _ => format!(
-                "check the disk of the data folder (dmesg, smartctl) and start this member again; if the disk is \
-                 broken: {REPLACE_MEMBER}"
+                "check the disk of the data directory (dmesg, smartctl) and start this member again; if the \
+                     disk is broken: {REPLACE_MEMBER}"
             ),
         }
     }
@@ -56,8 +59,8 @@ impl FatalError {
 impl fmt::Display for FatalError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let before = match self.kind {
-            io::ErrorKind::NotFound => "What was acknowledged before is on the other members alone",
-            _ => "What was acknowledged before is safe",
+            io::ErrorKind::NotFound => "Previously acknowledged entries now exist only on the other members",
+            _ => "Previously acknowledged entries are safe",
         };
         write!(
             f,
@@ -108,10 +111,7 @@ impl Fatal {
         self.check().err().unwrap_or_else(|| io::Error::other("a recorded failure was lost"))
     }
 
-    /// Ok while nothing failed.
-    ///
-    /// # Errors
-    /// The first failure.
+    /// Returns the first failure as an error, if there was one.
     pub fn check(&self) -> io::Result<()> {
         match self.first.borrow().as_ref() {
             None => Ok(()),

@@ -1,12 +1,13 @@
-//! Who a member is: one small file in its folder, written before its Raft starts and believed only
-//! if its checksum is right. Without it a folder is nobody's; with it a folder is one member's for
-//! good, since a node id is never given twice.
+//! The member's identity: a small checksummed file that is written before Raft first starts. It binds the data
+//! directory to one member permanently, because node ids are never reused.
 
 use crate::disk::Files;
+use crate::disk::IDENTITY_FILE;
 use crate::disk::MemberDisk;
+use crate::disk::WITNESS_FILE;
 use crate::disk::read_exact_at;
+use crate::fatal::OLD_BUILD;
 use crate::fatal::REPLACE_MEMBER;
-use crate::log::WITNESS_FILE;
 use crate::types::NodeId;
 use sdm_proto::failpoint;
 use sdm_proto::ids::ClusterId;
@@ -18,20 +19,16 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// The file's name in the member's folder.
-pub(crate) const IDENTITY_FILE: &str = "identity.json";
 const TEMPORARY: &str = "identity.json.tmp";
-/// 2: the folder's log may be in a form that builds which know format 1 only take for damage, or for none at
-/// all. They read the identity first, and say what they need.
+/// The only supported format. The identity is read first, so its format also guards the rest of the directory.
 const FORMAT: u32 = 2;
 
-/// Behind every key of a log, and no longer than one may be.
+/// Sorts after every key of the log.
 const LAST_KEY: [u8; 8] = [u8::MAX; 8];
 
 /// A larger file is not ours.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Who a member is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The cluster; a restore makes a new one.
@@ -40,16 +37,14 @@ pub struct Identity {
     pub pool_id: PoolId,
     /// How often the pool was restored.
     pub epoch: u64,
-    /// The member's number in the cluster.
     pub node_id: NodeId,
-    /// The name that the operator gave it.
     pub name: String,
-    /// Drawn when this folder became a member: tells it from an earlier one of the same name.
+    /// Random value that distinguishes this member from an earlier one with the same name.
     pub incarnation: Uuid,
 }
 
 impl Identity {
-    /// Whose log this is, in words that stay the same for the folder's life.
+    /// The owner string that is stored in the log. It must never change.
     pub(crate) fn owner(&self) -> String {
         format!("member {} ({}) of cluster {}", self.node_id, self.incarnation, self.cluster_id)
     }
@@ -58,27 +53,21 @@ impl Identity {
 /// Why an identity cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// Its bytes are not what was written.
     #[error("{IDENTITY_FILE} is damaged: {0}; restore the file from a copy, or: {REPLACE_MEMBER}")]
     Damaged(String),
-    /// A newer version of sdm wrote it.
     #[error("{IDENTITY_FILE} has format {0}; start this member with the newer version of sdm")]
     Newer(u32),
-    /// Something of a member is there, and nothing says whose it is.
-    #[error("the data folder holds {0} and no {IDENTITY_FILE}: it is damaged, and nobody can say whose it is")]
+    #[error("{IDENTITY_FILE} has format {0}, {OLD_BUILD}")]
+    Older(u32),
+    /// The directory contains a member's data but no identity.
+    #[error("the data directory contains {0} but no {IDENTITY_FILE}: it is damaged, and its owner is unknown")]
     Gone(&'static str),
-    /// It could not be read or written.
-    #[error("cannot {operation} {IDENTITY_FILE}: {source}; check the data folder and its disk")]
-    Io {
-        /// What was tried.
-        operation: &'static str,
-        /// Why not.
-        source: io::Error,
-    },
+    #[error("cannot {operation} {IDENTITY_FILE}: {source}; check the data directory and its disk")]
+    Io { operation: &'static str, source: io::Error },
 }
 
 impl IdentityError {
-    /// Whether what is there is not what was written.
+    /// Whether the data is corrupt.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Damaged(_) | Self::Gone(_))
@@ -99,22 +88,18 @@ struct Stored {
     identity: serde_json::Value,
 }
 
-/// The identity in a member's folder.
+/// Reads and writes the identity in a data directory.
 #[derive(Clone, Debug)]
 pub struct IdentityFile {
     disk: MemberDisk,
 }
 
 impl IdentityFile {
-    /// The identity of this disk's member.
     pub fn of(disk: &MemberDisk) -> Self {
         IdentityFile { disk: disk.clone() }
     }
 
-    /// Reads it. None: this folder was never a member's.
-    ///
-    /// # Errors
-    /// When it is damaged, of a newer version, or cannot be read.
+    /// Returns `None` if the directory has never belonged to a member.
     pub async fn read(&self) -> Result<Option<Identity>, IdentityError> {
         let files = self.disk.root.clone();
         let bytes = self.disk.blocking(move || read_all(&files)).await;
@@ -125,31 +110,18 @@ impl IdentityFile {
         }
     }
 
-    /// Has builds refuse the folder that could not read what this one writes into it: to be called before
-    /// anything else in the folder is touched. Nothing is done where it is so already.
-    ///
-    /// # Errors
-    /// The file system's, or it cannot be read.
+    /// Fails if the identity cannot be read or has an unsupported format.
     pub async fn claim(&self) -> Result<(), IdentityError> {
-        let files = self.disk.root.clone();
-        let bytes = self.disk.blocking(move || read_all(&files)).await;
-        let bytes = bytes.map_err(|source| IdentityError::Io { operation: "read", source })?;
-        match bytes.as_deref().map(decode_with_format).transpose()? {
-            Some((identity, format)) if format < FORMAT => self.write(&identity).await,
-            _ => Ok(()),
-        }
+        self.read().await.map(drop)
     }
 
-    /// Refuses a folder that has no identity and is not empty either. An identity is written before
-    /// anything else of a member, so what is there is left of one, and must not be founded or joined over.
-    ///
-    /// # Errors
-    /// `Gone`; it cannot be looked at.
+    /// Fails if a directory without an identity contains member data. The identity is written first, so such data is
+    /// left from a former member and must not be overwritten by a bootstrap or join.
     pub async fn refuse_remains(&self) -> Result<(), IdentityError> {
         let disk = self.disk.clone();
         let look = move || {
             if disk.root.names()?.iter().any(|name| name == WITNESS_FILE) {
-                return Ok(Some("the witness of a log"));
+                return Ok(Some("a log witness"));
             }
             if !disk.snapshots.names()?.is_empty() {
                 return Ok(Some("snapshots"));
@@ -164,14 +136,11 @@ impl IdentityFile {
         match self.disk.blocking(look).await {
             Ok(None) => Ok(()),
             Ok(Some(found)) => Err(IdentityError::Gone(found)),
-            Err(source) => Err(IdentityError::Io { operation: "look for what is left without", source }),
+            Err(source) => Err(IdentityError::Io { operation: "check for member data without", source }),
         }
     }
 
-    /// Writes it: afterwards it is durable, and it is never half there.
-    ///
-    /// # Errors
-    /// The file system's.
+    /// Writes the identity atomically and durably.
     pub async fn write(&self, identity: &Identity) -> Result<(), IdentityError> {
         let failed = |source| IdentityError::Io { operation: "write", source };
         let bytes = encode(identity).map_err(failed)?;
@@ -209,19 +178,18 @@ fn encode(identity: &Identity) -> io::Result<Vec<u8>> {
 }
 
 fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
-    decode_with_format(bytes).map(|(identity, _)| identity)
-}
-
-fn decode_with_format(bytes: &[u8]) -> Result<(Identity, u32), IdentityError> {
     let damaged = |error: serde_json::Error| IdentityError::Damaged(error.to_string());
     let stored: Stored = serde_json::from_slice(bytes).map_err(damaged)?;
     if stored.format > FORMAT {
         return Err(IdentityError::Newer(stored.format));
     }
+    if stored.format < FORMAT {
+        return Err(IdentityError::Older(stored.format));
+    }
     if crc32c::crc32c(stored.identity.to_string().as_bytes()) != stored.crc32c {
         return Err(IdentityError::Damaged("its checksum is wrong".to_owned()));
     }
-    Ok((serde_json::from_value(stored.identity).map_err(damaged)?, stored.format))
+    serde_json::from_value(stored.identity).map_err(damaged)
 }
 
 #[cfg(test)]
@@ -265,30 +233,16 @@ mod tests {
         assert_eq!(file.read().await.expect("readable"), Some(identity()));
     }
 
-    #[tokio::test]
-    async fn a_folder_of_an_earlier_build_is_claimed_once_and_of_a_newer_one_never() {
-        let disk = SimulatedDisk::new().start();
-        let file = IdentityFile::of(&disk);
-        file.claim().await.expect("there is none");
-        file.write(&identity()).await.expect("written");
-        let stored = read_all(&disk.root).expect("readable").expect("there");
+    #[test]
+    fn older_and_newer_formats_are_refused() {
         let of_format = |format: u32| {
-            let mut stored: Stored = serde_json::from_slice(&stored).expect("ours");
-            stored.format = format;
-            serde_json::to_vec(&stored).expect("encodable")
+            let stored: Stored = serde_json::from_slice(&encode(&identity()).expect("encodable")).expect("valid");
+            decode(&serde_json::to_vec(&Stored { format, ..stored }).expect("encodable"))
         };
-        let put = |bytes: Vec<u8>| {
-            let mut new = disk.root.create(TEMPORARY).expect("made");
-            new.append(&bytes).expect("written");
-            new.sync().expect("synced");
-            disk.root.publish(TEMPORARY, IDENTITY_FILE).expect("named");
-        };
-        put(of_format(1));
-        assert_eq!(file.read().await.expect("readable"), Some(identity()));
-        file.claim().await.expect("claimed");
-        assert_eq!(read_all(&disk.root).expect("readable"), Some(stored.clone()));
-        put(of_format(FORMAT + 1));
-        assert!(matches!(file.claim().await, Err(IdentityError::Newer(newer)) if newer == FORMAT + 1));
+        assert_eq!(of_format(FORMAT).expect("supported"), identity());
+        let older = of_format(1).expect_err("older").to_string();
+        assert!(older.contains("format 1") && older.contains("unsupported development build"), "{older}");
+        assert!(matches!(of_format(FORMAT + 1), Err(IdentityError::Newer(newer)) if newer == FORMAT + 1));
     }
 
     #[test]

@@ -1,19 +1,14 @@
-//! The Raft store of sdm: what a member keeps on its disk, and the thin adapters that hand it to
-//! openraft. Nothing here decides: `sdm-state` decides, openraft orders, this crate keeps.
+//! A member's durable storage, and its adapters to openraft. Decisions are made in `sdm-state`.
 //!
-//! ```text
-//!  MemberDisk (disk/)          the seam: a real folder (segments of the log, files) or a simulated one
-//!     │
-//!     ├─ Identity (identity.rs)   who this folder's member is
-//!     ├─ LogStore (log/)          vote and log through one queue, one writer, one sync per batch
-//!     └─ SnapshotFolder (snapshot/)  fsynced files, verified before they are believed
-//!            │
-//!  open() ───┴─> Opened { log_store, state_machine, view, snapshots, snapshot_trigger, fatal, .. }
-//!                      └── Raft::new(id, config, network, log_store, state_machine)
-//! ```
-//!
-//! The member stops when [`Fatal`] fires: from then on its disk cannot be trusted, and every write
-//! has been refused.
+//! - `disk`: the real and the simulated disk behind [`MemberDisk`].
+//! - `identity`: the file that binds a data directory to a member.
+//! - `log`, `entry`: the Raft log and the vote, and the bytes of an entry.
+//! - `snapshot`: snapshot files.
+//! - `raft`, `types`: the state machine adapter, and openraft's settings and types.
+//! - `view`: the applied state that readers see.
+//! - `open`, `seed`: opening a data directory, and creating one from a given state.
+//! - `backup`, `offline`: backup files, and inspection of a stopped member.
+//! - `fatal`: the first disk failure. The member stops when [`Fatal`] fires.
 
 #![forbid(unsafe_code)]
 
@@ -48,7 +43,7 @@ pub use open::open;
 pub use raft::StateMachine;
 pub use raft::raft_config;
 pub use seed::SeedError;
-pub use seed::SeededFolder;
+pub use seed::SeededDataDir;
 pub use seed::seed_folder;
 pub use snapshot::SnapshotFile;
 pub use snapshot::SnapshotFolder;

@@ -1,4 +1,4 @@
-//! Starting from a member's disk: everything is read and checked before Raft sees any of it.
+//! Opens a member's data directory. The identity, the log and the snapshots are all verified before Raft sees them.
 
 use crate::StateView;
 use crate::ViewHandle;
@@ -12,6 +12,7 @@ use crate::identity::IdentityFile;
 use crate::log::FirstEntry;
 use crate::log::LogReader;
 use crate::log::LogStore;
+use crate::log::RecordError;
 use crate::log::Recovered;
 use crate::log::RecoveryError;
 use crate::log::Witness;
@@ -26,36 +27,29 @@ use openraft::storage::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 use std::io;
 
-/// Entries that are applied before others of the same thread get their turn.
-const BETWEEN_OTHERS: usize = 128;
+/// Number of entries that are applied between yields to other tasks.
+const ENTRIES_PER_YIELD: usize = 128;
 
-/// What a member runs on. The first two go to `Raft::new`.
+/// The parts of an opened store. `log_store` and `state_machine` are passed to `Raft::new`.
 #[derive(Debug)]
 pub struct Opened {
-    /// The log, for openraft.
     pub log_store: LogStore,
-    /// The state machine, for openraft.
     pub state_machine: StateMachine,
-    /// Who this member is.
     pub identity: Identity,
-    /// The applied state, for everyone.
+    /// The applied state.
     pub view: ViewHandle,
-    /// The snapshots, for the transport.
     pub snapshots: SnapshotFolder,
-    /// When a snapshot pays; see `snapshot::drive_snapshots`.
+    /// Decides when to take a snapshot; see `snapshot::drive_snapshots`.
     pub snapshot_trigger: SnapshotTrigger,
-    /// The first failure of the disk: whoever runs the member ends it then.
+    /// The first disk failure. The member must stop when it fires.
     pub fatal: Fatal,
-    /// Resolves once the disk was let go by all of the above and its folder can be opened again.
+    /// Resolves once all of the above are dropped and the data directory can be opened again.
     pub closed: Closed,
 }
 
 impl Opened {
-    /// Applies what was committed after the snapshot: to be called before Raft begins. openraft would do it as well, but it
-    /// reads 64 entries, applies them, publishes them, and reads again; a million of them take more than twice as long.
-    ///
-    /// # Errors
-    /// The log cannot be read; `fatal` has fired then.
+    /// Applies the entries that were committed after the snapshot. Call it before Raft starts: openraft would do the
+    /// same, but in batches of 64, which takes more than twice as long. On error, `fatal` has fired.
     pub async fn replay(&mut self) -> io::Result<()> {
         let end = self.log_store.read_committed().await?.map_or(0, |id| id.index + 1);
         let mut reader = self.log_store.get_log_reader().await;
@@ -63,27 +57,27 @@ impl Opened {
         let begin = view.applied_index().map_or(0, |applied| applied + 1);
         let mut entries = read_until(&mut reader, begin, end).await?;
         while let Some(last) = entries.last().map(|entry| entry.log_id.index) {
-            // Polled first, so that the disk reads on while these are applied.
+            // Polled first, so that the next read overlaps with applying this batch.
             let following = read_until(&mut reader, last + 1, end);
             let applying = async {
                 for (number, entry) in entries.into_iter().enumerate() {
-                    if number % BETWEEN_OTHERS == 0 {
+                    if number % ENTRIES_PER_YIELD == 0 {
                         tokio::task::yield_now().await;
                     }
                     view.apply(entry);
                 }
-                // Nobody waits for a row yet.
+                // There are no row watchers yet.
                 view.state.take_touched();
             };
             let (following, ()) = futures_util::join!(following, applying);
             entries = following?;
         }
-        self.view.publish_anew(view);
+        self.view.publish_replacement(view);
         Ok(())
     }
 }
 
-/// The next entries before `end`, some at once; none when there are no more.
+/// Reads the next batch of entries before `end`. Returns an empty batch at the end.
 async fn read_until(reader: &mut LogReader, next: u64, end: u64) -> io::Result<Vec<LogEntry>> {
     if next < end { reader.limited_get_log_entries(next, end).await } else { Ok(Vec::new()) }
 }
@@ -91,26 +85,22 @@ async fn read_until(reader: &mut LogReader, next: u64, end: u64) -> io::Result<V
 /// Why a member cannot start from its disk.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Nobody said who the member is.
     #[error(
-        "the data folder holds no identity; a new member writes one when it founds or joins a \
-         cluster (--bootstrap, --join). If this was a member, restore {} from a copy",
-        crate::identity::IDENTITY_FILE
+        "the data directory has no identity; a new member writes one when it bootstraps or joins a cluster \
+             (--bootstrap, --join); if this was a member, restore {} from a copy",
+        crate::disk::IDENTITY_FILE
     )]
     NoIdentity,
-    /// The identity cannot be read.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The log cannot be used.
     #[error(transparent)]
     Log(#[from] RecoveryError),
-    /// No snapshot can be used.
-    #[error("cannot read the folder snapshots/: {0}{hint}", hint = snapshots_hint(.0))]
+    #[error("cannot read the snapshots directory: {0}{hint}", hint = snapshots_hint(.0))]
     Snapshots(#[from] SnapshotError),
-    /// The snapshots that are whole end before the log begins.
+    /// The newest valid snapshot ends before the log begins.
     #[error(
-        "the state cannot be restored: the newest snapshot that is whole ends at entry {snapshot}, \
-         and the log begins after {purged}{damaged}; {REPLACE_MEMBER}"
+        "the state cannot be restored: the newest valid snapshot ends at entry {snapshot}, but the log \
+             begins after entry {purged}{damaged}; {REPLACE_MEMBER}"
     )]
     Gap {
         /// The last entry in the snapshot, or that there is none.
@@ -120,26 +110,25 @@ pub enum OpenError {
         /// Which snapshot is damaged, in parentheses, if one is.
         damaged: String,
     },
-    /// There is no log, but what a member writes only after it has one.
+    /// Snapshots exist, but the log does not.
     #[error(
-        "the folder log/ holds no log, but snapshots/ shows that there was one; what it held is lost, also the \
-         vote; {REPLACE_MEMBER}"
+        "log/ contains no log, but snapshots/ shows that there was one; its entries and the vote are lost; \
+             {REPLACE_MEMBER}"
     )]
     LogMissing,
-    /// The log's writer could not be started.
-    #[error("cannot start the writer of the log: {0}; the machine may be out of threads or memory")]
+    #[error("cannot start the log writer: {0}; the machine may be out of threads or memory")]
     Writer(io::Error),
 }
 
 impl OpenError {
-    /// Whether what is on the disk is not what was written there: no start mends it.
+    /// Whether the data is corrupt, so that a restart cannot help.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Gap { .. } | Self::LogMissing => true,
             Self::Identity(error) => error.is_damage(),
             Self::Log(RecoveryError::Owner { .. } | RecoveryError::Io(_)) => false,
-            Self::Log(_) => !self.is_newer(),
+            Self::Log(_) => !self.is_newer() && !self.is_older(),
             Self::NoIdentity | Self::Snapshots(_) | Self::Writer(_) => false,
         }
     }
@@ -154,17 +143,25 @@ impl OpenError {
             _ => false,
         }
     }
+
+    /// Whether an unsupported development build wrote what is on the disk.
+    #[must_use]
+    pub fn is_older(&self) -> bool {
+        matches!(
+            self,
+            Self::Log(RecoveryError::Record(RecordError::Older { .. }))
+                | Self::Snapshots(SnapshotError::Older(_))
+                | Self::Identity(IdentityError::Older(_))
+        )
+    }
 }
 
 fn snapshots_hint(error: &SnapshotError) -> &'static str {
-    // A newer one says itself what to do.
-    if error.is_newer() { "" } else { "; check the disk of the data folder (dmesg, smartctl)" }
+    // A version error carries its own advice.
+    if error.is_unsupported() { "" } else { "; check the disk of the data directory (dmesg, smartctl)" }
 }
 
-/// Opens the log and the snapshots of a member whose identity is written.
-///
-/// # Errors
-/// Whatever makes it unsafe to start; each says what to do.
+/// Opens the log and the snapshots of a member that has an identity. Fails if starting would be unsafe.
 pub async fn open(disk: &MemberDisk) -> Result<Opened, OpenError> {
     open_with(disk, FirstEntry::Zero).await
 }
@@ -186,11 +183,12 @@ pub(crate) async fn open_with(disk: &MemberDisk, first_entry: FirstEntry) -> Res
     let log_store = LogStore::start(disk, &recovered, witness, fatal.clone(), trigger.clone(), first_entry)
         .map_err(OpenError::Writer)?;
     tracing::info!(
+        event = "store_opened",
         node = identity.node_id,
         name = identity.name,
         snapshot = covered.map(|id| id.index),
-        log_end = recovered.marks.last.map(|id| id.index),
-        "the member's disk is open"
+        log_end = recovered.metadata.last.map(|id| id.index),
+        "opened the data directory"
     );
     Ok(Opened {
         log_store,
@@ -213,7 +211,7 @@ async fn read(disk: &MemberDisk, owner: String) -> Result<Read, OpenError> {
         let (snapshots, loaded) = SnapshotFolder::open(&reading)?;
         refuse_lost_log(loaded.as_ref(), &recovered, snapshots.damaged())?;
         refuse_gap(loaded.as_ref(), &recovered, snapshots.damaged())?;
-        // Last, since it may write: whatever was refused before has changed nothing.
+        // Last, because it may write: a refusal above must leave the log unchanged.
         let witness = recovered.witness(reading.root.as_ref())?;
         Ok::<_, OpenError>((snapshots, loaded, recovered, witness))
     };
@@ -223,16 +221,16 @@ async fn read(disk: &MemberDisk, owner: String) -> Result<Read, OpenError> {
     }
 }
 
-/// A leader's vote is saved before its entries or its snapshot are taken, and a seeded folder begins with
-/// its log: whoever has a snapshot and no log has lost a vote, and could vote twice.
+/// A vote is always saved before any snapshot. A member with a snapshot but no log has lost its vote, and could vote
+/// twice in one term.
 fn refuse_lost_log(loaded: Option<&Loaded>, recovered: &Recovered, damaged: &str) -> Result<(), OpenError> {
     let had_one = loaded.is_some() || !damaged.is_empty();
     if recovered.is_new() && had_one { Err(OpenError::LogMissing) } else { Ok(()) }
 }
 
-/// Between the state in the snapshot and the first entry of the log nothing may be missing.
+/// Fails if entries are missing between the snapshot and the start of the log.
 fn refuse_gap(loaded: Option<&Loaded>, recovered: &Recovered, damaged: &str) -> Result<(), OpenError> {
-    let Some(purged) = recovered.marks.purged else { return Ok(()) };
+    let Some(purged) = recovered.metadata.purged else { return Ok(()) };
     let covered = loaded.and_then(|loaded| loaded.file.meta().last_log_id);
     if covered.is_some_and(|covered| covered.index >= purged.index) {
         return Ok(());

@@ -1,9 +1,8 @@
-//! Making the folder of a member whose state comes from elsewhere (a backup, a generator), so that
-//! it starts as the only voter of its cluster. It decides nothing about the state: whoever calls
-//! has made it fit the identity.
+//! Creates the data directory of a single-voter cluster from a given state, such as a backup. The caller makes the
+//! state match the identity.
 //!
-//! The identity is written last. Without it the folder is no member's, and the log in it, which
-//! names its owner already, keeps every other member from starting on it.
+//! The identity is written last. An interrupted directory therefore belongs to no member, and the owner recorded in its
+//! log keeps other members from starting on it.
 
 use crate::StateView;
 use crate::disk::MemberDisk;
@@ -31,14 +30,14 @@ use std::sync::Arc;
 /// election is for the second.
 const TERM: u64 = 1;
 
-/// Why a folder cannot be seeded.
+/// Why a directory cannot be seeded.
 #[derive(Debug, thiserror::Error)]
 pub enum SeedError {
     /// It holds a member, or what is left of one.
-    #[error("the data folder is not empty ({0}); give a new or an empty folder as --data-dir")]
+    #[error("the data directory is not empty ({0}); pass a new or empty directory as --data-dir")]
     NotEmpty(&'static str),
     /// State and identity are of different clusters.
-    #[error("the state is of cluster {state}, the identity of {identity}: they do not belong together")]
+    #[error("the state belongs to cluster {state}, but the identity belongs to cluster {identity}")]
     Mismatch {
         /// Cluster and epoch of the state.
         state: String,
@@ -52,27 +51,29 @@ pub enum SeedError {
     #[error(transparent)]
     Log(#[from] RecoveryError),
     /// What is in the snapshots' place.
-    #[error("cannot look at the snapshots of the data folder: {0}; give a new or an empty folder as --data-dir")]
+    #[error("cannot read the snapshots in the data directory: {0}; pass a new or empty directory as --data-dir")]
     Snapshots(#[from] SnapshotError),
     /// The disk.
-    #[error("cannot write the member's folder: {0}; check its disk (space, dmesg), remove the folder, and repeat")]
+    #[error(
+        "cannot write the data directory: {0}; check its disk (free space, dmesg), remove the directory, and retry"
+    )]
     Io(#[from] io::Error),
 }
 
-/// Writes a member's folder: `state` as a snapshot, an empty log behind it, and the identity, as
+/// Writes a member's directory: `state` as a snapshot, an empty log behind it, and the identity, as
 /// the only voter, reachable at `address`. Durable when it returns.
 ///
 /// The state's own row of the member (`state.members`) is the caller's affair.
 ///
 /// # Errors
-/// The folder holds something, state and identity do not belong together, or the disk's. After an
-/// error the folder serves no member.
+/// The directory holds something, state and identity do not belong together, or the disk's. After an
+/// error the directory serves no member.
 pub async fn seed_folder(
     disk: &MemberDisk,
     identity: &Identity,
     address: &str,
     state: State,
-) -> Result<SeededFolder, SeedError> {
+) -> Result<SeededDataDir, SeedError> {
     refuse_mismatch(identity, &state)?;
     if IdentityFile::of(disk).read().await?.is_some() {
         return Err(SeedError::NotEmpty("it holds a member's identity"));
@@ -90,12 +91,12 @@ pub async fn seed_folder(
     let membership = StoredMembership::new(Some(last), membership);
     let file = snapshots.build(Arc::new(StateView { applied: Some(last), state, membership })).await?;
     IdentityFile::of(disk).write(identity).await?;
-    Ok(SeededFolder { snapshot_bytes: file.length() })
+    Ok(SeededDataDir { snapshot_bytes: file.length() })
 }
 
 /// What was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SeededFolder {
+pub struct SeededDataDir {
     /// Length of the snapshot.
     pub snapshot_bytes: u64,
 }
@@ -113,7 +114,7 @@ fn refuse_mismatch(identity: &Identity, state: &State) -> Result<(), SeedError> 
     })
 }
 
-/// The folder for snapshots, if neither it nor the log holds anything.
+/// The directory for snapshots, if neither it nor the log holds anything.
 async fn empty_parts(disk: &MemberDisk, owner: String) -> Result<SnapshotFolder, SeedError> {
     let reading = disk.clone();
     let look = move || {

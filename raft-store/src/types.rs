@@ -1,10 +1,7 @@
-//! The one choice of openraft's types, and plain names for them. The rest of the workspace uses
-//! these names, so that a new alpha of openraft touches few files.
+//! openraft's type configuration, and aliases that limit an openraft upgrade to a few files.
 //!
-//! Leader ids are `leader_id_adv`: several candidates of one term are ordered by node id, so two
-//! members that stand at once settle it in that term instead of waiting for another timeout, and a
-//! log id names the leader that wrote it, which status and logs show. It is openraft's default and
-//! the variant that its own tests exercise most.
+//! Leader ids are `leader_id_adv`, openraft's default. Candidates of one term are ordered by node id, so a split vote
+//! is settled without another timeout, and a log id names the leader that wrote it.
 
 use serde::Deserialize;
 use serde::Serialize;

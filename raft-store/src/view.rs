@@ -1,5 +1,5 @@
-//! The applied state as everyone on this member reads it: one pointer, replaced whole. A reader
-//! holds its view for as long as it likes and holds up nobody.
+//! Publishes the applied state as an immutable view behind one pointer. Readers can keep a view without blocking
+//! `apply`.
 
 use crate::types::LogEntry;
 use crate::types::LogId;
@@ -153,7 +153,7 @@ impl ViewHandle {
     }
 
     /// Makes a view the newest one that did not come by entries: every row may be another.
-    pub(crate) fn publish_anew(&self, view: StateView) {
+    pub(crate) fn publish_replacement(&self, view: StateView) {
         self.replace(view, |rows| rows.values().flatten().for_each(|(_, wake)| wake.notify_one()));
     }
 
@@ -237,7 +237,7 @@ mod tests {
         assert!(second.changed().now_or_never().is_some());
         assert!(other.changed().now_or_never().is_none());
         assert!(first.changed().now_or_never().is_none(), "one change is told once");
-        handle.publish_anew(view(9));
+        handle.publish_replacement(view(9));
         assert!(other.changed().now_or_never().is_some(), "an installed snapshot may have changed any row");
         drop((first, second, other));
         assert!(handle.waits().by_row.is_empty());

@@ -1,6 +1,5 @@
-//! A process that dies, or whose disk fails, exactly before and after each step of a write: what it
-//! said was durable is there afterwards. Only debug builds have failpoints here. A program of its own: it
-//! runs itself again as the process that dies.
+//! Crashes the process or fails the disk around each step of a write, and checks that acknowledged data survives. Needs
+//! a debug build. It is a separate test binary because it runs itself as the crashing process.
 
 #![cfg(debug_assertions)]
 
@@ -25,7 +24,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Set in the process that is killed: the folder it writes to.
+/// Set in the process that is killed: the directory it writes to.
 const CHILD: &str = "SDM_TEST_CHILD_FOLDER";
 
 const POINTS: [&str; 16] = [
@@ -158,7 +157,7 @@ async fn a_member_that_dies_while_it_writes_its_identity_has_one_or_may_begin_an
     }
 }
 
-/// The files of a folder's log, and how long each is.
+/// The files of a directory's log, and how long each is.
 fn log_files(folder: &Path) -> Vec<(String, u64)> {
     let entries = std::fs::read_dir(folder.join("log")).expect("listed");
     let known = entries.map(|entry| entry.expect("listed")).map(|entry| (entry.metadata().expect("known"), entry));
@@ -169,7 +168,7 @@ fn log_files(folder: &Path) -> Vec<(String, u64)> {
     found
 }
 
-/// What the process says whose folder cannot be read anew.
+/// What the process says whose directory cannot be read again.
 #[tokio::test]
 async fn child_says_why_its_folder_does_not_open() {
     let Some(folder) = std::env::var_os(CHILD) else { return };

@@ -1,5 +1,5 @@
-//! A member's folder on a real file system: one process at a time, nothing foreign, nothing lost. A
-//! program of its own: what it starts would hold the locks of other tests until it executes.
+//! Tests locking, foreign files and durability on a real data directory. It is a separate test binary because its child
+//! processes would inherit the locks of other tests until they exec.
 
 #[path = "store/common/mod.rs"]
 mod common;
@@ -160,7 +160,7 @@ async fn a_log_of_the_database_before_the_first_release_is_refused_and_left_alon
         std::fs::write(folder.path().join("log").join(name), "sled").expect("written");
     }
     let refused = MemberDisk::open(folder.path()).await.expect_err("another database").to_string();
-    assert!(refused.contains("add it anew") && refused.contains("backup"), "{refused}");
+    assert!(refused.contains("sled database") && refused.contains("unsupported development build"), "{refused}");
     assert_eq!(std::fs::read_dir(folder.path().join("log")).expect("listed").count(), 2);
 }
 
@@ -179,7 +179,7 @@ async fn a_lost_identity_is_refused() {
     assert!(refused.to_string().contains("identity.json"), "{refused}");
 }
 
-/// Set in the process that is killed: the folder it writes to.
+/// Set in the process that is killed: the directory it writes to.
 const CHILD: &str = "SDM_TEST_CHILD_FOLDER";
 
 /// What the killed process does: it appends for ever and says what is durable.

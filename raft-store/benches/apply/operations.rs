@@ -1,4 +1,4 @@
-//! Entries of each kind applied to a filled state, one after another, and how long each took.
+//! Times each kind of entry on a filled state.
 
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;

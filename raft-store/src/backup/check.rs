@@ -1,4 +1,4 @@
-//! Reading a backup, whole: every checksum, every row, the hash of the state and its invariants.
+//! Reads a backup and verifies its checksums, rows, state hash and invariants.
 
 use super::END;
 use super::TRAILER_BYTES;
@@ -23,22 +23,17 @@ const HASH_BYTES: usize = 1 << 20;
 /// Broken invariants that are named.
 const NAMED_MAX: usize = 8;
 
-/// Why a file is no backup to restore from.
+/// Why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// It never was one.
-    #[error("the file is not a backup of sdm")]
+    #[error("the file is not an sdm backup")]
     Foreign,
-    /// It is shorter than it was.
-    #[error("the backup is cut off: {0}")]
+    #[error("the backup is truncated: {0}")]
     Truncated(String),
-    /// Its bytes are not what was written.
     #[error("the backup is damaged: {0}")]
     Damaged(String),
-    /// A newer version of sdm wrote it.
     #[error("a newer version of sdm wrote the backup ({0})")]
     Newer(String),
-    /// It could not be read.
     #[error("the backup cannot be read: {0}")]
     Io(#[from] io::Error),
 }
@@ -48,6 +43,7 @@ impl From<SnapshotError> for BackupError {
         match error {
             SnapshotError::Io(error) => BackupError::Io(error),
             SnapshotError::Newer(format) => BackupError::Newer(format!("snapshot format {format}")),
+            error @ SnapshotError::Older(_) => BackupError::Io(error.into()),
             SnapshotError::Rows(error) => error.into(),
             error => BackupError::Damaged(error.to_string()),
         }
@@ -66,13 +62,10 @@ impl From<EnvelopeError> for BackupError {
 /// A backup that was checked from end to end.
 #[derive(Debug)]
 pub struct Backup {
-    /// What stands in front of it.
     pub header: BackupHeader,
-    /// Its length.
     pub bytes: u64,
     /// BLAKE3 of all its bytes before its last 32, which hold this.
     pub blake3: [u8; 32],
-    /// The state in it.
     pub state: State,
     /// Voters and learners at that time, by name.
     pub members: Vec<String>,
@@ -105,9 +98,6 @@ impl FileReader for Section {
 }
 
 /// Reads a backup and checks all of it. Blocks; holds its whole state in memory afterwards.
-///
-/// # Errors
-/// See `BackupError`.
 pub fn check_backup(path: &Path) -> Result<Backup, BackupError> {
     let file = File::open(path)?;
     let bytes = file.metadata()?.len();
@@ -116,10 +106,12 @@ pub fn check_backup(path: &Path) -> Result<Backup, BackupError> {
     let (snapshot_bytes, blake3) = read_trailer(&whole)?;
     let expected = bytes.saturating_sub(from).saturating_sub(TRAILER_BYTES);
     if snapshot_bytes != expected {
-        return Err(BackupError::Damaged(format!("it holds {expected} bytes of state and says {snapshot_bytes}")));
+        return Err(BackupError::Damaged(format!(
+            "it has {expected} bytes of state, but its trailer records {snapshot_bytes}"
+        )));
     }
     if hash_of(&whole, bytes.saturating_sub(32))? != blake3 {
-        return Err(BackupError::Damaged("the hash over the file is wrong".to_owned()));
+        return Err(BackupError::Damaged("the file's hash is wrong".to_owned()));
     }
     let section = Section { file, from, length: snapshot_bytes };
     let (state, members) = read_state(&section, &header)?;
@@ -151,7 +143,7 @@ fn read_header(file: &Section) -> Result<(BackupHeader, u64), BackupError> {
 
 /// The length of the snapshot and the hash of the file.
 fn read_trailer(file: &Section) -> Result<(u64, [u8; 32]), BackupError> {
-    let cut = || BackupError::Truncated("its end is missing: was it copied whole?".to_owned());
+    let cut = || BackupError::Truncated("its trailer is missing; the copy may be incomplete".to_owned());
     let at = file.length.checked_sub(TRAILER_BYTES).ok_or_else(cut)?;
     let (mut end, mut length, mut hash) = ([0; 8], [0; 8], [0; 32]);
     read(file, &mut end, at)?;
@@ -188,11 +180,11 @@ fn read_state(file: &Section, header: &BackupHeader) -> Result<(State, Vec<Strin
         && (meta.pool_id, meta.epoch) == (header.pool_id, header.epoch)
         && snapshot.meta.last_log_id.map(|id| id.index) == Some(header.index);
     if !fits {
-        return Err(BackupError::Damaged("its rows do not make the state that was saved".to_owned()));
+        return Err(BackupError::Damaged("its rows do not match the recorded state".to_owned()));
     }
     if let Err(mut broken) = sdm_state::invariants::check(&state) {
         broken.truncate(NAMED_MAX);
-        return Err(BackupError::Damaged(format!("its state contradicts itself: {}", broken.join("; "))));
+        return Err(BackupError::Damaged(format!("its state is inconsistent: {}", broken.join("; "))));
     }
     let members = snapshot.meta.last_membership.membership().nodes().map(|(_, node)| node.name.clone()).collect();
     Ok((state, members))

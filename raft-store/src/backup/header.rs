@@ -1,4 +1,4 @@
-//! What stands in front of a backup: enough to know whose it is without reading it all.
+//! The header of a backup, which identifies it without reading the whole file.
 
 use super::FORMAT;
 use super::HEADER_BYTES_MAX;
@@ -20,7 +20,6 @@ pub struct BackupHeader {
     pub format: u32,
     /// The cluster that made it.
     pub cluster_id: ClusterId,
-    /// Its pool.
     pub pool_id: PoolId,
     /// Its epoch then.
     pub epoch: u64,
@@ -59,7 +58,7 @@ pub(super) fn decode_front(front: &[u8; FRONT_BYTES]) -> Result<(usize, u32), Ba
     }
     let length = u32::from_le_bytes([a, b, c, d]) as usize;
     if length > HEADER_BYTES_MAX {
-        return Err(BackupError::Damaged("the length of its header is impossible".to_owned()));
+        return Err(BackupError::Damaged("its header has an invalid length".to_owned()));
     }
     Ok((length, u32::from_le_bytes([e, f, g, h])))
 }
@@ -71,7 +70,7 @@ pub(super) fn decode(json: &[u8], sum: u32) -> Result<BackupHeader, BackupError>
     let malformed = |error: serde_json::Error| BackupError::Damaged(format!("its header is malformed: {error}"));
     let AnyHeader { format } = serde_json::from_slice(json).map_err(malformed)?;
     if format > FORMAT {
-        return Err(BackupError::Newer(format!("format {format}, this one reads up to {FORMAT}")));
+        return Err(BackupError::Newer(format!("format {format}; this version reads up to {FORMAT}")));
     }
     serde_json::from_slice(json).map_err(malformed)
 }

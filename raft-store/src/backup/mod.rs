@@ -1,14 +1,15 @@
-//! Backups: the state of a cluster after one entry, in one file, that a new cluster can be made of.
+//! Backups: one file with the state after one log entry, from which a new cluster can be created.
 //!
 //! ```text
 //! file    := MAGIC · length u32 · crc32c(header) u32 · header · snapshot · trailer
-//! header  := JSON: format, cluster, pool, epoch, index, hash of the state, who made it and when
-//! snapshot := a snapshot file as the snapshots' folder holds them
+//! header  := JSON: format, cluster, pool, epoch, index, state hash, creator and time
+//! snapshot := an ordinary snapshot file
 //! trailer := END · length of the snapshot u64 · BLAKE3 of all bytes before this hash
 //! ```
 //!
-//! Everything is checked before any of it is believed. What a restored cluster may do is the
-//! state's affair; taking the storage over is the workers'.
+//! - `header`, `write`: the header, and writing a backup.
+//! - `check`: verifies a whole file before any of it is used.
+//! - `restore`: creates the first member of the new cluster.
 
 mod check;
 mod header;
@@ -21,7 +22,7 @@ pub use check::check_backup;
 pub use header::BackupHeader;
 pub use restore::RestoreError;
 pub use restore::RestorePlan;
-pub use restore::RestoredFolder;
+pub use restore::RestoredDataDir;
 pub use restore::restore_backup;
 pub use restore::restore_on;
 pub use write::BackupFacts;

@@ -1,4 +1,4 @@
-//! Making the first member of a new cluster out of a backup.
+//! Creates the first member of a new cluster from a backup.
 
 use super::check::Backup;
 use crate::disk::MemberDisk;
@@ -37,45 +37,34 @@ pub struct RestorePlan {
 /// Why nothing was restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// There is something in the way.
-    #[error("the folder {} is not empty (found {found})", folder.display())]
+    #[error("the directory {} is not empty (found {found})", folder.display())]
     NotEmpty {
-        /// The folder.
         folder: PathBuf,
         /// The first name in it.
         found: String,
     },
-    /// The folder cannot be looked at.
     #[error("cannot list {}: {source}", folder.display())]
-    List {
-        /// The folder.
-        folder: PathBuf,
-        /// Why not.
-        source: io::Error,
-    },
-    /// The folder cannot be opened.
+    List { folder: PathBuf, source: io::Error },
     #[error(transparent)]
     Folder(#[from] OpenFolderError),
-    /// The folder cannot be written.
     #[error(transparent)]
     Seed(#[from] SeedError),
 }
 
-/// The folder of a restored cluster's first member.
+/// The directory of a restored cluster's first member.
 #[derive(Clone, Debug)]
-pub struct RestoredFolder {
-    /// Who it is.
+pub struct RestoredDataDir {
     pub identity: Identity,
     /// Where its log goes on.
     pub index: u64,
 }
 
-/// Makes the folder of a member that is the only voter of a new, suspended cluster. Durable when it
-/// returns; after an error the folder serves no member.
+/// Makes the directory of a member that is the only voter of a new, suspended cluster. Durable when it
+/// returns; after an error the directory serves no member.
 ///
 /// # Errors
-/// The folder is not empty, or cannot be written.
-pub async fn restore_backup(backup: Backup, folder: &Path, plan: RestorePlan) -> Result<RestoredFolder, RestoreError> {
+/// The directory is not empty, or cannot be written.
+pub async fn restore_backup(backup: Backup, folder: &Path, plan: RestorePlan) -> Result<RestoredDataDir, RestoreError> {
     refuse_content(folder)?;
     let disk = MemberDisk::open(folder).await?;
     let restored = restore_on(backup, &disk, plan).await?;
@@ -89,10 +78,10 @@ pub async fn restore_backup(backup: Backup, folder: &Path, plan: RestorePlan) ->
 ///
 /// # Errors
 /// It is not empty, or cannot be written.
-pub async fn restore_on(backup: Backup, disk: &MemberDisk, plan: RestorePlan) -> Result<RestoredFolder, RestoreError> {
+pub async fn restore_on(backup: Backup, disk: &MemberDisk, plan: RestorePlan) -> Result<RestoredDataDir, RestoreError> {
     let index = backup.header.index;
-    // No entry of the old cluster up to this one made a member of this id, and the first entry of the
-    // new one, its leader's own, makes none.
+    // Member ids are log indexes. This one is unused: it is beyond the backup, and the new cluster's entry at this
+    // index is its leader's blank entry.
     let member_id = index.saturating_add(1);
     let member = AddMember {
         name: plan.name.clone(),
@@ -111,7 +100,7 @@ pub async fn restore_on(backup: Backup, disk: &MemberDisk, plan: RestorePlan) ->
         incarnation: plan.incarnation,
     };
     seed_folder(disk, &identity, &plan.address, state).await?;
-    Ok(RestoredFolder { identity, index })
+    Ok(RestoredDataDir { identity, index })
 }
 
 fn refuse_content(folder: &Path) -> Result<(), RestoreError> {

@@ -1,5 +1,4 @@
-//! Writing a backup of a view, in one pass with one block in memory, to whoever takes the bytes. A
-//! view is immutable, so nobody is held up meanwhile.
+//! Streams a backup of an immutable view in one pass, without blocking `apply`.
 
 use super::END;
 use super::FORMAT;
@@ -20,7 +19,6 @@ use std::sync::PoisonError;
 pub struct BackupFacts {
     /// The member that writes it.
     pub member: String,
-    /// Its version.
     pub sdm_version: String,
     /// Its wall clock, milliseconds since 1970.
     pub created_unix_ms: u64,
@@ -31,7 +29,6 @@ pub struct BackupFacts {
 pub struct WrittenBackup {
     /// What stands in front of it.
     pub header: BackupHeader,
-    /// Its length.
     pub bytes: u64,
     /// BLAKE3 of all its bytes before its last 32, which hold this.
     pub blake3: [u8; 32],

@@ -1,5 +1,4 @@
-//! Changes to the log database that become durable together: after a crash all of them are there
-//! or none is.
+//! A set of changes to the log database that is atomic across a crash.
 
 /// One change. Later changes of a batch override earlier ones of the same key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,14 +1,11 @@
-//! Making a file durable, and knowing that it is.
+//! Syncs a file and verifies that the file system did not fail meanwhile.
 //!
-//! A sync that is under way while its file system shuts itself down, because it cannot write its journal, may return
-//! without an error although what it was for is lost. On XFS the shutdown takes the checkpoint that the call waits for
-//! off a list, and what is not on the list counts as written; on ext4 it was seen, and its cause is not known. Every later
-//! call fails, but by then a member has acknowledged.
+//! If a file system shuts down because it cannot write its journal, a sync in progress can return success although the
+//! data is lost. XFS removes the awaited checkpoint from a list and then treats it as written; ext4 shows the same
+//! symptom. Later calls fail, but the member would already have acknowledged the write.
 //!
-//! The shutdown is known to the file system before it lets go of anything, and from then on it refuses: XFS an fstat,
-//! ext4 a write of no bytes. So both are asked for after each sync; together they cost some microseconds, the sync a
-//! hundred. `chaos-tests sync-race` shows all of this (docs/adr/0011). Folders are asked otherwise
-//! (`sdm_proto::runtime::sync_check`).
+//! Both file systems mark themselves as shut down first, so `sdm_proto::runtime::sync_check` detects it after each
+//! sync. `chaos-tests sync-race` reproduces the problem.
 
 use sdm_proto::runtime::sync_check::file_is_served;
 use std::fs::File;

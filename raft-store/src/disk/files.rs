@@ -1,15 +1,12 @@
-//! What snapshots and the identity need from a folder of files. Blocking, as files are. A name is
-//! durable only once published, a file's bytes only once synced.
+//! Blocking traits for a directory of files. A name is durable only once it is published, and data only once it is
+//! synced.
 
 use std::fmt::Debug;
 use std::io;
 
-/// One flat folder.
+/// One flat directory.
 pub trait Files: Send + Sync + Debug + 'static {
     /// A new, empty file under a temporary name; an older file of that name is replaced.
-    ///
-    /// # Errors
-    /// The file system's.
     fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>>;
 
     /// Opens a file for reading. It stays readable after its name was removed.
@@ -37,9 +34,6 @@ pub trait Files: Send + Sync + Debug + 'static {
     fn remove(&self, name: &str) -> io::Result<()>;
 
     /// All names, in no order.
-    ///
-    /// # Errors
-    /// The file system's.
     fn names(&self) -> io::Result<Vec<String>>;
 }
 
@@ -62,15 +56,9 @@ pub trait FileWriter: Send + Sync + Debug {
 /// after a crash, or not, or in part.
 pub trait FixedFile: Send + Sync + Debug {
     /// All of its bytes.
-    ///
-    /// # Errors
-    /// The file system's.
     fn read(&self) -> io::Result<Vec<u8>>;
 
     /// Replaces bytes at an offset, within the file's length.
-    ///
-    /// # Errors
-    /// The file system's.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
     /// Makes what was written durable.
@@ -83,23 +71,14 @@ pub trait FixedFile: Send + Sync + Debug {
 /// A file that can be read anywhere, from several threads.
 pub trait FileReader: Send + Sync + Debug {
     /// The file's length in bytes.
-    ///
-    /// # Errors
-    /// The file system's.
     fn len(&self) -> io::Result<u64>;
 
     /// Whether it holds no byte.
-    ///
-    /// # Errors
-    /// The file system's.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 
     /// Reads at most `buffer.len()` bytes at an offset; 0 only at the end.
-    ///
-    /// # Errors
-    /// The file system's.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
 }
 

@@ -1,4 +1,4 @@
-//! What the log needs from a database: ordered keys, atomic durable batches, range reads.
+//! The database trait of the log: ordered keys, atomic durable batches and range reads.
 
 use super::Batch;
 use futures_util::future::BoxFuture;

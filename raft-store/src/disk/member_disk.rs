@@ -1,5 +1,4 @@
-//! A member's disk in one value: its log database, its snapshots, its own folder, and where their
-//! blocking work runs. Made by the real or the simulated side; used by `open`.
+//! The handle on a member's log database and directories, which also decides where blocking I/O runs.
 
 use super::Files;
 use super::LogDatabase;
@@ -26,7 +25,7 @@ pub(crate) enum Execution {
     Tasks,
 }
 
-/// A member's disk. Clones share it; the folder stays locked until the last clone is gone.
+/// A member's disk. Clones share it; the directory stays locked until the last clone is gone.
 #[derive(Clone, Debug)]
 pub struct MemberDisk {
     pub(crate) log: Arc<dyn LogDatabase>,
@@ -37,7 +36,7 @@ pub struct MemberDisk {
 }
 
 impl MemberDisk {
-    /// Opens a member's folder and locks it. It is created if missing; `lost+found` is ignored.
+    /// Opens a member's directory and locks it. It is created if missing; `lost+found` is ignored.
     /// The log is recovered here, which reads it once.
     ///
     /// # Errors
@@ -75,13 +74,13 @@ impl MemberDisk {
         self.execution.in_background(work).await
     }
 
-    /// The member's own folder, for small files beside its identity. Their names begin with
-    /// `identity.json.` or the folder of a member that died young would seem foreign.
+    /// The member's own directory, for small files beside its identity. Their names begin with
+    /// `identity.json.` or the directory of a member that died young would seem foreign.
     pub fn root(&self) -> Arc<dyn Files> {
         self.root.clone()
     }
 
-    /// Resolves once every handle on this disk is gone and the folder can be opened again.
+    /// Resolves once every handle on this disk is gone and the directory can be opened again.
     pub fn closed(&self) -> Closed {
         self.closed.clone()
     }
@@ -112,11 +111,11 @@ impl Execution {
         // A thread of its own: without privileges none gets its priority back.
         std::thread::Builder::new().name("background".to_owned()).spawn(move || {
             if let Err(error) = rustix::process::nice(BACKGROUND_NICE) {
-                tracing::debug!(%error, "work in the background runs as if it were in a hurry");
+                tracing::debug!(%error, "cannot lower the priority of a background thread");
             }
             let _ = end.send(work());
         })?;
-        ended.await.unwrap_or_else(|_| Err(io::Error::other("work in the background ended in a panic")))
+        ended.await.unwrap_or_else(|_| Err(io::Error::other("a background thread panicked")))
     }
 
     /// Starts a part of the log that may block: its writer, or what follows behind it.

@@ -1,10 +1,11 @@
-//! The member's disk: the seam between the store and what keeps its bytes. Three parts: the log
-//! database, the snapshots' folder and the member's own folder (identity). The real side is a
-//! folder of files; the simulated side keeps bytes in memory, forgets on a crash what
-//! was not synced, and fails when told to.
+//! The storage interface of a member: the log database, the snapshots directory and the data directory itself. Log
+//! writes are async so that a simulated sync can take simulated time. All other I/O blocks, and runs through
+//! [`MemberDisk::blocking`].
 //!
-//! Log writes are async so that a simulated sync can take simulated time; everything else is plain
-//! blocking I/O that [`MemberDisk::blocking`] runs where it hurts nobody.
+//! - `member_disk`: the handle on all three parts.
+//! - `log_database`, `batch`, `files`: the traits and their types.
+//! - `real`, `real_files`, `segments`, `durable`: the implementation on a file system.
+//! - `simulated`, `simulated_files`, `simulated_log`: the in-memory implementation, with crashes and faults.
 
 mod batch;
 mod durable;
@@ -33,3 +34,7 @@ pub use member_disk::MemberDisk;
 pub use real::OpenFolderError;
 pub use simulated::Crash;
 pub use simulated::SimulatedDisk;
+
+// File names in the data directory.
+pub(crate) const IDENTITY_FILE: &str = "identity.json";
+pub(crate) const WITNESS_FILE: &str = "witness";

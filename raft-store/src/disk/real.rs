@@ -1,23 +1,23 @@
-//! Opening a member's folder on a real file system: made if missing, locked, its layout checked.
+//! Opens a data directory on a real file system: creates it if needed, locks it and checks its layout.
 //!
 //! ```text
 //! DATA_DIR/lock            flock of the process that runs this member, with its pid
-//! DATA_DIR/identity.json   who the member is
-//! DATA_DIR/witness         how far the log had come
+//! DATA_DIR/identity.json   the member's identity
+//! DATA_DIR/witness         how far the log has been made durable
 //! DATA_DIR/log/            the log's segments
 //! DATA_DIR/snapshots/      snap-TERM-NODE-INDEX
 //! ```
 
+use super::IDENTITY_FILE;
+use super::WITNESS_FILE;
 use super::member_disk::Closed;
 use super::member_disk::Execution;
 use super::member_disk::MemberDisk;
 use super::real_files::RealFiles;
 use super::real_files::drop_cached;
-use super::real_files::sync_folder;
+use super::real_files::sync_directory;
 use super::segments::SegmentDatabase;
 use crate::fatal::REPLACE_MEMBER;
-use crate::identity::IDENTITY_FILE;
-use crate::log::WITNESS_FILE;
 use rustix::fs::FlockOperation;
 use rustix::fs::flock;
 use std::fs::File;
@@ -31,90 +31,72 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 const LOCK_FILE: &str = "lock";
-const LOG_FOLDER: &str = "log";
-const SNAPSHOT_FOLDER: &str = "snapshots";
+const LOG_DIRECTORY: &str = "log";
+const SNAPSHOT_DIRECTORY: &str = "snapshots";
 /// A pid and a line end, with room to spare.
 const PID_BYTES_MAX: u64 = 32;
 /// What mkfs leaves in the root of a fresh ext4.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// Why a folder cannot be a member's.
+/// Why a data directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenFolderError {
-    /// Another process runs a member on it.
     #[error(
-        "the data folder {} is in use by another process{holder}; each member needs a folder of its \
-         own: stop that process, or give another --data-dir", folder.display()
+        "the data directory {} is in use by another process{holder}; stop that process, or pass another \
+             --data-dir", folder.display()
     )]
     InUse {
-        /// The folder.
         folder: PathBuf,
         /// ` (pid N)` when the lock file says so.
         holder: String,
     },
-    /// It holds something, but no member.
     #[error(
-        "the folder {} is not empty and holds no member (found {found}); give an empty or a new \
-         folder as --data-dir", folder.display()
+        "the directory {} is not empty and holds no member (found {found}); pass a new or empty directory as \
+             --data-dir", folder.display()
     )]
     Foreign {
-        /// The folder.
         folder: PathBuf,
         /// The first few names in it.
         found: String,
     },
-    /// The file system refused.
     #[error("cannot {operation} {}: {source}; check the path, its owner and its mount", path.display())]
-    Files {
-        /// What was tried.
-        operation: &'static str,
-        /// On what.
-        path: PathBuf,
-        /// Why not.
-        source: io::Error,
-    },
-    /// The log database could not be opened.
+    Files { operation: &'static str, path: PathBuf, source: io::Error },
     #[error(
         "cannot open the log database {}: {source}; {hint}",
-        folder.join(LOG_FOLDER).display(), hint = log_hint(source)
+        folder.join(LOG_DIRECTORY).display(), hint = log_hint(source)
     )]
-    Log {
-        /// The member's folder.
-        folder: PathBuf,
-        /// Why not.
-        source: io::Error,
-    },
+    Log { folder: PathBuf, source: io::Error },
 }
 
 fn log_hint(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "free space on the file system of the data folder, then start this member again".to_owned()
+            "free space on the file system of the data directory, then start this member again".to_owned()
         }
-        io::ErrorKind::Unsupported => "nothing was changed in it".to_owned(),
+        io::ErrorKind::Unsupported => "nothing was changed".to_owned(),
         io::ErrorKind::InvalidData => format!("the log is damaged: {REPLACE_MEMBER}"),
         _ => format!(
-            "check the disk of the data folder (dmesg, smartctl) and start this member again; if the disk is sound, \
-             the log is damaged: {REPLACE_MEMBER}"
+            "check the disk of the data directory (dmesg, smartctl) and start this member again; if the disk \
+                 is healthy, the log is damaged: {REPLACE_MEMBER}"
         ),
     }
 }
 
-/// The lock on a member's folder. The kernel frees it when the process ends, however it ends.
+/// The lock on a member's directory. The kernel frees it when the process ends, however it ends.
 #[derive(Debug)]
-pub(crate) struct FolderLock {
+pub(crate) struct DataDirLock {
     file: File,
     _closed: watch::Sender<()>,
 }
 
-impl Drop for FolderLock {
+impl Drop for DataDirLock {
     fn drop(&mut self) {
-        // Before the sender goes: who waited for it opens the folder at once.
+        // Unlock before the sender is dropped, because a waiter reopens the directory immediately.
         let _ = flock(&self.file, FlockOperation::Unlock);
     }
 }
 
-fn lock(folder: &Path, closed: watch::Sender<()>) -> Result<FolderLock, OpenFolderError> {
+fn lock(folder: &Path, closed: watch::Sender<()>) -> Result<DataDirLock, OpenFolderError> {
     let path = folder.join(LOCK_FILE);
     let failed = |operation| {
         let path = path.clone();
@@ -133,21 +115,21 @@ fn lock(folder: &Path, closed: watch::Sender<()>) -> Result<FolderLock, OpenFold
         }
         Err(errno) => return Err(failed("lock")(errno.into())),
     }
-    // Only to name the holder to whoever finds it locked.
+    // The pid is used only in the error message of a second process.
     file.set_len(0).map_err(failed("write"))?;
     file.write_all(format!("{}\n", std::process::id()).as_bytes()).map_err(failed("write"))?;
-    Ok(FolderLock { file, _closed: closed })
+    Ok(DataDirLock { file, _closed: closed })
 }
 
-/// The lock on a folder that a test made.
+/// The lock on a directory that a test made.
 #[cfg(test)]
-pub(super) fn lock_for_test(folder: &Path, closed: watch::Sender<()>) -> FolderLock {
+pub(super) fn lock_for_test(folder: &Path, closed: watch::Sender<()>) -> DataDirLock {
     lock(folder, closed).expect("nobody else has it")
 }
 
-/// Refuses a folder that holds something, unless it is a member's or was about to become one.
+/// Refuses a directory that holds something, unless it is a member's or was about to become one.
 fn refuse_foreign(folder: &Path) -> Result<(), OpenFolderError> {
-    let ours = [LOCK_FILE, LOG_FOLDER, SNAPSHOT_FOLDER, IDENTITY_FILE, WITNESS_FILE, LOST_AND_FOUND];
+    let ours = [LOCK_FILE, LOG_DIRECTORY, SNAPSHOT_DIRECTORY, IDENTITY_FILE, WITNESS_FILE, LOST_AND_FOUND];
     let failed = |source| OpenFolderError::Files { operation: "list", path: folder.to_owned(), source };
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).map_err(failed)? {
@@ -168,7 +150,7 @@ fn refuse_foreign(folder: &Path) -> Result<(), OpenFolderError> {
     Err(OpenFolderError::Foreign { folder: folder.to_owned(), found: found.join(", ") })
 }
 
-/// Makes a folder and those above it that are missing, all of them durable.
+/// Makes a directory and those above it that are missing, all of them durable.
 fn make_folder(folder: &Path) -> Result<(), OpenFolderError> {
     let failed = |operation, path: &Path| {
         let path = path.to_owned();
@@ -178,36 +160,36 @@ fn make_folder(folder: &Path) -> Result<(), OpenFolderError> {
     std::fs::create_dir_all(folder).map_err(failed("create", folder))?;
     let sync_parent = |made: &Path| {
         let parent = made.parent().filter(|parent| !parent.as_os_str().is_empty());
-        sync_folder(parent.unwrap_or(Path::new(".")))
+        sync_directory(parent.unwrap_or(Path::new(".")))
     };
-    // A name is durable only once the folder that holds it is synced.
+    // A name is durable only once the directory that holds it is synced.
     for made in &missing {
         sync_parent(made).map_err(failed("sync the parent of", made))?;
     }
     // One that was there may come from a start that was cut off before it synced; where the parent
-    // is not ours to open, somebody else made the folder.
+    // is not ours to open, somebody else made the directory.
     match sync_parent(folder) {
         Err(error) if missing.is_empty() && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         result => result.map_err(failed("sync the parent of", folder)),
     }
 }
 
-/// Opens and locks a member's folder. Blocks.
+/// Opens and locks a member's directory. Blocks.
 pub(crate) fn open(folder: &Path) -> Result<MemberDisk, OpenFolderError> {
     make_folder(folder)?;
     refuse_foreign(folder)?;
     let (guard, closed) = Closed::pair();
     let lock = Arc::new(lock(folder, guard)?);
-    make_folder(&folder.join(SNAPSHOT_FOLDER))?;
-    make_folder(&folder.join(LOG_FOLDER))?;
+    make_folder(&folder.join(SNAPSHOT_DIRECTORY))?;
+    make_folder(&folder.join(LOG_DIRECTORY))?;
     let witness = folder.join(WITNESS_FILE);
     drop_cached(&witness).map_err(|source| OpenFolderError::Files { operation: "sync", path: witness, source })?;
-    let log = SegmentDatabase::open(&folder.join(LOG_FOLDER), lock.clone())
+    let log = SegmentDatabase::open(&folder.join(LOG_DIRECTORY), lock.clone())
         .map_err(|source| OpenFolderError::Log { folder: folder.to_owned(), source })?;
     Ok(MemberDisk {
         log: Arc::new(log),
         root: Arc::new(RealFiles::new(folder.to_owned(), lock.clone())),
-        snapshots: Arc::new(RealFiles::new(folder.join(SNAPSHOT_FOLDER), lock)),
+        snapshots: Arc::new(RealFiles::new(folder.join(SNAPSHOT_DIRECTORY), lock)),
         execution: Execution::Threads,
         closed,
     })

@@ -1,4 +1,4 @@
-//! A folder of real files. Names are flat and chosen by this crate, never by a user.
+//! A flat directory of real files. This crate chooses all names; they never come from users.
 
 use super::FileReader;
 use super::FileWriter;
@@ -6,7 +6,7 @@ use super::Files;
 use super::FixedFile;
 use super::durable::sync_all;
 use super::durable::sync_data;
-use super::real::FolderLock;
+use super::real::DataDirLock;
 use rustix::fs::Advice;
 use rustix::fs::fadvise;
 use sdm_proto::failpoint;
@@ -20,21 +20,21 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// A folder, which its lock outlives.
+/// A directory, which its lock outlives.
 #[derive(Debug)]
 pub(crate) struct RealFiles {
     folder: PathBuf,
-    lock: Arc<FolderLock>,
+    lock: Arc<DataDirLock>,
 }
 
 impl RealFiles {
-    pub(crate) fn new(folder: PathBuf, lock: Arc<FolderLock>) -> Self {
+    pub(crate) fn new(folder: PathBuf, lock: Arc<DataDirLock>) -> Self {
         RealFiles { folder, lock }
     }
 }
 
-/// Makes names in a folder durable.
-pub(crate) fn sync_folder(folder: &Path) -> io::Result<()> {
+/// Makes names in a directory durable.
+pub(crate) fn sync_directory(folder: &Path) -> io::Result<()> {
     let folder = File::open(folder)?;
     folder.sync_all()?;
     folder_is_served(&folder)
@@ -73,8 +73,8 @@ impl FileWriter for RealWriter {
 #[derive(Debug)]
 struct RealReader {
     file: File,
-    // A reader may outlive the store: the folder stays ours as long as its files are read.
-    _lock: Arc<FolderLock>,
+    // A reader may outlive the store: the directory stays ours as long as its files are read.
+    _lock: Arc<DataDirLock>,
 }
 
 impl FileReader for RealReader {
@@ -98,8 +98,8 @@ const FIXED_BYTES_MAX: u64 = 64 << 10;
 #[derive(Debug)]
 struct RealFixed {
     file: File,
-    // It is written until the last moment: until then the folder is not let go.
-    _lock: Arc<FolderLock>,
+    // It is written until the last moment: until then the directory is not let go.
+    _lock: Arc<DataDirLock>,
 }
 
 impl FixedFile for RealFixed {
@@ -144,7 +144,7 @@ impl Files for RealFiles {
 
     fn publish(&self, temporary: &str, name: &str) -> io::Result<()> {
         std::fs::rename(self.folder.join(temporary), self.folder.join(name))?;
-        sync_folder(&self.folder)
+        sync_directory(&self.folder)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

@@ -1,14 +1,13 @@
-//! A disk in memory, for tests and simulations. It keeps apart what was written and what was
-//! synced, and a crash leaves only the latter. It can be told to hold, fail or slow its syncs, to
-//! run out of space, and to flip bits.
+//! An in-memory disk for tests and simulations. A crash keeps only synced data. Tests can block, fail or slow its
+//! syncs, fill it, and flip bits.
 //!
-//! A crash ends every handle given out before it: a task of the dead member that still runs gets
-//! errors and can change nothing. The next start is another call of [`SimulatedDisk::start`].
+//! A crash invalidates all existing handles, so leftover tasks of the dead member get errors. Call
+//! [`SimulatedDisk::start`] to restart.
 
 use super::member_disk::Closed;
 use super::member_disk::Execution;
 use super::member_disk::MemberDisk;
-use super::simulated_files::Folder;
+use super::simulated_files::Directory;
 use super::simulated_files::SimulatedFiles;
 use super::simulated_log::LogImage;
 use super::simulated_log::SimulatedLog;
@@ -75,8 +74,8 @@ pub(crate) struct Contents {
     pub(crate) boot: u64,
     pub(crate) faults: Faults,
     pub(crate) log: LogImage,
-    pub(crate) root: Folder,
-    pub(crate) snapshots: Folder,
+    pub(crate) root: Directory,
+    pub(crate) snapshots: Directory,
     pub(crate) commits: u64,
     /// Whether syncs are held again after the next one.
     pub(crate) hold_again: bool,
@@ -265,18 +264,18 @@ impl SimulatedDisk {
         self.lock().log.lose_end(batches)
     }
 
-    /// Changes the bytes of a file in the member's own folder, as damage would. False if there is no
+    /// Changes the bytes of a file in the member's own directory, as damage would. False if there is no
     /// such name.
     pub fn damage_file(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> bool {
         self.lock().root.change(name, change)
     }
 
-    /// The bytes of a file in the member's own folder that a crash would leave.
+    /// The bytes of a file in the member's own directory that a crash would leave.
     pub fn durable_file(&self, name: &str) -> Option<Vec<u8>> {
         self.lock().root.durable(name)
     }
 
-    /// Puts a file into the member's own folder, durably, behind its back.
+    /// Puts a file into the member's own directory, durably, behind its back.
     pub fn put_file(&self, name: &str, bytes: &[u8]) {
         self.lock().root.put(name, bytes);
     }
@@ -291,12 +290,12 @@ impl SimulatedDisk {
         self.lock().snapshots.durable(name)
     }
 
-    /// Removes a file of the member's own folder, as damage would. False if there is no such name.
+    /// Removes a file of the member's own directory, as damage would. False if there is no such name.
     pub fn lose_file(&self, name: &str) -> bool {
         self.lock().root.lose(name)
     }
 
-    /// Names of the snapshots' folder in order.
+    /// Names of the snapshots' directory in order.
     pub fn snapshot_names(&self) -> Vec<String> {
         self.lock().snapshots.names()
     }

@@ -1,4 +1,4 @@
-//! The simulated folders: names and bytes, each with what a crash would leave of it.
+//! Simulated directories, which track the names and bytes that would survive a crash.
 
 use super::FileReader;
 use super::FileWriter;
@@ -28,14 +28,14 @@ fn bytes(file: &File) -> MutexGuard<'_, Bytes> {
     file.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One folder: its names now, and after a crash.
+/// One directory: its names now, and after a crash.
 #[derive(Debug, Default)]
-pub(crate) struct Folder {
+pub(crate) struct Directory {
     current: BTreeMap<String, File>,
     synced: BTreeMap<String, File>,
 }
 
-impl Folder {
+impl Directory {
     pub(crate) fn crash(&mut self, crash: Crash) {
         if crash == Crash::KeepUnsynced {
             return;
@@ -75,24 +75,24 @@ impl Folder {
     }
 }
 
-/// Which folder of the disk this is.
-pub(crate) type Which = fn(&mut Contents) -> &mut Folder;
+/// Which directory of the disk this is.
+pub(crate) type DirectorySelector = fn(&mut Contents) -> &mut Directory;
 
-/// A folder of a member that started at `boot`.
+/// A directory of a member that started at `boot`.
 #[derive(Debug)]
 pub(crate) struct SimulatedFiles {
     disk: SimulatedDisk,
     boot: u64,
-    which: Which,
+    which: DirectorySelector,
     guard: Arc<watch::Sender<()>>,
 }
 
 impl SimulatedFiles {
-    pub(crate) fn new(disk: SimulatedDisk, boot: u64, which: Which, guard: Arc<watch::Sender<()>>) -> Self {
+    pub(crate) fn new(disk: SimulatedDisk, boot: u64, which: DirectorySelector, guard: Arc<watch::Sender<()>>) -> Self {
         SimulatedFiles { disk, boot, which, guard }
     }
 
-    fn folder<T>(&self, act: impl FnOnce(&mut Folder) -> io::Result<T>) -> io::Result<T> {
+    fn folder<T>(&self, act: impl FnOnce(&mut Directory) -> io::Result<T>) -> io::Result<T> {
         let mut contents = self.disk.lock();
         contents.alive(self.boot)?;
         act((self.which)(&mut contents))
@@ -213,7 +213,7 @@ impl Files for SimulatedFiles {
             let file = folder.current.remove(temporary).ok_or(io::ErrorKind::NotFound)?;
             folder.current.insert(name.to_owned(), file);
             failed?;
-            // Syncing a folder makes all its names durable, also removals.
+            // Syncing a directory makes all its names durable, also removals.
             folder.synced.clone_from(&folder.current);
             Ok(())
         })

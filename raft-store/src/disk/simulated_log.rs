@@ -1,4 +1,4 @@
-//! The simulated log database: a synced image, the batches written since, and their sum.
+//! The simulated log database: the synced image, the batches written since, and the current contents.
 
 use super::Batch;
 use super::Change;

@@ -1,7 +1,7 @@
-//! Keys of the log database. Entries order by index, then by piece; the few others begin with `m`.
+//! Keys of the log database. Entry keys sort by index, then by piece. All other keys start with `m`.
 
 /// All that is known besides the entries, see [`super::metadata`].
-pub(crate) const MARKS: &[u8] = b"mm";
+pub(crate) const METADATA: &[u8] = b"mm";
 /// Whose log this is.
 pub(crate) const OWNER: &[u8] = b"mo";
 
@@ -50,6 +50,6 @@ mod tests {
             let (index, number) = parse(&key).expect("an entry's key");
             assert_eq!(key, piece(index, number));
         }
-        assert_eq!(parse(MARKS), None);
+        assert_eq!(parse(METADATA), None);
     }
 }

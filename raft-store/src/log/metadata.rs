@@ -1,10 +1,8 @@
-//! What the log knows besides its entries: vote, bounds, the committed hint and how many batches
-//! were written. One record, written with every batch, so that whatever a damaged database brings
-//! back of an older time is older in all of it, the vote included. The same bytes, kept apart from
-//! the database, are its witness.
+//! The log's metadata: the vote, the bounds, the committed hint and the batch count. It is one record, written with
+//! every batch, so a database that rolls back also rolls back the count. The witness file holds a copy.
 //!
 //! ```text
-//! marks  := version u8 · batch u64 · present u8 · vote? · committed? · purged? · last?
+//! body   := version u8 · batch u64 · present u8 · vote? · committed? · purged? · last?
 //! vote   := term u64 · node u64 · committed u8
 //! log id := term u64 · node u64 · index u64
 //! ```
@@ -29,12 +27,12 @@ const HAS_LAST: u8 = 1 << 3;
 
 /// The log besides its entries, as of one batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Marks {
+pub(crate) struct LogMetadata {
     /// Counts the batches of this log, from 1. A batch is begun only once all before are durable.
     pub(crate) batch: u64,
     /// The last vote.
     pub(crate) vote: Option<Vote>,
-    /// The newest committed log id that was told; a hint that may lag.
+    /// The last known committed log id. It may lag.
     pub(crate) committed: Option<LogId>,
     /// Entries up to it are deleted, or about to be.
     pub(crate) purged: Option<LogId>,
@@ -42,7 +40,7 @@ pub(crate) struct Marks {
     pub(crate) last: Option<LogId>,
 }
 
-impl Marks {
+impl LogMetadata {
     /// The bytes of the record's body.
     fn body(&self) -> Vec<u8> {
         let ids = [(HAS_COMMITTED, &self.committed), (HAS_PURGED, &self.purged), (HAS_LAST, &self.last)];
@@ -69,7 +67,7 @@ impl Marks {
         seal(key, &self.body())
     }
 
-    /// The marks that a key's value holds.
+    /// The metadata that a key's value holds.
     pub(crate) fn read(key: &[u8], value: &[u8]) -> Result<Self, RecordError> {
         let malformed = || RecordError::Malformed(named(key));
         let (version, mut body) = unseal(key, value)?.split_first().ok_or_else(malformed)?;
@@ -86,8 +84,9 @@ impl Marks {
             0 => Ok(None),
             _ => get_log_id(&mut body).map(Some).ok_or_else(malformed),
         };
-        let marks = Marks { batch, vote, committed: id(HAS_COMMITTED)?, purged: id(HAS_PURGED)?, last: id(HAS_LAST)? };
-        if body.is_empty() { Ok(marks) } else { Err(malformed()) }
+        let metadata =
+            LogMetadata { batch, vote, committed: id(HAS_COMMITTED)?, purged: id(HAS_PURGED)?, last: id(HAS_LAST)? };
+        if body.is_empty() { Ok(metadata) } else { Err(malformed()) }
     }
 }
 
@@ -126,40 +125,40 @@ mod tests {
     fn marks_come_back_as_they_were_whatever_is_missing() {
         for present in 0..16u8 {
             let some = |bit: u8, index| (present & bit != 0).then(|| id(index));
-            let marks = Marks {
+            let metadata = LogMetadata {
                 batch: 77,
                 vote: (present & HAS_VOTE != 0).then(vote),
                 committed: some(HAS_COMMITTED, 1),
                 purged: some(HAS_PURGED, 2),
                 last: some(HAS_LAST, 3),
             };
-            assert_eq!(Marks::read(keys::MARKS, &marks.value(keys::MARKS)), Ok(marks));
+            assert_eq!(LogMetadata::read(keys::METADATA, &metadata.value(keys::METADATA)), Ok(metadata));
         }
     }
 
     #[test]
     fn the_bytes_of_marks_stay_as_they_are() {
-        let marks = Marks { batch: 258, vote: Some(vote()), last: Some(id(7)), ..Marks::default() };
+        let metadata = LogMetadata { batch: 258, vote: Some(vote()), last: Some(id(7)), ..LogMetadata::default() };
         let bytes = [
             [1, 2, 1, 0, 0, 0, 0, 0, 0, 0b1001].as_slice(),
             &[9, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 1],
             &[3, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0],
         ];
-        assert_eq!(marks.body(), bytes.concat());
+        assert_eq!(metadata.body(), bytes.concat());
     }
 
     #[test]
     fn marks_under_another_key_of_a_newer_version_or_cut_short_are_refused() {
-        let marks = Marks { batch: 5, vote: Some(vote()), ..Marks::default() };
-        let value = marks.value(keys::MARKS);
-        assert_eq!(Marks::read(b"mx", &value), Err(RecordError::Checksum("mx".to_owned())));
-        let mut newer = marks.body();
+        let metadata = LogMetadata { batch: 5, vote: Some(vote()), ..LogMetadata::default() };
+        let value = metadata.value(keys::METADATA);
+        assert_eq!(LogMetadata::read(b"mx", &value), Err(RecordError::Checksum("mx".to_owned())));
+        let mut newer = metadata.body();
         newer[0] = VERSION + 1;
-        let newer = Marks::read(keys::MARKS, &seal(keys::MARKS, &newer));
+        let newer = LogMetadata::read(keys::METADATA, &seal(keys::METADATA, &newer));
         assert_eq!(newer, Err(RecordError::Version { record: "mm".to_owned(), version: VERSION + 1 }));
-        for length in 0..marks.body().len() {
-            let short = seal(keys::MARKS, &marks.body()[..length]);
-            assert!(Marks::read(keys::MARKS, &short).is_err(), "{length}");
+        for length in 0..metadata.body().len() {
+            let short = seal(keys::METADATA, &metadata.body()[..length]);
+            assert!(LogMetadata::read(keys::METADATA, &short).is_err(), "{length}");
         }
     }
 }

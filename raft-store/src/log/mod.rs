@@ -1,4 +1,4 @@
-//! The Raft log: vote and entries through one queue, one writer, one durable batch at a time.
+//! The Raft log. Votes and entries go through one queue to one writer, which makes one batch durable at a time.
 //!
 //! ```text
 //!  RaftCore ─ append/save_vote/truncate/purge ─> LogStore ─┬─> Tail      readable at once
@@ -7,12 +7,21 @@
 //!                                    callbacks, in order, once durable <──────┘
 //! ```
 //!
-//! It is safe because: writes reach the disk in the order in which they were queued, vote and log
-//! alike; a callback is called after the sync that covers its write and all before it; an append
-//! that would leave a gap is refused; every record carries a checksum over its key and its value,
-//! and every entry names the one before it; each batch also writes the log's marks, so that on
-//! opening a torn tail is told from a lost one, and a file apart witnesses how far they had come; and
-//! the first error of the disk ends the log for good.
+//! Safety rules:
+//! - Votes and entries reach the disk in the order in which they were queued.
+//! - A callback runs only after the sync that covers its write and all earlier ones.
+//! - An append that would leave a gap is refused.
+//! - Every record has a checksum over its key and value, and every entry names its predecessor's leader.
+//! - Every batch also writes the log's metadata, and the witness file keeps a copy, so that recovery can distinguish a
+//!   torn tail from lost entries.
+//! - The first disk error stops the log permanently.
+//!
+//! Modules:
+//! - `store`, `reader`: openraft's interfaces. `tail`: the newest entries, in memory.
+//! - `queue`, `writer`: the write path.
+//! - `keys`, `record`, `metadata`: the stored bytes.
+//! - `recovery`, `witness`: verification at startup.
+//! - `fresh`: the empty log of a seeded directory. `tamper`: forged entries for tests.
 
 mod fresh;
 mod keys;
@@ -41,5 +50,4 @@ pub(crate) use record::put_log_id;
 pub(crate) use recovery::Recovered;
 pub(crate) use recovery::recover;
 pub(crate) use store::FirstEntry;
-pub(crate) use witness::WITNESS_FILE;
 pub(crate) use witness::Witness;

@@ -1,4 +1,4 @@
-//! What the log store hands to its writer, and the bound on how much may wait.
+//! The bounded queue from the log store to the writer.
 
 use crate::types::IoFlushed;
 use crate::types::LogId;

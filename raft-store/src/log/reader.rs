@@ -1,6 +1,5 @@
-//! The log as openraft reads it, for replication and for `apply`: the newest entries from memory,
-//! older ones from the database. What is read from the database is durable and does not change,
-//! unless a purge or a truncation runs beside the read; both are noticed.
+//! Reads the log for replication and `apply`: the newest entries from memory, older ones from the database. A read
+//! detects a concurrent purge or truncation.
 
 use super::keys;
 use super::record::Assembly;
@@ -78,7 +77,7 @@ impl LogReader {
                 let tail = self.tail();
                 (tail.truncations() == truncations, tail.bounds().start)
             };
-            // What was truncated may have been written anew meanwhile, and what was purged may have
+            // What was truncated may have been written again meanwhile, and what was purged may have
             // been deleted in the middle of the read: look again.
             if !same || first > older.start {
                 continue;

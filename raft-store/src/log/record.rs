@@ -1,6 +1,5 @@
-//! The bytes of the log's records. Every value begins with a CRC-32C over its key and the rest, so
-//! damaged and misplaced records are both found. Numbers are little-endian; the layout does not
-//! depend on openraft's serialization.
+//! The format of log records. Every value starts with a CRC-32C over its key and body, which detects both corrupt and
+//! misplaced records. Numbers are little-endian, and the layout is independent of openraft.
 //!
 //! ```text
 //! value := crc32c(key, body) u32 · body
@@ -9,12 +8,12 @@
 //! rest  := term u64 · node u64 · term u64 and node u64 of the entry before · payload
 //! ```
 //!
-//! An entry names the leader of the one before it. Raft gives an index and a leader to one entry
-//! only, so a record that a damaged database brings back from before a truncation breaks the chain.
-//! The checksum over the frame does the same for a piece of an older entry between newer ones.
+//! Each entry names its predecessor's leader. An index and a leader identify one entry, so a stale record from before a
+//! truncation breaks the chain. The frame checksum likewise detects a stale piece within an entry.
 
 use super::keys;
 use crate::entry::EncodedEntry;
+use crate::fatal::OLD_BUILD;
 use crate::types::LeaderId;
 use crate::types::LogEntry;
 use crate::types::LogId;
@@ -47,42 +46,29 @@ const BLANK: u8 = 0;
 const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// Why a record of the log cannot be believed.
+/// Why a log record cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// The bytes are not those that were written under this key.
     #[error("the checksum of log record {0} is wrong")]
     Checksum(String),
-    /// The record ends early or goes on too long.
     #[error("log record {0} is malformed")]
     Malformed(String),
     /// A newer version of sdm wrote it.
     #[error("log record {record} has version {version}, which this version of sdm cannot read")]
-    Version {
-        /// Which record.
-        record: String,
-        /// Its version.
-        version: u8,
-    },
-    /// The command in an entry cannot be read.
+    Version { record: String, version: u8 },
+    #[error("log record {record} has version {version}, {OLD_BUILD}")]
+    Older { record: String, version: u8 },
     #[error("the command in log entry {index} cannot be read: {source}")]
-    Command {
-        /// The entry.
-        index: u64,
-        /// Why not.
-        source: EnvelopeError,
-    },
+    Command { index: u64, source: EnvelopeError },
     /// The entry before this one is not the one that it was written after.
-    #[error("log entry {index} was written after an entry of {expected}, and the one before it is of {found}")]
+    #[error("log entry {index} must follow an entry of leader {expected}, but follows one of leader {found}")]
     Chain {
-        /// The entry.
         index: u64,
         /// The leader of the entry that was before it.
         expected: String,
         /// The leader of the one that is.
         found: String,
     },
-    /// An entry, or a piece of one, is not there.
     #[error("log entry {0} is missing or incomplete")]
     Missing(u64),
 }
@@ -210,8 +196,8 @@ pub(crate) fn encode_entry(entry: &LogEntry, before: Option<&LogId>) -> io::Resu
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
             format!(
-                "log entry {} has {} bytes, more than the log takes ({ENTRY_BYTES_MAX}); \
-                 it had to be refused before it was proposed",
+                "log entry {} has {} bytes, which exceeds the limit of {ENTRY_BYTES_MAX}; it should have \
+                     been refused before it was proposed",
                 entry.log_id.index,
                 frame.len()
             ),
@@ -220,7 +206,7 @@ pub(crate) fn encode_entry(entry: &LogEntry, before: Option<&LogId>) -> io::Resu
     Ok(frame)
 }
 
-/// The leader that an entry names as that of the one before; the first entry of all names nobody.
+/// The leader of the previous entry, or zeros for the first entry.
 fn leader_of(before: Option<&LogId>) -> LeaderId {
     before.map_or(LeaderId { term: 0, node_id: 0 }, |before| before.leader_id)
 }
@@ -246,7 +232,7 @@ impl<'a> Frame<'a> {
         let malformed = || RecordError::Malformed(index.to_string());
         let ([version, kind], rest) = frame.split_first_chunk::<2>().ok_or_else(malformed)?;
         match version.cmp(&VERSION) {
-            Ordering::Less => return Err(malformed()),
+            Ordering::Less => return Err(RecordError::Older { record: index.to_string(), version: *version }),
             Ordering::Greater => return Err(RecordError::Version { record: index.to_string(), version: *version }),
             Ordering::Equal => {}
         }
@@ -320,7 +306,7 @@ pub(crate) fn pieces(index: u64, frame: &[u8]) -> Vec<([u8; 11], Vec<u8>)> {
         .collect()
 }
 
-/// Puts pieces, shown in key order, together to frames.
+/// Reassembles frames from pieces in key order.
 #[derive(Debug, Default)]
 pub(crate) struct Assembly {
     index: u64,
@@ -330,7 +316,7 @@ pub(crate) struct Assembly {
 }
 
 impl Assembly {
-    /// Takes the next record. A frame, with its index, once it is whole.
+    /// Adds the next record. Returns the frame and its index once it is complete.
     pub(crate) fn take(&mut self, key: &[u8], value: &[u8]) -> Result<Option<(u64, Vec<u8>)>, RecordError> {
         let malformed = || RecordError::Malformed(named(key));
         let (index, number) = keys::parse(key).ok_or_else(malformed)?;
@@ -367,8 +353,8 @@ mod tests {
 
     #[test]
     fn a_record_under_another_key_is_refused() {
-        let value = seal(keys::MARKS, b"body");
-        assert_eq!(unseal(keys::MARKS, &value), Ok(b"body".as_slice()));
+        let value = seal(keys::METADATA, b"body");
+        assert_eq!(unseal(keys::METADATA, &value), Ok(b"body".as_slice()));
         assert_eq!(unseal(keys::OWNER, &value), Err(RecordError::Checksum("mo".to_owned())));
     }
 
@@ -384,13 +370,15 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_at_another_index_or_of_a_newer_version_is_refused() {
+    fn a_frame_at_another_index_or_of_another_version_is_refused() {
         let entry = LogEntry { log_id: id(5, 1, 7), payload: Payload::Blank };
         let mut bytes = encode_entry(&entry, None).expect("small");
         assert_eq!(Frame::read(8, &bytes).err(), Some(RecordError::Checksum("8".to_owned())));
         bytes[0] = VERSION + 1;
         let newer = RecordError::Version { record: "7".to_owned(), version: VERSION + 1 };
         assert_eq!(Frame::read(7, &bytes).err(), Some(newer));
+        bytes[0] = 1;
+        assert_eq!(Frame::read(7, &bytes).err(), Some(RecordError::Older { record: "7".to_owned(), version: 1 }));
     }
 
     #[test]

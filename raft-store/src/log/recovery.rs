@@ -1,21 +1,19 @@
-//! Reading the log when a member starts: every record is checked, and what is there must be exactly
-//! what the marks say: entries after the purged one, each written after the one before it, up to the
-//! last. Entries beyond it are of a torn batch and go; entries that are missing before it were
-//! acknowledged, so the member must not start as if they had never been. And the marks must not be
-//! older than the log's witness says.
+//! Verifies the log at startup. The entries must form an unbroken chain from the purged index to the last index in the
+//! metadata. Later entries belong to a torn batch and are removed. Missing entries were acknowledged, so the member
+//! must not start without them. The metadata must not be older than the witness.
 
 use super::keys;
-use super::metadata::Marks;
+use super::metadata::LogMetadata;
 use super::record;
 use super::record::Assembly;
 use super::record::Frame;
 use super::record::RecordError;
 use super::tail::Tail;
-use super::witness::WITNESS_FILE;
 use super::witness::Witness;
 use super::writer::Start;
 use crate::disk::Files;
 use crate::disk::LogDatabase;
+use crate::disk::WITNESS_FILE;
 use crate::fatal::REPLACE_MEMBER;
 use crate::types::LogId;
 use std::io;
@@ -28,20 +26,19 @@ pub enum RecoveryError {
     #[error("{0}; {hint}", hint = record_hint(.0))]
     Record(#[from] RecordError),
     /// Acknowledged entries are not there.
-    #[error("the log is damaged: it must hold entries {from} to {to}, and ends at {found}; {REPLACE_MEMBER}")]
+    #[error("the log is damaged: it must hold entries {from} to {to}, but ends at {found}; {REPLACE_MEMBER}")]
     Lost {
         /// The first index that must be there.
         from: u64,
-        /// The last.
         to: u64,
         /// What was found last.
         found: String,
     },
-    /// The database opened without what was durable last.
+    /// The database lost batches that the witness records as durable.
     #[error(
-        "the log is damaged: its database ends with batch {found} (entry {found_last}), but batch {durable} \
-         (entry {durable_last}) was durable, as the file {WITNESS_FILE} says; what came after is lost, perhaps \
-         also a vote; {REPLACE_MEMBER}"
+        "the log is damaged: its database ends with batch {found} (entry {found_last}), but the file \
+             {WITNESS_FILE} shows that batch {durable} (entry {durable_last}) was durable; the later entries, \
+             and possibly a vote, are lost; {REPLACE_MEMBER}"
     )]
     RolledBack {
         /// The batch that the database ends with.
@@ -53,31 +50,21 @@ pub enum RecoveryError {
         /// The last entry as of then.
         durable_last: String,
     },
-    /// The log's witness is gone.
     #[error(
-        "the file {WITNESS_FILE} is missing, without which nobody knows whether the log is whole; restore it with \
-         the whole folder, never alone, or: {REPLACE_MEMBER}"
+        "the file {WITNESS_FILE} is missing, so the log cannot be verified; restore the entire data \
+             directory (never this file alone), or: {REPLACE_MEMBER}"
     )]
     WitnessMissing,
-    /// The log's witness cannot be believed.
     #[error("the file {WITNESS_FILE} is damaged: {0}; {REPLACE_MEMBER}")]
     WitnessDamaged(String),
-    /// The log belongs to another member.
     #[error(
-        "the log is of another member ({found}), not of this folder's ({expected}): \
-         was it copied? Give each member the folder that it made itself"
+        "the log belongs to another member ({found}) than this data directory ({expected}); it may have been \
+             copied; start each member on the directory that it created"
     )]
-    Owner {
-        /// Whose it is.
-        found: String,
-        /// Whose it should be.
-        expected: String,
-    },
-    /// The database gave it up.
+    Owner { found: String, expected: String },
     #[error("the log is damaged: {0}; {REPLACE_MEMBER}")]
     Database(io::Error),
-    /// It could not be read.
-    #[error("cannot read the log: {0}; check the disk of the data folder (dmesg, smartctl)")]
+    #[error("cannot read the log: {0}; check the disk of the data directory (dmesg, smartctl)")]
     Io(io::Error),
 }
 
@@ -91,17 +78,21 @@ impl From<io::Error> for RecoveryError {
 }
 
 fn record_hint(error: &RecordError) -> &'static str {
-    if error.is_newer() { "start this member with the newer version of sdm" } else { REPLACE_MEMBER }
+    match error {
+        RecordError::Older { .. } => "nothing was changed",
+        error if error.is_newer() => "start this member with the newer version of sdm",
+        _ => REPLACE_MEMBER,
+    }
 }
 
-/// Where the keys of marks have ended.
-const MARKS_TO: &[u8] = b"n";
+/// Where the keys of metadata have ended.
+const METADATA_TO: &[u8] = b"n";
 
-/// What was found.
+/// The result of recovery.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
-    pub(crate) marks: Marks,
-    /// There are no marks: the log is new.
+    pub(crate) metadata: LogMetadata,
+    /// There are no metadata: the log is new.
     new: bool,
     /// The first index found in the database, purged or not.
     lowest: Option<u64>,
@@ -113,14 +104,14 @@ pub(crate) struct Recovered {
 }
 
 impl Recovered {
-    /// Whether there was no log: not even marks.
+    /// Whether there was no log: not even metadata.
     pub(crate) fn is_new(&self) -> bool {
         self.new
     }
 
     /// The tail of the log as found.
     pub(crate) fn tail(&self) -> Tail {
-        let Marks { vote, committed, purged, last, .. } = self.marks;
+        let LogMetadata { vote, committed, purged, last, .. } = self.metadata;
         let after_purged = purged.map_or(0, |purged| purged.index + 1);
         let mut tail = Tail::recovered(after_purged, purged, last);
         tail.vote = vote;
@@ -132,29 +123,31 @@ impl Recovered {
 
     /// What the writer starts from.
     pub(crate) fn start(&self) -> Start {
-        let purge_to = self.marks.purged.map_or(0, |purged| purged.index + 1);
+        let purge_to = self.metadata.purged.map_or(0, |purged| purged.index + 1);
         let purge_from = self.lowest.unwrap_or(purge_to).min(purge_to);
-        Start { marks: self.marks, purge: purge_from..purge_to, torn_from: self.torn_from, owner: self.owner.clone() }
+        Start {
+            metadata: self.metadata,
+            purge: purge_from..purge_to,
+            torn_from: self.torn_from,
+            owner: self.owner.clone(),
+        }
     }
 
-    /// The witness of this log, once it agrees. A new log gets one. Blocks.
-    ///
-    /// # Errors
-    /// When the log is older than its witness, or the witness is missing or damaged.
+    /// Opens the witness, or creates one for a new log. Fails if the log is older than its witness. Blocks.
     pub(crate) fn witness(&self, files: &dyn Files) -> Result<Witness, RecoveryError> {
         let Some(witness) = Witness::open(files)? else {
             // Made before the first batch is written.
-            return match self.marks.batch {
-                0 => Ok(Witness::create(files, &self.marks)?),
+            return match self.metadata.batch {
+                0 => Ok(Witness::create(files, &self.metadata)?),
                 _ => Err(RecoveryError::WitnessMissing),
             };
         };
-        let durable = witness.marks();
-        if durable.batch > self.marks.batch {
+        let durable = witness.metadata();
+        if durable.batch > self.metadata.batch {
             let entry = |id: Option<LogId>| id.map_or("none".to_owned(), |id| id.index.to_string());
             return Err(RecoveryError::RolledBack {
-                found: self.marks.batch,
-                found_last: entry(self.marks.last),
+                found: self.metadata.batch,
+                found_last: entry(self.metadata.last),
                 durable: durable.batch,
                 durable_last: entry(durable.last),
             });
@@ -163,17 +156,14 @@ impl Recovered {
     }
 }
 
-/// Reads and checks the whole log. Blocks.
-///
-/// # Errors
-/// When the log is damaged, not `owner`'s, or cannot be read.
+/// Reads and verifies the whole log, which must belong to `owner`. Blocks.
 pub(crate) fn recover(database: &dyn LogDatabase, owner: &str) -> Result<Recovered, RecoveryError> {
     let mut found = Recovered::default();
-    let mut marks = None;
+    let mut metadata = None;
     let mut recorded_owner = None;
-    each(database, keys::ENTRIES_TO, MARKS_TO, |key, value| {
+    each(database, keys::ENTRIES_TO, METADATA_TO, |key, value| {
         match key {
-            keys::MARKS => marks = Some(Marks::read(key, value)?),
+            keys::METADATA => metadata = Some(LogMetadata::read(key, value)?),
             keys::OWNER => {
                 let owner = record::unseal(key, value)?;
                 recorded_owner = Some(String::from_utf8_lossy(owner).into_owned());
@@ -189,11 +179,11 @@ pub(crate) fn recover(database: &dyn LogDatabase, owner: &str) -> Result<Recover
         Some(_) => {}
         None => found.owner = Some(owner.to_owned()),
     }
-    found.new = marks.is_none();
-    found.marks = marks.unwrap_or_default();
+    found.new = metadata.is_none();
+    found.metadata = metadata.unwrap_or_default();
     let newest = read_entries(database, &mut found)?;
     if found.new {
-        // The first batch of all writes owner and marks, and nothing is ever written without them.
+        // The first batch of all writes owner and metadata, and nothing is ever written without them.
         if found.lowest.is_some() || found.owner.is_none() {
             return Err(RecordError::Malformed("mm (it is missing)".to_owned()).into());
         }
@@ -202,11 +192,11 @@ pub(crate) fn recover(database: &dyn LogDatabase, owner: &str) -> Result<Recover
     Ok(found)
 }
 
-/// The last entry up to the last mark; all before it are whole and in order.
+/// Verifies the chain of entries and returns the last one.
 fn read_entries(database: &dyn LogDatabase, found: &mut Recovered) -> Result<Option<LogId>, RecoveryError> {
-    let purged = found.marks.purged;
+    let purged = found.metadata.purged;
     let from = purged.map_or(0, |purged| purged.index + 1);
-    let end = found.marks.last.map_or(0, |last| last.index + 1);
+    let end = found.metadata.last.map_or(0, |last| last.index + 1);
     let mut assembly = Assembly::default();
     let mut newest: Option<LogId> = None;
     each(database, keys::ENTRIES_FROM, keys::ENTRIES_TO, |key, value| {
@@ -246,7 +236,7 @@ fn read_entries(database: &dyn LogDatabase, found: &mut Recovered) -> Result<Opt
 
 /// The entries must end at the last.
 fn check_end(found: &Recovered, newest: Option<LogId>) -> Result<(), RecoveryError> {
-    let Marks { purged, last, .. } = found.marks;
+    let LogMetadata { purged, last, .. } = found.metadata;
     let Some(last) = last else { return Ok(()) };
     let from = purged.map_or(0, |purged| purged.index + 1);
     if last.index < from {

@@ -1,6 +1,5 @@
-//! The log as openraft writes it. Each call takes effect in memory at once, goes to the writer's
-//! queue, and returns as early as the rules of Raft allow: appends return before they are durable
-//! (their callback tells), votes and truncations only after.
+//! openraft's write interface to the log. Each call takes effect in memory immediately and is queued for the writer.
+//! Appends return early and report durability through their callback; votes and truncations return once durable.
 
 use super::queue::Frame;
 use super::queue::QUEUE_KIB_MAX;

@@ -1,5 +1,5 @@
-//! What the log holds in memory: its bounds, the vote, and the newest entries. Entries are readable
-//! from here as soon as they are appended, and stay at least until they are durable.
+//! The in-memory part of the log: its bounds, the vote and the newest entries. An entry is readable here as soon as it
+//! is appended, and stays at least until it is durable.
 
 use crate::types::LogEntry;
 use crate::types::LogId;
@@ -24,7 +24,7 @@ struct Cached {
 }
 
 /// An entry with its size, as readers get it.
-pub(crate) type Counted = (Arc<LogEntry>, usize);
+pub(crate) type SizedEntry = (Arc<LogEntry>, usize);
 
 /// The log's bounds and its newest entries.
 #[derive(Debug, Default)]
@@ -105,11 +105,11 @@ impl Tail {
     }
 
     /// Entries from `from` that are here, as many as fit into `bytes_max` but at least one.
-    pub(crate) fn cached(&self, range: Range<u64>, bytes_max: usize) -> Vec<Counted> {
+    pub(crate) fn cached(&self, range: Range<u64>, bytes_max: usize) -> Vec<SizedEntry> {
         let base = self.cached_from();
         let skip = usize::try_from(range.start.saturating_sub(base)).unwrap_or(usize::MAX);
         let count = usize::try_from(range.end.saturating_sub(range.start.max(base))).unwrap_or(usize::MAX);
-        let mut found: Vec<Counted> = Vec::new();
+        let mut found: Vec<SizedEntry> = Vec::new();
         let mut bytes = 0;
         for cached in self.entries.iter().skip(skip).take(count) {
             bytes += cached.bytes;

@@ -1,6 +1,5 @@
-//! For tests: an entry in the log of a simulated disk is exchanged for another one, with checksums
-//! that are right. It is what a bit leaves behind that flipped in memory before the checksum was
-//! made, or what another build would have written; no checksum can find it.
+//! Test support: replaces an entry in a simulated log and fixes its checksums. This imitates a bit flip in memory, or
+//! an entry written by another build, which no checksum can detect.
 
 use super::keys;
 use super::record;

@@ -1,14 +1,12 @@
-//! The one writer of the log. It takes what waits in the queue, makes one batch of it, commits the
-//! batch, and only then tells those who wait, in the order in which they came. Its first failure
-//! is its last act: it fails everything that waits and everything that comes later.
+//! The single writer of the log. It commits all queued writes as one batch, then notifies their callers in order. After
+//! its first failure, it fails all pending and later writes.
 //!
-//! An entry is written before the marks that count it, and deleted only behind marks that do not.
-//! The database promises whole batches; by this order the log would open after a torn one, too.
-//! Purged entries are deleted a piece with each batch and the rest when nothing waits, so that a
-//! large purge holds up no append for long.
+//! Entries are written before the metadata that includes them, and deleted after the metadata that excludes them, so
+//! even a torn batch leaves a valid log. Purged entries are deleted a few per batch, and the rest when the writer is
+//! idle, so that a large purge does not delay appends.
 
 use super::keys;
-use super::metadata::Marks;
+use super::metadata::LogMetadata;
 use super::queue::Queued;
 use super::queue::Write;
 use super::record;
@@ -40,8 +38,8 @@ pub(crate) struct Writer {
     tail: Arc<Mutex<Tail>>,
     fatal: Fatal,
     witness: WitnessHandle,
-    /// The marks as of the batch that is being made.
-    marks: Marks,
+    /// The metadata as of the batch that is being made.
+    metadata: LogMetadata,
     /// Purged entries that may still be in the database.
     purge: std::ops::Range<u64>,
     /// The newest write that was taken from the queue.
@@ -50,11 +48,11 @@ pub(crate) struct Writer {
 
 /// What the writer starts from.
 pub(crate) struct Start {
-    /// The marks as found.
-    pub(crate) marks: Marks,
+    /// The metadata as found.
+    pub(crate) metadata: LogMetadata,
     /// Purged entries that may still be in the database.
     pub(crate) purge: std::ops::Range<u64>,
-    /// Entries from here on lie beyond the marks and are removed first.
+    /// Entries from here on lie beyond the metadata and are removed first.
     pub(crate) torn_from: Option<u64>,
     /// Whose log this becomes, if it is new.
     pub(crate) owner: Option<String>,
@@ -70,7 +68,7 @@ impl Writer {
         start: &Start,
     ) -> Self {
         let purge = start.purge.clone();
-        Writer { database, queue, tail, fatal, witness, marks: start.marks, purge, taken: 0 }
+        Writer { database, queue, tail, fatal, witness, metadata: start.metadata, purge, taken: 0 }
     }
 
     /// Works until the log store is gone and everything it queued is written.
@@ -84,13 +82,13 @@ impl Writer {
             self.write(writes).await;
         }
         // The hint alone is never worth a sync, except when it is the last thing known.
-        if self.hint() > self.marks.committed && self.fatal.check().is_ok() {
+        if self.hint() > self.metadata.committed && self.fatal.check().is_ok() {
             self.write(Vec::new()).await;
         }
         drop(guard);
     }
 
-    /// Removes what lies beyond the marks, and marks a new log as ours. From then on the marks are always
+    /// Removes what lies beyond the metadata, and metadata a new log as ours. From then on the metadata is always
     /// there, so their absence is damage.
     async fn prepare(&mut self, start: Start) -> io::Result<()> {
         let mut batch = Batch::default();
@@ -102,19 +100,19 @@ impl Writer {
             return Ok(());
         }
         self.put_marks(&mut batch);
-        // After the marks, so that a torn batch leaves nobody's log and not a damaged one.
+        // After the metadata, so that a torn batch leaves nobody's log and not a damaged one.
         if let Some(owner) = &start.owner {
             batch.put(keys::OWNER, record::seal(keys::OWNER, owner.as_bytes()));
         }
         self.database.commit(batch).await?;
-        self.witness.durable(&self.marks);
+        self.witness.durable(&self.metadata);
         Ok(())
     }
 
     /// After the entries that they count, and before the deletion of those that they count no more.
     fn put_marks(&mut self, batch: &mut Batch) {
-        self.marks.batch += 1;
-        batch.put(keys::MARKS, self.marks.value(keys::MARKS));
+        self.metadata.batch += 1;
+        batch.put(keys::METADATA, self.metadata.value(keys::METADATA));
     }
 
     /// What waits, up to the size of a batch; empty when there is only purging to do.
@@ -130,7 +128,7 @@ impl Writer {
         };
         let mut writes = Vec::from_iter(first);
         let mut bytes: usize = writes.iter().map(Queued::bytes).sum();
-        // A truncation ends its batch: it deletes behind the marks, and would take later entries with it.
+        // A truncation ends its batch: it deletes behind the metadata, and would take later entries with it.
         let goes_on = |last: &Queued| !matches!(last.write, Write::Truncate { .. });
         while writes.last().is_some_and(goes_on) && bytes < BATCH_BYTES_MAX {
             let Ok(write) = self.queue.try_recv() else { break };
@@ -182,10 +180,10 @@ impl Writer {
         if votes {
             // A member that forgot its vote could give a second one in the same term: a vote is
             // never without its witness.
-            self.witness.write_now(&self.marks)?;
+            self.witness.write_now(&self.metadata)?;
             failpoint::hit("log.vote.after")?;
         }
-        self.witness.durable(&self.marks);
+        self.witness.durable(&self.metadata);
         Ok(())
     }
 
@@ -196,7 +194,7 @@ impl Writer {
 
     fn batch(&mut self, writes: &mut [Queued]) -> Batch {
         self.taken = writes.last().map_or(self.taken, |newest| newest.number);
-        self.marks.committed = self.marks.committed.max(self.hint());
+        self.metadata.committed = self.metadata.committed.max(self.hint());
         let mut batch = Batch::default();
         let mut brought = 0;
         let mut truncated_from = None;
@@ -208,21 +206,21 @@ impl Writer {
                         for (key, value) in record::pieces(frame.id.index, &frame.bytes) {
                             batch.put(key, value);
                         }
-                        self.marks.last = Some(frame.id);
+                        self.metadata.last = Some(frame.id);
                     }
                 }
-                Write::Vote { vote, .. } => self.marks.vote = Some(*vote),
+                Write::Vote { vote, .. } => self.metadata.vote = Some(*vote),
                 Write::Truncate { after, .. } => {
                     let keep = after.map_or(0, |after| after.index + 1);
                     truncated_from = Some(keep);
-                    if self.marks.last.is_some_and(|last| last.index >= keep) {
-                        self.marks.last = *after;
+                    if self.metadata.last.is_some_and(|last| last.index >= keep) {
+                        self.metadata.last = *after;
                     }
                 }
                 Write::Purge { upto } => {
-                    self.marks.purged = Some(*upto);
-                    if self.marks.last.is_none_or(|last| last.index < upto.index) {
-                        self.marks.last = Some(*upto);
+                    self.metadata.purged = Some(*upto);
+                    if self.metadata.last.is_none_or(|last| last.index < upto.index) {
+                        self.metadata.last = Some(*upto);
                     }
                     self.purge.end = self.purge.end.max(upto.index + 1);
                 }

@@ -1,17 +1,19 @@
-//! Looking into the folder of a stopped member without changing a byte of it.
+//! Read-only inspection of a stopped member. Opening the log writes to it, so the data directory is locked and copied,
+//! and the copy is opened. Snapshots are only read, and are symlinked instead of copied.
 //!
-//! Opening the log's database writes to it, so the folder is locked against a running member, then
-//! everything but the snapshots is copied aside, and what a member does when it starts is done with
-//! the copy. The snapshots, which are only read, are reached through links.
+//! - `data_dir`: locking and copying.
+//! - `survey`, `tables`: summaries, log entries and rows.
+//! - `verify`: checks everything in the directory.
+//! - `replay`: rebuilds the state at a given index.
 
-mod folder;
+mod data_dir;
 mod replay;
 mod survey;
 mod tables;
 mod verify;
 
-pub use folder::StoppedError;
-pub use folder::StoppedFolder;
+pub use data_dir::StoppedError;
+pub use data_dir::StoppedFolder;
 pub use replay::ReplayError;
 pub use replay::Replayed;
 pub use survey::LogRange;
@@ -20,4 +22,4 @@ pub use survey::Survey;
 pub use tables::TABLES;
 pub use tables::rows_of;
 pub use tables::table_counts;
-pub use verify::Verdict;
+pub use verify::VerifyReport;

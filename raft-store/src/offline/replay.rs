@@ -1,8 +1,7 @@
-//! The state after a given entry, built again from a stopped member's snapshot and log. Two members
-//! that replay to the same index must come to the same hash.
+//! Rebuilds the state at a given index from a stopped member's snapshot and log. All members must reach the same hash.
 
-use super::folder::StoppedError;
-use super::folder::StoppedFolder;
+use super::data_dir::StoppedError;
+use super::data_dir::StoppedFolder;
 use super::survey::each_entry;
 use super::survey::log_range;
 use crate::snapshot::SnapshotError;
@@ -14,11 +13,10 @@ use std::io;
 /// Why a state cannot be built.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
-    /// The folder.
     #[error(transparent)]
     Stopped(#[from] StoppedError),
     /// Neither snapshot nor log reach there.
-    #[error("entry {wanted} cannot be replayed to: the folder holds states from {from} to {to}")]
+    #[error("cannot replay to entry {wanted}: the data directory holds states from {from} to {to}")]
     OutOfReach {
         /// The entry asked for.
         wanted: u64,
@@ -52,10 +50,10 @@ impl StoppedFolder {
     /// Builds the state after entry `to`; without it, after the last entry known to be committed.
     ///
     /// # Errors
-    /// The folder does not open, or its snapshots and log do not reach that entry.
+    /// The directory does not open, or its snapshots and log do not reach that entry.
     pub async fn replay(&self, to: Option<u64>) -> Result<Replayed, ReplayError> {
         let mut opened = self.opened().await?;
-        let range = log_range(&mut opened.log_store).await.map_err(|source| self.unread(source))?;
+        let range = log_range(&mut opened.log_store).await.map_err(|source| self.log_read_error(source))?;
         let newest = opened.snapshots.current().and_then(|file| file.meta().last_log_id).map(|id| id.index);
         let committed = range.committed.max(newest);
         let to = to.or(committed).unwrap_or(0);
@@ -76,7 +74,7 @@ impl StoppedFolder {
             entries += 1;
             true
         });
-        applying.await.map_err(|source| self.unread(source))?;
+        applying.await.map_err(|source| self.log_read_error(source))?;
         Ok(Replayed { index: to, state, from_snapshot, entries, committed })
     }
 

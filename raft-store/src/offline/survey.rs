@@ -1,7 +1,7 @@
-//! What a stopped member's folder holds, in numbers, and its entries one by one.
+//! Summarizes a stopped member's data directory and lists its log entries.
 
-use super::folder::StoppedError;
-use super::folder::StoppedFolder;
+use super::data_dir::StoppedError;
+use super::data_dir::StoppedFolder;
 use super::tables::table_counts;
 use super::tables::value;
 use crate::identity::Identity;
@@ -49,7 +49,7 @@ pub struct SnapshotSurvey {
     pub blake3: String,
 }
 
-/// What a folder holds.
+/// What a directory holds.
 #[derive(Clone, Debug, Serialize)]
 pub struct Survey {
     /// Who the member is.
@@ -81,8 +81,9 @@ impl StoppedFolder {
     /// What would keep it from starting.
     pub async fn survey(&self) -> Result<Survey, StoppedError> {
         let mut opened = self.opened().await?;
-        let log = log_range(&mut opened.log_store).await.map_err(|source| self.unread(source))?;
-        let vote = opened.log_store.get_log_reader().await.read_vote().await.map_err(|source| self.unread(source))?;
+        let log = log_range(&mut opened.log_store).await.map_err(|source| self.log_read_error(source))?;
+        let vote =
+            opened.log_store.get_log_reader().await.read_vote().await.map_err(|source| self.log_read_error(source))?;
         let view = opened.view.load();
         let membership = view.membership.membership();
         Ok(Survey {
@@ -110,10 +111,12 @@ impl StoppedFolder {
     /// What would keep the member from starting; an entry that does not read.
     pub async fn entries(&self, from: u64, to: u64, mut show: impl FnMut(Value) -> bool) -> Result<(), StoppedError> {
         let mut opened = self.opened().await?;
-        each_entry(&mut opened, from, to, |entry| show(entry_json(entry))).await.map_err(|source| self.unread(source))
+        each_entry(&mut opened, from, to, |entry| show(entry_json(entry)))
+            .await
+            .map_err(|source| self.log_read_error(source))
     }
 
-    pub(super) fn unread(&self, source: io::Error) -> StoppedError {
+    pub(super) fn log_read_error(&self, source: io::Error) -> StoppedError {
         StoppedError::Files { operation: "read the log in", path: self.path().to_owned(), source }
     }
 }

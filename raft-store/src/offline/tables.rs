@@ -1,4 +1,4 @@
-//! The state's tables, counted and as JSON, for people and scripts.
+//! Row counts and JSON output for the state's tables.
 
 use sdm_state::State;
 use sdm_state::Table;

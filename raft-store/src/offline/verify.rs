@@ -1,8 +1,7 @@
-//! Checking a stopped member's folder: everything that is written in it is read and decoded, and
-//! what contradicts itself is named. One damage does not hide another where both can be found.
+//! Verifies a stopped member's data directory by decoding all of it. Continues after a problem where it can.
 
-use super::folder::StoppedError;
-use super::folder::StoppedFolder;
+use super::data_dir::StoppedError;
+use super::data_dir::StoppedFolder;
 use super::replay::snapshot_names;
 use super::survey::each_entry;
 use super::survey::log_range;
@@ -15,7 +14,7 @@ const NAMED_MAX: usize = 8;
 
 /// What was found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct VerifyReport {
     /// Snapshots that are whole, by their last entry.
     pub snapshots: Vec<u64>,
     /// Entries that were read and decoded.
@@ -31,10 +30,10 @@ impl StoppedFolder {
     ///
     /// # Errors
     /// The snapshots cannot even be listed.
-    pub async fn verify(&self) -> Result<Verdict, StoppedError> {
-        let mut verdict = Verdict::default();
+    pub async fn verify(&self) -> Result<VerifyReport, StoppedError> {
+        let mut verdict = VerifyReport::default();
         let files = self.disk.snapshots.clone();
-        let names = files.names().map_err(|source| self.unread(source))?;
+        let names = files.names().map_err(|source| self.log_read_error(source))?;
         for (index, name) in snapshot_names(&names) {
             let (files, opened) = (files.clone(), name.clone());
             let checked = self.disk.blocking(move || {

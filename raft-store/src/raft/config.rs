@@ -1,4 +1,4 @@
-//! How openraft runs here, and why. Everything it can do differently is said in one place.
+//! All openraft settings, with their reasons.
 
 use crate::snapshot::GROWTH_BYTES_MIN;
 use openraft::Config;
@@ -100,7 +100,7 @@ pub fn raft_config(cluster: &str, timing: RaftTiming) -> Result<Arc<Config>, Con
         // A member that was cut off must not depose the leader when it comes back.
         enable_pre_vote: Some(true),
         // The state is in memory and the committed log id on disk lags: a leader that restarts must
-        // be elected anew before it answers.
+        // be elected again before it answers.
         enable_leader_restore: Some(false),
         removed_leader_step_down: StepDownPolicy::After(REMOVED_LEADER_MS),
         // Without it a leader that only some members hear can keep the others from electing one.

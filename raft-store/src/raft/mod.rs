@@ -1,5 +1,7 @@
-//! The adapters between openraft and the state: they apply, publish, snapshot and answer, and
-//! decide nothing. What openraft does with time and the log is set in `config.rs`.
+//! The adapters between openraft and the state.
+//!
+//! - `state_machine`: applies entries, and builds and installs snapshots.
+//! - `config`: openraft's timing and log retention.
 
 mod config;
 mod state_machine;

@@ -1,6 +1,5 @@
-//! openraft's state machine: entries go through `State::apply`, the new view is published, then
-//! whoever waits is answered, so that a client that has its answer finds it on this member. The
-//! state itself is in memory; log and snapshots make it durable.
+//! openraft's state machine. It applies entries, publishes the new view, and only then replies, so that a client can
+//! read its own write on this member. The state is in memory; the log and the snapshots make it durable.
 
 use crate::fatal::Fatal;
 use crate::snapshot::Loaded;
@@ -128,15 +127,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .await
             .map_err(|error| self.fatal.fail("installing a snapshot", error.into()))?;
         self.trigger.installed(bytes);
-        tracing::info!(applied = loaded.file.meta().last_log_id.map(|id| id.index), bytes, "snapshot installed");
+        tracing::info!(
+            event = "snapshot_installed",
+            applied = loaded.file.meta().last_log_id.map(|id| id.index),
+            bytes,
+            "snapshot installed"
+        );
         let old = self.view.load();
-        self.view.publish_anew(Self::view_of(loaded));
+        self.view.publish_replacement(Self::view_of(loaded));
         // A large state takes long to let go of; nothing else of this thread should wait for it.
         let dropped = self.snapshots.disk().blocking(move || {
             drop(old);
             Ok(())
         });
-        dropped.await.map_err(|error| self.fatal.fail("letting go of the state before a snapshot", error))
+        dropped.await.map_err(|error| self.fatal.fail("releasing the old state before installing a snapshot", error))
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
@@ -165,15 +169,17 @@ impl SnapshotBuilder {
     /// When nobody needs the snapshot any more.
     async fn pause(&mut self, error: &io::Error, pause: Duration) -> io::Result<()> {
         tracing::error!(
+            event = "snapshot_write_failed",
             %error,
             again_in_ms = pause.as_millis(),
-            "a snapshot could not be written; the member goes on and its log keeps growing until one can. Next: free \
-             space on the file system of the data folder, or check its disk (dmesg, smartctl)"
+            "a snapshot could not be written; the member keeps running, and its log grows until a retry \
+                 succeeds. Next: free space on the file system of the data directory, or check its disk (dmesg, \
+                 smartctl)"
         );
         self.fatal.check()?;
         match tokio::time::timeout(pause, self.running.changed()).await {
             Err(_) => Ok(()),
-            Ok(_) => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the member ends")),
+            Ok(_) => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the member is shutting down")),
         }
     }
 }
@@ -192,7 +198,12 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             }
             pause = REBUILD_MAX.min(pause * 2);
         };
-        tracing::info!(applied = file.meta().last_log_id.map(|id| id.index), bytes = file.length(), "snapshot taken");
+        tracing::info!(
+            event = "snapshot_taken",
+            applied = file.meta().last_log_id.map(|id| id.index),
+            bytes = file.length(),
+            "snapshot taken"
+        );
         building.published(file.length());
         Ok(file.into_snapshot())
     }

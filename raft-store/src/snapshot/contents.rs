@@ -1,6 +1,6 @@
-//! The state in a snapshot's file: all of it is read, checked and built in one pass. To decode a row and to hash it needs
-//! nothing of the state, so another thread does that beside the one that reads and builds.
+//! Loads the state from a snapshot file in one pass. For large files, a second thread decodes and hashes the rows.
 
+use super::format::FORMAT_MIN;
 use super::format::Header;
 use super::format::SnapshotError;
 use super::format::SnapshotReader;
@@ -14,16 +14,15 @@ use std::sync::mpsc::channel;
 use std::thread::Builder;
 use std::thread::scope;
 
-/// A smaller file is loaded before a thread would be of use. (Simulations have smaller ones, and one thread.)
-const BESIDE_BYTES: u64 = 16 << 20;
+/// Smaller files are decoded on the calling thread. Simulations, which have one thread, stay below this size.
+const PARALLEL_BYTES_MIN: u64 = 16 << 20;
 
-/// Bytes of rows that change hands at once, and one row more.
+/// Approximate size of a batch of rows.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// Batches that are on their way: enough that neither side waits.
+/// Batches in flight, enough that neither thread waits.
 const BATCHES_AHEAD: usize = 4;
 
-/// What a file held.
 #[derive(Debug)]
 pub(crate) struct Contents {
     pub(crate) header: Header,
@@ -35,12 +34,16 @@ pub(crate) struct Contents {
 /// Reads and checks a whole file. Blocks.
 pub(crate) fn read_contents(file: &dyn FileReader) -> Result<Contents, SnapshotError> {
     let mut reader = SnapshotReader::begin(file)?;
-    let state = if file.len()? < BESIDE_BYTES { State::from_rows(&mut reader) } else { decoded_beside(&mut reader) };
-    // What the file says counts first: rows that end early are its fault, not the state's.
+    let state =
+        if file.len()? < PARALLEL_BYTES_MIN { State::from_rows(&mut reader) } else { decode_in_parallel(&mut reader) };
+    // File errors come first, because a corrupt file also causes row errors.
     let (header, hash) = reader.finish()?;
+    if header.format < FORMAT_MIN && !state.as_ref().is_ok_and(|state| state.meta.cluster_id.is_none()) {
+        return Err(SnapshotError::Older(header.format));
+    }
     let state = state?;
     if state.hash() != header.state_hash {
-        return Err(SnapshotError::Damaged("its rows do not make the state that was saved"));
+        return Err(SnapshotError::Damaged("its rows do not match the recorded state hash"));
     }
     Ok(Contents { header, hash, state })
 }
@@ -48,36 +51,36 @@ pub(crate) fn read_contents(file: &dyn FileReader) -> Result<Contents, SnapshotE
 type Raw = Vec<Vec<u8>>;
 type Decoded = Vec<Result<DecodedRow, EnvelopeError>>;
 
-fn decoded_beside(reader: &mut SnapshotReader<'_>) -> Result<State, EnvelopeError> {
+fn decode_in_parallel(reader: &mut SnapshotReader<'_>) -> Result<State, EnvelopeError> {
     scope(|threads| {
         let (raw, to_decode) = channel::<Raw>();
         let (done, decoded) = channel::<Decoded>();
         let beside = Builder::new().name("snapshot-rows".to_owned()).spawn_scoped(threads, move || {
             for rows in to_decode {
-                // Nobody builds any more: a row could not be decoded.
+                // The receiver stops after a row fails to decode.
                 if done.send(rows.iter().map(|row| DecodedRow::decode(row)).collect()).is_err() {
                     break;
                 }
             }
         });
         match beside {
-            Ok(_) => State::from_decoded(Beside { reader, raw, decoded, ahead: 0 }.flatten()),
-            // A host short of threads is no reason not to start.
+            Ok(_) => State::from_decoded(ParallelDecoder { reader, raw, decoded, ahead: 0 }.flatten()),
+            // If no thread can be started, decode on this one.
             Err(_) => State::from_rows(reader),
         }
     })
 }
 
-/// Batches of rows in their order, decoded by a thread that is always some batches ahead.
-struct Beside<'a, 'f> {
+/// Yields batches of rows in order, decoded ahead by the second thread.
+struct ParallelDecoder<'a, 'f> {
     reader: &'a mut SnapshotReader<'f>,
     raw: Sender<Raw>,
     decoded: Receiver<Decoded>,
-    /// How many batches are there or on their way.
+    /// Batches in flight.
     ahead: usize,
 }
 
-impl Beside<'_, '_> {
+impl ParallelDecoder<'_, '_> {
     fn batch(&mut self) -> Raw {
         let (mut rows, mut bytes) = (Raw::new(), 0);
         while bytes < BATCH_BYTES
@@ -90,7 +93,7 @@ impl Beside<'_, '_> {
     }
 }
 
-impl Iterator for Beside<'_, '_> {
+impl Iterator for ParallelDecoder<'_, '_> {
     type Item = Decoded;
 
     fn next(&mut self) -> Option<Decoded> {
@@ -118,6 +121,7 @@ mod tests {
     use sdm_state::command::AddMember;
     use sdm_state::command::Found;
     use sdm_state::fill::Fill;
+    use sdm_state::tables::members::FEATURE_LEVEL_MAX;
     use sdm_state::tables::settings::Settings;
     use uuid::Uuid;
 
@@ -134,7 +138,7 @@ mod tests {
                 address: "a:7400".to_owned(),
                 incarnation: "one".to_owned(),
                 version: "test".to_owned(),
-                feature_level_max: 1,
+                feature_level_max: FEATURE_LEVEL_MAX,
             },
             settings: Settings::default(),
         };
@@ -156,7 +160,7 @@ mod tests {
         let view = view();
         let file = written(view.state.to_rows(), &view);
         let mut reader = SnapshotReader::begin(file.as_ref()).expect("readable");
-        let state = decoded_beside(&mut reader).expect("a state");
+        let state = decode_in_parallel(&mut reader).expect("a state");
         reader.finish().expect("whole");
         assert_eq!(state.hash(), view.state.hash());
         let volume = *view.state.volumes.iter().next_back().expect("some").0;
@@ -172,7 +176,7 @@ mod tests {
         });
         let file = written(damaged, &view);
         let mut reader = SnapshotReader::begin(file.as_ref()).expect("readable");
-        let read = decoded_beside(&mut reader);
+        let read = decode_in_parallel(&mut reader);
         assert!(matches!(read, Err(EnvelopeError::Unreadable { .. })), "{:?}", read.map(|state| state.hash()));
     }
 }

@@ -1,11 +1,10 @@
-//! A snapshot file that was checked once: what openraft and the transport pass around. It stays
-//! readable for as long as somebody holds it, also after newer ones took its place. A file that
-//! was received and never installed is removed with its last handle.
+//! A handle on a verified snapshot file. It stays readable after newer snapshots replace it. A received file that is
+//! never installed is removed with its last handle.
 
 use super::contents::Contents;
 use super::contents::read_contents;
-use super::folder::Loaded;
-use super::folder::Temporary;
+use super::directory::Loaded;
+use super::directory::Temporary;
 use super::format::FOOTER_BYTES;
 use super::format::SnapshotError;
 use super::format::is_footer;
@@ -63,29 +62,26 @@ impl SnapshotFile {
         Ok(Loaded { file, state })
     }
 
-    /// Up to which entry it goes, and who the members were.
     pub fn meta(&self) -> &SnapshotMeta {
         &self.meta
     }
 
-    /// Its length in bytes.
     pub fn length(&self) -> u64 {
         self.length
     }
 
-    /// The hash that its footer holds over all before it. Tells one snapshot from another.
+    /// The hash from the footer, which identifies the snapshot.
     pub fn hash(&self) -> [u8; 32] {
         self.hash
     }
 
-    /// As openraft passes it around.
     pub fn into_snapshot(self) -> Snapshot {
         Snapshot { meta: self.meta.clone(), snapshot: self }
     }
 
-    /// Its bytes in pieces of `size`, for sending. Ends after the first error; the last piece comes only if all were
-    /// what was written, else a new snapshot is taken soon. Until it is dropped, and for a while longer, no newer
-    /// snapshot is taken and the log behind this one stays.
+    /// Streams the file in chunks of `size`. The last chunk is sent only if the file's hash is correct; otherwise a new
+    /// snapshot is requested. While the stream exists, and briefly afterwards, no newer snapshot is taken, so the log
+    /// after this one is kept.
     pub fn chunks(&self, size: usize) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
         let size = size.max(1);
         let transfer = self.transfers.begin();
@@ -101,7 +97,7 @@ impl SnapshotFile {
         })
     }
 
-    /// A piece, and the hash of all that the footer's covers so far. The last one only if that is right.
+    /// Reads one chunk and updates the hash. At the last chunk, verifies the hash and the footer.
     async fn chunk(&self, offset: u64, size: usize, mut hasher: blake3::Hasher) -> io::Result<(Bytes, blake3::Hasher)> {
         let (reader, hash, length) = (self.reader.clone(), self.hash, self.length);
         let rest = usize::try_from(length - offset).unwrap_or(usize::MAX);
@@ -116,7 +112,7 @@ impl SnapshotFile {
                     let mut footer = [0; FOOTER_BYTES as usize];
                     crate::disk::read_exact_at(reader.as_ref(), &mut footer, covered)?;
                     if *hasher.finalize().as_bytes() != hash || !is_footer(&footer, &hash) {
-                        return Err(io::Error::new(io::ErrorKind::InvalidData, "it is not what was written"));
+                        return Err(io::Error::new(io::ErrorKind::InvalidData, "the file's hash is wrong"));
                     }
                 }
                 Ok((Bytes::from(piece), hasher))
@@ -124,13 +120,13 @@ impl SnapshotFile {
             .await
     }
 
-    /// The state in memory was never read from this file: nothing but the file is lost.
+    /// Requests a new snapshot. The state in memory is not affected by the corrupt file.
     fn damaged(&self, transfer: &Transfer, error: &io::Error) {
         tracing::error!(
             name = self.name,
             %error,
-            "a snapshot on this member's disk is damaged; another one is taken of the state in memory. Next: check the disk of \
-             the data folder (dmesg, smartctl), and replace it if this comes again"
+            "a snapshot on this member's disk is damaged; a new one will be taken from memory. Next: check \
+                 the disk of the data directory (dmesg, smartctl), and replace the disk if this happens again"
         );
         transfer.found_damage();
     }
@@ -142,7 +138,7 @@ impl SnapshotFile {
         }
         let read = read_contents(self.reader.as_ref())?;
         if read.hash != self.hash {
-            return Err(SnapshotError::Damaged("it is not the file that it was"));
+            return Err(SnapshotError::Damaged("the file changed after it was verified"));
         }
         Ok(read.state)
     }

@@ -1,4 +1,4 @@
-//! The bytes of a snapshot file. It can be written and read in one pass with one block in memory.
+//! The snapshot file format. A file is written and read in one pass, with one block in memory.
 //!
 //! ```text
 //! file   := MAGIC · header block · rows block* · footer block
@@ -12,6 +12,7 @@ use crate::StateView;
 use crate::disk::FileReader;
 use crate::disk::FileWriter;
 use crate::disk::read_exact_at;
+use crate::fatal::OLD_BUILD;
 use crate::log::decode_membership;
 use crate::log::encode_membership;
 use crate::log::get_log_id;
@@ -26,9 +27,11 @@ use serde::Serialize;
 use std::io;
 
 const MAGIC: &[u8; 8] = b"sdmsnap\x01";
-/// Highest format that this build reads. The format of a file is the feature level of the cluster in
-/// it, so that an older build refuses it by its header.
+/// Highest format that this build reads. A file's format is the cluster's feature level, so that an older build can
+/// refuse it by its header.
 const FORMAT: u16 = FEATURE_LEVEL_MAX as u16;
+/// Lowest supported format of a bootstrapped cluster. A state without a cluster is written as format 1.
+pub(super) const FORMAT_MIN: u16 = 7;
 
 const HEADER: u8 = 1;
 const ROWS: u8 = 2;
@@ -47,33 +50,28 @@ pub(super) fn is_footer(block: &[u8], hash: &[u8; 32]) -> bool {
         && body.ends_with(hash)
 }
 
-/// Rows are gathered up to this before they are written: few calls, little memory.
+/// Rows are buffered into blocks of this size.
 const BLOCK_BYTES: usize = 64 << 10;
 
-/// Bytes after which the file is synced while it is written: all of a large snapshot at once would hold up
-/// the syncs of the log, which share the disk and its journal, for as long as it takes to write it.
+/// The file is synced after this many bytes. One large sync at the end would stall the log, which shares the disk.
 const SYNC_BYTES: u64 = 8 << 20;
 
-/// Largest block that is believed. A row is a few KiB; this only keeps a damaged length from
-/// swallowing memory.
+/// Limits the memory that a corrupt block length can claim.
 const BLOCK_BYTES_MAX: usize = 16 << 20;
 
 /// Why a snapshot cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// Its bytes are not what was written.
     #[error("the snapshot is damaged: {0}")]
     Damaged(&'static str),
-    /// A newer version of sdm wrote it.
-    #[error("a newer sdm wrote the snapshot (format {0}): start this member with that one")]
+    #[error("a newer sdm wrote the snapshot (format {0}); start this member with that version")]
     Newer(u16),
-    /// Its rows do not make a state.
-    #[error("the snapshot's rows: {0}")]
+    #[error("the snapshot has format {0}, {OLD_BUILD}")]
+    Older(u16),
+    #[error("cannot decode the snapshot's rows: {0}")]
     Rows(#[from] EnvelopeError),
-    /// It is not the snapshot that was announced.
-    #[error("the snapshot that arrived is not the one that was announced")]
+    #[error("the received snapshot differs from the announced one")]
     Other,
-    /// It could not be read or written.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -84,8 +82,13 @@ impl SnapshotError {
         match self {
             SnapshotError::Newer(_) => true,
             SnapshotError::Rows(error) => error.is_newer(),
-            SnapshotError::Damaged(_) | SnapshotError::Other | SnapshotError::Io(_) => false,
+            SnapshotError::Older(_) | SnapshotError::Damaged(_) | SnapshotError::Other | SnapshotError::Io(_) => false,
         }
+    }
+
+    /// Whether the file is intact, but too old or too new for this build.
+    pub(crate) fn is_unsupported(&self) -> bool {
+        self.is_newer() || matches!(self, SnapshotError::Older(_))
     }
 }
 
@@ -93,22 +96,20 @@ impl From<SnapshotError> for io::Error {
     fn from(error: SnapshotError) -> Self {
         match error {
             SnapshotError::Io(error) => error,
-            error if error.is_newer() => io::Error::new(io::ErrorKind::Unsupported, error),
+            error if error.is_unsupported() => io::Error::new(io::ErrorKind::Unsupported, error),
             error => io::Error::new(io::ErrorKind::InvalidData, error),
         }
     }
 }
 
-/// What stands in front of the rows.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Header {
     pub(crate) meta: SnapshotMeta,
     pub(crate) state_hash: [u8; 32],
-    format: u16,
+    pub(super) format: u16,
 }
 
 impl Header {
-    /// In front of this view's rows.
     pub(crate) fn of(view: &StateView) -> Self {
         Header {
             meta: SnapshotMeta { last_log_id: view.applied, last_membership: view.membership.clone() },
@@ -211,7 +212,7 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Syncs the file. Its length and the hash in its footer.
+    /// Writes the footer and syncs. Returns the file's length and hash.
     pub(crate) fn finish(mut self) -> io::Result<(u64, [u8; 32])> {
         self.flush()?;
         let hash = *self.hash.finalize().as_bytes();
@@ -283,7 +284,7 @@ impl<'a> SnapshotReader<'a> {
         let mut magic = [0; MAGIC.len()];
         reader.read(&mut magic)?;
         if magic != *MAGIC {
-            return Err(SnapshotError::Damaged("it does not begin as a snapshot does"));
+            return Err(SnapshotError::Damaged("the magic number is wrong"));
         }
         reader.hash.update(&magic);
         let (kind, payload) = reader.next_block()?;
@@ -294,7 +295,7 @@ impl<'a> SnapshotReader<'a> {
         Ok(reader)
     }
 
-    /// The hash in the footer, after all rows were read and everything was right.
+    /// Reads the remaining rows. Returns the header and the footer's hash if the whole file is valid.
     pub(crate) fn finish(mut self) -> Result<(Header, [u8; 32]), SnapshotError> {
         while self.next().is_some() {}
         if let Some(failure) = self.failure {
@@ -308,7 +309,7 @@ impl<'a> SnapshotReader<'a> {
         match read_exact_at(self.file, buffer, self.offset) {
             Ok(()) => self.offset += buffer.len() as u64,
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                return Err(SnapshotError::Damaged("it ends early"));
+                return Err(SnapshotError::Damaged("the file is truncated"));
             }
             Err(error) => return Err(error.into()),
         }
@@ -322,7 +323,7 @@ impl<'a> SnapshotReader<'a> {
         let [a, b, c, d, e, f, g, h] = front;
         let length = u32::from_le_bytes([a, b, c, d]) as usize;
         if length == 0 || length > BLOCK_BYTES_MAX {
-            return Err(SnapshotError::Damaged("the length of a block is impossible"));
+            return Err(SnapshotError::Damaged("a block has an invalid length"));
         }
         let mut body = vec![0; length];
         self.read(&mut body)?;
@@ -345,10 +346,10 @@ impl<'a> SnapshotReader<'a> {
             return Err(SnapshotError::Damaged("the number of rows is wrong"));
         }
         if *before.finalize().as_bytes() != hash {
-            return Err(SnapshotError::Damaged("the hash over the file is wrong"));
+            return Err(SnapshotError::Damaged("the file's hash is wrong"));
         }
         if self.offset != self.length {
-            return Err(SnapshotError::Damaged("it goes on after its footer"));
+            return Err(SnapshotError::Damaged("there is data after the footer"));
         }
         self.footer = Some(hash);
         Ok(())
@@ -365,7 +366,7 @@ impl<'a> SnapshotReader<'a> {
                     self.at = 0;
                 }
                 (FOOTER, _) => return Ok(None),
-                _ => return Err(SnapshotError::Damaged("a block of an unknown kind")),
+                _ => return Err(SnapshotError::Damaged("a block has an unknown type")),
             }
         }
         let malformed = SnapshotError::Damaged("a row is malformed");
@@ -380,7 +381,7 @@ impl<'a> SnapshotReader<'a> {
     }
 }
 
-/// The rows; it ends at the first failure, which `finish` tells.
+/// Yields the rows. Stops at the first failure, which `finish` returns.
 impl Iterator for SnapshotReader<'_> {
     type Item = Vec<u8>;
 

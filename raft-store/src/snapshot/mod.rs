@@ -1,19 +1,21 @@
-//! Snapshots: the whole state in one file, written aside, synced, then named; checked from end to
-//! end before it is believed. The newest two stay. A snapshot is built from an O(1) clone of the
-//! state, so `apply` goes on meanwhile, and it is sent from its immutable file.
+//! Snapshots store the whole state in one file, which is verified before use. They are built from an O(1) clone of the
+//! state, so `apply` continues meanwhile.
 //!
-//! Nothing here knows when to take one ([`SnapshotTrigger`] says when it pays) or how it travels.
+//! - `format`, `contents`: the file format, and loading a state from it.
+//! - `file`, `directory`: one verified file, and the directory that keeps the newest two.
+//! - `receiver`, `transfers`: incoming and outgoing transfers.
+//! - `trigger`: when to take a snapshot.
 
 mod contents;
+mod directory;
 mod file;
-mod folder;
 mod format;
 mod receiver;
 mod transfers;
 mod trigger;
 
+pub use directory::SnapshotFolder;
 pub use file::SnapshotFile;
-pub use folder::SnapshotFolder;
 pub use format::SnapshotError;
 pub use receiver::SnapshotReceiver;
 pub use trigger::SnapshotTrigger;
@@ -21,8 +23,8 @@ pub use trigger::drive_snapshots;
 
 pub(crate) use contents::Contents;
 pub(crate) use contents::read_contents;
-pub(crate) use folder::Loaded;
-pub(crate) use folder::NotPublished;
+pub(crate) use directory::Loaded;
+pub(crate) use directory::NotPublished;
 pub(crate) use format::Header as SnapshotHeader;
 pub(crate) use format::SnapshotWriter;
 pub(crate) use trigger::GROWTH_BYTES_MIN;

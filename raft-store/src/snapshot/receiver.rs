@@ -1,10 +1,10 @@
-//! Taking a snapshot from a peer into a temporary file. Nothing of it counts before it has arrived
-//! whole, is synced and is what was announced; dropped earlier, the file goes.
+//! Receives a snapshot from a peer into a temporary file. The file is used only once it is complete, synced and
+//! verified; otherwise it is removed.
 
+use super::directory::Loaded;
+use super::directory::SnapshotFolder;
+use super::directory::Temporary;
 use super::file::SnapshotFile;
-use super::folder::Loaded;
-use super::folder::SnapshotFolder;
-use super::folder::Temporary;
 use super::format::SnapshotError;
 use crate::disk::FileWriter;
 use bytes::Bytes;
@@ -24,9 +24,6 @@ pub struct SnapshotReceiver {
 
 impl SnapshotReceiver {
     /// Makes the temporary file for a snapshot of `length` bytes.
-    ///
-    /// # Errors
-    /// The file system's.
     pub async fn begin(folder: &SnapshotFolder, length: u64) -> io::Result<Self> {
         let maker = folder.clone();
         let (temporary, file) = folder.disk().blocking(move || maker.create_temporary()).await?;

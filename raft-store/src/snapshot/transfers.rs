@@ -1,7 +1,6 @@
-//! Which snapshots are on their way to a peer. While one is, no newer one is built: building one cuts
-//! the log behind it, and a peer that gets the older one would find what follows it already gone,
-//! and need the newer one, for as long as the load is high. And whether the snapshot turned out damaged on its way, so that
-//! another one is needed.
+//! Tracks snapshots that are being sent to peers. No new snapshot is built meanwhile: that would purge the log entries
+//! that the peer needs next, and under load it might never catch up. Also records when a transfer finds its file
+//! corrupt, so that a new snapshot is taken.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -32,7 +31,7 @@ struct Shared {
     damage: Notify,
 }
 
-/// The transfers from one folder. Clones share them.
+/// The transfers from one directory. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Transfers(Arc<Shared>);
 

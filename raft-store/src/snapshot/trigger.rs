@@ -1,5 +1,5 @@
-//! When a snapshot pays: once the log grew by as much as the last snapshot holds, so that a restart
-//! replays at most about as much as it loads, and snapshots cost at most about as much as the log.
+//! Triggers a snapshot once the log has grown by the size of the last one. A restart then replays about as much as it
+//! loads, and snapshots cost about as much I/O as the log.
 
 use super::transfers::Transfers;
 use crate::types::Raft;
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 /// Growth below which a snapshot never pays: replaying this takes a fraction of a second.
 pub(crate) const GROWTH_BYTES_MIN: u64 = 4 << 20;
 
-/// Growth at which a snapshot pays however large the last one was: a member that starts again applies all of it anew, half a
+/// Growth at which a snapshot pays however large the last one was: a member that starts again applies all of it again, half a
 /// million small entries and some seconds (docs/performance.md).
 const GROWTH_BYTES_MAX: u64 = 64 << 20;
 
@@ -58,19 +58,19 @@ impl Default for SnapshotTrigger {
 
 /// A snapshot that is being built; it covers the log as it was at its start.
 #[derive(Debug)]
-pub(crate) struct Building {
+pub(crate) struct BuildGuard {
     trigger: SnapshotTrigger,
     covers: u64,
 }
 
-impl Building {
+impl BuildGuard {
     /// It is published and has this many bytes.
     pub(crate) fn published(self, bytes: u64) {
         self.trigger.taken(self.covers, bytes);
     }
 }
 
-impl Drop for Building {
+impl Drop for BuildGuard {
     fn drop(&mut self) {
         self.trigger.0.send_if_modified(|growth| {
             growth.building = growth.building.saturating_sub(1);
@@ -105,14 +105,14 @@ impl SnapshotTrigger {
         });
     }
 
-    pub(crate) fn building(&self) -> Building {
+    pub(crate) fn building(&self) -> BuildGuard {
         let mut covers = 0;
         self.0.send_if_modified(|growth| {
             growth.building += 1;
             covers = growth.appended;
             false
         });
-        Building { trigger: self.clone(), covers }
+        BuildGuard { trigger: self.clone(), covers }
     }
 
     /// A snapshot of all that was appended is there.

@@ -1,4 +1,4 @@
-//! Backups: whole ones are restored from, all others are refused, and what is restored opens.
+//! Valid backups restore to a directory that opens. All others are refused.
 
 use sdm_proto::ids::ClusterId;
 
@@ -70,7 +70,7 @@ fn view() -> StateView {
                 address: "m1:7400".into(),
                 incarnation: "first".into(),
                 version: "test".into(),
-                feature_level_max: 2,
+                feature_level_max: sdm_state::tables::members::FEATURE_LEVEL_MAX,
             },
             settings: Settings::default(),
         }),
@@ -173,7 +173,7 @@ fn plan(n: u128) -> RestorePlan {
     }
 }
 
-/// Every file below a folder with its content.
+/// Every file below a directory with its content.
 fn content(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     let mut folders = vec![folder.to_owned()];

@@ -1,5 +1,4 @@
-//! A real folder in which bytes changed behind the member's back, at places all over its files: it
-//! is refused with words that say what to do, or everything is there. Never is something missing.
+//! Corrupts bytes throughout a real data directory. Opening must either fail with a hint or return all data.
 
 use crate::common::append;
 use crate::common::blanks;
@@ -27,7 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const PLACES: u64 = 60;
 const PLACES_VARIABLE: &str = "SDM_TEST_PLACES";
 
-/// What a member knows from its folder.
+/// What a member knows from its directory.
 #[derive(Debug, PartialEq)]
 struct Knows {
     vote: Option<Vote>,
@@ -37,7 +36,7 @@ struct Knows {
     state: [u8; 32],
 }
 
-/// Opens a folder and reads all that is in it, or says why it does not open.
+/// Opens a directory and reads all that is in it, or says why it does not open.
 async fn knows(folder: &Path) -> Result<Knows, String> {
     let disk = MemberDisk::open(folder).await.map_err(|error| error.to_string())?;
     let mut opened = sdm_raft_store::open(&disk).await.map_err(|error| error.to_string())?;
@@ -93,7 +92,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The files of a folder that hold something, relative to it.
+/// The files of a directory that hold something, relative to it.
 fn files(folder: &Path, beneath: &Path, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(folder.join(beneath)).expect("listed") {
         let entry = entry.expect("listed");
@@ -107,7 +106,7 @@ fn files(folder: &Path, beneath: &Path, found: &mut Vec<PathBuf>) {
     found.sort();
 }
 
-/// Opens a copy of the folder with one change, and checks what comes of it. Whether it was refused.
+/// Opens a copy of the directory with one change, and checks what comes of it. Whether it was refused.
 async fn refused(folder: &Path, before: &Knows, what: &str, change: impl FnOnce(&Path)) -> bool {
     let scratch = tempfile::tempdir().expect("a temporary folder");
     let damaged = scratch.path().join("member");
@@ -120,7 +119,8 @@ async fn refused(folder: &Path, before: &Knows, what: &str, change: impl FnOnce(
             false
         }
         Ok(Err(reason)) => {
-            let says_what_next = ["sdm member replace", "newer version of sdm", "restore identity.json"];
+            let says_what_next =
+                ["sdm member replace", "newer version of sdm", "restore identity.json", "development build"];
             assert!(says_what_next.iter().any(|next| reason.contains(next)), "{what}: {reason}");
             assert!(!reason.contains("panicked"), "{what}: {reason}");
             // A second start must not find it mended.
@@ -179,7 +179,7 @@ async fn a_file_that_is_cut_short_or_gone_is_refused_or_does_no_harm() {
             })
             .await;
         }
-        // Without its identity a folder is nobody's, which is another error.
+        // Without its identity a directory is nobody's, which is another error.
         if name != Path::new("identity.json") {
             let what = format!("{} gone", name.display());
             refused(&folder, &before, &what, |damaged| {

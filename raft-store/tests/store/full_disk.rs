@@ -1,5 +1,5 @@
-//! File systems that are really full: small ones, mounted for the test. The log stops its member with
-//! words, a snapshot waits, and what was acknowledged is there once there is room again. Needs root.
+//! Fills small mounted file systems. A log write stops the member with a hint, a snapshot is retried, and acknowledged
+//! data survives. Needs root.
 
 use crate::common;
 use crate::common::blank;
@@ -159,7 +159,7 @@ async fn a_full_file_system_stops_the_log_in_words_and_loses_nothing() {
     }
 }
 
-/// A member's folder with a state whose snapshot has more than a megabyte.
+/// A member's directory with a state whose snapshot has more than a megabyte.
 async fn member_with_a_large_state(folder: &Path) -> Opened {
     let identity = Identity { epoch: 1, ..identity(1) };
     let member = AddMember {

@@ -1,4 +1,4 @@
-//! The log's promises, on a disk that forgets what was not synced and fails when told to.
+//! Tests the log's guarantees on a simulated disk with crashes and faults.
 
 use crate::common;
 use crate::common::append;
@@ -139,7 +139,7 @@ async fn a_vote_is_never_durable_before_the_entries_that_were_queued_in_front_of
         }
         let voter = tokio::spawn(async move { log.save_vote(&vote(7)).await });
         settle().await;
-        // The first batch has an entry and the marks, the second three entries and the marks.
+        // The first batch has an entry and the metadata, the second three entries and the metadata.
         machine.release_one_sync();
         settle().await;
         machine.crash(Crash::Tear(kept));

@@ -1,5 +1,4 @@
-//! A log whose database brings back less than it was given, or something older, without a word:
-//! the member notices and does not start.
+//! A member must refuse to start if its log database silently lost data or rolled back.
 
 use crate::common::append;
 use crate::common::blank;

@@ -1,4 +1,4 @@
-//! The tests of the store, one program: log, snapshots and openraft over them, on real and on simulated disks.
+//! Integration tests of the log, snapshots, backups and openraft adapters, in one binary with one module per topic.
 //! `cargo test -p sdm-raft-store --test store golden` runs one module.
 
 mod backup;

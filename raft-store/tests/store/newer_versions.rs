@@ -1,4 +1,4 @@
-//! What a newer sdm wrote into a member's folder: it is refused by name, before anything is changed.
+//! Data of an unsupported version is refused with its version number, before anything is changed.
 
 use crate::common;
 use crate::common::append;
@@ -150,8 +150,20 @@ async fn a_snapshot_of_a_newer_feature_level_is_refused_and_stays_as_it_is() {
 }
 
 #[tokio::test]
+async fn a_snapshot_of_a_development_build_is_refused_and_stays_as_it_is() {
+    for older in [1, 6] {
+        let machine = with_snapshot(|bytes| bytes[position(bytes, b"format") + 6] = older).await;
+        let before = contents(&machine);
+        let refused = open(&machine.start(), 1).await.expect_err("an older snapshot").to_string();
+        let expected = format!("format {older}, which is from an unsupported development build");
+        assert!(refused.contains(&expected) && !refused.contains("damaged"), "{refused}");
+        assert_eq!(contents(&machine), before);
+    }
+}
+
+#[tokio::test]
 async fn a_snapshot_says_in_its_first_bytes_of_which_feature_level_its_cluster_is() {
-    for level in 1..=FEATURE_LEVEL_MAX {
+    for level in 7..=FEATURE_LEVEL_MAX {
         let machine = SimulatedDisk::new();
         let mut opened = open(&machine.start(), 1).await.expect("opens");
         snapshot(&mut opened.state_machine, vec![found(level)]).await;

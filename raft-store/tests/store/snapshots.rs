@@ -1,4 +1,4 @@
-//! Snapshots: built, found again, sent, refused when damaged.
+//! Tests building, reloading and sending snapshots, and the refusal of corrupt ones.
 
 use crate::common;
 use crate::common::append;

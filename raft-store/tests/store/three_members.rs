@@ -1,5 +1,4 @@
-//! Three members under openraft itself, each on a simulated disk, with direct calls for a network:
-//! what the adapters promise shows only when Raft drives them.
+//! Runs three members under openraft, with simulated disks and direct calls in place of a network.
 
 use crate::common::open;
 use futures_util::StreamExt;

@@ -1,5 +1,5 @@
-//! Batches that delete entries, torn after each of their changes: the log opens as it was before the batch or as it is
-//! after it. Batches that only add are in `log_on_a_simulated_disk`.
+//! Tears a deleting batch after each of its changes. The log must open in the state before or after the batch.
+//! Appending batches are tested in `log_on_a_simulated_disk`.
 
 use crate::common::append;
 use crate::common::blanks;
@@ -64,7 +64,7 @@ async fn a_torn_truncation_is_not_taken_for_a_loss_of_entries() {
 
 #[tokio::test]
 async fn a_torn_batch_of_every_kind_of_write_counts_with_all_of_them_or_none() {
-    // Three entries, the marks, two deletions.
+    // Three entries, the metadata, two deletions.
     for kept in 0..=6 {
         let machine = SimulatedDisk::new();
         let mut log = ten_entries(&machine).await;

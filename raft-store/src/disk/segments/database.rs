@@ -1,4 +1,4 @@
-//! The log database: its writer, its readers, and how segments come and go.
+//! The segment database: commits batches, serves reads, and creates and removes segments.
 
 use super::index::Index;
 use super::index::Key;
@@ -12,9 +12,10 @@ use crate::disk::Batch;
 use crate::disk::LogDatabase;
 use crate::disk::Visit;
 use crate::disk::durable::sync_data;
-use crate::disk::real::FolderLock;
+use crate::disk::real::DataDirLock;
 use crate::disk::real_files::drop_cached;
-use crate::disk::real_files::sync_folder;
+use crate::disk::real_files::sync_directory;
+use crate::fatal::OLD_BUILD;
 use futures_util::future::BoxFuture;
 use sdm_proto::failpoint;
 use std::collections::BTreeMap;
@@ -33,7 +34,7 @@ use std::sync::PoisonError;
 /// at a time; a new one costs three syncs.
 const SEGMENT_BYTES: u64 = 4 << 20;
 
-/// Pairs that are written anew so that the segments they lie in can go: the log's own few records,
+/// Pairs that are written again so that the segments they lie in can go: the log's own few records,
 /// and entries that were almost all purged. Each is a few KiB at most.
 const CARRIED_PAIRS: usize = 64;
 
@@ -44,21 +45,18 @@ const SCAN_BYTES: usize = 128 << 10;
 /// Buffer that is kept between commits; a larger batch gets a larger one for once.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// What the database of builds before the first release left in the folder.
-const SLED_FILES: [&str; 2] = ["db", "conf"];
-
-/// Segments in a folder, with one writer.
+/// Segments in a directory, with one writer.
 #[derive(Debug)]
 pub(in crate::disk) struct SegmentDatabase {
     folder: PathBuf,
     /// Past it a segment is full.
     segment_bytes: u64,
-    /// Pairs that may be written anew for a new segment.
+    /// Pairs that may be written again for a new segment.
     carried_pairs: usize,
     shared: Mutex<Shared>,
     writer: Mutex<Writer>,
-    // After the files: it lets the folder go.
-    _lock: Arc<FolderLock>,
+    // After the files: it lets the directory go.
+    _lock: Arc<DataDirLock>,
 }
 
 /// What readers need.
@@ -73,7 +71,6 @@ struct Shared {
 struct Writer {
     file: Arc<File>,
     number: u64,
-    version: u16,
     end: u64,
     /// How long the file is: zeros stand behind the end.
     room: u64,
@@ -85,16 +82,16 @@ struct Writer {
 }
 
 impl Writer {
-    fn at_end_of(number: u64, segment: segment::Whole) -> Self {
-        let segment::Whole { file, version, end, room, next_record } = segment;
+    fn at_end_of(number: u64, segment: segment::OpenSegment) -> Self {
+        let segment::OpenSegment { file, end, room, next_record } = segment;
         let (file, buffer) = (Arc::new(file), Vec::new());
-        Writer { file, number, version, end, room, record: next_record, buffer, failed: false }
+        Writer { file, number, end, room, record: next_record, buffer, failed: false }
     }
 }
 
 impl SegmentDatabase {
     /// Opens or makes the database. Blocks.
-    pub(in crate::disk) fn open(folder: &Path, lock: Arc<FolderLock>) -> io::Result<Self> {
+    pub(in crate::disk) fn open(folder: &Path, lock: Arc<DataDirLock>) -> io::Result<Self> {
         refuse_sled(folder)?;
         let numbers = segment::list(folder)?;
         for number in &numbers {
@@ -121,14 +118,14 @@ impl SegmentDatabase {
             files.insert(number, writer.file.clone());
             last = Some(writer);
         }
-        sync_folder(folder)?;
+        sync_directory(folder)?;
         match last {
             Some(last) => Ok(Self::new(folder, lock, index, files, last)),
             None => Err(segment::missing(newest)),
         }
     }
 
-    fn create(folder: &Path, lock: Arc<FolderLock>) -> io::Result<Self> {
+    fn create(folder: &Path, lock: Arc<DataDirLock>) -> io::Result<Self> {
         let head = Head { number: 1, oldest: 1, first_record: 1, made_bytes: 0, version: VERSION };
         let writer = Writer::at_end_of(1, segment::create(folder, head, &Batch::default())?);
         let files = BTreeMap::from([(1, writer.file.clone())]);
@@ -137,7 +134,7 @@ impl SegmentDatabase {
 
     fn new(
         folder: &Path,
-        lock: Arc<FolderLock>,
+        lock: Arc<DataDirLock>,
         index: Index,
         files: BTreeMap<u64, Arc<File>>,
         writer: Writer,
@@ -164,7 +161,7 @@ impl SegmentDatabase {
         if std::mem::replace(&mut writer.failed, true) {
             return Err(io::Error::other("an earlier write to the log failed"));
         }
-        if writer.end >= self.segment_bytes || writer.version < VERSION {
+        if writer.end >= self.segment_bytes {
             self.begin_segment(&mut writer)?;
         }
         failpoint::hit("log.write.before")?;
@@ -219,7 +216,9 @@ impl SegmentDatabase {
             shared.files.insert(number, file);
             if let Some(changes) = record.get(RECORD_FRONT..) {
                 let taken = shared.index.take(number, at, changes);
-                taken.map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "a pair could not be carried on"))?;
+                taken.map_err(|_| {
+                    io::Error::new(io::ErrorKind::InvalidData, "cannot carry a pair into the new segment")
+                })?;
             }
             let needed = shared.files.split_off(&head.oldest);
             std::mem::replace(&mut shared.files, needed)
@@ -239,17 +238,12 @@ fn sync(file: &File) -> io::Result<()> {
     failpoint::hit("log.fdatasync.after")
 }
 
-/// sled was the log's database before the first release. Its folder must not be taken for an empty one.
+/// Development builds stored the log in sled. Such a directory must not be mistaken for an empty log.
 fn refuse_sled(folder: &Path) -> io::Result<()> {
-    if !SLED_FILES.iter().all(|name| folder.join(name).exists()) {
-        return Ok(());
+    if folder.join("db").exists() && folder.join("conf").exists() {
+        return Err(io::Error::new(io::ErrorKind::Unsupported, format!("it is a sled database, {OLD_BUILD}")));
     }
-    Err(io::Error::new(
-        io::ErrorKind::Unsupported,
-        "a build before the first release wrote it, with another database: remove this member from the cluster and \
-         add it anew on an empty folder, one member at a time, or restore the cluster from a backup that the earlier \
-         build makes",
-    ))
+    Ok(())
 }
 
 /// Bytes of one segment that were read ahead.
@@ -272,7 +266,7 @@ impl Window {
             while filled < length {
                 let rest = self.bytes.get_mut(filled..).unwrap_or_default();
                 match file.read_at(rest, offset + filled as u64) {
-                    Ok(0) => return Err(io::Error::new(io::ErrorKind::InvalidData, "a segment ends early")),
+                    Ok(0) => return Err(io::Error::new(io::ErrorKind::InvalidData, "a segment is truncated")),
                     Ok(read) => filled += read,
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                     Err(error) => return Err(error),
@@ -349,7 +343,7 @@ mod tests {
         pairs
     }
 
-    /// A log as it goes: entries come, the marks change, old entries are purged in pieces.
+    /// A log as it goes: entries come, the metadata change, old entries are purged in pieces.
     fn grow(database: &SegmentDatabase, from: u64, to: u64, expected: &mut Pairs) {
         for index in from..to {
             let mut batch = Batch::default();
@@ -428,26 +422,17 @@ mod tests {
     const HEAD_TO: usize = super::super::record::HEAD_BYTES;
 
     #[test]
-    fn a_segment_of_an_earlier_build_is_read_and_followed_by_one_of_this() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let mut expected = Pairs::new();
-        grow(&open(folder.path()).expect("opens"), 0, 3, &mut expected);
-        let numbers = segments(folder.path());
-        assert_eq!(numbers, [1]);
-        // As it wrote them: without room, and with its version.
+    fn a_segment_of_a_development_build_is_refused_and_left_unchanged() {
+        let folder = tempfile::tempdir().expect("a temporary directory");
+        grow(&open(folder.path()).expect("opens"), 0, 3, &mut Pairs::new());
         let path = segment::path(&folder.path().join("log"), 1);
         let mut bytes = std::fs::read(&path).expect("readable");
-        bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).expect("a record") + 1);
         let head = Head { version: 1, ..Head::read(&bytes).expect("a head") };
         bytes.splice(..HEAD_TO, head.bytes());
         std::fs::write(&path, &bytes).expect("written");
-        let database = open(folder.path()).expect("opens");
-        assert_eq!(all(&database), expected);
-        grow(&database, 3, 6, &mut expected);
-        drop(database);
-        assert_eq!(std::fs::read(&path).expect("it is needed yet"), bytes, "nothing was added to it");
-        assert_eq!(segments(folder.path()), [1, 2]);
-        assert_eq!(all(&open(folder.path()).expect("opens")), expected);
+        let Err(refused) = open(folder.path()) else { panic!("version 1 was opened") };
+        assert!(refused.to_string().contains(&format!("format 1, {OLD_BUILD}")), "{refused}");
+        assert_eq!(std::fs::read(&path).expect("readable"), bytes);
     }
 
     #[test]

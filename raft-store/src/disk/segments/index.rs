@@ -1,4 +1,4 @@
-//! Where each pair of the log database lies, and how many live in each segment.
+//! The in-memory index of the log database: the location of each pair, and the number of live pairs per segment.
 
 use super::record::Unreadable;
 use super::record::Written;
@@ -134,7 +134,7 @@ impl Index {
         pairs.map(|(key, place)| (*key, self.segment(place), *place)).collect()
     }
 
-    /// The first segment that must stay if at most `most` pairs of those before it are written anew, and
+    /// The first segment that must stay if at most `most` pairs of those before it are written again, and
     /// those pairs.
     pub(super) fn carried(&self, most: usize) -> (Option<u64>, Vec<(Key, u64, Place)>) {
         let (mut pairs, mut oldest) = (0, None);

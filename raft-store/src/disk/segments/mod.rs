@@ -1,22 +1,22 @@
-//! The log database on files of our own: a log is only ever written at its end and purged at its
-//! front, so appending to a file is all the writing there is.
+//! The log database, stored in append-only segment files.
 //!
 //! ```text
 //! DATA_DIR/log/segment-0000000007    the oldest segment that is needed
 //! DATA_DIR/log/segment-0000000008    the newest: every commit appends one record and syncs
 //! ```
 //!
-//! A commit is one record with a checksum and a number; numbers have no gap, over all segments. Records are written over zeros, with
-//! which a file is made longer many records at a time.
-//! A segment that is full is followed by a new one, which is made under a temporary name with what
-//! little still lives in the oldest segments (`carried`), synced, and then named. Its head says which
-//! segments are needed from then on; those before are removed. Where each pair lies is kept in memory
-//! (`index.rs`), and made anew from the segments on opening.
+//! A commit appends one checksummed record. Records are numbered without gaps across segments, and overwrite zeros that
+//! were allocated in advance. When a segment is full, a new one is created under a temporary name with the few live
+//! pairs of the oldest segments (`carried`), synced and renamed. Its header names the oldest segment that is still
+//! needed, and earlier ones are removed.
 //!
-//! What a crash can leave is one record that is not whole, at the end of the newest segment: no record
-//! is begun before the one in front of it is durable. So a record that is wrong with a good one behind
-//! it is damage, and so is any in another segment: refused. One that is wrong at the very end is taken
-//! for torn, as it must be; whether it had been acknowledged the log's witness knows.
+//! No record is started before the previous one is durable, so a crash can tear only the last record of the newest
+//! segment. Any other invalid record is corruption and is refused. The log's witness decides whether an invalid last
+//! record had been acknowledged.
+//!
+//! - `database`: the writer and the readers.
+//! - `segment`, `record`: one file, and its format.
+//! - `index`: the in-memory location of each pair, rebuilt at startup.
 
 mod database;
 mod index;

@@ -1,4 +1,4 @@
-//! The bytes of a segment: a head and records. Numbers are little-endian.
+//! The segment file format: a header followed by records. Numbers are little-endian.
 //!
 //! ```text
 //! segment := head · record* · 0*
@@ -22,10 +22,8 @@ pub(super) const RECORD_FRONT: usize = 16;
 
 const MAGIC: &[u8; 6] = b"sdmlog";
 
-/// Of segments that are made now. Those of version 1 end with their last record: builds that know no other take zeros behind it
-/// for damage, and refuse this version in words.
+/// The only supported version.
 pub(super) const VERSION: u16 = 2;
-const VERSION_FIRST: u16 = 1;
 
 const PUT: u8 = 1;
 const DELETE_RANGE: u8 = 2;
@@ -50,7 +48,7 @@ pub(super) struct Head {
 pub(super) enum Unreadable {
     /// They are not what was written.
     Damaged,
-    /// A newer version of sdm wrote them.
+    /// The version is not supported.
     Version(u16),
 }
 
@@ -76,7 +74,7 @@ impl Head {
         }
         let mut next = |of: fn(&mut &[u8]) -> Option<u64>| of(&mut rest).ok_or(Unreadable::Damaged);
         let version = u16::try_from(next(number::<2>)?).unwrap_or(u16::MAX);
-        if !(VERSION_FIRST..=VERSION).contains(&version) {
+        if version != VERSION {
             return Err(Unreadable::Version(version));
         }
         Ok(Head {

@@ -1,15 +1,17 @@
-//! One segment's file: its name, making it, reading it whole.
+//! Names, creates and reads one segment file.
 
 use super::index::Index;
 use super::record::HEAD_BYTES;
 use super::record::Head;
 use super::record::Unreadable;
+use super::record::VERSION;
 use super::record::has_later_record;
 use super::record::put_record;
 use super::record::read_record;
 use crate::disk::Batch;
 use crate::disk::durable::sync_all;
-use crate::disk::real_files::sync_folder;
+use crate::disk::real_files::sync_directory;
+use crate::fatal::OLD_BUILD;
 use std::fs::File;
 use std::fs::OpenOptions;
 use std::io;
@@ -33,7 +35,7 @@ pub(super) fn path(folder: &Path, number: u64) -> PathBuf {
     folder.join(name(number))
 }
 
-/// The numbers of all segments in a folder, in order. One that was being made is removed: it held
+/// The numbers of all segments in a directory, in order. One that was being made is removed: it held
 /// nothing that the others do not.
 pub(super) fn list(folder: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
@@ -51,7 +53,6 @@ pub(super) fn list(folder: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// What stands at some place of a segment cannot be believed.
 fn damaged(number: u64, at: usize) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged at byte {at}", name(number)))
 }
@@ -59,20 +60,19 @@ fn damaged(number: u64, at: usize) -> io::Error {
 fn unreadable(number: u64, at: usize, why: &Unreadable) -> io::Error {
     match why {
         Unreadable::Damaged => damaged(number, at),
-        Unreadable::Version(version) => io::Error::new(
-            io::ErrorKind::Unsupported,
-            format!("{} has format {version}: a newer version of sdm wrote it", name(number)),
-        ),
+        Unreadable::Version(version) => {
+            let origin = if *version < VERSION { OLD_BUILD } else { "which a newer version of sdm wrote" };
+            io::Error::new(io::ErrorKind::Unsupported, format!("{} has format {version}, {origin}", name(number)))
+        }
     }
 }
 
-/// A segment that is missing.
 pub(super) fn missing(number: u64) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{} is missing", name(number)))
 }
 
-/// Zeros that a segment has in front of it for the records to come. A record that makes its file longer costs the sync a
-/// second write, of the file's length, and on a file system with a journal one more of that; so one record in many does.
+/// Zeros that are allocated ahead of the records. Extending a file makes the sync write its length and the journal too,
+/// so this is done once for many records.
 const ROOM_BYTES: usize = 256 << 10;
 
 /// Appends room to what is about to be written.
@@ -80,8 +80,8 @@ pub(super) fn add_room(bytes: &mut Vec<u8>) {
     bytes.resize(bytes.len() + ROOM_BYTES, 0);
 }
 
-/// Makes a segment with what it begins with (the head's `made_bytes` follow from it). It has its name, durably, only once it is whole.
-pub(super) fn create(folder: &Path, head: Head, carried: &Batch) -> io::Result<Whole> {
+/// Creates a segment that starts with `carried`, and sets `made_bytes`. It is renamed only once it is durable.
+pub(super) fn create(folder: &Path, head: Head, carried: &Batch) -> io::Result<OpenSegment> {
     let mut record = Vec::new();
     if !carried.is_empty() {
         put_record(&mut record, head.number, head.first_record, carried)?;
@@ -96,9 +96,9 @@ pub(super) fn create(folder: &Path, head: Head, carried: &Batch) -> io::Result<W
     file.write_all(&bytes)?;
     sync_all(&file)?;
     std::fs::rename(&temporary, path(folder, head.number))?;
-    sync_folder(folder)?;
+    sync_directory(folder)?;
     let next_record = head.first_record + u64::from(!carried.is_empty());
-    Ok(Whole { file, version: head.version, end, room: bytes.len() as u64, next_record })
+    Ok(OpenSegment { file, end, room: bytes.len() as u64, next_record })
 }
 
 /// The head of a segment.
@@ -110,10 +110,8 @@ pub(super) fn read_head(folder: &Path, number: u64) -> io::Result<Head> {
 }
 
 /// A segment that is open for writing.
-pub(super) struct Whole {
+pub(super) struct OpenSegment {
     pub(super) file: File,
-    /// Its format. One of an earlier build gets no more records.
-    pub(super) version: u16,
     /// Where the next record goes.
     pub(super) end: u64,
     /// How long its file is.
@@ -130,7 +128,7 @@ pub(super) fn read(
     follows: Option<u64>,
     newest: bool,
     index: &mut Index,
-) -> io::Result<Whole> {
+) -> io::Result<OpenSegment> {
     let head = read_head(folder, number)?;
     if follows.is_some_and(|follows| follows != head.first_record) {
         // The one before ended early, or this one is of another time.
@@ -154,7 +152,12 @@ pub(super) fn read(
             if !newest || durable || has_later_record(rest, number, record) {
                 return Err(damaged(number, at));
             }
-            tracing::warn!(segment = number, at, bytes = rest.len(), "removing a record that was not written whole");
+            tracing::warn!(
+                segment = number,
+                at,
+                bytes = rest.len(),
+                "removing an incomplete record at the end of the log"
+            );
             room = at as u64;
             file.set_len(room)?;
             sync_all(&file)?;
@@ -166,5 +169,5 @@ pub(super) fn read(
         at = start + changes.len();
         record += 1;
     }
-    Ok(Whole { file, version: head.version, end: at as u64, room, next_record: record })
+    Ok(OpenSegment { file, end: at as u64, room, next_record: record })
 }

@@ -1,4 +1,4 @@
-//! What the tests of this crate share: entries, identities, and a log in few words.
+//! Shared test helpers for entries, identities and logs.
 
 #![allow(dead_code)] // Each test program uses a part of it.
 

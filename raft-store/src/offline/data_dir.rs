@@ -1,9 +1,9 @@
-//! A stopped member's folder: locked, and a copy of it opened as a member would open it.
+//! Locks a stopped member's data directory and opens a temporary copy of it.
 
 use crate::disk::Closed;
+use crate::disk::IDENTITY_FILE;
 use crate::disk::MemberDisk;
 use crate::disk::OpenFolderError;
-use crate::identity::IDENTITY_FILE;
 use crate::open::OpenError;
 use crate::open::Opened;
 use crate::open::open;
@@ -26,62 +26,47 @@ const LOST_AND_FOUND: &str = "lost+found";
 /// A pid and a line end, with room to spare.
 const PID_BYTES_MAX: u64 = 32;
 
-/// Folders in a member's folder are one deep; a database may add a few.
+/// Directories in a member's directory are one deep; a database may add a few.
 const DEPTH_MAX: usize = 8;
 
-/// Why a folder cannot be looked into.
+/// Why a data directory cannot be inspected.
 #[derive(Debug, thiserror::Error)]
 pub enum StoppedError {
-    /// There is no member in it.
     #[error("{} holds no member ({missing} is missing)", folder.display())]
     NoMember {
-        /// The folder.
         folder: PathBuf,
-        /// What a member's folder has.
+        /// What a member's directory has.
         missing: &'static str,
     },
-    /// A member runs on it.
     #[error("the member of {} is running{holder}", folder.display())]
     Running {
-        /// The folder.
         folder: PathBuf,
         /// ` (pid N)` when the lock file says so.
         holder: String,
     },
     /// It cannot be read, or the copy cannot be written.
     #[error("cannot {operation} {}: {source}", path.display())]
-    Files {
-        /// What was tried.
-        operation: &'static str,
-        /// On what.
-        path: PathBuf,
-        /// Why not.
-        source: io::Error,
-    },
+    Files { operation: &'static str, path: PathBuf, source: io::Error },
     /// The copy cannot be opened.
-    #[error("{}: {}", folder.display(), told(folder, scratch, source))]
+    #[error("{}: {}", folder.display(), with_original_path(folder, scratch, source))]
     Folder {
-        /// The member's folder.
         folder: PathBuf,
         /// Where the copy was.
         scratch: PathBuf,
-        /// Why not.
         source: OpenFolderError,
     },
-    /// What is in it is not whole.
-    #[error("{}: {}", folder.display(), told(folder, scratch, source))]
+    /// The store in the copy cannot be opened.
+    #[error("{}: {}", folder.display(), with_original_path(folder, scratch, source))]
     Content {
-        /// The member's folder.
         folder: PathBuf,
         /// Where the copy was.
         scratch: PathBuf,
-        /// Why not.
         source: OpenError,
     },
 }
 
-/// An error about the copy, told of the folder that was copied: the copy is gone when it is read.
-fn told(folder: &Path, scratch: &Path, error: &dyn Error) -> String {
+/// Replaces the path of the temporary copy with the original path in an error message.
+fn with_original_path(folder: &Path, scratch: &Path, error: &dyn Error) -> String {
     error.to_string().replace(&scratch.display().to_string(), &folder.display().to_string())
 }
 
@@ -89,19 +74,19 @@ fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Sto
     move |source| StoppedError::Files { operation, path: path.to_owned(), source }
 }
 
-/// A folder that goes with its last user.
+/// A directory that goes with its last user.
 #[derive(Debug)]
 struct Scratch(PathBuf);
 
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            tracing::warn!(folder = %self.0.display(), %error, "a scratch folder stays behind");
+            tracing::warn!(folder = %self.0.display(), %error, "cannot remove a scratch directory");
         }
     }
 }
 
-/// A locked folder and the copy of it that is looked at.
+/// A locked directory and the copy of it that is looked at.
 #[derive(Debug)]
 pub struct StoppedFolder {
     // The fields end in this order: the copy is closed before it is removed.
@@ -112,8 +97,8 @@ pub struct StoppedFolder {
 }
 
 impl StoppedFolder {
-    /// Locks a member's folder and copies it below `scratch`, which needs room for the log. Nothing
-    /// in the folder is changed, now or later.
+    /// Locks a member's directory and copies it below `scratch`, which needs room for the log. Nothing
+    /// in the directory is changed, now or later.
     ///
     /// # Errors
     /// A member runs on it, it holds none, or it cannot be read.
@@ -133,7 +118,7 @@ impl StoppedFolder {
         Ok(Self { disk, scratch, path: folder.to_owned(), _lock: lock })
     }
 
-    /// The member's folder.
+    /// The member's directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -217,7 +202,7 @@ fn link_files(from: &Path, to: &Path) -> Result<(), StoppedError> {
 }
 
 fn copy_tree(from: &Path, to: &Path, depth: usize) -> Result<(), StoppedError> {
-    let kind = std::fs::symlink_metadata(from).map_err(failed("look at", from))?;
+    let kind = std::fs::symlink_metadata(from).map_err(failed("stat", from))?;
     if kind.is_file() {
         std::fs::copy(from, to).map_err(failed("copy", from))?;
     } else if kind.is_dir() && depth > 0 {

@@ -1,4 +1,4 @@
-//! The folder of snapshots: which one is current, how one gets in, which ones go.
+//! The snapshots directory: loads the newest valid snapshot, publishes new ones and removes old ones.
 
 use super::file::SnapshotFile;
 use super::format::Header;
@@ -21,8 +21,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
-/// Snapshots that stay: the current one, and one to fall back on if it turns out damaged while the
-/// log still reaches back to the older.
+/// The current snapshot, and one to fall back on if it is corrupt and the log reaches back far enough.
 const KEPT: usize = 2;
 
 /// Files that are being written; all are removed when a member starts.
@@ -31,7 +30,7 @@ const TEMPORARY_SUFFIX: &str = ".tmp";
 /// Where a damaged snapshot is put for inspection; the last one replaces the one before.
 const DAMAGED: &str = "damaged";
 
-/// Bytes copied at once from another folder.
+/// Bytes copied at once from another directory.
 const COPY_BYTES: usize = 1 << 20;
 
 /// The order of snapshots, and what their names say: term, node, index.
@@ -72,10 +71,10 @@ impl Drop for Temporary {
     }
 }
 
-/// A whole snapshot did not get its final name, or nobody knows whether the name is durable. A later
-/// sync of the folder that succeeds would not prove it, so this is never tried again.
+/// Renaming a snapshot or syncing its directory failed. This is never retried, because a later successful sync would
+/// not prove that the name is durable.
 #[derive(Debug, thiserror::Error)]
-#[error("giving a snapshot its name: {0}")]
+#[error("publishing a snapshot: {0}")]
 pub(crate) struct NotPublished(io::Error);
 
 impl NotPublished {
@@ -117,10 +116,7 @@ struct Shared {
 pub struct SnapshotFolder(Arc<Shared>);
 
 impl SnapshotFolder {
-    /// Opens the folder and loads the newest snapshot that is whole. Blocks.
-    ///
-    /// # Errors
-    /// The file system's, or a snapshot of a newer version: then an older one is no answer.
+    /// Loads the newest valid snapshot. Skips corrupt ones, but fails on an unsupported version. Blocks.
     pub(crate) fn open(disk: &MemberDisk) -> Result<(Self, Option<Loaded>), SnapshotError> {
         let mut positions = Vec::new();
         let mut damaged = String::new();
@@ -129,7 +125,7 @@ impl SnapshotFolder {
                 disk.snapshots.remove(&name)?;
             }
             if name == DAMAGED {
-                damaged = format!("one that was damaged is kept as snapshots/{DAMAGED}");
+                damaged = format!("a damaged snapshot is kept as snapshots/{DAMAGED}");
             }
             positions.extend(parse(&name));
         }
@@ -143,7 +139,7 @@ impl SnapshotFolder {
                     loaded = Some(found);
                     break;
                 }
-                Err(error) if error.is_newer() || matches!(error, SnapshotError::Io(_)) => return Err(error),
+                Err(error) if error.is_unsupported() || matches!(error, SnapshotError::Io(_)) => return Err(error),
                 Err(error) => {
                     tracing::error!(name, %error, "a snapshot is damaged; trying an older one");
                     disk.snapshots.publish(&name, DAMAGED)?;
@@ -167,12 +163,11 @@ impl SnapshotFolder {
         &self.0.disk
     }
 
-    /// Which snapshot was found damaged, in words; empty if none was.
+    /// Describes the corrupt snapshot that was found, if any.
     pub(crate) fn damaged(&self) -> &str {
         &self.0.damaged
     }
 
-    /// What is on its way from here to peers.
     pub(crate) fn transfers(&self) -> &Transfers {
         &self.0.transfers
     }
@@ -230,10 +225,7 @@ impl SnapshotFolder {
         self.publish(written)
     }
 
-    /// Takes a snapshot that was received, or found here, and loads its state.
-    ///
-    /// # Errors
-    /// When it is damaged, or the file system's.
+    /// Publishes a received or local snapshot and loads its state.
     pub(crate) async fn adopt(&self, file: SnapshotFile) -> Result<Loaded, SnapshotError> {
         let folder = self.clone();
         let adopt = move || {
@@ -263,7 +255,7 @@ impl SnapshotFolder {
         SnapshotFile::open(&self.0.disk, &temporary.name, Some(temporary.clone()), &self.0.transfers)
     }
 
-    /// Gives a synced file its final name and lets the oldest go.
+    /// Renames a synced file to its final name and removes the oldest snapshots.
     fn publish(&self, mut file: SnapshotFile) -> io::Result<SnapshotFile> {
         let mut published = self.published();
         let position = position(file.meta.last_log_id.as_ref());
