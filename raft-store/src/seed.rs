@@ -54,9 +54,7 @@ pub enum SeedError {
     #[error("cannot read the snapshots in the data directory: {0}; pass a new or empty directory as --data-dir")]
     Snapshots(#[from] SnapshotError),
     /// The disk.
-    #[error(
-        "cannot write the data directory: {0}; check its disk (free space, dmesg), remove the directory, and retry"
-    )]
+    #[error("cannot write the data directory: {0}; check its disk (space, dmesg), remove the directory, and retry")]
     Io(#[from] io::Error),
 }
 

@@ -109,9 +109,8 @@ impl ViewHandle {
         self.0.view.load_full()
     }
 
-    /// Changes with every new view: the index of its last entry. What `load` returns after a
-    /// change is at least as new. For the few that look at every view; whoever waits for one entry
-    /// or one row has `wait_applied` and `watch_row`.
+    /// Watches the applied index. After a change, `load` returns a view that is at least as new. To wait for one entry
+    /// or row, use `wait_applied` or `watch_row`.
     pub fn changes(&self) -> watch::Receiver<Option<u64>> {
         self.0.applied.subscribe()
     }
@@ -133,7 +132,7 @@ impl ViewHandle {
         self.load()
     }
 
-    /// Watches one row from now on: what was published before is not told.
+    /// Watches future changes of one row.
     pub fn watch_row(&self, row: Touched) -> RowWatch {
         let wake = Arc::new(Notify::new());
         let mut waits = self.waits();
@@ -167,13 +166,13 @@ impl ViewHandle {
         let over = std::mem::replace(&mut waits.by_index, later);
         drop(waits);
         for wake in over.into_values().flatten() {
-            // Whoever waited may have given up.
+            // The waiter may have been dropped.
             let _ = wake.send(());
         }
     }
 }
 
-/// Tells when a row of the state changed. A change that nobody waited for is told to the next wait.
+/// Signals changes of one row. A change between two waits is reported by the second.
 #[derive(Debug)]
 pub struct RowWatch {
     view: ViewHandle,
@@ -183,8 +182,7 @@ pub struct RowWatch {
 }
 
 impl RowWatch {
-    /// Waits for the next view in which the row may be another: what `load` returns then has the
-    /// change. Told at least once for any number of changes since the last wait.
+    /// Waits until the row may have changed; `load` then includes the change. Several changes may be reported as one.
     pub async fn changed(&mut self) {
         self.wake.notified().await;
     }

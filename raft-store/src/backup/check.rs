@@ -131,7 +131,7 @@ fn read(file: &Section, buffer: &mut [u8], offset: u64) -> Result<(), BackupErro
 fn read_header(file: &Section) -> Result<(BackupHeader, u64), BackupError> {
     let mut front = [0; FRONT_BYTES];
     match read(file, &mut front, 0) {
-        // Nothing that short tells whether it ever was one.
+        // A file this short cannot be identified as a backup.
         Err(BackupError::Truncated(_)) => return Err(BackupError::Foreign),
         result => result?,
     }

@@ -55,7 +55,7 @@ pub enum RestoreError {
 #[derive(Clone, Debug)]
 pub struct RestoredDataDir {
     pub identity: Identity,
-    /// Where its log goes on.
+    /// The log continues after this index.
     pub index: u64,
 }
 

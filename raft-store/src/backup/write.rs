@@ -27,7 +27,6 @@ pub struct BackupFacts {
 /// A backup that was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WrittenBackup {
-    /// What stands in front of it.
     pub header: BackupHeader,
     pub bytes: u64,
     /// BLAKE3 of all its bytes before its last 32, which hold this.

@@ -31,8 +31,8 @@ pub(super) fn sync_all(file: &File) -> io::Result<()> {
     still_served(file)
 }
 
-/// Whether the file system had not given up by the end of what was asked of it last, and the file has a name still: what is
-/// written to one that was deleted is gone with its process.
+/// Fails if the file system has shut down or the file was deleted. Data in a deleted file is lost when the process
+/// exits.
 fn still_served(file: &File) -> io::Result<()> {
     if file.metadata()?.nlink() == 0 {
         return Err(io::Error::new(io::ErrorKind::NotFound, "the file was deleted while it was in use"));

@@ -51,10 +51,7 @@ impl MemberDisk {
         }
     }
 
-    /// Runs blocking work where it holds up nobody.
-    ///
-    /// # Errors
-    /// The work's own; an error if it panicked.
+    /// Runs blocking work off the async runtime. A panic becomes an error.
     pub async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -62,11 +59,7 @@ impl MemberDisk {
         self.execution.blocking(work).await
     }
 
-    /// Runs blocking work that takes seconds of a processor and is in no hurry: where processors are scarce,
-    /// whoever answers clients comes first.
-    ///
-    /// # Errors
-    /// The work's own; an error if it panicked or got no thread.
+    /// Runs long CPU-bound work at a low priority, so that client requests come first.
     pub(crate) async fn in_background<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -134,7 +127,7 @@ impl Execution {
     }
 }
 
-/// Tells when a disk was let go by all its users.
+/// Signals that all handles on a disk have been dropped.
 #[derive(Clone, Debug)]
 pub struct Closed(watch::Receiver<()>);
 

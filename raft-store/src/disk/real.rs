@@ -166,8 +166,8 @@ fn make_folder(folder: &Path) -> Result<(), OpenFolderError> {
     for made in &missing {
         sync_parent(made).map_err(failed("sync the parent of", made))?;
     }
-    // One that was there may come from a start that was cut off before it synced; where the parent
-    // is not ours to open, somebody else made the directory.
+    // An existing directory may be from a start that crashed before syncing. If its parent cannot be opened, another
+    // user created it.
     match sync_parent(folder) {
         Err(error) if missing.is_empty() && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         result => result.map_err(failed("sync the parent of", folder)),

@@ -51,7 +51,7 @@ pub(crate) fn drop_cached(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    // Only clean pages can go. An error that nobody was told of yet is told here.
+    // Only clean pages can be dropped. The sync also reports any pending write error.
     file.sync_all()?;
     fadvise(&file, 0, None, Advice::DontNeed)?;
     Ok(())

@@ -91,7 +91,7 @@ impl Contents {
         self.snapshots.crash(crash);
     }
 
-    /// What every call begins with. Refuses a handle of before the last crash, and cuts the power where that is planned.
+    /// Runs at the start of every call. Refuses handles from before the last crash, and triggers a planned crash.
     pub(crate) fn alive(&mut self, boot: u64) -> io::Result<()> {
         match &mut self.faults.cut_after {
             Some((left, _)) if *left > 0 => *left -= 1,
@@ -135,7 +135,7 @@ impl SimulatedDisk {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The disk as a member that starts now sees it. Whoever had it before must be gone or crashed.
+    /// Returns a handle for a starting member. The previous member must have stopped or crashed.
     pub fn start(&self) -> MemberDisk {
         let boot = self.lock().boot;
         let (guard, closed) = Closed::pair();
@@ -153,12 +153,11 @@ impl SimulatedDisk {
     /// Cuts the power: every handle is dead, and what was not synced is treated as asked.
     pub fn crash(&self, crash: Crash) {
         self.lock().crash(crash);
-        // Whoever waited in a sync wakes up and finds itself dead.
+        // Wake the tasks that are blocked in a sync, so that they fail.
         self.held.send_replace(false);
     }
 
-    /// Cuts the power just before the call that comes after so many more, whoever makes it; [`Self::heal`] takes that
-    /// back. Not for a disk whose syncs are held.
+    /// Crashes after `calls` more calls, unless [`Self::heal`] cancels it. Do not use it while syncs are held.
     pub fn crash_after(&self, calls: u64, crash: Crash) {
         self.lock().faults.cut_after = Some((calls, crash));
     }
@@ -168,7 +167,7 @@ impl SimulatedDisk {
         std::mem::take(&mut self.lock().cut_as_planned)
     }
 
-    /// An empty disk in its place; whoever had the old one is dead.
+    /// Replaces the disk with an empty one and invalidates all handles.
     pub fn replace(&self) {
         let mut contents = self.lock();
         *contents =

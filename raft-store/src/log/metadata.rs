@@ -36,7 +36,7 @@ pub(crate) struct LogMetadata {
     pub(crate) committed: Option<LogId>,
     /// Entries up to it are deleted, or about to be.
     pub(crate) purged: Option<LogId>,
-    /// The last entry. What lies beyond it was never acknowledged, or was truncated.
+    /// The last entry. Any later ones were never acknowledged, or were truncated.
     pub(crate) last: Option<LogId>,
 }
 

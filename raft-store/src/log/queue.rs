@@ -10,11 +10,10 @@ use tokio::sync::oneshot;
 /// Writes that may wait. Each append of openraft is one; it merges them itself before.
 pub(crate) const QUEUE_WRITES_MAX: usize = 1024;
 
-/// KiB of entries that may wait for the disk. A disk that stalls must not fill the memory, which holds each twice, for the disk
-/// and for readers; past this an append waits, and with it the leader.
+/// KiB of entries that may be queued. Beyond this, appends wait, so that a stalled disk cannot exhaust memory.
 pub(crate) const QUEUE_KIB_MAX: usize = 16 << 10;
 
-/// Told once a write is durable, or failed.
+/// Receives the result of a write once it is durable or has failed.
 pub(crate) type Done = oneshot::Sender<io::Result<()>>;
 
 /// An entry that is to be written.
@@ -32,12 +31,12 @@ pub(crate) enum Write {
     Vote { vote: Vote, done: Done },
     /// Removal of all entries after a log id.
     Truncate { after: Option<LogId>, done: Done },
-    /// Removal of all entries up to a log id. Nobody waits for it.
+    /// Removes all entries up to a log id. It has no callback.
     Purge { upto: LogId },
 }
 
 impl Write {
-    /// Tells whoever waits.
+    /// Reports the result to the caller.
     pub(crate) fn done(self, result: io::Result<()>) {
         match self {
             Write::Append { done, .. } => done.io_completed(result),

@@ -166,7 +166,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let Some(id) = committed else { return Ok(()) };
-        // A hint: it wakes nobody, and goes with the next batch that has all that was queued before it.
+        // Only a hint: it is saved with the next batch that includes all earlier writes, and does not wake the writer.
         self.tail().hint(id, self.writes);
         Ok(())
     }

@@ -41,7 +41,7 @@ pub(crate) struct Tail {
     /// Counts truncations, so that a reader notices one that ran beside it.
     truncations: u64,
     pub(crate) vote: Option<Vote>,
-    /// The newest committed log id that was told, and the write that was the last one queued then.
+    /// The last committed log id, and the number of the last write that was queued when it was set.
     committed: Option<(LogId, u64)>,
 }
 
@@ -63,8 +63,8 @@ impl Tail {
         self.committed.map(|(id, _)| id)
     }
 
-    /// The same, if all that was queued before it is among the writes up to this one: before, the entry
-    /// may stand where another one is about to be removed.
+    /// The committed log id, if all writes queued before it are within `write`. Otherwise its index could still hold an
+    /// entry that is about to be truncated.
     pub(crate) fn committed_within(&self, write: u64) -> Option<LogId> {
         self.committed.filter(|(_, after)| *after <= write).map(|(id, _)| id)
     }

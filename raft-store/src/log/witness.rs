@@ -32,7 +32,7 @@ pub(crate) const WRITTEN_EVERY: Duration = Duration::from_millis(100);
 const SLOT_BYTES: usize = 4096;
 const SLOTS: usize = 2;
 
-/// What the checksum of a slot begins with, so that no other record can stand in its place.
+/// Included in a slot's checksum, so that no other record is accepted as a slot.
 const SLOT_KEY: &[u8] = b"witness";
 
 fn slot(metadata: &LogMetadata) -> Vec<u8> {
@@ -184,8 +184,7 @@ async fn follow_behind(
     while open {
         open = newest.changed().await.is_ok();
         if open {
-            // Ends before its time only when the writer has ended. What becomes durable meanwhile wakes
-            // nobody here: under load that would be a wakeup for each batch.
+            // Only the writer's exit ends this pause early. Waking for every durable batch would be costly under load.
             let _ = tokio::time::timeout(WRITTEN_EVERY, ended.changed()).await;
         }
         let metadata = *newest.borrow_and_update();

@@ -27,8 +27,8 @@ use tokio::sync::mpsc::error::TryRecvError;
 /// Bytes of one batch. Past this a batch gains nothing by growing and only makes others wait.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// Entries deleted with one batch, beside twice as many as it brings: each is a random write, and
-/// whoever waits for the batch waits for them. A snapshot frees tens of thousands at once.
+/// Entries deleted per batch, in addition to twice the number appended. A snapshot frees tens of thousands at once, and
+/// deleting them together would delay the batch.
 const PURGE_ENTRIES: u64 = 128;
 
 /// The writer's end of the log.
@@ -88,8 +88,8 @@ impl Writer {
         drop(guard);
     }
 
-    /// Removes what lies beyond the metadata, and metadata a new log as ours. From then on the metadata is always
-    /// there, so their absence is damage.
+    /// Removes entries beyond the last one in the metadata, and records the owner of a new log. From then on, missing
+    /// metadata means corruption.
     async fn prepare(&mut self, start: Start) -> io::Result<()> {
         let mut batch = Batch::default();
         if let Some(from) = start.torn_from {
@@ -100,7 +100,7 @@ impl Writer {
             return Ok(());
         }
         self.put_marks(&mut batch);
-        // After the metadata, so that a torn batch leaves nobody's log and not a damaged one.
+        // Written after the metadata, so that a torn batch leaves an unowned log rather than a corrupt one.
         if let Some(owner) = &start.owner {
             batch.put(keys::OWNER, record::seal(keys::OWNER, owner.as_bytes()));
         }
@@ -255,7 +255,7 @@ impl Queued {
     }
 }
 
-/// Fails the log when the writer ends by a panic: then nobody else would tell.
+/// Reports a panic of the writer as a fatal error.
 struct FailOnPanic(Fatal);
 
 impl Drop for FailOnPanic {

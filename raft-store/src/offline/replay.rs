@@ -41,8 +41,7 @@ pub struct Replayed {
     pub from_snapshot: Option<u64>,
     /// Entries applied after that.
     pub entries: u64,
-    /// Index up to which the member knew entries to be committed. What lies beyond was perhaps
-    /// acknowledged to nobody.
+    /// The highest index that the member knew to be committed. Later entries may never have been acknowledged.
     pub committed: Option<u64>,
 }
 

@@ -19,14 +19,12 @@ pub struct RaftTiming {
 }
 
 impl Default for RaftTiming {
-    /// The least election timeout is also openraft's deadline for a vote's answer, and up to four syncs
-    /// stand before that answer: a batch of the log that is under way, the vote's own, and as many of
-    /// the witness. One second lets a disk take 250 ms for each; with less, a cluster on slow or busy
-    /// disks could stay without a leader for as long as they are.
+    /// The minimum election timeout is also openraft's deadline for a vote response, which can take four syncs: a batch
+    /// in progress and the vote, each with its witness. One second allows 250 ms per sync. With less, a cluster on slow
+    /// disks might never elect a leader.
     ///
-    /// A follower stands for election 3 to 4 s after it last heard from the leader, far longer than the
-    /// processors of a machine are taken. A leader whose process ended is noticed long before, by its
-    /// connections.
+    /// A follower starts an election 3 to 4 s after it last heard from the leader, which outlasts ordinary CPU stalls.
+    /// A leader whose process has exited is detected much sooner, through its closed connections.
     fn default() -> Self {
         RaftTiming { heartbeat_ms: 150, election_min_ms: 1_000, election_max_ms: 2_000 }
     }
@@ -35,7 +33,7 @@ impl Default for RaftTiming {
 /// When the log is cut, and how short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogCut {
-    /// Growth of the log below which no snapshot pays, in bytes.
+    /// Minimum log growth, in bytes, before a snapshot is taken.
     pub growth_bytes: u64,
     /// Entries that stay after a snapshot covers them.
     pub entries_kept: u64,
@@ -57,8 +55,7 @@ impl LogCut {
     }
 }
 
-/// Log entries that stay after a snapshot covers them: a follower that was away for a moment, or
-/// that just got a snapshot, goes on from the log instead of asking for another snapshot.
+/// Log entries kept after a snapshot covers them, so that a slightly lagging follower does not need a snapshot.
 const LOG_ENTRIES_KEPT: u64 = 10_000;
 
 /// Entries purged at once: purging one by one would cost a write each.
@@ -74,7 +71,7 @@ const REPLICATION_ENTRIES_MAX: u64 = 4_096;
 /// memory; this only ends what has hung, a stalled piece is noticed by the transport. Enough for 1 GiB at 300 KiB/s.
 const SNAPSHOT_TIMEOUT_MS: u64 = 60 * 60 * 1_000;
 
-/// How long a leader that was removed goes on, so that the others learn of it from the leader.
+/// How long a removed leader keeps leading, so that the others learn of the removal from it.
 const REMOVED_LEADER_MS: u64 = 150;
 
 /// The configuration for a member of this cluster.

@@ -31,8 +31,7 @@ use tokio::sync::watch;
 /// one would cost more than applying it; publishing thousands at once would make the first wait.
 const PUBLISH_ENTRIES: usize = 128;
 
-/// Pause before a snapshot that could not be written is tried again: short at first, since a disk
-/// that was full for a moment has room again, then as long as is sensible for what a person mends.
+/// Backoff before a failed snapshot is retried. It starts short, because a full disk may recover quickly.
 const REBUILD_FIRST: Duration = Duration::from_millis(250);
 const REBUILD_MAX: Duration = Duration::from_secs(30);
 
@@ -43,7 +42,7 @@ pub struct StateMachine {
     snapshots: SnapshotFolder,
     trigger: SnapshotTrigger,
     fatal: Fatal,
-    /// Gone with the state machine: then nobody waits for a snapshot any more.
+    /// Dropped with the state machine, which ends the snapshot retries.
     running: watch::Sender<()>,
 }
 
@@ -148,11 +147,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Writes the newest view to a snapshot, beside `apply`.
+/// Writes the newest view to a snapshot while `apply` continues.
 ///
-/// A snapshot that cannot be written stops nobody: what it would hold is in the log, which goes on
-/// growing until the disk takes it again. It is tried again, with a loud word each time. If the disk
-/// has no room for the log either, the log stops the member.
+/// A failed write is logged and retried, and does not stop the member, because the log still holds the data.
 #[derive(Debug)]
 pub struct SnapshotBuilder {
     view: ViewHandle,
@@ -163,10 +160,7 @@ pub struct SnapshotBuilder {
 }
 
 impl SnapshotBuilder {
-    /// Says what failed, and waits until it may be tried again.
-    ///
-    /// # Errors
-    /// When nobody needs the snapshot any more.
+    /// Logs the failure and waits before the retry. Fails if the member is stopping.
     async fn pause(&mut self, error: &io::Error, pause: Duration) -> io::Result<()> {
         tracing::error!(
             event = "snapshot_write_failed",

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Growth below which a snapshot never pays: replaying this takes a fraction of a second.
+/// Minimum log growth before a snapshot. Replaying this much takes a fraction of a second.
 pub(crate) const GROWTH_BYTES_MIN: u64 = 4 << 20;
 
-/// Growth at which a snapshot pays however large the last one was: a member that starts again applies all of it again, half a
-/// million small entries and some seconds (docs/performance.md).
+/// Log growth that always triggers a snapshot. It limits replay at startup to a few seconds.
 const GROWTH_BYTES_MAX: u64 = 64 << 20;
 
 /// Growth up to which a snapshot on its way to a peer holds up the next one. Past it the disk counts
@@ -85,7 +84,7 @@ impl SnapshotTrigger {
         SnapshotTrigger(Arc::new(watch::Sender::new(Growth { transfers, ..Growth::default() })))
     }
 
-    /// Growth below which no snapshot pays, where it is another than usual.
+    /// Overrides the minimum log growth before a snapshot.
     pub fn pays_from(&self, growth_bytes: u64) {
         self.0.send_if_modified(|growth| {
             growth.pays_from = Some(growth_bytes);
@@ -93,7 +92,6 @@ impl SnapshotTrigger {
         });
     }
 
-    /// Whether a snapshot pays now.
     pub fn should_snapshot(&self) -> bool {
         self.0.borrow().due()
     }
@@ -131,7 +129,7 @@ impl SnapshotTrigger {
     }
 }
 
-/// Takes a snapshot whenever one pays, until Raft ends.
+/// Takes a snapshot whenever the trigger fires, until Raft stops.
 pub async fn drive_snapshots(raft: Raft, trigger: SnapshotTrigger) {
     let mut growth = trigger.0.subscribe();
     let transfers = growth.borrow().transfers.clone();

@@ -72,12 +72,12 @@ struct Writer {
     file: Arc<File>,
     number: u64,
     end: u64,
-    /// How long the file is: zeros stand behind the end.
+    /// The file's length, including the zeros after `end`.
     room: u64,
     /// Of the next record.
     record: u64,
     buffer: Vec<u8>,
-    /// A commit failed: nobody knows what stands at the end.
+    /// Set after a failed commit, which leaves the end of the file unknown.
     failed: bool,
 }
 
@@ -255,7 +255,7 @@ struct Window {
 }
 
 impl Window {
-    /// A value. Reads on behind it, since the next one most likely lies there.
+    /// Reads a value and reads ahead, because the next value usually follows it.
     fn read(&mut self, segment: u64, file: &File, place: &Place) -> io::Result<&[u8]> {
         let (offset, length) = (u64::from(place.offset), place.length as usize);
         let end = offset + u64::from(place.length);

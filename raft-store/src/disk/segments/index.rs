@@ -13,7 +13,7 @@ const KEY_BYTES_MAX: usize = 15;
 /// A key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
-    // Compared first; what lies behind the end is zero, and the length decides between the rest.
+    // Zero-padded and compared first. The length breaks ties.
     bytes: [u8; KEY_BYTES_MAX],
     length: u8,
 }
@@ -31,7 +31,7 @@ impl Key {
     }
 }
 
-/// Where a value lies.
+/// The location of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Place {
     /// Counted from the first segment that was ever indexed.
@@ -63,7 +63,6 @@ impl Index {
         Index { base, ..Index::default() }
     }
 
-    /// The segment that a value lies in.
     pub(super) fn segment(&self, place: &Place) -> u64 {
         self.base + u64::from(place.segment)
     }
@@ -146,8 +145,8 @@ impl Index {
             pairs += live;
         }
         let before = |place: &Place| oldest.is_none_or(|oldest| self.segment(place) < oldest);
-        // What is oldest lies at one of the ends: old entries at the front, the log's own records at the
-        // back. So it is found without a look at all pairs.
+        // The oldest pairs are at the two ends of the key range (entries first, the log's own records last), so no full
+        // scan is needed.
         let mut found = Vec::with_capacity(pairs);
         let mut all = self.places.iter();
         while found.len() < pairs {

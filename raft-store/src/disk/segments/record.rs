@@ -164,7 +164,7 @@ pub(super) fn has_later_record(bytes: &[u8], segment: u64, record: u64) -> bool 
     })
 }
 
-/// One change of a record, as it lies in the bytes.
+/// A change that borrows from the bytes of its record.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Written<'a> {
     Put { key: &'a [u8], value: Range<usize> },
