@@ -1,41 +1,27 @@
-//! The command line: global options, the nouns, and how a parsed command is run to its exit code.
+//! Parses the command line, runs the command, and turns its result into an exit code.
 
 use crate::commands::Command;
 use crate::commands::LockCommand;
 use crate::commands::become_command;
-use crate::context::Context;
 use crate::examples::with_examples;
-use crate::output::EXIT_CODES;
+use crate::options::GlobalOptions;
+use crate::options::exit_codes_text;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Format;
 use crate::output::Printer;
 use crate::shutdown::Shutdown;
-use crate::values::parse_addresses;
-use crate::values::parse_duration;
 use clap::CommandFactory;
 use clap::FromArgMatches;
 use clap::Parser;
 use clap::error::ContextKind;
 use clap::error::ContextValue;
-use sdm_proto::auth::ClusterSecret;
-use sdm_proto::net::TcpTransport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
 
-/// Where a member listens when nobody says otherwise.
-const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
-
-/// Permissions of a file's group and of all others.
-const OTHERS: u32 = 0o077;
-
-/// Storage Domain Manager: manages the shared storage of a virtualization cluster without a special
-/// host. `sdm demo` shows it at work.
+/// Storage Domain Manager: coordinates the shared storage of a virtualization cluster, with no special host. Run `sdm
+/// demo` to try it.
 #[derive(Parser, Debug)]
 #[command(name = "sdm", version, arg_required_else_help = true)]
 pub struct Cli {
@@ -45,143 +31,27 @@ pub struct Cli {
     command: Command,
 }
 
-/// Options that may stand before or after the noun.
-#[derive(clap::Args, Debug, Clone)]
-pub struct GlobalOptions {
-    /// Members to talk to, any of them, HOST:PORT separated by commas [default: 127.0.0.1:7400]
-    #[arg(
-        long,
-        global = true,
-        env = "SDM_ENDPOINTS",
-        value_delimiter = ',',
-        value_name = "A,B,C",
-        help_heading = "Global options"
-    )]
-    pub endpoints: Vec<String>,
-    /// How results are printed: table, json (one object, no field omitted), or jsonl (a line for each item)
-    #[arg(
-        short,
-        long,
-        global = true,
-        value_enum,
-        hide_possible_values = true,
-        default_value = "table",
-        value_name = "FORMAT",
-        help_heading = "Global options"
-    )]
-    pub output: Format,
-    /// File with the cluster's secret
-    #[arg(long, global = true, env = "SDM_SECRET_FILE", value_name = "FILE", help_heading = "Global options")]
-    pub secret_file: Option<PathBuf>,
-    /// End the command after this long (30s, 5m); what it has begun goes on
-    #[arg(long, global = true, value_name = "DURATION", help_heading = "Global options")]
-    pub timeout: Option<String>,
-    /// How log lines on stderr look: text or json (RUST_LOG says how many)
-    #[arg(
-        long,
-        global = true,
-        value_enum,
-        hide_possible_values = true,
-        default_value = "text",
-        env = crate::logging::FORMAT_VARIABLE,
-        value_name = "FORMAT",
-        help_heading = "Global options"
-    )]
-    pub log_format: crate::logging::LogFormat,
-}
-
-impl GlobalOptions {
-    /// The secret, if a file is named.
-    ///
-    /// # Errors
-    /// It cannot be read or is too short.
-    pub fn secret(&self) -> Result<ClusterSecret, Failure> {
-        let Some(path) = &self.secret_file else { return Ok(ClusterSecret::default()) };
-        ClusterSecret::from_file(path).map_err(|error| {
-            Refusal::new(Class::Invalid, Reason::BadSecretFile, error.to_string())
-                .hint("a secret file holds at least 16 random bytes: head -c 32 /dev/urandom | base64 > FILE")
-                .into()
-        })
-    }
-
-    /// What is wrong with the secret's file although it can be read: others can read it, too.
-    fn secret_doubt(&self) -> Option<String> {
-        let path = self.secret_file.as_ref()?;
-        let mode = std::fs::metadata(path).ok()?.permissions().mode();
-        (mode & OTHERS != 0).then(|| format!("secret file {} is open to its group or to all", path.display()))
-    }
-
-    /// Tells the user that.
-    pub fn warn_of_secret(&self, printer: &Printer) {
-        if let Some(doubt) = self.secret_doubt() {
-            printer.warn(&doubt, "chmod 600 makes it its owner's alone");
-        }
-    }
-
-    /// Logs that, for processes that stay.
-    pub fn log_secret_doubt(&self) {
-        if let Some(doubt) = self.secret_doubt() {
-            tracing::warn!("{doubt}; chmod 600 makes it its owner's alone");
-        }
-    }
-
-    /// The time that the whole command may take.
-    ///
-    /// # Errors
-    /// It does not read as a duration.
-    pub fn timeout(&self) -> Result<Option<Duration>, Failure> {
-        Ok(self.timeout.as_deref().map(|text| parse_duration("--timeout", text)).transpose()?)
-    }
-
-    fn addresses(&self) -> Result<Vec<String>, Failure> {
-        // Named but empty is a variable that somebody forgot to set: no reason to talk to whoever listens
-        // at the default.
-        if self.endpoints.is_empty() {
-            return Ok(vec![DEFAULT_ENDPOINT.to_owned()]);
-        }
-        Ok(parse_addresses("--endpoints", &self.endpoints)?)
-    }
-
-    /// What an operator's command works with, to be ended early by this.
-    ///
-    /// # Errors
-    /// An option does not read as what it should be.
-    pub fn context(&self, shutdown: Shutdown) -> Result<Context, Failure> {
-        let printer = Printer { format: self.output };
-        Context::new(&self.addresses()?, self.secret()?, Arc::new(TcpTransport), printer, shutdown)
-    }
-}
-
-/// Parses this process's arguments and does what they say.
+/// Parses the arguments of this process and runs the command.
 pub fn run() -> ExitCode {
     let matches = match command_line().try_get_matches() {
         Ok(matches) => matches,
-        Err(error) => return usage(without_global_options(error), asked_format(std::env::args())),
+        Err(error) => return usage(without_global_options(error), requested_format(std::env::args())),
     };
     match Cli::from_arg_matches(&matches) {
         Ok(cli) => execute(cli),
-        Err(error) => usage(without_global_options(error), asked_format(std::env::args())),
+        Err(error) => usage(without_global_options(error), requested_format(std::env::args())),
     }
 }
 
-/// The whole tree, with the exit codes at the foot of the long help.
+/// The full command tree, with examples and the exit codes in the help.
 pub fn command_line() -> clap::Command {
     with_examples(Cli::command()).after_long_help(exit_codes_text())
-}
-
-/// The exit codes as text.
-pub fn exit_codes_text() -> String {
-    let line = |(_, number, meaning): &(ExitCode, u8, &str)| format!("  {number:>3}  {meaning}\n");
-    format!(
-        "Exit codes:\n{}\nAn operation that was refused or aborted ends with the code of its reason.",
-        EXIT_CODES.iter().map(line).collect::<String>()
-    )
 }
 
 fn execute(cli: Cli) -> ExitCode {
     let Cli { global, command } = cli;
     let printer = Printer { format: global.output };
-    // What is about to become another program must die of signals as that one would.
+    // Install no signal handlers before exec: the command must keep the default actions.
     if let Command::Lock(LockCommand::Become { holder, command }) = &command {
         return printer.fail(&become_command(*holder, command));
     }
@@ -194,7 +64,7 @@ fn execute(cli: Cli) -> ExitCode {
         }
     };
     let result = runtime.block_on(dispatch(command, &global, shutdown));
-    // A read from a hung file system must not hold the command's end.
+    // A read from a hung file system must not delay the exit.
     runtime.shutdown_background();
     match result {
         Ok(code) => code,
@@ -202,10 +72,9 @@ fn execute(cli: Cli) -> ExitCode {
     }
 }
 
-/// How the command runs. A member has one thread for its connections, Raft and answers, beside those
-/// for its log, snapshots and other blocking work: what one task tells another then costs no wakeup of
-/// a thread, which was a third of a member's processor time under load (docs/adr/0015). So have the
-/// commands of operators, which wait for members. TOKIO_WORKER_THREADS says otherwise.
+/// Chooses the runtime. A member runs its connections, Raft and request handlers on one thread, with separate threads
+/// for blocking work, because thread wakeups cost a third of its CPU time under load. Client commands mostly wait, so
+/// they also use one thread. TOKIO_WORKER_THREADS overrides this.
 fn runtime_of(command: &Command) -> tokio::runtime::Builder {
     let moves_data = matches!(command, Command::Worker(_) | Command::Demo(_) | Command::Backup(_));
     let mut runtime = match moves_data || std::env::var_os("TOKIO_WORKER_THREADS").is_some() {
@@ -226,7 +95,7 @@ async fn dispatch(command: Command, global: &GlobalOptions, shutdown: Shutdown) 
     }
 }
 
-/// Runs an operator's command until it is done, its time is over, or the user wants no more.
+/// Runs a client command until it finishes, times out or is interrupted.
 async fn operate(command: Command, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
     crate::logging::begin_quiet(global.log_format);
     let timeout = global.timeout()?;
@@ -241,41 +110,39 @@ async fn operate(command: Command, global: &GlobalOptions, shutdown: Shutdown) -
         Err(failure) => Err(context.let_go(failure).await),
         done => done,
     };
-    // A thread that still writes one does not learn that the command has ended.
+    // Remove partial files here, because a thread that is still writing one is not cancelled.
     context.parts.remove_all();
     result
 }
 
-/// The error with a usage that names what the command needs: clap also lists the global options that
-/// were given, from the environment too, as if they were needed.
+/// Removes global options from an error's usage line. clap lists those that were given, even through the environment,
+/// as if they were required.
 fn without_global_options(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::StyledStr(usage)) = error.remove(ContextKind::Usage) else { return error };
     let mut text = usage.to_string();
-    // Unbuilt, an option does not know how it is written.
+    // An argument can be displayed only after `build`.
     let mut tree = Cli::command();
     tree.build();
     for option in tree.get_arguments().filter(|argument| argument.is_global_set()) {
-        // As it stands in the usage: "--endpoints <A,B,C>".
         text = text.replace(&format!(" {option}"), "");
     }
     error.insert(ContextKind::Usage, ContextValue::StyledStr(text.into()));
     error
 }
 
-/// Tells clap's own errors in the form of all errors; help and version are results.
+/// Prints a clap error in the requested format. Help and version requests count as success.
 fn usage(error: clap::Error, format: Format) -> ExitCode {
     use clap::error::ErrorKind;
     let asked = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
     if asked || format == Format::Table {
-        // Stdout or stderr is gone: the code still tells.
+        // If the output is closed, the exit code still reports the result.
         _ = error.print();
         return if asked { ExitCode::Done } else { ExitCode::Usage };
     }
     Printer { format }.fail(&usage_failure(&error))
 }
 
-/// The same as one line: what is wrong, with every argument that clap names on a line of its own; as the hint its tips
-/// and the usage.
+/// Converts a clap error to a one-line failure, with clap's tips and usage as the hint.
 fn usage_failure(error: &clap::Error) -> Failure {
     let text = error.render().to_string();
     let mut lines = text.lines().map(str::trim);
@@ -289,12 +156,12 @@ fn usage_failure(error: &clap::Error) -> Failure {
     let advice = |line: &&str| line.starts_with("tip: ") || line.starts_with("Usage: ");
     let hint = text.lines().map(str::trim).filter(advice).collect::<Vec<_>>().join("; ");
     Refusal::new(Class::Invalid, Reason::Usage, message.trim_start_matches("error: "))
-        .hint(format!("{hint}; all options: the same command with --help"))
+        .hint(format!("{hint}; add --help to see all options"))
         .into()
 }
 
-/// The format that the user asks for, read without the parser that has just refused the arguments.
-fn asked_format(arguments: impl Iterator<Item = String>) -> Format {
+/// Finds the requested output format without clap, which has just rejected the arguments.
+fn requested_format(arguments: impl Iterator<Item = String>) -> Format {
     let arguments: Vec<String> = arguments.collect();
     let is_json = |value: &str| matches!(value, "json" | "jsonl");
     let joined = |argument: &String| {
@@ -442,9 +309,9 @@ mod tests {
     #[test]
     fn the_usage_of_an_error_names_no_global_option() {
         for line in ["sdm --endpoints a:1 -o json disk create x", "sdm disk move x --timeout 5s"] {
-            let told = without_global_options(parsed(line).unwrap_err()).render().to_string();
-            let usage = told.lines().find(|line| line.starts_with("Usage:")).unwrap_or_default();
-            assert!(usage.contains("sdm disk "), "{told}");
+            let error = without_global_options(parsed(line).unwrap_err()).render().to_string();
+            let usage = error.lines().find(|line| line.starts_with("Usage:")).unwrap_or_default();
+            assert!(usage.contains("sdm disk "), "{error}");
             for option in ["--endpoints", "--output", "--timeout"] {
                 assert!(!usage.contains(option), "{usage}");
             }
@@ -453,21 +320,21 @@ mod tests {
 
     #[test]
     fn a_usage_error_for_programs_names_every_argument_and_the_usage() {
-        let told = |line: &str| usage_failure(&without_global_options(parsed(line).unwrap_err())).refusal;
-        let missing = told("sdm disk create x");
+        let error = |line: &str| usage_failure(&without_global_options(parsed(line).unwrap_err())).refusal;
+        let missing = error("sdm disk create x");
         assert!(
-            missing.message.as_str().contains("--domain <D>") && missing.message.as_str().contains("--size <"),
+            missing.message.as_str().contains("--domain <DOMAIN>") && missing.message.as_str().contains("--size <"),
             "{missing}"
         );
         assert!(
             !missing.message.as_str().contains('\n') && missing.hint.as_str().contains("Usage: sdm disk create"),
             "{missing}"
         );
-        let slip = told("sdm disk lst");
-        assert!(slip.message.as_str().contains("'lst'") && slip.hint.as_str().contains("'list'"), "{slip}");
-        let value = told("sdm disk create x --domain d --size 1G --format vmdk");
+        let typo = error("sdm disk lst");
+        assert!(typo.message.as_str().contains("'lst'") && typo.hint.as_str().contains("'list'"), "{typo}");
+        let value = error("sdm disk create x --domain d --size 1G --format vmdk");
         assert!(value.message.as_str().contains("raw") && value.message.as_str().contains("qcow2"), "{value}");
-        assert_eq!(told("sdm disk").message, "a command is missing".into());
+        assert_eq!(error("sdm disk").message.as_str(), "a command is missing");
     }
 
     #[test]
@@ -486,8 +353,8 @@ mod tests {
     }
 
     #[test]
-    fn the_asked_format_is_known_even_when_the_arguments_are_wrong() {
-        let format = |line: &str| asked_format(line.split(' ').map(str::to_owned));
+    fn the_requested_format_is_known_even_when_the_arguments_are_wrong() {
+        let format = |line: &str| requested_format(line.split(' ').map(str::to_owned));
         assert_eq!(format("sdm nonsense -o json"), Format::Json);
         assert_eq!(format("sdm --output=json nonsense"), Format::Json);
         assert_eq!(format("sdm nonsense -o table json"), Format::Table);

@@ -1,14 +1,16 @@
-//! An example for each command, at the foot of its help. Those whose help has more to say hold theirs themselves.
+//! Adds an example to the help of every command that does not define its own.
 
 use clap::Command;
 
-/// A command's words, and what an operator would type.
+/// Each entry is `command|arguments`.
 const EXAMPLES: &[&str] = &[
-    "coordinator|--name a --listen 10.0.0.1:7400 --data-dir /var/lib/sdm/member --secret-file /etc/sdm/secret --bootstrap",
-    "worker|--name kvm1 --listen 10.0.0.11:7500 --data-dir /var/lib/sdm/worker --coordinators 10.0.0.1:7400,10.0.0.2:7400",
+    "coordinator|--name a --listen 10.0.0.1:7400 --data-dir /var/lib/sdm/member --secret-file /etc/sdm/secret \
+        --bootstrap",
+    "worker|--name kvm1 --listen 10.0.0.11:7500 --data-dir /var/lib/sdm/worker --coordinators \
+        10.0.0.1:7400,10.0.0.2:7400",
     "worker list|--wait 3",
     "worker show|kvm1",
-    "worker drain|kvm1 --reason \"new memory\"",
+    "worker drain|kvm1 --reason \"memory upgrade\"",
     "worker undrain|kvm1",
     "worker remove|kvm1",
     "demo|--size 256MiB",
@@ -24,7 +26,7 @@ const EXAMPLES: &[&str] = &[
     "domain activate|nfs1",
     "domain detach|nfs1",
     "domain delete|nfs1",
-    "domain forget|nfs1 --reason \"its array burned\" --confirm nfs1",
+    "domain forget|nfs1 --reason \"array destroyed\" --confirm nfs1",
     "domain check|nfs1",
     "domain list|",
     "domain show|nfs1",
@@ -41,7 +43,7 @@ const EXAMPLES: &[&str] = &[
     "lock list|",
     "lock explain|disk/web-01",
     "lock release|812 --session 41/41",
-    "lock break|812 --reason \"its script hangs\"",
+    "lock break|812 --reason \"hung script\"",
     "lock acquire|backup --wait 5m -- ./backup.sh",
     "txn list|--open",
     "txn log|--object disk/web-01 --since 2h -o jsonl",
@@ -82,23 +84,23 @@ const EXAMPLES: &[&str] = &[
     "exit-codes|",
 ];
 
-/// The tree with an example for each command that has none of its own.
+/// Adds the entries of `EXAMPLES` to the command tree.
 #[must_use]
 pub fn with_examples(tree: Command) -> Command {
     EXAMPLES.iter().fold(tree, |tree, example| {
         let (path, arguments) = example.split_once('|').unwrap_or((example, ""));
         let words: Vec<&str> = path.split(' ').collect();
         let line = format!("Example: sdm {path} {arguments}");
-        at(tree, &words, line.trim_end())
+        add_example(tree, &words, line.trim_end())
     })
 }
 
-fn at(command: Command, words: &[&str], line: &str) -> Command {
+fn add_example(command: Command, words: &[&str], line: &str) -> Command {
     match words {
         [first, rest @ ..] if command.find_subcommand(first).is_some() => {
-            command.mut_subcommand(first, |command| at(command, rest, line))
+            command.mut_subcommand(first, |command| add_example(command, rest, line))
         }
-        // A command that there is not gets no example; a test sees to it that all of these are there.
+        // Unknown commands are skipped; a test checks that there are none.
         [_, ..] => command,
         [] => {
             let text = match command.get_after_help() {
@@ -118,7 +120,7 @@ mod tests {
     use crate::cli::command_line;
     use clap::Parser;
 
-    /// Whether the words can follow `sdm`; with quotes as a shell takes them.
+    /// Parses a command line, treating double quotes as a shell does.
     fn parses(line: &str) -> Result<(), clap::Error> {
         let (mut words, mut quoted) = (vec![String::new()], false);
         for character in line.chars() {
@@ -133,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn each_example_is_of_a_command_that_there_is_and_can_be_typed() {
+    fn every_example_parses() {
         for example in EXAMPLES {
             let line = format!("sdm {}", example.replacen('|', " ", 1));
             if let Err(error) = parses(line.trim_end()) {
@@ -142,7 +144,7 @@ mod tests {
         }
     }
 
-    fn without(command: &Command, path: &str, found: &mut Vec<String>) {
+    fn find_missing_examples(command: &Command, path: &str, found: &mut Vec<String>) {
         let visible = || command.get_subcommands().filter(|sub| !sub.is_hide_set() && sub.get_name() != "help");
         let path = format!("{path} {}", command.get_name());
         let is_leaf = visible().next().is_none();
@@ -150,13 +152,13 @@ mod tests {
         if is_leaf && !example {
             found.push(path.clone());
         }
-        visible().for_each(|sub| without(sub, &path, found));
+        visible().for_each(|sub| find_missing_examples(sub, &path, found));
     }
 
     #[test]
     fn every_command_has_an_example_in_its_help() {
         let mut found = Vec::new();
-        without(&command_line(), "", &mut found);
+        find_missing_examples(&command_line(), "", &mut found);
         assert!(found.is_empty(), "without an example: {found:?}");
     }
 }

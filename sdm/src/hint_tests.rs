@@ -1,7 +1,6 @@
-//! Every command line that a message of any crate tells the user to type is one that this command line takes. They are
-//! collected from the sources, so that none is forgotten: in every string, `sdm NOUN …` up to the punctuation that ends
-//! it, with stand-ins for what is filled in when it is said. In backticks, in
-//! parentheses or alone it may also be the mere name of a command.
+//! Checks that every `sdm ...` command in a message or a manual page parses. Commands are collected from all string
+//! literals of the workspace, up to the punctuation that ends them, with sample values for placeholders. In backticks,
+//! in parentheses or alone, a bare command name is also accepted.
 
 use crate::cli::Cli;
 use crate::cli::command_line;
@@ -10,19 +9,26 @@ use clap::error::ErrorKind;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// Folders whose messages reach users, beside the workspace's root.
-const FOLDERS: [&str; 6] =
-    ["proto/src", "raft-store/src", "raft-store/state/src", "coordinator/src", "storage-worker/src", "sdm/src"];
+/// Source directories whose messages reach users, relative to the workspace root.
+const SOURCE_DIRS: [&str; 7] = [
+    "proto/src",
+    "client/src",
+    "raft-store/src",
+    "raft-store/state/src",
+    "coordinator/src",
+    "storage-worker/src",
+    "sdm/src",
+];
 
-/// Documents whose examples are typed as they stand.
-const DOCUMENTS: [&str; 3] = ["README.md", "docs/operations.md", "docs/guest-data.md"];
+/// Generated pages. Their text comes from the sources, and their usage lines are not commands.
+const GENERATED_PAGES: [&str; 2] = ["cli.md", "errors.md"];
 
-/// A command line as it was found.
+/// A command line found in a text.
 #[derive(Debug)]
 struct Mention {
     place: String,
     words: String,
-    /// It stands in backticks, in parentheses, or alone: then it may be the mere name of a command.
+    /// The command is in backticks, in parentheses or alone, so it may be a bare command name.
     quoted: bool,
 }
 
@@ -30,9 +36,9 @@ fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// All files of Rust beneath a folder.
-fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display())) {
+/// Collects all Rust files under a directory.
+fn sources(directory: &Path, found: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display())) {
         let path = entry.unwrap().path();
         if path.is_dir() {
             sources(&path, found);
@@ -42,7 +48,7 @@ fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// The strings of a source, joined where they go on in the next line; without its comments and tests.
+/// Returns the string literals of a source file, skipping comments and the test module.
 fn strings(source: &str) -> Vec<String> {
     let source = source.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
     let (mut found, mut rest) = (Vec::new(), source);
@@ -58,7 +64,7 @@ fn strings(source: &str) -> Vec<String> {
         } else if from.starts_with("'\"'") {
             from.get(3..).unwrap_or_default()
         } else if from.starts_with("'\\") {
-            // An escaped character: its quote, the backslash and what that escapes are no string's.
+            // Skip an escaped character literal.
             from.get(3..).unwrap_or_default()
         } else {
             from.get(1..).unwrap_or_default()
@@ -74,7 +80,7 @@ fn raw_string<'a>(before: &str, from: &'a str) -> (String, &'a str) {
     text.split_once(&end).map_or((String::new(), ""), |(text, after)| (text.to_owned(), after))
 }
 
-/// The string at the beginning of a text, and what comes after it.
+/// Splits off the string literal at the start of `from`.
 fn string(from: &str) -> (String, &str) {
     let (mut text, mut characters) = (String::new(), from.char_indices().skip(1));
     while let Some((at, character)) = characters.next() {
@@ -82,7 +88,7 @@ fn string(from: &str) -> (String, &str) {
             '"' => return (text, from.get(at + 1..).unwrap_or_default()),
             '\\' => match characters.next() {
                 Some((_, 'n')) => text.push('\n'),
-                // Goes on at the first character of the next line.
+                // The literal continues at the first non-blank character of the next line.
                 Some((at, '\n')) => {
                     let after = from.get(at + 1..).unwrap_or_default();
                     let (joined, rest) = string_after(after.trim_start());
@@ -98,14 +104,12 @@ fn string(from: &str) -> (String, &str) {
 }
 
 fn string_after(from: &str) -> (String, &str) {
-    // As if it began here.
     let begun = format!("\"{from}");
     let (text, rest) = string(&begun);
     let length = rest.len();
     (text, from.get(from.len() - length..).unwrap_or_default())
 }
 
-/// The command lines in a text.
 fn mentions(place: &str, text: &str, nouns: &[String]) -> Vec<Mention> {
     let mut found = Vec::new();
     for (at, _) in text.match_indices("sdm ") {
@@ -118,7 +122,7 @@ fn mentions(place: &str, text: &str, nouns: &[String]) -> Vec<Mention> {
             continue;
         }
         let ticked = before.ends_with('`');
-        let words = if ticked { from.split('`').next().unwrap_or_default() } else { typed(from) };
+        let words = if ticked { from.split('`').next().unwrap_or_default() } else { cut_command(from) };
         let quoted = ticked
             || words == text
             || (before.ends_with('(') && from.get(words.len()..).is_some_and(|c| c.starts_with(')')));
@@ -127,8 +131,8 @@ fn mentions(place: &str, text: &str, nouns: &[String]) -> Vec<Mention> {
     found
 }
 
-/// A command line up to what ends it: a line's end, punctuation, or a word that goes on with the sentence.
-fn typed(from: &str) -> &str {
+/// Cuts a command line at a line end, at punctuation, or at a word that continues the sentence.
+fn cut_command(from: &str) -> &str {
     let (mut in_quotes, mut in_braces) = (false, false);
     let mut end = from.len();
     for (at, character) in from.char_indices() {
@@ -155,7 +159,7 @@ fn typed(from: &str) -> &str {
     from.get(..end).unwrap_or_default()
 }
 
-/// The words that a user would type, with stand-ins where the message is filled in.
+/// Splits a command line into arguments, replacing placeholders with sample values.
 fn arguments(words: &str) -> Vec<String> {
     let mut arguments: Vec<String> = Vec::new();
     let mut word = String::new();
@@ -170,11 +174,11 @@ fn arguments(words: &str) -> Vec<String> {
             }
             _ if in_braces => {}
             '[' | ']' | '…' | '\\' => {}
-            // Alternatives to what stands before: the first is looked at.
+            // Only the first alternative is checked.
             ' ' if word == "|" => return arguments,
             ' ' if !in_quotes => {
                 if !word.is_empty() {
-                    let stands_for = stand_in(arguments.last().map(String::as_str), &word);
+                    let stands_for = sample_value(arguments.last().map(String::as_str), &word);
                     arguments.push(stands_for);
                 }
                 word.clear();
@@ -185,8 +189,8 @@ fn arguments(words: &str) -> Vec<String> {
     arguments
 }
 
-/// What stands for a word: the first of alternatives, a format where one is wanted, a number for a name in capitals.
-fn stand_in(before: Option<&str>, word: &str) -> String {
+/// Returns a sample value for a word: the first alternative, a disk format, or a number for a placeholder.
+fn sample_value(before: Option<&str>, word: &str) -> String {
     let first = word.split('|').next().unwrap_or_default();
     let stands_for_something = first.chars().all(|c| c.is_ascii_uppercase() || c == '_');
     match before {
@@ -196,7 +200,7 @@ fn stand_in(before: Option<&str>, word: &str) -> String {
     }
 }
 
-/// Whether these words are the name of a command, perhaps with options that it has, and nothing more.
+/// Whether the arguments are only a command name and, optionally, names of its options.
 fn is_name(arguments: &[String]) -> bool {
     let mut tree = command_line();
     tree.build();
@@ -211,8 +215,8 @@ fn is_name(arguments: &[String]) -> bool {
     true
 }
 
-/// Why it cannot be typed; None if it can.
-fn trouble(mention: &Mention) -> Option<String> {
+/// Returns the parse error of a command line, if any.
+fn parse_error(mention: &Mention) -> Option<String> {
     let arguments = arguments(&mention.words);
     if mention.quoted && is_name(&arguments) {
         return None;
@@ -230,44 +234,49 @@ fn nouns() -> Vec<String> {
 fn every_command_line_in_a_message_can_be_typed() {
     let (root, nouns) = (workspace(), nouns());
     let mut files = Vec::new();
-    FOLDERS.iter().for_each(|folder| sources(&root.join(folder), &mut files));
-    // What is written here is no message.
-    files.retain(|file| !file.ends_with("hint_lines.rs"));
+    SOURCE_DIRS.iter().for_each(|directory| sources(&root.join(directory), &mut files));
+    // This file contains deliberately invalid commands.
+    files.retain(|file| !file.ends_with("hint_tests.rs"));
     let mut found = Vec::new();
     for file in &files {
         let place = file.strip_prefix(&root).unwrap_or(file).display().to_string();
         let source = std::fs::read_to_string(file).unwrap();
         found.extend(strings(&source).iter().flat_map(|text| mentions(&place, text, &nouns)));
     }
-    // A collection that finds nothing proves nothing.
+    // Guard against a scanner that finds nothing.
     assert!(found.len() > 200, "only {} command lines were found", found.len());
-    let bad: Vec<String> = found.iter().filter_map(trouble).collect();
+    let bad: Vec<String> = found.iter().filter_map(parse_error).collect();
     assert!(bad.is_empty(), "{} of {} cannot be typed:\n{}", bad.len(), found.len(), bad.join("\n"));
 }
 
 #[test]
 fn every_command_line_in_the_documents_can_be_typed() {
     let (root, nouns) = (workspace(), nouns());
-    let mut bad = Vec::new();
-    for document in DOCUMENTS {
-        let text = std::fs::read_to_string(root.join(document)).unwrap();
-        let found = mentions(document, &text, &nouns);
-        assert!(found.len() > 10, "{document}: only {} command lines were found", found.len());
-        bad.extend(found.iter().filter(|mention| mention.quoted).filter_map(trouble));
+    let mut pages: Vec<PathBuf> =
+        std::fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path()).collect();
+    pages.retain(|page| page.extension().is_some_and(|extension| extension == "md"));
+    pages.retain(|page| !GENERATED_PAGES.iter().any(|name| page.ends_with(name)));
+    pages.push(root.join("README.md"));
+    let mut found = Vec::new();
+    for page in &pages {
+        let place = page.strip_prefix(&root).unwrap_or(page).display().to_string();
+        found.extend(mentions(&place, &std::fs::read_to_string(page).unwrap(), &nouns));
     }
+    assert!(found.len() > 100, "only {} command lines were found", found.len());
+    let bad: Vec<String> = found.iter().filter(|mention| mention.quoted).filter_map(parse_error).collect();
     assert!(bad.is_empty(), "{} cannot be typed:\n{}", bad.len(), bad.join("\n"));
 }
 
 #[test]
-fn strings_and_what_is_typed_are_told_from_what_stands_around_them() {
+fn the_scanner_extracts_strings_and_commands() {
     let source = "let x = '\"'; // sdm disk \"none\"\nhint(\"see sdm disk list; or \\\n   sdm txn show {id}, now\", r#\"a \"b\" c\"#)";
     assert_eq!(strings(source), ["see sdm disk list; or sdm txn show {id}, now", "a \"b\" c"]);
     let nouns = ["disk".to_owned(), "txn".to_owned()];
     let found = mentions("here", &strings(source)[0], &nouns);
     let words: Vec<&str> = found.iter().map(|mention| mention.words.as_str()).collect();
     assert_eq!(words, ["sdm disk list", "sdm txn show {id}"]);
-    assert!(found.iter().all(|mention| trouble(mention).is_none()));
+    assert!(found.iter().all(|mention| parse_error(mention).is_none()));
     let bad = Mention { place: String::new(), words: "sdm disk detach".to_owned(), quoted: false };
-    assert!(trouble(&bad).is_some(), "a disk is missing");
-    assert!(trouble(&Mention { quoted: true, ..bad }).is_none(), "the name of a command");
+    assert!(parse_error(&bad).is_some(), "a disk is missing");
+    assert!(parse_error(&Mention { quoted: true, ..bad }).is_none(), "the name of a command");
 }

@@ -1,23 +1,22 @@
-//! Log lines, on stderr always: stdout is for results.
+//! Sets up logging. Logs always go to stderr, because stdout is for results.
 
 use std::io;
 use tracing_subscriber::EnvFilter;
 
-/// How log lines look.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Plain text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Says how log lines look where no option can.
+/// Selects the log format, including in I/O processes, which take no options.
 pub const FORMAT_VARIABLE: &str = "SDM_LOG_FORMAT";
 
 impl LogFormat {
-    /// As the environment says.
+    /// Reads `FORMAT_VARIABLE`.
     #[must_use]
     pub fn of_environment() -> Self {
         match std::env::var(FORMAT_VARIABLE).as_deref() {
@@ -27,13 +26,13 @@ impl LogFormat {
     }
 }
 
-/// For processes that stay: level info unless RUST_LOG says otherwise. openraft tells each of its steps
-/// and warns at every heartbeat of a dead member; what matters of that, our own lines tell once.
+/// Starts logging for a server, at level info unless RUST_LOG is set. openraft is limited to errors because it warns at
+/// every heartbeat to a dead member; sdm logs that once itself.
 pub fn begin(format: LogFormat) {
     begin_at(format, "info,openraft=error");
 }
 
-/// For commands: nothing unless RUST_LOG says otherwise.
+/// Starts logging for a client command, which logs nothing unless RUST_LOG is set.
 pub fn begin_quiet(format: LogFormat) {
     begin_at(format, "off");
 }
@@ -41,7 +40,7 @@ pub fn begin_quiet(format: LogFormat) {
 fn begin_at(format: LogFormat, default: &str) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).with_ansi(false);
-    // An error means that a log was begun already, which serves as well.
+    // An error means that logging was already started.
     _ = match format {
         LogFormat::Text => lines.try_init(),
         LogFormat::Json => lines.json().try_init(),

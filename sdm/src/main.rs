@@ -1,5 +1,10 @@
-//! The one binary of sdm: `sdm coordinator`, `sdm worker`, `sdm demo`, and the operator's nouns and
-//! verbs. It holds no rules of the cluster: those are the state's.
+//! The `sdm` binary: the coordinator, the worker, the demo and the operator commands. It contains no cluster logic.
+//!
+//! - `cli`, `options`, `examples`: argument parsing, global options and help.
+//! - `commands`: one module per subcommand; `context` is what a client command runs with.
+//! - `values`, `views`, `output`: argument parsers, printed forms of API objects, and printing.
+//! - `transfer`: local files for import, export and backup.
+//! - `shutdown`, `logging`: signals and logs.
 
 #![forbid(unsafe_code)]
 
@@ -10,7 +15,10 @@ mod examples;
 #[cfg(test)]
 mod hint_tests;
 mod logging;
+mod options;
 mod output;
+#[cfg(test)]
+mod reference_tests;
 #[cfg(test)]
 mod release_tests;
 mod shutdown;
@@ -18,22 +26,14 @@ mod transfer;
 mod values;
 mod views;
 
-/// Former paths that `commands::demo` still imports.
-mod client {
-    pub use crate::commands::common::list_all as all_pages;
-    pub use sdm_client::TransactionEvent as Told;
-    pub use sdm_client::TransactionWatch;
-    pub use sdm_client::outcome_of;
-}
-
 use output::ExitCode;
 
-/// A member under load spends an eighth of its time on memory; this allocator takes half of that (docs/performance.md).
+/// A loaded member spends an eighth of its CPU time on allocation; mimalloc halves that.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    // I/O processes are started by the thousand and must not pay for a command line's parser.
+    // Workers start thousands of I/O processes, so these skip the cost of building the parser.
     if std::env::args_os().nth(1).is_some_and(|argument| argument == "io-process") {
         logging::begin(logging::LogFormat::of_environment());
         let code = sdm_storage_worker::io_process_main();

@@ -1,8 +1,6 @@
-//! The wish to end: Ctrl-C or SIGTERM, and the death of whoever started this process, for those that
-//! must not outlive it.
+//! Shutdown requests: SIGINT, SIGTERM, and the death of the parent process.
 //!
-//! Both signals are listened to before anything else is done: one that comes at any later moment finds
-//! somebody who says what it meant, instead of the kernel's end without a word.
+//! The signal handlers are installed first, so that any later signal produces a message instead of a silent exit.
 
 use crate::output::Failure;
 use rustix::process::Signal;
@@ -15,31 +13,28 @@ use tokio::signal::unix::SignalKind;
 use tokio::signal::unix::signal;
 use tokio::sync::watch;
 
-/// How often this process was asked to end. Clones share it.
+/// Counts the shutdown signals received. Clones share the count.
 #[derive(Clone, Debug)]
-pub struct Shutdown(watch::Receiver<Asked>);
+pub struct Shutdown(watch::Receiver<Requests>);
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Asked {
+struct Requests {
     times: u64,
-    /// Whether it was SIGINT the last time.
+    /// Whether the last signal was SIGINT.
     interrupted: bool,
 }
 
 impl Shutdown {
-    /// Listens from now on, on a thread of its own. To be called once, before any runtime is built: tokio's handler
-    /// stands before its listener does, and a runtime of other threads that wakes up in between hands the signal to
-    /// nobody. Here nobody can wake up until both stand.
-    ///
-    /// # Errors
-    /// The kernel takes no handler or no thread: then the signals end the process by themselves.
+    /// Installs the signal handlers and listens on a dedicated thread. Call this once, before building any runtime:
+    /// tokio installs a handler before it registers the listener, and another runtime that wakes in between would drop
+    /// the signal. If this fails, the signals keep their default action.
     pub fn listen() -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
         let (mut interrupt, mut terminate) = {
             let _entered = runtime.enter();
             (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
         };
-        let (count, asked) = watch::channel(Asked::default());
+        let (count, requests) = watch::channel(Requests::default());
         let listener = async move {
             loop {
                 let interrupted = tokio::select! {
@@ -47,50 +42,47 @@ impl Shutdown {
                     Some(()) = terminate.recv() => false,
                     else => return,
                 };
-                count.send_modify(|asked| *asked = Asked { times: asked.times + 1, interrupted });
+                count.send_modify(|requests| *requests = Requests { times: requests.times + 1, interrupted });
             }
         };
         std::thread::Builder::new().name("signals".to_owned()).spawn(move || runtime.block_on(listener))?;
-        Ok(Self(asked))
+        Ok(Self(requests))
     }
 
-    /// One that nothing asks.
+    /// Returns a handle that is never triggered.
     pub fn never() -> Self {
-        Self(watch::channel(Asked::default()).1)
+        Self(watch::channel(Requests::default()).1)
     }
 
-    /// Completes when the process was asked to end, at once if that was before.
+    /// Completes once shutdown has been requested.
     pub async fn requested(self) {
         self.requested_times(1).await;
     }
 
-    /// Whether it was SIGINT the last time, as Ctrl-C at a terminal sends it to all that run there.
+    /// Whether the last signal was SIGINT, which Ctrl-C sends to the whole foreground process group.
     #[must_use]
     pub fn was_interrupt(&self) -> bool {
         self.0.borrow().interrupted
     }
 
-    /// The same as `requested`, when it was asked so many times.
+    /// Completes once shutdown has been requested `times` times.
     pub async fn requested_times(mut self, times: u64) {
-        if self.0.wait_for(|asked| asked.times >= times).await.is_err() {
-            // Nobody listens any more: nobody can ask.
+        if self.0.wait_for(|requests| requests.times >= times).await.is_err() {
+            // The listener is gone, so no request can arrive.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Has the kernel kill this process when the thread that started it ends. With the starter's process
-/// id, a starter that is gone already is noticed, too.
-///
-/// # Errors
-/// The kernel refuses, or the starter is gone already.
-pub fn die_with_parent(starter: Option<u32>) -> Result<(), Failure> {
+/// Asks the kernel to kill this process when the thread that started it exits. Given the parent's process id, it fails
+/// if the parent has already exited.
+pub fn die_with_parent(expected_parent: Option<u32>) -> Result<(), Failure> {
     let refused = |why: String| Failure::new(Class::Internal, Reason::Orphaned, format!("--die-with-parent: {why}"));
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(|error| refused(error.to_string()))?;
-    // It may have ended just before the kernel was told.
+    // The parent may have exited just before the call above.
     let parent = getppid().and_then(|parent| u32::try_from(parent.as_raw_nonzero().get()).ok());
-    match starter {
-        Some(_) if parent != starter => Err(refused("the starter is gone already".to_owned())),
+    match expected_parent {
+        Some(_) if parent != expected_parent => Err(refused("the parent process has already exited".to_owned())),
         _ => Ok(()),
     }
 }
@@ -101,13 +93,13 @@ mod tests {
     use rustix::process::getpid;
     use rustix::process::kill_process;
 
-    // The only test that sends signals to its own process, and so the only one that listens.
+    // Only one test may listen, because signals reach the whole test process.
     #[tokio::test]
-    async fn a_signal_that_came_before_anybody_asked_is_not_lost_and_the_second_is_told_apart() {
+    async fn an_early_signal_is_kept_and_a_second_one_is_counted() {
         let shutdown = Shutdown::listen().unwrap();
         kill_process(getpid(), Signal::INT).unwrap();
         shutdown.clone().requested().await;
-        // Known from now on to whoever asks later.
+        // Later callers also see the request.
         shutdown.clone().requested().await;
         let mut again = std::pin::pin!(shutdown.clone().requested_times(2));
         assert!(futures_util::poll!(&mut again).is_pending(), "it was asked once");
@@ -118,7 +110,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_never_asked_never_ends() {
+    async fn never_stays_pending() {
         let mut never = std::pin::pin!(Shutdown::never().requested());
         assert!(futures_util::poll!(&mut never).is_pending());
     }

@@ -1,9 +1,9 @@
-//! `sdm coordinator`: runs a member in the foreground until it is told to end.
+//! `sdm coordinator`: runs a cluster member in the foreground until SIGINT or SIGTERM.
 
 use super::common::data_dir::folder_class;
 use super::common::listening::Listening;
-use crate::cli::GlobalOptions;
 use crate::logging;
+use crate::options::GlobalOptions;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::shutdown::Shutdown;
@@ -18,31 +18,30 @@ use sdm_proto::refusal::Class;
 use sdm_raft_store::OpenError;
 use std::path::PathBuf;
 
-/// Its options.
 #[derive(Args, Debug)]
 pub struct CoordinatorCommand {
     /// Name of this member
     #[arg(long)]
     name: String,
-    /// Address to listen on, HOST:PORT; the only port that it opens
+    /// HOST:PORT to listen on; the member opens no other port
     #[arg(long, value_name = "ADDR")]
     listen: String,
-    /// Folder for its log and snapshots; made if it is missing
+    /// Data directory for the Raft log and snapshots; created if missing
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Begin a new cluster; ignored where the folder already holds a member
+    /// Create a new cluster; ignored if the data directory already holds a member
     #[arg(long, conflicts_with = "join")]
     bootstrap: bool,
-    /// Join the cluster of the member at this address; where the folder already holds a member, one more to ask about it
+    /// Join the cluster through the member at this address; an existing member uses it as an extra contact
     #[arg(long, value_name = "ADDR")]
     join: Option<String>,
-    /// Stay a learner: keep a copy and serve, but never vote
+    /// Stay a learner, which replicates the state and serves requests but does not vote
     #[arg(long)]
     learner: bool,
-    /// Address that others are told, when it is not the one listened on
+    /// HOST:PORT at which other hosts reach this member [default: the --listen address]
     #[arg(long, value_name = "ADDR")]
     advertise: Option<String>,
-    /// End when the thread that started this process ends, and at once if that was another process
+    /// Exit when the parent thread exits, or at once if the parent process is not PID
     #[arg(long, hide = true, value_name = "PID", num_args = 0..=1, require_equals = true)]
     die_with_parent: Option<Option<u32>>,
 }
@@ -62,17 +61,13 @@ impl CoordinatorCommand {
         Ok(MemberConfig { advertise, stay_learner: self.learner, secret, ..config })
     }
 
-    /// Runs until SIGINT or SIGTERM.
-    ///
-    /// # Errors
-    /// The options are wrong, or the member cannot go on.
     pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
         logging::begin(global.log_format);
-        if let Some(starter) = self.die_with_parent {
-            die_with_parent(starter)?;
+        if let Some(parent) = self.die_with_parent {
+            die_with_parent(parent)?;
         }
         let config = self.resolve(global).await?;
-        global.log_secret_doubt();
+        global.log_secret_warning();
         sdm_coordinator::run(config, shutdown.requested()).await.map_err(failure_of)?;
         Ok(ExitCode::Done)
     }

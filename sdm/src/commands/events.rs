@@ -1,4 +1,4 @@
-//! `sdm events`: what happened in the cluster, and what happens.
+//! `sdm events`: lists or follows cluster events.
 
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -10,30 +10,20 @@ use clap::Args;
 use sdm_client::EventWatch;
 use sdm_proto::wire::v1::WatchEventsRequest;
 
-/// Its options.
-///
-/// Each event has the index of the log entry in which it happened. --since goes on after such an index, at any member:
-/// nothing is told twice and nothing is left out. When events after it are not all known any more the command ends with
-/// COMPACTED and names the oldest index from which on they are. With -o jsonl each event is a line of JSON; with
-/// --follow -o json is the same.
 #[derive(Args, Debug)]
 pub struct EventsCommand {
-    /// Tell what happened after this log index [default: all that is known]
+    /// Show events after this log index [default: all retained events]
     #[arg(long, value_name = "INDEX")]
     since: Option<u64>,
-    /// Go on as things happen; another member is asked when the one that tells dies
+    /// Keep printing new events, failing over to another member if needed
     #[arg(long)]
     follow: bool,
-    /// Only events whose kind begins with this: txn, disk, worker-lost ...
+    /// Filter by kind prefix, such as txn, disk or worker-lost
     #[arg(long, value_name = "KIND")]
     kind: Option<String>,
 }
 
 impl EventsCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// The index is too old, or no member answers.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let request = WatchEventsRequest {
             since_index: self.since,
@@ -43,10 +33,10 @@ impl EventsCommand {
         let one_by_one = self.follow || context.printer.format != Format::Json;
         let mut watch = EventWatch::new(&context.cluster, request);
         let mut list = List { items: Vec::new(), revision: 0 };
-        while let Some(told) = watch.next().await? {
-            list.revision = told.index;
-            for event in told.events {
-                let event = ClusterEventView::new(event, told.clock_ms);
+        while let Some(batch) = watch.next().await? {
+            list.revision = batch.index;
+            for event in batch.events {
+                let event = ClusterEventView::new(event, batch.clock_ms);
                 if !one_by_one {
                     list.items.push(event);
                 } else if !context.printer.print_next(&event)? {

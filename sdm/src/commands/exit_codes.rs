@@ -1,7 +1,7 @@
-//! `sdm exit-codes`: what they mean.
+//! `sdm exit-codes`: lists the exit codes and their meanings.
 
-use crate::cli::exit_codes_text;
 use crate::context::Context;
+use crate::options::exit_codes_text;
 use crate::output::EXIT_CODES;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -9,7 +9,6 @@ use crate::output::Report;
 use clap::Args;
 use serde::Serialize;
 
-/// It has no options.
 #[derive(Args, Debug)]
 pub struct ExitCodesCommand {}
 
@@ -31,10 +30,6 @@ impl Report for Codes {
 }
 
 impl ExitCodesCommand {
-    /// Prints them.
-    ///
-    /// # Errors
-    /// Stdout takes nothing.
     pub fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let items = EXIT_CODES.iter().map(|(_, code, meaning)| Code { code: *code, meaning }).collect();
         context.printer.print(&Codes { items })

@@ -1,4 +1,4 @@
-//! `sdm job`: the long, data-moving part of transactions.
+//! `sdm job`: lists the long-running, data-moving parts of transactions.
 
 use crate::commands::common::list_all;
 use crate::context::Context;
@@ -9,18 +9,13 @@ use clap::Subcommand;
 use sdm_client::services;
 use sdm_proto::wire::v1::ListJobsRequest;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum JobCommand {
-    /// List the jobs, with their live progress
+    /// List jobs with their live progress
     List,
 }
 
 impl JobCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// No member answers.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let Self::List = self;
         let list = list_all::<_, JobView, _>(async |page| {

@@ -1,4 +1,4 @@
-//! `sdm member`: the members of the cluster, and changes of who they are.
+//! `sdm member`: lists the cluster's members and changes its membership.
 
 use crate::commands::common::list_all;
 use crate::context::Begun;
@@ -17,77 +17,69 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::cluster_service_client::ClusterServiceClient;
 use serde::Serialize;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum MemberCommand {
-    /// List the members, unreachable and expected ones too
+    /// List members, including unreachable and expected ones
     List,
-    /// Expect a member to join under this name, and say as what; prints the command for its host
+    /// Announce a new member and print the command that starts it
     ///
-    /// Joining also works without it. With it, the name is kept for whoever joins from ADDRESS, and a
-    /// learner stays one whatever its process is told. Repeated, it changes nothing.
+    /// This step is optional. It reserves the name for the member that joins from --address, and --learner keeps the
+    /// member a learner regardless of its own flags. Repeating the command changes nothing.
     Add(AddMember),
-    /// Make a learner that has caught up a voter
+    /// Promote a learner that has caught up to a voter
     Promote(NamedMember),
-    /// Take a member, dead or alive, out of the cluster for good
+    /// Permanently remove a running or dead member
     ///
-    /// Refused where the voters that stay and answer were no majority. A leader hands over first. The
-    /// removed process stops by itself, also when it is started again later. Its name is free again.
+    /// The command is refused if the remaining reachable voters would not form a majority. A leader transfers
+    /// leadership first. The removed process stops itself, and stops again if it is restarted. Its name can be reused.
     Remove(NamedMember),
-    /// Take one member out and a learner that has caught up in as a voter, in one step
+    /// Replace a member with a learner that has caught up, in one step
     Replace(ReplaceMember),
-    /// Have another voter lead
+    /// Transfer leadership to another voter
     TransferLeader(TransferLeader),
 }
 
-/// Which member.
 #[derive(Args, Debug)]
 pub struct NamedMember {
-    /// Name or id
+    /// Member name or id
     member: String,
 }
 
-/// Options of `add`.
 #[derive(Args, Debug)]
 pub struct AddMember {
-    /// Its name
+    /// Name of the new member
     name: String,
-    /// Where it will be reached, HOST:PORT; a join under its name from elsewhere is refused
+    /// HOST:PORT of the new member; a join under this name from another address is refused
     #[arg(long, value_name = "ADDR")]
     address: Option<String>,
-    /// It shall keep a copy and serve, and not vote until it is promoted
+    /// Add the member as a learner, which does not vote until it is promoted
     #[arg(long)]
     learner: bool,
 }
 
-/// Options of `replace`.
 #[derive(Args, Debug)]
 pub struct ReplaceMember {
-    /// The one that goes: name or id
+    /// Name or id of the member to remove
     old: String,
-    /// The one that comes: name or id of a learner that has caught up
+    /// Name or id of the learner that replaces it
     #[arg(long, value_name = "NEW")]
     with: String,
 }
 
-/// Options of `transfer-leader`.
 #[derive(Args, Debug)]
 pub struct TransferLeader {
-    /// Who shall lead: name or id [default: the voter that has the most of the log]
+    /// Name or id of the new leader [default: the voter with the most complete log]
     #[arg(long, value_name = "NAME")]
     to: Option<String>,
 }
 
-/// What a change prints.
 #[derive(Serialize)]
 struct MembershipChange {
-    /// False: it was so already.
+    /// False if the membership was already as requested.
     changed: bool,
-    /// What is so now.
     message: String,
-    /// What remains to be done; may be empty.
+    /// The remaining steps; may be empty.
     hint: String,
-    /// Names of the voters now.
     voters: Vec<String>,
     /// The leader; null when none is known.
     leader: Option<String>,
@@ -110,7 +102,7 @@ impl Report for MembershipChange {
     }
 }
 
-/// Asks the same of the cluster until a member answers: every change may be repeated.
+/// Sends a membership change with failover, which is safe because every change is idempotent.
 macro_rules! change {
     ($context:expr, $method:ident, $request:expr) => {{
         let request = $request;
@@ -122,10 +114,6 @@ macro_rules! change {
 }
 
 impl MemberCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// No member answers, or the change is refused.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::List => list(context).await,
@@ -144,13 +132,13 @@ impl MemberCommand {
             Self::Replace(ReplaceMember { old, with: new }) => {
                 let status = async |link| ClusterServiceClient::new(link).get_status(v1::GetStatusRequest {}).await;
                 let members = context.cluster.call(status).await?.members;
-                // Kept through repetitions: on its way the cluster has two voters.
+                // Decided once and kept for retries, because the cluster has two voters midway through the change.
                 let only_voter = is_only_voter(&members, &old);
                 change!(context, replace_member, v1::ReplaceMemberRequest { old, new, only_voter })
             }
             Self::TransferLeader(TransferLeader { to }) => {
                 let status = async |link| ClusterServiceClient::new(link).get_status(v1::GetStatusRequest {}).await;
-                // Named, so that a repetition at the next endpoint does not hand over once more.
+                // Name the current leader, so that a retry at another endpoint does not transfer leadership twice.
                 let from = context.cluster.call(status).await?.leader;
                 let to = to.unwrap_or_default();
                 change!(context, transfer_leader, v1::TransferLeaderRequest { to, from: from.clone() })
@@ -174,8 +162,8 @@ async fn list(context: &Context) -> Result<ExitCode, Failure> {
     let list = list.await?.sorted_by(|member| &member.name);
     let votes = Votes::of(&list.items);
     if votes.spare().is_none() {
-        let message = format!("NO QUORUM: the member that answered reaches {votes}; nothing can be changed now");
-        context.printer.warn(&message, "start the members that are down, or mend the network between them");
+        let message = format!("NO QUORUM: the responding member reaches {votes}; no changes are possible");
+        context.printer.warn(&message, "start the members that are down, or fix the network between them");
     }
     context.printer.print(&list)
 }

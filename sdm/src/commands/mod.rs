@@ -1,5 +1,10 @@
-//! The nouns of the command line, one a file: what their options are, and what they ask of the
-//! cluster.
+//! The subcommands of `sdm`, one file or directory per noun, each with its options and its API calls.
+//!
+//! - `coordinator`, `worker`, `demo`: long-running processes.
+//! - `domain`, `disk`, `snapshot`, `template`, `volume`, `gc`: storage objects.
+//! - `status`, `member`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
+//! - `backup`, `offline`, `bench`, `request_id`, `version`, `exit_codes`: tools.
+//! - `common`: code that several commands share.
 
 mod backup;
 mod bench;
@@ -40,89 +45,89 @@ use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 use std::future::ready;
 
-/// Every noun.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Run a member of the cluster
+    /// Run a cluster member
     Coordinator(coordinator::CoordinatorCommand),
-    /// Run a worker, or list the workers
+    /// Run a storage worker, or manage workers
     Worker(worker::WorkerCommand),
-    /// See it at work: a cluster of your own, a disk that moves while the leader dies
+    /// Run a local demo cluster that moves a disk while its leader is killed
     ///
-    /// It tells its story to people, line by line, and refuses -o json.
+    /// The demo prints each step as text and does not support -o json.
     Demo(demo::args::DemoCommand),
-    /// The cluster on one screen
+    /// Show the cluster's health, members and object counts
     Status(status::StatusCommand),
-    /// The members of the cluster
+    /// Manage cluster members
     #[command(subcommand)]
     Member(member::MemberCommand),
-    /// Storage domains: places with storage
+    /// Manage storage domains
     #[command(subcommand)]
     Domain(domain::DomainCommand),
-    /// Disks of virtual machines
+    /// Manage virtual machine disks
     #[command(subcommand)]
     Disk(disk::DiskCommand),
-    /// Snapshots: how a disk was at one moment
+    /// Manage disk snapshots
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Templates: read-only disks that many clones share
+    /// Manage templates (read-only disks shared by linked clones)
     #[command(subcommand)]
     Template(template::TemplateCommand),
-    /// Volumes: single layers of disks, for experts
+    /// Inspect and repair single volumes of a disk (advanced)
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Locks: who may act on what
+    /// Inspect, acquire and break locks
     #[command(subcommand)]
     Lock(lock::LockCommand),
-    /// Transactions: operations, open ones and past ones
+    /// Inspect, retry and abort transactions
     #[command(subcommand)]
     Txn(txn::TxnCommand),
-    /// Jobs: the long, data-moving part of transactions
+    /// Monitor jobs (the data-moving part of transactions)
     #[command(subcommand)]
     Job(job::JobCommand),
-    /// Garbage: what lost its place and waits for deletion
+    /// Manage garbage collection and deleted disks
     #[command(subcommand)]
     Gc(gc::GcCommand),
-    /// What happened in the cluster, and what happens
+    /// List or follow cluster events
+    ///
+    /// Each event carries the index of its log entry. --since resumes after that index at any member, without
+    /// duplicates or gaps. If some of those events are no longer retained, the command fails with COMPACTED and names
+    /// the oldest usable index. With -o jsonl, or with --follow -o json, each event is one line of JSON.
     Events(events::EventsCommand),
-    /// What anything is: its state, who holds it, what blocks it, its last events, the next commands
+    /// Explain any object: its state, holders, blockers, recent events and next commands
     Explain(explain::ExplainCommand),
-    /// Backups of the cluster's state, and the restore from one
+    /// Back up and restore the cluster's state
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Look into the folder of a stopped member, without changing it
+    /// Inspect the data directory of a stopped member (read-only)
     #[command(subcommand)]
     Offline(offline::OfflineCommand),
-    /// Measure how fast the cluster is
+    /// Benchmark the cluster
     #[command(subcommand)]
     Bench(bench::BenchCommand),
-    /// Issue a request id that carries the cluster's clock, for --request-id
+    /// Generate a timestamped id for --request-id
     ///
-    /// Results are remembered for a window: 24 h of the cluster's clock, and 10000 finished transactions at most. Within
-    /// it a repetition under the same id answers with the recorded result and does nothing. An id that was issued here is
-    /// refused after it (REQUEST_TOO_OLD), so a late repetition is never done twice. A plain UUID also serves, but is
-    /// remembered for that window only: repeated after it, the operation is done again.
+    /// The cluster remembers results for 24 hours of its clock, up to 10000 finished transactions. Within that window,
+    /// repeating a request with the same id returns the recorded result and changes nothing. After it, an id from this
+    /// command is refused (REQUEST_TOO_OLD), so a late retry never runs twice. A plain UUID also works, but repeating
+    /// it after the window runs the operation again.
     RequestId(request_id::RequestIdCommand),
     /// Print the version
     Version(version::VersionCommand),
-    /// Print what the exit codes mean
-    #[command(after_help = crate::cli::exit_codes_text())]
+    /// List the exit codes and their meanings
+    #[command(after_help = crate::options::exit_codes_text())]
     ExitCodes(exit_codes::ExitCodesCommand),
 }
 
 impl Command {
-    /// Whether the command ends in order by itself when the user wants no more, or its time is over.
+    /// Whether the command handles signals and `--timeout` itself.
     #[must_use]
     pub fn ends_itself(&self) -> bool {
         matches!(self, Self::Bench(_))
     }
 
-    /// Runs an operator's command.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
+    /// Runs a client command.
     pub async fn operate(self, context: &Context) -> Result<ExitCode, Failure> {
-        // Boxed, so that each is no larger than itself.
+        // Boxing keeps this future from being as large as the largest command.
         let running: LocalBoxFuture<'_, _> = match self {
             Self::Worker(command) => Box::pin(command.operate(context)),
             Self::Status(command) => Box::pin(command.run(context)),
@@ -144,7 +149,7 @@ impl Command {
             Self::RequestId(command) => Box::pin(command.run(context)),
             Self::Version(command) => Box::pin(ready(command.run(context))),
             Self::ExitCodes(command) => Box::pin(ready(command.run(context))),
-            // These stay in the foreground; they are run elsewhere, without a context.
+            // `cli` runs these directly.
             Self::Coordinator(_) | Self::Demo(_) => Box::pin(ready(Ok(ExitCode::Internal))),
         };
         running.await

@@ -1,5 +1,4 @@
-//! `sdm offline`: what a stopped member's folder holds, whether it is whole, and the state after any
-//! of its entries. Nothing in the folder is changed.
+//! `sdm offline`: dumps, verifies and replays the data directory of a stopped member, without changing it.
 
 use super::common::data_dir::folder_class;
 use crate::context::Context;
@@ -27,50 +26,46 @@ use std::io;
 use std::io::Write;
 use std::path::PathBuf;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum OfflineCommand {
-    /// Show who the member is and what its log and snapshot hold
+    /// Show a member's identity, log and snapshot
     Dump(Dump),
-    /// Read and decode everything, and name what is damaged
-    Verify(Place),
-    /// Build the state after an entry, and print its hash
+    /// Read and decode all data, and report any corruption
+    Verify(DataDirArgs),
+    /// Rebuild the state up to a log entry and print its hash
     Replay(Replay),
 }
 
-/// Where.
 #[derive(Args, Debug)]
-pub struct Place {
-    /// The data folder of a stopped member
+pub struct DataDirArgs {
+    /// Data directory of a stopped member
     #[arg(value_name = "DIR")]
     folder: PathBuf,
-    /// Where a temporary copy of its log is made
+    /// Directory for a temporary copy of the log
     #[arg(long, value_name = "DIR", default_value = "/tmp")]
     scratch: PathBuf,
 }
 
-/// Options of `dump`.
 #[derive(Args, Debug)]
 pub struct Dump {
     #[command(flatten)]
-    place: Place,
-    /// Print the log's entries from this one on instead, one JSON object a line
+    source: DataDirArgs,
+    /// Print the log entries from this index instead, one JSON object per line
     #[arg(long, value_name = "INDEX")]
     from: Option<u64>,
-    /// ... up to this one
+    /// Print the log entries up to this index instead, one JSON object per line
     #[arg(long, value_name = "INDEX")]
     to: Option<u64>,
 }
 
-/// Options of `replay`.
 #[derive(Args, Debug)]
 pub struct Replay {
     #[command(flatten)]
-    place: Place,
-    /// The last entry to apply [default: the last one that the member knew to be committed]
+    source: DataDirArgs,
+    /// Last entry to apply [default: the last entry that the member knew to be committed]
     #[arg(long, value_name = "INDEX")]
     to: Option<u64>,
-    /// Print the rows of this table instead, one JSON object a line
+    /// Print the rows of this table instead, one JSON object per line
     #[arg(long, value_name = "TABLE", value_parser = clap::builder::PossibleValuesParser::new(TABLES))]
     dump: Option<String>,
 }
@@ -126,9 +121,8 @@ impl Report for DumpView {
 struct VerdictView {
     folder: String,
     whole: bool,
-    /// Snapshots that are whole, by their last entry.
+    /// The last index of each valid snapshot.
     snapshots: Vec<u64>,
-    /// Entries that were read.
     entries: u64,
     last: Option<u64>,
     problems: Vec<String>,
@@ -138,10 +132,10 @@ impl Report for VerdictView {
     fn text(&self) -> String {
         let last = self.last.map_or("-".to_owned(), |last| last.to_string());
         format!(
-            "{} is whole: {} snapshots, {} entries read, the last one is {last}\n",
+            "{} is valid: {}, {} read, last index {last}\n",
             self.folder,
-            self.snapshots.len(),
-            self.entries
+            plural(self.snapshots.len() as u64, "snapshot"),
+            entries_text(self.entries)
         )
     }
 }
@@ -163,13 +157,20 @@ struct ReplayView {
 
 impl Report for ReplayView {
     fn text(&self) -> String {
-        let base = self.from_snapshot.map_or("the log's beginning".to_owned(), |index| format!("snapshot {index}"));
+        let base = self.from_snapshot.map_or("the start of the log".to_owned(), |index| format!("snapshot {index}"));
         let mut text = format!(
-            "state after entry {}: {}\nfrom {base} and {} entries; clock {} ms, feature level {}\n",
-            self.index, self.state_hash, self.entries, self.clock_ms, self.feature_level
+            "state after entry {}: {}\nfrom {base} and {}; clock {} ms, feature level {}\n",
+            self.index,
+            self.state_hash,
+            entries_text(self.entries),
+            self.clock_ms,
+            self.feature_level
         );
         if self.committed.is_none_or(|committed| committed < self.index) {
-            text.push_str("beyond what the member knew to be committed: the last entries may have been taken back\n");
+            text.push_str(
+                "this is past the member's known commit index: the last entries may have been overwritten by a \
+                 later leader\n",
+            );
         }
         for (table, rows) in &self.tables {
             text.push_str(&format!("  {table:<14}{rows:>10}\n"));
@@ -179,20 +180,16 @@ impl Report for ReplayView {
 }
 
 impl OfflineCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// A member runs on the folder, it holds none, or it is damaged.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Dump(dump) => dump.run(context).await,
-            Self::Verify(place) => place.verify(context).await,
+            Self::Verify(source) => source.verify(context).await,
             Self::Replay(replay) => replay.run(context).await,
         }
     }
 }
 
-impl Place {
+impl DataDirArgs {
     async fn open(&self) -> Result<StoppedFolder, Failure> {
         StoppedFolder::open(&self.folder, &self.scratch).await.map_err(|error| not_opened(&error))
     }
@@ -204,18 +201,18 @@ impl Place {
     async fn verify(&self, context: &Context) -> Result<ExitCode, Failure> {
         let folder = match self.open().await {
             Ok(folder) => folder,
-            // A log that does not even open is the answer.
-            Err(failure) if failure.refusal.reason == DAMAGED => {
-                return self.told(context, Vec::new(), 0, None, vec![failure.refusal.message.into()]);
+            // A log that cannot be opened is a finding, not a failure of the check.
+            Err(failure) if failure.refusal.reason == Reason::FolderDamaged => {
+                return self.print_verdict(context, Vec::new(), 0, None, vec![failure.refusal.message.into()]);
             }
             Err(failure) => return Err(failure),
         };
         let verdict = folder.verify().await.map_err(|error| not_opened(&error))?;
         folder.close().await;
-        self.told(context, verdict.snapshots, verdict.entries, verdict.last, verdict.problems)
+        self.print_verdict(context, verdict.snapshots, verdict.entries, verdict.last, verdict.problems)
     }
 
-    fn told(
+    fn print_verdict(
         &self,
         context: &Context,
         snapshots: Vec<u64>,
@@ -228,7 +225,7 @@ impl Place {
             return context.printer.print(&view);
         }
         let count = plural(problems.len() as u64, "problem");
-        let message = format!("{} is damaged: {count}, {entries} entries read", self.shown());
+        let message = format!("{} is corrupt: {count}, {} read", self.shown(), entries_text(entries));
         let failure = damaged(message);
         let refusal = problems.iter().zip(1..).fold(*failure.refusal, |refusal, (problem, number)| {
             refusal.blocker("problem", number.to_string(), problem.as_str())
@@ -239,11 +236,11 @@ impl Place {
 
 impl Dump {
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let folder = self.place.open().await?;
+        let folder = self.source.open().await?;
         let done = if self.from.is_some() || self.to.is_some() {
             let (from, to) = (self.from.unwrap_or(0), self.to.unwrap_or(u64::MAX));
             let mut out = io::stdout().lock();
-            // A reader that went away (`| head`) has seen enough.
+            // Stop quietly if the pipe is closed (`| head`).
             let mut shown = false;
             let show = |entry: serde_json::Value| {
                 shown = true;
@@ -259,7 +256,7 @@ impl Dump {
             }
         } else {
             match folder.survey().await {
-                Ok(survey) => context.printer.print(&DumpView { folder: self.place.shown(), survey }),
+                Ok(survey) => context.printer.print(&DumpView { folder: self.source.shown(), survey }),
                 Err(error) => Err(not_opened(&error)),
             }
         };
@@ -270,7 +267,7 @@ impl Dump {
 
 impl Replay {
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let folder = self.place.open().await?;
+        let folder = self.source.open().await?;
         let replayed = folder.replay(self.to).await.map_err(|error| not_replayed(&error));
         folder.close().await;
         let replayed = replayed?;
@@ -282,12 +279,11 @@ impl Replay {
                     break;
                 }
             }
-            // Gone readers are no error here either.
             _ = out.flush();
             return Ok(ExitCode::Done);
         }
         let view = ReplayView {
-            folder: self.place.shown(),
+            folder: self.source.shown(),
             index: replayed.index,
             state_hash: blake3::Hash::from_bytes(state.hash()).to_hex().to_string(),
             clock_ms: state.meta.clock_ms,
@@ -303,33 +299,41 @@ impl Replay {
     }
 }
 
-/// What is damaged ends with this reason, whichever command found it.
-const DAMAGED: &str = "FOLDER_DAMAGED";
+fn entries_text(count: u64) -> String {
+    format!("{count} {}", if count == 1 { "entry" } else { "entries" })
+}
 
 fn damaged(message: String) -> Failure {
-    Refusal::new(Class::Aborted, DAMAGED, message)
-        .hint("nothing was changed; keep the folder for analysis, and replace the member: sdm member replace OLD --with NEW")
+    Refusal::new(Class::Aborted, Reason::FolderDamaged, message)
+        .hint(
+            "nothing was changed; keep the directory for analysis, and replace the member: sdm member replace \
+             OLD --with NEW",
+        )
         .into()
 }
 
 fn not_opened(error: &StoppedError) -> Failure {
     let message = error.to_string();
     let (class, reason, hint) = match error {
-        StoppedError::NoMember { .. } => (Class::NotFound, "NO_MEMBER", "give the --data-dir of a member"),
-        StoppedError::Running { .. } => {
-            (Class::Precondition, "MEMBER_RUNNING", "stop the member first; a running one answers `sdm status`")
-        }
+        StoppedError::NoMember { .. } => (Class::NotFound, Reason::NoMember, "pass the data directory of a member"),
+        StoppedError::Running { .. } => (
+            Class::Precondition,
+            Reason::MemberRunning,
+            "stop the member first; for a running member, use `sdm status`",
+        ),
         StoppedError::Files { source, .. } if is_damage(source) => return damaged(message),
         StoppedError::Files { .. } => {
-            (folder_class(error), "FOLDER_UNUSABLE", "check the path, and the room in --scratch")
+            (folder_class(error), Reason::FolderUnusable, "check the path, and the free space in --scratch")
         }
         StoppedError::Folder { .. } => return damaged(message),
         StoppedError::Content { source: OpenError::NoIdentity, .. } => {
-            (Class::NotFound, "NO_MEMBER", "give the --data-dir of a member")
+            (Class::NotFound, Reason::NoMember, "pass the data directory of a member")
         }
-        StoppedError::Content { source, .. } if source.is_newer() => {
-            (Class::Unsupported, "NEWER_VERSION", "look into it with the newer version of sdm; nothing was changed")
-        }
+        StoppedError::Content { source, .. } if source.is_newer() => (
+            Class::Unsupported,
+            Reason::NewerVersion,
+            "nothing was changed; use the newer version of sdm to inspect it",
+        ),
         StoppedError::Content { .. } => return damaged(message),
     };
     Refusal::new(class, reason, message).hint(hint).into()
@@ -349,6 +353,6 @@ fn not_replayed(error: &ReplayError) -> Failure {
 
 fn out_of_reach(message: String) -> Failure {
     Refusal::new(Class::NotFound, Reason::OutOfReach, message)
-        .hint("`sdm offline dump` shows what the folder holds")
+        .hint("`sdm offline dump` shows which entries the data directory holds")
         .into()
 }

@@ -1,4 +1,4 @@
-//! `sdm request-id`: an id that carries the cluster's clock.
+//! `sdm request-id`: asks the cluster for a request id that carries its clock.
 
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -9,7 +9,6 @@ use sdm_proto::wire::v1::IssueRequestIdRequest;
 use sdm_proto::wire::v1::cluster_service_client::ClusterServiceClient;
 use serde::Serialize;
 
-/// It has no options.
 #[derive(Args, Debug)]
 pub struct RequestIdCommand {}
 
@@ -26,10 +25,6 @@ impl Report for IssuedId {
 }
 
 impl RequestIdCommand {
-    /// Asks for one and prints it.
-    ///
-    /// # Errors
-    /// No member answers.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let issue = async |link| ClusterServiceClient::new(link).issue_request_id(IssueRequestIdRequest {}).await;
         let answer = context.cluster.call(issue).await?;

@@ -1,4 +1,4 @@
-//! `sdm snapshot`: how a disk was at one moment, kept.
+//! `sdm snapshot`: creates, lists, deletes and reverts to snapshots of a disk.
 
 use super::common::submit::Change;
 use super::disk::DiskResult;
@@ -24,75 +24,70 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::snapshot_service_client::SnapshotServiceClient;
 use serde::Serialize;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum SnapshotCommand {
-    /// Freeze what a disk holds now
+    /// Create a snapshot of a disk
     Create(CreateSnapshot),
-    /// List the snapshots of a disk, oldest first
+    /// List a disk's snapshots, oldest first
     List {
-        /// The disk's name or id
+        /// Disk name or id
         disk: String,
     },
-    /// Show one snapshot
+    /// Show a snapshot
     Show {
-        /// The disk's name or id
+        /// Disk name or id
         disk: String,
-        /// The snapshot's name or id
+        /// Snapshot name or id
         snapshot: String,
     },
-    /// Give a snapshot up: its layer and the one above become one, the disk's content stays
+    /// Delete a snapshot by merging it with the layer above; the disk's content is unchanged
     Delete(DeleteSnapshot),
-    /// Make a disk what it was at a snapshot; what was written since is gone
+    /// Revert a disk to a snapshot, discarding everything written since
     Revert(RevertSnapshot),
 }
 
-/// Options of `create`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm snapshot create web-01 before-upgrade")]
 pub struct CreateSnapshot {
-    /// The disk's name or id
+    /// Disk name or id
     disk: String,
-    /// Name of the snapshot, unique among those of the disk [default: the current time, as 20260131-093000-250]
+    /// Snapshot name, unique within the disk [default: the current time, such as 20260131-093000-250]
     name: Option<String>,
-    /// What it is for, in a line
+    /// One-line description
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `delete`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm snapshot delete web-01 before-upgrade")]
 pub struct DeleteSnapshot {
-    /// The disk's name or id
+    /// Disk name or id
     disk: String,
-    /// The snapshot's name or id
+    /// Snapshot name or id
     snapshot: String,
-    /// Without space for a new file: the layer above gets the snapshot's bytes where it lies, which takes no more than those
+    /// Merge into the layer above instead of a new file, which needs space only for the snapshot's data
     #[arg(long)]
     in_place: bool,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `revert`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm snapshot revert web-01 before-upgrade")]
 pub struct RevertSnapshot {
-    /// The disk's name or id
+    /// Disk name or id
     disk: String,
-    /// The snapshot's name or id
+    /// Snapshot name or id
     snapshot: String,
-    /// Give up the snapshots that are newer, too
+    /// Also delete the snapshots that are newer
     #[arg(long)]
     discard_newer: bool,
     #[command(flatten)]
     change: Change,
 }
 
-/// What `create` prints.
 #[derive(Serialize)]
 struct SnapshotResult {
     transaction: TransactionView,
@@ -107,7 +102,7 @@ impl Report for SnapshotResult {
         }
         match &self.snapshot {
             Some(snapshot) => format!(
-                "snapshot {} of disk {} is there ({})   id {}{}\nnext: sdm snapshot list {1}\n",
+                "created snapshot {} of disk {} ({})   id {}{}\nnext: sdm snapshot list {1}\n",
                 snapshot.name,
                 snapshot.disk,
                 bytes_text(snapshot.virtual_size),
@@ -120,10 +115,6 @@ impl Report for SnapshotResult {
 }
 
 impl SnapshotCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Create(create) => create.run(context).await,
@@ -164,18 +155,17 @@ impl CreateSnapshot {
     }
 }
 
-/// A repetition must name the same snapshot, and the time has changed since.
+/// Generates a name from the current time. With `--request-id` this is refused, because a retry would get another name.
 fn name_of_now(is_repetition: bool) -> Result<String, Failure> {
     if is_repetition {
-        let message =
-            "with --request-id the snapshot needs a NAME: the one it gets from the time would not be the same";
+        let message = "--request-id requires a snapshot NAME, because the default name changes with each retry";
         return Err(Failure::new(Class::Invalid, Reason::NameMissing, message));
     }
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     Ok(name_at(u64::try_from(since.as_millis()).unwrap_or_default()))
 }
 
-/// To the millisecond: scripts take several snapshots within a second, and each needs a name of its own.
+/// Includes milliseconds, because scripts take several snapshots per second.
 fn name_at(unix_ms: u64) -> String {
     let text = crate::output::utc_text(unix_ms);
     let digits = |part: &str| part.chars().filter(char::is_ascii_digit).collect::<String>();

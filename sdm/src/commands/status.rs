@@ -1,4 +1,4 @@
-//! `sdm status`: the cluster on one screen.
+//! `sdm status`: shows the cluster's health, members and object counts.
 
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -16,25 +16,21 @@ use sdm_proto::wire::v1::GetStatusRequest;
 use sdm_proto::wire::v1::GetStatusResponse;
 use std::time::Duration;
 
-/// Its options.
 #[derive(Args, Debug)]
 pub struct StatusCommand {
-    /// End with 10 when there are warnings and 11 when there are errors
+    /// Exit with code 10 if there are warnings, or 11 if there are errors
     #[arg(long)]
     check: bool,
-    /// Wait until a leader with a quorum answers [default: 30s]
+    /// Wait until the cluster has a leader and a quorum; --wait alone waits 30s
     #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true, default_missing_value = "30s")]
     wait: Option<String>,
 }
 
-/// How often it is asked while there is no leader. A cluster is founded in about a second.
-const ASK_INTERVAL: Duration = Duration::from_millis(200);
+/// How often to poll for a leader. A new cluster elects one in about a second.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl StatusCommand {
-    /// Prints the view of a member with a quorum, or else of any member, which then says so.
-    ///
-    /// # Errors
-    /// No member answers at all; with `--wait`, none with a quorum in that time.
+    /// Prints the status from a member with a quorum, or else from any member, marked as having none.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let status = match &self.wait {
             Some(text) => wait_for_leader(context, parse_duration("--wait", text)?).await?,
@@ -46,10 +42,10 @@ impl StatusCommand {
     }
 }
 
-/// Asks until a leader is there that a quorum follows.
-async fn wait_for_leader(context: &Context, patience: Duration) -> Result<GetStatusResponse, Failure> {
+/// Polls until a member reports a leader with a quorum.
+async fn wait_for_leader(context: &Context, timeout: Duration) -> Result<GetStatusResponse, Failure> {
     let mut last = Failure::new(Class::Unavailable, Reason::Unreachable, "no member has answered");
-    let asked = tokio::time::timeout(patience, async {
+    let asked = tokio::time::timeout(timeout, async {
         loop {
             match status_of(context).await {
                 Ok(status) if status.has_quorum && !status.leader.is_empty() => return Ok(status),
@@ -57,13 +53,13 @@ async fn wait_for_leader(context: &Context, patience: Duration) -> Result<GetSta
                 Err(failure) if failure.refusal.class == Class::Unavailable => last = failure,
                 Err(failure) => return Err(failure),
             }
-            tokio::time::sleep(ASK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
     match asked.await {
         Ok(ended) => ended,
         Err(_) => {
-            let waited = age_text(milliseconds(patience));
+            let waited = age_text(milliseconds(timeout));
             last.refusal.message = format!("no leader within {waited}: {}", last.refusal.message).into();
             Err(last)
         }
@@ -71,16 +67,13 @@ async fn wait_for_leader(context: &Context, patience: Duration) -> Result<GetSta
 }
 
 fn without_leader(status: &GetStatusResponse) -> Failure {
-    let message = format!("{} answers, and no leader that a quorum follows", status.answered_by);
+    let message = format!("{} is reachable, but the cluster has no leader with a quorum", status.answered_by);
     Refusal::new(Class::Unavailable, Reason::NoQuorum, message)
-        .hint("start the members that are down: sdm status")
+        .hint("start the members that are down; to list them, run: sdm status")
         .into()
 }
 
-/// The best answer that the endpoints give.
-///
-/// # Errors
-/// None of them answers.
+/// Returns the status from a member with a quorum, or else the most recent one.
 pub async fn status_of(context: &Context) -> Result<GetStatusResponse, Failure> {
     let mut best: Option<GetStatusResponse> = None;
     let asked = context.cluster.call_all(

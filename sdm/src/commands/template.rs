@@ -1,4 +1,4 @@
-//! `sdm template`: read-only disks that many linked clones share.
+//! `sdm template`: manages read-only disks that linked clones share.
 
 use super::common::submit::Change;
 use super::disk::DiskFormat;
@@ -19,65 +19,58 @@ use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::template_service_client::TemplateServiceClient;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum TemplateCommand {
-    /// Make a template from a disk's content; the disk stays as it is
+    /// Create a template from a disk, leaving the disk unchanged
     Make(MakeTemplate),
-    /// List the templates
+    /// List templates
     List {
-        /// Only those of this domain (name or id)
-        #[arg(long, value_name = "D")]
+        /// Filter by domain name or id
+        #[arg(long, value_name = "DOMAIN")]
         domain: Option<String>,
     },
-    /// Show one template, and the clones that share it
+    /// Show a template and its linked clones
     Show {
-        /// Its name or id
+        /// Template name or id
         template: String,
     },
-    /// Delete a template that no linked clone uses
+    /// Delete a template that has no linked clones
     Delete(DeleteTemplate),
 }
 
-/// Options of `make`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm template make web-01 web-template\n         sdm disk clone web-template web-07")]
 pub struct MakeTemplate {
-    /// Name or id of the disk
+    /// Source disk name or id
     disk: String,
-    /// Name of the template; disks and templates share their names
+    /// Name of the template; disks and templates share one namespace
     name: String,
-    /// Domain of the template (name or id) [default: that of the disk]
-    #[arg(long, value_name = "D")]
+    /// Name or id of the target domain [default: the disk's domain]
+    #[arg(long, value_name = "DOMAIN")]
     to: Option<String>,
-    /// How it is stored [default: as the disk]
+    /// Format of the template [default: the disk's format]
     #[arg(long, value_enum)]
     format: Option<DiskFormat>,
-    /// As the disk was at this snapshot (name or id) [default: as it is now]
-    #[arg(long, value_name = "S")]
+    /// Use this snapshot (name or id) instead of the current content
+    #[arg(long, value_name = "SNAPSHOT")]
     snapshot: Option<String>,
-    /// What it is for, in a line
+    /// One-line description
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `delete`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm template delete web-template")]
 pub struct DeleteTemplate {
-    /// Its name or id
+    /// Template name or id
     template: String,
     #[command(flatten)]
     change: Change,
 }
 
 impl TemplateCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Make(make) => make.run(context).await,

@@ -1,4 +1,4 @@
-//! `sdm txn`: operations, open ones and past ones.
+//! `sdm txn`: lists, shows, watches, retries and aborts transactions.
 
 use crate::commands::common::list_all;
 use crate::commands::common::wait_for_outcome;
@@ -13,7 +13,7 @@ use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::values::parse_request_id;
 use crate::views::List;
-use crate::views::TransactionStory;
+use crate::views::TransactionDetail;
 use crate::views::TransactionView;
 use clap::Subcommand;
 use sdm_client::abort_transaction;
@@ -30,82 +30,81 @@ use sdm_proto::wire::v1::ListTransactionsRequest;
 use sdm_proto::wire::v1::RetryTransactionRequest;
 use serde::Serialize;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum TxnCommand {
     /// List transactions, newest last
     List {
-        /// Only those without an outcome
+        /// Show only unfinished transactions
         #[arg(long)]
         open: bool,
-        /// Only this kind, or kinds that begin so: disk, disk-move
+        /// Filter by kind or kind prefix, such as disk or disk-move
         #[arg(long, value_name = "KIND")]
         kind: Option<String>,
         #[command(flatten)]
-        about: About,
+        filter: TxnFilter,
     },
-    /// The audit log: transactions with all that happened to them, oldest first
+    /// Print the audit log: transactions with their history, oldest first
     ///
-    /// With -o jsonl each transaction is a line of JSON with its history. Finished ones are remembered for a window.
+    /// With -o jsonl, each transaction is one line of JSON. Finished transactions are retained for a limited time.
     Log {
         #[command(flatten)]
-        about: About,
+        filter: TxnFilter,
     },
-    /// Show a transaction's progress until it has its outcome, and end with that
+    /// Follow a transaction's progress and exit with its result
     Watch {
-        /// Its id: the request's
+        /// Transaction id (the id of its request)
         id: String,
     },
-    /// Have one that waits for its next attempt try now
+    /// Retry a transaction now, skipping the backoff
     ///
-    /// The pause is skipped and those who could not do it are asked again; how often it may be tried stays as it is. One
-    /// that waits for something else is refused, with what it waits for.
+    /// Workers that failed earlier become eligible again. The attempt limit is unchanged. If the transaction is waiting
+    /// for something other than a retry, the command is refused and says what it is waiting for.
     Retry {
-        /// Its id: the request's
+        /// Transaction id (the id of its request)
         id: String,
-        /// Say what would happen, and do nothing
+        /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
     },
-    /// Tell one from its beginning
+    /// Show a transaction's details and history
     Show {
-        /// Its id: the request's
+        /// Transaction id (the id of its request)
         id: String,
     },
-    /// End one that has no outcome yet: what it made becomes garbage, its locks are released
+    /// Abort an unfinished transaction, releasing its locks and marking its files as garbage
     ///
-    /// Of one that changes a disk or a domain in place the abort is recorded (ABORT_RECORDED, code 5): it takes effect when
-    /// its worker's attempt fails or the worker is fenced, and not at all when the change is done by then.
+    /// If the transaction changes a disk or domain in place, the abort is only recorded (ABORT_RECORDED, exit code 5).
+    /// It takes effect when the worker's attempt fails or the worker is fenced, and has no effect if the change
+    /// completes first.
     ///
-    /// One that was aborted or refused before stays as it is, and the command succeeds, saying so: nothing of it is done
-    /// either way. One that is committed is refused (TXN_COMMITTED).
+    /// Aborting an aborted or refused transaction succeeds and changes nothing. Aborting a committed transaction is
+    /// refused (TXN_COMMITTED).
     Abort {
-        /// Its id: the request's
+        /// Transaction id (the id of its request)
         id: String,
-        /// Why, for its history
+        /// Reason for the abort, recorded in the transaction's history
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
-        /// Say what would happen, and do nothing
+        /// Show what would happen without changing anything
         #[arg(long)]
         dry_run: bool,
     },
 }
 
-/// Which transactions.
 #[derive(clap::Args, Debug, Default)]
-pub struct About {
-    /// Only those that work on this: disk/web-01, or web-01
+pub struct TxnFilter {
+    /// Filter by object, such as disk/web-01 or web-01
     #[arg(long, value_name = "OBJECT")]
     object: Option<String>,
-    /// Only those that began no longer ago than this (30m, 2h), on the cluster's clock
+    /// Show only transactions started within this time on the cluster's clock, such as 30m or 2h
     #[arg(long, value_name = "DURATION")]
     since: Option<String>,
-    /// Only those asked for by somebody whose user@host:pid contains this
+    /// Filter by a substring of the initiator (user@host:pid)
     #[arg(long, value_name = "TEXT")]
     actor: Option<String>,
 }
 
-impl About {
+impl TxnFilter {
     fn request(self) -> Result<ListTransactionsRequest, Refusal> {
         let since = self.since.as_deref().map(|text| parse_duration("--since", text)).transpose()?;
         Ok(ListTransactionsRequest {
@@ -117,31 +116,33 @@ impl About {
     }
 }
 
-/// What an order would do.
+/// The result of `--dry-run`.
 #[derive(Serialize)]
-struct Would {
+struct DryRunResult {
     dry_run: bool,
     would: Vec<String>,
 }
 
-impl Report for Would {
+impl Report for DryRunResult {
     fn text(&self) -> String {
-        self.would.iter().map(|line| format!("{}\n", one_line(line))).chain(["nothing was done\n".to_owned()]).collect()
+        self.would
+            .iter()
+            .map(|line| format!("{}\n", one_line(line)))
+            .chain(["dry run: nothing was changed\n".to_owned()])
+            .collect()
     }
 }
 
-/// What `retry` prints.
 #[derive(Serialize)]
 #[serde(transparent)]
 struct Retried(TransactionView);
 
 impl Report for Retried {
     fn text(&self) -> String {
-        format!("transaction {} is tried now: {}\nnext: sdm txn watch {0}\n", self.0.id, one_line(&self.0.phase_reason))
+        format!("retrying transaction {} now: {}\nnext: sdm txn watch {0}\n", self.0.id, one_line(&self.0.phase_reason))
     }
 }
 
-/// What `abort` prints.
 #[derive(Serialize)]
 #[serde(transparent)]
 struct Aborted(TransactionView);
@@ -150,25 +151,21 @@ impl Report for Aborted {
     fn text(&self) -> String {
         let Self(txn) = self;
         let why = txn.refusal.as_ref().map(|refusal| format!(": {}", one_line(&refusal.message))).unwrap_or_default();
-        let by_request = txn.refusal.as_ref().is_none_or(|refusal| refusal.reason == "ABORTED");
-        let before = if by_request { "" } else { " already, nothing was to be aborted" };
+        let by_request = txn.refusal.as_ref().is_none_or(|refusal| refusal.reason == Reason::Aborted);
+        let before = if by_request { "" } else { " already, so there was nothing to abort" };
         format!("transaction {} is {}{before}{why}\nnext: sdm txn show {0}\n", txn.id, txn.phase)
     }
 }
 
 impl TxnCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// No member answers, or there is no such transaction.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
-            Self::List { open, kind, about } => {
-                let asked = about.request()?;
+            Self::List { open, kind, filter } => {
+                let asked = filter.request()?;
                 list(context, ListTransactionsRequest { open_only: open, kind: kind.unwrap_or_default(), ..asked })
                     .await
             }
-            Self::Log { about } => log(context, about.request()?).await,
+            Self::Log { filter } => log(context, filter.request()?).await,
             Self::Show { id } => show(context, &parse_id(&id)?).await,
             Self::Watch { id } => watch(context, &parse_id(&id)?).await,
             Self::Retry { id, dry_run } => retry(context, parse_id(&id)?, dry_run).await,
@@ -178,7 +175,7 @@ impl TxnCommand {
                 let answer = context
                     .cluster
                     .call(async |link| services::transactions(link).abort_transaction(request.clone()).await);
-                context.printer.print(&Would { dry_run: true, would: answer.await?.would })
+                context.printer.print(&DryRunResult { dry_run: true, would: answer.await?.would })
             }
             Self::Abort { id, reason, dry_run: false } => {
                 let id = parse_id(&id)?;
@@ -193,15 +190,17 @@ impl TxnCommand {
     }
 }
 
-/// The abort takes effect later, or not at all: nothing may take it for done.
+/// A recorded abort may take effect later or never, so it must not be reported as a success.
 fn abort_recorded(txn: v1::Transaction) -> Failure {
     let id = txn.id;
     let standing = txn.standing.unwrap_or_default();
-    let message =
-        format!("the abort of transaction {id} is recorded, and has no effect yet: it awaits {}", standing.awaits);
-    let mut ways = vec![format!("watch it: sdm txn watch {id}")];
-    ways.extend(standing.next_commands.into_iter().filter(|command| !command.starts_with("sdm txn watch")));
-    let refusal = Refusal::new(Class::Precondition, Reason::AbortRecorded, message).hint(ways.join("; "));
+    let message = format!(
+        "the abort of transaction {id} was recorded but has not taken effect yet: it is waiting for {}",
+        standing.awaits
+    );
+    let mut hints = vec![format!("watch it: sdm txn watch {id}")];
+    hints.extend(standing.next_commands.into_iter().filter(|command| !command.starts_with("sdm txn watch")));
+    let refusal = Refusal::new(Class::Precondition, Reason::AbortRecorded, message).hint(hints.join("; "));
     Failure::from(refusal).of_request(&id)
 }
 
@@ -226,7 +225,7 @@ async fn log(context: &Context, asked: ListTransactionsRequest) -> Result<ExitCo
     }
     let clock_ms = list.items.iter().flat_map(|txn| [txn.began_ms, txn.finished_ms]).max().unwrap_or(0);
     for transaction in list.items {
-        if !context.printer.print_next(&TransactionStory { transaction, clock_ms })? {
+        if !context.printer.print_next(&TransactionDetail { transaction, clock_ms })? {
             break;
         }
     }
@@ -248,7 +247,6 @@ async fn watch(context: &Context, id: &str) -> Result<ExitCode, Failure> {
     context.printer.print(&Watched(ended.into()))
 }
 
-/// What `watch` prints in the end.
 #[derive(Serialize)]
 #[serde(transparent)]
 struct Watched(TransactionView);
@@ -259,7 +257,6 @@ impl Report for Watched {
     }
 }
 
-/// The reason of a refusal when a transaction is being tried now.
 const RUNS: Reason = Reason::TxnRunning;
 
 async fn retry(context: &Context, id: String, dry_run: bool) -> Result<ExitCode, Failure> {
@@ -268,20 +265,22 @@ async fn retry(context: &Context, id: String, dry_run: bool) -> Result<ExitCode,
     let retry = async |link| services::transactions(link).retry_transaction(request.clone()).await;
     let answer = context.cluster.call_without_id(RUNS, dry_run, retry).await;
     let Some(answer) = answer.map_err(|failure| failure.of_request(&id))? else {
-        // A member that was slow to answer has seen to it.
+        // An earlier attempt of this command already triggered the retry.
         return show(context, &id).await;
     };
     match answer.transaction {
-        _ if dry_run => context.printer.print(&Would { dry_run, would: answer.would }),
+        _ if dry_run => context.printer.print(&DryRunResult { dry_run, would: answer.would }),
         Some(txn) => context.printer.print(&Retried(txn.into())),
-        None => Err(Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no transaction")),
+        None => {
+            Err(Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's response contains no transaction"))
+        }
     }
 }
 
 fn parse_id(id: &str) -> Result<String, Refusal> {
     parse_request_id(id).map_err(|_| {
-        let message = format!("{id:?} is not the id of a transaction: those are UUIDs");
-        Refusal::new(Class::Invalid, Reason::BadTransactionId, message).hint("`sdm txn list` lists them")
+        let message = format!("{id:?} is not a transaction id: expected a UUID");
+        Refusal::new(Class::Invalid, Reason::BadTransactionId, message).hint("`sdm txn list` shows the ids")
     })
 }
 
@@ -294,13 +293,10 @@ async fn show(context: &Context, id: &str) -> Result<ExitCode, Failure> {
             format!("there is no transaction {id}"),
         ));
     };
-    context.printer.print(&TransactionStory { transaction: txn.into(), clock_ms: answer.clock_ms })
+    context.printer.print(&TransactionDetail { transaction: txn.into(), clock_ms: answer.clock_ms })
 }
 
-/// Asks for one transaction with its history.
-///
-/// # Errors
-/// No member answers, or there is none.
+/// Gets a transaction with its history.
 pub async fn transaction_of(context: &Context, id: &str) -> Result<GetTransactionResponse, Failure> {
     let request = GetTransactionRequest { id: id.to_owned() };
     let answer = context.cluster.call(async |link| services::transactions(link).get_transaction(request.clone()).await);

@@ -1,4 +1,4 @@
-//! `sdm version`: this binary's release. What the members run stands in `sdm member list`.
+//! `sdm version`: prints this binary's version. `sdm member list` shows the members' versions.
 
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -7,7 +7,6 @@ use crate::output::Report;
 use clap::Args;
 use serde::Serialize;
 
-/// It has no options.
 #[derive(Args, Debug)]
 pub struct VersionCommand {}
 
@@ -23,10 +22,6 @@ impl Report for Version {
 }
 
 impl VersionCommand {
-    /// Prints it.
-    ///
-    /// # Errors
-    /// Stdout takes nothing.
     pub fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         context.printer.print(&Version { version: env!("CARGO_PKG_VERSION") })
     }

@@ -1,4 +1,4 @@
-//! `sdm volume`: single layers of disks, for experts.
+//! `sdm volume`: inspects and repairs single volumes of a disk.
 
 use super::common::submit::Change;
 use super::disk::DiskResult;
@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::values::parse_reference;
-use crate::views::VolumeStory;
+use crate::views::VolumeDetail;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
@@ -18,60 +18,52 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::volume_service_client::VolumeServiceClient;
 use uuid::Uuid;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
-    /// Show one volume, who uses it and where it lies
+    /// Show a volume, the disks that use it and its locations
     Show {
-        /// Its id
+        /// Volume id (see `sdm disk tree`)
         volume: String,
     },
-    /// Take a volume out of use: whatever needs it is refused
+    /// Mark a volume illegal, so that operations that need it are refused
     SetIllegal(SetLegality),
-    /// Take a volume into use again
+    /// Mark a volume legal again
     SetLegal(SetLegality),
     /// Record the current hash and size of a volume whose file you changed on purpose
     Accept(AcceptVolume),
-    /// Write anew what stands on the storage for others (oVirt) to read about a disk's volumes
+    /// Rewrite a disk's oVirt metadata (.meta) files
     Repair(RepairProjection),
 }
 
-/// Options of `set-illegal` and `set-legal`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm volume set-illegal VOLUME --reason \"bad blocks on the array\"")]
 pub struct SetLegality {
-    /// Its id (sdm disk tree DISK)
+    /// Volume id (see `sdm disk tree`)
     volume: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `accept`.
 #[derive(Args, Debug)]
-#[command(after_help = "Needs --reason. The transaction's history keeps the old and the new hash.\n\
+#[command(after_help = "Requires --reason. The transaction's history keeps the old and the new hash.\n\
     Example: sdm volume accept VOLUME --reason \"removed a stale bitmap with qemu-img\"")]
 pub struct AcceptVolume {
-    /// The volume's id (sdm disk tree DISK)
+    /// Volume id (see `sdm disk tree`)
     volume: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `repair`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm volume repair web-01")]
 pub struct RepairProjection {
-    /// The disk's name or id
+    /// Disk name or id
     disk: String,
     #[command(flatten)]
     change: Change,
 }
 
 impl VolumeCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Show { volume } => show(context, &parse_volume(&volume)?).await,
@@ -85,12 +77,8 @@ impl VolumeCommand {
 
 fn parse_volume(text: &str) -> Result<String, Refusal> {
     Uuid::try_parse(text).map(|id| id.hyphenated().to_string()).map_err(|_| {
-        Refusal::new(
-            Class::Invalid,
-            Reason::BadVolumeId,
-            format!("{text:?} is not the id of a volume: those are UUIDs"),
-        )
-        .hint("`sdm disk tree DISK` shows those of a disk")
+        Refusal::new(Class::Invalid, Reason::BadVolumeId, format!("{text:?} is not a volume id: expected a UUID"))
+            .hint("`sdm disk tree DISK` shows a disk's volume ids")
     })
 }
 
@@ -98,9 +86,9 @@ impl SetLegality {
     async fn run(self, context: &Context, legal: bool) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         if header.reason.trim().is_empty() {
-            let message = "whether a volume may be used is not changed without a reason";
+            let message = "changing a volume's legality requires a reason";
             let refusal = Refusal::new(Class::Invalid, Reason::ReasonMissing, message);
-            return Err(refusal.hint("say why: --reason TEXT").into());
+            return Err(refusal.hint("pass --reason TEXT").into());
         }
         let volume = parse_volume(&self.volume)?;
         let request = v1::SetVolumeLegalityRequest { header: Some(header.clone()), volume, legal };
@@ -140,5 +128,5 @@ async fn show(context: &Context, volume: &str) -> Result<ExitCode, Failure> {
     let answer = context.cluster.call(get).await?;
     let missing = || Failure::new(Class::NotFound, Reason::VolumeNotFound, format!("there is no volume {volume}"));
     let (shown, places) = (answer.volume.ok_or_else(missing)?, answer.places);
-    context.printer.print(&VolumeStory::of(shown, places, answer.revision))
+    context.printer.print(&VolumeDetail::of(shown, places, answer.revision))
 }

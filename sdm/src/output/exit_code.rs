@@ -1,78 +1,61 @@
-//! Exit codes. They are a promise to scripts: none changes its meaning.
+//! Exit codes. Scripts depend on them, so a code never changes its meaning.
 
 use sdm_proto::refusal::Class;
 
-/// How a command ended.
+/// How a command ended. `EXIT_CODES` gives each variant's number and meaning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitCode {
-    /// Done.
     Done,
-    /// A defect of ours.
     Internal,
-    /// The command line or the request is wrong.
     Usage,
-    /// What it names does not exist.
     NotFound,
-    /// It exists already, with other content.
     Conflict,
-    /// Locked, in use, or in the wrong state.
     Precondition,
-    /// No permission, or no secret.
     Denied,
-    /// No space, or over a limit.
     Exhausted,
-    /// The operation failed or was aborted, or what was read is damaged.
     Aborted,
-    /// Timed out; what was begun goes on.
     TimedOut,
-    /// `status --check`: warnings.
     HealthWarning,
-    /// `status --check`: errors.
     HealthError,
-    /// `lock acquire`: the session was lost, and with it the lock.
     SessionLost,
-    /// `lock acquire`: as the command ended, or 126 and 127 when it could not be run.
+    /// The exit code of the command run by `lock acquire`, or 126 or 127 if it could not be run.
     OfCommand(u8),
-    /// Nobody answers, or no leader.
     Unavailable,
-    /// A version or feature level does not know it.
     Unsupported,
-    /// Ctrl-C; what was begun goes on.
     Interrupted,
 }
 
-/// Every code with its meaning, in the order of the numbers.
+/// Every exit code with its meaning, in numeric order.
 pub const EXIT_CODES: &[(ExitCode, u8, &str)] = &[
     (ExitCode::Done, 0, "done"),
-    (ExitCode::Internal, 1, "unexpected: a defect of sdm"),
-    (ExitCode::Usage, 2, "usage: the command line or the request is wrong"),
+    (ExitCode::Internal, 1, "internal error: a bug in sdm"),
+    (ExitCode::Usage, 2, "usage error: invalid command line or request"),
     (ExitCode::NotFound, 3, "not found"),
-    (ExitCode::Conflict, 4, "exists already with other content"),
-    (ExitCode::Precondition, 5, "precondition: locked, in use, or in the wrong state"),
-    (ExitCode::Denied, 6, "no permission, or not the cluster's secret"),
-    (ExitCode::Exhausted, 7, "no space, or over a limit"),
-    (
-        ExitCode::Aborted,
-        8,
-        "the operation failed or was aborted, for a reason that has no code of its own; or what was read is damaged",
-    ),
-    (ExitCode::TimedOut, 9, "timed out; what was begun goes on"),
-    (ExitCode::HealthWarning, 10, "status --check: warnings"),
-    (ExitCode::HealthError, 11, "status --check: errors"),
-    (ExitCode::SessionLost, 12, "lock acquire: the session was lost and with it the lock; COMMAND was ended"),
-    (ExitCode::Unavailable, 20, "cannot connect, or no leader"),
+    (ExitCode::Conflict, 4, "conflict: already exists with different content"),
+    (ExitCode::Precondition, 5, "precondition failed: locked, in use, or in the wrong state"),
+    (ExitCode::Denied, 6, "permission denied, or wrong cluster secret"),
+    (ExitCode::Exhausted, 7, "out of space, or over a limit"),
+    (ExitCode::Aborted, 8, "the operation failed or was aborted and no other code applies, or data is corrupt"),
+    (ExitCode::TimedOut, 9, "timed out; an operation that has started continues"),
+    (ExitCode::HealthWarning, 10, "status --check found warnings"),
+    (ExitCode::HealthError, 11, "status --check found errors"),
+    (ExitCode::SessionLost, 12, "lock acquire: the session and its lock were lost, and COMMAND was terminated"),
+    (ExitCode::Unavailable, 20, "cannot connect, or the cluster has no leader"),
     (ExitCode::Unsupported, 21, "not supported by this version or feature level"),
     (
         ExitCode::OfCommand(126),
         126,
-        "lock acquire: COMMAND cannot be executed (else its own exit code, 128 + N for signal N)",
+        "lock acquire: COMMAND cannot be executed (if it runs: its own exit code, or 128 + N for signal N)",
     ),
-    (ExitCode::OfCommand(127), 127, "lock acquire: COMMAND is not found"),
-    (ExitCode::Interrupted, 130, "interrupted; what was begun goes on, and the message says how to look"),
+    (ExitCode::OfCommand(127), 127, "lock acquire: COMMAND was not found"),
+    (
+        ExitCode::Interrupted,
+        130,
+        "interrupted; an operation that has started continues, and the message says how to check it",
+    ),
 ];
 
 impl ExitCode {
-    /// The number.
     #[must_use]
     pub fn number(self) -> u8 {
         if let Self::OfCommand(code) = self {

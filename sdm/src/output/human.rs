@@ -1,6 +1,6 @@
-//! Numbers and texts as people read them. JSON never passes through here.
+//! Formats sizes, durations and times for text output. JSON output does not use these functions.
 
-/// Bytes with a binary unit and one decimal: `4.0 GiB`; below 1 KiB exact.
+/// Formats bytes with a binary unit and one decimal (`4.0 GiB`), or exactly below 1 KiB.
 #[must_use]
 pub fn bytes_text(bytes: u64) -> String {
     const UNITS: &[&str] = &["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
@@ -19,31 +19,30 @@ pub fn bytes_text(bytes: u64) -> String {
     format!("{value:.1} {}", unit.unwrap_or(&"EiB"))
 }
 
-/// Byte counts from here on are told in larger units.
+/// Smallest byte count that `sizes_told` rewrites.
 const MANY_BYTES: u64 = 1 << 20;
 
-/// A text in which large counts of bytes read as people tell them: `8388608 bytes` becomes `8.0 MiB`, one that no unit
-/// tells exactly stays beside it. What stands in parentheses is exact on purpose, and stays.
+/// Rewrites large byte counts in a text: `8388608 bytes` becomes `8.0 MiB`. The exact count is appended if the unit
+/// rounds it. Counts in parentheses are left exact.
 #[must_use]
 pub fn sizes_told(text: &str) -> String {
-    text.split_inclusive('\n').map(line_told).collect()
+    text.split_inclusive('\n').map(humanize_line).collect()
 }
 
-fn line_told(line: &str) -> String {
+fn humanize_line(line: &str) -> String {
     let words: Vec<&str> = line.split(' ').collect();
-    let (mut told, mut at) = (Vec::new(), 0);
+    let (mut formatted, mut at) = (Vec::new(), 0);
     while let Some(rest @ [word, ..]) = words.get(at..) {
-        let (text, taken) = count_told(rest).unwrap_or(((*word).to_owned(), 1));
-        told.push(text);
+        let (text, taken) = humanize_count(rest).unwrap_or(((*word).to_owned(), 1));
+        formatted.push(text);
         at += taken;
     }
-    told.join(" ")
+    formatted.join(" ")
 }
 
-/// A count of bytes at the beginning of these words, in units, and how many words it was: "COUNT bytes", or two of them,
-/// "COUNT to COUNT bytes".
-fn count_told(words: &[&str]) -> Option<(String, usize)> {
-    let many = |word: &str| word.parse().ok().filter(|count| *count >= MANY_BYTES).map(size_told);
+/// Rewrites "COUNT bytes" or "COUNT to COUNT bytes" at the start of `words`. Also returns the number of words consumed.
+fn humanize_count(words: &[&str]) -> Option<(String, usize)> {
+    let many = |word: &str| word.parse().ok().filter(|count| *count >= MANY_BYTES).map(exact_size_text);
     let after = |word: &str| {
         let rest = word.strip_prefix("bytes")?;
         (!rest.starts_with(char::is_alphanumeric)).then(|| rest.to_owned())
@@ -55,13 +54,13 @@ fn count_told(words: &[&str]) -> Option<(String, usize)> {
     }
 }
 
-fn size_told(bytes: u64) -> String {
-    let told = bytes_text(bytes);
+fn exact_size_text(bytes: u64) -> String {
+    let formatted = bytes_text(bytes);
     let unit = (1..=6).map(|power| 1_u64 << (10 * power)).take_while(|unit| *unit <= bytes).last().unwrap_or(1);
-    if u128::from(bytes) * 10 % u128::from(unit) == 0 { told } else { format!("{told} ({bytes} bytes)") }
+    if u128::from(bytes) * 10 % u128::from(unit) == 0 { formatted } else { format!("{formatted} ({bytes} bytes)") }
 }
 
-/// A span of milliseconds: `0.4s`, `12s`, `3m05s`, `2h07m`, `6d02h`.
+/// Formats a duration in milliseconds: `0.4s`, `12s`, `3m05s`, `2h07m`, `6d02h`.
 #[must_use]
 pub fn age_text(ms: u64) -> String {
     let seconds = ms / 1000;
@@ -74,7 +73,7 @@ pub fn age_text(ms: u64) -> String {
     }
 }
 
-/// A time of the cluster's clock against that clock's now: `12s ago`, `in 3m05s`, or `-` for none.
+/// Formats a cluster clock time relative to `now_ms`: `12s ago`, `in 3m05s`, or `-` for 0.
 #[must_use]
 pub fn clock_text(at_ms: u64, now_ms: u64) -> String {
     match at_ms {
@@ -84,7 +83,7 @@ pub fn clock_text(at_ms: u64, now_ms: u64) -> String {
     }
 }
 
-/// A wall clock's milliseconds since 1970 in UTC, RFC 3339 to seconds: `2026-01-31T09:05:00Z`.
+/// Formats Unix milliseconds as RFC 3339 in UTC: `2026-01-31T09:05:00Z`.
 #[must_use]
 pub fn utc_text(unix_ms: u64) -> String {
     let seconds = unix_ms / 1000;
@@ -93,11 +92,11 @@ pub fn utc_text(unix_ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 
-/// Year, month and day of a day since 1970. Counted in years that begin in March, so that a leap day
-/// is a year's last one, and in eras of 400 years, which are all equally long.
+/// Converts days since 1970 to year, month and day. It counts in 400-year eras of equal length, with years that start
+/// in March so that the leap day comes last.
 fn date_of(days: u64) -> (u64, u64, u64) {
     const DAYS_OF_ERA: u64 = 146_097;
-    /// From the first of March of the year 0 to the beginning of 1970.
+    /// Days from 0000-03-01 to 1970-01-01.
     const DAYS_BEFORE_1970: u64 = 719_468;
     let days = days + DAYS_BEFORE_1970;
     let (era, day_of_era) = (days / DAYS_OF_ERA, days % DAYS_OF_ERA);
@@ -109,7 +108,7 @@ fn date_of(days: u64) -> (u64, u64, u64) {
     (era * 400 + year_of_era + u64::from(month <= 2), month, day)
 }
 
-/// How much of it is done: `61 %`; nothing to do counts as done.
+/// Formats progress as `61 %`. A total of 0 counts as complete.
 #[must_use]
 pub fn percent_text(done: u64, total: u64) -> String {
     format!("{} %", percent(done, total))
@@ -129,14 +128,13 @@ pub fn plural(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// The text, or a dash where there is none.
+/// Returns `-` for an empty text.
 #[must_use]
 pub fn or_dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
 }
 
-/// The text without control characters: what others wrote into the cluster must not steer a
-/// terminal, nor break a table's line.
+/// Replaces control characters, so that text stored by other users cannot control the terminal or break a table row.
 #[must_use]
 pub fn one_line(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
@@ -172,8 +170,8 @@ mod tests {
             ("blocks of 4096 bytes; job 8388608 bytes: x", "blocks of 4096 bytes; job 8.0 MiB: x"),
             ("  two  spaces stay\nand 8388608 byteswise", "  two  spaces stay\nand 8388608 byteswise"),
         ];
-        for (text, told) in expected {
-            assert_eq!(sizes_told(text), told);
+        for (text, formatted) in expected {
+            assert_eq!(sizes_told(text), formatted);
         }
     }
 
@@ -212,7 +210,7 @@ mod tests {
         for (ms, text) in expected {
             assert_eq!(utc_text(ms), text);
         }
-        // Nonsense from elsewhere is shown, not a panic.
+        // An absurd timestamp must not cause a panic.
         assert!(utc_text(u64::MAX).ends_with('Z'));
     }
 

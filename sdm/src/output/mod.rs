@@ -1,5 +1,8 @@
-//! What a command says and how: results on stdout as a table or as one JSON object, errors and
-//! progress on stderr, and the exit code. State is told by words, never by colour.
+//! Command output: results go to stdout as a table or JSON, errors and progress to stderr. Colour is never used.
+//!
+//! - `printer`, `table`, `human`: print results and format their values.
+//! - `progress`: progress bars and lines.
+//! - `failure`, `exit_code`: errors and the exit codes that they map to.
 
 mod exit_code;
 mod failure;
@@ -25,14 +28,13 @@ pub use printer::Report;
 pub use progress::Progress;
 pub use table::Table;
 
-/// How results are printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Text for people.
     #[default]
     Table,
-    /// For programs: one object, no field omitted.
+    /// One JSON object with no field omitted.
     Json,
-    /// For programs: a line of JSON for each item of a list or stream.
+    /// One line of JSON per item of a list or stream.
     Jsonl,
 }

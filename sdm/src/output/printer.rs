@@ -1,4 +1,4 @@
-//! Where results go: stdout, as text or as one JSON object.
+//! Prints results to stdout and warnings and errors to stderr, as text or JSON.
 
 use super::ExitCode;
 use super::Failure;
@@ -13,22 +13,18 @@ use std::io::Write;
 
 /// A result that can be printed.
 pub trait Report: Serialize {
-    /// For people, with a line feed at the end of each line.
+    /// The text form. Every line ends with a line feed.
     fn text(&self) -> String;
 }
 
 /// Prints results in the format that the user asked for.
 #[derive(Clone, Copy, Debug)]
 pub struct Printer {
-    /// That format.
     pub format: Format,
 }
 
 impl Printer {
-    /// Prints a result.
-    ///
-    /// # Errors
-    /// Stdout takes no more; a reader that went away (`| head`) is no error.
+    /// Prints a result. A closed pipe (`| head`) is not an error.
     pub fn print(self, report: &impl Report) -> Result<ExitCode, Failure> {
         let text = match self.format {
             Format::Table => sizes_told(&report.text()),
@@ -44,10 +40,7 @@ impl Printer {
         }
     }
 
-    /// Prints the next result of a stream: for programs each is a line. False when its reader went away.
-    ///
-    /// # Errors
-    /// Stdout takes no more.
+    /// Prints the next result of a stream, as a single line in JSON. Returns false if the pipe was closed.
     pub fn print_next(self, report: &impl Report) -> Result<bool, Failure> {
         let text = match self.format {
             Format::Table => sizes_told(&report.text()),
@@ -63,8 +56,7 @@ impl Printer {
         }
     }
 
-    /// Warns on stderr: of what is done all the same and may not be meant. For programs one line of JSON,
-    /// before any error.
+    /// Prints a warning to stderr, as a single line in JSON.
     pub fn warn(self, message: &str, hint: &str) {
         let text = match self.format {
             Format::Table => {
@@ -75,11 +67,11 @@ impl Printer {
                 format!("{}\n", serde_json::json!({"warning": {"message": message, "hint": hint}}))
             }
         };
-        // Nobody can be told that nobody can be told.
+        // A failed write to stderr cannot be reported.
         _ = io::stderr().lock().write_all(text.as_bytes());
     }
 
-    /// Tells a failure on stderr. If that is gone too, the exit code is all that is left.
+    /// Prints a failure to stderr and returns its exit code.
     pub fn fail(self, failure: &Failure) -> ExitCode {
         _ = io::stderr().lock().write_all(failure.render(self.format).as_bytes());
         failure.exit_code
@@ -93,7 +85,7 @@ fn line_of(value: &impl Serialize) -> Result<String, Failure> {
     Ok(line + "\n")
 }
 
-/// A line for each item of a list; one for anything else.
+/// Returns one line per item of a list, or a single line for any other result.
 fn json_lines_of(report: &impl Report) -> Result<String, Failure> {
     let value = serde_json::to_value(report).map_err(|error| {
         Failure::new(Class::Internal, Reason::OutputFailed, format!("the result cannot be written as JSON: {error}"))

@@ -1,5 +1,4 @@
-//! Progress on stderr: a bar when it is a terminal, else one plain line every few seconds, so that a
-//! log shows life without drowning in it.
+//! Shows progress on stderr: a bar on a terminal, otherwise one line every few seconds.
 
 use super::Format;
 use super::age_text;
@@ -17,10 +16,9 @@ use std::time::Instant;
 /// Time between two plain lines.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often a bar is drawn anew, per second.
+/// Redraws per second.
 const BAR_HZ: u8 = 8;
 
-/// How far something is, shown to the user.
 pub struct Progress {
     label: String,
     form: Form,
@@ -32,12 +30,12 @@ enum Form {
     Lines {
         last: Instant,
     },
-    /// For programs: their stderr holds errors and warnings alone.
+    /// With JSON output, stderr carries only errors and warnings.
     Silent,
 }
 
 impl Progress {
-    /// Begins with this label ("move web-01").
+    /// Starts showing progress under a label such as "move web-01".
     #[must_use]
     pub fn begin(label: &str, format: Format) -> Self {
         let form = if format != Format::Table {
@@ -53,7 +51,7 @@ impl Progress {
         Self { label: label.to_owned(), form, shown: String::new() }
     }
 
-    /// Shows bytes of a phase. `per_second` 0 means unknown.
+    /// Shows the byte progress of a phase. A `per_second` of 0 means that the rate is unknown.
     pub fn bytes(&mut self, phase: &str, done: u64, total: u64, per_second: u64) {
         match &self.form {
             Form::Bar(bar) => {
@@ -72,7 +70,7 @@ impl Progress {
         }
     }
 
-    /// Shows a state that has no bytes, once for each change: a bar of bytes stays as it is.
+    /// Shows a state without byte counts, once per change. An existing bar keeps its position.
     pub fn state(&mut self, text: &str) {
         let changed = self.shown != text;
         text.clone_into(&mut self.shown);
@@ -83,13 +81,13 @@ impl Progress {
         }
     }
 
-    /// Says something beside the progress ("member b no longer answers, going on at c").
+    /// Prints a line without disturbing the bar.
     pub fn note(&mut self, text: &str) {
         let text = one_line(text);
         self.aside(|| write_line(&text));
     }
 
-    /// Does something that writes to the terminal, with the bar out of its way.
+    /// Hides the bar while `write` writes to the terminal.
     pub fn aside(&mut self, write: impl FnOnce()) {
         match &self.form {
             Form::Bar(bar) => bar.suspend(write),
@@ -98,7 +96,7 @@ impl Progress {
         }
     }
 
-    /// Takes the bar away; what was done is told by the result.
+    /// Clears the bar.
     pub fn end(&mut self) {
         if let Form::Bar(bar) = &self.form {
             bar.finish_and_clear();
@@ -121,7 +119,7 @@ impl Drop for Progress {
     }
 }
 
-// Progress is for whoever looks; a stderr that is closed does not stop the work.
+// A closed stderr must not stop the operation.
 fn write_line(text: &str) {
     _ = writeln!(std::io::stderr().lock(), "{text}");
 }
@@ -135,11 +133,11 @@ fn bytes_and_rate(done: u64, total: u64, per_second: u64) -> String {
     format!("{amount}, {}/s, {left} left", bytes_text(per_second))
 }
 
-// A message that does not fit is cut: a line that wraps cannot be drawn over.
+// Long messages are truncated, because a wrapped line cannot be redrawn.
 const BAR_TEMPLATE: &str = "{prefix}  [{bar:20}] {percent:>3} %  {wide_msg}";
 const SPINNER_TEMPLATE: &str = "{prefix}  {wide_msg}";
 
-// Both templates are constants: should one not parse, the plain style shows the same with less.
+// The templates are constants and tested, so the fallback style is never expected.
 fn bar_style() -> ProgressStyle {
     ProgressStyle::with_template(BAR_TEMPLATE).unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("##-")
 }

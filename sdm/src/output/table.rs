@@ -1,11 +1,10 @@
-//! Tables without borders: columns two spaces apart, headings in capitals, numbers to the right.
+//! Renders borderless tables with two spaces between columns and right-aligned numbers.
 
 use super::one_line;
 use comfy_table::CellAlignment;
 use comfy_table::ContentArrangement;
 use comfy_table::presets::NOTHING;
 
-/// A table under construction.
 pub struct Table {
     table: comfy_table::Table,
     indent: usize,
@@ -15,11 +14,11 @@ pub struct Table {
 const GAP: u16 = 2;
 
 impl Table {
-    /// With these headings; one that begins with '>' stands over numbers, which go to the right.
+    /// Creates a table. A heading that starts with '>' marks a right-aligned column.
     #[must_use]
     pub fn new(headings: &[&str]) -> Self {
         let mut table = comfy_table::Table::new();
-        // Width and colour must not depend on what stdout is: scripts cut tables, too.
+        // Scripts parse tables too, so the layout must not depend on whether stdout is a terminal.
         table.load_style(NOTHING).force_no_tty().set_content_arrangement(ContentArrangement::Disabled);
         table.set_header(headings.iter().map(|heading| heading.trim_start_matches('>')));
         for (column, heading) in table.column_iter_mut().zip(headings) {
@@ -31,14 +30,13 @@ impl Table {
         Self { table, indent: 0 }
     }
 
-    /// The same, each line this far to the right.
+    /// Indents every line.
     #[must_use]
     pub fn indented(mut self, spaces: usize) -> Self {
         self.indent = spaces;
         self
     }
 
-    /// Adds a line.
     pub fn row<I, S>(&mut self, cells: I)
     where
         I: IntoIterator<Item = S>,
@@ -47,7 +45,7 @@ impl Table {
         self.table.add_row(cells.into_iter().map(|cell| one_line(cell.as_ref())));
     }
 
-    /// The table with a line feed after each line.
+    /// Renders the table. Every line ends with a line feed.
     #[must_use]
     pub fn render(&self) -> String {
         let lines = self.table.lines().map(|line| {

@@ -16,6 +16,5 @@ mod target_file;
 pub use backup_file::BackupFile;
 pub use part_files::PartFiles;
 pub use progress::show_transfer;
-pub use sdm_client::transfer::LogicalHash;
 pub use target_file::TargetPath;
 pub use target_file::is_being_written;

@@ -1,5 +1,4 @@
-//! Durations: `500ms`, `30s`, `5m`, `2h`, `1d`. A bare number is refused: nobody remembers which unit
-//! a tool means.
+//! Parses durations such as `500ms`, `30s`, `5m`, `2h` and `1d`. A bare number is refused as ambiguous.
 
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -8,22 +7,18 @@ use std::time::Duration;
 
 const UNITS: &[(&str, u64)] = &[("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
-/// Longest duration: a year. More is a slip of the finger, and deadlines must not overflow.
+/// A duration above one year is probably a typo, and could overflow a deadline.
 const DURATION_MS_MAX: u64 = 366 * 86_400_000;
 
-/// Reads a duration; `option` names it in the refusal.
-///
-/// # Errors
-/// The text is no duration, or longer than a year.
 pub fn parse_duration(option: &str, text: &str) -> Result<Duration, Refusal> {
     milliseconds_of(text.trim()).map(Duration::from_millis).ok_or_else(|| {
         let message = format!("{option}: {text:?} is not a duration (examples: 30s, 5m, 500ms)");
         Refusal::new(Class::Invalid, Reason::BadDuration, message)
-            .hint("a whole number with its unit: ms, s, m, h or d, at most a year")
+            .hint("use an integer with the unit ms, s, m, h or d; the maximum is one year")
     })
 }
 
-/// The milliseconds of a duration, as they stand in messages.
+/// Converts a duration to milliseconds, saturating.
 #[must_use]
 pub fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)

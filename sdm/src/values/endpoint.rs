@@ -1,16 +1,11 @@
-//! Addresses of members and workers: `HOST:PORT`. Whether anything answers there is the client's
-//! affair.
+//! Parses the `HOST:PORT` addresses of members and workers, without resolving them.
 
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-const ADDRESS_HINT: &str = "a host's name or IP address and the port at which sdm listens there; members: 7400 usually";
+const ADDRESS_HINT: &str = "use a host name or IP address and a port; members usually listen on port 7400";
 
-/// Reads one `HOST:PORT`; `option` names it in the refusal.
-///
-/// # Errors
-/// The text has no host, or no port from 0 to 65535.
 pub fn parse_address(option: &str, text: &str) -> Result<String, Refusal> {
     let text = text.trim();
     let address = text.strip_prefix("http://").unwrap_or(text);
@@ -22,10 +17,7 @@ pub fn parse_address(option: &str, text: &str) -> Result<String, Refusal> {
     Err(Refusal::new(Class::Invalid, Reason::BadAddress, message).hint(ADDRESS_HINT))
 }
 
-/// Reads several, leaving out repetitions and keeping the order.
-///
-/// # Errors
-/// One of them is wrong, or there is none.
+/// Parses at least one address, dropping duplicates and keeping the order.
 pub fn parse_addresses(option: &str, texts: &[String]) -> Result<Vec<String>, Refusal> {
     let mut addresses: Vec<String> = Vec::new();
     for text in texts.iter().filter(|text| !text.trim().is_empty()) {

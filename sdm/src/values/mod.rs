@@ -1,6 +1,5 @@
-//! Values that users write on the command line: sizes, durations, names, addresses, request ids, resources.
-//! Each file reads one of them and says, when it cannot, what was expected. Nothing here asks a
-//! cluster.
+//! Parsers for command-line values, one file per kind: sizes, durations, names, addresses, cluster ids, request ids and
+//! lock resources. They never contact the cluster. The `option` parameter names the argument in the error message.
 
 mod cluster_id;
 mod duration;
@@ -18,7 +17,6 @@ pub use endpoint::parse_addresses;
 pub use reference::parse_absolute_path;
 pub use reference::parse_name;
 pub use reference::parse_reference;
-pub use request_id::draw_request_id;
 pub use request_id::parse_request_id;
 pub use resource::split as split_resource;
 pub use size::parse_size;

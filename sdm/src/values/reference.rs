@@ -1,4 +1,4 @@
-//! Names that users give, references to what exists (a name or an id), and paths on a host.
+//! Parses new names, references to existing objects (a name or an id), and paths on worker hosts.
 
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
@@ -6,10 +6,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use uuid::Uuid;
 
-/// Reads the name of something to be made; `option` says where it stood.
-///
-/// # Errors
-/// It is no name.
+/// Parses the name of a new object.
 pub fn parse_name(option: &str, text: &str) -> Result<Name, Refusal> {
     text.parse().map_err(|error| {
         Refusal::new(Class::Invalid, Reason::BadName, format!("{option}: {error}"))
@@ -17,10 +14,7 @@ pub fn parse_name(option: &str, text: &str) -> Result<Name, Refusal> {
     })
 }
 
-/// Reads a reference to something that exists: its name or its id.
-///
-/// # Errors
-/// It can be neither.
+/// Parses the name or id of an existing object.
 pub fn parse_reference(option: &str, text: &str) -> Result<String, Refusal> {
     match Uuid::try_parse(text) {
         Ok(id) => Ok(id.hyphenated().to_string()),
@@ -28,19 +22,17 @@ pub fn parse_reference(option: &str, text: &str) -> Result<String, Refusal> {
     }
 }
 
-/// Reads a path on a worker's host.
-///
-/// # Errors
-/// It is not absolute: it is the workers' path, and they share no current folder with this command.
+/// Parses a path on a worker's host. It must be absolute, because workers do not share this command's working
+/// directory.
 pub fn parse_absolute_path(option: &str, text: &str) -> Result<String, Refusal> {
     if text.starts_with('/') && !text.contains('\0') {
-        // One folder has one path: with a slash at its end it would be another text.
+        // Paths are compared as text, so trailing slashes are removed.
         let trimmed = text.trim_end_matches('/');
         return Ok(if trimmed.is_empty() { "/" } else { trimmed }.to_owned());
     }
     let message = format!("{option}: {text:?} is not an absolute path");
     Err(Refusal::new(Class::Invalid, Reason::BadPath, message)
-        .hint("give the path as the workers' hosts see it, from the root"))
+        .hint("pass the absolute path as it appears on the worker hosts"))
 }
 
 #[cfg(test)]

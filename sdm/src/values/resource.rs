@@ -1,26 +1,19 @@
-//! What a lock is on, as users write it: `KIND/NAME`, in some places with `:MODE` after it. A bare name is one of the
-//! user's own. Whatever reads as a slip - a kind that there is not, a mode that there is not - is refused: as part of a
-//! name of the user's own it would lock something that nobody else means.
+//! Parses lock resources: `KIND/NAME`, optionally followed by `:MODE`. A bare name means `user/NAME`. An unknown kind
+//! or mode is refused, because treating a typo as a user-defined name would lock the wrong resource.
 
 use sdm_proto::names::is_lock_name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// The kinds of resources.
 const KINDS: [&str; 4] = ["user", "disk", "domain", "name"];
 
-/// They, as a hint tells them.
-const KINDS_IN_WORDS: &str = "the kinds are user/NAME (names of your own; NAME alone is the same), disk/NAME, domain/NAME, \
-                              name/disk/NAME and name/domain/NAME";
+const KINDS_HINT: &str = "valid resources are user/NAME (a user-defined lock; NAME alone means the same), \
+    disk/NAME, domain/NAME, name/disk/NAME and name/domain/NAME";
 
-/// Modes in which a resource is locked.
 pub const MODES: [&str; 4] = ["X", "S", "IX", "IS"];
 
-/// Reads a resource, perhaps with its mode.
-///
-/// # Errors
-/// It names nothing that can be locked, or the mode is none; the hint has the right spelling.
+/// Splits a text into a resource and an optional mode.
 pub fn split(text: &str) -> Result<(String, Option<&'static str>), Refusal> {
     let (name, mode) = match text.rsplit_once(':') {
         Some((name, word)) => (name, Some(mode_of(text, name, word)?)),
@@ -34,22 +27,23 @@ fn mode_of(text: &str, name: &str, word: &str) -> Result<&'static str, Refusal> 
         return Ok(mode);
     }
     let meant = MODES.into_iter().find(|mode| mode.eq_ignore_ascii_case(word)).unwrap_or("S");
-    Err(bad(format!("{text:?}: {word:?} is no mode of a lock, and no name has a colon in it"))
-        .hint(format!("the modes are {}: {name}:{meant}, or for all that is named --mode {meant}", MODES.join(", "))))
+    Err(bad(format!("{text:?}: {word:?} is not a lock mode, and a name cannot contain a colon"))
+        .hint(format!("the modes are {}; use {name}:{meant}, or --mode {meant} for all resources", MODES.join(", "))))
 }
 
 fn resource_of(text: &str, name: &str) -> Result<String, Refusal> {
     let (kind, rest) = name.split_once('/').unwrap_or(("user", name));
     if rest.is_empty() || name.contains(':') {
-        return Err(bad(format!("{text:?} names nothing that can be locked")).hint(KINDS_IN_WORDS));
+        return Err(bad(format!("{text:?} is not a lockable resource")).hint(KINDS_HINT));
     }
     if !KINDS.contains(&kind) {
-        let own = if is_lock_name(name) { format!("; for a name of your own: user/{name}") } else { String::new() };
-        return Err(bad(format!("{text:?}: {kind:?} is no kind of resource")).hint(format!("{KINDS_IN_WORDS}{own}")));
+        let own =
+            if is_lock_name(name) { format!("; for a user-defined lock, use user/{name}") } else { String::new() };
+        return Err(bad(format!("{text:?}: {kind:?} is not a resource kind")).hint(format!("{KINDS_HINT}{own}")));
     }
     if kind == "user" && !is_lock_name(rest) {
-        return Err(bad(format!("{text:?} cannot be a name of your own"))
-            .hint("a name of your own has 1 to 200 letters, digits and ._@+-/"));
+        return Err(bad(format!("{text:?} is not a valid name for a user-defined lock"))
+            .hint("a lock name has 1 to 200 letters, digits or the characters ._@+-/"));
     }
     Ok(format!("{kind}/{rest}"))
 }
@@ -72,18 +66,14 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_is_told_with_the_right_spelling() {
+    fn a_typo_gets_a_hint_with_the_right_spelling() {
         let hint = |text: &str| {
             let refusal = split(text).unwrap_err();
             assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Invalid, "BAD_RESOURCE"), "{text}");
             assert!(refusal.message.as_str().contains(text), "{refusal}");
             refusal.hint
         };
-        assert!(
-            hint("user/z:s").as_str().contains("user/z:S, or for all that is named --mode S"),
-            "{}",
-            hint("user/z:s")
-        );
+        assert!(hint("user/z:s").as_str().contains("user/z:S, or --mode S for all resources"), "{}", hint("user/z:s"));
         assert!(hint("vm:7").as_str().contains("X, S, IX, IS"));
         assert!(hint("foo/z").as_str().contains("user/foo/z") && hint("foo/z").as_str().contains("domain/NAME"));
         assert!(hint("disks/web-01:X").as_str().contains("disk/NAME"));

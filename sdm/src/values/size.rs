@@ -1,5 +1,4 @@
-//! Sizes of disks: `10GiB`, `10G` (the same, as qemu-img reads it), `512M`, plain bytes. Suffixes are
-//! binary always, because disks come in powers of two and `G` must not mean two things.
+//! Parses sizes such as `10GiB`, `10G`, `512M` or plain bytes. All suffixes are binary, as in qemu-img.
 
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -7,23 +6,20 @@ use sdm_proto::refusal::Refusal;
 
 const SUFFIXES: &[(&str, u32)] = &[("", 0), ("B", 0), ("K", 10), ("M", 20), ("G", 30), ("T", 40), ("P", 50)];
 
-/// What may be written.
-const UNITS_HINT: &str = "a whole number of bytes, or with a unit of 1024: K, M, G, T or P (KiB, MiB ... are the same)";
+const UNITS_HINT: &str =
+    "use an integer number of bytes, or a binary unit: K, M, G, T or P (KiB, MiB and so on mean the same)";
 
 /// Largest size, in bytes: file offsets are signed 64-bit numbers.
 const SIZE_BYTES_MAX: u64 = i64::MAX as u64;
 
-/// Reads a size in bytes; `option` names it in the refusal.
-///
-/// # Errors
-/// The text is no size, is zero, or is larger than any file can be.
+/// Parses a size in bytes, which must be above zero and fit a file offset.
 pub fn parse_size(option: &str, text: &str) -> Result<u64, Refusal> {
     let bytes = bytes_of(text.trim()).ok_or_else(|| {
         let message = format!("{option}: {text:?} is not a size (examples: 40GiB, 40G, 42949672960)");
         Refusal::new(Class::Invalid, Reason::BadSize, message).hint(UNITS_HINT)
     })?;
     if bytes == 0 {
-        let message = format!("{option}: a size of zero makes no disk (examples: 40GiB, 40G, 42949672960)");
+        let message = format!("{option}: the size must be greater than zero (examples: 40GiB, 40G, 42949672960)");
         return Err(Refusal::new(Class::Invalid, Reason::BadSize, message).hint(UNITS_HINT));
     }
     Ok(bytes)
@@ -65,8 +61,8 @@ mod tests {
             assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Invalid, "BAD_SIZE"), "{text:?}");
         }
         assert_eq!(
-            parse_size("--size", "40GG").unwrap_err().message,
-            "--size: \"40GG\" is not a size (examples: 40GiB, 40G, 42949672960)".into()
+            parse_size("--size", "40GG").unwrap_err().message.as_str(),
+            "--size: \"40GG\" is not a size (examples: 40GiB, 40G, 42949672960)"
         );
     }
 

@@ -1,4 +1,4 @@
-//! An attachment as it is printed.
+//! Table and JSON forms of an attachment.
 
 use super::list::Row;
 use crate::output::or_dash;
@@ -8,19 +8,15 @@ use serde::Serialize;
 /// A host's right to use a disk.
 #[derive(Serialize)]
 pub struct AttachmentView {
-    /// Its id, and the fencing token of its grant.
+    /// The attachment's id, which is also its fencing token.
     pub token: String,
-    /// Id of the disk.
     pub disk_id: String,
-    /// The disk's name.
     pub disk: String,
-    /// Id of the host's worker.
     pub worker_id: String,
-    /// That worker's name.
     pub worker: String,
     /// read or write.
     pub access: String,
-    /// The client's session that it is for; null: until it is detached.
+    /// The owning client session; null for a persistent attachment.
     pub session_id: Option<String>,
     /// attached or unfenced.
     pub state: String,
@@ -28,22 +24,19 @@ pub struct AttachmentView {
     pub since_ms: u64,
     /// Cluster clock, milliseconds; null unless it is unfenced.
     pub unfenced_since_ms: Option<u64>,
-    /// What for.
     pub reason: String,
-    /// Who asked.
     pub by: String,
-    /// The transaction that gave it.
+    /// The transaction that granted the attachment.
     pub transaction_id: String,
-    /// The leaf's file as the host sees it.
+    /// The path of the leaf volume on the host.
     pub path: String,
     /// raw or qcow2: the host must not guess it.
     pub format: String,
-    /// The next command of whoever wants it to end.
+    /// The command that ends the attachment.
     pub hint: String,
 }
 
 impl AttachmentView {
-    /// A token as text.
     #[must_use]
     pub fn token_text(token: v1::Token) -> String {
         format!("{}-{}-{}", token.epoch, token.index, token.ordinal)
@@ -80,8 +73,8 @@ impl From<v1::Attachment> for AttachmentView {
 
 impl Row for AttachmentView {
     const HEADINGS: &'static [&'static str] =
-        &["DISK", "HOST", "ACCESS", "STATE", "OWNER", "TOKEN", "BY", "WHY", "FORMAT", "PATH"];
-    const FIRST: &'static str = "give a host the right to use a disk: sdm disk attach DISK --host WORKER";
+        &["DISK", "HOST", "ACCESS", "STATE", "OWNER", "TOKEN", "BY", "REASON", "FORMAT", "PATH"];
+    const EMPTY_TEXT: &'static str = "No attachments found. Attach a disk with: sdm disk attach DISK --host WORKER";
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -89,7 +82,7 @@ impl Row for AttachmentView {
             self.worker.clone(),
             self.access.clone(),
             self.state.clone(),
-            self.session_id.as_ref().map_or_else(|| "durable".to_owned(), |id| format!("session {id}")),
+            self.session_id.as_ref().map_or_else(|| "persistent".to_owned(), |id| format!("session {id}")),
             self.token.clone(),
             or_dash(&self.by),
             or_dash(&self.reason),

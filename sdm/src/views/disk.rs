@@ -1,4 +1,4 @@
-//! A disk and its volumes as they are printed.
+//! Table and JSON forms of a disk and its volumes.
 
 use super::AttachmentView;
 use super::SnapshotView;
@@ -13,46 +13,36 @@ use crate::output::or_dash;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
-/// One disk.
 #[derive(Serialize)]
 pub struct DiskView {
-    /// Its id for life.
     pub id: String,
-    /// Its name.
     pub name: String,
-    /// Id of the domain where it lies.
     pub domain_id: String,
-    /// That domain's name.
     pub domain: String,
-    /// The folder that holds its chain.
+    /// The directory that holds the disk's chain.
     pub placement_id: String,
     /// Format of the leaf: raw or qcow2.
     pub format: String,
     /// What a virtual machine sees, in bytes.
     pub virtual_size: u64,
-    /// Whether its volumes are on the storage as the catalog has them. What is not can only be deleted.
+    /// Whether all its volumes are legal.
     pub legal: bool,
     /// Root of the chain first.
     pub volumes: Vec<VolumeView>,
-    /// The transaction that made it.
     pub created_by: String,
-    /// Its folder on the storage.
     pub path: String,
-    /// What users wrote about it; may be empty.
     pub description: String,
-    /// Whether it is a template.
     pub template: bool,
-    /// When it was made, on the cluster's clock.
+    /// Cluster clock, milliseconds.
     pub created_ms: u64,
     /// Its own snapshots, oldest first.
     pub snapshots: Vec<SnapshotView>,
     /// Other disks that use volumes of its chain; at most 100.
     pub shares_with: Vec<ReferenceView>,
-    /// How many those are in all.
+    /// The total number of such disks.
     pub shares_with_count: u64,
-    /// Whether what oVirt would read about it is being rewritten.
+    /// Whether the disk's oVirt metadata is being rewritten.
     pub projection_pending: bool,
-    /// Hosts that have it.
     pub attachments: Vec<AttachmentView>,
 }
 
@@ -98,9 +88,9 @@ impl DiskView {
 
 impl Row for DiskView {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", "KIND", "DOMAIN", "FORMAT", ">SIZE", ">ON STORAGE", ">VOLUMES", "STATE", "ID"];
-    const FIRST: &'static str =
-        "make one: sdm disk create NAME --domain DOMAIN --size 40GiB; a template: sdm template make DISK NAME";
+        &["NAME", "KIND", "DOMAIN", "FORMAT", ">SIZE", ">ALLOCATED", ">VOLUMES", "STATE", "ID"];
+    const EMPTY_TEXT: &'static str = "No disks or templates found.\nCreate a disk with: sdm disk create NAME \
+        --domain DOMAIN --size 40GiB\nCreate a template with: sdm template make DISK NAME";
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -120,7 +110,7 @@ impl Row for DiskView {
 impl Report for DiskView {
     fn text(&self) -> String {
         let snapshots: Vec<_> = self.snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
-        let mut sharers: Vec<_> = self.shares_with.iter().map(ReferenceView::word).collect();
+        let mut sharers: Vec<_> = self.shares_with.iter().map(ReferenceView::label).collect();
         if self.shares_with_count > sharers.len() as u64 {
             sharers.push(format!("{} more", self.shares_with_count - sharers.len() as u64));
         }
@@ -140,7 +130,7 @@ impl Report for DiskView {
             ("snapshots", or_dash(&snapshots.join(", "))),
             ("shares with", or_dash(&sharers.join(", "))),
             ("attached to", or_dash(&hosts.join(", "))),
-            ("oVirt's view", if self.projection_pending { "being written" } else { "up to date" }.to_owned()),
+            ("oVirt metadata", if self.projection_pending { "being written" } else { "up to date" }.to_owned()),
             ("created by", format!("txn {}", self.created_by)),
         ];
         let mut table = Table::new(&[

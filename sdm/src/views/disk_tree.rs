@@ -1,4 +1,4 @@
-//! A disk's chain, layer on layer, as `sdm disk tree` prints it.
+//! Renders a disk's volume chain for `sdm disk tree`.
 
 use super::DiskView;
 use super::volume::VolumeView;
@@ -7,16 +7,15 @@ use crate::output::bytes_text;
 use serde::Serialize;
 use std::fmt::Write as _;
 
-/// Sharers that a line names.
+/// How many sharing disks a line lists by name.
 const NAMED_MAX: usize = 4;
 
-/// A disk whose text is its tree; its JSON is the disk.
+/// Prints as a tree in text, and as the disk in JSON.
 #[derive(Serialize)]
 #[serde(transparent)]
 pub struct DiskTree(DiskView);
 
 impl DiskTree {
-    /// Of this disk.
     #[must_use]
     pub fn of(disk: DiskView) -> Self {
         Self(disk)
@@ -41,7 +40,7 @@ impl Report for DiskTree {
 }
 
 fn layer(volume: &VolumeView, disk: &str) -> String {
-    // What another disk froze is no snapshot of this one, and of nobody once that disk is gone.
+    // A volume frozen by another disk is that disk's snapshot, not this one's.
     let what = match (&volume.snapshot, &volume.made_by) {
         (Some(name), Some(maker)) if maker.id != disk => match &maker.name {
             Some(owner) => format!("snapshot {name} of {owner}"),
@@ -51,7 +50,7 @@ fn layer(volume: &VolumeView, disk: &str) -> String {
         (None, _) => volume.role.clone(),
     };
     let mut line = format!(
-        "{}  {}  {what}  {} seen, {} on storage",
+        "{}  {}  {what}  virtual size {}, allocated {}",
         volume.id,
         volume.format,
         bytes_text(volume.virtual_size),
@@ -65,7 +64,7 @@ fn layer(volume: &VolumeView, disk: &str) -> String {
     }
     let others: Vec<_> = volume.users.iter().filter(|user| user.id != disk).collect();
     if !others.is_empty() {
-        let named: Vec<_> = others.iter().take(NAMED_MAX).map(|user| user.word()).collect();
+        let named: Vec<_> = others.iter().take(NAMED_MAX).map(|user| user.label()).collect();
         let all = usize::try_from(volume.users_count.saturating_sub(1)).unwrap_or(usize::MAX).max(others.len());
         let more = if all > named.len() { format!(" and {} more", all - named.len()) } else { String::new() };
         _ = write!(line, "  shared with {}{more}", named.join(", "));

@@ -1,4 +1,4 @@
-//! A storage domain as it is printed.
+//! Table and JSON forms of a storage domain.
 
 use super::list::Fields;
 use super::list::Row;
@@ -8,57 +8,47 @@ use crate::output::or_dash;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
-/// One storage domain.
 #[derive(Serialize)]
 pub struct DomainView {
-    /// Its id for life.
     pub id: String,
-    /// Its name.
     pub name: String,
     /// "file".
     pub r#type: String,
-    /// Where it lies on the workers' hosts.
     pub path: String,
     /// Whether the path need not be a mount point.
     pub local: bool,
     /// reachable or unreachable.
     pub state: String,
-    /// Why it is unreachable; empty otherwise.
+    /// Why the domain is unreachable; empty otherwise.
     pub state_reason: String,
-    /// Bytes of its file system; 0 while no worker has reported them.
+    /// Size of the file system; 0 until a worker reports it.
     pub total_bytes: u64,
-    /// Bytes free there; without a meaning while `total_bytes` is 0.
+    /// Meaningless while `total_bytes` is 0.
     pub free_bytes: u64,
-    /// How long ago these were reported, in milliseconds of the cluster's clock; null while that is not known.
+    /// Age of the two figures above; null if unknown.
     pub space_age_ms: Option<u64>,
-    /// Bytes promised to running jobs.
+    /// Bytes reserved for running jobs.
     pub reserved_bytes: u64,
-    /// How many disks lie in it.
     pub disks: u64,
-    /// Live workers that reach it.
+    /// Live workers that can access the domain.
     pub workers: Vec<String>,
-    /// Since when, by whom and why it is in maintenance; null otherwise.
+    /// Null unless the domain is in maintenance.
     pub maintenance: Option<MaintenanceView>,
-    /// Whether its name on the storage is being rewritten.
+    /// Whether the domain's oVirt metadata is being rewritten.
     pub projection_pending: bool,
-    /// The transaction that made it.
     pub created_by: String,
     /// How long its deleted disks can be restored, in milliseconds.
     pub retention_ms: u64,
-    /// Whether that was set for it, and is not the cluster's default.
+    /// Whether the retention overrides the cluster default.
     pub retention_is_own: bool,
 }
 
-/// Why a domain is in maintenance.
 #[derive(Serialize)]
 pub struct MaintenanceView {
     /// Cluster clock, milliseconds.
     pub since_ms: u64,
-    /// Who wanted it.
     pub by: String,
-    /// Why.
     pub reason: String,
-    /// The transaction.
     pub transaction_id: String,
 }
 
@@ -93,14 +83,14 @@ impl From<v1::Domain> for DomainView {
 }
 
 impl DomainView {
-    // A file system of no bytes is one of which nothing was reported.
+    // A size of 0 means that no worker has reported it.
     fn total_text(&self) -> String {
         if self.total_bytes == 0 { "-".to_owned() } else { bytes_text(self.total_bytes) }
     }
 
     fn retention_text(&self) -> String {
         let kept = if self.retention_ms == 0 { "none".to_owned() } else { age_text(self.retention_ms) };
-        format!("{kept}{}", if self.retention_is_own { "" } else { "   (the cluster's default)" })
+        format!("{kept}{}", if self.retention_is_own { "" } else { "   (cluster default)" })
     }
 
     fn why(&self) -> String {
@@ -110,10 +100,10 @@ impl DomainView {
         }
     }
 
-    /// How old the figures are: changes of less than 64 MiB or 1 % are not reported, and others after seconds.
+    /// The age of the space figures. Changes below 64 MiB or 1 % are not reported, and larger ones take seconds.
     fn age_text(&self) -> String {
         self.space_age_ms
-            .map_or(String::new(), |age| format!("   (reported {} ago; less than 64 MiB may differ)", age_text(age)))
+            .map_or(String::new(), |age| format!("   (reported {} ago; accurate to 64 MiB)", age_text(age)))
     }
 
     fn free_text(&self) -> String {
@@ -123,8 +113,8 @@ impl DomainView {
 
 impl Row for DomainView {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", "TYPE", "STATE", ">FREE", ">TOTAL", ">DISKS", "WORKERS", "PATH", "WHY"];
-    const FIRST: &'static str = "make one: sdm domain create NAME --path PATH";
+        &["NAME", "TYPE", "STATE", ">FREE", ">TOTAL", ">DISKS", "WORKERS", "PATH", "DETAILS"];
+    const EMPTY_TEXT: &'static str = "No storage domains found. Create one with: sdm domain create NAME --path PATH";
 
     fn cells(&self) -> Vec<String> {
         vec![

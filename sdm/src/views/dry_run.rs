@@ -1,4 +1,4 @@
-//! What a change would do, as `--dry-run` prints it.
+//! Text and JSON forms of the plan that `--dry-run` prints.
 
 use super::BlockerView;
 use super::list::fields_text;
@@ -9,34 +9,27 @@ use sdm_proto::wire::v1;
 use serde::Serialize;
 use std::fmt::Write as _;
 
-/// A plan that was not carried out.
 #[derive(Serialize)]
 pub struct DryRunView {
-    /// Always true, so that a script can tell it from the result of a change.
+    /// Always true, so that a script can add_field it from the result of a change.
     pub dry_run: bool,
-    /// The request in words.
     pub summary: String,
-    /// What it works on.
     pub objects: Vec<String>,
-    /// Its whole lock set.
     pub locks: Vec<PlannedLockView>,
-    /// What would be done on the storage, in order.
+    /// Storage operations, in order.
     pub steps: Vec<String>,
-    /// Folders that would be made.
+    /// Directories that would be created.
     pub placements: Vec<PlannedPlacementView>,
-    /// Bytes that would be reserved.
     pub reserved_bytes: u64,
-    /// Log entries that it costs when nothing goes wrong.
+    /// Log entries needed if nothing fails.
     pub log_entries: u32,
-    /// Whom it would wait for now.
+    /// What currently blocks the request.
     pub would_wait_for: Vec<BlockerView>,
-    /// What is allowed and may surprise.
     pub warnings: Vec<String>,
-    /// Log index of the state that was asked.
+    /// Log index of the state that the plan is based on.
     pub revision: u64,
 }
 
-/// One lock of a plan.
 #[derive(Serialize)]
 pub struct PlannedLockView {
     resource: String,
@@ -44,7 +37,6 @@ pub struct PlannedLockView {
     mode: String,
 }
 
-/// One folder of a plan.
 #[derive(Serialize)]
 pub struct PlannedPlacementView {
     domain_id: String,
@@ -81,30 +73,34 @@ impl From<v1::DryRun> for DryRunView {
 impl Report for DryRunView {
     fn text(&self) -> String {
         let mut fields = Vec::new();
-        let mut tell = |name: &'static str, lines: Vec<String>, none: &str| {
+        let mut add_field = |name: &'static str, lines: Vec<String>, none: &str| {
             let lines = if lines.is_empty() && !none.is_empty() { vec![none.to_owned()] } else { lines };
             for (at, line) in lines.into_iter().enumerate() {
                 fields.push((if at == 0 { name } else { "" }, line));
             }
         };
         let locks = self.locks.iter().map(|lock| format!("{} {}", lock.name, lock.mode)).collect();
-        tell("locks", locks, "none");
+        add_field("locks", locks, "none");
         let steps = self.steps.iter().enumerate().map(|(at, step)| format!("{}. {step}", at + 1)).collect();
-        tell("steps", steps, "none: the entry that begins it also ends it");
+        add_field("steps", steps, "none (metadata only)");
         for placement in &self.placements {
             let layers = placement.layers.iter().map(|layer| format!("in {}: {layer}", placement.domain)).collect();
-            tell("new", layers, "");
+            add_field("new", layers, "");
         }
-        tell("space", vec![format!("{} reserved", bytes_text(self.reserved_bytes))], "");
-        tell("log", vec![format!("{} entries", self.log_entries)], "");
+        add_field("space", vec![format!("{} reserved", bytes_text(self.reserved_bytes))], "");
+        add_field(
+            "log",
+            vec![format!("{} {}", self.log_entries, if self.log_entries == 1 { "entry" } else { "entries" })],
+            "",
+        );
         let blockers = self.would_wait_for.iter().map(|b| format!("{} {}: {}", b.kind, b.id, b.description)).collect();
-        tell("waits for", blockers, "nobody: it would start at once");
-        tell("warning", self.warnings.clone(), "");
+        add_field("waits for", blockers, "nothing (would start immediately)");
+        add_field("warning", self.warnings.clone(), "");
         let mut text = format!("plan: {}\n", one_line(&self.summary));
         for line in fields_text(&fields).lines() {
             _ = writeln!(text, "  {line}");
         }
-        text + "nothing was done\n"
+        text + "dry run: nothing was changed\n"
     }
 }
 
@@ -127,18 +123,18 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_ends_with_the_word_that_nothing_was_done() {
+    fn a_plan_says_that_nothing_was_changed() {
         let text = DryRunView::from(plan()).text();
         let expected = "plan: move disk web-01 from nfs1 to nfs2\n  \
             locks      domain/nfs1 IX\n             disk/web-01 X\n  \
             steps      1. copy\n             2. verify\n  \
             space      1.0 MiB reserved\n  log        2 entries\n  \
-            waits for  nobody: it would start at once\nnothing was done\n";
+            waits for  nothing (would start immediately)\ndry run: nothing was changed\n";
         assert_eq!(text, expected);
     }
 
     #[test]
-    fn whom_it_would_wait_for_is_named() {
+    fn blockers_are_listed() {
         let blocker = v1::Blocker { kind: "lock".into(), id: "7".into(), description: "held for 3 s".into() };
         let text = DryRunView::from(v1::DryRun { would_wait_for: vec![blocker], ..plan() }).text();
         assert!(text.contains("waits for  lock 7: held for 3 s\n"), "{text}");

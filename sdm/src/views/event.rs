@@ -1,4 +1,4 @@
-//! An event of the cluster as it is printed: a line of its own, so that events can be followed.
+//! Table and JSON forms of a cluster event. Each event is one line, so that events can be streamed.
 
 use super::list::Row;
 use crate::output::Report;
@@ -7,7 +7,6 @@ use crate::output::one_line;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
-/// One event.
 #[derive(Clone, Serialize)]
 pub struct ClusterEventView {
     /// Log index of the entry in which it happened.
@@ -16,20 +15,18 @@ pub struct ClusterEventView {
     pub ordinal: u32,
     /// Cluster clock, milliseconds.
     pub at_ms: u64,
-    /// What kind of thing: txn-finished, disk-made, worker-lost ...
+    /// For example txn-finished, disk-made or worker-lost.
     pub kind: String,
-    /// To what.
     pub object: String,
-    /// Whose doing; null when it is no transaction's.
+    /// Null if no transaction caused the event.
     pub transaction_id: Option<String>,
-    /// In words.
     pub text: String,
     #[serde(skip)]
     clock_ms: u64,
 }
 
 impl ClusterEventView {
-    /// As seen at this moment of the cluster's clock.
+    /// Ages are shown relative to `clock_ms`.
     #[must_use]
     pub fn new(event: v1::ClusterEvent, clock_ms: u64) -> Self {
         Self {
@@ -54,7 +51,8 @@ impl Report for ClusterEventView {
 }
 
 impl Row for ClusterEventView {
-    const HEADINGS: &'static [&'static str] = &[">INDEX", ">AT", "KIND", "OBJECT", "WHAT"];
+    const HEADINGS: &'static [&'static str] = &[">INDEX", ">TIME", "KIND", "OBJECT", "MESSAGE"];
+    const EMPTY_TEXT: &'static str = "No events found.";
 
     fn cells(&self) -> Vec<String> {
         vec![

@@ -1,5 +1,5 @@
-//! An explanation as it is printed: the thing in one line, the chain from it to whoever acts, what it waits for and
-//! what it blocks, the safe ways out with their commands, what is not safe, and what happened last.
+//! Text and JSON forms of `sdm explain`: an object's state, its owners, what it waits for and blocks, safe and unsafe
+//! actions, and recent events.
 
 use super::ClusterEventView;
 use crate::output::Report;
@@ -9,7 +9,6 @@ use sdm_proto::wire::v1;
 use serde::Serialize;
 use std::fmt::Write as _;
 
-/// What is known of one thing.
 #[derive(Serialize)]
 pub struct ExplanationView {
     kind: String,
@@ -21,13 +20,13 @@ pub struct ExplanationView {
     waits_for: Vec<LinkView>,
     blocks: Vec<LinkView>,
     facts: Vec<FactView>,
-    ways_out: Vec<WayOutView>,
+    ways_out: Vec<ActionView>,
     not_safe: Vec<String>,
     events: Vec<ClusterEventView>,
     clock_ms: u64,
 }
 
-/// One thing in relation to the one before.
+/// An object related to the one being explained.
 #[derive(Serialize)]
 struct LinkView {
     role: String,
@@ -47,7 +46,7 @@ struct FactView {
 }
 
 #[derive(Serialize)]
-struct WayOutView {
+struct ActionView {
     text: String,
     command: Option<String>,
 }
@@ -79,27 +78,27 @@ impl LinkView {
 }
 
 impl ExplanationView {
-    /// As seen at this moment of the cluster's clock.
+    /// Ages are shown relative to `clock_ms`.
     #[must_use]
-    pub fn new(told: v1::Explanation, clock_ms: u64) -> Self {
+    pub fn new(explanation: v1::Explanation, clock_ms: u64) -> Self {
         let links = |links: Vec<v1::ExplainedLink>| links.into_iter().map(LinkView::from).collect();
         Self {
-            kind: told.kind,
-            id: told.id,
-            name: told.name,
-            title: told.title,
-            state: told.state,
-            chain: links(told.chain),
-            waits_for: links(told.waits_for),
-            blocks: links(told.blocks),
-            facts: told.facts.into_iter().map(|fact| FactView { name: fact.name, value: fact.value }).collect(),
-            ways_out: told
+            kind: explanation.kind,
+            id: explanation.id,
+            name: explanation.name,
+            title: explanation.title,
+            state: explanation.state,
+            chain: links(explanation.chain),
+            waits_for: links(explanation.waits_for),
+            blocks: links(explanation.blocks),
+            facts: explanation.facts.into_iter().map(|fact| FactView { name: fact.name, value: fact.value }).collect(),
+            ways_out: explanation
                 .ways_out
                 .into_iter()
-                .map(|way| WayOutView { text: way.text, command: Some(way.command).filter(|text| !text.is_empty()) })
+                .map(|way| ActionView { text: way.text, command: Some(way.command).filter(|text| !text.is_empty()) })
                 .collect(),
-            not_safe: told.not_safe,
-            events: told.events.into_iter().map(|event| ClusterEventView::new(event, clock_ms)).collect(),
+            not_safe: explanation.not_safe,
+            events: explanation.events.into_iter().map(|event| ClusterEventView::new(event, clock_ms)).collect(),
             clock_ms,
         }
     }
@@ -107,7 +106,6 @@ impl ExplanationView {
 
 impl Report for ExplanationView {
     fn text(&self) -> String {
-        // Writing to a String cannot fail, here and below.
         let mut text = String::new();
         _ = writeln!(text, "{}  {}  {}", one_line(&self.name), one_line(&self.state), one_line(&self.title));
         for link in self.chain.iter().chain(&self.waits_for) {
@@ -122,7 +120,7 @@ impl Report for ExplanationView {
             _ = writeln!(text, " {:<12}  {rest}", if at == 0 { "blocks" } else { "" });
         }
         if !self.ways_out.is_empty() {
-            text.push_str(" safe ways out\n");
+            text.push_str(" safe actions\n");
         }
         for (at, way) in self.ways_out.iter().enumerate() {
             let command = way.command.as_ref().map(|command| format!("  -> {command}")).unwrap_or_default();
@@ -132,7 +130,7 @@ impl Report for ExplanationView {
             _ = writeln!(text, "   not safe: {}", one_line(not_safe));
         }
         if !self.events.is_empty() {
-            text.push_str(" last events\n");
+            text.push_str(" recent events\n");
         }
         for event in &self.events {
             text.push_str(&event.text());
@@ -146,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_reads_like_a_story_with_numbered_ways_out() {
+    fn a_lock_is_explained_with_numbered_actions() {
         let link = |role: &str, name: &str, state: &str, text: &str| v1::ExplainedLink {
             role: role.into(),
             name: name.into(),
@@ -155,7 +153,7 @@ mod tests {
             text: text.into(),
             ..Default::default()
         };
-        let told = v1::Explanation {
+        let explanation = v1::Explanation {
             name: "lock/812".into(),
             title: "X on disk/old, token 1-812-0".into(),
             state: "fencing".into(),
@@ -175,8 +173,8 @@ mod tests {
                         held for      txn/5512  running for 1m00s  merge, by alice\n \
                         at            worker/node-d  lost for 1m00s\n \
                         blocks        lock/815  waiting for 1m00s, position 1  move\n \
-                        safe ways out\n   1. it comes back\n   2. it is down  -> sdm worker confirm-down node-d\n   \
+                        safe actions\n   1. it comes back\n   2. it is down  -> sdm worker confirm-down node-d\n   \
                         not safe: lock break before that\n";
-        assert_eq!(ExplanationView::new(told, 61_000).text(), expected);
+        assert_eq!(ExplanationView::new(explanation, 61_000).text(), expected);
     }
 }

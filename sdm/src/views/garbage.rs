@@ -1,4 +1,4 @@
-//! Garbage as it is printed.
+//! Table and JSON forms of a garbage item.
 
 use super::list::Fields;
 use super::list::Row;
@@ -8,20 +8,17 @@ use crate::output::or_dash;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
-/// What lost its place in the catalog and waits for deletion.
+/// Files that the catalog no longer references and that await deletion.
 #[derive(Clone, Serialize)]
 pub struct GarbageView {
-    /// Its id.
     pub id: String,
-    /// Id of the domain where it lies.
     pub domain_id: String,
-    /// That domain's name.
     pub domain: String,
     /// closed-attempt, superseded, deleted, orphan.
     pub kind: String,
     /// Names on the storage that it covers.
     pub names: Vec<String>,
-    /// The transaction that left it.
+    /// The transaction that produced the garbage.
     pub transaction_id: String,
     /// Why it is garbage.
     pub evidence: String,
@@ -29,46 +26,38 @@ pub struct GarbageView {
     pub due_ms: u64,
     /// trash, held, waiting, due or deleting.
     pub state: String,
-    /// Who deletes it; null while nobody does.
+    /// The worker that is deleting the item, if any.
     pub worker: Option<String>,
-    /// How often it was tried.
     pub attempts: u32,
     /// Cluster clock, milliseconds; 0 when no retry is due.
     pub retry_at_ms: u64,
     /// Why the last try failed; empty otherwise.
     pub last_error: String,
-    /// Bytes that it occupies.
     pub bytes: u64,
     /// Token of the attempt that made the names.
     pub made_by: String,
     /// Cluster clock, milliseconds: since when it is garbage.
     pub since_ms: u64,
-    /// The deleted disk, where it is kept.
+    /// The deleted disk, if the item is trash.
     pub disk_id: Option<String>,
-    /// Its name.
     pub disk: Option<String>,
-    /// Whether it can still be put back.
+    /// Whether the disk can still be restored.
     pub restorable: bool,
-    /// Set while nothing may delete it.
+    /// A hold prevents deletion.
     pub hold: Option<HoldView>,
     /// Cluster clock, milliseconds, when its first deletion was assigned; 0 before. Known for disks.
     pub doomed_ms: u64,
-    /// To whom.
     pub doomed_worker: Option<String>,
-    /// What is in the way of its deletion; empty when nothing is.
+    /// What blocks the deletion; empty if nothing does.
     pub blocked_by: String,
     #[serde(skip)]
     clock_ms: u64,
 }
 
-/// That garbage is kept.
 #[derive(Clone, Serialize)]
 pub struct HoldView {
-    /// Why.
     pub reason: String,
-    /// Who said so.
     pub by: String,
-    /// In which transaction.
     pub transaction_id: String,
     /// Cluster clock, milliseconds.
     pub since_ms: u64,
@@ -111,7 +100,7 @@ impl From<v1::Garbage> for GarbageView {
 }
 
 impl GarbageView {
-    /// The same, with its times told against the cluster's clock.
+    /// Shows times relative to `clock_ms`.
     #[must_use]
     pub fn at(self, clock_ms: u64) -> Self {
         Self { clock_ms, ..self }
@@ -127,7 +116,7 @@ impl Fields for GarbageView {
             ("evidence", self.evidence.clone()),
             ("domain", or_dash(&self.domain)),
             ("names", self.names.join(" ")),
-            ("made by", format!("attempt {}", self.made_by)),
+            ("created by", format!("attempt {}", self.made_by)),
             ("transaction", self.transaction_id.clone()),
             ("bytes", bytes_text(self.bytes)),
             ("since", clock_text(self.since_ms, self.clock_ms)),
@@ -139,7 +128,7 @@ impl Fields for GarbageView {
         }
         if let Some(worker) = &self.doomed_worker {
             let when = clock_text(self.doomed_ms, self.clock_ms);
-            fields.push(("doomed", format!("its deletion was given to worker {worker} {when}")));
+            fields.push(("deletion", format!("assigned to worker {worker} {when}")));
         }
         if let Some(hold) = &self.hold {
             let since = clock_text(hold.since_ms, self.clock_ms);
@@ -147,8 +136,8 @@ impl Fields for GarbageView {
         }
         fields.extend([
             ("worker", or_dash(self.worker.as_deref().unwrap_or_default())),
-            ("tries", self.attempts.to_string()),
-            ("in the way", or_dash(&self.blocked_by)),
+            ("attempts", self.attempts.to_string()),
+            ("blocked by", or_dash(&self.blocked_by)),
             ("last error", or_dash(&self.last_error)),
         ]);
         fields
@@ -157,8 +146,8 @@ impl Fields for GarbageView {
 
 impl Row for GarbageView {
     const HEADINGS: &'static [&'static str] =
-        &["GARBAGE", "KIND", "STATE", "DOMAIN", ">BYTES", "WORKER", ">TRIES", "EVIDENCE", "LAST ERROR"];
-    const FIRST: &'static str = "what is deleted or superseded appears here until it is gone from the storage";
+        &["GARBAGE", "KIND", "STATE", "DOMAIN", ">BYTES", "WORKER", ">ATTEMPTS", "EVIDENCE", "LAST ERROR"];
+    const EMPTY_TEXT: &'static str = "No garbage found.";
 
     fn cells(&self) -> Vec<String> {
         vec![

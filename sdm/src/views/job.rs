@@ -1,4 +1,4 @@
-//! A job and its live progress as they are printed.
+//! Table and JSON forms of a job and its live progress.
 
 use super::list::Row;
 use crate::output::bytes_text;
@@ -10,44 +10,34 @@ use serde::Serialize;
 /// One job: the long, data-moving part of a transaction.
 #[derive(Serialize)]
 pub struct JobView {
-    /// Its id.
     pub id: String,
-    /// The transaction that it works for.
     pub transaction_id: String,
-    /// What kind.
     pub kind: String,
     /// unassigned, running, waiting for sender.
     pub state: String,
-    /// Who does it; null while unassigned.
+    /// Null while the job is unassigned.
     pub worker: Option<String>,
-    /// Who reads the source when it is pulled; null otherwise.
+    /// The worker that reads the source, if the data is pulled from another host.
     pub source_worker: Option<String>,
-    /// Number of the attempt.
     pub attempt: u32,
     /// Its fencing token.
     pub token: String,
-    /// Bytes to do.
     pub total_bytes: u64,
     /// Bytes that are durable.
     pub checkpoint_bytes: u64,
-    /// Bytes reserved for it.
     pub reserved_bytes: u64,
     /// Cluster clock, milliseconds; 0 when no retry is due.
     pub retry_at_ms: u64,
     /// Why the last attempt failed; empty otherwise.
     pub last_error: String,
-    /// Live, when the worker answered; null otherwise.
+    /// Null if the worker did not respond.
     pub progress: Option<ProgressView>,
-    /// The job in words.
     pub summary: String,
 }
 
-/// How far an attempt is right now.
 #[derive(Serialize)]
 pub struct ProgressView {
-    /// Bytes done.
     pub done_bytes: u64,
-    /// Bytes to do.
     pub total_bytes: u64,
     /// Bytes that are durable.
     pub checkpoint_bytes: u64,
@@ -55,7 +45,6 @@ pub struct ProgressView {
     pub bytes_per_second: u64,
     /// copy, verify, check, publish ...
     pub phase: String,
-    /// Number of the attempt.
     pub attempt: u32,
 }
 
@@ -91,8 +80,8 @@ impl From<v1::Job> for JobView {
 
 impl Row for JobView {
     const HEADINGS: &'static [&'static str] =
-        &["JOB", "STATE", ">DONE", ">OF", ">%", ">RATE", ">TRY", "WORKER", "WHAT", "LAST ERROR"];
-    const FIRST: &'static str = "data that is being moved appears here; what was done: sdm txn list";
+        &["JOB", "STATE", ">DONE", ">TOTAL", ">%", ">RATE", ">ATTEMPT", "WORKER", "SUMMARY", "LAST ERROR"];
+    const EMPTY_TEXT: &'static str = "No jobs are running. For finished operations, run: sdm txn list";
 
     fn cells(&self) -> Vec<String> {
         let done = self.progress.as_ref().map_or(self.checkpoint_bytes, |progress| progress.done_bytes);

@@ -1,30 +1,28 @@
-//! A complete list of one noun, and one of it with all its fields.
+//! Generic reports: a list printed as a table, and a single item printed as one field per line.
 
 use crate::output::Report;
 use crate::output::Table;
 use serde::Serialize;
 
-/// A noun that can stand in a table.
+/// An item that can be printed as a table row.
 pub trait Row: Serialize {
-    /// Headings; one with '>' in front stands over numbers.
+    /// A leading '>' marks a right-aligned column.
     const HEADINGS: &'static [&'static str];
-    /// What an empty list says besides that there is none: the command that makes the first.
-    const FIRST: &'static str = "";
-    /// Its line.
+    /// The text printed for an empty list.
+    const EMPTY_TEXT: &'static str = "No items found.";
     fn cells(&self) -> Vec<String>;
 }
 
-/// All items of a noun.
+/// The items of all pages of a listing.
 #[derive(Serialize)]
 pub struct List<T> {
-    /// They, over all pages.
     pub items: Vec<T>,
-    /// Log index of the view that the first page showed; later pages show that or a newer one.
+    /// Log index at which the first page was read; later pages may be newer.
     pub revision: u64,
 }
 
 impl<T> List<T> {
-    /// The same in the order of what `name` says.
+    /// Sorts the items by `name`.
     #[must_use]
     pub fn sorted_by(mut self, name: impl Fn(&T) -> &String) -> Self {
         self.items.sort_by(|a, b| name(a).cmp(name(b)));
@@ -35,7 +33,7 @@ impl<T> List<T> {
 impl<T: Row> Report for List<T> {
     fn text(&self) -> String {
         if self.items.is_empty() {
-            return if T::FIRST.is_empty() { "none\n".to_owned() } else { format!("none; {}\n", T::FIRST) };
+            return format!("{}\n", T::EMPTY_TEXT);
         }
         let mut table = Table::new(T::HEADINGS);
         for item in &self.items {
@@ -45,7 +43,7 @@ impl<T: Row> Report for List<T> {
     }
 }
 
-/// One item: as text its fields, each on a line.
+/// A single item, printed as one field per line.
 #[derive(Serialize)]
 #[serde(transparent)]
 pub struct Shown<T>(pub T);
@@ -56,13 +54,13 @@ impl<T: Fields> Report for Shown<T> {
     }
 }
 
-/// A noun that tells its fields one by one.
+/// An item that can be printed as labelled fields.
 pub trait Fields: Serialize {
-    /// Name and value, in the order to show them.
+    /// Labels and values, in display order.
     fn fields(&self) -> Vec<(&'static str, String)>;
 }
 
-/// Fields with their values lined up.
+/// Renders fields with their values aligned.
 pub fn fields_text(fields: &[(&'static str, String)]) -> String {
     let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let line = |(name, value): &(&'static str, String)| {

@@ -1,4 +1,4 @@
-//! A lock as it is printed.
+//! Table and JSON forms of a lock.
 
 use super::list::Fields;
 use super::list::Row;
@@ -14,53 +14,42 @@ pub struct LockView {
     pub id: String,
     /// Fencing token; null while it waits.
     pub token: Option<String>,
-    /// The whole set.
     pub resources: Vec<ResourceView>,
-    /// What users call these resources, in their order.
+    /// Display names of `resources`, in the same order.
     pub names: Vec<String>,
-    /// held, waiting, stale (nobody works for its transaction now) or fencing (a lost worker may still write).
+    /// held, waiting, stale (no worker is running its transaction) or fencing (a lost worker may still write).
     pub state: String,
     /// transaction or session.
     pub owner_kind: String,
-    /// Its id.
     pub owner_id: String,
-    /// The holder in words.
     pub holder: String,
     /// Epoch of the owner's session; null for a transaction's.
     pub session_epoch: Option<u64>,
     /// The transaction that runs under a session's lock; null when none does.
     pub under_transaction_id: Option<String>,
-    /// What for.
     pub why: String,
     /// Cluster clock, milliseconds.
     pub since_ms: u64,
-    /// Milliseconds since then.
     pub age_ms: u64,
     /// Cluster clock, milliseconds: when the wait ends; 0 when held.
     pub deadline_ms: u64,
-    /// What it waits for.
     pub blockers: Vec<BlockerView>,
-    /// Place among those that wait, from 1; 0 when held.
+    /// Position in the wait queue, from 1; 0 when held.
     pub wait_position: u32,
-    /// How many wait behind it.
+    /// Number of requests queued behind this one.
     pub waiters: u32,
 }
 
-/// One resource of a set.
 #[derive(Serialize)]
 pub struct ResourceView {
     resource: String,
     mode: String,
 }
 
-/// One thing in the way.
 #[derive(Clone, Serialize)]
 pub struct BlockerView {
-    /// What it is.
     pub kind: String,
-    /// Its id.
     pub id: String,
-    /// What it does there.
     pub description: String,
 }
 
@@ -98,11 +87,12 @@ impl From<v1::Lock> for LockView {
 
 impl Row for LockView {
     const HEADINGS: &'static [&'static str] =
-        &["LOCK", "STATE", "RESOURCES", "HOLDER", "WHY", ">SINCE", "TOKEN", ">PLACE", ">WAIT", "WAITS FOR"];
-    const FIRST: &'static str = "run a command under one of your own: sdm lock acquire NAME -- COMMAND";
+        &["LOCK", "STATE", "RESOURCES", "HOLDER", "REASON", ">AGE", "TOKEN", ">POSITION", ">WAITERS", "WAITS FOR"];
+    const EMPTY_TEXT: &'static str =
+        "No locks found. Run a command under a lock with: sdm lock acquire NAME -- COMMAND";
 
     fn cells(&self) -> Vec<String> {
-        let resources = self.resource_words();
+        let resources = self.resource_labels();
         let blockers: Vec<_> = self.blockers.iter().map(|b| format!("{} {}", b.kind, b.id)).collect();
         vec![
             self.id.clone(),
@@ -120,13 +110,13 @@ impl Row for LockView {
 }
 
 impl LockView {
-    /// Whether it is on this resource, by the name that users give it or by its id.
+    /// Whether the lock covers `resource`, given by name or by id.
     pub fn is_on(&self, resource: &str) -> bool {
         self.names.iter().chain(self.resources.iter().map(|locked| &locked.resource)).any(|own| own == resource)
     }
 
-    /// Each resource as users call it, with its mode.
-    fn resource_words(&self) -> Vec<String> {
+    /// Each resource as `NAME:MODE`.
+    fn resource_labels(&self) -> Vec<String> {
         let name = |(at, locked): (usize, &ResourceView)| {
             format!("{}:{}", self.names.get(at).unwrap_or(&locked.resource), locked.mode)
         };
@@ -139,16 +129,16 @@ impl Fields for LockView {
         let mut fields = vec![
             ("lock", self.id.clone()),
             ("state", format!("{} for {}", self.state, age_text(self.age_ms))),
-            ("resources", self.resource_words().join("  ")),
+            ("resources", self.resource_labels().join("  ")),
             ("holder", self.holder.clone()),
-            ("why", self.why.clone()),
+            ("reason", self.why.clone()),
             ("waiters", self.waiters.to_string()),
         ];
         let mut put = |name, value: Option<String>| fields.extend(value.map(|value| (name, value)));
         put("token", self.token.clone());
         put("session", self.session_epoch.map(|epoch| format!("{}/{epoch}", self.owner_id)));
-        put("under it", self.under_transaction_id.as_ref().map(|id| format!("transaction {id}")));
-        put("place", Some(self.wait_position).filter(|place| *place > 0).map(|place| place.to_string()));
+        put("used by", self.under_transaction_id.as_ref().map(|id| format!("transaction {id}")));
+        put("position", Some(self.wait_position).filter(|place| *place > 0).map(|place| place.to_string()));
         let blockers: Vec<_> =
             self.blockers.iter().map(|b| format!("{} {}: {}", b.kind, b.id, b.description)).collect();
         put("waits for", Some(blockers.join("; ")).filter(|text| !text.is_empty()));

@@ -1,4 +1,4 @@
-//! A member of the cluster as it is printed.
+//! Table and JSON forms of a cluster member.
 
 use super::list::Row;
 use crate::output::or_dash;
@@ -9,27 +9,23 @@ use std::fmt;
 /// One line of `sdm member list`, one object of `members` in `sdm status`.
 #[derive(Serialize)]
 pub struct MemberView {
-    /// Its name.
     pub name: String,
-    /// Its node id.
     pub id: u64,
-    /// Where it listens for others.
     pub address: String,
     /// leader, follower, learner, joining or announced.
     pub role: String,
-    /// Whether the answering member reaches it.
+    /// Whether the responding member can reach this member.
     pub reachable: bool,
     /// Log index that it has applied; 0 when unreachable.
     pub applied_index: u64,
     /// Entries behind.
     pub lag: u64,
-    /// Its release.
     pub version: String,
     /// Why it is unreachable; empty otherwise.
     pub error: String,
     /// Highest feature level that it supports; 0 when not known.
     pub feature_level_max: u32,
-    /// The last entry after which members compare their states; 0: none yet.
+    /// Log index of the last state hash that members compare; 0 if there is none yet.
     pub hash_index: u64,
     /// Hash of its state after that entry, in hex.
     pub state_hash: String,
@@ -56,7 +52,7 @@ impl From<v1::Member> for MemberView {
     }
 }
 
-/// The voters, and how many of them answer.
+/// Counts of all voters and of reachable voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Votes {
     voters: usize,
@@ -64,7 +60,6 @@ pub struct Votes {
 }
 
 impl Votes {
-    /// Of these members.
     #[must_use]
     pub fn of(members: &[MemberView]) -> Self {
         let voters = members.iter().filter(|member| matches!(member.role.as_str(), "leader" | "follower"));
@@ -72,7 +67,7 @@ impl Votes {
         Self { voters: voters.count(), reachable: reachable.count() }
     }
 
-    /// How many of those that answer may fail before there is no majority; None when there is none now.
+    /// How many more voters can fail before the quorum is lost; `None` if it is already lost.
     #[must_use]
     pub fn spare(self) -> Option<usize> {
         self.reachable.checked_sub(self.voters / 2 + 1)
@@ -87,7 +82,7 @@ impl fmt::Display for Votes {
 
 impl Row for MemberView {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", ">ID", "ADDRESS", "ROLE", "STATE", ">APPLIED", ">LAG", "VERSION", ">LEVEL", "WHY"];
+        &["NAME", ">ID", "ADDRESS", "ROLE", "STATE", ">APPLIED", ">LAG", "VERSION", ">LEVEL", "ERROR"];
 
     fn cells(&self) -> Vec<String> {
         let number = |value: u64| if self.reachable { value.to_string() } else { "-".to_owned() };

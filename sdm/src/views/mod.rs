@@ -1,6 +1,7 @@
-//! The nouns as they are printed: structs of our own, so that the JSON is a promise of the command
-//! line and not of the wire. Keys in snake_case, 64-bit values as numbers, bytes as hex, what is
-//! absent as null, no field ever omitted.
+//! The printed forms of API objects, one file per object type; `list` has the generic table and field layouts.
+//!
+//! The views are separate structs so that the CLI's JSON stays stable independently of the wire format. Keys are
+//! snake_case, 64-bit values are numbers, bytes are hex, absent values are null, and no field is omitted.
 
 mod attachment;
 mod disk;
@@ -42,8 +43,8 @@ pub use member::Votes;
 pub use snapshot::SnapshotView;
 pub use status::StatusView;
 pub use transaction::TransactionView;
-pub use transaction_detail::TransactionStory;
-pub use volume::VolumeStory;
+pub use transaction_detail::TransactionDetail;
+pub use volume::VolumeDetail;
 pub use worker::WorkerView;
 
 /// Bytes as lower-case hex.

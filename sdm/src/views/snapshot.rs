@@ -1,4 +1,4 @@
-//! A snapshot as it is printed.
+//! Table and JSON forms of a snapshot.
 
 use super::list::Fields;
 use super::list::Row;
@@ -9,25 +9,22 @@ use crate::output::utc_text;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
-/// One snapshot.
 #[derive(Serialize)]
 pub struct SnapshotView {
-    /// Of its volume.
+    /// The id of the snapshot's volume.
     pub id: String,
-    /// Unique among those of its disk.
+    /// Unique within the disk.
     pub name: String,
     description: String,
     disk_id: String,
-    /// Name of its disk.
     pub disk: String,
     created_ms: u64,
-    /// Milliseconds since 1970; 0 when it is not remembered any more.
+    /// Unix milliseconds; 0 if no longer known.
     created_unix_ms: u64,
-    /// The same in UTC, RFC 3339; null when it is not remembered any more.
+    /// The same time as RFC 3339 in UTC; null if no longer known.
     created_at: Option<String>,
     created_by: String,
     format: String,
-    /// What a guest saw, in bytes.
     pub virtual_size: u64,
     allocated_bytes: u64,
     legal: bool,
@@ -64,8 +61,8 @@ impl From<v1::Snapshot> for SnapshotView {
 
 impl Row for SnapshotView {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", "MADE", "FORMAT", ">SIZE", ">ALLOCATED", ">LAYERS", "STATE", ">SHARED BY", "DESCRIPTION", "ID"];
-    const FIRST: &'static str = "make one: sdm snapshot create DISK NAME";
+        &["NAME", "CREATED", "FORMAT", ">SIZE", ">ALLOCATED", ">LAYERS", "STATE", ">SHARED BY", "DESCRIPTION", "ID"];
+    const EMPTY_TEXT: &'static str = "No snapshots found. Create one with: sdm snapshot create DISK NAME";
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -85,14 +82,14 @@ impl Row for SnapshotView {
 
 impl Fields for SnapshotView {
     fn fields(&self) -> Vec<(&'static str, String)> {
-        let sharers: Vec<_> = self.shared_by.iter().map(ReferenceView::word).collect();
+        let sharers: Vec<_> = self.shared_by.iter().map(ReferenceView::label).collect();
         vec![
             ("name", self.name.clone()),
             ("id", self.id.clone()),
             ("disk", format!("{} ({})", self.disk, self.disk_id)),
             ("description", or_dash(&self.description)),
-            ("made at", or_dash(self.created_at.as_deref().unwrap_or_default())),
-            ("made by", format!("txn {}", self.created_by)),
+            ("created at", or_dash(self.created_at.as_deref().unwrap_or_default())),
+            ("created by", format!("txn {}", self.created_by)),
             ("format", self.format.clone()),
             ("size", format!("{} ({} bytes)", bytes_text(self.virtual_size), self.virtual_size)),
             ("allocated", bytes_text(self.allocated_bytes)),

@@ -1,4 +1,4 @@
-//! The cluster on one screen.
+//! Text and JSON forms of `sdm status`.
 
 use super::MemberView;
 use super::Votes;
@@ -13,42 +13,36 @@ use sdm_proto::wire::v1;
 use serde::Serialize;
 use std::fmt::Write as _;
 
-/// What `sdm status` prints.
 #[derive(Serialize)]
 pub struct StatusView {
-    /// Id of the cluster.
     pub cluster_id: String,
     /// Id of the pool; it outlives a restore.
     pub pool_id: String,
-    /// Rises with every restore.
+    /// Incremented by every restore.
     pub epoch: u64,
     /// Log index that the answering member has applied.
     pub revision: u64,
-    /// Feature level of the state.
     pub feature_level: u32,
     /// The cluster's clock in milliseconds.
     pub clock_ms: u64,
-    /// False: the answering member's own, perhaps old, view.
+    /// If false, the status is the responding member's local view and may be stale.
     pub has_quorum: bool,
     /// Name of the leader; null when none is known.
     pub leader: Option<String>,
-    /// Raft's term.
     pub term: u64,
     /// Name of the answering member.
     pub answered_by: String,
     /// ok, warn or error.
     pub health: &'static str,
-    /// All of them, unreachable ones too.
     pub members: Vec<MemberView>,
-    /// What is not as it should be.
+    /// The failed health checks.
     pub checks: Vec<CheckView>,
-    /// How many there are of each.
     pub counts: CountsView,
     /// Hash of the answering member's state at this revision, in hex.
     pub state_hash: String,
 }
 
-/// One thing that is not as it should be.
+/// A failed health check.
 #[derive(Serialize)]
 pub struct CheckView {
     code: String,
@@ -57,7 +51,6 @@ pub struct CheckView {
     hint: String,
 }
 
-/// How many there are of each.
 #[derive(Serialize, Default)]
 pub struct CountsView {
     domains: u64,
@@ -141,7 +134,7 @@ fn health_of(status: &v1::GetStatusResponse) -> &'static str {
 }
 
 impl StatusView {
-    /// How `--check` ends.
+    /// The exit code for `--check`.
     #[must_use]
     pub fn check(&self) -> ExitCode {
         match self.health {
@@ -155,17 +148,19 @@ impl StatusView {
         let mut text = String::new();
         if !self.has_quorum {
             let from = &self.answered_by;
-            // Writing to a String cannot fail, here and below.
-            _ = writeln!(text, "NO QUORUM: this is what {from} knew last; nothing can be changed now");
+            _ = writeln!(text, "NO QUORUM: showing the last state known to {from}; no changes are possible");
         }
         let Self { cluster_id, revision, feature_level, epoch, .. } = self;
         _ = writeln!(
             text,
             "cluster   {cluster_id}   revision {revision}   epoch {epoch}   feature level {feature_level}"
         );
-        let checks = match self.checks.len() {
-            0 => "no check failed".to_owned(),
-            n => format!("{n} failed"),
+        let errors = self.checks.iter().filter(|check| check.severity == "error").count() as u64;
+        let checks = match (errors, self.checks.len() as u64 - errors) {
+            (0, 0) => "all checks passed".to_owned(),
+            (0, warnings) => plural(warnings, "warning"),
+            (errors, 0) => plural(errors, "error"),
+            (errors, warnings) => format!("{}, {}", plural(errors, "error"), plural(warnings, "warning")),
         };
         _ = writeln!(text, "health    {}   {checks}", self.health.to_ascii_uppercase());
         for check in &self.checks {

@@ -1,4 +1,4 @@
-//! The JSON of every noun holds every field of its message, also where a field is zero or empty.
+//! Checks that each view's JSON has every field of its API message, even if zero or empty, and checks the status text.
 
 use super::*;
 use prost::Message;

@@ -1,4 +1,4 @@
-//! A transaction as it is printed in lists and in JSON.
+//! Table and JSON forms of a transaction.
 
 use super::AttachmentView;
 use super::BlockerView;
@@ -9,50 +9,40 @@ use crate::output::utc_text;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
-/// One transaction.
 #[derive(Clone, Serialize)]
 pub struct TransactionView {
     /// Its id: the id of the request that began it.
     pub id: String,
     /// domain-create, disk-move ...
     pub kind: String,
-    /// The request in words.
     pub summary: String,
-    /// Who asked.
     pub initiator: String,
-    /// Why, as the user said.
+    /// The reason given by the user.
     pub reason: String,
     /// waiting, running, committed, aborted or refused.
     pub phase: String,
     /// Why it is in that phase.
     pub phase_reason: String,
-    /// Cluster clock, milliseconds; 0 when none, as with the following three.
+    /// Cluster clock, milliseconds; 0 if unset, as are `finished_ms`, `deadline_ms` and `retry_at_ms`.
     pub began_ms: u64,
     /// Wall clock of the member that took the request, milliseconds since 1970; 0 when not known.
     pub began_unix_ms: u64,
     /// The same in UTC, RFC 3339 to seconds; null when not known.
     pub began_at: Option<String>,
-    /// When it ended.
     pub finished_ms: u64,
-    /// Until when it may go on.
     pub deadline_ms: u64,
-    /// When it is tried again.
     pub retry_at_ms: u64,
     /// What failed last; empty otherwise.
     pub last_error: String,
-    /// What it works on.
     pub objects: Vec<String>,
-    /// Its locks.
     pub locks: Vec<String>,
-    /// The current attempt.
     pub attempt: Option<AttemptView>,
-    /// How many there were.
     pub attempts: u32,
     /// Set when it was refused or aborted.
     pub refusal: Option<RefusalView>,
     /// Set when it committed.
     pub outcome: Option<OutcomeView>,
-    /// Where the bytes go or come from, while they can.
+    /// The endpoint of an import or export stream, while it is open.
     pub transfer: Option<TransferView>,
     /// What happened, oldest first; empty in lists.
     pub history: Vec<EventView>,
@@ -60,13 +50,13 @@ pub struct TransactionView {
     pub revision: u64,
     /// The job that moves its data; null when none.
     pub job_id: Option<String>,
-    /// Who has to act next, until when, and what then; null once it has its outcome.
+    /// Who must act next, and by when; null once the transaction has finished.
     pub standing: Option<StandingView>,
-    /// The client's token under which it was begun; null when it has locks of its own.
+    /// The token of the client lock that it runs under; null if it takes its own locks.
     pub under_token: Option<String>,
 }
 
-/// Where an open transaction stands.
+/// The current state and next action of an open transaction.
 #[derive(Clone, Serialize)]
 pub struct StandingView {
     /// waiting_for_locks, unassigned, retrying, waiting_for_peer, running or fencing.
@@ -82,7 +72,7 @@ pub struct StandingView {
     waits_for: Vec<BlockerView>,
     /// What would end this state.
     pub awaits: String,
-    /// What happens at its deadline is in `at_deadline`; these are for whoever does not want to wait.
+    /// Commands that an operator can run instead of waiting for the deadline.
     pub next_commands: Vec<String>,
 }
 
@@ -106,8 +96,8 @@ impl From<v1::Standing> for StandingView {
 }
 
 impl StandingView {
-    /// Who has to act, and what comes by itself.
-    pub(super) fn words(&self) -> String {
+    /// The state, owner and attempt in one line.
+    pub(super) fn summary(&self) -> String {
         let who = match (self.owner_kind.as_str(), self.owner.as_str()) {
             ("nobody", _) | (_, "") => self.owner_kind.clone(),
             (kind, owner) => format!("{kind} {owner}"),
@@ -133,40 +123,31 @@ pub struct AttemptView {
     pub(super) total_bytes: u64,
 }
 
-/// Why it was refused or aborted.
 #[derive(Clone, Serialize)]
 pub struct RefusalView {
     pub(super) class: String,
-    /// In a word.
     pub reason: String,
-    /// In words.
     pub message: String,
     pub(super) hint: String,
     pub(super) blockers: Vec<BlockerView>,
 }
 
-/// What it made.
 #[derive(Clone, Serialize)]
 pub struct OutcomeView {
-    /// The domain; null when it made none, as with the following ones.
+    /// This and the other ids are null if they do not apply.
     pub domain_id: Option<String>,
-    /// The disk.
     pub disk_id: Option<String>,
-    /// Its placement.
     pub placement_id: Option<String>,
-    /// Its volumes.
     pub volume_ids: Vec<String>,
-    /// Bytes that were written.
     pub bytes: u64,
-    /// BLAKE3 of them.
     pub blake3: Option<String>,
-    /// Token of the attachment that it gave or took.
+    /// Token of the attachment that was granted or removed.
     pub attachment: Option<String>,
-    /// The worker whose standing it changed.
+    /// The worker whose state changed.
     pub worker_id: Option<String>,
-    /// The trash out of which a disk that it deleted can be put back.
+    /// The trash item from which a deleted disk can be restored.
     pub trash_id: Option<String>,
-    /// For how long after it; 0: it cannot.
+    /// How long the disk can be restored; 0 if it cannot.
     pub kept_ms: u64,
 }
 
@@ -179,14 +160,11 @@ pub struct TransferView {
     volume_id: String,
 }
 
-/// One thing that happened.
 #[derive(Clone, Serialize)]
 pub struct EventView {
     /// Cluster clock, milliseconds.
     pub at_ms: u64,
-    /// Log index.
     pub index: u64,
-    /// In words.
     pub text: String,
 }
 
@@ -286,30 +264,31 @@ impl From<v1::Event> for EventView {
 }
 
 impl TransactionView {
-    /// The request in words; of one that was refused before it had any, what it would have worked on.
+    /// The summary, or the objects if the request was refused before it got a summary.
     pub(super) fn what(&self) -> String {
         if self.summary.is_empty() { or_dash(&self.objects.join(" ")) } else { self.summary.clone() }
     }
 }
 
 impl TransactionView {
-    /// How a result names the transaction that it is of.
+    /// The suffix that names the transaction in a result line.
     #[must_use]
     pub fn mark(&self) -> String {
         format!("   txn {}", self.id)
     }
 
-    /// What a command says that did not wait for the end.
+    /// The message of a command that did not wait; `None` if the transaction has committed.
     #[must_use]
     pub fn unfinished(&self) -> Option<String> {
         let is_open = self.phase != "committed";
-        is_open.then(|| format!("transaction {} is {}; look: sdm txn show {0}\n", self.id, self.phase))
+        is_open.then(|| format!("transaction {} is {}; check it with: sdm txn show {0}\n", self.id, self.phase))
     }
 }
 
 impl Row for TransactionView {
-    const HEADINGS: &'static [&'static str] = &["TXN", "KIND", "BEGAN", "PHASE", "WHAT", "BY", "REASON", "WHY"];
-    const FIRST: &'static str = "every change appears here; anything at all: sdm status";
+    const HEADINGS: &'static [&'static str] =
+        &["TXN", "KIND", "STARTED", "PHASE", "SUMMARY", "BY", "REASON", "DETAILS"];
+    const EMPTY_TEXT: &'static str = "No transactions found.";
 
     fn cells(&self) -> Vec<String> {
         let why = match &self.refusal {

@@ -1,4 +1,4 @@
-//! One transaction told from its beginning: what `sdm txn show` prints.
+//! Renders a transaction's details and history for `sdm txn show`.
 
 use super::TransactionView;
 use super::list::fields_text;
@@ -11,10 +11,8 @@ use crate::output::or_dash;
 use serde::Serialize;
 use std::fmt::Write as _;
 
-/// A transaction with its history and the clock of that view.
 #[derive(Serialize)]
-pub struct TransactionStory {
-    /// All of it.
+pub struct TransactionDetail {
     #[serde(flatten)]
     pub transaction: TransactionView,
     /// The cluster's clock in milliseconds, for ages.
@@ -23,15 +21,15 @@ pub struct TransactionStory {
 
 type Field = (&'static str, String);
 
-impl TransactionStory {
+impl TransactionDetail {
     fn header(&self) -> Vec<Field> {
         let txn = &self.transaction;
         let mut fields = vec![
             ("txn", txn.id.clone()),
-            ("what", format!("{}   ({})", txn.what(), txn.kind)),
+            ("summary", format!("{}   ({})", txn.what(), txn.kind)),
             ("phase", format!("{}   {}", txn.phase, txn.phase_reason)),
-            ("asked by", or_dash(&txn.initiator)),
-            ("began", self.began()),
+            ("initiator", or_dash(&txn.initiator)),
+            ("started", self.began()),
         ];
         let mut put = |name, value: String| {
             if !value.is_empty() {
@@ -44,14 +42,14 @@ impl TransactionStory {
             put("ended", format!("{}   after {took}", clock_text(txn.finished_ms, self.clock_ms)));
         } else {
             if let Some(standing) = &txn.standing {
-                put("stands", standing.words());
+                put("status", standing.summary());
                 put("awaits", standing.awaits.clone());
             }
             if txn.deadline_ms > 0 {
                 put("deadline", clock_text(txn.deadline_ms, self.clock_ms));
             }
             if txn.retry_at_ms > 0 {
-                put("next try", clock_text(txn.retry_at_ms, self.clock_ms));
+                put("next retry", clock_text(txn.retry_at_ms, self.clock_ms));
             }
         }
         put("objects", txn.objects.join("  "));
@@ -60,8 +58,8 @@ impl TransactionStory {
         put("attempt", self.attempt());
         put("last error", txn.last_error.clone());
         put(
-            "under",
-            txn.under_token.as_ref().map(|token| format!("the client's lock with token {token}")).unwrap_or_default(),
+            "runs under",
+            txn.under_token.as_ref().map(|token| format!("client lock with token {token}")).unwrap_or_default(),
         );
         put("next", txn.standing.as_ref().map(|standing| standing.next_commands.join("   ")).unwrap_or_default());
         put("result", self.outcome());
@@ -78,9 +76,10 @@ impl TransactionStory {
 
     fn attempt(&self) -> String {
         let Some(attempt) = &self.transaction.attempt else { return String::new() };
-        let source = attempt.source_worker.as_ref().map(|source| format!(", pulls from {source}")).unwrap_or_default();
+        let source =
+            attempt.source_worker.as_ref().map(|source| format!(", reading from {source}")).unwrap_or_default();
         let durable = if attempt.total_bytes > 0 {
-            format!(", {} of {} durable", bytes_text(attempt.checkpoint_bytes), bytes_text(attempt.total_bytes))
+            format!(", {} of {} copied", bytes_text(attempt.checkpoint_bytes), bytes_text(attempt.total_bytes))
         } else {
             String::new()
         };
@@ -106,12 +105,11 @@ impl TransactionStory {
     }
 }
 
-impl Report for TransactionStory {
+impl Report for TransactionDetail {
     fn text(&self) -> String {
         let txn = &self.transaction;
         let mut text = fields_text(&self.header());
         if let Some(refusal) = &txn.refusal {
-            // Writing to a String cannot fail, here and below.
             let (message, reason) = (one_line(&refusal.message), one_line(&refusal.reason));
             _ = writeln!(text, "{:<10}  {message}   [{reason}]", one_line(&txn.phase));
             for blocker in &refusal.blockers {

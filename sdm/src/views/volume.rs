@@ -1,4 +1,4 @@
-//! A volume as it is printed: in its disk's table, and alone with each place where it lies.
+//! Table and JSON forms of a volume, within its disk or alone with all its locations.
 
 use super::list::fields_text;
 use crate::output::Report;
@@ -9,7 +9,6 @@ use crate::output::or_dash;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
-/// One volume of a disk.
 #[derive(Serialize)]
 pub struct VolumeView {
     pub(super) id: String,
@@ -24,22 +23,21 @@ pub struct VolumeView {
     pub(super) preallocated: bool,
     /// leaf, internal or shared.
     pub(super) role: String,
-    /// Name of the snapshot that it is.
+    /// The snapshot's name, if the volume is a snapshot.
     pub(super) snapshot: Option<String>,
     pub(super) made_by: Option<ReferenceView>,
     /// Disks that use it; at most 100.
     pub(super) users: Vec<ReferenceView>,
     pub(super) users_count: u64,
-    /// Who said that it may not be used, when and why; null while it may.
+    /// Who marked the volume illegal, when and why; null if it is legal.
     pub(super) illegal_because: Option<String>,
 }
 
-/// A disk in a word.
+/// A reference to a disk.
 #[derive(Serialize)]
 pub struct ReferenceView {
-    /// Its id.
     pub id: String,
-    /// Its name; null when it is gone.
+    /// Null if the disk was deleted.
     pub name: Option<String>,
 }
 
@@ -50,17 +48,17 @@ impl From<v1::DiskReference> for ReferenceView {
 }
 
 impl ReferenceView {
-    pub(super) fn word(&self) -> String {
-        self.name.clone().unwrap_or_else(|| format!("{} (gone)", self.id))
+    pub(super) fn label(&self) -> String {
+        self.name.clone().unwrap_or_else(|| format!("{} (deleted)", self.id))
     }
 }
 
 impl VolumeView {
-    fn standing(&self) -> String {
+    fn legality(&self) -> String {
         match (self.legal, &self.illegal_because) {
             (true, _) => "legal".to_owned(),
-            (false, None) => "illegal: it may not be used".to_owned(),
-            (false, Some(why)) => format!("illegal: it may not be used ({})", one_line(why)),
+            (false, None) => "illegal (cannot be used)".to_owned(),
+            (false, Some(why)) => format!("illegal (cannot be used): {}", one_line(why)),
         }
     }
 }
@@ -92,15 +90,14 @@ impl From<v1::Volume> for VolumeView {
     }
 }
 
-/// A volume alone.
+/// A volume with every location that holds it.
 #[derive(Serialize)]
-pub struct VolumeStory {
+pub struct VolumeDetail {
     volume: VolumeView,
     places: Vec<PlaceView>,
     revision: u64,
 }
 
-/// One place of a volume.
 #[derive(Serialize)]
 struct PlaceView {
     disk: Option<ReferenceView>,
@@ -111,8 +108,7 @@ struct PlaceView {
     projection_pending: bool,
 }
 
-impl VolumeStory {
-    /// What a member answered.
+impl VolumeDetail {
     #[must_use]
     pub fn of(volume: v1::Volume, places: Vec<v1::VolumePlace>, revision: u64) -> Self {
         let place = |place: v1::VolumePlace| PlaceView {
@@ -127,27 +123,27 @@ impl VolumeStory {
     }
 }
 
-impl Report for VolumeStory {
+impl Report for VolumeDetail {
     fn text(&self) -> String {
         let volume = &self.volume;
         let fields = [
             ("volume", volume.id.clone()),
-            ("state", volume.standing()),
+            ("state", volume.legality()),
             ("role", volume.role.clone()),
             ("snapshot", or_dash(volume.snapshot.as_deref().unwrap_or_default())),
             ("format", format!("{}{}", volume.format, if volume.preallocated { ", preallocated" } else { "" })),
             ("size", format!("{} ({} bytes)", bytes_text(volume.virtual_size), volume.virtual_size)),
             (
                 "file",
-                format!("{} long, {} allocated", bytes_text(volume.file_size), bytes_text(volume.allocated_bytes)),
+                format!("length {}, allocated {}", bytes_text(volume.file_size), bytes_text(volume.allocated_bytes)),
             ),
             ("parent", or_dash(volume.parent_id.as_deref().unwrap_or_default())),
-            ("made by", volume.made_by.as_ref().map_or_else(|| "-".to_owned(), ReferenceView::word)),
+            ("created by", volume.made_by.as_ref().map_or_else(|| "-".to_owned(), ReferenceView::label)),
             ("blake3", or_dash(volume.blake3.as_deref().unwrap_or_default())),
         ];
-        let mut table = Table::new(&["DISK", "DOMAIN", "OVIRT'S VIEW", "PATH"]);
+        let mut table = Table::new(&["DISK", "DOMAIN", "OVIRT METADATA", "PATH"]);
         for place in &self.places {
-            let disk = place.disk.as_ref().map_or_else(|| "-".to_owned(), ReferenceView::word);
+            let disk = place.disk.as_ref().map_or_else(|| "-".to_owned(), ReferenceView::label);
             let view = if place.projection_pending { "being written" } else { "up to date" };
             table.row([disk, place.domain.clone(), view.to_owned(), place.path.clone()]);
         }

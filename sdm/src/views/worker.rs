@@ -1,4 +1,4 @@
-//! A worker as it is printed.
+//! Table and JSON forms of a worker.
 
 use super::AttachmentView;
 use super::list::Fields;
@@ -7,51 +7,40 @@ use crate::output::or_dash;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
-/// One worker.
 #[derive(Serialize)]
 pub struct WorkerView {
-    /// Its identity.
     pub id: String,
-    /// Its name: a label.
     pub name: String,
-    /// Where others reach it.
     pub address: String,
     /// live or lost.
     pub state: String,
-    /// Its machine.
     pub machine_id: String,
-    /// That machine's boot.
     pub boot_id: String,
-    /// Path prefixes that it is for.
+    /// Path prefixes that the worker may access.
     pub reach: Vec<String>,
-    /// Each domain, and whether it reaches it.
+    /// Each domain, and whether the worker can access it.
     pub domains: Vec<WorkerDomainView>,
-    /// How much it has to do.
     pub assignments: u64,
-    /// Its session.
     pub session_id: String,
     /// Cluster clock, milliseconds: since when it is live or lost.
     pub since_ms: u64,
-    /// Its release.
     pub version: String,
-    /// Since when, by whom and why it gets no new work; null unless it is drained.
-    pub draining: Option<StandingView>,
-    /// That its host was confirmed down, as of the session that it lost; null otherwise.
-    pub confirmed_down: Option<StandingView>,
-    /// Transactions for which it may still write in place although it is lost.
+    /// Null unless the worker is drained.
+    pub draining: Option<OperatorNoteView>,
+    /// Set if an operator confirmed that the host of the lost session is down.
+    pub confirmed_down: Option<OperatorNoteView>,
+    /// Transactions for which the lost worker may still write in place.
     pub fencing_transactions: Vec<String>,
     /// Disks that its host has attached; at most 100.
     pub attachments: Vec<AttachmentView>,
 }
 
-/// What an operator said about a worker.
+/// Who changed a worker's state, when and why.
 #[derive(Serialize)]
-pub struct StandingView {
+pub struct OperatorNoteView {
     /// Cluster clock, milliseconds.
     pub since_ms: u64,
-    /// Who said it.
     pub by: String,
-    /// Why.
     pub reason: String,
 }
 
@@ -81,8 +70,12 @@ impl From<v1::Worker> for WorkerView {
             session_id: worker.session_id,
             since_ms: worker.since_ms,
             version: worker.version,
-            draining: worker.draining.map(|at| StandingView { since_ms: at.since_ms, by: at.by, reason: at.reason }),
-            confirmed_down: worker.confirmed_down.map(|at| StandingView {
+            draining: worker.draining.map(|at| OperatorNoteView {
+                since_ms: at.since_ms,
+                by: at.by,
+                reason: at.reason,
+            }),
+            confirmed_down: worker.confirmed_down.map(|at| OperatorNoteView {
                 since_ms: at.at_ms,
                 by: at.by,
                 reason: at.reason,
@@ -107,11 +100,11 @@ impl From<v1::WorkerDomain> for WorkerDomainView {
 }
 
 impl WorkerView {
-    /// Its state, and what was said about that.
+    /// The state, with the operator's drain or confirm-down note.
     #[must_use]
-    pub fn state_words(&self) -> String {
+    pub fn state_text(&self) -> String {
         let said =
-            |what: &str, at: &StandingView| format!("{}, {what} by {}: {}", self.state, at.by, or_dash(&at.reason));
+            |what: &str, at: &OperatorNoteView| format!("{}, {what} by {}: {}", self.state, at.by, or_dash(&at.reason));
         match (&self.confirmed_down, &self.draining) {
             (Some(down), _) => said("confirmed down", down),
             (None, Some(draining)) => said("drained", draining),
@@ -125,8 +118,8 @@ impl Fields for WorkerView {
         let mut fields = vec![
             ("name", self.name.clone()),
             ("id", self.id.clone()),
-            ("state", self.state_words()),
-            ("session", format!("{}   (what `sdm worker confirm-down` asks for)", or_dash(&self.session_id))),
+            ("state", self.state_text()),
+            ("session", format!("{}   (needed by `sdm worker confirm-down`)", or_dash(&self.session_id))),
             ("address", self.address.clone()),
             ("machine", format!("{}   boot {}", self.machine_id, self.boot_id)),
             ("prefixes", or_dash(&self.reach.join(", "))),
@@ -134,11 +127,11 @@ impl Fields for WorkerView {
             ("version", or_dash(&self.version)),
         ];
         for domain in &self.domains {
-            let state = if domain.reachable { "reached" } else { domain.error.as_str() };
+            let state = if domain.reachable { "reachable" } else { domain.error.as_str() };
             fields.push(("domain", format!("{}   {state}", domain.domain)));
         }
         for txn in &self.fencing_transactions {
-            fields.push(("unfenced", format!("transaction {txn}: it may still write in place")));
+            fields.push(("unfenced", format!("transaction {txn}: the worker may still write in place")));
         }
         for at in &self.attachments {
             fields.push(("attached", format!("disk {}   {}   {}   {}", at.disk, at.access, at.state, at.path)));
@@ -149,8 +142,8 @@ impl Fields for WorkerView {
 
 impl Row for WorkerView {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", "STATE", "ADDRESS", ">ASSIGNMENTS", "REACHES", "DOES NOT REACH", "PREFIXES", "VERSION"];
-    const FIRST: &'static str = "start one on each host with storage: `sdm worker`";
+        &["NAME", "STATE", "ADDRESS", ">ASSIGNMENTS", "DOMAINS", "UNREACHABLE", "PREFIXES", "VERSION"];
+    const EMPTY_TEXT: &'static str = "No workers found. Run `sdm worker` on each host that has storage.";
 
     fn cells(&self) -> Vec<String> {
         let names = |reachable: bool| {

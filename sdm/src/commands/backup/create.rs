@@ -1,5 +1,5 @@
-//! `sdm backup create`: takes the stream of whichever member answers, and names the file only once
-//! it was read back and found whole.
+//! `sdm backup create`: streams a backup from any member, and gives the file its final name only after reading it back
+//! and verifying it.
 
 use super::file::checked;
 use crate::context::Context;
@@ -21,33 +21,31 @@ use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How long the member may say nothing: it may be busy, or gone.
+/// Longest wait for the next message of the stream.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Its options.
 #[derive(Args, Debug)]
 pub struct CreateBackup {
-    /// The file to write
+    /// Backup file to write
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Replace FILE if it is there
+    /// Overwrite FILE if it exists
     #[arg(long)]
     force: bool,
 }
 
-/// What it prints.
 #[derive(Serialize)]
 struct CreatedBackup {
     file: String,
     cluster_id: String,
     pool_id: String,
     epoch: u64,
-    /// The last entry in it.
+    /// Index of the last log entry in the backup.
     index: u64,
     feature_level: u32,
     state_hash: String,
     bytes: u64,
-    /// BLAKE3 of all bytes of the file before its last 32.
+    /// BLAKE3 of the file, excluding its last 32 bytes.
     blake3: String,
     member: String,
 }
@@ -68,10 +66,6 @@ impl Report for CreatedBackup {
 }
 
 impl CreateBackup {
-    /// Does it.
-    ///
-    /// # Errors
-    /// No member answers, the file exists or cannot be written, or the stream breaks.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let mut file = BackupFile::create(&self.file, self.force, &context.parts)?;
         let mut progress = Progress::begin("backup", context.printer.format);
@@ -80,12 +74,12 @@ impl CreateBackup {
         let mut bytes = 0_u64;
         let end = loop {
             let Ok(message) = tokio::time::timeout(SILENCE_MAX, stream.message()).await else {
-                return Err(interrupted(format!("nothing came for {} s", SILENCE_MAX.as_secs())));
+                return Err(interrupted(format!("no data received for {} s", SILENCE_MAX.as_secs())));
             };
             match message.map_err(|status| Failure::from(from_status(&status)))?.and_then(|message| message.message) {
                 Some(Message::Piece(piece)) => {
                     bytes += piece.len() as u64;
-                    // Blocks shortly: pieces are small, and nothing else is to be done meanwhile.
+                    // Blocking is acceptable: pieces are small, and no other task is waiting.
                     tokio::task::block_in_place(|| file.append(&piece))?;
                     progress.state(&bytes_text(bytes));
                 }
@@ -95,11 +89,14 @@ impl CreateBackup {
         };
         progress.end();
         tokio::task::block_in_place(|| file.sync())?;
-        // Read back as a restore would: what cannot be read is no backup.
+        // Read the file back as a restore would, so that an unreadable backup is never published.
         let backup = checked(file.part().to_owned()).await?;
         let same = backup.bytes == end.bytes && backup.blake3.as_slice() == end.blake3.as_ref();
         if !same || bytes != end.bytes {
-            return Err(interrupted(format!("{bytes} of {} bytes arrived, or not the same", end.bytes)));
+            return Err(interrupted(format!(
+                "the received data is incomplete or corrupt ({bytes} of {} bytes)",
+                end.bytes
+            )));
         }
         tokio::task::block_in_place(|| file.publish())?;
         context.printer.print(&CreatedBackup {
@@ -118,7 +115,7 @@ impl CreateBackup {
 }
 
 fn interrupted(why: String) -> Failure {
-    Refusal::new(Class::Unavailable, Reason::BackupInterrupted, format!("the backup did not arrive whole: {why}"))
-        .hint("no file was left behind; repeat it")
+    Refusal::new(Class::Unavailable, Reason::BackupInterrupted, format!("the backup transfer failed: {why}"))
+        .hint("no file was written; retry the command")
         .into()
 }

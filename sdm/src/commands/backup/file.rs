@@ -1,4 +1,4 @@
-//! `sdm backup verify` and `sdm backup restore`: what can be done with a backup's file alone.
+//! `sdm backup verify` and `sdm backup restore`, which need only the backup file and no cluster.
 
 use crate::commands::common::data_dir::folder_class;
 use crate::context::Begun;
@@ -29,40 +29,37 @@ use std::path::Path;
 use std::path::PathBuf;
 use uuid::Uuid;
 
-/// Options of `verify`.
 #[derive(Args, Debug)]
 pub struct VerifyBackup {
-    /// The backup
+    /// Backup file
     #[arg(value_name = "FILE")]
     file: PathBuf,
 }
 
-/// Options of `restore`.
 #[derive(Args, Debug)]
 pub struct RestoreBackup {
-    /// The backup
+    /// Backup file
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Folder of the new member; empty, or made if it is missing
+    /// Data directory of the new member; must be empty or missing
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Name of the new member [default: that of the member that wrote the backup]
+    /// Name of the new member [default: the name of the member that wrote the backup]
     #[arg(long)]
     name: Option<String>,
-    /// Address that others will reach it at, HOST:PORT: what it will listen on or advertise [default: that of the member
-    /// that wrote the backup]
+    /// HOST:PORT at which other hosts will reach the new member [default: the address of the member that wrote the
+    /// backup]
     #[arg(long, visible_alias = "listen", value_name = "ADDR")]
     advertise: Option<String>,
 }
 
-/// What `verify` prints.
 #[derive(Serialize)]
 struct VerifiedBackup {
     file: String,
     cluster_id: String,
     pool_id: String,
     epoch: u64,
-    /// The last entry in it.
+    /// Index of the last log entry in the backup.
     index: u64,
     feature_level: u32,
     state_hash: String,
@@ -71,9 +68,9 @@ struct VerifiedBackup {
     created: String,
     member: String,
     sdm_version: String,
-    /// Members of the cluster then.
+    /// The members at the time of the backup.
     members: Vec<String>,
-    /// Rows of each table.
+    /// Row count of each table.
     tables: BTreeMap<&'static str, u64>,
 }
 
@@ -81,8 +78,8 @@ impl Report for VerifiedBackup {
     fn text(&self) -> String {
         let tables = self.tables.iter().map(|(table, rows)| format!("  {table:<14}{rows:>10}\n")).collect::<String>();
         format!(
-            "{} is whole: {}\ncluster {}  pool {}  epoch {}\nup to entry {}  feature level {}\nwritten {} by member {} \
-             (sdm {})\nmembers then: {}\nstate {}\nblake3 {}\n{tables}",
+            "{} is valid: {}\ncluster {}  pool {}  epoch {}\nup to entry {}  feature level {}\nwritten {} by member {} \
+             (sdm {})\nmembers at that time: {}\nstate {}\nblake3 {}\n{tables}",
             self.file,
             bytes_text(self.bytes),
             self.cluster_id,
@@ -100,19 +97,16 @@ impl Report for VerifiedBackup {
     }
 }
 
-/// What `restore` prints.
 #[derive(Serialize)]
 struct RestoredCluster {
     data_dir: String,
     name: String,
     address: String,
-    /// Of the new cluster.
     cluster_id: String,
     pool_id: String,
     epoch: u64,
-    /// The last entry of the backup.
+    /// Index of the last log entry in the backup.
     index: u64,
-    /// Of the cluster that made the backup.
     backup_cluster_id: String,
     suspended: bool,
 }
@@ -121,48 +115,50 @@ impl Report for RestoredCluster {
     fn text(&self) -> String {
         let Self { data_dir, name, address, cluster_id, index, backup_cluster_id, epoch, .. } = self;
         format!(
-            "{data_dir} holds member {name} of the new cluster {cluster_id} (epoch {epoch}), restored from cluster \
-             {backup_cluster_id} up to entry {index}. It is suspended.\nnext (every member and worker of the old cluster \
-             stays stopped):\n  sdm coordinator --data-dir {data_dir} --name \
-             {name} --listen {address}\n  on each host the worker's usual command with --coordinators {address} --readmit {cluster_id}\n  sdm --endpoints {address} backup reconcile --dry-run\n  \
-             sdm --endpoints {address} backup reconcile\n  sdm --endpoints {address} backup reconcile --release\n"
+            "{data_dir} now holds member {name} of the new cluster {cluster_id} (epoch {epoch}), restored \
+                 from cluster {backup_cluster_id} up to entry {index}. The cluster is suspended.\nnext (keep all \
+                 members and workers of the old cluster stopped):\n  sdm coordinator --data-dir {data_dir} \
+                 --name {name} --listen {address}\n  on each host, start the worker as usual, with \
+                 --coordinators {address} --readmit {cluster_id}\n  sdm --endpoints {address} backup reconcile \
+                 --dry-run\n  sdm --endpoints {address} backup reconcile\n  sdm --endpoints {address} backup \
+                 reconcile --release\n"
         )
     }
 }
 
-/// Reads a backup and checks all of it.
+/// Reads and verifies a whole backup file.
 pub(super) async fn checked(file: PathBuf) -> Result<Backup, Failure> {
     let reading = file.clone();
     match tokio::task::spawn_blocking(move || check_backup(&reading)).await {
         Ok(checked) => checked.map_err(|error| unusable(&file, &error)),
-        Err(panic) => Err(Failure::new(Class::Internal, Reason::Defect, format!("reading the backup ended: {panic}"))),
+        Err(panic) => Err(Failure::new(Class::Internal, Reason::Defect, format!("reading the backup failed: {panic}"))),
     }
 }
 
 fn unusable(file: &Path, error: &BackupError) -> Failure {
     let message = format!("{}: {error}", file.display());
     let (class, reason, hint) = match error {
-        BackupError::Foreign => (Class::Invalid, "NOT_A_BACKUP", "give a file that `sdm backup create` wrote"),
+        BackupError::Foreign => (Class::Invalid, Reason::NotABackup, "pass a file written by `sdm backup create`"),
         BackupError::Newer(_) => {
-            (Class::Unsupported, "BACKUP_NEWER", "use the version of sdm that wrote it, or a newer one")
+            (Class::Unsupported, Reason::BackupNewer, "use the version of sdm that wrote the backup, or a newer one")
         }
-        BackupError::Truncated(_) | BackupError::Damaged(_) => {
-            (Class::Aborted, "BACKUP_DAMAGED", "use another copy of it, or an earlier backup; nothing was changed")
-        }
+        BackupError::Truncated(_) | BackupError::Damaged(_) => (
+            Class::Aborted,
+            Reason::BackupDamaged,
+            "nothing was changed; use another copy of this backup, or an earlier backup",
+        ),
         BackupError::Io(source) => match source.kind() {
-            io::ErrorKind::NotFound => (Class::NotFound, "FILE_NOT_FOUND", "check the path"),
-            io::ErrorKind::PermissionDenied => (Class::Denied, "FILE_NOT_READABLE", "check its owner and mode"),
-            _ => (Class::Precondition, "FILE_NOT_READABLE", "check the file and its disk"),
+            io::ErrorKind::NotFound => (Class::NotFound, Reason::FileNotFound, "check the path"),
+            io::ErrorKind::PermissionDenied => {
+                (Class::Denied, Reason::FileNotReadable, "check the file's owner and permissions")
+            }
+            _ => (Class::Precondition, Reason::FileNotReadable, "check the file and its disk"),
         },
     };
     Refusal::new(class, reason, message).hint(hint).into()
 }
 
 impl VerifyBackup {
-    /// Does it.
-    ///
-    /// # Errors
-    /// It is no backup, is damaged, or of a newer version.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let backup = checked(self.file.clone()).await?;
         let header = backup.header;
@@ -186,18 +182,14 @@ impl VerifyBackup {
 }
 
 impl RestoreBackup {
-    /// Does it.
-    ///
-    /// # Errors
-    /// The backup cannot be used, or the folder is not empty or not writable.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let named = self.name.as_deref().map(|name| parse_name("--name", name)).transpose()?;
-        let told = self.advertise.as_deref().map(|address| reachable("--advertise", address)).transpose()?;
+        let advertised = self.advertise.as_deref().map(|address| reachable("--advertise", address)).transpose()?;
         let backup = checked(self.file.clone()).await?;
         let writer = backup.state.members.values().find(|member| member.name.as_str() == backup.header.member);
         let name =
             named.or_else(|| writer.map(|writer| writer.name.clone())).ok_or_else(|| unknown_writer("--name"))?;
-        let address = match told {
+        let address = match advertised {
             Some(address) => address,
             None => writer.map(|writer| writer.address.clone()).ok_or_else(|| unknown_writer("--advertise"))?,
         };
@@ -225,27 +217,27 @@ impl RestoreBackup {
     }
 }
 
-/// The member that wrote the backup is none of those in it: it was taken out meanwhile.
+/// The member that wrote the backup had been removed, so the backup does not list it.
 fn unknown_writer(option: &str) -> Refusal {
-    let message = format!("the backup does not say where the member that wrote it was: {option} is needed");
+    let message = format!("{option} is required: the backup does not list the member that wrote it");
     Refusal::new(Class::Invalid, Reason::Usage, message)
-        .hint("give --name NAME and --advertise HOST:PORT of the new member")
+        .hint("pass --name NAME and --advertise HOST:PORT for the new member")
 }
 
 fn random_uuid() -> Uuid {
     uuid::Builder::from_random_bytes(rand::random()).into_uuid()
 }
 
-/// An address that others can be told.
+/// Parses an address that other hosts can connect to.
 fn reachable(option: &str, text: &str) -> Result<String, Failure> {
     let address = parse_address(option, text)?;
     let (host, port) = address.rsplit_once(':').unwrap_or((&address, ""));
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let anywhere = host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_unspecified());
     if anywhere || port == "0" {
-        let message = format!("{option}: {address} names no place that others can reach");
+        let message = format!("{option}: other hosts cannot connect to {address}");
         return Err(Refusal::new(Class::Invalid, Reason::BadAddress, message)
-            .hint("give HOST:PORT as others reach it")
+            .hint("pass the HOST:PORT at which other hosts reach this member")
             .into());
     }
     Ok(address)
@@ -255,13 +247,13 @@ fn not_restored(error: &RestoreError) -> Failure {
     let (class, reason, hint) = match error {
         RestoreError::NotEmpty { .. } => (
             Class::Precondition,
-            "FOLDER_NOT_EMPTY",
-            "give a new or an empty folder; an old member's folder is not written over",
+            Reason::FolderNotEmpty,
+            "pass a new or empty directory; an existing data directory is never overwritten",
         ),
         RestoreError::List { .. } | RestoreError::Folder(_) => {
-            (folder_class(error), "FOLDER_UNUSABLE", "check the path")
+            (folder_class(error), Reason::FolderUnusable, "check the path")
         }
-        RestoreError::Seed(_) => (folder_class(error), "NOT_RESTORED", "remove that folder, and repeat"),
+        RestoreError::Seed(_) => (folder_class(error), Reason::NotRestored, "remove the directory and retry"),
     };
     Refusal::new(class, reason, error.to_string()).hint(hint).into()
 }

@@ -1,5 +1,7 @@
-//! `sdm backup`: the cluster's state in a file, a new cluster out of such a file, and the way of that
-//! cluster to its storage.
+//! `sdm backup`: backs up and restores the cluster's state.
+//!
+//! - `create` writes a backup; `file` verifies or restores one offline.
+//! - `reconcile` takes over the storage after a restore; `recovery_view` prints its per-disk results.
 
 mod create;
 mod file;
@@ -11,29 +13,24 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use clap::Subcommand;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum BackupCommand {
-    /// Write the cluster's state to FILE, as of now
+    /// Write a backup of the cluster's state to a file
     ///
-    /// It holds the catalog, not the disks' bytes.
+    /// The backup contains the catalog, not the data of the disks.
     Create(create::CreateBackup),
-    /// Read FILE from end to end and say what it holds; needs no cluster
+    /// Verify a backup file and summarize its contents (offline)
     Verify(file::VerifyBackup),
-    /// Make the first member of a new cluster out of FILE; needs no cluster
+    /// Create the first member of a new cluster from a backup file (offline)
     ///
-    /// The new cluster has an id of its own and touches no storage until `sdm backup reconcile` was
-    /// run in it and the operator released it.
+    /// The new cluster has its own id and starts suspended. It does not touch the storage until you run `sdm backup
+    /// reconcile` and then release it.
     Restore(file::RestoreBackup),
-    /// In a restored cluster: read and take over the storage, then release the cluster
+    /// Compare a restored cluster with its storage, take over the domains, and release the cluster
     Reconcile(reconcile::ReconcileCluster),
 }
 
 impl BackupCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Create(command) => command.run(context).await,

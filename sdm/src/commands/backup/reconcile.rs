@@ -1,5 +1,5 @@
-//! `sdm backup reconcile`: shows what the storage of a restored cluster holds against its catalog,
-//! takes the domains over, adopts disks that are newer than the backup, and ends the suspension when the operator says so.
+//! `sdm backup reconcile`: compares the storage of a restored cluster with its catalog, takes over the domains, adopts
+//! disks that are newer than the backup, and ends the suspension on `--release`.
 
 use super::recovery_view::RecoveryView;
 use crate::context::Begun;
@@ -20,22 +20,21 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::reconcile_response::Message;
 use serde::Serialize;
 
-/// Its options.
 #[derive(Args, Debug)]
 pub struct ReconcileCluster {
-    /// Read and report only; change nothing
+    /// Report the differences without changing anything
     #[arg(long, conflicts_with = "release")]
     dry_run: bool,
-    /// End the suspension; every domain must have been read and adopted before
+    /// End the suspension; every domain must have been adopted first
     #[arg(long)]
     release: bool,
-    /// With --release: leave this domain out; it stays unreachable until it is adopted
+    /// With --release, skip this domain; it stays unreachable until it is adopted
     #[arg(long, value_name = "DOMAIN", requires = "release", value_delimiter = ',')]
     without: Vec<String>,
-    /// Take domains from this cluster too: it is gone for good
+    /// Also take over domains owned by this cluster, which must be permanently gone
     #[arg(long, value_name = "CLUSTER_ID", conflicts_with = "release", value_delimiter = ',')]
     take_from: Vec<String>,
-    /// Adopt this placement for a disk that has several; the others are kept as held garbage
+    /// Adopt this placement for a disk that has several; the others become held garbage
     #[arg(long, value_name = "PLACEMENT", conflicts_with = "release", value_delimiter = ',')]
     adopt: Vec<String>,
 }
@@ -96,7 +95,6 @@ impl From<v1::DomainReading> for DomainView {
     }
 }
 
-/// What it prints.
 #[derive(Serialize)]
 struct Reconciled {
     dry_run: bool,
@@ -120,7 +118,7 @@ impl Report for Reconciled {
             ">GARBAGE",
             ">DOT NAMES",
             ">OTHERS",
-            "FOUND WITH CLUSTER",
+            "OWNER CLUSTER",
             ">EPOCH",
         ]);
         for domain in &self.domains {
@@ -164,7 +162,6 @@ impl Report for Reconciled {
     }
 }
 
-/// What `--release` prints.
 #[derive(Serialize)]
 struct Released {
     suspended: bool,
@@ -174,27 +171,25 @@ struct Released {
 
 impl Report for Released {
     fn text(&self) -> String {
-        let next = "its workers reach the domains again within seconds: sdm domain list";
-        format!("released: the cluster works in epoch {}; {next}\n", self.epoch)
+        let next = "the workers regain access to the domains within seconds; check with: sdm domain list";
+        format!("released: the cluster is active in epoch {}; {next}\n", self.epoch)
     }
 }
 
-/// The refusal that names the domains which failed; None when none did.
-fn trouble(domains: &[DomainView], dry_run: bool) -> Option<Refusal> {
+/// Returns a refusal that lists the failed domains, if there are any.
+fn domain_failure(domains: &[DomainView], dry_run: bool) -> Option<Refusal> {
     let failed: Vec<&DomainView> = domains.iter().filter(|domain| domain.state == "failed").collect();
     let first = failed.first()?;
     let could = if dry_run { "read" } else { "taken over" };
     let message = format!("{} of {} could not be {could}", failed.len(), plural(domains.len() as u64, "domain"));
-    let refusal = Refusal::new(Class::Precondition, &first.reason, message).hint(first.hint.clone());
+    let refusal = Refusal::new(Class::Precondition, Reason::Aborted, message).hint(first.hint.clone());
+    // The member's code is passed on unchanged, even if this release does not know it.
+    let refusal = Refusal { reason: first.reason.clone(), ..refusal };
     let blocked = |refusal: Refusal, domain: &&DomainView| refusal.blocker("domain", &domain.name, &domain.message);
     Some(failed.iter().fold(refusal, blocked))
 }
 
 impl ReconcileCluster {
-    /// Does it.
-    ///
-    /// # Errors
-    /// The cluster was not restored; no member answers; a domain could not be read or taken.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         if self.release {
             return self.release(context).await;
@@ -222,20 +217,19 @@ impl ReconcileCluster {
                 None => {
                     let message = "the member ended the reconciliation early";
                     return Err(Refusal::new(Class::Unavailable, Reason::ReconciliationCut, message)
-                        .hint("repeat it: it goes on where it was")
+                        .hint("retry the command; it resumes where it stopped")
                         .into());
                 }
             }
         };
         domains.sort_by(|a, b| a.name.cmp(&b.name));
         disks.sort_by(|a, b| a.name.cmp(&b.name));
-        let trouble =
-            trouble(&domains, self.dry_run).or_else(|| disks.iter().find_map(|disk| disk.refusal_of(&self.adopt)));
-        // A dry run that read something tells that, and that it is not all; else what could not be done is
-        // the answer.
-        let told = self.dry_run && domains.iter().any(|domain| domain.state != "failed");
-        let exit = match trouble {
-            Some(refusal) if !told => {
+        let failure = domain_failure(&domains, self.dry_run)
+            .or_else(|| disks.iter().find_map(|disk| disk.refusal_of(&self.adopt)));
+        // A dry run that read at least one domain prints its report with a warning. Any other failure is an error.
+        let has_report = self.dry_run && domains.iter().any(|domain| domain.state != "failed");
+        let exit = match failure {
+            Some(refusal) if !has_report => {
                 // A later run does not list these again.
                 for disk in disks.iter().filter(|disk| disk.is_adopted()) {
                     context.printer.warn(disk.text().trim_end(), "this stays in effect despite the error below");

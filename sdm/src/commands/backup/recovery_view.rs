@@ -87,7 +87,7 @@ impl RecoveryView {
         self.state == "adopted"
     }
 
-    /// The refusal for a placement that the operator chose and that was not adopted.
+    /// Returns a refusal if the operator chose this placement and it was not adopted.
     pub(super) fn refusal_of(&self, chosen: &[String]) -> Option<Refusal> {
         let is_chosen = chosen.iter().any(|id| id.eq_ignore_ascii_case(&self.placement_id));
         (is_chosen && self.state == "failed")

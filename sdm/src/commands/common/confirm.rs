@@ -1,4 +1,4 @@
-//! What cannot be undone is asked once more: typed at a terminal, or said beforehand with `--yes`.
+//! Confirmation of destructive commands: the user types the object's name at a terminal, or passes `--yes`.
 
 use crate::output::Failure;
 use sdm_proto::reason::Reason;
@@ -8,20 +8,16 @@ use std::io::BufRead;
 use std::io::IsTerminal;
 use std::io::Write;
 
-/// Whether the user says so beforehand.
 #[derive(clap::Args, Debug, Clone, Default)]
-pub struct Confirmed {
-    /// Do not ask: for scripts
+pub struct Confirmation {
+    /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
 }
 
-impl Confirmed {
-    /// Has the user type the name of what is about to go, unless it was confirmed beforehand.
-    ///
-    /// # Errors
-    /// The name was not typed, or there is nobody to ask.
-    pub fn require(&self, what: &str, name: &str) -> Result<(), Failure> {
+impl Confirmation {
+    /// Asks the user to type `name`, unless `--yes` was given. `action` is a verb phrase such as "remove worker h1".
+    pub fn require(&self, action: &str, name: &str) -> Result<(), Failure> {
         if self.yes {
             return Ok(());
         }
@@ -29,20 +25,21 @@ impl Confirmed {
             return Err(Refusal::new(
                 Class::Invalid,
                 Reason::ConfirmationNeeded,
-                format!("{what}: nobody can be asked"),
+                format!("refusing to {action} without confirmation: stdin is not a terminal"),
             )
-            .hint("say --yes")
+            .hint("pass --yes to confirm")
             .into());
         }
         let mut typed = String::new();
         let mut stderr = std::io::stderr();
-        // A terminal that cannot be written to answers nothing either.
-        _ = write!(stderr, "{what}; type its name to go on: ").and_then(|()| stderr.flush());
+        // If the terminal is gone, the read below returns nothing and the command is refused.
+        _ = write!(stderr, "This will {action}. Type its name to confirm: ").and_then(|()| stderr.flush());
         _ = std::io::stdin().lock().read_line(&mut typed);
         if typed.trim() == name {
             return Ok(());
         }
-        Err(Failure::new(Class::Invalid, Reason::NotConfirmed, "that is not its name: nothing was done"))
+        let message = format!("refusing to {action}: the name did not match; nothing was changed");
+        Err(Failure::new(Class::Invalid, Reason::NotConfirmed, message))
     }
 }
 
@@ -51,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn said_beforehand_nobody_is_asked() {
-        assert!(Confirmed { yes: true }.require("domain a goes", "a").is_ok());
+    fn yes_skips_the_prompt() {
+        assert!(Confirmation { yes: true }.require("delete domain a", "a").is_ok());
     }
 }

@@ -1,56 +1,56 @@
-//! `sdm demo`: a cluster of real processes on this host, a disk that moves between two storage domains
-//! while the leader is killed, and the proof that nothing was lost. It uses nothing that an operator
-//! does not have; each step is told in a line.
+//! `sdm demo` starts a cluster of real processes on this host, moves a disk between two storage domains, kills the
+//! leader during the move, and verifies the data. It uses only the public API.
+//!
+//! - `args`: the command's options.
+//! - `steps`: the demo's steps, in order; `failover` is the step that kills the leader.
+//! - `cluster`, `processes`, `ports`, `directory`: the local cluster and its resources.
+//! - `image`: the generated disk image.
 
 pub(crate) mod args;
+mod cluster;
 mod directory;
+mod failover;
 mod image;
-mod moving;
 mod ports;
 mod processes;
-mod stage;
-mod story;
+mod steps;
 
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::shutdown::Shutdown;
-use directory::DemoFolder;
+use cluster::DemoCluster;
+use directory::DemoDirectory;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use stage::Stage;
 use std::path::PathBuf;
 
-/// What is to be shown.
 #[derive(Debug, Clone)]
 pub struct DemoConfig {
-    /// Where everything is made; a temporary folder when None.
+    /// `None` selects a temporary directory.
     pub dir: Option<PathBuf>,
-    /// Size of the disk in bytes.
     pub size: u64,
     /// Whether the cluster stays up at the end.
     pub keep: bool,
 }
 
-/// Shows it.
-///
-/// # Errors
-/// Something did not go as it should, or the user wanted no more. The folder is left then.
+/// Runs the demo. After a failure or an interrupt, the directory is kept for its logs.
 pub async fn run(config: DemoConfig, shutdown: Shutdown) -> Result<ExitCode, Failure> {
-    let folder = DemoFolder::create(config.dir.as_deref())?;
-    folder.check_space(config.size)?;
-    let logs = folder.logs();
+    let directory = DemoDirectory::create(config.dir.as_deref())?;
+    directory.check_space(config.size)?;
+    let logs = directory.logs();
     let shown = async {
-        let mut stage = Stage::new(folder, config.keep)?;
-        story::tell(&mut stage, config.size).await?;
-        stage.close(config.keep).await
+        let mut demo = DemoCluster::new(directory, config.keep)?;
+        steps::run(&mut demo, config.size).await?;
+        demo.close(config.keep).await
     };
     let result = tokio::select! {
         result = shown => result,
-        // Dropping the stage kills its processes.
+        // Dropping the cluster kills its processes.
         () = shutdown.requested() => {
-            let refusal = Refusal::new(Class::Unavailable, Reason::Interrupted, "interrupted; the demo's processes are gone");
-            Err(Failure::from(refusal.hint("its folder may be removed")).ending(ExitCode::Interrupted))
+            let message = "interrupted; the demo's processes were stopped";
+            let refusal = Refusal::new(Class::Unavailable, Reason::Interrupted, message);
+            Err(Failure::from(refusal.hint("you can remove the demo's directory")).ending(ExitCode::Interrupted))
         }
     };
     result.map(|()| ExitCode::Done).map_err(|failure| with_logs(failure, &logs.display().to_string()))
@@ -61,6 +61,6 @@ fn with_logs(mut failure: Failure, logs: &str) -> Failure {
     if !hint.is_empty() {
         *hint = format!("{hint}; ").into();
     }
-    *hint = format!("{hint}what each process said: {logs}").into();
+    *hint = format!("{hint}the process logs are in {logs}").into();
     failure
 }

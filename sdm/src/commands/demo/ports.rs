@@ -1,4 +1,4 @@
-//! Free ports on loopback, found by asking the kernel for them.
+//! Finds free TCP ports on the loopback interface.
 
 use crate::output::Failure;
 use sdm_proto::reason::Reason;
@@ -7,20 +7,17 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::net::TcpListener;
 
-/// That many free addresses. They are free when this returns; another process could still take one
-/// before ours binds it, and then says so in its log.
-///
-/// # Errors
-/// The kernel gives none.
+/// Returns `count` free addresses. Another process can still take one before the demo binds it; the affected member or
+/// worker then logs the error.
 pub fn free_addresses(count: usize) -> Result<Vec<String>, Failure> {
-    // All are held until all are known: the kernel would give the same one again.
+    // Keep all listeners open until the end, or the kernel could return a port twice.
     let listeners: io::Result<Vec<TcpListener>> =
         (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect();
     let addresses = listeners.and_then(|listeners| {
         listeners.iter().map(|listener| listener.local_addr().map(|address| address.to_string())).collect()
     });
     addresses.map_err(|error| {
-        Failure::new(Class::Unavailable, Reason::NoPort, format!("no port on 127.0.0.1 can be listened on: {error}"))
+        Failure::new(Class::Unavailable, Reason::NoPort, format!("cannot listen on any port of 127.0.0.1: {error}"))
     })
 }
 

@@ -1,5 +1,5 @@
-//! The demo's processes: members and workers of this very binary, each with a log of its own. They end
-//! with the demo, however it ends, unless the user keeps them.
+//! Starts and stops the demo's members and workers, each with its own log file. They die with the demo unless `--keep`
+//! is given.
 
 use crate::output::Failure;
 use sdm_proto::reason::Reason;
@@ -11,14 +11,12 @@ use std::process::Stdio;
 use tokio::process::Child;
 use tokio::process::Command;
 
-/// One running process.
 pub struct Process {
     name: String,
     address: String,
     child: Child,
 }
 
-/// All of them.
 pub struct Processes {
     logs: PathBuf,
     keep: bool,
@@ -26,16 +24,12 @@ pub struct Processes {
 }
 
 impl Processes {
-    /// None yet.
     pub fn new(logs: PathBuf, keep: bool) -> Self {
         Self { logs, keep, running: Vec::new() }
     }
 
-    /// Starts `sdm` with these arguments. To be called on the process's first thread: the kernel ends
-    /// the child when the thread that started it ends.
-    ///
-    /// # Errors
-    /// It cannot be started.
+    /// Starts `sdm` with `arguments`. Call this on the main thread: the kernel kills the child when the thread that
+    /// started it exits.
     pub fn start(&mut self, name: &str, address: &str, arguments: &[&str]) -> Result<(), Failure> {
         let child = self.spawn(name, arguments).map_err(|error| {
             Failure::new(Class::Internal, Reason::CannotStart, format!("{name} cannot be started: {error}"))
@@ -48,10 +42,10 @@ impl Processes {
         let log = File::options().create(true).append(true).open(self.logs.join(format!("{name}.log")))?;
         let mut command = Command::new(std::env::current_exe()?);
         command.args(arguments);
-        // What the user set for commands must not steer these.
+        // The user's settings for another cluster must not apply here.
         command.env_remove("SDM_ENDPOINTS").env_remove("SDM_SECRET_FILE");
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        // A group of their own: Ctrl-C is for the demo, which then ends them in its own way.
+        // A separate process group keeps Ctrl-C from reaching the children; the demo stops them.
         command.process_group(0).kill_on_drop(true);
         if !self.keep {
             command.arg(format!("--die-with-parent={}", std::process::id()));
@@ -59,10 +53,7 @@ impl Processes {
         command.spawn()
     }
 
-    /// Kills one, as a power cut would.
-    ///
-    /// # Errors
-    /// There is none of that name, or it ended before.
+    /// Kills a process with SIGKILL and returns its process id.
     pub async fn kill(&mut self, name: &str) -> Result<u32, Failure> {
         let at = self.running.iter().position(|process| process.name == name);
         let missing = || Failure::new(Class::Internal, Reason::NoSuchProcess, format!("{name} is not running"));
@@ -74,33 +65,33 @@ impl Processes {
         Ok(id)
     }
 
-    /// The first process that ended although nobody wanted it to.
+    /// Returns a failure if any process exited unexpectedly.
     pub fn ended(&mut self) -> Option<Failure> {
         let mut ended = self.running.iter_mut().filter_map(|process| match process.child.try_wait() {
-            Ok(Some(status)) => Some(format!("{} ended by itself ({status})", process.name)),
+            Ok(Some(status)) => Some(format!("{} exited unexpectedly ({status})", process.name)),
             _ => None,
         });
         ended.next().map(|message| Failure::new(Class::Aborted, Reason::ProcessEnded, message))
     }
 
-    /// Names, addresses and process ids of those that run.
+    /// The name, address and process id of each running process.
     pub fn list(&self) -> impl Iterator<Item = (&str, &str, u32)> {
         self.running.iter().filter_map(|process| Some((&*process.name, &*process.address, process.child.id()?)))
     }
 
-    /// Ends all and waits until they are gone.
+    /// Kills all processes and waits for them to exit.
     pub async fn stop(&mut self) {
         for process in &mut self.running {
-            // One that has ended already needs no signal.
+            // An error means that the process has already exited.
             _ = process.child.kill().await;
         }
         self.running.clear();
     }
 
-    /// Lets them live on.
+    /// Leaves the processes running after the demo exits.
     pub fn release(&mut self) {
         for process in self.running.drain(..) {
-            // Dropping the handle would kill the child; its end belongs to the user now.
+            // Dropping the handle would kill the child.
             std::mem::forget(process.child);
         }
     }

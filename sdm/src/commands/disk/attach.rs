@@ -19,56 +19,53 @@ use sdm_proto::wire::v1::attachment_service_client::AttachmentServiceClient;
 use serde::Serialize;
 use std::cell::RefCell;
 
-/// Options of `attach`.
 #[derive(Args, Debug)]
-#[command(after_help = "While a host has a disk attached, operations on its data are refused.\n\
-    Example: sdm disk attach web-01 --host kvm3 --reason \"vm web-01\"")]
+#[command(
+    after_help = "While a disk is attached, operations on its data are refused.\n\nExample: sdm disk attach web-01 \
+        --host kvm3 --reason \"vm web-01\""
+)]
 pub struct AttachDisk {
-    /// Its name or id
+    /// Disk name or id
     disk: String,
-    /// The host, named by its worker
+    /// Name or id of the host's worker
     #[arg(long, value_name = "WORKER")]
     host: String,
-    /// The host only reads; others may read it, too
+    /// Attach read-only, which allows other readers
     #[arg(long)]
     read_only: bool,
-    /// For as long as this session of a client lasts
+    /// Tie the attachment to this client session
     #[arg(long, value_name = "ID", conflicts_with = "durable")]
     session: Option<String>,
-    /// Until it is detached (the default)
+    /// Keep the attachment until it is detached (the default)
     #[arg(long)]
     durable: bool,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `detach`.
 #[derive(Args, Debug)]
 pub struct DetachDisk {
-    /// Its name or id
+    /// Disk name or id
     disk: String,
-    /// The host, where several have it
+    /// Name or id of the host's worker; needed if the disk is attached to several hosts
     #[arg(long, value_name = "WORKER")]
     host: Option<String>,
-    /// You have looked at the host, and nothing there uses the disk: for an attachment whose owner or
-    /// host is gone; needs --reason
+    /// Confirm that nothing on the host uses the disk, for an attachment whose owner or host is gone; requires --reason
     #[arg(long)]
     stopped: bool,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `attachments`.
 #[derive(Args, Debug)]
 pub struct ListAttachments {
-    /// Only those of this disk (name or id)
+    /// Filter by disk name or id
     disk: Option<String>,
-    /// Only those at this host
+    /// Filter by host
     #[arg(long, value_name = "WORKER")]
     host: Option<String>,
 }
 
-/// What they print.
 #[derive(Serialize)]
 struct AttachmentResult {
     transaction: TransactionView,
@@ -82,10 +79,10 @@ impl Report for AttachmentResult {
         }
         match &self.attachment {
             Some(at) => format!(
-                "disk {} is attached to host {} for {}   token {}{}\n{}   {}\nnext: sdm disk detach {0} --host {1}\n",
+                "disk {} is attached {} to host {}   token {}{}\n{}   {}\nnext: sdm disk detach {0} --host {2}\n",
                 at.disk,
+                if at.access == "write" { "read-write" } else { "read-only" },
                 at.worker,
-                if at.access == "write" { "writing" } else { "reading" },
                 at.token,
                 self.transaction.mark(),
                 at.path,
@@ -104,7 +101,7 @@ impl AttachDisk {
             return Err(Failure::new(
                 Class::Invalid,
                 Reason::BadSession,
-                format!("--session: {session_id:?} is no number"),
+                format!("--session: {session_id:?} is not a number"),
             ));
         }
         let access = if self.read_only { v1::AttachmentAccess::Read } else { v1::AttachmentAccess::Write };
@@ -127,7 +124,7 @@ impl AttachDisk {
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         let mut attachment = given.take().map(AttachmentView::from);
         if attachment.is_none() {
-            // It waited for its lock: the answer came before the grant.
+            // The request waited for its lock, so the first response did not contain the attachment.
             let token = txn.outcome.as_ref().and_then(|outcome| outcome.attachment).map(AttachmentView::token_text);
             let known = attachments(context, &request.disk, &request.worker).await.unwrap_or_default();
             attachment = known.into_iter().find(|at| Some(&at.token) == token.as_ref());
@@ -140,8 +137,8 @@ impl DetachDisk {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         if self.stopped && header.reason.trim().is_empty() {
-            return Err(Refusal::new(Class::Invalid, Reason::ReasonNeeded, "--stopped needs a reason")
-                .hint("--reason TEXT: how do you know? It is kept in the audit log")
+            return Err(Refusal::new(Class::Invalid, Reason::ReasonNeeded, "--stopped requires --reason")
+                .hint("pass --reason TEXT to record in the audit log how you checked the host")
                 .into());
         }
         let request = v1::DetachDiskRequest {

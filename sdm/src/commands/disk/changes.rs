@@ -1,4 +1,4 @@
-//! `sdm disk rename`, `describe` and `resize`: another name, other words, more room.
+//! `sdm disk rename`, `describe` and `resize`.
 
 use super::result::DiskResult;
 use super::result::Verb;
@@ -13,37 +13,34 @@ use clap::Args;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 
-/// Options of `rename`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm disk rename web-01 web-old")]
 pub struct RenameDisk {
-    /// Its name or id
+    /// Disk name or id
     disk: String,
-    /// Its new name
+    /// New name
     name: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `describe`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm disk describe web-01 \"root disk of the shop\"")]
 pub struct DescribeDisk {
-    /// Its name or id
+    /// Disk name or id
     disk: String,
-    /// One line, at most 200 bytes; "" takes away what was written before
+    /// Description: one line of at most 200 bytes; "" clears it
     text: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `resize`.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples: sdm disk resize web-01 60GiB\n          sdm disk resize web-01 +20GiB")]
 pub struct ResizeDisk {
-    /// Its name or id
+    /// Disk name or id
     disk: String,
-    /// The new size (60GiB, or bytes), or how much more (+20GiB); never less than it has
+    /// New size (60GiB) or increment (+20GiB); a disk cannot shrink
     size: String,
     #[command(flatten)]
     change: Change,

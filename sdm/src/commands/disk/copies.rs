@@ -1,5 +1,4 @@
-//! `sdm disk copy`, `clone`, `convert` and `flatten`: a disk's content in a new disk, in another format, or in layers of
-//! its own.
+//! `sdm disk copy`, `clone`, `convert` and `flatten`.
 
 use super::format::DiskFormat;
 use super::format::format_on_the_wire;
@@ -16,87 +15,88 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 use std::cell::Cell;
 
-/// Options of `copy`.
 #[derive(Args, Debug)]
-#[command(after_help = "Example: sdm disk copy web-01 web-test --to nfs2 --format qcow2\n\n\
-    The copy is a disk of its own, of one volume: it shares nothing with the source and has none of its snapshots.")]
+#[command(
+    after_help = "The copy is an independent disk with one volume. It shares nothing with the source and has no \
+     snapshots.\n\nExample: sdm disk copy web-01 web-test --to nfs2 --format qcow2"
+)]
 pub struct CopyDisk {
-    /// Name or id of the source
+    /// Source disk name or id
     disk: String,
     /// Name of the new disk
     name: String,
-    /// Domain of the new disk (name or id) [default: that of the source]
-    #[arg(long, value_name = "D")]
+    /// Name or id of the target domain [default: the source's domain]
+    #[arg(long, value_name = "DOMAIN")]
     to: Option<String>,
-    /// How it is stored [default: as the source]
+    /// Format of the new disk [default: the source's format]
     #[arg(long, value_enum)]
     format: Option<DiskFormat>,
-    /// Allocate all its blocks (raw only)
+    /// Allocate all blocks (raw only)
     #[arg(long)]
     preallocate: bool,
-    /// As it was at this snapshot (name or id) [default: as it is now]
-    #[arg(long, value_name = "S")]
+    /// Copy this snapshot (name or id) instead of the current content
+    #[arg(long, value_name = "SNAPSHOT")]
     snapshot: Option<String>,
-    /// Copy a disk that has snapshots, without them
+    /// Allow copying a disk that has snapshots; the snapshots are not copied
     #[arg(long)]
     collapse: bool,
-    /// What it is for, in a line
+    /// One-line description
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `clone`.
 #[derive(Args, Debug)]
-#[command(after_help = "Examples: sdm disk clone web-template web-07\n          \
-    sdm disk clone web-01 web-test --snapshot before-upgrade\n          sdm disk clone web-01 web-test --full\n\n\
-    Without --linked or --full: linked from a template or a snapshot, full from a disk that goes on being written; \
-    the result says which, and why.")]
+#[command(
+    after_help = "By default, a template or snapshot gets a linked clone and a writable disk gets a full clone. The \
+        result says which kind was chosen and why.\n\nExamples: sdm disk clone web-template web-07\n          sdm \
+        disk clone web-01 web-test --snapshot before-upgrade\n          sdm disk clone web-01 web-test --full"
+)]
 pub struct CloneDisk {
-    /// Name or id of the source: a disk or a template
+    /// Name or id of the source disk or template
     disk: String,
     /// Name of the new disk
     name: String,
-    /// Share the source's volumes; of a live disk, that gives it one more layer
+    /// Share the source's volumes; a writable source gets one more layer
     #[arg(long, conflicts_with = "full")]
     linked: bool,
-    /// Copy all bytes, and share nothing
+    /// Copy all data and share nothing
     #[arg(long)]
     full: bool,
-    /// As it was at this snapshot (name or id) [default: as it is now]
-    #[arg(long, value_name = "S")]
+    /// Clone this snapshot (name or id) instead of the current content
+    #[arg(long, value_name = "SNAPSHOT")]
     snapshot: Option<String>,
-    /// What it is for, in a line
+    /// One-line description
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `convert`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm disk convert web-01 --format raw --preallocate")]
 pub struct ConvertDisk {
-    /// Its name or id
+    /// Disk name or id
     disk: String,
-    /// How it is stored then
+    /// New format
     #[arg(long, value_enum)]
     format: DiskFormat,
-    /// Allocate all its blocks (raw only)
+    /// Allocate all blocks (raw only)
     #[arg(long)]
     preallocate: bool,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `flatten`.
 #[derive(Args, Debug)]
-#[command(after_help = "Example: sdm disk flatten web-07\n\n\
-    Afterwards the disk shares no volume with any other, and has no layer but its own snapshots and what it holds now. \
-    The space of what was shared is needed once more.")]
+#[command(
+    after_help = "Afterwards the disk shares no volume with another disk, and its only layers are its own snapshots \
+        and its current content. The shared data is copied, which needs additional space.\n\nExample: sdm disk \
+        flatten web-07"
+)]
 pub struct FlattenDisk {
-    /// Its name or id
+    /// Disk name or id
     disk: String,
     #[command(flatten)]
     change: Change,
@@ -153,12 +153,12 @@ impl CloneDisk {
         };
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         let (kind, why) = chosen.into_inner();
-        let result = DiskResult::of(context, Verb::Clone, txn).await.cloned(kind_word(kind), &why);
+        let result = DiskResult::of(context, Verb::Clone, txn).await.cloned(kind_name(kind), &why);
         context.printer.print(&result)
     }
 }
 
-fn kind_word(kind: v1::CloneKind) -> Option<&'static str> {
+fn kind_name(kind: v1::CloneKind) -> Option<&'static str> {
     match kind {
         v1::CloneKind::Linked => Some("linked"),
         v1::CloneKind::Full => Some("full"),

@@ -14,25 +14,24 @@ use clap::Args;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 
-/// Its options.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm disk create web-01 --domain nfs1 --size 40GiB --format qcow2")]
 pub struct CreateDisk {
     /// Name of the new disk
     name: String,
-    /// Domain in which it is made (name or id)
-    #[arg(long, value_name = "D")]
+    /// Name or id of the domain to create the disk in
+    #[arg(long, value_name = "DOMAIN")]
     domain: String,
-    /// What a virtual machine sees: 40GiB, 40G, 512M, or bytes
-    #[arg(long, value_name = "S", allow_hyphen_values = true)]
+    /// Virtual size, such as 40GiB, 40G, 512M or a number of bytes
+    #[arg(long, value_name = "SIZE", allow_hyphen_values = true)]
     size: String,
-    /// How it is stored
+    /// Format of the new disk
     #[arg(long, value_enum, default_value = "raw")]
     format: DiskFormat,
-    /// Allocate all its blocks now (raw only)
+    /// Allocate all blocks (raw only)
     #[arg(long)]
     preallocate: bool,
-    /// What it is for, in a line
+    /// One-line description
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]

@@ -1,5 +1,5 @@
-//! `sdm disk export`: a disk becomes a file of this host. The bytes come from the worker that reads
-//! the disk; the file appears when it is whole, checked and durable.
+//! `sdm disk export`: streams a disk from a worker into a local file. The file gets its name only when it is complete,
+//! verified and synced.
 
 use super::copies::reference_or_none;
 use crate::commands::common::Mutation;
@@ -29,44 +29,42 @@ use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// From this feature level on every member knows `--snapshot` and `--collapse`; an earlier one would send the disk as it is.
+/// Members below this feature level ignore `--snapshot` and `--collapse`.
 const CHAINS_LEVEL: u32 = 3;
 
-/// Time between two looks for a file that another command of the same request writes.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// How often to check whether another command with the same request id is still writing the file.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Its options.
 #[derive(Args, Debug)]
-#[command(after_help = "Examples: sdm disk export web-02 web.img\n          \
-    sdm disk export web-02 then.img --snapshot before-upgrade --collapse\n\n\
-    A disk of one volume becomes a file of its format; what lies in several, one raw image of what a guest sees (--collapse).")]
+#[command(after_help = "A disk with one volume is exported in its own format. A disk with several volumes needs \
+        --collapse, which exports the chain as a single raw image.\n\nExamples: sdm disk export web-02 \
+        web.img\n          sdm disk export web-02 old.img --snapshot before-upgrade --collapse")]
 pub struct ExportDisk {
-    /// Its name or id
+    /// Disk name or id
     disk: String,
-    /// The file to write
+    /// Local file to write
     file: PathBuf,
-    /// As it was at this snapshot (name or id) [default: as it is now]
-    #[arg(long, value_name = "S")]
+    /// Export this snapshot (name or id) instead of the current content
+    #[arg(long, value_name = "SNAPSHOT")]
     snapshot: Option<String>,
-    /// Make one raw image of a disk that has several volumes
+    /// Export a chain of several volumes as a single raw image
     #[arg(long)]
     collapse: bool,
-    /// Replace FILE if it exists, unless a QEMU has it open
+    /// Overwrite FILE if it exists, unless QEMU has it open
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
     mutation: Mutation,
 }
 
-/// A file that holds a disk's bytes.
+/// A completed export.
 pub struct Exported {
     transaction: v1::Transaction,
     bytes: u64,
-    /// BLAKE3 of them.
+    /// BLAKE3 of the exported bytes.
     pub hash: blake3::Hash,
 }
 
-/// What it prints.
 #[derive(Serialize)]
 struct ExportResult {
     transaction: TransactionView,
@@ -77,22 +75,18 @@ struct ExportResult {
 
 impl Report for ExportResult {
     fn text(&self) -> String {
-        format!("{} holds {} (BLAKE3 {})\n", self.file, bytes_text(self.bytes), self.blake3)
+        format!("exported to {}: {} (BLAKE3 {})\n", self.file, bytes_text(self.bytes), self.blake3)
     }
 }
 
 impl ExportDisk {
-    /// Of a disk into a new file.
+    /// An export of `disk` to a new file, with default options.
     #[must_use]
     pub fn of(disk: &str, file: PathBuf) -> Self {
         let (disk, mutation) = (disk.to_owned(), Mutation::default());
         Self { disk, file, snapshot: None, collapse: false, overwrite: false, mutation }
     }
 
-    /// Does it and prints the result.
-    ///
-    /// # Errors
-    /// The file cannot be written, or the export was refused or aborted.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let Some(exported) = self.export(context).await? else { return Ok(ExitCode::Done) };
         context.printer.print(&ExportResult {
@@ -103,10 +97,7 @@ impl ExportDisk {
         })
     }
 
-    /// Does it; answers with none after a dry run.
-    ///
-    /// # Errors
-    /// As `run`.
+    /// Runs the export. Returns `None` for a dry run.
     pub async fn export(&self, context: &Context) -> Result<Option<Exported>, Failure> {
         let header = self.mutation.header()?;
         let id = header.request_id.clone();
@@ -116,7 +107,7 @@ impl ExportDisk {
         }
         let target = match TargetPath::new(&self.file, self.overwrite, &id, &context.parts) {
             Ok(target) => target,
-            // What stands in its way may be what it asks for, named a moment ago.
+            // The existing file may be the result of this same request, published a moment ago.
             Err(failure) => match self.completed(context, &id).await {
                 Some(txn) => return self.repeat(txn).await.map(Some),
                 None => return Err(failure.into()),
@@ -141,14 +132,14 @@ impl ExportDisk {
         let progress = show_transfer(&format!("export {}", self.disk), finishing, context.printer.format);
         let create = move |size| target.create(size);
         let (txn, received) = sdm_client::transfer::export(&context.cluster, txn, create, progress).await?;
-        // Another command of the same request has got them.
+        // Another command with the same request id received the data.
         let Some(Downloaded { sink: part, bytes, hash }) = received else { return self.repeat(txn).await };
         let published = tokio::task::spawn_blocking(move || part.publish()).await;
         published.map_err(|error| Failure::new(Class::Internal, Reason::ExportFailed, error.to_string()))??;
         Ok(Exported { transaction: txn, bytes, hash })
     }
 
-    /// The export that an earlier command with this id completed, if there was one.
+    /// Returns the transaction if an earlier command already completed this request.
     async fn completed(&self, context: &Context, id: &str) -> Option<v1::Transaction> {
         if !self.mutation.is_repetition() {
             return None;
@@ -157,33 +148,34 @@ impl ExportDisk {
         (txn.kind == "disk-export" && txn.phase == "committed").then_some(txn)
     }
 
-    /// Its bytes are not sent again: either FILE holds them, or a new export is needed.
+    /// Handles a repeated request. The data is not sent again, so FILE must already hold it.
     async fn repeat(&self, transaction: v1::Transaction) -> Result<Exported, Failure> {
         let expected = transaction.outcome.as_ref().map(|outcome| outcome.blake3.clone()).unwrap_or_default();
-        self.let_others_finish(&transaction.id).await;
+        self.wait_for_other_writer(&transaction.id).await;
         let path = self.file.clone();
         let hashed = tokio::task::spawn_blocking(move || hash_of(&path)).await;
         match hashed {
             Ok(Ok((bytes, hash))) if hash.to_hex().as_str() == expected => Ok(Exported { transaction, bytes, hash }),
-            _ => Err(self.gone(&transaction.id)),
+            _ => Err(self.already_exported(&transaction.id)),
         }
     }
 
-    /// Waits for another command of the same request, which has the bytes: it makes them durable, names FILE, or ends.
-    async fn let_others_finish(&self, id: &str) {
+    /// Waits until any other command with this request id has published FILE or exited.
+    async fn wait_for_other_writer(&self, id: &str) {
         loop {
             let (path, id) = (self.file.clone(), id.to_owned());
             let written = tokio::task::spawn_blocking(move || is_being_written(&path, &id)).await;
             if !written.unwrap_or(false) {
                 return;
             }
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn gone(&self, id: &str) -> Failure {
+    fn already_exported(&self, id: &str) -> Failure {
         let message = format!(
-            "the export {id} is complete, and {} does not hold its bytes: they are sent only once",
+            "export {id} has already completed, but {} does not contain its data; an export sends its data \
+                 only once",
             self.file.display()
         );
         let refusal = Refusal::new(Class::Precondition, Reason::ExportIsOver, message)

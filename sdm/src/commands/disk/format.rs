@@ -1,14 +1,13 @@
-//! Formats as users write them.
+//! The values of `--format`.
 
 use clap::ValueEnum;
 use sdm_proto::wire::v1;
 
-/// Formats of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum DiskFormat {
-    /// The guest's bytes as they are
+    /// Raw image
     Raw,
-    /// QEMU's copy-on-write format
+    /// QEMU copy-on-write image
     Qcow2,
 }
 
@@ -21,7 +20,7 @@ impl From<DiskFormat> for v1::DiskFormat {
     }
 }
 
-/// As it stands in a request where none keeps the one there is.
+/// Converts to the API value; `None` keeps the existing format.
 #[must_use]
 pub fn format_on_the_wire(format: Option<DiskFormat>) -> i32 {
     format.map_or(v1::DiskFormat::Unspecified, v1::DiskFormat::from).into()

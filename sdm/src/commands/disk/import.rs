@@ -1,5 +1,4 @@
-//! `sdm disk import`: a file of this host becomes a disk. The file is read by this command and
-//! streamed to the worker that builds the disk.
+//! `sdm disk import`: reads a local file and streams it to the worker that builds the disk.
 
 use super::format::DiskFormat;
 use super::result::DiskResult;
@@ -28,31 +27,29 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// A disk that was a file.
+/// A committed import.
 #[derive(Debug, Default)]
 pub struct Imported {
-    /// Committed.
     pub transaction: v1::Transaction,
-    /// The file's; none when the disk was complete already and the file is gone.
+    /// The file's hash; `None` if the request had already completed and the file was not read.
     pub content: Option<ContentHash>,
 }
 
-/// Its options.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm disk import web.img --name web-02 --domain nfs1 --format raw")]
 pub struct ImportDisk {
-    /// The file: regular, and written by nobody meanwhile
+    /// Local regular file to import; it must not change during the import
     file: PathBuf,
     /// Name of the new disk
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "NAME")]
     name: String,
-    /// Domain in which it is made (name or id)
-    #[arg(long, value_name = "D")]
+    /// Name or id of the domain to create the disk in
+    #[arg(long, value_name = "DOMAIN")]
     domain: String,
-    /// What the file is: nothing is guessed
+    /// Format of FILE; it is never guessed
     #[arg(long, value_enum)]
     format: DiskFormat,
-    /// Import FILE even if a QEMU has it open for writing; the copy may be inconsistent. The import still fails if FILE
+    /// Import FILE even if QEMU has it open for writing; the copy may be inconsistent. The import still fails if FILE
     /// changes while it is read
     #[arg(long, short = 'U')]
     force_share: bool,
@@ -73,26 +70,19 @@ fn is_lower_layer(file: &Path) -> bool {
 }
 
 impl ImportDisk {
-    /// Of a raw file, with nothing special.
+    /// An import of a raw file, with default options.
     #[must_use]
     pub fn raw(file: PathBuf, name: &str, domain: &str) -> Self {
         let (name, domain, mutation) = (name.to_owned(), domain.to_owned(), Mutation::default());
         Self { file, name, domain, format: DiskFormat::Raw, force_share: false, mutation }
     }
 
-    /// Does it and prints the result.
-    ///
-    /// # Errors
-    /// The file cannot be read or is in use, or the import was refused or aborted.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let Some(Imported { transaction, content }) = self.import(context).await? else { return Ok(ExitCode::Done) };
         context.printer.print(&DiskResult::of(context, Verb::Import, transaction).await.of_file(content))
     }
 
-    /// Does it; answers with none after a dry run.
-    ///
-    /// # Errors
-    /// As `run`.
+    /// Runs the import. Returns `None` for a dry run.
     pub async fn import(&self, context: &Context) -> Result<Option<Imported>, Failure> {
         let header = self.mutation.header()?;
         let id = header.request_id.clone();
@@ -100,16 +90,16 @@ impl ImportDisk {
         let domain = parse_reference("--domain", &self.domain)?;
         let source = match self.open(context) {
             Ok(source) => Arc::new(source),
-            // After completion the file is needed no more, and may be gone or in use.
+            // If the request has already completed, the file is not needed and may be gone or in use.
             Err(failure) => {
                 let known = self.completed(context, &id).await;
                 if let Some(transaction) = &known {
-                    self.say_unread(context, transaction);
+                    self.warn_file_not_read(context, transaction);
                 }
                 return known.map(|transaction| Some(Imported { transaction, content: None })).ok_or(failure);
             }
         };
-        self.doubt(context, &source);
+        self.warn_about_content(context, &source);
         let request = v1::ImportDiskRequest {
             header: Some(header.clone()),
             name,
@@ -126,7 +116,7 @@ impl ImportDisk {
         }
     }
 
-    /// Opens FILE and keeps writers out. Every attempt reads this one descriptor, so the locks last for the whole import.
+    /// Opens FILE and locks out writers. All attempts read this descriptor, so the locks last for the whole import.
     fn open(&self, context: &Context) -> Result<SourceFile, Failure> {
         let (source, file) = (import_source::open(&self.file)?, self.file.display());
         if self.force_share {
@@ -143,19 +133,19 @@ impl ImportDisk {
         Ok(source)
     }
 
-    /// Warns where the file looks like something else than what it was called.
-    fn doubt(&self, context: &Context, source: &SourceFile) {
+    /// Warns if the file is a lower layer of a chain, or does not look like the stated format.
+    fn warn_about_content(&self, context: &Context, source: &SourceFile) {
         if is_lower_layer(&self.file) {
             let what = format!("{} is a lower layer of a disk and lacks all later writes", self.file.display());
             context.printer.warn(&what, &format!("to import the whole disk: {IMPORT_CHAIN_HINT}"));
         }
         let Some(seen) = import_source::looks_like(source).filter(|_| self.format == DiskFormat::Raw) else { return };
         let what =
-            format!("{} begins like a {seen} file, and --format raw keeps it as a guest's bytes", self.file.display());
+            format!("{} looks like a {seen} file, but --format raw imports it as raw guest data", self.file.display());
         let hint = match seen {
-            "qcow2" => "if that is not meant: `sdm disk delete`, and import it again with --format qcow2",
-            "LUKS" => "right for a disk that its guest encrypts itself; otherwise decrypt it first",
-            _ => "if that is not meant: convert it first (qemu-img convert -O raw), and import the result",
+            "qcow2" => "if this is a mistake, run `sdm disk delete` and import the file again with --format qcow2",
+            "LUKS" => "this is correct if the guest encrypts its own disk; otherwise decrypt the file first",
+            _ => "if this is a mistake, convert the file (qemu-img convert -O raw) and import the result",
         };
         context.printer.warn(&what, hint);
     }
@@ -171,32 +161,34 @@ impl ImportDisk {
         let (transaction, sent) = sdm_client::transfer::import(&context.cluster, txn, source, progress).await?;
         match &sent {
             Some(content) => self.require_same(&transaction, content)?,
-            None => self.say_unread(context, &transaction),
+            None => self.warn_file_not_read(context, &transaction),
         }
         Ok(Imported { transaction, content: sent })
     }
 
-    /// It was complete before this command sent anything: FILE is not read any more, and may be another one by now.
-    fn say_unread(&self, context: &Context, txn: &v1::Transaction) {
+    /// Warns that the request had already completed, so FILE was not read and may differ from the disk.
+    fn warn_file_not_read(&self, context: &Context, txn: &v1::Transaction) {
         let stored = txn.outcome.as_ref().map(|outcome| outcome.blake3.as_str()).unwrap_or_default();
         let what = format!(
-            "request {} was complete before: {} was not read; disk {} holds what was sent then (BLAKE3 {stored})",
+            "request {} had already completed, so {} was not read; disk {} holds the data sent earlier \
+                 (BLAKE3 {stored})",
             txn.id,
             self.file.display(),
             self.name
         );
-        let hint = "if another content was meant: import it under another name, without --request-id";
+        let hint = "to import different content, use another name and omit --request-id";
         context.printer.warn(&what, hint);
     }
 
-    /// One request id stands for one content: what another command sent meanwhile is not taken for this one's.
+    /// Fails if another command with the same request id sent different content.
     fn require_same(&self, txn: &v1::Transaction, content: &ContentHash) -> Result<(), Failure> {
         let stored = txn.outcome.as_ref().map(|outcome| outcome.blake3.as_str()).unwrap_or_default();
         if stored.is_empty() || content.is_stored_as(stored) {
             return Ok(());
         }
         let message = format!(
-            "request {} has the content that another command sent: disk {} has BLAKE3 {stored}, {} has {}",
+            "request {} was completed by another command with different content: disk {} has BLAKE3 \
+                 {stored}, but {} has {}",
             txn.id,
             self.name,
             self.file.display(),
@@ -207,7 +199,7 @@ impl ImportDisk {
         Err(Failure::from(refusal).of_request(&txn.id))
     }
 
-    /// The import that an earlier command with this id completed, if there was one.
+    /// Returns the transaction if an earlier command already completed this request.
     async fn completed(&self, context: &Context, id: &str) -> Option<v1::Transaction> {
         if !self.mutation.is_repetition() {
             return None;
@@ -224,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_two_contents_under_one_request_the_one_that_was_not_taken_ends_in_a_conflict() {
+    fn different_content_under_one_request_id_is_a_conflict() {
         let import = ImportDisk::raw("second.img".into(), "web-01", "nfs1");
         let content = |bytes: &[u8]| {
             let hash = blake3::hash(bytes);

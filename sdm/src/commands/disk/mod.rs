@@ -1,5 +1,8 @@
-//! `sdm disk`: disks of virtual machines. What they have in common with templates and snapshots is
-//! lent to those.
+//! `sdm disk`: manages virtual machine disks.
+//!
+//! - `verbs`: the subcommands and their dispatch.
+//! - `create`, `import`, `export`, `copies`, `moves`, `changes`, `attach`, `show`: the subcommands' implementations.
+//! - `format`, `result`: the `--format` value and the printed result, shared with snapshots, templates and volumes.
 
 mod attach;
 mod changes;

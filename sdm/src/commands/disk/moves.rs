@@ -11,24 +11,22 @@ use clap::Args;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 
-/// Options of `move`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm disk move web-01 --to nfs2")]
 pub struct MoveDisk {
-    /// Its name or id
+    /// Disk name or id
     disk: String,
-    /// Domain to which it goes (name or id)
-    #[arg(long, value_name = "D")]
+    /// Name or id of the target domain
+    #[arg(long, value_name = "DOMAIN")]
     to: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `delete`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm disk delete web-01 --reason \"replaced by web-02\"")]
 pub struct DeleteDisk {
-    /// Its name or id
+    /// Disk name or id
     disk: String,
     #[command(flatten)]
     change: Change,

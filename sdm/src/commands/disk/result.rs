@@ -1,4 +1,4 @@
-//! What the commands on disks print: the transaction, and the disk as it is afterwards.
+//! The result that disk commands print: the transaction and the disk's new state.
 
 use super::show::disk_of;
 use crate::context::Context;
@@ -12,43 +12,36 @@ use sdm_client::transfer::ContentHash;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
-/// What was done.
+/// The kind of operation, which selects the result's wording.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
-    /// A new disk.
     Create,
-    /// A disk from a file, or a copy of one.
+    /// An import or a copy.
     Import,
-    /// A disk in another domain.
     Move,
-    /// A new disk from another one.
     Clone,
-    /// The same disk, changed.
     Change,
-    /// A disk that is gone.
     Delete,
 }
 
-/// The result.
 #[derive(Serialize)]
 pub struct DiskResult {
     #[serde(skip)]
     verb: Verb,
-    /// The transaction.
     pub transaction: TransactionView,
-    /// The disk as it is now; null while the transaction goes on, and when there is none any more.
+    /// Null while the transaction is open, and after a delete.
     pub disk: Option<DiskView>,
-    /// linked or full, and why that; null of what is no clone.
+    /// linked or full; null unless the operation was a clone.
     clone_kind: Option<&'static str>,
     clone_reason: Option<String>,
-    /// The file that was imported: its length and hash; null of what was no file, or is gone.
+    /// Length and hash of the imported file; null if no file was read.
     file_bytes: Option<u64>,
     file_blake3: Option<String>,
 }
 
 impl DiskResult {
-    /// Asks for the disk that the transaction made. Should that fail, the transaction is told alone:
-    /// it is what the user asked for.
+    /// Looks up the transaction's disk. If the lookup fails, only the transaction is printed, because the operation
+    /// itself succeeded.
     pub async fn of(context: &Context, verb: Verb, txn: v1::Transaction) -> Self {
         let made = txn.outcome.as_ref().map(|outcome| outcome.disk_id.clone()).filter(|id| !id.is_empty());
         let disk = match made {
@@ -66,7 +59,7 @@ impl DiskResult {
         }
     }
 
-    /// The same of a clone of this kind.
+    /// Adds the kind of clone and why it was chosen.
     #[must_use]
     pub fn cloned(mut self, kind: Option<&'static str>, why: &str) -> Self {
         self.clone_kind = kind;
@@ -74,7 +67,7 @@ impl DiskResult {
         self
     }
 
-    /// The same of a disk that was this file.
+    /// Adds the imported file's length and hash.
     #[must_use]
     pub fn of_file(mut self, content: Option<ContentHash>) -> Self {
         self.file_bytes = content.map(|content| content.bytes);
@@ -82,29 +75,31 @@ impl DiskResult {
         self
     }
 
-    /// Of an import: the file's own hash, which an export gives back, and the other one that its padding has on the
-    /// storage.
+    /// Returns the text for the file's hash, and a note with the stored hash if the file was padded.
     fn imported(&self) -> (String, String) {
         let stored = self.transaction.outcome.as_ref().and_then(|outcome| outcome.blake3.as_deref());
         match (self.file_blake3.as_deref(), stored) {
             (Some(file), Some(stored)) if file != stored => {
                 let bytes = self.file_bytes.unwrap_or_default();
-                let padded =
-                    format!("its {bytes} bytes are padded with zeros to a multiple of 4 KiB there: BLAKE3 {stored}\n");
+                let padded = format!(
+                    "the file's {bytes} bytes were padded with zeros to a multiple of 4 KiB; the stored \
+                         volume has BLAKE3 {stored}\n"
+                );
                 (format!(", verified by BLAKE3 {file}"), padded)
             }
             _ => (self.verified(), String::new()),
         }
     }
 
-    /// Whether a deleted disk can be put back.
-    fn way_back(&self) -> String {
+    /// Says whether and how a deleted disk can be restored.
+    fn restore_hint(&self) -> String {
         let outcome = self.transaction.outcome.as_ref();
         match outcome.and_then(|outcome| Some((outcome.trash_id.as_deref()?, outcome.kept_ms))) {
-            None => "it is gone for good: its domain keeps no deleted disks (sdm domain set DOMAIN --retention 7d)\n"
+            None => "the disk cannot be restored: its domain does not retain deleted disks (sdm domain set DOMAIN \
+                 --retention 7d)\n"
                 .to_owned(),
             Some((id, kept_ms)) => {
-                format!("it can be put back for {}: sdm gc trash restore {id}\n", age_text(kept_ms))
+                format!("the disk can be restored for {}: sdm gc trash restore {id}\n", age_text(kept_ms))
             }
         }
     }
@@ -126,7 +121,7 @@ impl Report for DiskResult {
         }
         let mark = txn.mark();
         let Some(disk) = &self.disk else {
-            let next = if self.verb == Verb::Delete { self.way_back() } else { String::new() };
+            let next = if self.verb == Verb::Delete { self.restore_hint() } else { String::new() };
             return format!("done: {}{mark}\n{next}", one_line(&txn.summary));
         };
         let (name, domain, format, id) = (&disk.name, &disk.domain, &disk.format, &disk.id);

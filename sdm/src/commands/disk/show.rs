@@ -14,11 +14,10 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 
-/// Options of `list`.
 #[derive(Args, Debug)]
 pub struct ListDisks {
-    /// Only those of this domain (name or id)
-    #[arg(long, value_name = "D")]
+    /// Filter by domain name or id
+    #[arg(long, value_name = "DOMAIN")]
     domain: Option<String>,
 }
 
@@ -30,9 +29,6 @@ impl ListDisks {
 }
 
 /// The disks of a domain, or of all domains if `domain` is empty, sorted by name.
-///
-/// # Errors
-/// No member answers, or there is no such domain.
 pub async fn disks_in(context: &Context, domain: &str) -> Result<List<DiskView>, Failure> {
     let list = list_all::<_, DiskView, _>(async |page| {
         let request = v1::ListDisksRequest { page: Some(page), domain: domain.to_owned(), templates_only: false };
@@ -50,10 +46,7 @@ pub(super) async fn tree(context: &Context, disk: &str) -> Result<ExitCode, Fail
     context.printer.print(&DiskTree::of(disk_of(context, &parse_reference("DISK", disk)?).await?))
 }
 
-/// One disk by name or id.
-///
-/// # Errors
-/// No member answers, or there is none.
+/// Gets a disk by name or id.
 pub async fn disk_of(context: &Context, reference: &str) -> Result<DiskView, Failure> {
     let request = v1::GetDiskRequest { disk: reference.to_owned() };
     let get = async |link| services::disks(link).get_disk(request.clone()).await;

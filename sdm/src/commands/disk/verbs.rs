@@ -1,4 +1,4 @@
-//! The verbs.
+//! The subcommands of `sdm disk` and their dispatch.
 
 use super::attach::AttachDisk;
 use super::attach::DetachDisk;
@@ -24,58 +24,53 @@ use crate::output::Failure;
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum DiskCommand {
-    /// Make a new, empty disk
+    /// Create an empty disk
     Create(CreateDisk),
-    /// Make a disk from a file of this host, whose bytes are kept as they are
+    /// Create a disk from a local image file, keeping its bytes unchanged
     Import(ImportDisk),
-    /// Write a disk to a file of this host
+    /// Export a disk to a local file
     Export(ExportDisk),
     /// Move a disk to another domain
     Move(MoveDisk),
-    /// Make a new disk with this one's content, in another domain or format
+    /// Copy a disk to a new, independent disk, optionally in another domain or format
     Copy(CopyDisk),
-    /// Make a new disk from this one in the same domain, sharing what is frozen where it can
+    /// Clone a disk or template within its domain, sharing read-only volumes where possible
     Clone(CloneDisk),
-    /// Store a disk in another format
+    /// Convert a disk to another format
     Convert(ConvertDisk),
-    /// Make a disk whole: it shares nothing any more, and has no layer but its own snapshots
+    /// Make a linked clone independent by copying the data that it shares
     Flatten(FlattenDisk),
-    /// Give a disk another name
+    /// Rename a disk
     Rename(RenameDisk),
-    /// Write something about a disk
+    /// Set a disk's description
     Describe(DescribeDisk),
-    /// Make a disk larger
+    /// Grow a disk
     Resize(ResizeDisk),
-    /// Give a host the right to use a disk
+    /// Attach a disk to a host
     Attach(AttachDisk),
-    /// Take that right back
+    /// Detach a disk from a host
     Detach(DetachDisk),
-    /// List which hosts have which disks
+    /// List disk attachments
     Attachments(ListAttachments),
     /// Delete a disk
     Delete(DeleteDisk),
-    /// List the disks
+    /// List disks
     List(ListDisks),
-    /// Show one disk, its volumes and snapshots
+    /// Show a disk with its volumes and snapshots
     Show {
-        /// Its name or id
+        /// Disk name or id
         disk: String,
     },
-    /// Show a disk's chain, layer on layer, and who shares each
+    /// Show a disk's volume chain and the disks that share each volume
     Tree {
-        /// Its name or id
+        /// Disk name or id
         disk: String,
     },
 }
 
 impl DiskCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let running: LocalBoxFuture<'_, _> = match self {
             Self::Create(create) => Box::pin(create.run(context)),

@@ -1,4 +1,4 @@
-//! `sdm domain check`: what the catalog says of a domain, compared with what lies there.
+//! `sdm domain check`: verifies that a domain's storage matches the catalog.
 
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -16,20 +16,19 @@ use sdm_proto::wire::v1::check_domain_response::Message;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use serde::Serialize;
 
-/// Options of `check`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Exits 8 when something differs. What the catalog does not know is told by: sdm gc audit DOMAIN"
+    after_help = "Exits with code 8 if there are differences. To find files that are not in the catalog, run: sdm gc \
+         audit DOMAIN"
 )]
 pub struct CheckDomain {
-    /// Its name or id
+    /// Domain name or id
     domain: String,
-    /// Read all bytes of the volumes whose hash is known, and compare
+    /// Also read each volume that has a recorded hash, and verify the hash
     #[arg(long)]
     hash: bool,
 }
 
-/// What it prints.
 #[derive(Serialize)]
 struct CheckResult {
     domain: String,
@@ -70,10 +69,10 @@ impl Report for CheckResult {
             text.push_str(&format!("and {} more\n", self.left_out));
         }
         let differences = self.findings.len() as u64 + self.left_out;
-        let words = if differences == 0 { "as the catalog says".to_owned() } else { plural(differences, "difference") };
+        let words = if differences == 0 { "no differences".to_owned() } else { plural(differences, "difference") };
         text + &format!(
-            "domain {0}: {1} looked at by worker {2}: {words}; nothing was changed\n\
-             what else lies there was not looked at: sdm gc audit {0}\n",
+            "domain {0}: {1} checked by worker {2}: {words}; nothing was changed\nto find files that are not \
+                 in the catalog, run: sdm gc audit {0}\n",
             self.domain,
             plural(self.placements, "disk"),
             self.worker
@@ -98,18 +97,18 @@ impl CheckDomain {
                     message: found.message,
                     hint: found.hint,
                 }),
-                Some(Message::Summary(summary)) => return self.tell(context, findings, summary),
+                Some(Message::Summary(summary)) => return self.print_result(context, findings, summary),
                 None => {
-                    let message = "the check broke off before it was done";
+                    let message = "the check was interrupted before it finished";
                     return Err(Refusal::new(Class::Unavailable, Reason::CheckBrokeOff, message)
-                        .hint("repeat it")
+                        .hint("retry the command")
                         .into());
                 }
             }
         }
     }
 
-    fn tell(
+    fn print_result(
         &self,
         context: &Context,
         findings: Vec<FindingView>,

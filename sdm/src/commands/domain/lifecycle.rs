@@ -1,8 +1,8 @@
-//! `sdm domain maintenance`, `activate`, `rename`, `detach`, `delete` and `attach`.
+//! `sdm domain maintenance`, `activate`, `rename`, `detach`, `delete`, `forget` and `attach`.
 
 use super::DomainResult;
 use super::domain_of;
-use crate::commands::common::confirm::Confirmed;
+use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
 use crate::commands::disk::disks_in;
 use crate::context::Context;
@@ -25,85 +25,79 @@ use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use serde::Serialize;
 use std::cell::RefCell;
 
-/// Options of `maintenance`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm domain maintenance nfs1 --reason \"new switch\"")]
 pub struct MaintainDomain {
-    /// Its name or id
+    /// Domain name or id
     domain: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `activate`.
 #[derive(Args, Debug)]
 pub struct ActivateDomain {
-    /// Its name or id
+    /// Domain name or id
     domain: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `rename`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm domain rename nfs1 archive")]
 pub struct RenameDomain {
-    /// Its name or id
+    /// Domain name or id
     domain: String,
-    /// Its new name
+    /// New name
     name: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `detach` and `delete`.
 #[derive(Args, Debug)]
-pub struct EndDomain {
-    /// Its name or id
+pub struct RemoveDomain {
+    /// Domain name or id
     domain: String,
     #[command(flatten)]
-    confirmed: Confirmed,
+    confirmed: Confirmation,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `forget`.
 #[derive(Args, Debug)]
 pub struct ForgetDomain {
-    /// Its name or id
+    /// Domain name or id
     domain: String,
-    /// Its name or id once more: there is no way back
+    /// Repeat the domain's name or id to confirm; this cannot be undone
     #[arg(long, value_name = "NAME")]
     confirm: Option<String>,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `attach`.
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm domain attach /mnt/nfs1/6f1c2a0e-8f0b-5c53-9d0e-0d6a2d0f7a11 --name archive")]
 pub struct AttachDomain {
-    /// The domain's own folder, as `detach` has told it: PATH/ID
+    /// The domain's directory, PATH/ID, as printed by `sdm domain detach`
+    #[arg(value_name = "DIR")]
     folder: String,
-    /// The path need not be a mount point
+    /// Allow a path that is not a mount point
     #[arg(long)]
     local: bool,
-    /// Its name here [default: the one that it had]
+    /// Name of the domain in this cluster [default: its previous name]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Put this before the names of all its disks
+    /// Add this prefix to the names of all its disks
     #[arg(long, value_name = "TEXT")]
     rename_prefix: Option<String>,
     #[command(flatten)]
     change: Change,
 }
 
-/// What `maintenance` prints.
 #[derive(Serialize)]
 struct MaintenanceResult {
     transaction: TransactionView,
     domain: String,
-    /// What runs in the domain and finishes.
+    /// Operations in the domain that are allowed to finish.
     still_running: Vec<BlockerView>,
 }
 
@@ -113,15 +107,15 @@ impl Report for MaintenanceResult {
             return unfinished;
         }
         let (domain, mark) = (&self.domain, self.transaction.mark());
-        let mut text = format!("domain {domain} is in maintenance: nothing new begins in it{mark}\n");
+        let mut text = format!("domain {domain} is in maintenance and accepts no new operations{mark}\n");
         let next = format!(
-            "next: sdm domain detach {domain}, or back: sdm domain activate {domain}; if its storage is lost for good: \
-             sdm domain forget {domain} --reason TEXT --confirm {domain}\n"
+            "next: sdm domain detach {domain}; to resume: sdm domain activate {domain}; if the storage is \
+                 permanently lost: sdm domain forget {domain} --reason TEXT --confirm {domain}\n"
         );
         if self.still_running.is_empty() {
-            return text + "nothing runs in it any more\n" + &next;
+            return text + "no operations are running in the domain\n" + &next;
         }
-        text.push_str("still there, and left alone:\n");
+        text.push_str("still active (not interrupted):\n");
         for at in &self.still_running {
             text.push_str(&format!("  {} {}: {}\n", at.kind, at.id, crate::output::one_line(&at.description)));
         }
@@ -129,25 +123,23 @@ impl Report for MaintenanceResult {
     }
 }
 
-/// What `detach` and `delete` print.
 #[derive(Serialize)]
-struct EndResult {
+struct RemovalResult {
     transaction: TransactionView,
     domain: String,
-    /// The domain's own folder.
+    /// The domain's directory, PATH/ID.
     folder: String,
-    /// The next command.
     hint: String,
 }
 
-impl Report for EndResult {
+impl Report for RemovalResult {
     fn text(&self) -> String {
         if let Some(unfinished) = self.transaction.unfinished() {
             return unfinished;
         }
         let mark = self.transaction.mark();
         format!(
-            "domain {} is gone from this cluster; its folder is {}{mark}\n{}\n",
+            "domain {} was removed from this cluster; its directory is {}{mark}\n{}\n",
             self.domain, self.folder, self.hint
         )
     }
@@ -202,40 +194,41 @@ impl RenameDomain {
     }
 }
 
-impl EndDomain {
+impl RemoveDomain {
     pub(crate) async fn detach(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, domain, folder, local) = self.begin(context, "is given up by this cluster").await?;
+        let (header, domain, folder, local) = self.begin(context, "detach").await?;
         let request = v1::DetachDomainRequest { header: Some(header.clone()), domain };
         let detach = async |link| DomainServiceClient::new(link).detach_domain(request.clone()).await;
         let (label, ask) = (format!("detach {}", self.domain), context.cluster.call(detach));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let hint = format!("to have it again, here or elsewhere: sdm domain attach {folder}{local}");
-        context.printer.print(&EndResult { transaction: txn.into(), domain: self.domain, folder, hint })
+        let hint = format!("to attach it to this or another cluster, run: sdm domain attach {folder}{local}");
+        context.printer.print(&RemovalResult { transaction: txn.into(), domain: self.domain, folder, hint })
     }
 
     pub(crate) async fn delete(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, domain, folder, _) = self.begin(context, "is deleted with its folder").await?;
+        let (header, domain, folder, _) = self.begin(context, "delete").await?;
         let request = v1::DeleteDomainRequest { header: Some(header.clone()), domain };
         let delete = async |link| DomainServiceClient::new(link).delete_domain(request.clone()).await;
         let (label, ask) = (format!("delete {}", self.domain), context.cluster.call(delete));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let hint = "its folder is deleted by the collector; now: sdm gc run".to_owned();
-        context.printer.print(&EndResult { transaction: txn.into(), domain: self.domain, folder, hint })
+        let hint = "garbage collection will delete the directory; to delete it now, run: sdm gc run".to_owned();
+        context.printer.print(&RemovalResult { transaction: txn.into(), domain: self.domain, folder, hint })
     }
 
-    /// Header, reference, the domain's own folder, and the option that its attach needs; once it is confirmed.
+    /// Asks for confirmation. Returns the header, the domain reference, the domain's directory, and the `--local` flag
+    /// if attaching the domain again would need it.
     async fn begin(
         &self,
         context: &Context,
-        what: &str,
+        verb: &str,
     ) -> Result<(v1::MutationHeader, String, String, &'static str), Failure> {
         let header = self.change.mutation.header()?;
         let reference = parse_reference("DOMAIN", &self.domain)?;
-        // Before anybody is asked: a connection that waits for a person is closed.
+        // Prompt before connecting, because a member closes idle connections.
         if !header.dry_run && !self.change.mutation.is_repetition() {
-            self.confirmed.require(&format!("domain {} {what}", self.domain), &self.domain)?;
+            self.confirmed.require(&format!("{verb} domain {}", self.domain), &self.domain)?;
         }
-        // A repetition of what is done already is answered by the recorded result.
+        // The lookup fails for a repeated request that already removed the domain; it gets the recorded result.
         let known = domain_of(context, &reference).await.ok();
         let folder = known.as_ref().map(|row| format!("{}/{}", row.path.trim_end_matches('/'), row.id));
         let local = if known.as_ref().is_some_and(|row| row.local) { " --local" } else { "" };
@@ -250,36 +243,41 @@ impl ForgetDomain {
         let name = &self.domain;
         if !header.dry_run && self.confirm.as_ref() != Some(name) {
             let message = match &self.confirm {
-                None => format!("domain {name} and the disks in it are forgotten for good: that is to be confirmed"),
-                Some(other) => format!("{other} is confirmed, and {name} was to be forgotten: nothing was done"),
+                None => format!(
+                    "refusing to forget domain {name} and its disks without confirmation: this cannot be undone"
+                ),
+                Some(other) => {
+                    format!("refusing to forget domain {name}: --confirm names {other} instead; nothing was changed")
+                }
             };
             return Err(Refusal::new(Class::Invalid, Reason::ConfirmationNeeded, message)
                 .hint(format!(
-                    "see what goes: sdm domain forget {name} --dry-run; then sdm domain forget {name} --reason TEXT \
-                     --confirm {name}"
+                    "to see what would be removed, run: sdm domain forget {name} --dry-run; then run: sdm \
+                         domain forget {name} --reason TEXT --confirm {name}"
                 ))
                 .into());
         }
-        // A repetition of what is done already is answered by the recorded result.
+        // The lookup fails for a repeated request that already removed the domain; it gets the recorded result.
         let known = domain_of(context, &domain).await.ok();
         let folder = known.map(|row| format!("{}/{}", row.path.trim_end_matches('/'), row.id)).unwrap_or_default();
         let request = v1::ForgetDomainRequest { header: Some(header.clone()), domain };
         let forget = async |link| DomainServiceClient::new(link).forget_domain(request.clone()).await;
         let (label, ask) = (format!("forget {name}"), context.cluster.call(forget));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let hint =
-            "nothing was done on its storage; should that come back, it is nobody's here: remove the folder by hand"
-                .to_owned();
-        context.printer.print(&EndResult { transaction: txn.into(), domain: self.domain, folder, hint })
+        let hint = "the storage was not touched; if it comes back, this cluster ignores it, so remove the directory \
+                 manually"
+            .to_owned();
+        context.printer.print(&RemovalResult { transaction: txn.into(), domain: self.domain, folder, hint })
     }
 }
 
 impl AttachDomain {
     fn resolve(&self, header: &v1::MutationHeader) -> Result<v1::AttachDomainRequest, Failure> {
-        let folder = parse_absolute_path("FOLDER", &self.folder)?;
+        let folder = parse_absolute_path("DIR", &self.folder)?;
         let bad = || {
-            let message = format!("{folder:?} is not the own folder of a domain: it does not end in an id");
-            Refusal::new(Class::Invalid, Reason::BadPath, message).hint("PATH/ID, as `sdm domain detach` tells it")
+            let message = format!("{folder:?} is not a domain directory: the path does not end in a domain id");
+            Refusal::new(Class::Invalid, Reason::BadPath, message)
+                .hint("pass PATH/ID, as printed by `sdm domain detach`")
         };
         let (path, id) = folder.trim_end_matches('/').rsplit_once('/').ok_or_else(bad)?;
         let id: DomainId = id.parse().map_err(|_| bad())?;
@@ -310,7 +308,7 @@ impl AttachDomain {
     }
 }
 
-/// An attach makes every disk illegal that differs from the domain's catalog.
+/// Attaching a domain marks each disk illegal that differs from the domain's catalog.
 async fn warn_of_illegal_disks(context: &Context, domain: &str) {
     let Ok(disks) = disks_in(context, domain).await else { return };
     let illegal: Vec<_> = disks.items.iter().filter(|disk| !disk.legal).collect();

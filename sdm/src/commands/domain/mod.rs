@@ -1,4 +1,7 @@
-//! `sdm domain`: storage domains.
+//! `sdm domain`: manages storage domains. This file has `create`, `set`, `list` and `show`.
+//!
+//! - `lifecycle`: maintenance, renaming, attaching and removal.
+//! - `check`: compares a domain's storage with the catalog.
 
 pub(crate) mod check;
 pub(crate) mod lifecycle;
@@ -7,9 +10,9 @@ use super::common::submit::Change;
 use super::domain::check::CheckDomain;
 use super::domain::lifecycle::ActivateDomain;
 use super::domain::lifecycle::AttachDomain;
-use super::domain::lifecycle::EndDomain;
 use super::domain::lifecycle::ForgetDomain;
 use super::domain::lifecycle::MaintainDomain;
+use super::domain::lifecycle::RemoveDomain;
 use super::domain::lifecycle::RenameDomain;
 use crate::commands::common::list_all;
 use crate::context::Context;
@@ -35,69 +38,65 @@ use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use sdm_proto::wire::v1::set_domain_request::Retention;
 use serde::Serialize;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum DomainCommand {
-    /// Make a new, empty domain in a folder that a worker reaches
+    /// Create an empty storage domain in a directory that a worker can access
     Create(CreateDomain),
-    /// Change how long a domain's deleted disks are kept
+    /// Set how long a domain retains deleted disks
     Set(SetDomain),
-    /// Let nothing new begin in a domain; what runs finishes
+    /// Put a domain into maintenance: refuse new operations and let running ones finish
     Maintenance(MaintainDomain),
-    /// Use a domain again that is in maintenance
+    /// Take a domain out of maintenance
     Activate(ActivateDomain),
-    /// Give a domain another name
+    /// Rename a domain
     Rename(RenameDomain),
-    /// Give a domain in maintenance up, with its disks; it can be attached again, here or elsewhere
-    Detach(EndDomain),
-    /// Take in a domain that was detached, with its disks
+    /// Detach a domain in maintenance, with its disks, so that any cluster can attach it
+    Detach(RemoveDomain),
+    /// Attach a detached domain with its disks
     Attach(AttachDomain),
-    /// Delete an empty domain in maintenance and its folder (format)
-    Delete(EndDomain),
-    /// Take a domain out of the catalog whose storage is lost for good; nothing is done on the storage
+    /// Delete an empty domain in maintenance and its directory (oVirt: format)
+    Delete(RemoveDomain),
+    /// Remove a domain whose storage is permanently lost from the catalog (oVirt: destroy)
     ///
-    /// Other systems call this destroying a domain. Only the catalog changes, and there is no way back: --dry-run names
-    /// the disks, the garbage and the attachments that go.
+    /// Only the catalog changes; the storage is not touched. This cannot be undone. Use --dry-run to list the disks,
+    /// garbage and attachments that would be removed.
     Forget(ForgetDomain),
-    /// Compare what the catalog says of a domain with what lies there; changes nothing
+    /// Verify that a domain's storage matches the catalog (read-only)
     Check(CheckDomain),
-    /// List the domains
+    /// List storage domains
     List,
-    /// Show one domain
+    /// Show a storage domain
     Show {
-        /// Its name or id
+        /// Domain name or id
         domain: String,
     },
 }
 
-/// Options of `create`.
 #[derive(Args, Debug)]
 pub struct CreateDomain {
     /// Name of the new domain
     name: String,
-    /// Folder in which it is made, as the workers' hosts see it; a mount point, unless --local
-    #[arg(long, value_name = "P")]
+    /// Directory on the worker hosts to create the domain in; must be a mount point unless --local is given
+    #[arg(long, value_name = "PATH")]
     path: String,
-    /// The folder need not be a mount point
+    /// Allow a path that is not a mount point
     #[arg(long)]
     local: bool,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `set`.
 #[derive(Args, Debug)]
 pub struct SetDomain {
-    /// Its name or id
+    /// Domain name or id
     domain: String,
-    /// How long its deleted disks can be restored: 7d, 12h, 0s for not at all, or "default"
+    /// How long deleted disks can be restored, such as 7d or 12h; 0s for no retention, or "default"
     #[arg(long, value_name = "DURATION")]
     retention: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// What `create` and `set` print.
 #[derive(Serialize)]
 pub(super) struct DomainResult {
     pub(super) transaction: TransactionView,
@@ -125,10 +124,6 @@ impl Report for DomainResult {
 }
 
 impl DomainCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Create(create) => create.run(context).await,

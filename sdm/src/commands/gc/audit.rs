@@ -1,4 +1,4 @@
-//! `sdm gc audit`: a domain's storage compared with the catalog.
+//! `sdm gc audit`: lists a domain's storage and compares it with the catalog.
 
 use crate::commands::common::Mutation;
 use crate::context::Begun;
@@ -24,16 +24,16 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::audit_domain_response::Message;
 use serde::Serialize;
 
-/// Its options.
 #[derive(Args, Debug)]
 pub struct AuditDomain {
-    /// Its name or id
+    /// Domain name or id
     domain: String,
-    /// Between the two listings; longer than the storage's caches keep old answers [default: 65s]. An audit takes at least
-    /// that long, with --dry-run too: one listing alone cannot tell what is lost from what is being made
+    /// Time between the two directory listings; must exceed the storage's cache lifetime [default: 65s]. An audit takes
+    /// at least this long, even with --dry-run, because one listing cannot distinguish an orphan from a file being
+    /// created
     #[arg(long, value_name = "DURATION")]
     grace: Option<String>,
-    /// Make garbage of what is ours and lost; without it nothing is changed
+    /// Mark the orphans as garbage; without this flag nothing is changed
     #[arg(long)]
     apply: bool,
     #[command(flatten)]
@@ -68,7 +68,6 @@ impl From<v1::AuditFinding> for FindingView {
     }
 }
 
-/// What it prints.
 #[derive(Serialize)]
 struct Audited {
     domain_id: String,
@@ -88,7 +87,7 @@ struct Audited {
     findings_left_out: u64,
     grace_ms: u64,
     revision: u64,
-    /// The request was known: nothing was looked at, and what became garbage did so the first time.
+    /// The request is a repetition: no audit ran, and the counts are from the first run.
     recorded: bool,
 }
 
@@ -121,9 +120,9 @@ impl Report for Audited {
     fn text(&self) -> String {
         if self.recorded {
             let adopted = plural(self.adopted, "orphan");
-            return format!("{}: this request was made before: {adopted} became garbage then\n", self.domain);
+            return format!("{}: this request had already completed; it marked {adopted} as garbage\n", self.domain);
         }
-        let mut table = Table::new(&["FOUND", "NAME", "DISK", "EVIDENCE", "WHAT TO DO"]);
+        let mut table = Table::new(&["FINDING", "NAME", "DISK", "EVIDENCE", "ACTION"]);
         for finding in &self.findings {
             table.row([
                 finding.kind.clone(),
@@ -138,12 +137,12 @@ impl Report for Audited {
             text.push_str(&format!("and {} more\n", self.findings_left_out));
         }
         text.push_str(&format!(
-            "{}: {}, {} known, {} garbage, {} orphans, {} unknown, {} for later, {} lost (worker {})\n",
+            "{}: {}, {} known, {} garbage, {}, {} unknown, {} for later, {} lost (worker {})\n",
             self.domain,
             plural(self.names, "name"),
             self.known,
             self.garbage,
-            self.orphans,
+            plural(self.orphans, "orphan"),
             self.unknown,
             self.later,
             self.lost,
@@ -153,7 +152,7 @@ impl Report for Audited {
             (true, 0) => {}
             (true, _) => {
                 let adopted = plural(self.adopted, "orphan");
-                text.push_str(&format!("{adopted} became garbage; next: sdm gc run --domain {}\n", self.domain));
+                text.push_str(&format!("marked {adopted} as garbage; next: sdm gc run --domain {}\n", self.domain));
             }
             (false, 0) => {}
             (false, _) => text.push_str(&format!("nothing was changed; next: sdm gc audit {} --apply\n", self.domain)),
@@ -163,10 +162,6 @@ impl Report for Audited {
 }
 
 impl AuditDomain {
-    /// Does it.
-    ///
-    /// # Errors
-    /// No member answers, or the domain cannot be listed.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let grace = self.grace.as_deref().map(|grace| parse_duration("--grace", grace)).transpose()?;
         let header = self.mutation.header()?;
@@ -197,7 +192,7 @@ impl AuditDomain {
                 None => {
                     let message = "the member ended the audit early";
                     return Err(Refusal::new(Class::Unavailable, Reason::Interrupted, message)
-                        .hint("repeat it")
+                        .hint("retry the command")
                         .into());
                 }
             }

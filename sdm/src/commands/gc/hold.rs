@@ -1,4 +1,4 @@
-//! `sdm gc hold`, `sdm gc unhold`: what shall not be deleted for now.
+//! `sdm gc hold` and `sdm gc unhold`: protect a garbage item from deletion, or remove that protection.
 
 use crate::commands::common::submit::Change;
 use crate::context::Context;
@@ -14,56 +14,50 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
 use serde::Serialize;
 
-/// Options of `hold`.
 #[derive(Args, Debug)]
 pub struct HoldGarbage {
-    /// Its id (sdm gc list)
+    /// Garbage id (see `sdm gc list`)
     id: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `unhold`.
 #[derive(Args, Debug)]
 pub struct UnholdGarbage {
-    /// Its id (sdm gc list)
+    /// Garbage id (see `sdm gc list`)
     id: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// What was done about one row.
+/// The result of a change to garbage items.
 #[derive(Serialize)]
-struct Ordered {
+struct GarbageResult {
     transaction: TransactionView,
     #[serde(skip)]
     done: String,
 }
 
-impl Report for Ordered {
+impl Report for GarbageResult {
     fn text(&self) -> String {
         let txn = &self.transaction;
         txn.unfinished().unwrap_or_else(|| format!("{}{}\n", self.done, txn.mark()))
     }
 }
 
-/// Prints that an order was carried out.
+/// Prints the result of a change to garbage items.
 pub(super) fn print_done(context: &Context, txn: v1::Transaction, done: String) -> Result<ExitCode, Failure> {
-    context.printer.print(&Ordered { transaction: txn.into(), done })
+    context.printer.print(&GarbageResult { transaction: txn.into(), done })
 }
 
 impl HoldGarbage {
-    /// Does it.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         if header.reason.is_empty() {
             let refusal = Refusal::new(
                 Class::Invalid,
                 Reason::ReasonMissing,
-                "--reason: whoever finds it held wants to know why",
+                "a hold requires --reason, so that other operators know why the item is kept",
             );
             return Err(refusal.hint(format!("sdm gc hold {} --reason TEXT", self.id)).into());
         }
@@ -71,15 +65,11 @@ impl HoldGarbage {
         let ask = context.cluster.call(async |link| GcServiceClient::new(link).hold_garbage(request.clone()).await);
         let label = format!("hold {}", self.id);
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        print_done(context, txn, format!("garbage {} is held until sdm gc unhold {0}", self.id))
+        print_done(context, txn, format!("garbage {} is on hold (to release it: sdm gc unhold {0})", self.id))
     }
 }
 
 impl UnholdGarbage {
-    /// Does it.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let request = v1::UnholdGarbageRequest { header: Some(header.clone()), id: self.id.clone() };

@@ -1,4 +1,9 @@
-//! `sdm gc`: garbage, what may come back of it, and its deletion.
+//! `sdm gc`: inspects, restores and deletes garbage.
+//!
+//! - `status`, `show`: summaries and listings.
+//! - `run`, `plan`: deletion of everything that is due, or of a reviewed plan.
+//! - `hold`, `trash`: holds, and deleted disks that can be restored.
+//! - `audit`: finds orphaned and missing files.
 
 mod audit;
 mod hold;
@@ -15,45 +20,40 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use clap::Subcommand;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum GcCommand {
-    /// How much garbage there is, of which kind and where, and what is in the way of its deletion
+    /// Summarize garbage by kind, state and domain, and show what blocks its deletion
     Status,
-    /// List garbage
+    /// List garbage items
     List(show::ListGarbage),
-    /// Show one piece of garbage with its evidence
+    /// Show a garbage item and why it is garbage
     Show {
-        /// Its id
+        /// Garbage id (see `sdm gc list`)
         id: String,
     },
-    /// Write down what would be deleted, under an id; nothing is deleted
+    /// Create a collection plan that lists what would be deleted, without deleting anything
     Plan(plan::MakePlan),
-    /// Show a plan again, each row as it is now
+    /// Show a collection plan with the current state of its items
     ShowPlan {
-        /// The plan's id
+        /// Plan id
         plan: String,
     },
-    /// Delete exactly what a plan names, or nothing if something of it changed
+    /// Delete exactly the items of a plan, or nothing if any of them has changed
     Apply(plan::ApplyPlan),
-    /// Delete all that is due, now, and wait until it is gone
+    /// Delete all garbage that is due, and wait for the deletions
     Run(run::RunCollection),
-    /// Compare a domain's storage with the catalog: what is ours and lost, what is nobody's, what is missing
+    /// Scan a domain's storage for orphaned, unknown and missing files
     Audit(audit::AuditDomain),
-    /// Keep garbage from being deleted until it is given free
+    /// Put a hold on a garbage item so that it is not deleted
     Hold(hold::HoldGarbage),
-    /// Give held garbage free
+    /// Release a hold so that the item can be deleted
     Unhold(hold::UnholdGarbage),
-    /// Deleted disks that can be put back
+    /// List, restore and purge deleted disks
     #[command(subcommand)]
     Trash(trash::TrashCommand),
 }
 
 impl GcCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Status => status::show(context).await,

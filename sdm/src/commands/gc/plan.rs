@@ -1,4 +1,4 @@
-//! `sdm gc plan`, `sdm gc apply`: what would be deleted, written down row by row, and then exactly that.
+//! `sdm gc plan`, `show-plan` and `apply`: record what would be deleted, then delete exactly that.
 
 use super::hold::print_done;
 use crate::commands::common::submit;
@@ -23,28 +23,26 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
 use serde::Serialize;
 
-/// Options of `plan`.
 #[derive(Args, Debug)]
 pub struct MakePlan {
-    /// Only in this domain (name or id)
-    #[arg(long, value_name = "D")]
+    /// Filter by domain name or id
+    #[arg(long, value_name = "DOMAIN")]
     domain: Option<String>,
-    /// Only of this kind: closed-attempt, superseded, deleted, orphan
+    /// Filter by kind: closed-attempt, superseded, deleted, orphan
     #[arg(long, value_name = "KIND")]
     kind: Option<String>,
-    /// Trash as well whose retention is not over
+    /// Include trash whose retention period has not ended
     #[arg(long)]
     trash: bool,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `apply`.
 #[derive(Args, Debug)]
 pub struct ApplyPlan {
-    /// The plan's id (sdm gc plan)
+    /// Plan id (see `sdm gc plan`)
     plan: String,
-    /// Do the rest where some rows are not what they were
+    /// Skip items that have changed since the plan was created, and delete the rest
     #[arg(long)]
     skip_changed: bool,
     #[command(flatten)]
@@ -55,13 +53,12 @@ pub struct ApplyPlan {
 struct ItemView {
     #[serde(flatten)]
     garbage: GarbageView,
-    /// What changed since the plan was made; empty when nothing did.
+    /// What changed since the plan was created; empty if nothing did.
     changed: String,
-    /// It is not there any more.
+    /// The item no longer exists.
     gone: bool,
 }
 
-/// A plan as it is printed.
 #[derive(Serialize)]
 struct PlanView {
     plan: u64,
@@ -108,25 +105,27 @@ impl Report for PlanView {
     fn text(&self) -> String {
         let mut table = Table::new(&["GARBAGE", "KIND", "DOMAIN", ">BYTES", "NAMES", "EVIDENCE", "CHANGED"]);
         for item in &self.items {
-            let (row, changed) = (&item.garbage, if item.gone { "it is gone" } else { &item.changed });
+            let (row, changed) = (&item.garbage, if item.gone { "no longer exists" } else { &item.changed });
             let names = row.names.join(" ");
             let cells = [&row.id, &row.kind, &row.domain].map(Clone::clone).into_iter();
             let cells = cells.chain([bytes_text(row.bytes), names, row.evidence.clone(), one_line(changed)]);
             table.row(cells);
         }
         let mut text = table.render();
-        let count = plural(self.items.len() as u64, "row");
+        let count = plural(self.items.len() as u64, "item");
         text.push_str(&format!("plan {}: {count}, {}", self.plan, bytes_text(self.bytes)));
         if self.left_out > 0 {
             let least = if self.cut { "at least " } else { "" };
-            text.push_str(&format!("; {least}{} more need another plan", self.left_out));
+            text.push_str(&format!("; {least}{} more left for another plan", self.left_out));
         } else if self.cut {
-            text.push_str("; not all was looked at: carry it out, or narrow it (--domain, --kind), and plan again");
+            text.push_str(
+                "; the scan was incomplete: apply this plan or narrow it (--domain, --kind), then plan again",
+            );
         }
         match &self.applied_by {
-            Some(txn) => text.push_str(&format!("; carried out in transaction {txn}\n")),
+            Some(txn) => text.push_str(&format!("; applied in transaction {txn}\n")),
             None => text.push_str(&format!(
-                "; NOTHING WAS DELETED\nit can be carried out for a while (it expires {}): sdm gc apply {}\n",
+                "; NOTHING WAS DELETED\nthe plan expires {}; to apply it, run: sdm gc apply {}\n",
                 clock_text(self.expires_ms, self.clock_ms),
                 self.plan
             )),
@@ -136,10 +135,6 @@ impl Report for PlanView {
 }
 
 impl MakePlan {
-    /// Does it.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let domain = self.domain.as_deref().map(|domain| parse_reference("--domain", domain)).transpose()?;
@@ -156,45 +151,36 @@ impl MakePlan {
         };
         let begun = crate::context::Begun::Transaction(header.request_id.clone());
         let Some(txn) = submit::begin(context, &header, begun, asked).await? else { return Ok(ExitCode::Done) };
-        let made = plans_entry(context, &txn).await?;
+        let made = plan_of_transaction(context, &txn).await?;
         context.printer.print(&PlanView::from(made))
     }
 }
 
-/// A plan as users name it.
+/// Parses a plan id.
 pub(super) fn plan_id(text: &str) -> Result<u64, Refusal> {
     text.parse().map_err(|_| {
-        let message = format!("there is no plan {text:?}: plans have numbers");
-        Refusal::new(Class::Invalid, Reason::BadPlan, message)
-            .hint("make one, and take the number that it tells: sdm gc plan")
+        let message = format!("{text:?} is not a plan id: plan ids are numbers");
+        Refusal::new(Class::Invalid, Reason::BadPlan, message).hint("to create a plan and get its id, run: sdm gc plan")
     })
 }
 
-/// The plan that a transaction made.
-async fn plans_entry(context: &Context, txn: &v1::Transaction) -> Result<v1::CollectionPlan, Failure> {
+/// Gets the plan that a transaction created.
+async fn plan_of_transaction(context: &Context, txn: &v1::Transaction) -> Result<v1::CollectionPlan, Failure> {
     collection(context, v1::GetCollectionPlanRequest { id: 0, transaction_id: txn.id.clone() }).await
 }
 
 async fn collection(context: &Context, request: v1::GetCollectionPlanRequest) -> Result<v1::CollectionPlan, Failure> {
     let ask = async |link| services::garbage(link).get_collection_plan(request.clone()).await;
-    let missing = || Failure::new(Class::NotFound, Reason::PlanNotFound, "there is no such plan");
+    let missing = || Failure::new(Class::NotFound, Reason::PlanNotFound, "the plan does not exist");
     context.cluster.call(ask).await?.collection.ok_or_else(missing)
 }
 
-/// Shows a plan again.
-///
-/// # Errors
-/// No member answers, or there is none.
 pub(super) async fn show(context: &Context, id: u64) -> Result<ExitCode, Failure> {
     let made = collection(context, v1::GetCollectionPlanRequest { id, ..Default::default() }).await?;
     context.printer.print(&PlanView::from(made))
 }
 
 impl ApplyPlan {
-    /// Does it.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let (id, skip_changed) = (plan_id(&self.plan)?, self.skip_changed);
@@ -203,8 +189,7 @@ impl ApplyPlan {
         let (label, ask) = (format!("apply plan {id}"), context.cluster.call(ask));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         let bytes = txn.outcome.as_ref().map_or(0, |outcome| outcome.bytes);
-        let done =
-            format!("plan {id} is carried out: {} are being deleted; look: sdm gc show-plan {id}", bytes_text(bytes));
+        let done = format!("applied plan {id}: deleting {} (for progress: sdm gc show-plan {id})", bytes_text(bytes));
         print_done(context, txn, done)
     }
 }

@@ -1,4 +1,4 @@
-//! `sdm gc run`: all that is due is deleted now, and waited for.
+//! `sdm gc run`: deletes all garbage that is due and waits for the deletions.
 
 use super::show::listed;
 use crate::context::Begun;
@@ -26,41 +26,36 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use std::time::Instant;
 
-/// Options of `run`.
 #[derive(Args, Debug)]
 pub struct RunCollection {
-    /// Only in this domain (name or id)
-    #[arg(long, value_name = "D")]
+    /// Filter by domain name or id
+    #[arg(long, value_name = "DOMAIN")]
     domain: Option<String>,
-    /// Return when the deletions are assigned
+    /// Return as soon as the deletions are assigned to workers
     #[arg(long)]
     no_wait: bool,
-    /// Print what is due, and do nothing
+    /// List what is due without deleting anything
     #[arg(long, conflicts_with = "no_wait")]
     dry_run: bool,
 }
 
-/// How often the list is asked for while deletions go on. There is nothing to watch: the collection
-/// goes on by itself, and asking is cheap.
-const ASK_INTERVAL: Duration = Duration::from_millis(200);
+/// How often to poll the garbage list while deletions run.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Tries after which a deletion that still fails is told instead of waited for.
+/// After this many failed attempts, the command reports the error instead of waiting.
 const FAILED_TRIES_MAX: u32 = 3;
 
-/// How long a domain that no worker reaches is waited for: a worker that was restarted is back by
-/// then.
-const UNREACHED_PATIENCE: Duration = Duration::from_secs(15);
+/// How long to wait for a domain that no worker can access; enough for a worker to restart.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What `run` prints.
 #[derive(Serialize)]
 struct CollectionResult {
-    /// What is gone; with `--no-wait`, what is being deleted.
+    /// The deleted items; with `--no-wait`, the items being deleted.
     items: Vec<GarbageView>,
-    /// Whether it was waited for.
     waited: bool,
     /// Bytes that the items occupied.
     bytes: u64,
-    /// Ids of those that are left because somebody holds them.
+    /// Ids of items that were kept because they are on hold.
     held: Vec<String>,
     revision: u64,
 }
@@ -69,8 +64,10 @@ impl CollectionResult {
     fn held_text(&self) -> String {
         match self.held.as_slice() {
             [] => String::new(),
-            [one] => format!("{one} is held, and stays: sdm gc show {one}\n"),
-            [first, ..] => format!("{} items are held, and stay: sdm gc list; sdm gc show {first}\n", self.held.len()),
+            [one] => format!("{one} is on hold and was kept: sdm gc show {one}\n"),
+            [first, ..] => {
+                format!("{} items are on hold and were kept: sdm gc list; sdm gc show {first}\n", self.held.len())
+            }
         }
     }
 }
@@ -80,7 +77,7 @@ impl Report for CollectionResult {
         if self.items.is_empty() {
             return format!("nothing is due\n{}", self.held_text());
         }
-        let verb = if self.waited { "deleted" } else { "being deleted:" };
+        let verb = if self.waited { "deleted" } else { "deleting" };
         let count = plural(self.items.len() as u64, "item");
         let mut text = format!("{verb} {count}, {}\n", bytes_text(self.bytes));
         for item in &self.items {
@@ -90,7 +87,6 @@ impl Report for CollectionResult {
     }
 }
 
-/// What `run --dry-run` prints.
 #[derive(Serialize)]
 struct DueGarbage {
     dry_run: bool,
@@ -106,7 +102,7 @@ impl Report for DueGarbage {
             table.row(item.cells());
         }
         let count = plural(self.items.len() as u64, "item");
-        let end = "nothing was deleted; a plan that is carried out exactly: sdm gc plan";
+        let end = "nothing was deleted; to delete exactly these items, create a plan: sdm gc plan";
         format!("{}{count} due, {}; {end}\n", table.render(), bytes_text(self.bytes))
     }
 }
@@ -128,10 +124,6 @@ impl RunCollection {
         context.printer.print(&DueGarbage { dry_run: true, items, bytes, revision })
     }
 
-    /// Does it.
-    ///
-    /// # Errors
-    /// No member answers, or a deletion fails again and again.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         if self.dry_run {
             return self.show(context).await;
@@ -165,39 +157,39 @@ impl RunCollection {
     async fn wait(&self, context: &Context, ids: &BTreeSet<String>, progress: &mut Progress) -> Result<(), Failure> {
         let begun = Instant::now();
         loop {
-            // Somebody may hold one meanwhile: then it stays.
+            // An item that was put on hold in the meantime will not be deleted.
             let is_awaited = |item: &GarbageView| ids.contains(&item.id) && item.state != "held";
             let left: Vec<_> = self.listed(context).await?.items.into_iter().filter(is_awaited).collect();
             if left.is_empty() {
                 return Ok(());
             }
-            let patience_is_over = begun.elapsed() >= UNREACHED_PATIENCE;
-            if left.iter().all(|item| is_hopeless(item, patience_is_over)) {
+            let timed_out = begun.elapsed() >= UNREACHABLE_TIMEOUT;
+            if left.iter().all(|item| is_stuck(item, timed_out)) {
                 return Err(failing(&left));
             }
             progress.state(&format!("{} of {} left", left.len(), plural(ids.len() as u64, "item")));
-            tokio::time::sleep(ASK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// Whether waiting longer for this deletion makes no sense: it fails again and again, or nobody is
-/// there to try.
-fn is_hopeless(item: &GarbageView, patience_is_over: bool) -> bool {
+/// Whether to stop waiting for a deletion, because it keeps failing or no worker can run it.
+fn is_stuck(item: &GarbageView, timed_out: bool) -> bool {
     let fails = item.attempts >= FAILED_TRIES_MAX;
-    let nobody = item.worker.is_none() && patience_is_over;
-    !item.last_error.is_empty() && (fails || nobody)
+    let unassigned = item.worker.is_none() && timed_out;
+    !item.last_error.is_empty() && (fails || unassigned)
 }
 
 fn failing(left: &[GarbageView]) -> Failure {
     let message = format!("{} cannot be deleted", plural(left.len() as u64, "item"));
     let refusal = Refusal::new(Class::Aborted, Reason::CollectionFailed, message).hint(
-        "each error is from the last attempt, and the collector retries after a pause of up to a minute; `sdm gc list` \
-         shows what is left; to collect one domain: sdm gc run --domain NAME; only if a domain's storage is lost for \
-         good: sdm domain forget NAME",
+        "each error is from the last attempt, and the collector retries after a pause of up to a minute; `sdm gc \
+            list` shows what is left; to collect one domain: sdm gc run --domain NAME; only if a domain's storage \
+            is permanently lost: sdm domain forget NAME",
     );
     let blocked = left.iter().fold(refusal, |refusal, item| {
-        let description = format!("on {}, tried {} times: {}", item.domain, item.attempts, item.last_error);
+        let description =
+            format!("on {}, after {}: {}", item.domain, plural(item.attempts.into(), "attempt"), item.last_error);
         refusal.blocker("garbage", &item.id, description)
     });
     blocked.into()
@@ -214,12 +206,12 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_is_given_up_when_it_fails_again_and_again_or_nobody_is_there() {
-        assert!(!is_hopeless(&item(0, "", ""), true), "it was not tried yet");
-        assert!(!is_hopeless(&item(1, "a", "busy"), true));
-        assert!(is_hopeless(&item(3, "a", "busy"), false));
-        assert!(!is_hopeless(&item(0, "", "no live worker reaches domain nfs1"), false));
-        assert!(is_hopeless(&item(0, "", "no live worker reaches domain nfs1"), true));
+    fn a_deletion_is_stuck_when_it_keeps_failing_or_has_no_worker() {
+        assert!(!is_stuck(&item(0, "", ""), true), "it was not tried yet");
+        assert!(!is_stuck(&item(1, "a", "busy"), true));
+        assert!(is_stuck(&item(3, "a", "busy"), false));
+        assert!(!is_stuck(&item(0, "", "no live worker reaches domain nfs1"), false));
+        assert!(is_stuck(&item(0, "", "no live worker reaches domain nfs1"), true));
     }
 
     #[test]

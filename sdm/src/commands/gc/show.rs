@@ -1,4 +1,4 @@
-//! `sdm gc list`, `sdm gc show`: garbage, row by row.
+//! `sdm gc list` and `sdm gc show`.
 
 use crate::commands::common::list_all;
 use crate::context::Context;
@@ -15,22 +15,17 @@ use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
 
-/// Options of `list`.
 #[derive(Args, Debug, Default)]
 pub struct ListGarbage {
-    /// Only in this domain (name or id)
-    #[arg(long, value_name = "D")]
+    /// Filter by domain name or id
+    #[arg(long, value_name = "DOMAIN")]
     domain: Option<String>,
-    /// Only of this kind: closed-attempt, superseded, deleted, orphan
+    /// Filter by kind: closed-attempt, superseded, deleted, orphan
     #[arg(long, value_name = "KIND")]
     kind: Option<String>,
 }
 
 impl ListGarbage {
-    /// Does it.
-    ///
-    /// # Errors
-    /// No member answers, or there is no such domain or kind.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let domain = self.domain.map(|domain| parse_reference("--domain", &domain)).transpose()?;
         let (domain, kind) = (domain.unwrap_or_default(), self.kind.unwrap_or_default());
@@ -39,10 +34,6 @@ impl ListGarbage {
     }
 }
 
-/// One row, by its id.
-///
-/// # Errors
-/// No member answers, or there is none.
 pub(super) async fn show(context: &Context, id: &str) -> Result<ExitCode, Failure> {
     let request = v1::GetGarbageRequest { id: id.to_owned() };
     let answer =
@@ -52,10 +43,7 @@ pub(super) async fn show(context: &Context, id: &str) -> Result<ExitCode, Failur
     context.printer.print(&Shown(view.at(answer.clock_ms)))
 }
 
-/// All garbage that is meant.
-///
-/// # Errors
-/// No member answers.
+/// Lists the garbage that matches `wanted`.
 pub(super) async fn listed(context: &Context, wanted: &v1::ListGarbageRequest) -> Result<List<GarbageView>, Failure> {
     let list = list_all::<_, GarbageView, _>(async |page| {
         let request = v1::ListGarbageRequest { page: Some(page), ..wanted.clone() };
@@ -65,10 +53,6 @@ pub(super) async fn listed(context: &Context, wanted: &v1::ListGarbageRequest) -
     list.await
 }
 
-/// All garbage.
-///
-/// # Errors
-/// No member answers.
 pub async fn garbage_of(context: &Context) -> Result<List<GarbageView>, Failure> {
     listed(context, &v1::ListGarbageRequest::default()).await
 }

@@ -1,4 +1,4 @@
-//! `sdm gc status`: garbage in numbers, and what is in the way.
+//! `sdm gc status`: garbage totals, and what blocks deletion in each domain.
 
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -96,14 +96,14 @@ impl Report for StatusView {
     fn text(&self) -> String {
         let oldest = if self.oldest_ms == 0 { "-".to_owned() } else { clock_text(self.oldest_ms, self.clock_ms) };
         let mut text = format!(
-            "garbage  {}, {}; the oldest {oldest}\nkinds    {}\nstates   {}\n",
+            "garbage  {}, {}; oldest: {oldest}\nkinds    {}\nstates   {}\n",
             plural(self.count, "item"),
             bytes_text(self.bytes),
             sums_text(&self.kinds),
             sums_text(&self.states)
         );
         if self.suspended {
-            text.push_str("suspended: the cluster was restored from a backup; sdm backup reconcile\n");
+            text.push_str("suspended: the cluster was restored from a backup; run: sdm backup reconcile\n");
         }
         let headings = &[
             "DOMAIN",
@@ -115,7 +115,7 @@ impl Report for StatusView {
             ">HELD",
             "NEXT DUE",
             "RETENTION",
-            "IN THE WAY",
+            "BLOCKED BY",
         ];
         let mut table = Table::new(headings);
         for row in &self.domains {
@@ -131,7 +131,6 @@ impl Report for StatusView {
     }
 }
 
-/// Shows it.
 pub(super) async fn show(context: &Context) -> Result<ExitCode, Failure> {
     let ask = async |link| services::garbage(link).get_garbage_status(v1::GetGarbageStatusRequest {}).await;
     let status = context.cluster.call(ask).await?;

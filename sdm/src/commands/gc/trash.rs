@@ -1,4 +1,4 @@
-//! `sdm gc trash`: deleted disks while they can be put back.
+//! `sdm gc trash`: lists, restores and purges deleted disks during their retention period.
 
 use super::hold::print_done;
 use super::show;
@@ -20,55 +20,51 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::gc_service_client::GcServiceClient;
 use serde::Serialize;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum TrashCommand {
-    /// List deleted disks that are kept
+    /// List deleted disks that are still retained
     List {
-        /// Only of this domain (name or id)
-        #[arg(long, value_name = "D")]
+        /// Filter by domain name or id
+        #[arg(long, value_name = "DOMAIN")]
         domain: Option<String>,
     },
-    /// Show one of them
+    /// Show a deleted disk
     Show {
-        /// Its id
+        /// Trash id (see `sdm gc trash list`)
         id: String,
     },
-    /// Put a deleted disk back, as it was
+    /// Restore a deleted disk
     Restore(RestoreTrash),
-    /// Delete trash for good before its retention is over
+    /// Permanently delete trash before its retention period ends
     Purge(PurgeTrash),
 }
 
-/// Options of `restore`.
 #[derive(Args, Debug)]
 pub struct RestoreTrash {
-    /// Its id (sdm gc trash list), or the name or id of the disk
+    /// Trash id (see `sdm gc trash list`), or the disk's name or id
     id: String,
-    /// Give it another name
-    #[arg(long, value_name = "NEW")]
+    /// Restore the disk under this name
+    #[arg(long, value_name = "NAME")]
     name: Option<String>,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `purge`.
 #[derive(Args, Debug)]
 pub struct PurgeTrash {
-    /// Their ids (sdm gc trash list), or the names or ids of the disks
+    /// Trash ids (see `sdm gc trash list`), or the disks' names or ids
     #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "ID")]
     ids: Vec<String>,
-    /// All trash that is not held
+    /// Purge all trash that is not on hold
     #[arg(long)]
     all: bool,
-    /// With --all: only of this domain (name or id)
-    #[arg(long, value_name = "D", requires = "all")]
+    /// With --all, purge only this domain (name or id)
+    #[arg(long, value_name = "DOMAIN", requires = "all")]
     domain: Option<String>,
     #[command(flatten)]
     change: Change,
 }
 
-/// What `list` prints.
 #[derive(Serialize)]
 #[serde(transparent)]
 struct Trash {
@@ -79,7 +75,7 @@ struct Trash {
 
 impl Report for Trash {
     fn text(&self) -> String {
-        let mut table = Table::new(&["TRASH", "DISK", "DOMAIN", ">BYTES", "DELETED", "GOES", "STATE", "EVIDENCE"]);
+        let mut table = Table::new(&["TRASH", "DISK", "DOMAIN", ">BYTES", "DELETED", "EXPIRES", "STATE", "EVIDENCE"]);
         for item in &self.list.items {
             table.row([
                 item.id.clone(),
@@ -97,10 +93,6 @@ impl Report for Trash {
 }
 
 impl TrashCommand {
-    /// Does it.
-    ///
-    /// # Errors
-    /// What was refused, or could not be done.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::List { domain } => {
@@ -149,7 +141,7 @@ impl PurgeTrash {
         let ask = context.cluster.call(async |link| GcServiceClient::new(link).purge_trash(request.clone()).await);
         let label = if self.all { "purge the trash".to_owned() } else { format!("purge {}", self.ids.join(" ")) };
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let again = if self.all { "; is there more: sdm gc trash list" } else { "" };
+        let again = if self.all { " (to see what remains: sdm gc trash list)" } else { "" };
         let done = format!("done: {}{again}", txn.summary);
         print_done(context, txn, done)
     }

@@ -1,7 +1,6 @@
-//! `sdm lock acquire RESOURCE -- COMMAND`: a session, a lock under it, the command while both hold, and
-//! everything ended in order whichever of them ends first.
+//! `sdm lock acquire`: opens a session, acquires a lock, and runs a command while the lock is held. Whichever of them
+//! ends first, the others are shut down in order.
 
-use crate::cli::GlobalOptions;
 use crate::commands::common::LOCK_CLUSTER_VARIABLE;
 use crate::commands::common::LOCK_EPOCH_VARIABLE;
 use crate::commands::common::LOCK_SESSION_VARIABLE;
@@ -11,6 +10,7 @@ use crate::commands::lock::child::HeldCommand;
 use crate::commands::lock::child::exit_code;
 use crate::context::Context;
 use crate::context::with_diagnosis;
+use crate::options::GlobalOptions;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::age_text;
@@ -23,6 +23,7 @@ use clap::ValueEnum;
 use sdm_client::LockSession;
 use sdm_proto::limits::SESSION_TTL;
 use sdm_proto::limits::lease_kept_ms;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::BootClock;
@@ -33,28 +34,27 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long closing the session may take at the end: nobody wants to wait for what ends by itself.
+/// Closing the session is given little time, because its lease expires anyway.
 const CLOSE_WITHIN: Duration = Duration::from_secs(5);
 
-/// How a resource is locked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LockMode {
-    /// Excludes everyone
+    /// Exclusive
     #[value(name = "X")]
     Exclusive,
-    /// Shares with other S
+    /// Shared: compatible with other S locks
     #[value(name = "S")]
     Shared,
-    /// Will change something beneath: shares with IX and IS
+    /// Intent exclusive: compatible with IX and IS
     #[value(name = "IX")]
     IntentExclusive,
-    /// Will read something beneath: shares with all but X
+    /// Intent shared: compatible with all modes except X
     #[value(name = "IS")]
     IntentShared,
 }
 
 impl LockMode {
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Exclusive => "X",
             Self::Shared => "S",
@@ -64,51 +64,38 @@ impl LockMode {
     }
 }
 
-/// Its options.
-///
-/// COMMAND finds the fencing token in SDM_LOCK_TOKEN, and SDM_LOCK_RESOURCE, SDM_LOCK_SESSION, SDM_LOCK_EPOCH and
-/// SDM_LOCK_CLUSTER beside it; the exit code is COMMAND's. An sdm command within it runs under the lock: its transaction takes none of its own,
-/// and is refused when the lock does not cover what it needs, or is lost. SIGINT and SIGTERM end COMMAND, with all that it started, and then
-/// release the lock. When the session is lost COMMAND is ended, too, and the exit code is 12. Away from a
-/// terminal COMMAND runs in a process group of its own. When this command is killed (SIGKILL) only COMMAND
-/// itself dies with it: what COMMAND started goes on, without the lock.
 #[derive(Args, Debug)]
 pub struct AcquireLock {
-    /// What to lock, all of it at once, each perhaps with a mode of its own (domain/nfs2:IX): a name of your own, beneath
-    /// user/ (backup and user/backup are the same), disk/NAME or domain/NAME, which keep the cluster's own operations
-    /// off, or name/disk/NAME. A disk's domain is locked with it
+    /// Resources to lock atomically, each with an optional mode (domain/nfs2:IX): user/NAME or just NAME for a
+    /// user-defined lock; disk/NAME or domain/NAME, which also block the cluster's own operations; or name/disk/NAME.
+    /// Locking a disk also locks its domain
     #[arg(required = true, value_name = "RESOURCE[:MODE]")]
     resources: Vec<String>,
-    /// How, where a resource does not say
+    /// Mode for resources that do not specify one: exclusive, shared, intent exclusive or intent shared
     #[arg(long, value_enum, default_value = "X", value_name = "X|S|IX|IS", hide_possible_values = true)]
     mode: LockMode,
-    /// How long to wait while others hold it [default: try once]
+    /// How long to wait for the lock [default: do not wait]
     #[arg(long, value_name = "DURATION")]
     wait: Option<String>,
-    /// How long the lock outlives this command when nothing is heard from it; less than 3s is taken as 3s, more than
-    /// 10m as 10m [default: 10s]
+    /// How long the lock survives without a renewal from this process; clamped to between 3s and 10m [default: 10s]
     #[arg(long, value_name = "DURATION")]
     ttl: Option<String>,
-    /// What for, shown to whoever waits
+    /// Reason for the lock, shown to clients that wait for it
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
-    /// What to run while the lock is held
+    /// Command to run while the lock is held
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
-/// Why a running command was ended.
-enum Ending {
+/// Why the command is being terminated.
+enum StopReason {
     Lost(Refusal),
-    Unwanted,
+    Signalled,
     TimedOut(Duration),
 }
 
 impl AcquireLock {
-    /// Does it.
-    ///
-    /// # Errors
-    /// The lock was not granted, the session was lost, or nobody answers.
     pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
         crate::logging::begin_quiet(global.log_format);
         let timeout = global.timeout()?;
@@ -131,7 +118,7 @@ impl AcquireLock {
         outcome
     }
 
-    /// From the request for the lock to the end of the command.
+    /// Acquires the lock and runs the command to its end.
     async fn hold(
         &self,
         context: &Context,
@@ -143,7 +130,7 @@ impl AcquireLock {
     ) -> Result<ExitCode, Failure> {
         let mut lost = std::pin::pin!(session.lost());
         let resource = wanted.iter().map(|wanted| wanted.resource.as_str()).collect::<Vec<_>>().join(" ");
-        let why = self.reason.clone().unwrap_or_else(|| self.command_words());
+        let why = self.reason.clone().unwrap_or_else(|| self.command_summary());
         let granted = tokio::select! {
             granted = session.acquire(wanted, wait, why) => granted?,
             why = &mut lost => return Err(lost_before(why)),
@@ -161,19 +148,19 @@ impl AcquireLock {
         let mut command = HeldCommand::start(&self.command, &environment, context.printer.format)?;
         let ending = tokio::select! {
             biased;
-            why = &mut lost => Ending::Lost(why),
+            why = &mut lost => StopReason::Lost(why),
             status = command.ended() => return status.map(exit_code),
-            () = &mut unwanted => Ending::Unwanted,
-            (after, _) = &mut expired => Ending::TimedOut(after),
+            () = &mut unwanted => StopReason::Signalled,
+            (after, _) = &mut expired => StopReason::TimedOut(after),
         };
-        // The lease goes on being renewed while the command takes its time to end.
-        let times = if matches!(ending, Ending::Unwanted) { 2 } else { 1 };
-        // A lost session's lease is nearly over: its command must be gone before another can hold the lock.
-        let was_lost = matches!(ending, Ending::Lost(_));
+        // The lease is still renewed while the command shuts down.
+        let times = if matches!(ending, StopReason::Signalled) { 2 } else { 1 };
+        // A lost session's lease is about to expire, and the command must exit before another client gets the lock.
+        let was_lost = matches!(ending, StopReason::Lost(_));
         let grace = if was_lost { session.stop_margin().min(GRACE) } else { GRACE };
-        let interrupted = matches!(ending, Ending::Unwanted) && context.shutdown.was_interrupt();
+        let interrupted = matches!(ending, StopReason::Signalled) && context.shutdown.was_interrupt();
         let lost_meanwhile = OnceCell::new();
-        // The user is impatient, or the lease ends before the grace does.
+        // Cut the grace period short on another signal, or if the lease expires first.
         let no_time = async {
             let lease_ends = async {
                 if was_lost {
@@ -192,34 +179,33 @@ impl AcquireLock {
             return Err(lost_under(why));
         }
         match ending {
-            Ending::Unwanted => Ok(exit_code(status)),
-            Ending::Lost(why) => Err(lost_under(why)),
-            Ending::TimedOut(after) => {
-                Err(gave_up(&format!("{}; the command was ended", timed_out(after)), ExitCode::TimedOut))
+            StopReason::Signalled => Ok(exit_code(status)),
+            StopReason::Lost(why) => Err(lost_under(why)),
+            StopReason::TimedOut(after) => {
+                Err(gave_up(&format!("{}; the command was terminated", timed_out(after)), ExitCode::TimedOut))
             }
         }
     }
 
-    /// What is run, cut to what a list can show.
-    fn command_words(&self) -> String {
+    /// The command line, truncated for use as the lock's default reason.
+    fn command_summary(&self) -> String {
         let words: Vec<String> = self.command.iter().map(|word| word.to_string_lossy().into_owned()).collect();
         let line = words.join(" ");
         line.chars().map(|c| if c.is_control() { ' ' } else { c }).take(WHY_CHARACTERS).collect()
     }
 }
 
-/// Characters of the command that are shown to whoever waits; with four bytes each it fits what a member
-/// takes.
+/// Length limit of the default reason. Even at four bytes per character it fits the members' limit.
 const WHY_CHARACTERS: usize = 60;
 
-/// One resource with its mode.
+/// Parses a resource, using `mode` if it specifies none.
 fn wanted_of(text: &str, mode: LockMode) -> Result<v1::LockedResource, Refusal> {
     let (resource, own) = split_resource(text)?;
-    Ok(v1::LockedResource { resource, mode: own.unwrap_or(mode.word()).to_owned() })
+    Ok(v1::LockedResource { resource, mode: own.unwrap_or(mode.as_str()).to_owned() })
 }
 
-fn gave_up_in_time(after: Duration, trouble: Option<Refusal>) -> Failure {
-    with_diagnosis(gave_up(&timed_out(after), ExitCode::TimedOut), trouble)
+fn gave_up_in_time(after: Duration, diagnosis: Option<Refusal>) -> Failure {
+    with_diagnosis(gave_up(&timed_out(after), ExitCode::TimedOut), diagnosis)
 }
 
 fn timed_out(after: Duration) -> String {
@@ -228,33 +214,34 @@ fn timed_out(after: Duration) -> String {
 
 fn gave_up(what: &str, code: ExitCode) -> Failure {
     let (class, reason) = match code {
-        ExitCode::TimedOut => (Class::Timeout, "TIMED_OUT"),
-        _ => (Class::Aborted, "INTERRUPTED"),
+        ExitCode::TimedOut => (Class::Timeout, Reason::TimedOut),
+        _ => (Class::Aborted, Reason::Interrupted),
     };
-    let message = format!("{what}; the lock is released, or no longer waited for");
-    let hint = "look: sdm lock list; when nobody could be told, the lock ends with its lease (--ttl)";
+    let message = format!("{what}; the lock was released, or the request for it was cancelled");
+    let hint = "check with: sdm lock list; if no member was reachable, the lock expires with its lease (--ttl)";
     Failure::from(Refusal::new(class, reason, message).hint(hint)).ending(code)
 }
 
 fn lost_before(why: Refusal) -> Failure {
-    let hint = "nothing was run; see whether the members are reachable (sdm status), and try again";
+    let hint = "the command was not run; check that the members are reachable (sdm status) and retry";
     Failure::from(why.hint(hint)).ending(ExitCode::SessionLost)
 }
 
 fn lost_under(mut why: Refusal) -> Failure {
-    why.message = format!("{}; the command was ended", why.message).into();
-    let hint = "a longer --ttl survives longer outages; where this host slept, or the lock was broken, another may have held \
-                it beside the command: have what it writes to compare SDM_LOCK_TOKEN";
+    why.message = format!("{}; the command was terminated", why.message).into();
+    let hint = "a longer --ttl survives longer outages; if this host was suspended or the lock was broken, another \
+         client may have held the lock while the command ran, so have the systems that the command writes to \
+         check SDM_LOCK_TOKEN";
     Failure::from(why.hint(hint)).ending(ExitCode::SessionLost)
 }
 
-/// Closing releases the lock. Where nobody can be told, the lease does it.
+/// Closes the session, which releases the lock. If no member is reachable, the lease expires instead.
 async fn close(context: &Context, session: &LockSession) {
     if let Err(failure) = session.close(CLOSE_WITHIN).await {
-        let doubt = format!("the lock could not be released: {}", failure.refusal.message);
+        let warning = format!("the lock could not be released: {}", failure.refusal.message);
         let ttl_ms = u64::try_from(session.ttl().as_millis()).unwrap_or(u64::MAX);
-        let hint = format!("it is released by itself within {} s", lease_kept_ms(ttl_ms).div_ceil(1_000));
-        context.printer.warn(&doubt, &hint);
+        let hint = format!("the lock expires automatically within {} s", lease_kept_ms(ttl_ms).div_ceil(1_000));
+        context.printer.warn(&warning, &hint);
     }
 }
 

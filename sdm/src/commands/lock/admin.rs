@@ -1,4 +1,4 @@
-//! `sdm lock show | release | break`: one lock set, and what an operator does to it.
+//! `sdm lock show`, `release` and `break`, for a single lock.
 
 use crate::context::Begun;
 use crate::context::Context;
@@ -17,9 +17,9 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::lock_service_client::LockServiceClient;
 use serde::Serialize;
 
-/// What an order did, or would do.
+/// The result of `release` or `break`.
 #[derive(Serialize)]
-pub struct Ordered {
+pub struct LockResult {
     done: &'static str,
     #[serde(skip)]
     next: &'static str,
@@ -28,11 +28,11 @@ pub struct Ordered {
     lock: Option<LockView>,
 }
 
-impl Report for Ordered {
+impl Report for LockResult {
     fn text(&self) -> String {
         if self.dry_run {
             let lines = self.would.iter().map(|line| format!("{}\n", one_line(line)));
-            return lines.chain(["nothing was done\n".to_owned()]).collect();
+            return lines.chain(["dry run: nothing was changed\n".to_owned()]).collect();
         }
         let Some(lock) = &self.lock else { return format!("{}\n", self.done) };
         let (id, names, holder) = (&lock.id, lock.names.join(", "), one_line(&lock.holder));
@@ -40,21 +40,16 @@ impl Report for Ordered {
     }
 }
 
-/// The reason of a refusal when there is no such lock.
 const GONE: Reason = Reason::LockNotFound;
 
-/// What is said when a second member found it gone.
+/// Printed if a retry at another member finds the lock already gone.
 const GONE_ALREADY: &str =
-    "there is no such lock any more: a member that was slow to answer has done it, or it was gone before";
+    "the lock no longer exists: an earlier attempt of this command removed it, or it was already gone";
 
 fn empty() -> Failure {
-    Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's answer holds no lock")
+    Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's response contains no lock")
 }
 
-/// Prints one lock set.
-///
-/// # Errors
-/// There is none, or no member answers.
 pub async fn show_lock(context: &Context, id: &str) -> Result<ExitCode, Failure> {
     let request = v1::GetLockRequest { id: id.to_owned() };
     let answer = context.cluster.call(async |link| LockServiceClient::new(link).get_lock(request.clone()).await);
@@ -62,29 +57,27 @@ pub async fn show_lock(context: &Context, id: &str) -> Result<ExitCode, Failure>
     context.printer.print(&Shown(LockView::from(lock)))
 }
 
-/// Gives a lock of a session back.
 #[derive(Args, Debug)]
 pub struct ReleaseLock {
-    /// The lock's id
+    /// Lock id
     id: String,
-    /// The session whose lock it is, ID or ID/EPOCH, as `sdm lock show` tells it [default: none, and a refusal that says
-    /// whose it is]
+    /// Session that owns the lock, as ID or ID/EPOCH (see `sdm lock show`); without it, the command is refused and
+    /// names the owner
     #[arg(long, value_name = "SESSION", env = "SDM_LOCK_SESSION")]
     session: Option<String>,
-    /// Say what would happen, and do nothing
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Takes a lock away from its owner.
 #[derive(Args, Debug)]
 pub struct BreakLock {
-    /// The lock's id
+    /// Lock id
     id: String,
-    /// Why: kept in the events
+    /// Reason for breaking the lock, recorded in the events
     #[arg(long, value_name = "TEXT")]
     reason: String,
-    /// Say what would happen, and do nothing
+    /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -93,20 +86,12 @@ fn session_of(text: &str) -> Result<v1::SessionKey, Refusal> {
     let (id, epoch) = text.split_once('/').unwrap_or((text, text));
     match (id.parse(), epoch.parse()) {
         (Ok(id), Ok(epoch)) => Ok(v1::SessionKey { id, epoch }),
-        _ => Err(Refusal::new(
-            Class::Invalid,
-            Reason::BadSession,
-            format!("--session: {text:?} is not the id of a session"),
-        )
-        .hint("it is a number, ID or ID/EPOCH: sdm lock list")),
+        _ => Err(Refusal::new(Class::Invalid, Reason::BadSession, format!("--session: {text:?} is not a session id"))
+            .hint("a session is a number, given as ID or ID/EPOCH; to find it, run: sdm lock list")),
     }
 }
 
 impl ReleaseLock {
-    /// Does it.
-    ///
-    /// # Errors
-    /// The lock is somebody else's, or no member answers.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let session = self.session.as_deref().map(session_of).transpose()?;
         let request = v1::ReleaseLockOfRequest { id: self.id.clone(), session, dry_run: self.dry_run };
@@ -116,15 +101,11 @@ impl ReleaseLock {
         let done = if answer.is_some() { "released" } else { GONE_ALREADY };
         let v1::ReleaseLockOfResponse { lock, would } = answer.unwrap_or_default();
         let (next, lock) = ("sdm lock list", lock.map(LockView::from));
-        context.printer.print(&Ordered { done, next, dry_run: self.dry_run, would, lock })
+        context.printer.print(&LockResult { done, next, dry_run: self.dry_run, would, lock })
     }
 }
 
 impl BreakLock {
-    /// Does it.
-    ///
-    /// # Errors
-    /// It is not proved that its holder writes no more, or no member answers.
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let request = v1::BreakLockRequest {
             id: self.id.clone(),
@@ -138,6 +119,6 @@ impl BreakLock {
         let done = if answer.is_some() { "broken" } else { GONE_ALREADY };
         let v1::BreakLockResponse { lock, would } = answer.unwrap_or_default();
         let (next, lock) = ("sdm events --kind lock", lock.map(LockView::from));
-        context.printer.print(&Ordered { done, next, dry_run: self.dry_run, would, lock })
+        context.printer.print(&LockResult { done, next, dry_run: self.dry_run, would, lock })
     }
 }

@@ -1,8 +1,7 @@
-//! The command that runs under a lock: started so that it dies with whoever holds the lock, ended with
-//! all that it started.
+//! Starts and terminates the command that runs under a lock, including its descendants.
 //!
-//! This program starts itself, has the kernel kill it when the holder dies, and becomes the command: a
-//! holder that is killed takes the command with it, whose lock nobody would renew any more.
+//! sdm starts a copy of itself, which asks the kernel to kill it when the lock holder dies and then execs the command.
+//! A killed holder therefore never leaves the command running under a lock that is no longer renewed.
 
 use super::subreaper;
 use super::subreaper::Orphans;
@@ -30,19 +29,19 @@ use std::time::Duration;
 use tokio::process::Child;
 use tokio::time::Instant;
 
-/// The running program's own file, also after an upgrade replaced it under its name.
+/// This path stays valid after an upgrade replaces the binary.
 const THIS_PROGRAM: &str = "/proc/self/exe";
 
-/// How long a command that was told to end may take for it; then it is killed.
+/// Time between SIGTERM and SIGKILL.
 pub const GRACE: Duration = Duration::from_secs(10);
 
-/// How long whatever was killed is waited for.
+/// How long to wait for killed processes to exit.
 const KILLED_WITHIN: Duration = Duration::from_secs(1);
 
-/// Time between two looks at what a command leaves behind: nobody tells when a process group is empty.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// There is no notification when a process group becomes empty, so it is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Becomes the command, in this very process. Returns only when that cannot be.
+/// Replaces this process with the command. Returns only on failure.
 pub fn become_command(holder: u32, command: &[OsString]) -> Failure {
     if let Err(failure) = die_with_parent(Some(holder)) {
         return failure;
@@ -53,39 +52,36 @@ pub fn become_command(holder: u32, command: &[OsString]) -> Failure {
     not_run(program, &std::process::Command::new(program).args(arguments).exec())
 }
 
-/// As env(1) tells it.
+/// Uses the exit codes of env(1).
 fn not_run(program: &OsStr, error: &io::Error) -> Failure {
     let program = program.to_string_lossy();
     if error.kind() == io::ErrorKind::NotFound {
         let refusal = Refusal::new(Class::NotFound, Reason::CommandNotFound, format!("{program}: {error}"));
-        let refusal = refusal.hint("give the command's path, or see PATH; the lock is released");
+        let refusal = refusal.hint("pass the command's full path, or check PATH; the lock was released");
         return Failure::from(refusal).ending(ExitCode::OfCommand(127));
     }
     let refusal = Refusal::new(Class::Precondition, Reason::CommandNotRun, format!("{program}: {error}"));
-    let refusal = refusal.hint("see whether it can be executed (ls -l, file); the lock is released");
+    let refusal = refusal.hint("check that the command is executable (ls -l, file); the lock was released");
     Failure::from(refusal).ending(ExitCode::OfCommand(126))
 }
 
-/// The running command.
 pub struct HeldCommand {
     child: Child,
     pid: Pid,
-    /// Whether it leads a process group of its own. Not at a terminal: there it shares the one of
-    /// whoever typed it, so that it can read what is typed, and gets Ctrl-C itself.
+    /// Whether the command has its own process group. At a terminal it shares the caller's group, so that it can read
+    /// input and receives Ctrl-C.
     leads: bool,
 }
 
 impl HeldCommand {
-    /// Starts it; `errors` is how it says that it cannot be run. To be called on the thread that lives as long as this process: the command dies with
-    /// that.
-    ///
-    /// # Errors
-    /// This program cannot start itself.
+    /// Starts the command; `errors` is the format of the error if it cannot be executed. Call this on the main thread:
+    /// the command is killed when the calling thread exits.
     pub fn start(command: &[OsString], environment: &[(&str, String)], errors: Format) -> Result<Self, Failure> {
         let leads = !io::stdin().is_terminal();
-        // Also where it leads a group: timeout(1), setsid(1) and shells with job control make groups of their own.
-        if let Err(error) = subreaper::take_in() {
-            tracing::warn!(%error, "what leaves the command's process group will not be ended with it");
+        // Needed even with a process group, because timeout(1), setsid(1) and job-control shells create their own.
+        if let Err(error) = subreaper::enable() {
+            tracing::warn!(%error, "cannot become a subreaper; processes that leave the command's process group \
+                will not be terminated");
         }
         let mut starting = tokio::process::Command::new(THIS_PROGRAM);
         let errors = if errors == Format::Table { "table" } else { "json" };
@@ -104,22 +100,19 @@ impl HeldCommand {
         Ok(Self { pid: pid.ok_or_else(|| failed("it has no process id".to_owned()))?, child, leads })
     }
 
-    /// Waits until it ends by itself.
-    ///
-    /// # Errors
-    /// The kernel does not tell.
+    /// Waits for the command to exit.
     pub async fn ended(&mut self) -> Result<ExitStatus, Failure> {
         let status = tokio::select! {
             status = self.child.wait() => status,
             never = subreaper::reap_beside(self.pid) => match never {},
         };
         status.map_err(|error| {
-            Failure::new(Class::Internal, Reason::NoProcess, format!("the command's end is not known: {error}"))
+            Failure::new(Class::Internal, Reason::NoProcess, format!("cannot get the command's exit status: {error}"))
         })
     }
 
     fn send(&self, signal: Signal) {
-        // What has ended already needs no signal, and its number may be another's.
+        // Do not signal an exited process: its id may have been reused.
         _ = match (self.leads, self.child.id()) {
             (true, _) => kill_process_group(self.pid, signal),
             (false, Some(_)) => kill_process(self.pid, signal),
@@ -127,61 +120,58 @@ impl HeldCommand {
         };
     }
 
-    /// Whether anything that it started runs; what was taken in is asked to end here.
-    fn left_something(&self, orphans: &mut Orphans) -> bool {
-        // First, for it takes notice of those that have ended, which would count as members of the group.
-        let taken_in = orphans.ask();
-        taken_in || (self.leads && test_kill_process_group(self.pid).is_ok())
+    /// Sends SIGTERM to adopted descendants, and returns whether any descendant is still running.
+    fn has_descendants(&self, orphans: &mut Orphans) -> bool {
+        // This comes first because it reaps zombies, which would count as members of the group.
+        let has_orphans = orphans.terminate();
+        has_orphans || (self.leads && test_kill_process_group(self.pid).is_ok())
     }
 
-    /// Ends it and whatever it started: asks, and kills after this grace, or as soon as there is no more time.
-    /// `interrupted`: this process was, by SIGINT. At a terminal the command heard that itself, and has half of the grace
-    /// for what it does then.
-    ///
-    /// # Errors
-    /// The kernel does not tell.
+    /// Terminates the command and its descendants: SIGTERM, then SIGKILL after `grace` or when `no_time` completes.
+    /// `interrupted` means that this process got SIGINT. At a terminal the command got it too, and has half of `grace`
+    /// to exit before SIGTERM.
     pub async fn end(
         &mut self,
         grace: Duration,
         interrupted: bool,
         no_time: impl Future<Output = ()>,
     ) -> Result<ExitStatus, Failure> {
-        let patience = tokio::time::timeout(grace, async {
+        let graceful = tokio::time::timeout(grace, async {
             let mut orphans = Orphans::default();
             let by_itself = if interrupted && !self.leads { grace / 2 } else { Duration::ZERO };
             let status = match tokio::time::timeout(by_itself, self.ended()).await {
                 Ok(ended) => ended,
                 Err(_) => {
                     self.send(Signal::TERM);
-                    orphans.asked_group = self.leads.then_some(self.pid);
+                    orphans.signalled_group = self.leads.then_some(self.pid);
                     self.ended().await
                 }
             };
-            while self.left_something(&mut orphans) {
-                tokio::time::sleep(LOOK_EVERY).await;
+            while self.has_descendants(&mut orphans) {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             status
         });
         let begun = Instant::now();
         tokio::select! {
-            ended = patience => if let Ok(Ok(status)) = ended { return Ok(status) },
+            ended = graceful => if let Ok(Ok(status)) = ended { return Ok(status) },
             () = no_time => {}
         }
-        tracing::warn!(after_ms = begun.elapsed().as_millis(), "the command did not end: it is killed");
+        tracing::warn!(after_ms = begun.elapsed().as_millis(), "the command did not exit in time; sending SIGKILL");
         self.send(Signal::KILL);
         let status = self.ended().await;
         let killed = async {
             while Orphans::kill() {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        // One that hangs in a call of its storage ends when that does.
+        // A process blocked in storage I/O exits only when that call returns.
         _ = tokio::time::timeout(KILLED_WITHIN, killed).await;
         status
     }
 }
 
-/// The code with which a shell tells such an end.
+/// Maps an exit status to a code as a shell does.
 #[must_use]
 pub fn exit_code(status: ExitStatus) -> ExitCode {
     let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
@@ -201,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_by_a_signal_is_told_as_a_shell_tells_it() {
+    fn a_signal_maps_to_128_plus_its_number() {
         assert_eq!(exit_code(ExitStatus::from_raw(15)).number(), 143);
         assert_eq!(exit_code(ExitStatus::from_raw(7 << 8)).number(), 7);
         assert_eq!(exit_code(ExitStatus::from_raw(0)).number(), 0);

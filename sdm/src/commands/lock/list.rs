@@ -1,4 +1,4 @@
-//! `sdm lock list`: who holds what, and who waits for it.
+//! `sdm lock list`, and `sdm lock show` for a resource.
 
 use crate::commands::common::list_all;
 use crate::context::Context;
@@ -16,25 +16,18 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1::ListLocksRequest;
 use serde::Serialize;
 
-/// Prints the list.
-///
-/// # Errors
-/// No member answers.
 pub async fn list_locks(context: &Context) -> Result<ExitCode, Failure> {
     context.printer.print(&all_locks(context).await?)
 }
 
-/// Prints every lock on a resource, held or waiting, each with all that is known of it.
-///
-/// # Errors
-/// Nobody holds it or waits for it, or no member answers.
+/// Prints the details of every held or waiting lock on a resource.
 pub async fn show_locks_on(context: &Context, resource: &str) -> Result<ExitCode, Failure> {
     let List { items, revision } = all_locks(context).await?;
     let items: Vec<LockView> = items.into_iter().filter(|lock| lock.is_on(resource)).collect();
     if items.is_empty() {
-        let message = format!("nobody holds a lock on {resource}, or waits for one");
+        let message = format!("no lock on {resource} is held or requested");
         return Err(Refusal::new(Class::NotFound, Reason::LockNotFound, message)
-            .hint("sdm lock list; what happened to one: sdm events --kind lock")
+            .hint("to list all locks: sdm lock list; for past locks: sdm events --kind lock")
             .into());
     }
     context.printer.print(&LocksShown { items, revision })

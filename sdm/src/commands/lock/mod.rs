@@ -1,4 +1,7 @@
-//! `sdm lock`: who may act on what, who waits for it, and locks of the user's own.
+//! `sdm lock`: inspects and manages locks.
+//!
+//! - `list`, `admin`: list, show, release and break locks.
+//! - `acquire`: runs a command under a lock; `child` and `subreaper` manage that command's processes.
 
 pub(crate) mod acquire;
 pub(crate) mod admin;
@@ -21,49 +24,55 @@ use clap::Subcommand;
 use sdm_proto::refusal::Refusal;
 use std::ffi::OsString;
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum LockCommand {
-    /// List held and waiting locks, in the order of their requests
+    /// List held and waiting locks in request order
     List,
-    /// Show one lock with all that is known of it, or every lock on a resource
+    /// Show a lock, or all locks on a resource
     #[command(after_help = "Examples: sdm lock show 812; sdm lock show disk/web-01")]
     Show {
-        /// A lock's id, or what is locked: disk/web-01, domain/nfs1, user/backup (backup alone is the same)
+        /// Lock id, or a resource such as disk/web-01, domain/nfs1 or user/backup (or just backup)
+        #[arg(value_name = "LOCK")]
         what: String,
     },
-    /// Tell a lock's story: for what, through whom, whom it blocks, and the safe ways out
+    /// Explain a lock: why it is held, by whom, what it blocks, and how to release it safely
     Explain {
-        /// A lock's id, or what is locked: disk/web-01, domain/nfs1, user/backup
+        /// Lock id, or a resource such as disk/web-01, domain/nfs1 or user/backup
+        #[arg(value_name = "LOCK")]
         what: String,
     },
-    /// Give a lock of a session back
+    /// Release a lock held by a client session
     Release(ReleaseLock),
-    /// Take a lock away from its owner
+    /// Forcibly remove a lock from its owner
     ///
-    /// A lock beneath user/ needs a reason only. Any other keeps a writer off the storage: it is broken when its holder is
-    /// proved to write no more, else the command says what to do for that. A session that loses a lock learns it with
-    /// the next renewal of its lease, and `sdm lock acquire` ends its command.
+    /// A user-defined lock (user/NAME) needs only a reason. Any other lock protects the storage, and can be broken only
+    /// once its holder is proven unable to write; otherwise the error says what to do. A session notices a broken lock
+    /// at its next lease renewal, and `sdm lock acquire` then terminates its command.
     Break(BreakLock),
-    /// Run a command under a lock of your own
+    /// Run a command while holding a lock
+    ///
+    /// COMMAND gets the fencing token in SDM_LOCK_TOKEN, along with SDM_LOCK_RESOURCE, SDM_LOCK_SESSION, SDM_LOCK_EPOCH
+    /// and SDM_LOCK_CLUSTER. The exit code is that of COMMAND. An sdm command inside COMMAND runs under this lock
+    /// instead of taking its own, and is refused if the lock is lost or does not cover what it needs.
+    ///
+    /// SIGINT and SIGTERM terminate COMMAND and its descendants, then release the lock. If the session is lost, COMMAND
+    /// is terminated and the exit code is 12. Without a terminal, COMMAND runs in its own process group. If sdm is
+    /// killed with SIGKILL, only COMMAND itself dies: its descendants keep running without the lock.
     Acquire(AcquireLock),
-    /// Become the command that is run under a lock: ends with whoever holds the lock
+    /// Execute the command of `lock acquire`, and die with the lock holder (internal)
     #[command(hide = true)]
     Become {
-        /// Process id of whoever holds the lock
+        /// Process id of the lock holder
         #[arg(long)]
         holder: u32,
-        /// The command
+        /// Command to execute
         #[arg(last = true, required = true)]
         command: Vec<OsString>,
     },
 }
 
 impl LockCommand {
-    /// Does what ends by itself.
-    ///
-    /// # Errors
-    /// No member answers.
+    /// Runs any subcommand except `acquire` and `become`.
     pub async fn operate(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::List => list_locks(context).await,
@@ -72,18 +81,18 @@ impl LockCommand {
             Self::Explain { what } => explain(context, &object_of(&what)?).await,
             Self::Release(command) => command.run(context).await,
             Self::Break(command) => command.run(context).await,
-            // These are run elsewhere, without a context.
+            // `cli` runs these directly.
             Self::Acquire(_) | Self::Become { .. } => Ok(ExitCode::Internal),
         }
     }
 }
 
-/// A lock's id or token, or else what is locked; a bare name is a user's own, as for `acquire`.
+/// Converts the argument to an object name for `explain`.
 fn object_of(what: &str) -> Result<String, Refusal> {
     if is_lock(what) { Ok(format!("lock/{what}")) } else { Ok(format!("resource/{}", split_resource(what)?.0)) }
 }
 
-/// Whether this is a lock's id or token, and not what it locks.
+/// Whether the argument is a lock id or token, as opposed to a resource.
 fn is_lock(what: &str) -> bool {
     what.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-')
 }

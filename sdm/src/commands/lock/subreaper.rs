@@ -1,5 +1,4 @@
-//! What a command left running whose process group is not its own: this process takes its orphans in, finds them among
-//! its children, and ends them.
+//! Adopts, reaps and terminates descendants of the locked command that left its process group.
 
 use rustix::process::Pid;
 use rustix::process::Signal;
@@ -15,15 +14,12 @@ use std::io;
 use tokio::signal::unix::SignalKind;
 use tokio::signal::unix::signal;
 
-/// From now on orphans among the descendants of this process become its children.
-///
-/// # Errors
-/// The kernel refuses.
-pub fn take_in() -> io::Result<()> {
+/// Makes orphaned descendants children of this process.
+pub fn enable() -> io::Result<()> {
     Ok(set_child_subreaper(Some(getpid()))?)
 }
 
-/// Reaps those that end while the command runs, as init would have: to a script that asks, a zombie is still there.
+/// Reaps orphans while the command runs, as init would. A script would otherwise see a zombie as still running.
 pub async fn reap_beside(command: Pid) -> Infallible {
     match signal(SignalKind::child()) {
         Ok(mut ended) => loop {
@@ -33,35 +29,36 @@ pub async fn reap_beside(command: Pid) -> Infallible {
             ended.recv().await;
         },
         Err(error) => {
-            tracing::warn!(%error, "what the command leaves behind is reaped only when it ends");
+            tracing::warn!(%error, "cannot listen for SIGCHLD; orphaned processes will be reaped only after the \
+                command exits");
             std::future::pending().await
         }
     }
 }
 
-/// Those that were taken in. Only to be asked once the command itself was waited for: it is a child, too.
+/// The adopted orphans. Use this only after waiting for the command, which is also a child.
 #[derive(Debug, Default)]
 pub struct Orphans {
-    asked: BTreeSet<i32>,
-    /// A process group that was asked as a whole: many programs take a second signal for an order to skip their tidying.
-    pub asked_group: Option<Pid>,
+    signalled: BTreeSet<i32>,
+    /// A process group that already got SIGTERM. Many programs skip their cleanup on a second signal.
+    pub signalled_group: Option<Pid>,
 }
 
 impl Orphans {
-    /// Asks each to end, once; says whether any are left.
-    pub fn ask(&mut self) -> bool {
+    /// Sends SIGTERM once to each orphan, and returns whether any are left.
+    pub fn terminate(&mut self) -> bool {
         let left = left();
         for pid in &left {
-            let has_heard = self.asked_group.is_some_and(|group| getpgid(Some(*pid)) == Ok(group));
-            if self.asked.insert(pid.as_raw_nonzero().get()) && !has_heard {
-                // One that has just ended needs no signal.
+            let has_heard = self.signalled_group.is_some_and(|group| getpgid(Some(*pid)) == Ok(group));
+            if self.signalled.insert(pid.as_raw_nonzero().get()) && !has_heard {
+                // An error means that the process has just exited.
                 _ = kill_process(*pid, Signal::TERM);
             }
         }
         !left.is_empty()
     }
 
-    /// Kills all; says whether there were any. Those of these come to light with the next call.
+    /// Kills all orphans and returns whether there were any. Their own children appear in the next call.
     pub fn kill() -> bool {
         let left = left();
         for pid in &left {
@@ -71,7 +68,7 @@ impl Orphans {
     }
 }
 
-/// Children that run; those that have ended are taken notice of.
+/// Reaps exited children and returns the running ones.
 fn left() -> Vec<Pid> {
     let running = |pid: &Pid| matches!(waitpid(Some(*pid), WaitOptions::NOHANG), Ok(None));
     children().into_iter().filter(running).collect()
@@ -84,7 +81,7 @@ fn children() -> Vec<Pid> {
     numbers.filter(|number| parent(*number) == Some(own)).filter_map(Pid::from_raw).collect()
 }
 
-/// The parent of a process; its name, which may hold anything, stands in parentheses before.
+/// Reads the parent's id from /proc. It follows the process name, which may contain any character.
 fn parent(pid: i32) -> Option<i32> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()

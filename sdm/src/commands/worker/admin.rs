@@ -1,6 +1,6 @@
 //! `sdm worker show`, `drain`, `undrain`, `remove` and `confirm-down`.
 
-use crate::commands::common::confirm::Confirmed;
+use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -20,42 +20,38 @@ use sdm_proto::wire::v1::worker_service_client::WorkerServiceClient;
 use serde::Serialize;
 use std::future::Future;
 
-/// Options of `drain` and `undrain`.
 #[derive(Args, Debug)]
 pub struct ChangeWorker {
-    /// Its name or id
+    /// Worker name or id
     worker: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `remove`.
 #[derive(Args, Debug)]
 pub struct RemoveWorker {
-    /// Its name or id
+    /// Worker name or id
     worker: String,
     #[command(flatten)]
-    confirmed: Confirmed,
+    confirmed: Confirmation,
     #[command(flatten)]
     change: Change,
 }
 
-/// Options of `confirm-down`.
 #[derive(Args, Debug)]
-#[command(after_help = "Say this only of a host that is powered off, or that nothing on it can reach the storage:\n\
-    what it may still have been writing goes on elsewhere. A host that runs on then writes over it.\n\
-    Example: sdm worker confirm-down kvm3 --session 4711 --reason \"pulled the plug\"")]
+#[command(after_help = "Use this only if the host is powered off or cut off from the storage. Its unfinished writes \
+        resume on another host, and a host that is still running would overwrite them.\n\nExample: sdm worker \
+        confirm-down kvm3 --session 4711 --reason \"powered off\"")]
 pub struct ConfirmDown {
-    /// Its name or id
+    /// Worker name or id
     worker: String,
-    /// The session that `sdm worker show` tells: proof that you looked at what is so now
-    #[arg(long, value_name = "N")]
+    /// The worker's session id from `sdm worker show`, which guards against acting on stale information
+    #[arg(long, value_name = "ID")]
     session: String,
     #[command(flatten)]
     change: Change,
 }
 
-/// What they print.
 #[derive(Serialize)]
 struct WorkerResult {
     transaction: TransactionView,
@@ -70,7 +66,7 @@ impl Report for WorkerResult {
         match &self.worker {
             Some(worker) => {
                 let mark = self.transaction.mark();
-                format!("worker {} is {}{mark}\nnext: sdm worker show {0}\n", worker.name, worker.state_words())
+                format!("worker {} is {}{mark}\nnext: sdm worker show {0}\n", worker.name, worker.state_text())
             }
             None => {
                 let (summary, mark) = (&self.transaction.summary, self.transaction.mark());
@@ -80,7 +76,6 @@ impl Report for WorkerResult {
     }
 }
 
-/// `sdm worker show`.
 pub(crate) async fn show(context: &Context, worker: &str) -> Result<ExitCode, Failure> {
     context.printer.print(&Shown(worker_of(context, &parse_reference("WORKER", worker)?).await?))
 }
@@ -129,12 +124,12 @@ impl RemoveWorker {
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let (header, worker) = (self.change.mutation.header()?, parse_reference("WORKER", &self.worker)?);
         if !header.dry_run && !self.change.mutation.is_repetition() {
-            self.confirmed.require(&format!("worker {} is forgotten", self.worker), &self.worker)?;
+            self.confirmed.require(&format!("remove worker {}", self.worker), &self.worker)?;
         }
         let request = v1::RemoveWorkerRequest { header: Some(header.clone()), worker };
         let remove = async |link| WorkerServiceClient::new(link).remove_worker(request.clone()).await;
         let (label, ask) = (format!("remove {}", self.worker), context.cluster.call(remove));
-        // Whoever has the name now is another one.
+        // Do not look the worker up afterwards: the name may already belong to a new one.
         finish(context, &self.change, (&header, &label, None), ask).await
     }
 }
@@ -143,8 +138,8 @@ impl ConfirmDown {
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let (header, worker) = (self.change.mutation.header()?, parse_reference("WORKER", &self.worker)?);
         if header.reason.trim().is_empty() {
-            return Err(Refusal::new(Class::Invalid, Reason::ReasonNeeded, "confirm-down needs a reason")
-                .hint("--reason TEXT: how do you know that the host is down? It is kept in the audit log")
+            return Err(Refusal::new(Class::Invalid, Reason::ReasonNeeded, "confirm-down requires --reason")
+                .hint("pass --reason TEXT to record in the audit log how you know that the host is down")
                 .into());
         }
         let session_id = self.session.clone();

@@ -1,5 +1,5 @@
-//! `sdm worker`: runs a worker in the foreground until it is told to end; its verbs ask about workers and change
-//! their standing.
+//! `sdm worker`: runs a storage worker in the foreground until SIGINT or SIGTERM, or lists the workers. `admin` has the
+//! subcommands that show or change one worker.
 
 pub(crate) mod admin;
 
@@ -9,10 +9,10 @@ use super::worker::admin::ChangeWorker;
 use super::worker::admin::ConfirmDown;
 use super::worker::admin::RemoveWorker;
 use super::worker::admin::show;
-use crate::cli::GlobalOptions;
 use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::logging;
+use crate::options::GlobalOptions;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::causes_text;
@@ -42,7 +42,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
 
-/// Its options; with a verb, none of them is needed.
+/// The options of the worker process. A subcommand needs none of them.
 #[derive(Args, Debug)]
 #[command(subcommand_negates_reqs = true)]
 pub struct WorkerCommand {
@@ -51,63 +51,59 @@ pub struct WorkerCommand {
     /// Name of this worker
     #[arg(long, required = true)]
     name: Option<String>,
-    /// Address to listen on, HOST:PORT; the only port that it opens
+    /// HOST:PORT to listen on; the worker opens no other port
     #[arg(long, value_name = "ADDR", required = true)]
     listen: Option<String>,
-    /// Folder for its identity and its memory; made if it is missing
+    /// Data directory for the worker's identity and local state; created if missing
     #[arg(long, value_name = "DIR", required = true)]
     data_dir: Option<PathBuf>,
-    /// Members of the cluster, any of them, separated by commas
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',', required = true)]
+    /// Comma-separated HOST:PORT addresses of one or more cluster members
+    #[arg(long, value_name = "ADDR,...", value_delimiter = ',', required = true)]
     coordinators: Vec<String>,
-    /// Address that others are told, when it is not the one listened on
+    /// HOST:PORT at which other hosts reach this worker [default: the --listen address]
     #[arg(long, value_name = "ADDR")]
     advertise: Option<String>,
-    /// Paths beneath which it reaches storage, separated by commas [default: all]
-    #[arg(long, value_name = "PREFIX,…", value_delimiter = ',')]
+    /// Comma-separated path prefixes under which the worker may access storage [default: all paths]
+    #[arg(long, value_name = "PREFIX,...", value_delimiter = ',')]
     reach: Vec<String>,
-    /// Belong to this cluster from now on, whichever it was before: one restored from a backup
+    /// Switch the worker to this cluster, after a restore from a backup
     #[arg(long, value_name = "CLUSTER_ID")]
     readmit: Option<String>,
-    /// End when the thread that started this process ends, and at once if that was another process
+    /// Exit when the parent thread exits, or at once if the parent process is not PID
     #[arg(long, hide = true, value_name = "PID", num_args = 0..=1, require_equals = true)]
     die_with_parent: Option<Option<u32>>,
 }
 
-/// Its verbs.
 #[derive(Subcommand, Debug)]
 pub enum WorkerVerb {
-    /// List the workers and the domains that they reach
+    /// List workers and the domains that they can access
     List {
-        /// Wait until so many workers are live, for at most 30 s
+        /// Wait up to 30 s until at least N workers are live
         #[arg(long, value_name = "N")]
         wait: Option<usize>,
     },
-    /// Show one worker: what it reaches, what it has to do, its session
+    /// Show a worker's state, domains, assignments and session
     Show {
-        /// Its name or id
+        /// Worker name or id
         worker: String,
     },
-    /// Give a worker no new work; what runs goes on
+    /// Stop assigning new work to a worker; running work continues
     Drain(ChangeWorker),
-    /// Give a drained worker work again
+    /// Resume assigning work to a drained worker
     Undrain(ChangeWorker),
-    /// Forget a worker that is lost or drained and that nothing names
+    /// Remove a lost or drained worker that nothing refers to
     Remove(RemoveWorker),
-    /// Say that a lost worker's host is down for sure: what it was doing in place goes on elsewhere
+    /// Confirm that a lost worker's host is down, so that its in-place work can resume elsewhere
     ConfirmDown(ConfirmDown),
 }
 
 impl WorkerCommand {
-    /// Whether this is the worker itself rather than a question about workers.
+    /// Whether the command runs a worker, as opposed to a subcommand.
     pub fn is_process(&self) -> bool {
         self.verb.is_none()
     }
 
-    /// One of its verbs.
-    ///
-    /// # Errors
-    /// No member answers, or it was refused.
+    /// Runs a subcommand.
     pub async fn operate(self, context: &Context) -> Result<ExitCode, Failure> {
         match self.verb {
             Some(WorkerVerb::List { wait }) => list(context, wait).await,
@@ -116,14 +112,14 @@ impl WorkerCommand {
             Some(WorkerVerb::Undrain(change)) => change.undrain(context).await,
             Some(WorkerVerb::Remove(remove)) => remove.run(context).await,
             Some(WorkerVerb::ConfirmDown(confirm)) => confirm.run(context).await,
-            // Without a verb it is the worker itself, which is run elsewhere.
+            // `cli` runs the worker process directly.
             None => Ok(ExitCode::Internal),
         }
     }
 
     async fn resolve(&self, global: &GlobalOptions) -> Result<WorkerConfig, Failure> {
         let (Some(name), Some(listen), Some(data_dir)) = (&self.name, &self.listen, &self.data_dir) else {
-            return Err(Failure::new(Class::Invalid, Reason::Usage, "--name, --listen and --data-dir are needed"));
+            return Err(Failure::new(Class::Invalid, Reason::Usage, "--name, --listen and --data-dir are required"));
         };
         let secret = global.secret()?;
         let Listening { listen, advertise } = Listening::resolve(listen, self.advertise.as_deref(), &secret).await?;
@@ -145,17 +141,13 @@ impl WorkerCommand {
         })
     }
 
-    /// Runs until SIGINT or SIGTERM.
-    ///
-    /// # Errors
-    /// The options are wrong, or the worker cannot go on.
     pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
         logging::begin(global.log_format);
-        if let Some(starter) = self.die_with_parent {
-            die_with_parent(starter)?;
+        if let Some(parent) = self.die_with_parent {
+            die_with_parent(parent)?;
         }
         let config = self.resolve(global).await?;
-        global.log_secret_doubt();
+        global.log_secret_warning();
         sdm_storage_worker::run(config, shutdown.requested()).await.map_err(failure_of)?;
         Ok(ExitCode::Done)
     }
@@ -166,19 +158,18 @@ fn failure_of(error: WorkerError) -> Failure {
     match error {
         WorkerError::Refused(refusal) => refusal.into(),
         WorkerError::Config(_) => Failure::new(Class::Invalid, Reason::BadConfiguration, message),
-        WorkerError::Folder(error) => Failure::new(folder_class(&error), "FOLDER_UNUSABLE", message),
+        WorkerError::Folder(error) => Failure::new(folder_class(&error), Reason::FolderUnusable, message),
         WorkerError::Listen { .. } => Refusal::new(Class::Precondition, Reason::CannotListen, message)
-            .hint("another process listens there, or the address is not this host's")
+            .hint("check that no other process uses the port and that the address belongs to this host")
             .into(),
         WorkerError::Server(_) => Failure::new(Class::Internal, Reason::ServerFailed, message),
     }
 }
 
-/// How long workers are waited for. One that was just started is admitted within a second or two.
+/// A new worker is normally admitted within a second or two.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// How often the list is asked for meanwhile.
-const ASK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 async fn list(context: &Context, wait: Option<usize>) -> Result<ExitCode, Failure> {
     let begun = Instant::now();
@@ -192,10 +183,10 @@ async fn list(context: &Context, wait: Option<usize>) -> Result<ExitCode, Failur
         if begun.elapsed() >= WAIT_MAX {
             let message = format!("{live} of {wanted} workers are live after {} s", WAIT_MAX.as_secs());
             let refusal = Refusal::new(Class::Timeout, Reason::TimedOut, message)
-                .hint("`sdm worker list` shows those that are known; their logs say why one is not admitted");
+                .hint("`sdm worker list` shows the registered workers; a worker's log says why it was not admitted");
             return Err(refusal.into());
         }
-        tokio::time::sleep(ASK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

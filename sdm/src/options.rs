@@ -1,0 +1,136 @@
+//! The global options, and the help text that lists the exit codes.
+
+use crate::context::Context;
+use crate::output::EXIT_CODES;
+use crate::output::ExitCode;
+use crate::output::Failure;
+use crate::output::Format;
+use crate::output::Printer;
+use crate::shutdown::Shutdown;
+use crate::values::parse_addresses;
+use crate::values::parse_duration;
+use sdm_proto::auth::ClusterSecret;
+use sdm_proto::net::TcpTransport;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
+
+/// The permission bits for group and others.
+const GROUP_AND_OTHERS: u32 = 0o077;
+
+/// Options that are accepted before or after the subcommand.
+#[derive(clap::Args, Debug, Clone)]
+pub struct GlobalOptions {
+    /// Comma-separated HOST:PORT addresses of one or more cluster members [default: 127.0.0.1:7400]
+    #[arg(
+        long,
+        global = true,
+        env = "SDM_ENDPOINTS",
+        value_delimiter = ',',
+        value_name = "ADDR,...",
+        help_heading = "Global options"
+    )]
+    pub endpoints: Vec<String>,
+    /// Output format: table, json (one object with all fields) or jsonl (one line per item)
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_enum,
+        hide_possible_values = true,
+        default_value = "table",
+        value_name = "FORMAT",
+        help_heading = "Global options"
+    )]
+    pub output: Format,
+    /// File that contains the cluster secret
+    #[arg(long, global = true, env = "SDM_SECRET_FILE", value_name = "FILE", help_heading = "Global options")]
+    pub secret_file: Option<PathBuf>,
+    /// Stop waiting after this time, such as 30s or 5m; an operation that has started continues
+    #[arg(long, global = true, value_name = "DURATION", help_heading = "Global options")]
+    pub timeout: Option<String>,
+    /// Format of log lines on stderr: text or json; RUST_LOG sets the level
+    #[arg(
+        long,
+        global = true,
+        value_enum,
+        hide_possible_values = true,
+        default_value = "text",
+        env = crate::logging::FORMAT_VARIABLE,
+        value_name = "FORMAT",
+        help_heading = "Global options"
+    )]
+    pub log_format: crate::logging::LogFormat,
+}
+
+impl GlobalOptions {
+    /// Reads the cluster secret, if a file was given.
+    pub fn secret(&self) -> Result<ClusterSecret, Failure> {
+        let Some(path) = &self.secret_file else { return Ok(ClusterSecret::default()) };
+        ClusterSecret::from_file(path).map_err(|error| {
+            Refusal::new(Class::Invalid, Reason::BadSecretFile, error.to_string())
+                .hint(
+                    "a secret file needs at least 16 random bytes; create one with: head -c 32 /dev/urandom | \
+                    base64 > FILE",
+                )
+                .into()
+        })
+    }
+
+    /// Returns a warning if other users can access the secret file.
+    fn secret_warning(&self) -> Option<String> {
+        let path = self.secret_file.as_ref()?;
+        let mode = std::fs::metadata(path).ok()?.permissions().mode();
+        (mode & GROUP_AND_OTHERS != 0)
+            .then(|| format!("secret file {} is accessible to its group or to all users", path.display()))
+    }
+
+    /// Prints that warning, for client commands.
+    pub fn warn_of_secret(&self, printer: &Printer) {
+        if let Some(warning) = self.secret_warning() {
+            printer.warn(&warning, "restrict it with chmod 600");
+        }
+    }
+
+    /// Logs that warning, for members and workers.
+    pub fn log_secret_warning(&self) {
+        if let Some(warning) = self.secret_warning() {
+            tracing::warn!("{warning}; restrict it with chmod 600");
+        }
+    }
+
+    /// Parses `--timeout`.
+    pub fn timeout(&self) -> Result<Option<Duration>, Failure> {
+        Ok(self.timeout.as_deref().map(|text| parse_duration("--timeout", text)).transpose()?)
+    }
+
+    fn addresses(&self) -> Result<Vec<String>, Failure> {
+        // An empty value is refused below. It is probably an unset shell variable, and falling back to the default
+        // could reach the wrong cluster.
+        if self.endpoints.is_empty() {
+            return Ok(vec![DEFAULT_ENDPOINT.to_owned()]);
+        }
+        Ok(parse_addresses("--endpoints", &self.endpoints)?)
+    }
+
+    /// Builds the context of a client command.
+    pub fn context(&self, shutdown: Shutdown) -> Result<Context, Failure> {
+        let printer = Printer { format: self.output };
+        Context::new(&self.addresses()?, self.secret()?, Arc::new(TcpTransport), printer, shutdown)
+    }
+}
+
+/// The exit codes as shown in the help and by `sdm exit-codes`.
+pub fn exit_codes_text() -> String {
+    let line = |(_, number, meaning): &(ExitCode, u8, &str)| format!("  {number:>3}  {meaning}\n");
+    format!(
+        "Exit codes:\n{}\nA refused or aborted operation exits with the code that matches its cause.",
+        EXIT_CODES.iter().map(line).collect::<String>()
+    )
+}
