@@ -1,5 +1,5 @@
-//! Locks for scripts: `sdm lock acquire` with real commands under it, contenders, signals, and members
-//! and holders that die or stand still.
+//! Tests `sdm lock acquire` with real child commands: contention, signals, and members or lock holders that are killed
+//! or suspended.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
@@ -372,7 +372,7 @@ fn a_holder_that_stood_still_past_its_lease_ends_its_command_and_says_so() {
     assert!(!is_gone(command), "nobody could end it yet: that is what the token is for");
     frozen.go_on();
     let refused = holder.started.finish().refusal();
-    refused.says(12, "SESSION_LOST", &["the command was ended"]);
+    refused.says(12, "SESSION_LOST", &["the command was terminated"]);
     assert!(refused.hint().contains("SDM_LOCK_TOKEN"), "{refused:?}");
     assert!(is_gone(command));
     next.ends_with(7);
@@ -403,7 +403,7 @@ fn a_command_whose_members_are_gone_is_killed_before_its_lease_is_over() {
     assert!(begun.elapsed() < std::time::Duration::from_secs(8), "they outlived their lease: {:?}", begun.elapsed());
     members.go_on();
     for (holder, _) in holders {
-        holder.finish().refusal().says(12, "SESSION_LOST", &["the command was ended"]);
+        holder.finish().refusal().says(12, "SESSION_LOST", &["the command was terminated"]);
     }
 }
 

@@ -1,5 +1,5 @@
-//! The lock table as operators meet it, with real processes: disks that a script locks, commands under its token,
-//! locks that explain themselves, and what is given back, broken, or refused to be broken.
+//! Tests the `sdm lock` commands with real processes: disks locked by a script, commands that run under a lock token,
+//! and explaining, releasing and breaking locks.
 
 use crate::cluster::Cluster;
 use crate::cluster::Place;
@@ -92,7 +92,7 @@ fn a_disk_that_a_script_locks_is_its_own_until_it_ends() {
     assert_eq!(roles(&explained), ["held by session"]);
     assert!(commands(&explained).contains(&format!("sdm lock release {lock} --session {session}").as_str()));
     let people = sdm.run_for_people(&["lock", "explain", &lock]).stdout;
-    assert!(people.contains(" safe ways out\n   1. ") && people.contains("   not safe: "), "{people}");
+    assert!(people.contains(" safe actions\n   1. ") && people.contains("   not safe: "), "{people}");
     let shown = sdm.done(&["lock", "show", &lock]);
     assert_eq!(text_of(&shown, "owner_id"), session);
     for name in ["disk/a", "disk/a:X"] {

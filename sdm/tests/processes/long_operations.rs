@@ -1,4 +1,4 @@
-//! What an operator does while an operation runs: looks at it, leaves it, takes it back.
+//! Tests inspecting, interrupting and aborting an operation while it runs.
 
 use crate::cluster::Cluster;
 use crate::cluster::Held;
@@ -77,7 +77,7 @@ fn ctrl_c_leaves_the_move_to_go_on() {
     let Held { command, stopped, .. } = held;
     send(command.pid(), Signal::INT);
     let refused = command.finish().refusal();
-    refused.says(130, "INTERRUPTED", &[&id, "goes on"]);
+    refused.says(130, "INTERRUPTED", &[&id, "continues"]);
     assert!(refused.hint().contains(&format!("sdm txn show {id}")), "{refused:?}");
     assert_eq!(story(&stage.sdm, &id).0["phase"], "running");
     stopped.go_on();

@@ -1,5 +1,5 @@
-//! Workers that die, hang or come back late in the middle of a transfer: somebody else does their
-//! work from the beginning, and what they still do harms nobody. Where only an I/O process dies, its worker goes on.
+//! Tests workers that die, hang or return late during a transfer. Another worker restarts the job, and late writes do
+//! no damage. If only an I/O process dies, the same worker resumes the copy.
 
 use crate::cluster::Cluster;
 use crate::cluster::Place;
@@ -163,7 +163,7 @@ fn a_move_whose_io_process_is_killed_goes_on_from_its_checkpoint() {
         Ok(())
     });
     assert_eq!(command.finish().result()["disk"]["domain"], "shelf-2");
-    assert!(cluster.said("host-1").contains("another resumes its copy"), "{}", cluster.said("host-1"));
+    assert!(cluster.said("host-1").contains("resuming its copy in a new process"), "{}", cluster.said("host-1"));
     let (_, told) = story(&sdm, &id);
     assert_eq!(told.iter().filter(|line| line.contains("assigned to worker")).count(), 1, "{told:#?}");
     // The way back compares what it reads with the hash that the two processes made together.

@@ -1,5 +1,5 @@
-//! `sdm member …` on real processes: a cluster grows, shrinks and loses a host for good; whoever must
-//! not come back does not.
+//! Tests `sdm member` with real processes: adding, removing and replacing members. A removed member, or one started on
+//! an old copy of its data directory, must exit.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
@@ -66,7 +66,7 @@ fn an_operator_grows_shrinks_and_repairs_a_cluster() {
         assert!(status["hint"].as_str().unwrap_or_default().contains(command), "{status}");
     }
     let refused = sdm.refused(&["member", "remove", "node-b"]);
-    refused.says(PRECONDITION, "QUORUM_WOULD_BE_LOST", &["node-a", "node-c", "a majority is 2"]);
+    refused.says(PRECONDITION, "QUORUM_WOULD_BE_LOST", &["node-a", "node-c", "it needs 2 of 2 voters"]);
     assert!(refused.blockers()[0].starts_with("member node-c: "), "{refused:?}");
     let replaced = done_twice(&sdm, &["member", "replace", "node-c", "--with", "node-l"]);
     assert_eq!(voters(&replaced), ["node-a", "node-b", "node-l"]);
@@ -117,7 +117,8 @@ fn a_folder_that_was_put_back_from_a_copy_does_not_take_part() {
     cluster.await_members(3);
     until("its start is reported", || {
         let said = cluster.said("node-c");
-        let told = said.lines().any(|line| line.contains("the cluster knows this start") && line.contains("start=2"));
+        let told =
+            said.lines().any(|line| line.contains("reported this start to the cluster") && line.contains("start=2"));
         if told { Ok(()) } else { Err(said) }
     });
     end(&mut cluster, "node-c");

@@ -1,4 +1,4 @@
-//! Members of a real cluster: who they are, and what is left when the leader dies.
+//! Tests the members of a real cluster: startup, shutdown, leader failover and loss of quorum.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
@@ -78,7 +78,7 @@ fn a_single_survivor_of_three_says_what_each_endpoint_answered() {
     }
     // A command that may not wait so long says the same, and what became of its request; so does one for a lock.
     let hurried = cluster.sdm().refused(&["--timeout", "2s", "disk", "delete", "web-01"]);
-    hurried.says(20, "NO_QUORUM", &["timed out after 2.0s", "1 of 3", "is not known"]);
+    hurried.says(20, "NO_QUORUM", &["timed out after 2.0s", "1 of 3", "it is unknown whether"]);
     assert!(hurried.hint().contains("sdm txn show "), "{hurried:?}");
     let lock = cluster.sdm().refused(&["--timeout", "2s", "lock", "acquire", "x", "--", "true"]);
     lock.says(20, "NO_QUORUM", &["timed out after 2.0s", "1 of 3"]);
@@ -188,7 +188,7 @@ fn a_member_keeps_what_its_folder_holds_whatever_it_is_told() {
     cluster.await_members(1);
     let after = cluster.sdm().done(&["status"]);
     assert_eq!(before["cluster_id"], after["cluster_id"]);
-    assert!(cluster.said("node-a").contains("it goes on as that one"), "{}", cluster.said("node-a"));
+    assert!(cluster.said("node-a").contains("already contains a member, resuming it"), "{}", cluster.said("node-a"));
     // Two processes cannot share it.
     let folder = cluster.path("node-a");
     let again = ["coordinator", "--name", "node-a", "--listen", "127.0.0.1:0", "--data-dir", text(&folder)];

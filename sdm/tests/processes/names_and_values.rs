@@ -1,5 +1,5 @@
-//! Names, sizes and references that are wrong, or clash with what there is: refused with the thing
-//! named, and nothing changed.
+//! Tests invalid, unknown and conflicting names, sizes and request ids. Each refusal names the value and changes
+//! nothing.
 
 use crate::cluster;
 use crate::cluster::Sdm;

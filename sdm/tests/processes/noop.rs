@@ -1,5 +1,5 @@
-//! The shortest transaction with real processes: every member begins one, a real worker receives and
-//! reports it, and the answer is its outcome.
+//! Tests the no-op transaction with real processes: each member starts one, a worker runs it, and the response reports
+//! the commit.
 
 use crate::cluster::Shared;
 use crate::cluster::list;

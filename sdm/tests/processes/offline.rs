@@ -1,4 +1,4 @@
-//! The folders of members that were killed, looked into without a change.
+//! Tests that `sdm offline` inspects the data directories of killed members without modifying them.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
