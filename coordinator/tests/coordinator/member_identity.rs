@@ -154,7 +154,7 @@ async fn whatever_is_left_of_a_member_without_its_identity_is_neither_founded_no
     // Each time there is less of it.
     for (lose, left) in [
         (folder.join("nothing yet"), "witness"),
-        (folder.join("witness"), "a log"),
+        (folder.join("witness"), "a log but no"),
         (folder.join("log"), "snapshots"),
         (snapshots.clone(), "a start counter"),
     ] {

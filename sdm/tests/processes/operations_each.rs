@@ -1,5 +1,4 @@
-//! Every operation on disks, through the whole: what it leaves behind, repeated, asked of two members
-//! at once, aborted, and as a dry run.
+//! Runs every operation end to end: normally, repeated, sent to several members at once, aborted, and as a dry run.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
@@ -80,7 +79,7 @@ fn a_dry_run_of_each_operation_tells_its_plan_and_does_nothing() {
         let unknown = world.sdm.refused(&["txn", "show", &id]);
         unknown.says(3, "TXN_NOT_FOUND", &[&id]);
         let told = world.sdm.run_for_people(&with(&line, &["--dry-run"]));
-        assert!(told.stdout.ends_with("nothing was done\n"), "{told:?}");
+        assert!(told.stdout.ends_with("dry run: nothing was changed\n"), "{told:?}");
     });
 }
 

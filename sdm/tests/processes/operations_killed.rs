@@ -1,7 +1,9 @@
-//! Operations on disks while processes are killed between their log entries. The usual run takes a few
-//! of them; `SDM_KILLS=all` every victim after every entry of every operation (hours), `SDM_KILLS=NAME` the
-//! same of the operations whose names begin so, `SDM_KILLS=count` says how many cases those are. A case in which
-//! the process never died between the two entries that were meant is named, and not counted.
+//! Kills processes between the log entries of an operation. By default only a few cases run. `SDM_KILLS` selects more:
+//! - `all` kills every victim after every entry of every operation, which takes hours.
+//! - `NAME` does the same for the operations whose names start with `NAME`.
+//! - `count` prints the number of cases.
+//!
+//! A case in which the kill never landed between the intended entries is reported and not counted.
 
 use crate::cluster::Cluster;
 use crate::cluster::Shape;

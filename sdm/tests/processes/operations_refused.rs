@@ -1,5 +1,5 @@
-//! What operations on disks refuse: with which reason, who is named, and what to do next; from the
-//! command line, and over the bare API, whose callers check nothing beforehand.
+//! Checks the reason code, the blockers and the hint of refused disk operations. Requests come from the command line,
+//! and from raw API calls that skip client-side validation.
 
 use crate::cluster::Cluster;
 use crate::cluster::Refused;
@@ -78,7 +78,7 @@ fn what_a_disk_and_its_chain_do_not_allow_is_refused_by_reason() {
     sdm.refused(&["snapshot", "show", "refused-plain", "one"]).says(3, "SNAPSHOT_NOT_FOUND", &["refused-plain"]);
     let leaf = world.leaf_of("refused-a");
     let leaf = leaf.file_name().and_then(|name| name.to_str()).expect("it has a name");
-    sdm.refused(&["snapshot", "delete", "refused-a", leaf]).says(3, "SNAPSHOT_NOT_FOUND", &["no snapshot"]);
+    sdm.refused(&["snapshot", "delete", "refused-a", leaf]).says(3, "SNAPSHOT_NOT_FOUND", &["is not a snapshot"]);
     let newer = sdm.refused(&["snapshot", "revert", "refused-a", "one"]);
     newer.says(5, "NEWER_SNAPSHOTS", &["one"]);
     assert!(newer.hint().contains("--discard-newer"), "{}", newer.hint());

@@ -1,5 +1,4 @@
-//! Members and workers that die and come back on their folders, with the very arguments of the first
-//! time.
+//! Kills members and workers, and restarts them with the same data directories and arguments.
 
 use crate::cluster;
 use crate::cluster::Cluster;

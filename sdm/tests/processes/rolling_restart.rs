@@ -1,5 +1,4 @@
-//! A rolling restart under load: whatever clients ask for meanwhile is done. No command fails, through
-//! whichever members it goes.
+//! Rolling restarts and upgrades under load. No command may fail, whichever member receives it.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;

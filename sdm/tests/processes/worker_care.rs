@@ -1,5 +1,5 @@
-//! Workers that operators drain, remove or confirm down, with real processes: what a lost worker may
-//! still write in place waits for proof, and a worker that wakes from a false one cuts nothing.
+//! Drains workers, removes them and confirms them down. An in-place write of a lost worker waits for fencing, and a
+//! worker that resumes after a false confirmation must not truncate a disk.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
@@ -137,7 +137,7 @@ fn a_worker_that_wakes_from_a_false_confirmation_cuts_nothing() {
     assert!(broken.hint().contains("sdm worker confirm-down host-1"), "{broken:?}");
     // What an abort would do, and does: nothing before the proof.
     let would = sdm.done(&["txn", "abort", &id, "--dry-run"])["would"].to_string();
-    assert!(would.contains("not be aborted at once") && would.contains("confirm-down host-1"), "{would}");
+    assert!(would.contains("not be aborted immediately") && would.contains("confirm-down host-1"), "{would}");
     let recorded = sdm.refused(&["txn", "abort", &id, "--reason", "no more"]);
     recorded.says(5, "ABORT_RECORDED", &[&id, "no more"]);
     assert!(recorded.hint().contains("sdm worker confirm-down host-1"), "{recorded:?}");

@@ -1,5 +1,5 @@
-//! That catalog, storage and model are one: every disk is as expected, oVirt reads what the catalog
-//! says, qemu sees the expected content in each layer, and nothing else lies in the domains.
+//! Checks that the catalog and the storage match the model: every disk is as expected, the oVirt metadata matches the
+//! catalog, qemu reads the expected content from each layer, and the domains contain no other files.
 
 use super::World;
 use crate::cluster::items;

@@ -1,4 +1,4 @@
-//! What a disk is to be.
+//! The expected state of a disk.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! A worker that was killed, for what is said of workers that are gone. The one that does the work lives on.
+//! Provides a killed worker for operations on lost workers. The worker that runs the jobs stays alive.
 
 use super::World;
 use crate::cluster::text_of;

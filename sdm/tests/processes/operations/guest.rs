@@ -1,4 +1,4 @@
-//! A guest that writes: through qemu, into the leaf, as long as the disk is attached to its host.
+//! Simulates a guest: attaches a disk and writes to its leaf volume with `qemu-io`.
 
 use super::World;
 use super::world::DISK_BYTES;

@@ -1,7 +1,6 @@
-//! Kills between log entries: an operation is run undisturbed and its entries are counted; then it is
-//! run again and again, and after each of them the leader, the member that the command talks to, or
-//! the worker is killed with SIGKILL and started again. Whatever was cut: the operation is done, or as
-//! if it had never been, nothing is left on the storage, and nothing is open.
+//! Kills processes between log entries. A first, undisturbed run counts the operation's entries. Each later run sends
+//! SIGKILL to the leader, the member that received the command, or the worker after one entry, and restarts it. The
+//! operation must then be complete or have no effect, with no leftover files and no open transaction.
 
 use super::Operation;
 use super::World;

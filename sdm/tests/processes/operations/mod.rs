@@ -1,6 +1,10 @@
-//! Operations on disks as their users see them, each with what must be true before and after: a model
-//! of disks and their content, the table of operations, and the proof that catalog and storage agree
-//! with the model.
+//! Support for tests that run every operation against a model of the expected state.
+//!
+//! - `world`, `expected`: the test domains and the model of their disks.
+//! - `spare`, `gone_worker`, `guest`: a third domain and the trash, a lost worker, and guest writes.
+//! - `table`: the operations.
+//! - `agreement`: checks that the catalog and the storage match the model.
+//! - `kills`: kills processes between log entries.
 
 mod agreement;
 mod expected;

@@ -1,5 +1,4 @@
-//! A domain for what is done to domains themselves, and the trash: both in the model, so that the
-//! proof of agreement covers them.
+//! Models a spare domain for domain operations, and the trash, so that the agreement check covers both.
 
 use super::Expected;
 use super::World;

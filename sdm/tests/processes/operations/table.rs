@@ -1,5 +1,5 @@
-//! The table of operations: how to make what each works on, its command, and what is true after it.
-//! Whatever is to be shown of every operation runs over this table; a new operation is a new line.
+//! The table of operations, each with its setup, its command and its effect on the model. Tests that cover every
+//! operation iterate over this table, so a new operation needs only a new entry.
 
 use super::Stands;
 use super::World;

@@ -1,4 +1,4 @@
-//! Two domains of a cluster, the disks in them, and the model of both.
+//! Two test domains, their disks, and the model of their expected state.
 
 use super::Expected;
 use super::agreement::Unchanged;
