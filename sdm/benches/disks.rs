@@ -1,5 +1,5 @@
-//! How many raw sparse disks a second three durable members and one worker make: into one domain, and
-//! into sixteen. What the load made it deletes afterwards; that is not part of the time.
+//! Measures how many sparse raw disks three durable members and one worker create per second, in one domain and in
+//! sixteen. The cleanup afterwards is not timed.
 //!
 //! ```sh
 //! cargo bench -p sdm --bench disks     # SDM_BENCH_SECONDS, SDM_BENCH_ROUNDS, SDM_BENCH_CLIENTS=1,64,

@@ -1,6 +1,5 @@
-//! How long a lock is not to be had after the leader's process was killed: from the SIGKILL to the
-//! next grant, asked of another member all the time. The killed member is started again before the
-//! next round.
+//! Measures the time from a SIGKILL of the leader to the next lock grant, which a client requests continuously from
+//! another member. The killed member is restarted before the next round.
 //!
 //! ```sh
 //! cargo bench -p sdm --bench failover     # SDM_BENCH_ROUNDS; SDM_BENCH_CLIENTS=64 for load meanwhile

@@ -1,4 +1,4 @@
-//! What three members without work cost: CPU time and resident memory of each, over a minute.
+//! Measures the CPU time and resident memory of three idle members over one minute.
 //!
 //! ```sh
 //! cargo bench -p sdm --bench idle            # SDM_BENCH_SECONDS to change it

@@ -1,8 +1,6 @@
-//! How many locks a second three durable members grant and take back, next to three members of etcd
-//! 3.4 on the same disk in the same run: one operation is a lock and an unlock of a free name. Rounds
-//! are interleaved; clients are spread over all members on both sides. Both shapes are measured, each
-//! the same on both sides: every client is a program with a connection of its own, and all clients are
-//! one program with one connection to each member.
+//! Compares the lock throughput of three durable members with that of three etcd 3.4 members, on the same disk in the
+//! same run. One operation locks and unlocks a free name. Rounds are interleaved, and clients are spread over all
+//! members. Both systems are measured in two shapes: one connection per client, and one shared connection per member.
 //!
 //! ```sh
 //! cargo bench -p sdm --bench locks     # SDM_BENCH_SECONDS, SDM_BENCH_ROUNDS, SDM_BENCH_CLIENTS=1,64,256,

@@ -1,6 +1,6 @@
-//! How long a move of 4 GiB between two local domains takes, next to `qemu-img convert` on the same
-//! file in the same run. Rounds are interleaved and alternate in direction, since a machine's disk
-//! drifts within minutes; caches are dropped before each where that is allowed (root).
+//! Compares a move of 4 GiB between two local domains with `qemu-img convert` of the same file. Rounds are interleaved
+//! and alternate in direction, because disk speed drifts within minutes. When run as root, the benchmark drops caches
+//! before each round.
 //!
 //! ```sh
 //! cargo bench -p sdm --bench move            # SDM_BENCH_BYTES, SDM_BENCH_ROUNDS to change it

@@ -1,7 +1,6 @@
-//! What a member with a million volumes costs: memory, the time from its start to its first
-//! linearizable answer, how fast it answers, and what its clients notice while it writes a snapshot;
-//! each next to a member with a thousand volumes. Then a restart with a long log of small entries, and a cluster of
-//! three, of which two got all of that as a snapshot, under load.
+//! Compares a member that has a million volumes with one that has a thousand: memory, time from startup to the first
+//! linearizable read, and latency with and without a snapshot in progress. Also measures a restart with a long log of
+//! small entries, and a three-member cluster under load in which two members received the state as a snapshot.
 //!
 //! ```sh
 //! cargo bench -p sdm --bench scale           # SDM_BENCH_VOLUMES to change it; SDM_BENCH_SHAPES=restart for that alone

@@ -1,6 +1,5 @@
-//! etcd as the peer of a benchmark: three members on loopback with their data on the same disk as
-//! ours, and clients that lock through its own gRPC API. The few messages of it that are needed
-//! stand here by hand.
+//! Runs etcd for comparison: three members on the loopback network that use the same disk as sdm, and clients that lock
+//! through etcd's gRPC API. The few required messages are defined by hand.
 
 use crate::host::Process;
 use crate::host::Scratch;

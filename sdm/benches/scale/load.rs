@@ -1,5 +1,5 @@
-//! Loads whose log grows while the state does not: sessions that take and give back lock sets. Large ones make a
-//! snapshot due, with a probe of small ones beside it; small ones make many entries of few bytes.
+//! Workloads that grow the log but not the state: sessions acquire and release lock sets. Large sets trigger a snapshot
+//! while a probe measures small ones; small sets produce many short log entries.
 
 use crate::times::Times;
 use sdm_proto::wire::v1;

@@ -1,4 +1,4 @@
-//! A member on a filled folder: made, started, watched from outside.
+//! Creates a populated data directory, starts a member on it and measures the process.
 
 use crate::host::Process;
 use crate::host::Scratch;

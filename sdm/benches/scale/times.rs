@@ -1,4 +1,4 @@
-//! How long calls took.
+//! Collects call latencies.
 
 use std::fmt;
 use std::time::Duration;

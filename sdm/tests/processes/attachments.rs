@@ -1,5 +1,5 @@
-//! Attachments of disks to hosts, with real processes: who has a disk keeps others from its data, and
-//! what a client leaves behind is told apart from what is proved to be over.
+//! Tests disk attachments: an attachment blocks conflicting operations, and stays unfenced after its session ends until
+//! an operator confirms that the host has stopped writing.
 
 use crate::cluster;
 use crate::cluster::Cluster;
@@ -140,7 +140,7 @@ fn a_disk_whose_file_is_gone_or_cut_is_not_given_to_a_host() {
     std::fs::rename(&file, &aside).expect("it is renamed");
     for line in [&attach[..], &[&attach[..], &["--read-only"]].concat(), &[&attach[..], &["--dry-run"]].concat()] {
         let refused = sdm.refused(line);
-        refused.says(5, "VOLUME_MISSING", &["web-01", "not whole"]);
+        refused.says(5, "VOLUME_MISSING", &["web-01", "not intact"]);
         assert!(refused.hint().contains("sdm domain check shelf-1"), "{refused:?}");
     }
     std::fs::rename(&aside, &file).expect("it is renamed back");

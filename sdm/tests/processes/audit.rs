@@ -1,5 +1,5 @@
-//! Audits with real processes: they tell what is ours and lost from what is nobody's, and only the first becomes
-//! garbage, whoever dies meanwhile.
+//! Tests `sdm gc audit`: only this cluster's orphans become garbage and unknown entries are kept, even if a process is
+//! killed during the audit.
 
 use crate::cluster::Cluster;
 use crate::cluster::Shape;

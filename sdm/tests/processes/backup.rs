@@ -1,5 +1,5 @@
-//! A cluster is backed up while it works, lost with all its members, restored, held against its
-//! storage and released; and of two clusters from one backup only one gets the storage.
+//! Tests backup under load, then restore, reconcile and release after the loss of all members. If two clusters are
+//! restored from one backup, only one of them can own the storage.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
@@ -112,7 +112,7 @@ fn a_cluster_that_lost_all_its_members_is_restored_and_its_disks_are_what_they_w
     let file = cluster.path("state.backup");
     let file = text(&file);
     let first = backup_under_load(&cluster, file);
-    sdm.refused(&["backup", "create", file]).says(4, "FILE_EXISTS", &["exists already"]);
+    sdm.refused(&["backup", "create", file]).says(4, "FILE_EXISTS", &["already exists"]);
     let backup = sdm.done(&["backup", "create", file, "--force"]);
     assert!(backup["index"].as_u64() > first["index"].as_u64(), "{backup}");
 
@@ -158,7 +158,7 @@ fn a_cluster_that_lost_all_its_members_is_restored_and_its_disks_are_what_they_w
     let status = sdm.done(&["status"]);
     let told = status["checks"].as_array().into_iter().flatten().find(|check| check["code"] == "ILLEGAL_VOLUMES");
     let told = told.unwrap_or_else(|| panic!("status does not tell: {status}"));
-    assert!(text_of(told, "message").starts_with("1 volumes") && text_of(told, "hint").contains("sdm disk list"));
+    assert!(text_of(told, "message").starts_with("1 volume is") && text_of(told, "hint").contains("sdm disk list"));
     assert_eq!(sdm.done(&["backup", "reconcile"])["suspended"], true, "a repetition changes nothing");
     sdm.done(&["backup", "reconcile", "--release"]);
 
@@ -296,14 +296,14 @@ fn files_that_are_no_whole_backup_are_refused_by_kind() {
         bytes[at] ^= 1;
         verify(&bytes).says(8, "BACKUP_DAMAGED", &["damaged"]);
     }
-    verify(&whole[..whole.len() - 1]).says(8, "BACKUP_DAMAGED", &["cut off"]);
-    verify(b"PK a zip archive, as it happens").says(2, "NOT_A_BACKUP", &["not a backup"]);
+    verify(&whole[..whole.len() - 1]).says(8, "BACKUP_DAMAGED", &["truncated"]);
+    verify(b"PK a zip archive, as it happens").says(2, "NOT_A_BACKUP", &["not an sdm backup"]);
     nobody.refused(&["backup", "verify", "no-such-file"]).says(3, "FILE_NOT_FOUND", &["no-such-file"]);
     // None of them makes a member.
     let folder = cluster.path("never");
     let line = ["--data-dir", text(&folder), "--name", "x", "--advertise", "127.0.0.1:7"];
     let restore = [&["backup", "restore", text(&spoilt)], line.as_slice()].concat();
-    nobody.refused(&restore).says(2, "NOT_A_BACKUP", &["not a backup"]);
+    nobody.refused(&restore).says(2, "NOT_A_BACKUP", &["not an sdm backup"]);
     assert!(!folder.exists());
     // A whole one does, without a word in the place of the member that wrote it.
     let restored = nobody.done(&["backup", "restore", text(&file), "--data-dir", text(&folder)]);

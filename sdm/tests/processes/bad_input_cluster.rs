@@ -1,4 +1,5 @@
-//! Processes and commands that do not belong to the cluster, or not yet, or not under that name.
+//! Tests processes and commands with a wrong secret, a duplicate name or a wrong address, and members that have not
+//! joined yet.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
@@ -140,7 +141,7 @@ fn who_would_join_at_a_worker_is_told_so_and_leaves_no_member() {
     let ended = cluster.process("node-x").expect("it was started").ended(std::time::Duration::from_secs(60));
     let said = cluster.said("node-x");
     assert_eq!(ended.code(), Some(2), "{said}");
-    assert!(said.contains("NOT_A_MEMBER") && said.contains(&format!("a worker answers at {address}")), "{said}");
+    assert!(said.contains("NOT_A_MEMBER") && said.contains(&format!("a worker is listening at {address}")), "{said}");
     cluster.kill("node-x");
     assert!(!cluster.path("node-x").join("identity.json").exists());
 }

@@ -1,5 +1,5 @@
-//! Places where no domain can be made, and domains into which somebody planted what must not be
-//! there: refused with the cause, nothing changed, and nobody else is held up.
+//! Tests invalid domain paths and unexpected entries in domains. The refusal names the cause, changes nothing and does
+//! not block other operations.
 
 use crate::cluster;
 use crate::cluster::Cluster;

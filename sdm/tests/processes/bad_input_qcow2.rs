@@ -1,5 +1,5 @@
-//! qcow2 files that name other files, or are broken: refused before anything of them is visible, and
-//! what was written aside is collected.
+//! Tests the import of qcow2 files that are corrupt or refer to other files. The import is refused before a disk
+//! becomes visible, and its temporary files are collected.
 
 use crate::cluster::Cluster;
 use crate::cluster::Shape;

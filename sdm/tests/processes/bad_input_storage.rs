@@ -1,5 +1,5 @@
-//! Storage and commands that give way in the middle: no space left, storage that hangs, an importing
-//! command that is killed, two commands on one disk. Nothing is lost, and nobody else is held up.
+//! Tests failures during an operation: full storage, hung storage, a killed import and concurrent commands on one disk.
+//! No data is lost, and unrelated operations are not blocked.
 
 use crate::cluster::Cluster;
 use crate::cluster::Held;

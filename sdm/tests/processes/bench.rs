@@ -1,4 +1,4 @@
-//! `sdm bench`: what it reports, and that it leaves nothing behind, however it ends.
+//! Tests the report of `sdm bench`, and its cleanup after completion, interruption or timeout.
 
 use crate::cluster::Sdm;
 use crate::cluster::Shared;

@@ -1,5 +1,5 @@
-//! Files of every size and every kind of qcow2 keep their bytes through import, move and export, and
-//! what is made here is what qemu-img would make.
+//! Tests that import, move and export preserve raw files of many sizes and all qcow2 variants, and that qemu-img
+//! accepts the images that sdm creates.
 
 use crate::cluster;
 use crate::cluster::Cluster;

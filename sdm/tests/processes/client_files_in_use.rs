@@ -1,4 +1,5 @@
-//! Files that a user names and a QEMU has open: they are not imported while written, and not replaced while open.
+//! Tests local files that QEMU has open: sdm does not import a file that is open for writing, and does not replace an
+//! open file.
 
 use crate::cluster::Place;
 use crate::cluster::Shared;

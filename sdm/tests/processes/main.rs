@@ -1,5 +1,11 @@
-//! The tests of the whole, one program: clusters of real processes on this host's loopback, driven by the commands
-//! that operators type. `cargo test -p sdm --test processes garbage` runs one module.
+//! End-to-end tests: clusters of real processes on the loopback network, driven by `sdm` commands. `cargo test -p sdm
+//! --test processes garbage` runs one module.
+//!
+//! - `cluster`: starts clusters and runs commands.
+//! - `host`: processes, mounts, tools and temporary directories.
+//! - `images`: generates valid and invalid disk images.
+//! - `ovirt`: an independent reader of storage domains.
+//! - Each other module tests one feature.
 
 mod attachments;
 mod audit;

@@ -1,4 +1,4 @@
-//! `sdm …` as an operator types it, and what it answers.
+//! Runs `sdm` commands as an operator would, and checks the form of their results and errors.
 
 use crate::host::spawn;
 use serde_json::Value;

@@ -1,6 +1,7 @@
-//! Copies caught in their middle. Not by time: a copy's I/O process is stopped when its folder under
-//! a dot name holds bytes, and the copy counts as caught only if that folder is still there when the
-//! process stands still, since its rename is what ends a copy.
+//! Pauses a copy while it is in progress, without relying on timing.
+//!
+//! The I/O process is stopped once its temporary directory contains data. The rename of that directory ends the copy,
+//! so the copy counts as paused only if the directory still exists after the process has stopped.
 
 use super::Cluster;
 use super::Sdm;

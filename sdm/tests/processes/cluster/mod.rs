@@ -1,5 +1,10 @@
-//! A cluster of real processes on this host's loopback: members and workers of the very binary under
-//! test, each with a folder and a log of its own, and the commands that operators type.
+//! A test cluster of real member and worker processes on the loopback network, each with its own data directory and
+//! log.
+//!
+//! - `shape`, `nodes`: describe a cluster, and start and kill its processes.
+//! - `shared`: shares one cluster between the tests of a module.
+//! - `command`, `views`: run `sdm` commands and read their output.
+//! - `copies`: pauses a copy in progress.
 
 // Each benchmark uses a part of it.
 #![allow(dead_code, unused_imports)]

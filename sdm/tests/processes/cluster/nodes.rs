@@ -1,4 +1,4 @@
-//! The processes of a cluster: started, killed, started again on the same folders.
+//! Starts and kills the processes of a cluster, and restarts them on the same data directories.
 
 use super::Sdm;
 use super::Shape;
@@ -365,8 +365,11 @@ impl Cluster {
     fn is_session_of_now(&self, name: &str, worker: &Value) -> bool {
         let Some(node) = self.nodes.get(name).filter(|node| node.process.is_some()) else { return true };
         let said = self.said(name);
-        let mut welcomes =
-            said.get(node.said_before..).unwrap_or_default().lines().filter(|line| line.contains(": welcomed "));
+        let mut welcomes = said
+            .get(node.said_before..)
+            .unwrap_or_default()
+            .lines()
+            .filter(|line| line.contains(": connected to a member "));
         let session = welcomes
             .next_back()
             .and_then(|line| line.split_once("session=\""))

@@ -1,4 +1,4 @@
-//! What a cluster of a test consists of.
+//! Describes the members and workers of a test cluster.
 
 /// A worker.
 #[derive(Debug, Clone)]

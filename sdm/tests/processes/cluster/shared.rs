@@ -1,5 +1,4 @@
-//! One cluster for all tests of a module that do not disturb each other, because starting one is
-//! what takes longest.
+//! Shares one cluster between the independent tests of a module, because startup is the slowest step.
 
 use super::Cluster;
 use super::Shape;

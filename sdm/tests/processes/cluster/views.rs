@@ -1,4 +1,4 @@
-//! What commands answer, taken apart.
+//! Extracts lists and fields from the JSON output of commands.
 
 use super::Sdm;
 use serde_json::Value;

@@ -1,5 +1,9 @@
-//! This host as the tests use it: tools, folders that go away by themselves, mounts, processes, and
-//! waiting for a condition.
+//! Test utilities for the local host.
+//!
+//! - `process`, `qemu`: child processes.
+//! - `scratch`, `mount`: temporary directories and mounts.
+//! - `tools`: external tools and test prerequisites.
+//! - `wait`: polling for a condition.
 
 // Each benchmark uses a part of it.
 #![allow(dead_code, unused_imports)]

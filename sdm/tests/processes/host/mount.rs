@@ -1,5 +1,4 @@
-//! Mounts of tests: small file systems, read-only views, and file systems served by a process that
-//! can be stopped.
+//! Test mounts: small file systems, read-only bind mounts, and FUSE file systems whose daemon can be paused.
 
 use std::path::Path;
 use std::path::PathBuf;

@@ -1,5 +1,6 @@
-//! Processes of tests. They die with the test's process: the kernel kills a child when the *thread*
-//! that started it ends, so one thread, which lives as long as the process, starts them all.
+//! Child processes that are killed when the test process exits.
+//!
+//! The kernel kills a child when the *thread* that started it exits, so one long-lived thread starts all children.
 
 use rustix::process::Pid;
 use rustix::process::Signal;

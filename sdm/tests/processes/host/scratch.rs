@@ -1,6 +1,6 @@
-//! Folders for tests. They go away with the test, and also when the test's process is killed: a
-//! janitor (a shell that reads a pipe until its end) unmounts what is mounted in the folder and
-//! removes it.
+//! Temporary directories that are removed when the test ends, even if the test process is killed.
+//!
+//! A janitor shell waits for the end of a pipe, unmounts everything in the directory and removes it.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Tools of the host that tests use as oracles, and what a test needs to run at all.
+//! Runs the external tools that verify results, and checks the prerequisites of a test.
 
 use std::io::Write;
 use std::path::Path;

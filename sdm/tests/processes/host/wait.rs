@@ -1,4 +1,4 @@
-//! Waiting for conditions.
+//! Polls a condition until it holds or a timeout expires.
 
 use std::time::Duration;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! One file system in each form, and the proof that an exported copy is the same.
+//! Builds one file system in each image format, and verifies that an exported copy is identical.
 
 use super::tree;
 use crate::host::Need;

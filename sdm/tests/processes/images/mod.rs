@@ -1,5 +1,8 @@
-//! Images as users have them, made by mkfs.ext4 and qemu-img: a file system with real files in it,
-//! in every form that an import takes.
+//! Disk images for import tests, built with mkfs.ext4 and qemu-img.
+//!
+//! - `tree`, `forms`: a file system with realistic files, in every supported image format.
+//! - `noise`: incompressible files.
+//! - `spoilt`: qcow2 files that an import must refuse.
 
 mod forms;
 mod noise;

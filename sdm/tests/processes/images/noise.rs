@@ -1,4 +1,4 @@
-//! Files that cannot be compressed, made fast.
+//! Generates incompressible files quickly.
 
 use crate::host::text;
 use std::fs::File;

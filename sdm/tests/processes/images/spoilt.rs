@@ -1,4 +1,4 @@
-//! qcow2 files that must not become disks: those that name other files, and those that are broken.
+//! Builds qcow2 files that an import must refuse because they are corrupt, encrypted or refer to other files.
 
 use crate::host::run;
 use crate::host::text;

@@ -1,5 +1,5 @@
-//! The files that a test's file system holds: text, programs, a sparse file, many small files, names
-//! and links as people make them.
+//! Creates the contents of a test file system: text, programs, a sparse file, many small files, unusual names and
+//! links.
 
 use std::fs::File;
 use std::io;

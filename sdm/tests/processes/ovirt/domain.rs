@@ -1,4 +1,4 @@
-//! A domain: its metadata, and what lies in `images/`.
+//! Reads and verifies the metadata and the `images/` directory of a domain.
 
 use super::image::FoundImage;
 use super::image::read_image;

@@ -1,4 +1,4 @@
-//! An image: a folder with a chain of volumes.
+//! Reads and verifies an image: a directory that contains a chain of volumes.
 
 use super::names::all_names;
 use super::names::is_uuid;

@@ -1,6 +1,8 @@
-//! A reader of storage domains, written from oVirt's rules alone and sharing no code with the
-//! product: what vdsm would find in the folder. Checksums come from `sha1sum`, sizes, formats and
-//! backing chains from `qemu-img`.
+//! Reads a storage domain as vdsm would. This reader follows only oVirt's rules and shares no code with the product.
+//! Checksums come from `sha1sum`; sizes, formats and backing chains come from `qemu-img`.
+//!
+//! - `domain`, `image`, `volume`: verify one level of the layout each.
+//! - `names`: lists and validates entry names.
 
 mod domain;
 mod image;

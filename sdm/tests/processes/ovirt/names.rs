@@ -1,4 +1,4 @@
-//! Names in folders.
+//! Lists directory entries and validates their names.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! A volume: its file and its `.meta`.
+//! Reads and verifies the data file and the `.meta` file of a volume.
 
 use super::names::is_uuid;
 use crate::host::run;
