@@ -1,4 +1,5 @@
-//! What scripts rely on: the form of every result, complete lists, pages of the API.
+//! Tests the output that scripts rely on: the JSON format of results, complete lists, API pagination, health checks and
+//! reflection.
 
 use crate::cluster::Sdm;
 use crate::cluster::Shared;

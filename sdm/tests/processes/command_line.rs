@@ -1,5 +1,5 @@
-//! What the command line says before it talks to anybody: usage, bad values, unreachable endpoints,
-//! and where nothing may listen.
+//! Tests the command line without a cluster: usage errors, invalid values, local files, unreachable endpoints,
+//! interrupts, and listen addresses that require a secret.
 
 use crate::cluster::Sdm;
 use crate::cluster::program;
@@ -56,7 +56,7 @@ fn bad_names_ids_durations_and_usage_end_with_2_in_json_too() {
         assert!(*reason != "BAD_ADDRESS" || !refused.hint().is_empty(), "{refused:?}");
     }
     let missing = nobody().refused(&["disk", "create", "x"]);
-    missing.says(2, "USAGE", &["--domain <D>", "--size <S>"]);
+    missing.says(2, "USAGE", &["--domain <DOMAIN>", "--size <SIZE>"]);
     assert!(missing.hint().contains("Usage: sdm disk create"), "{missing:?}");
 }
 
@@ -204,7 +204,7 @@ fn a_silent_endpoint_ends_with_the_timeout_that_the_user_gave() {
     let address = listener.local_addr().unwrap().to_string();
     let refused = at(&address).refused(&["--timeout", "300ms", "disk", "delete", "x"]);
     assert_eq!((refused.code, refused.reason()), (9, "TIMED_OUT"));
-    assert!(refused.hint().starts_with("look: sdm txn show "), "{refused:?}");
+    assert!(refused.hint().starts_with("check: sdm txn show "), "{refused:?}");
     drop(listener);
 }
 
@@ -217,14 +217,14 @@ fn ctrl_c_ends_with_130_and_says_how_to_look() {
     let connection = listener.accept().unwrap();
     send(running.pid(), rustix::process::Signal::INT);
     let refused = running.finish().refusal();
-    refused.says(130, "INTERRUPTED", &["not known"]);
-    assert!(refused.hint().starts_with("look: sdm txn show "), "{refused:?}");
+    refused.says(130, "INTERRUPTED", &["it is unknown whether"]);
+    assert!(refused.hint().starts_with("check: sdm txn show "), "{refused:?}");
     drop(connection);
     // What reads only has begun nothing.
     let running = at(&address).start(&["disk", "list"]);
     let connection = listener.accept().unwrap();
     send(running.pid(), rustix::process::Signal::INT);
-    running.finish().refusal().says(130, "INTERRUPTED", &["nothing was begun"]);
+    running.finish().refusal().says(130, "INTERRUPTED", &["nothing was started"]);
     drop(connection);
 }
 

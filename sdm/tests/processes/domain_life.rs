@@ -1,5 +1,5 @@
-//! The life of domains with real processes: maintenance, names, check, detach and attach, format; also
-//! while a move runs into them, and while the leader dies.
+//! Tests the domain lifecycle: maintenance, rename, check, detach, attach, delete and forget, also during a move and
+//! after a leader or worker crash.
 
 use crate::cluster::Cluster;
 use crate::cluster::Place;

@@ -1,4 +1,5 @@
-//! Real images go through a real cluster while parts of it are killed, and come back as they were.
+//! Imports, moves and exports real images while the leader or a worker is killed, and verifies that their content is
+//! unchanged.
 
 use crate::cluster::Cluster;
 use crate::cluster::Held;

@@ -1,5 +1,5 @@
-//! Events, with real processes: what happened is told once, in order, from any member, and goes on at another one
-//! when the one that tells dies.
+//! Tests `sdm events`: every member reports each event once and in order, and a stream resumes on another member when
+//! its member is killed.
 
 use crate::cluster;
 use crate::cluster::Cluster;

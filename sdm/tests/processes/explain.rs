@@ -1,4 +1,4 @@
-//! `sdm explain`, with real processes: everything that has an id or a name says what it is and what to do next.
+//! Tests `sdm explain`: it describes every object that has an id or a name, and the commands that it suggests work.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
@@ -102,7 +102,7 @@ fn what_is_unknown_or_ambiguous_is_refused_with_where_to_look() {
     assert_eq!(refused.blockers().len(), 2);
     let refused = sdm.refused(&["explain", "nothing-like-it"]);
     refused.says(3, "NOTHING_KNOWN", &["nothing-like-it"]);
-    assert!(refused.hint().contains("looked for among"), "{}", refused.hint());
+    assert!(refused.hint().contains("searched these kinds"), "{}", refused.hint());
     let refused = sdm.refused(&["explain", "0f0f0f0f-1111-4222-8333-444444444444"]);
-    assert!(refused.hint().contains("remembered for 24 h"), "{}", refused.hint());
+    assert!(refused.hint().contains("kept for at most 24 h"), "{}", refused.hint());
 }

@@ -1,5 +1,5 @@
-//! Garbage with real processes: what is in the trash comes back as it was, a plan deletes what it names, and neither
-//! deaths nor workers that hang make a collection lose or leave anything.
+//! Tests garbage collection: disks are restored from the trash unchanged, a plan deletes exactly what it lists, and
+//! crashes or hung workers neither lose data nor leave files behind.
 
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
@@ -292,7 +292,7 @@ fn whoever_dies_in_a_collection_nothing_is_lost_and_nothing_is_left() {
         create(&sdm, &disk, "shelf-1");
         let garbage = move_and_hold(&cluster, &sdm, &disk, "shelf-2");
         let hands = Stopped::new(children_of(cluster.pid("host-1")));
-        let proposed = |name: &str| cluster.said(name).matches("garbage is being deleted").count();
+        let proposed = |name: &str| cluster.said(name).matches("deleting garbage").count();
         let before: Vec<(String, usize)> =
             cluster.member_names().into_iter().map(|name| (name.clone(), proposed(&name))).collect();
         sdm.done(&["gc", "unhold", &garbage]);

@@ -1,5 +1,10 @@
-//! Guest data survives what other programs do to the files: a running or crashed QEMU, qemu-img, oVirt, and the
-//! cluster that worked on after the last backup.
+//! Tests that guest data survives changes that other programs make to the files.
+//!
+//! - `changed_volumes`: a volume is modified outside sdm.
+//! - `crashed_guests`: QEMU crashes and leaves a dirty image.
+//! - `detached_domains`: oVirt uses a detached domain.
+//! - `restored_clusters`: disks change after the backup from which the cluster is restored.
+//! - `running_guests`: QEMU has a volume open.
 
 mod changed_volumes;
 mod crashed_guests;
