@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
-use sdm_proto::auth::MeantCluster;
+use sdm_proto::auth::ExpectedCluster;
 use sdm_proto::limits;
 use sdm_proto::net::TcpTransport;
 use sdm_proto::net::Transport;
@@ -85,7 +85,7 @@ pub struct Cluster {
     preferred: AtomicUsize,
     transport: Arc<dyn Transport>,
     secret: ClusterSecret,
-    pinned: MeantCluster,
+    pinned: ExpectedCluster,
     initiator: String,
 }
 
@@ -97,7 +97,7 @@ impl Cluster {
 
     /// Like [`connect`](Self::connect), over any transport, such as a simulated network.
     pub fn new(addresses: &[String], secret: ClusterSecret, transport: Arc<dyn Transport>) -> Result<Self, Error> {
-        let pinned = MeantCluster::default();
+        let pinned = ExpectedCluster::default();
         let mut endpoints = Vec::new();
         for address in addresses {
             let link = link(&transport, &secret, &pinned, address)?;
@@ -166,7 +166,7 @@ impl Cluster {
 
     /// Returns a link to the worker at this address.
     pub fn worker(&self, address: &str) -> Result<Link, Error> {
-        link(&self.transport, &self.secret, &MeantCluster::default(), address)
+        link(&self.transport, &self.secret, &ExpectedCluster::default(), address)
     }
 
     /// Calls the members in turn until one serves or refuses the request. `send` runs once per attempt, and attempts can
@@ -392,11 +392,11 @@ fn with_outcome(mut error: Error, unconfirmed: &AtomicUsize) -> Error {
 fn link(
     transport: &Arc<dyn Transport>,
     secret: &ClusterSecret,
-    pinned: &MeantCluster,
+    pinned: &ExpectedCluster,
     address: &str,
 ) -> Result<Link, Error> {
     let channel = channel(transport, address).map_err(|error| {
         Refusal::new(Class::Invalid, Reason::BadAddress, format!("{address}: {error}")).hint("use the form HOST:PORT")
     })?;
-    Ok(InterceptedService::new(channel, CallCredentials::public(secret.clone()).meant_for(pinned.clone())))
+    Ok(InterceptedService::new(channel, CallCredentials::public(secret.clone()).expect_cluster(pinned.clone())))
 }

@@ -5,7 +5,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::FatalError;
 use sdm_raft_store::OpenError;
-use sdm_raft_store::disk::OpenFolderError;
+use sdm_raft_store::disk::OpenDataDirError;
 use sdm_raft_store::identity::IdentityError;
 use std::io;
 use std::path::PathBuf;
@@ -15,13 +15,13 @@ use std::path::PathBuf;
 pub enum MemberError {
     /// The data directory cannot be opened.
     #[error(transparent)]
-    Folder(#[from] OpenFolderError),
+    Folder(#[from] OpenDataDirError),
     /// The identity file cannot be read or written.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The setup marker or the start counter cannot be read or written.
     #[error("cannot {operation} {file} in the data directory: {source}")]
-    Pending { operation: &'static str, file: &'static str, source: io::Error },
+    SetupFile { operation: &'static str, file: &'static str, source: io::Error },
     /// Log or snapshots cannot be used.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -64,7 +64,10 @@ pub enum MemberError {
     Raft(String),
 }
 
-const FOLDER_HINT: &str = "restarting does not fix this: check the data directory and its disk, or replace the member";
+const DATA_DIR_HINT: &str =
+    "restarting does not fix this: check the data directory and its disk, or replace the member";
+
+const OLDER_HINT: &str = "use the build that wrote this data directory, or start a new cluster on an empty one";
 
 /// Classifies an unreadable file as corrupt, written by a newer version, or blocked by an I/O error.
 fn unusable(is_damage: bool, is_newer: bool) -> Class {
@@ -81,10 +84,10 @@ impl MemberError {
     pub fn refusal(&self) -> Refusal {
         let (class, reason, hint) = match self {
             Self::Refused(refusal) => return refusal.clone(),
-            Self::Folder(OpenFolderError::InUse { .. }) => (Class::Precondition, Reason::FolderInUse, ""),
-            Self::Folder(OpenFolderError::Foreign { .. }) => (Class::Precondition, Reason::FolderNotEmpty, ""),
-            Self::Folder(OpenFolderError::Log { source, .. }) if source.kind() == io::ErrorKind::InvalidData => {
-                (Class::Aborted, Reason::LogUnusable, FOLDER_HINT)
+            Self::Folder(OpenDataDirError::InUse { .. }) => (Class::Precondition, Reason::FolderInUse, ""),
+            Self::Folder(OpenDataDirError::Foreign { .. }) => (Class::Precondition, Reason::FolderNotEmpty, ""),
+            Self::Folder(OpenDataDirError::Log { source, .. }) if source.kind() == io::ErrorKind::InvalidData => {
+                (Class::Aborted, Reason::LogUnusable, DATA_DIR_HINT)
             }
             Self::Folder(_) => (Class::Internal, Reason::FolderUnusable, ""),
             Self::Identity(IdentityError::Gone(_)) => (
@@ -94,14 +97,16 @@ impl MemberError {
                      directory with --join, then run `sdm member replace OLD --with NEW`; if an interrupted `sdm \
                      backup restore` or `sdm bench fill` left this directory, delete it and repeat that command",
             ),
+            Self::Identity(IdentityError::Older(_)) => (Class::Unsupported, Reason::IdentityUnusable, OLDER_HINT),
             Self::Identity(error) => {
-                (unusable(error.is_damage(), error.is_newer()), Reason::IdentityUnusable, FOLDER_HINT)
+                (unusable(error.is_damage(), error.is_newer()), Reason::IdentityUnusable, DATA_DIR_HINT)
             }
-            Self::Pending { .. } => {
+            Self::SetupFile { .. } => {
                 (Class::Internal, Reason::FolderUnusable, "check the data directory, its owner and its disk")
             }
             Self::Open(OpenError::Writer(_)) => (Class::Internal, Reason::LogUnusable, ""),
-            Self::Open(error) => (unusable(error.is_damage(), error.is_newer()), Reason::LogUnusable, FOLDER_HINT),
+            Self::Open(error) if error.is_older() => (Class::Unsupported, Reason::LogUnusable, OLDER_HINT),
+            Self::Open(error) => (unusable(error.is_damage(), error.is_newer()), Reason::LogUnusable, DATA_DIR_HINT),
             Self::NothingThere(_) => (
                 Class::Invalid,
                 Reason::NoMemberHere,

@@ -103,9 +103,9 @@ impl OwnIdentity {
 /// The cluster that a client's calls must go to, once it is known. Prevents renewing or closing a session with the same
 /// number in another cluster. Clones share the value.
 #[derive(Clone, Debug, Default)]
-pub struct MeantCluster(Arc<OnceLock<String>>);
+pub struct ExpectedCluster(Arc<OnceLock<String>>);
 
-impl MeantCluster {
+impl ExpectedCluster {
     /// Sets the cluster. Only the first call has an effect.
     pub fn set(&self, cluster_id: &str) {
         let _ = self.0.set(cluster_id.to_owned());
@@ -117,26 +117,26 @@ impl MeantCluster {
 pub struct CallCredentials {
     secret: ClusterSecret,
     identity: Option<(OwnIdentity, String)>,
-    meant: MeantCluster,
+    meant: ExpectedCluster,
 }
 
 impl CallCredentials {
     /// For public services: the secret alone.
     #[must_use]
     pub fn public(secret: ClusterSecret) -> Self {
-        Self { secret, identity: None, meant: MeantCluster::default() }
+        Self { secret, identity: None, meant: ExpectedCluster::default() }
     }
 
     /// Restricts calls to the given cluster.
     #[must_use]
-    pub fn meant_for(self, meant: MeantCluster) -> Self {
+    pub fn expect_cluster(self, meant: ExpectedCluster) -> Self {
         Self { meant, ..self }
     }
 
     /// For internal services of this peer ("member/3"; empty when its name is not known yet).
     #[must_use]
     pub fn internal(secret: ClusterSecret, identity: OwnIdentity, to: impl Into<String>) -> Self {
-        Self { secret, identity: Some((identity, to.into())), meant: MeantCluster::default() }
+        Self { secret, identity: Some((identity, to.into())), meant: ExpectedCluster::default() }
     }
 }
 
@@ -258,7 +258,7 @@ impl Guard {
 
 /// Whether the call reached the wrong peer, whose guard refused it unread. A retry is safe.
 #[must_use]
-pub fn met_another(refusal: &Refusal) -> bool {
+pub fn is_wrong_peer(refusal: &Refusal) -> bool {
     refusal.class == Class::Denied
         && matches!(refusal.reason.parse(), Ok(Reason::WrongCluster | Reason::WrongEpoch | Reason::WrongPeer))
 }
@@ -335,8 +335,9 @@ mod tests {
     #[test]
     fn a_client_bound_to_one_cluster_is_refused_by_another() {
         let none = ClusterSecret::default();
-        let (guard, meant) = (Guard::of_member(none.clone(), identity("c1", 1, "member/2")), MeantCluster::default());
-        let call = || CallCredentials::public(none.clone()).meant_for(meant.clone());
+        let (guard, meant) =
+            (Guard::of_member(none.clone(), identity("c1", 1, "member/2")), ExpectedCluster::default());
+        let call = || CallCredentials::public(none.clone()).expect_cluster(meant.clone());
         assert_eq!(outcome(call(), guard.clone()), Ok(()), "it has none yet");
         meant.set("c2");
         assert_eq!(outcome(call(), guard), Err("WRONG_CLUSTER".into()));

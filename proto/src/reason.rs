@@ -117,6 +117,8 @@ pub enum Reason {
     BadJoin,
     /// The filter matches no kind of transaction, event or garbage.
     BadKind,
+    /// The label of the lock session contains a control character.
+    BadLabel,
     /// The value is not a lock id.
     BadLockId,
     /// The lock set is empty, too large or otherwise invalid.
@@ -145,6 +147,8 @@ pub enum Reason {
     BadPlan,
     /// Only raw volumes can be preallocated.
     BadPreallocation,
+    /// The reason for the lock contains a control character.
+    BadReason,
     /// A member cannot decode a worker's report.
     BadReport,
     /// A request to a worker is incomplete or exceeds a limit.
@@ -329,6 +333,8 @@ pub enum Reason {
     ImageEmpty,
     /// The requested event index is beyond the end of the log.
     IndexInFuture,
+    /// The initiator of the request is longer than the limit.
+    InitiatorTooLong,
     /// A worker hit an internal error; report it as a bug.
     Internal,
     /// The command was interrupted by a signal.
@@ -345,6 +351,8 @@ pub enum Reason {
     IoFailed,
     /// `--join` names the joining member's own address.
     JoinsItself,
+    /// The label of the lock session is longer than the limit.
+    LabelTooLong,
     /// The change would leave the cluster without a voter.
     LastVoter,
     /// The connection to the leader broke.
@@ -635,6 +643,8 @@ pub enum Reason {
     SourceStopped,
     /// The worker cannot read from the source worker of a copy.
     SourceUnreachable,
+    /// An attempt made no progress for too long, so the worker stopped it.
+    Stalled,
     /// The replicated state differs between members.
     StateDiverged,
     /// The worker stopped the operation before it finished.
@@ -655,6 +665,8 @@ pub enum Reason {
     TicketUnknown,
     /// The command timed out, and the operation may still complete.
     TimedOut,
+    /// A worker's probe of a storage domain did not finish in time.
+    Timeout,
     /// The lock that the request runs under does not cover all the resources it needs.
     TokenDoesNotCover,
     /// Another transaction is already running under this lock.

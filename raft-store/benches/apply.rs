@@ -24,7 +24,7 @@ use sdm_raft_store::MemberDisk;
 use sdm_raft_store::Opened;
 use sdm_raft_store::Payload;
 use sdm_raft_store::StateMachine;
-use sdm_raft_store::seed_folder;
+use sdm_raft_store::seed_data_dir;
 use sdm_state::Command;
 use sdm_state::Entry;
 use sdm_state::State;
@@ -156,7 +156,7 @@ impl Pauses {
 async fn pauses(volumes: u64, folder: &Path) {
     let disk = MemberDisk::open(folder).await.expect("a folder");
     let begun = Instant::now();
-    let seeded = seed_folder(&disk, &identity(), "127.0.0.1:1", state(volumes, 0)).await.expect("seeded");
+    let seeded = seed_data_dir(&disk, &identity(), "127.0.0.1:1", state(volumes, 0)).await.expect("seeded");
     println!("state made and written: {:.2?}, {} bytes", begun.elapsed(), seeded.snapshot_bytes);
     let begun = Instant::now();
     let opened = sdm_raft_store::open(&disk).await.expect("opens");

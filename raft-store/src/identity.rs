@@ -110,14 +110,9 @@ impl IdentityFile {
         }
     }
 
-    /// Fails if the identity cannot be read or has an unsupported format.
-    pub async fn claim(&self) -> Result<(), IdentityError> {
-        self.read().await.map(drop)
-    }
-
     /// Fails if a directory without an identity contains member data. The identity is written first, so such data is
     /// left from a former member and must not be overwritten by a bootstrap or join.
-    pub async fn refuse_remains(&self) -> Result<(), IdentityError> {
+    pub async fn refuse_leftover_data(&self) -> Result<(), IdentityError> {
         let disk = self.disk.clone();
         let look = move || {
             if disk.root.names()?.iter().any(|name| name == WITNESS_FILE) {

@@ -19,8 +19,8 @@ use crate::log::Witness;
 use crate::log::recover;
 use crate::raft::StateMachine;
 use crate::snapshot::Loaded;
+use crate::snapshot::SnapshotDirectory;
 use crate::snapshot::SnapshotError;
-use crate::snapshot::SnapshotFolder;
 use crate::snapshot::SnapshotTrigger;
 use crate::types::LogEntry;
 use openraft::storage::RaftLogReader;
@@ -38,7 +38,7 @@ pub struct Opened {
     pub identity: Identity,
     /// The applied state.
     pub view: ViewHandle,
-    pub snapshots: SnapshotFolder,
+    pub snapshots: SnapshotDirectory,
     /// Decides when to take a snapshot; see `snapshot::drive_snapshots`.
     pub snapshot_trigger: SnapshotTrigger,
     /// The first disk failure. The member must stop when it fires.
@@ -202,13 +202,13 @@ pub(crate) async fn open_with(disk: &MemberDisk, first_entry: FirstEntry) -> Res
     })
 }
 
-type Read = (SnapshotFolder, Option<Loaded>, Recovered, Witness);
+type Read = (SnapshotDirectory, Option<Loaded>, Recovered, Witness);
 
 async fn read(disk: &MemberDisk, owner: String) -> Result<Read, OpenError> {
     let reading = disk.clone();
     let read = move || {
         let recovered = recover(reading.log.as_ref(), &owner)?;
-        let (snapshots, loaded) = SnapshotFolder::open(&reading)?;
+        let (snapshots, loaded) = SnapshotDirectory::open(&reading)?;
         refuse_lost_log(loaded.as_ref(), &recovered, snapshots.damaged())?;
         refuse_gap(loaded.as_ref(), &recovered, snapshots.damaged())?;
         // Last, because it may write: a refusal above must leave the log unchanged.

@@ -12,8 +12,8 @@ use crate::identity::IdentityFile;
 use crate::log::RecoveryError;
 use crate::log::empty_log_after;
 use crate::log::recover;
+use crate::snapshot::SnapshotDirectory;
 use crate::snapshot::SnapshotError;
-use crate::snapshot::SnapshotFolder;
 use crate::types::LeaderId;
 use crate::types::LogId;
 use crate::types::MemberNode;
@@ -66,7 +66,7 @@ pub enum SeedError {
 /// # Errors
 /// The directory holds something, state and identity do not belong together, or the disk's. After an
 /// error the directory serves no member.
-pub async fn seed_folder(
+pub async fn seed_data_dir(
     disk: &MemberDisk,
     identity: &Identity,
     address: &str,
@@ -113,7 +113,7 @@ fn refuse_mismatch(identity: &Identity, state: &State) -> Result<(), SeedError> 
 }
 
 /// The directory for snapshots, if neither it nor the log holds anything.
-async fn empty_parts(disk: &MemberDisk, owner: String) -> Result<SnapshotFolder, SeedError> {
+async fn empty_parts(disk: &MemberDisk, owner: String) -> Result<SnapshotDirectory, SeedError> {
     let reading = disk.clone();
     let look = move || {
         if !reading.snapshots.names()?.is_empty() {
@@ -124,7 +124,7 @@ async fn empty_parts(disk: &MemberDisk, owner: String) -> Result<SnapshotFolder,
             Ok(_) | Err(RecoveryError::Owner { .. }) => return Err(SeedError::NotEmpty("it holds a log")),
             Err(error) => return Err(error.into()),
         }
-        Ok(SnapshotFolder::open(&reading)?.0)
+        Ok(SnapshotDirectory::open(&reading)?.0)
     };
     disk.blocking(move || Ok(look())).await?
 }
@@ -162,7 +162,7 @@ mod tests {
     #[tokio::test]
     async fn a_seeded_folder_survives_a_crash_and_opens_with_its_state_and_one_voter() {
         let machine = SimulatedDisk::new();
-        seed_folder(&machine.start(), &identity(), "a:1", state()).await.expect("seeded");
+        seed_data_dir(&machine.start(), &identity(), "a:1", state()).await.expect("seeded");
         machine.crash(Crash::LoseUnsynced);
         let opened = open(&machine.start()).await.expect("opens");
         assert_eq!(opened.identity, identity());
@@ -175,8 +175,8 @@ mod tests {
     #[tokio::test]
     async fn a_folder_that_holds_anything_is_not_seeded() {
         let machine = SimulatedDisk::new();
-        seed_folder(&machine.start(), &identity(), "a:1", state()).await.expect("seeded");
-        let again = seed_folder(&machine.start(), &identity(), "a:1", state()).await;
+        seed_data_dir(&machine.start(), &identity(), "a:1", state()).await.expect("seeded");
+        let again = seed_data_dir(&machine.start(), &identity(), "a:1", state()).await;
         assert!(matches!(again, Err(SeedError::NotEmpty(_))), "{again:?}");
     }
 
@@ -187,7 +187,7 @@ mod tests {
         let last = LogId { leader_id: LeaderId { term: TERM, node_id: 7 }, index: 9 };
         let vote = Vote { leader_id: last.leader_id, committed: false };
         disk.log.commit(empty_log_after(&identity().owner(), &last, &vote)).await.expect("written");
-        let again = seed_folder(&machine.start(), &identity(), "a:1", state()).await;
+        let again = seed_data_dir(&machine.start(), &identity(), "a:1", state()).await;
         assert!(matches!(again, Err(SeedError::NotEmpty("it holds a log"))), "{again:?}");
         let other = Identity { incarnation: Uuid::from_u128(6), ..identity() };
         IdentityFile::of(&disk).write(&other).await.expect("written");
@@ -198,7 +198,7 @@ mod tests {
     async fn state_and_identity_of_different_clusters_are_refused() {
         let machine = SimulatedDisk::new();
         let other = Identity { epoch: 5, ..identity() };
-        let refused = seed_folder(&machine.start(), &other, "a:1", state()).await;
+        let refused = seed_data_dir(&machine.start(), &other, "a:1", state()).await;
         assert!(matches!(refused, Err(SeedError::Mismatch { .. })), "{refused:?}");
     }
 }

@@ -152,7 +152,7 @@ async fn a_member_that_dies_while_it_writes_its_identity_has_one_or_may_begin_an
         let disk = MemberDisk::open(folder.path()).await.expect("the folder opens");
         let file = IdentityFile::of(&disk);
         assert_eq!(file.read().await.expect("it is not half there").is_some(), is_written, "{point}");
-        file.refuse_remains().await.expect("nothing of a member comes before its identity");
+        file.refuse_leftover_data().await.expect("nothing of a member comes before its identity");
         append(&mut open(&disk, 1).await.expect("opens").log_store, vec![blank(1, 0)]).await;
     }
 }

@@ -19,7 +19,7 @@ use common::vote;
 use openraft::storage::RaftLogStorage;
 use sdm_raft_store::IdentityFile;
 use sdm_raft_store::MemberDisk;
-use sdm_raft_store::disk::OpenFolderError;
+use sdm_raft_store::disk::OpenDataDirError;
 use std::io::BufRead;
 use std::io::BufReader;
 use std::io::Write;
@@ -44,7 +44,7 @@ async fn a_folder_is_made_if_missing_and_opens_for_one_at_a_time() {
     let folder = parent.path().join("a/b");
     let first = disk(&folder).await;
     let refused = MemberDisk::open(&folder).await.expect_err("in use");
-    assert!(matches!(refused, OpenFolderError::InUse { .. }));
+    assert!(matches!(refused, OpenDataDirError::InUse { .. }));
     assert!(refused.to_string().contains(&format!("pid {}", std::process::id())), "{refused}");
     let closed = first.closed();
     drop(first);

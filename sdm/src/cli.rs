@@ -104,10 +104,10 @@ async fn operate(command: Command, global: &GlobalOptions, shutdown: Shutdown) -
     let ends_itself = command.ends_itself();
     let result = tokio::select! {
         result = command.operate(&context) => result,
-        failure = context.unwanted(), if !ends_itself => Err(failure),
+        failure = context.cancelled(), if !ends_itself => Err(failure),
     };
     let result = match result {
-        Err(failure) => Err(context.let_go(failure).await),
+        Err(failure) => Err(context.abort_on_interrupt(failure).await),
         done => done,
     };
     // Remove partial files here, because a thread that is still writing one is not cancelled.

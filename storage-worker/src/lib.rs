@@ -30,4 +30,4 @@ pub use process::io_process_main;
 pub use supervisor::WorkerConfig;
 pub use supervisor::WorkerError;
 pub use supervisor::run;
-pub use supervisor::run_in_folder;
+pub use supervisor::run_in_data_dir;

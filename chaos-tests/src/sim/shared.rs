@@ -12,7 +12,7 @@ use crate::history::History;
 use crate::workload::Endpoints;
 use sdm_raft_store::LeaderId;
 use sdm_raft_store::SimulatedDisk;
-use sdm_storage_worker::data_dir::SimulatedFolder;
+use sdm_storage_worker::data_dir::SimulatedDataDir;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -75,7 +75,7 @@ pub struct Shared {
     pub cuts: NetworkCuts,
     pub disks: BTreeMap<String, SimulatedDisk>,
     /// The workers' data directories, by name.
-    pub dirs: BTreeMap<String, SimulatedFolder>,
+    pub dirs: BTreeMap<String, SimulatedDataDir>,
     pub storage: Storage,
     pub restoration: Restoration,
     pub applied: AppliedStates,
@@ -90,7 +90,7 @@ impl Shared {
         let now_ns = Arc::new(AtomicU64::new(0));
         let history = Arc::new(History::of_simulation(clients, now_ns.clone()));
         let disks = plan.member_names().into_iter().map(|name| (name, SimulatedDisk::new())).collect();
-        let dirs = plan.worker_names().into_iter().map(|name| (name.clone(), SimulatedFolder::new(&name))).collect();
+        let dirs = plan.worker_names().into_iter().map(|name| (name.clone(), SimulatedDataDir::new(&name))).collect();
         let storage = Storage::new(&plan, now_ns.clone());
         let roster = Mutex::new(Roster::new(&plan));
         Arc::new(Self {

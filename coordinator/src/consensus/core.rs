@@ -24,7 +24,7 @@ use sdm_raft_store::LogId;
 use sdm_raft_store::NodeId;
 use sdm_raft_store::Raft;
 use sdm_raft_store::RowWatch;
-use sdm_raft_store::SnapshotFolder;
+use sdm_raft_store::SnapshotDirectory;
 use sdm_raft_store::StateView;
 use sdm_raft_store::ViewHandle;
 use sdm_state::Command;
@@ -89,7 +89,7 @@ pub(crate) struct Inner {
     pub feature_level_max: u32,
     pub raft: Raft,
     pub view: ViewHandle,
-    pub snapshots: SnapshotFolder,
+    pub snapshots: SnapshotDirectory,
     pub leadership: watch::Receiver<Leadership>,
     pub clock: Arc<dyn Clock>,
     pub peers: Peers,

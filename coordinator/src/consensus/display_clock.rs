@@ -31,7 +31,7 @@ impl DisplayClock {
 
 impl Core {
     /// The cluster's clock, for display alone.
-    pub(crate) fn shown_clock_ms(&self, state: &State) -> u64 {
+    pub(crate) fn display_clock_ms(&self, state: &State) -> u64 {
         let meta = &state.meta;
         self.inner.display_clock.at(meta.clock_ms, meta.settings.clock_step_max_ms, self.clock().now_ms())
     }
@@ -43,7 +43,7 @@ pub(crate) async fn run(core: Core) {
     let looking = async {
         loop {
             applied.borrow_and_update();
-            core.shown_clock_ms(&core.view().state);
+            core.display_clock_ms(&core.view().state);
             if applied.changed().await.is_err() {
                 return;
             }

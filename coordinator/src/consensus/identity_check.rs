@@ -124,7 +124,7 @@ pub(crate) async fn verify_before_voting(core: &Core, via: Option<&str>) -> Resu
     let mut said: Option<Instant> = None;
     if core.inner.local.begin.log_end.is_some() {
         // Raft tells of the membership in its log a moment after it began.
-        _ = core.inner.leadership.clone().wait_for(|now| !now.seats.is_empty()).await;
+        _ = core.inner.leadership.clone().wait_for(|now| !now.raft_members.is_empty()).await;
     }
     let mut request = request(core, true);
     loop {
@@ -280,7 +280,7 @@ pub(crate) async fn answer(core: &Core, request: &CheckInRequest) -> Result<Chec
         core.view().membership.membership().get_node(&request.node_id).is_some()
     };
     let leadership = core.inner.leadership.borrow();
-    let leader = leadership.leader.and_then(|id| Some((id, leadership.seats.get(&id)?.node.address.clone())));
+    let leader = leadership.leader.and_then(|id| Some((id, leadership.raft_members.get(&id)?.node.address.clone())));
     let (leader_id, leader_address) = leader.unwrap_or_default();
     Ok(CheckInResponse { node_id: core.node_id(), leader_id, leader_address, confirmed })
 }
@@ -375,8 +375,8 @@ pub(crate) async fn monitor(core: &Core) -> Refusal {
             }
         }
         let own = core.node_id();
-        if leadership.borrow().seats.contains_key(&own) {
-            let unseated = leadership.wait_for(|now| !now.seats.contains_key(&own));
+        if leadership.borrow().raft_members.contains_key(&own) {
+            let unseated = leadership.wait_for(|now| !now.raft_members.contains_key(&own));
             // Whether the time is over or the seat is gone: it looks again.
             _ = tokio::time::timeout(CHECK_INTERVAL, unseated).await;
         } else {

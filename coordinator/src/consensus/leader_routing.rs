@@ -5,7 +5,7 @@ use crate::consensus::core::Core;
 use crate::consensus::leadership::Leadership;
 use crate::consensus::reachability;
 use crate::consensus::reachability::PING_TIME;
-use sdm_proto::auth::met_another;
+use sdm_proto::auth::is_wrong_peer;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -51,7 +51,7 @@ impl<T> Attempt<T> {
         match outcome {
             Ok(response) => Self::Done(response.into_inner()),
             Err(status) => match refusal_in(&status) {
-                Some(refusal) if met_another(&refusal) => Self::Again(refusal),
+                Some(refusal) if is_wrong_peer(&refusal) => Self::Again(refusal),
                 Some(refusal) => Self::of_refusal(refusal),
                 None => Self::Again(from_status(&status)),
             },
@@ -84,7 +84,7 @@ pub(crate) fn not_leader(core: &Core) -> Refusal {
 
 /// Refuses requests while this process is not in the Raft membership.
 fn refuse_outsider(core: &Core) -> Result<(), Refusal> {
-    if core.inner.leadership.borrow().seats.contains_key(&core.node_id()) {
+    if core.inner.leadership.borrow().raft_members.contains_key(&core.node_id()) {
         return Ok(());
     }
     let message = format!("{} is not a member of the cluster yet", core.member_name());

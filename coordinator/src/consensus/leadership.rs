@@ -32,7 +32,7 @@ pub(crate) struct Leadership {
     /// This member's own leadership, if it leads.
     pub own: Option<LeaderId>,
     /// Everyone in the membership, this member included once it is one.
-    pub seats: Arc<BTreeMap<NodeId, RaftMember>>,
+    pub raft_members: Arc<BTreeMap<NodeId, RaftMember>>,
     /// The sets of voters, of each of which a majority is needed: two while the voters change.
     pub voters: Arc<Vec<BTreeSet<NodeId>>>,
 }
@@ -49,7 +49,7 @@ impl Leadership {
             term: vote.leader_id.term,
             leader: metrics.current_leader,
             own: leads.then_some(vote.leader_id),
-            seats: Arc::new(membership.nodes().map(seat).collect()),
+            raft_members: Arc::new(membership.nodes().map(seat).collect()),
             voters: Arc::new(membership.get_joint_config().clone()),
         }
     }
@@ -57,7 +57,7 @@ impl Leadership {
     /// Address of the leader, unless it is this member or its address is unknown.
     pub fn remote_leader(&self) -> Option<(NodeId, &MemberNode)> {
         let id = self.leader.filter(|_| self.own.is_none())?;
-        self.seats.get(&id).map(|seat| (id, &seat.node))
+        self.raft_members.get(&id).map(|seat| (id, &seat.node))
     }
 
     /// Whether the same member leads here, at the same place. A member that joins hears of its leader before
@@ -68,7 +68,7 @@ impl Leadership {
 
     /// The leader's name, for people.
     pub fn leader_name(&self) -> Option<&str> {
-        self.seats.get(&self.leader?).map(|seat| seat.node.name.as_str())
+        self.raft_members.get(&self.leader?).map(|seat| seat.node.name.as_str())
     }
 }
 
@@ -107,13 +107,13 @@ mod tests {
         let heard = Leadership { term: 3, leader: Some(1), ..Leadership::default() };
         let node = |address: &str| MemberNode { name: "a".to_owned(), address: address.to_owned() };
         let at = |address: &str| {
-            let seats = Arc::new(BTreeMap::from([(1, RaftMember { node: node(address), voter: true })]));
-            Leadership { seats, ..heard.clone() }
+            let raft_members = Arc::new(BTreeMap::from([(1, RaftMember { node: node(address), voter: true })]));
+            Leadership { raft_members, ..heard.clone() }
         };
         assert!(!at("a:1").has_same_leader(&heard));
         assert!(!at("b:1").has_same_leader(&at("a:1")), "it moved");
         let mut grown = at("a:1");
-        Arc::make_mut(&mut grown.seats).insert(2, RaftMember { node: node("c:1"), voter: false });
+        Arc::make_mut(&mut grown.raft_members).insert(2, RaftMember { node: node("c:1"), voter: false });
         assert!(grown.has_same_leader(&at("a:1")), "whoever else belongs to the cluster");
     }
 }

@@ -110,7 +110,7 @@ pub(crate) fn others(core: &Core) -> BTreeMap<NodeId, MemberNode> {
     let joined: BTreeMap<NodeId, MemberNode> = joined.collect();
     let leadership = core.inner.leadership.borrow();
     let mut all: BTreeMap<NodeId, MemberNode> =
-        leadership.seats.iter().map(|(id, seat)| (*id, seat.node.clone())).collect();
+        leadership.raft_members.iter().map(|(id, seat)| (*id, seat.node.clone())).collect();
     // A member that moved says so in its row first.
     all.extend(joined);
     all.remove(&core.node_id());
@@ -153,8 +153,8 @@ fn named(name: &str, id: NodeId) -> String {
 pub(crate) async fn no_quorum(core: &Core, waited: Duration, last: Option<&Refusal>, time: Duration) -> Refusal {
     let pings = core.inner.reachability.recent(core, time).await;
     let leadership = core.inner.leadership.borrow().clone();
-    let votes = |id: NodeId| leadership.seats.get(&id).is_some_and(|seat| seat.voter);
-    let voters = leadership.seats.values().filter(|seat| seat.voter).count();
+    let votes = |id: NodeId| leadership.raft_members.get(&id).is_some_and(|seat| seat.voter);
+    let voters = leadership.raft_members.values().filter(|seat| seat.voter).count();
     let (answered, silent): (Vec<&Ping>, Vec<&Ping>) =
         pings.iter().filter(|ping| votes(ping.id)).partition(|ping| ping.answer.is_ok());
     let reached = answered.len() + usize::from(votes(core.node_id()));

@@ -113,7 +113,7 @@ async fn confirm_here(core: &Core) -> Attempt<LogId> {
 /// This member leads, and too few voters follow.
 fn not_followed(core: &Core, followed_by: &BTreeSet<NodeId>) -> Refusal {
     let leadership = core.inner.leadership.borrow();
-    let voters: Vec<_> = leadership.seats.iter().filter(|(_, seat)| seat.voter).collect();
+    let voters: Vec<_> = leadership.raft_members.iter().filter(|(_, seat)| seat.voter).collect();
     let silent = voters.iter().filter(|(id, _)| **id != core.node_id() && !followed_by.contains(id));
     let silent: Vec<&str> = silent.map(|(_, seat)| seat.node.name.as_str()).collect();
     let message = format!(

@@ -20,7 +20,7 @@ pub(crate) fn on_foreign_call(core: &Core, addressee: &str, cause: &Refusal) {
     let alone = {
         // The applied state of a new member may date from when its cluster had one member.
         let leadership = core.inner.leadership.borrow();
-        leadership.own.is_some() && leadership.seats.len() == 1
+        leadership.own.is_some() && leadership.raft_members.len() == 1
     };
     if !alone || state.members.len() != 1 || !state.domains.is_empty() || state.meta.clock_ms > YOUNG_MS {
         tracing::warn!("another cluster expects its {addressee} at this address: {}", cause.message);

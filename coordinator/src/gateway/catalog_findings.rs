@@ -11,7 +11,7 @@ const REASON_CHARS_MAX: usize = 200;
 /// Makes the leaf of every disk with a finding illegal, and returns one warning for each such disk. A writable leaf
 /// is always in the same piece of the catalog as its disk. A template's volume may have come with a clone in an earlier
 /// piece, and was then compared through that clone's link.
-pub(crate) fn bar_differing_disks(
+pub(crate) fn mark_changed_disks_illegal(
     contents: &mut DomainContents,
     findings: &[PlacementFinding],
     clock_ms: u64,

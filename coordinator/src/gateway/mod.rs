@@ -25,7 +25,7 @@ mod orders;
 mod report_queue;
 mod reports;
 
-pub(crate) use catalog_findings::bar_differing_disks;
+pub(crate) use catalog_findings::mark_changed_disks_illegal;
 pub(crate) use orders::placed_chain;
 
 use crate::consensus::core::Core;

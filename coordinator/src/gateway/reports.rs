@@ -1,7 +1,7 @@
 //! Converts a worker's wire reports to state values. Long texts are truncated instead of refused, because the worker
 //! would repeat a refused report forever.
 
-use super::catalog_findings::bar_differing_disks;
+use super::catalog_findings::mark_changed_disks_illegal;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -86,7 +86,7 @@ fn catalog_report(done: &v1::Done, clock_ms: u64) -> Report {
     };
     match serde_json::from_str::<DomainCatalog>(&done.catalog) {
         Ok(mut catalog) if catalog.version == DOMAIN_CATALOG_VERSION => {
-            bar_differing_disks(&mut catalog.contents, &done.catalog_findings, clock_ms);
+            mark_changed_disks_illegal(&mut catalog.contents, &done.catalog_findings, clock_ms);
             Report::Catalog {
                 detached_at: catalog.detached_at,
                 piece: catalog.piece,

@@ -1,7 +1,7 @@
 //! Joins a cluster: requests a member id from any member, then requests admission once this process serves Raft. Both
 //! requests are idempotent and are retried until they are answered.
 
-pub(crate) use crate::config::VERSION;
+use crate::config::VERSION;
 use crate::consensus::core::Core;
 use crate::consensus::leader_routing::REDIRECT_BLOCKER;
 use crate::consensus::peers::PeerChannel;

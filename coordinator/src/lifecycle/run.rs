@@ -146,7 +146,7 @@ async fn next_step(
         }
         return Ok(pending);
     }
-    IdentityFile::of(disk).refuse_remains().await?;
+    IdentityFile::of(disk).refuse_leftover_data().await?;
     if StartCounter::of(disk).read().await? > 0 {
         return Err(IdentityError::Gone("a start counter").into());
     }
@@ -231,7 +231,6 @@ impl Member {
             epoch: identity.epoch,
             name: format!("member/{}", identity.node_id),
         });
-        IdentityFile::of(&self.disk).claim().await?;
         let opened = sdm_raft_store::open(&self.disk).await?;
         let start_counter = StartCounter::of(&self.disk);
         let local = LocalIdentity {
@@ -334,7 +333,7 @@ async fn become_member(
         None => {}
     }
     let mut leadership = core.inner.leadership.clone();
-    if leadership.wait_for(|now| now.seats.contains_key(&identity.node_id)).await.is_err() {
+    if leadership.wait_for(|now| now.raft_members.contains_key(&identity.node_id)).await.is_err() {
         return Err(MemberError::Raft("unexpected exit".to_owned()));
     }
     // An earlier start may have founded it, and others may have removed this member since: it would ask them in vain.

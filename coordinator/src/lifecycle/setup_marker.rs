@@ -51,7 +51,7 @@ impl SetupMarker {
     ) -> Result<T, MemberError> {
         let files: Arc<dyn Files> = self.disk.root();
         let done = self.disk.blocking(move || work(files.as_ref())).await;
-        done.map_err(|source| MemberError::Pending { operation, file: PENDING_FILE, source })
+        done.map_err(|source| MemberError::SetupFile { operation, file: PENDING_FILE, source })
     }
 
     /// What is still to be done.

@@ -43,7 +43,7 @@ impl StartCounter {
     ) -> Result<T, MemberError> {
         let files: Arc<dyn Files> = self.disk.root();
         let done = self.disk.blocking(move || work(files.as_ref())).await;
-        done.map_err(|source| MemberError::Pending { operation, file: STARTS_FILE, source })
+        done.map_err(|source| MemberError::SetupFile { operation, file: STARTS_FILE, source })
     }
 
     /// Returns the start count, or 0 if the file does not exist.

@@ -71,7 +71,7 @@ impl Tasks {
             raft_config(&cluster, config.timing).map_err(|error| MemberError::Settings(error.to_string()))?;
         let settings = config.log_cut.applied_to((*settings).clone());
         let settings = Arc::new(openraft::Config { enable_elect: votes, ..settings });
-        opened.snapshot_trigger.pays_from(config.log_cut.growth_bytes);
+        opened.snapshot_trigger.set_min_growth(config.log_cut.growth_bytes);
         opened.replay().await.map_err(|error| not_started(&opened.fatal, &error))?;
         let begin = read_log_at_start(&mut opened).await.map_err(|error| not_started(&opened.fatal, &error))?;
         let local = LocalIdentity { begin, ..local };

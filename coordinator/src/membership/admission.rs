@@ -133,7 +133,7 @@ pub(crate) async fn caught_up(core: &Core, id: NodeId, lag_max: u64, time: Durat
         "a member has caught up",
     );
     let Ok(near) = tokio::time::timeout(time, near).await else {
-        let seat = core.inner.leadership.borrow().seats.get(&id).cloned();
+        let seat = core.inner.leadership.borrow().raft_members.get(&id).cloned();
         let (name, address) = seat.map_or_else(Default::default, |seat| (seat.node.name, seat.node.address));
         let metrics = core.inner.raft.data_metrics();
         let metrics = metrics.borrow_watched();

@@ -131,8 +131,8 @@ impl RaftService for RaftServer {
         let asking = request.vote.leader_id;
         let response = self.core.inner.raft.vote(request).await.map_err(stopped)?;
         if response.vote_granted {
-            let seats = self.core.inner.leadership.borrow().seats.clone();
-            let candidate = seats.get(&asking.node_id).map_or("unknown", |seat| seat.node.name.as_str());
+            let raft_members = self.core.inner.leadership.borrow().raft_members.clone();
+            let candidate = raft_members.get(&asking.node_id).map_or("unknown", |seat| seat.node.name.as_str());
             let member = self.core.member_name().as_str();
             tracing::info!(event = "vote_granted", member, candidate, term = asking.term, "voted for another member");
         }

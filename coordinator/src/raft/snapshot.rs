@@ -16,8 +16,8 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::install_snapshot_request::Message;
 use sdm_proto::wire::internal::v1::raft_service_client::RaftServiceClient;
+use sdm_raft_store::SnapshotDirectory;
 use sdm_raft_store::SnapshotFile;
-use sdm_raft_store::SnapshotFolder;
 use sdm_raft_store::SnapshotReceiver;
 use sdm_raft_store::TypeConfig;
 use sdm_raft_store::Vote;
@@ -156,7 +156,7 @@ fn receive_error(error: SnapshotError) -> Refusal {
 
 /// Takes a snapshot from a peer into a temporary file, checked from end to end.
 pub(crate) async fn receive(
-    folder: &SnapshotFolder,
+    folder: &SnapshotDirectory,
     mut stream: Streaming<wire::InstallSnapshotRequest>,
 ) -> Result<(Vote, SnapshotFile), Refusal> {
     let Message::Header(header) = next(&mut stream).await? else {

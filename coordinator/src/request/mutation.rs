@@ -79,7 +79,7 @@ pub(crate) struct Mutation {
 
 /// The result of a mutation: the transaction, or the plan of a dry run.
 #[derive(Debug, Default)]
-pub(crate) struct Begun {
+pub(crate) struct MutationResult {
     pub transaction: Option<v1::Transaction>,
     /// Of a dry run.
     pub plan: Option<v1::DryRun>,
@@ -90,8 +90,8 @@ impl Mutation {
     pub(crate) fn parse(header: Option<v1::MutationHeader>, hash: RequestHash) -> Result<Self, Refusal> {
         let header = header.unwrap_or_default();
         let id = if header.request_id.is_empty() { None } else { Some(request_id_of(&header.request_id)?) };
-        check_length("initiator", &header.initiator, INITIATOR_BYTES_MAX)?;
-        check_length("reason", &header.reason, REASON_BYTES_MAX)?;
+        check_length("initiator", &header.initiator, INITIATOR_BYTES_MAX, Reason::InitiatorTooLong)?;
+        check_length("reason", &header.reason, REASON_BYTES_MAX, Reason::ReasonTooLong)?;
         let lock_wait_ms = match header.lock_wait_ms {
             _ if header.no_wait_lock => 0,
             0 => LOCK_WAIT_DEFAULT_MS,
@@ -113,7 +113,7 @@ impl Mutation {
         self,
         core: &Core,
         resolve: impl FnOnce(&State) -> Result<Spec, Refusal>,
-    ) -> Result<Begun, Refusal> {
+    ) -> Result<MutationResult, Refusal> {
         let call = Call::begin(core);
         let view = call.read().await?;
         let state = &view.state;
@@ -125,7 +125,7 @@ impl Mutation {
         let spec = resolve(state)?;
         if self.dry_run {
             let plan = state.dry_run(&spec, self.under)?;
-            return Ok(Begun { transaction: None, plan: Some(present::dry_run(state, plan)) });
+            return Ok(MutationResult { transaction: None, plan: Some(present::dry_run(state, plan)) });
         }
         tracing::info!(txn = %id, kind = spec.kind(), initiator = self.initiator, "proposing a transaction");
         let begin = self.command(state, id, spec);
@@ -134,14 +134,14 @@ impl Mutation {
         let txn = state.txns.get(&id).ok_or_else(|| resolve::unknown_txn(state, id))?;
         match &txn.phase {
             Phase::Refused(refusal) => Err(refusal.clone()),
-            _ => Ok(Begun { transaction: Some(present::transaction(state, txn)), plan: None }),
+            _ => Ok(MutationResult { transaction: Some(present::transaction(state, txn)), plan: None }),
         }
     }
 
     /// The answer to a repetition; of a dry run, that there is nothing to do any more.
-    fn of_known(&self, state: &State, transaction: v1::Transaction) -> Begun {
+    fn of_known(&self, state: &State, transaction: v1::Transaction) -> MutationResult {
         if !self.dry_run {
-            return Begun { transaction: Some(transaction), plan: None };
+            return MutationResult { transaction: Some(transaction), plan: None };
         }
         let known = format!(
             "request id {} was already used, and its transaction is {}: repeating the request changes \
@@ -150,7 +150,7 @@ impl Mutation {
         );
         let (summary, objects, revision) = (transaction.summary, transaction.objects, state.applied_index());
         let plan = v1::DryRun { summary, objects, warnings: vec![known], revision, ..Default::default() };
-        Begun { transaction: None, plan: Some(plan) }
+        MutationResult { transaction: None, plan: Some(plan) }
     }
 
     /// The request id, if the caller gave one.
@@ -269,13 +269,12 @@ fn request_id_of(text: &str) -> Result<TxnId, Refusal> {
     })
 }
 
-fn check_length(field: &str, text: &str, most: usize) -> Result<(), Refusal> {
+fn check_length(field: &str, text: &str, most: usize, reason: Reason) -> Result<(), Refusal> {
     if text.len() <= most {
         return Ok(());
     }
-    let reason = format!("{}_TOO_LONG", field.to_ascii_uppercase());
     let message = format!("the {field} is {} bytes long, but the limit is {most}", text.len());
-    Err(Refusal::new(Class::Invalid, &reason, message).hint(format!("shorten the {field}")))
+    Err(Refusal::new(Class::Invalid, reason, message).hint(format!("shorten the {field}")))
 }
 
 #[cfg(test)]

@@ -36,13 +36,13 @@ pub(crate) struct ProgressReader {
 
 /// The attempts to ask one worker about.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Question {
+pub(crate) struct ProgressQuery {
     worker: WorkerId,
     address: String,
     tokens: Vec<String>,
 }
 
-impl Question {
+impl ProgressQuery {
     /// About these attempts, one question a worker.
     pub(crate) fn about<'a>(state: &State, attempts: impl Iterator<Item = &'a Attempt>) -> Vec<Self> {
         let mut questions: BTreeMap<WorkerId, Self> = BTreeMap::new();
@@ -65,7 +65,7 @@ impl ProgressReader {
     }
 
     /// Progress by token, of those whose worker answered in time.
-    pub(crate) async fn ask(&self, questions: Vec<Question>) -> HashMap<String, JobProgress> {
+    pub(crate) async fn ask(&self, questions: Vec<ProgressQuery>) -> HashMap<String, JobProgress> {
         let mut asked: FuturesUnordered<_> = questions.into_iter().map(|question| self.ask_one(question)).collect();
         let mut progress = HashMap::new();
         while let Some(answer) = asked.next().await {
@@ -74,7 +74,7 @@ impl ProgressReader {
         progress
     }
 
-    async fn ask_one(&self, question: Question) -> HashMap<String, JobProgress> {
+    async fn ask_one(&self, question: ProgressQuery) -> HashMap<String, JobProgress> {
         let Some(channel) = self.channel(&question.address) else { return HashMap::new() };
         let credentials = self.core.credentials_internal(format!("worker/{}", question.worker));
         let mut client = WorkerDataServiceClient::with_interceptor(channel, credentials)
@@ -123,10 +123,10 @@ mod tests {
             sample.state.jobs.values().filter_map(|job| job.work.attempt.clone()).collect()
         };
         let running = attempts(&sample);
-        let questions = Question::about(&sample.state, running.iter());
+        let questions = ProgressQuery::about(&sample.state, running.iter());
         let [question] = questions.as_slice() else { panic!("one question, not {questions:?}") };
         assert_eq!((question.address.as_str(), question.tokens.len()), ("a.example:7401", 2));
         sample.lose("a");
-        assert_eq!(Question::about(&sample.state, running.iter()), []);
+        assert_eq!(ProgressQuery::about(&sample.state, running.iter()), []);
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn txn_id(text: &str) -> Result<TxnId, Refusal> {
 }
 
 /// Checks that `text` is a prefix of a known kind, because any other filter would silently match nothing.
-pub(crate) fn begins_a_kind(of: &str, text: &str, known: &[&str]) -> Result<(), Refusal> {
+pub(crate) fn check_kind_prefix(of: &str, text: &str, known: &[&str]) -> Result<(), Refusal> {
     if known.iter().any(|kind| kind.starts_with(text)) {
         return Ok(());
     }
@@ -258,9 +258,9 @@ mod tests {
     #[test]
     fn a_list_is_narrowed_only_by_kinds_that_there_are() {
         for text in ["", "disk", "disk-move"] {
-            assert!(begins_a_kind("transaction", text, &Spec::KINDS).is_ok(), "{text}");
+            assert!(check_kind_prefix("transaction", text, &Spec::KINDS).is_ok(), "{text}");
         }
-        let refusal = begins_a_kind("transaction", "snapshots", &Spec::KINDS).unwrap_err();
+        let refusal = check_kind_prefix("transaction", "snapshots", &Spec::KINDS).unwrap_err();
         assert_eq!(refusal.reason, "BAD_KIND");
         assert!(refusal.hint.as_str().contains("snapshot-create"), "{}", refusal.hint);
     }

@@ -4,7 +4,7 @@
 
 use crate::consensus::core::Core;
 use crate::consensus::peers::MEMBER_PREFIX;
-pub(crate) use crate::consensus::peers::node_id_of;
+use crate::consensus::peers::node_id_of;
 use crate::consensus::second_cluster;
 use sdm_proto::auth::Caller;
 use sdm_proto::auth::Guard;

@@ -4,8 +4,8 @@ use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use crate::request::call::answer;
-use crate::request::mutation::Begun;
 use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::page::Page;
 use crate::request::resolve;
@@ -65,7 +65,7 @@ impl AttachmentApi {
             check::require_attachable(&self.core, &view.state, &spec, disk, worker).await?;
         }
         let begun = mutation.begin(&self.core, |state| Ok(Spec::Attachment(meant(state)?)));
-        let Begun { transaction, plan } = begun.await?;
+        let MutationResult { transaction, plan } = begun.await?;
         let view = self.core.view();
         let token = transaction.as_ref().and_then(|txn| txn.outcome.as_ref()?.attachment);
         let token = token.map(|at| Token { epoch: at.epoch, index: at.index, ordinal: at.ordinal });
@@ -100,7 +100,7 @@ impl AttachmentApi {
             check::require_no_writer(&self.core, &view.state, &spec, disk, Some(writer.worker)).await?;
         }
         let begun = mutation.begin(&self.core, meant);
-        let Begun { transaction, plan } = begun.await?;
+        let MutationResult { transaction, plan } = begun.await?;
         Ok(v1::DetachDiskResponse { transaction, plan })
     }
 

@@ -41,7 +41,7 @@ impl EventApi {
     }
 
     async fn watch(&self, asked: v1::WatchEventsRequest) -> Result<EventWatch, Refusal> {
-        resolve::begins_a_kind("event", &asked.kind, &Kind::ALL.map(Kind::word))?;
+        resolve::check_kind_prefix("event", &asked.kind, &Kind::ALL.map(Kind::word))?;
         // Subscribe before the read, so that no change is missed.
         let mut changes = self.core.watch();
         changes.mark_unchanged();
@@ -146,7 +146,7 @@ impl EventWatch {
                 continue;
             }
             self.has_responded = true;
-            return Ok(Some(v1::WatchEventsResponse { events, index, clock_ms: self.core.shown_clock_ms(state) }));
+            return Ok(Some(v1::WatchEventsResponse { events, index, clock_ms: self.core.display_clock_ms(state) }));
         }
     }
 }

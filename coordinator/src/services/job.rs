@@ -5,8 +5,8 @@ use crate::present;
 use crate::request::call::Call;
 use crate::request::call::answer;
 use crate::request::page::Page;
+use crate::request::progress::ProgressQuery;
 use crate::request::progress::ProgressReader;
-use crate::request::progress::Question;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::job_service_server::JobService;
@@ -33,7 +33,7 @@ impl JobApi {
         let rows = state.jobs.from_key(&page.first_key()).map(|(id, row)| (*id, row));
         let (rows, next) = page.take(rows, state.applied_index());
         let attempts = rows.iter().filter_map(|job| job.work.attempt.as_ref());
-        let mut progress = self.progress.ask(Question::about(state, attempts)).await;
+        let mut progress = self.progress.ask(ProgressQuery::about(state, attempts)).await;
         let items = rows
             .into_iter()
             .map(|job| {

@@ -5,11 +5,11 @@ use crate::consensus::core::Core;
 use crate::consensus::forward;
 use crate::consensus::identity_check;
 use crate::consensus::keepalive;
+use crate::consensus::peers::node_id_of;
 use crate::consensus::propose;
 use crate::consensus::read;
 use crate::membership;
 use crate::membership::admission;
-use crate::server::peer_auth::node_id_of;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use sdm_proto::auth::Caller;
@@ -74,7 +74,7 @@ fn leads(core: &Core) -> bool {
         if leadership.own.is_none() {
             return false;
         }
-        leadership.seats.values().filter(|seat| seat.voter).count() <= 1
+        leadership.raft_members.values().filter(|seat| seat.voter).count() <= 1
     };
     let acked = core.inner.raft.data_metrics().borrow_watched().last_quorum_acked;
     alone || acked.is_some_and(|at| at.elapsed() < QUORUM_ACK_TIMEOUT)
@@ -84,7 +84,7 @@ fn leads(core: &Core) -> bool {
 pub(crate) fn role(core: &Core) -> &'static str {
     let leads = leads(core);
     let leadership = core.inner.leadership.borrow();
-    match leadership.seats.get(&core.node_id()) {
+    match leadership.raft_members.get(&core.node_id()) {
         _ if leads => "leader",
         Some(seat) if seat.voter => "follower",
         _ => "learner",
@@ -105,7 +105,7 @@ pub(crate) fn ping(core: &Core) -> wire::PingResponse {
         term: leadership.term,
         leader_id: leadership.leader.unwrap_or_default(),
         role: String::new(),
-        version: crate::lifecycle::join::VERSION.to_owned(),
+        version: crate::config::VERSION.to_owned(),
         feature_level_max: core.inner.feature_level_max,
         state: Some(state_hash(view.state.applied_index(), view.state.hash())),
         hashes: view.state.hashes.values().map(|point| state_hash(point.index, point.own)).collect(),

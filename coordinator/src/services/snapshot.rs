@@ -4,8 +4,8 @@ use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use crate::request::call::answer;
-use crate::request::mutation::Begun;
 use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::page::Page;
 use crate::request::resolve;
@@ -41,7 +41,7 @@ impl SnapshotApi {
             let disk = resolve::disk(state, &request.disk)?.id;
             Ok(Spec::CreateSnapshot { disk, name, description })
         };
-        let Begun { transaction, plan } = mutation.begin(&self.core, resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(&self.core, resolve).await?;
         Ok(v1::CreateSnapshotResponse { transaction, plan })
     }
 
@@ -57,7 +57,7 @@ impl SnapshotApi {
             let volume = resolve::snapshot(state, disk, &request.snapshot)?.id;
             Ok(Spec::DeleteSnapshot { disk: disk.id, volume, in_place })
         };
-        let Begun { transaction, plan } = mutation.begin(&self.core, resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(&self.core, resolve).await?;
         Ok(v1::DeleteSnapshotResponse { transaction, plan })
     }
 
@@ -73,7 +73,7 @@ impl SnapshotApi {
             let volume = resolve::snapshot(state, disk, &request.snapshot)?.id;
             Ok(Spec::RevertSnapshot { disk: disk.id, volume, discard_newer })
         };
-        let Begun { transaction, plan } = mutation.begin(&self.core, resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(&self.core, resolve).await?;
         Ok(v1::RevertSnapshotResponse { transaction, plan })
     }
 

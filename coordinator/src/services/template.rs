@@ -4,7 +4,7 @@ use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use crate::request::call::answer;
-use crate::request::mutation::Begun;
+use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use crate::services::disk::CopyRequest;
@@ -48,14 +48,14 @@ impl TemplateApi {
             collapse: true,
             template: true,
         };
-        let Begun { transaction, plan } = begin_copy(&self.core, request.header, copy).await?;
+        let MutationResult { transaction, plan } = begin_copy(&self.core, request.header, copy).await?;
         Ok(v1::MakeTemplateResponse { transaction, plan })
     }
 
     async fn delete(&self, request: v1::DeleteTemplateRequest) -> Result<v1::DeleteTemplateResponse, Refusal> {
         let hash = RequestHash::of("template-delete").text("template", &request.template);
         let resolve = |state: &State| Ok(template(state, &request.template)?.id);
-        let Begun { transaction, plan } = begin_deletion(&self.core, request.header, hash, resolve).await?;
+        let MutationResult { transaction, plan } = begin_deletion(&self.core, request.header, hash, resolve).await?;
         Ok(v1::DeleteTemplateResponse { transaction, plan })
     }
 

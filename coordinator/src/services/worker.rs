@@ -4,8 +4,8 @@ use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use crate::request::call::answer;
-use crate::request::mutation::Begun;
 use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::page::Page;
 use crate::request::resolve;
@@ -58,7 +58,7 @@ impl WorkerApi {
         worker: &str,
         is_meant: fn(&Worker) -> bool,
         change: impl FnOnce(WorkerId) -> WorkerChange,
-    ) -> Result<Begun, Refusal> {
+    ) -> Result<MutationResult, Refusal> {
         let mutation = Mutation::parse(header, RequestHash::of(kind).text("worker", worker))?;
         let resolve = |state: &_| {
             let worker = resolve::worker_where(state, worker, is_meant)?;
@@ -91,7 +91,7 @@ impl WorkerApi {
             let worker = resolve::worker_where(state, &request.worker, had)?.identity.id;
             Ok(Spec::Worker(WorkerChange::ConfirmDown { worker, session }))
         });
-        let Begun { transaction, plan } = begun.await?;
+        let MutationResult { transaction, plan } = begun.await?;
         Ok(v1::ConfirmWorkerDownResponse { transaction, plan })
     }
 }
@@ -119,7 +119,7 @@ impl WorkerService for WorkerApi {
         let request = request.into_inner();
         let drain = |worker| WorkerChange::Drain { worker };
         let begun = self.change(request.header, "worker-drain", &request.worker, Worker::is_live, drain).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::DrainWorkerResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::DrainWorkerResponse { transaction, plan }))
     }
 
     async fn undrain_worker(
@@ -129,7 +129,7 @@ impl WorkerService for WorkerApi {
         let request = request.into_inner();
         let undrain = |worker| WorkerChange::Undrain { worker };
         let begun = self.change(request.header, "worker-undrain", &request.worker, Worker::is_live, undrain).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::UndrainWorkerResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::UndrainWorkerResponse { transaction, plan }))
     }
 
     async fn remove_worker(
@@ -141,7 +141,7 @@ impl WorkerService for WorkerApi {
         // Only a lost worker can be removed.
         let is_lost = |worker: &Worker| !worker.is_live();
         let begun = self.change(request.header, "worker-remove", &request.worker, is_lost, remove).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::RemoveWorkerResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::RemoveWorkerResponse { transaction, plan }))
     }
 
     async fn confirm_worker_down(

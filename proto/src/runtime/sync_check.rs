@@ -16,14 +16,14 @@ const ATTRIBUTE: &str = "user.sdm.served";
 
 /// Fails if the file system of `file`, which must be open for writing, has shut down. XFS then fails `fstat`, and ext4
 /// fails an empty write.
-pub fn file_is_served(file: impl AsFd) -> io::Result<()> {
+pub fn check_file_system(file: impl AsFd) -> io::Result<()> {
     fstat(&file)?;
     pwrite(&file, &[], 0)?;
     Ok(())
 }
 
 /// Fails if the directory's file system has shut down or become read-only.
-pub fn folder_is_served(folder: impl AsFd) -> io::Result<()> {
+pub fn check_directory_file_system(folder: impl AsFd) -> io::Result<()> {
     match fremovexattr(folder, ATTRIBUTE) {
         Err(error @ (Errno::IO | Errno::ROFS)) => Err(error.into()),
         // A missing attribute, or no support for attributes, shows that the file system works.
@@ -40,9 +40,9 @@ mod tests {
     fn what_serves_answers_whatever_it_knows_of_attributes() {
         let folder = std::env::temp_dir();
         for folder in [folder.as_path(), "/proc".as_ref(), "/dev".as_ref()] {
-            assert!(folder_is_served(File::open(folder).unwrap()).is_ok(), "{}", folder.display());
+            assert!(check_directory_file_system(File::open(folder).unwrap()).is_ok(), "{}", folder.display());
         }
         let null = File::options().write(true).open("/dev/null").unwrap();
-        assert!(file_is_served(null).is_ok());
+        assert!(check_file_system(null).is_ok());
     }
 }

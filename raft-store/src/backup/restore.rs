@@ -2,10 +2,10 @@
 
 use super::check::Backup;
 use crate::disk::MemberDisk;
-use crate::disk::OpenFolderError;
+use crate::disk::OpenDataDirError;
 use crate::identity::Identity;
 use crate::seed::SeedError;
-use crate::seed::seed_folder;
+use crate::seed::seed_data_dir;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::names::Name;
 use sdm_state::RestoreAs;
@@ -46,7 +46,7 @@ pub enum RestoreError {
     #[error("cannot list {}: {source}", folder.display())]
     List { folder: PathBuf, source: io::Error },
     #[error(transparent)]
-    Folder(#[from] OpenFolderError),
+    Folder(#[from] OpenDataDirError),
     #[error(transparent)]
     Seed(#[from] SeedError),
 }
@@ -99,7 +99,7 @@ pub async fn restore_on(backup: Backup, disk: &MemberDisk, plan: RestorePlan) ->
         name: plan.name.to_string(),
         incarnation: plan.incarnation,
     };
-    seed_folder(disk, &identity, &plan.address, state).await?;
+    seed_data_dir(disk, &identity, &plan.address, state).await?;
     Ok(RestoredDataDir { identity, index })
 }
 

@@ -7,7 +7,7 @@
 //! Both file systems mark themselves as shut down first, so `sdm_proto::runtime::sync_check` detects it after each
 //! sync. `chaos-tests sync-race` reproduces the problem.
 
-use sdm_proto::runtime::sync_check::file_is_served;
+use sdm_proto::runtime::sync_check::check_file_system;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -37,7 +37,7 @@ fn still_served(file: &File) -> io::Result<()> {
     if file.metadata()?.nlink() == 0 {
         return Err(io::Error::new(io::ErrorKind::NotFound, "the file was deleted while it was in use"));
     }
-    file_is_served(file)
+    check_file_system(file)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::Files;
 use super::LogDatabase;
-use super::OpenFolderError;
+use super::OpenDataDirError;
 use super::real;
 use std::future::Future;
 use std::io;
@@ -42,12 +42,12 @@ impl MemberDisk {
     /// # Errors
     /// When another process has it, when it holds something else than a member, or what the file
     /// system or the log database met.
-    pub async fn open(folder: impl Into<PathBuf>) -> Result<MemberDisk, OpenFolderError> {
+    pub async fn open(folder: impl Into<PathBuf>) -> Result<MemberDisk, OpenDataDirError> {
         let folder = folder.into();
         let shown = folder.clone();
         match tokio::task::spawn_blocking(move || real::open(&folder)).await {
             Ok(opened) => opened,
-            Err(panic) => Err(OpenFolderError::Log { folder: shown, source: io::Error::other(panic) }),
+            Err(panic) => Err(OpenDataDirError::Log { folder: shown, source: io::Error::other(panic) }),
         }
     }
 

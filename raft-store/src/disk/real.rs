@@ -40,7 +40,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 
 /// Why a data directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenFolderError {
+pub enum OpenDataDirError {
     #[error(
         "the data directory {} is in use by another process{holder}; stop that process, or pass another \
              --data-dir", folder.display()
@@ -96,11 +96,11 @@ impl Drop for DataDirLock {
     }
 }
 
-fn lock(folder: &Path, closed: watch::Sender<()>) -> Result<DataDirLock, OpenFolderError> {
+fn lock(folder: &Path, closed: watch::Sender<()>) -> Result<DataDirLock, OpenDataDirError> {
     let path = folder.join(LOCK_FILE);
     let failed = |operation| {
         let path = path.clone();
-        move |source| OpenFolderError::Files { operation, path, source }
+        move |source| OpenDataDirError::Files { operation, path, source }
     };
     let mut file =
         OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(failed("open"))?;
@@ -111,7 +111,7 @@ fn lock(folder: &Path, closed: watch::Sender<()>) -> Result<DataDirLock, OpenFol
             let read = Read::take(&file, PID_BYTES_MAX).read_to_string(&mut pid).is_ok();
             let known = read && pid.trim().parse::<u32>().is_ok();
             let holder = if known { format!(" (pid {})", pid.trim()) } else { String::new() };
-            return Err(OpenFolderError::InUse { folder: folder.to_owned(), holder });
+            return Err(OpenDataDirError::InUse { folder: folder.to_owned(), holder });
         }
         Err(errno) => return Err(failed("lock")(errno.into())),
     }
@@ -128,9 +128,9 @@ pub(super) fn lock_for_test(folder: &Path, closed: watch::Sender<()>) -> DataDir
 }
 
 /// Refuses a directory that holds something, unless it is a member's or was about to become one.
-fn refuse_foreign(folder: &Path) -> Result<(), OpenFolderError> {
+fn refuse_foreign(folder: &Path) -> Result<(), OpenDataDirError> {
     let ours = [LOCK_FILE, LOG_DIRECTORY, SNAPSHOT_DIRECTORY, IDENTITY_FILE, WITNESS_FILE, LOST_AND_FOUND];
-    let failed = |source| OpenFolderError::Files { operation: "list", path: folder.to_owned(), source };
+    let failed = |source| OpenDataDirError::Files { operation: "list", path: folder.to_owned(), source };
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
@@ -147,14 +147,14 @@ fn refuse_foreign(folder: &Path) -> Result<(), OpenFolderError> {
     }
     found.sort();
     found.truncate(3);
-    Err(OpenFolderError::Foreign { folder: folder.to_owned(), found: found.join(", ") })
+    Err(OpenDataDirError::Foreign { folder: folder.to_owned(), found: found.join(", ") })
 }
 
 /// Makes a directory and those above it that are missing, all of them durable.
-fn make_folder(folder: &Path) -> Result<(), OpenFolderError> {
+fn make_folder(folder: &Path) -> Result<(), OpenDataDirError> {
     let failed = |operation, path: &Path| {
         let path = path.to_owned();
-        move |source| OpenFolderError::Files { operation, path, source }
+        move |source| OpenDataDirError::Files { operation, path, source }
     };
     let missing: Vec<&Path> = folder.ancestors().take_while(|above| !above.exists()).collect();
     std::fs::create_dir_all(folder).map_err(failed("create", folder))?;
@@ -175,7 +175,7 @@ fn make_folder(folder: &Path) -> Result<(), OpenFolderError> {
 }
 
 /// Opens and locks a member's directory. Blocks.
-pub(crate) fn open(folder: &Path) -> Result<MemberDisk, OpenFolderError> {
+pub(crate) fn open(folder: &Path) -> Result<MemberDisk, OpenDataDirError> {
     make_folder(folder)?;
     refuse_foreign(folder)?;
     let (guard, closed) = Closed::pair();
@@ -183,9 +183,9 @@ pub(crate) fn open(folder: &Path) -> Result<MemberDisk, OpenFolderError> {
     make_folder(&folder.join(SNAPSHOT_DIRECTORY))?;
     make_folder(&folder.join(LOG_DIRECTORY))?;
     let witness = folder.join(WITNESS_FILE);
-    drop_cached(&witness).map_err(|source| OpenFolderError::Files { operation: "sync", path: witness, source })?;
+    drop_cached(&witness).map_err(|source| OpenDataDirError::Files { operation: "sync", path: witness, source })?;
     let log = SegmentDatabase::open(&folder.join(LOG_DIRECTORY), lock.clone())
-        .map_err(|source| OpenFolderError::Log { folder: folder.to_owned(), source })?;
+        .map_err(|source| OpenDataDirError::Log { folder: folder.to_owned(), source })?;
     Ok(MemberDisk {
         log: Arc::new(log),
         root: Arc::new(RealFiles::new(folder.to_owned(), lock.clone())),

@@ -10,7 +10,7 @@ use super::real::DataDirLock;
 use rustix::fs::Advice;
 use rustix::fs::fadvise;
 use sdm_proto::failpoint;
-use sdm_proto::runtime::sync_check::folder_is_served;
+use sdm_proto::runtime::sync_check::check_directory_file_system;
 use std::fs::File;
 use std::fs::OpenOptions;
 use std::io;
@@ -37,7 +37,7 @@ impl RealFiles {
 pub(crate) fn sync_directory(folder: &Path) -> io::Result<()> {
     let folder = File::open(folder)?;
     folder.sync_all()?;
-    folder_is_served(&folder)
+    check_directory_file_system(&folder)
 }
 
 /// Makes what will be read from a file what its disk holds; nothing if there is none. After a failed

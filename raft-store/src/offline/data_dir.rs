@@ -3,7 +3,7 @@
 use crate::disk::Closed;
 use crate::disk::IDENTITY_FILE;
 use crate::disk::MemberDisk;
-use crate::disk::OpenFolderError;
+use crate::disk::OpenDataDirError;
 use crate::open::OpenError;
 use crate::open::Opened;
 use crate::open::open;
@@ -53,7 +53,7 @@ pub enum StoppedError {
         folder: PathBuf,
         /// Where the copy was.
         scratch: PathBuf,
-        source: OpenFolderError,
+        source: OpenDataDirError,
     },
     /// The store in the copy cannot be opened.
     #[error("{}: {}", folder.display(), with_original_path(folder, scratch, source))]
@@ -88,7 +88,7 @@ impl Drop for Scratch {
 
 /// A locked directory and the copy of it that is looked at.
 #[derive(Debug)]
-pub struct StoppedFolder {
+pub struct StoppedDataDir {
     // The fields end in this order: the copy is closed before it is removed.
     pub(super) disk: MemberDisk,
     scratch: Scratch,
@@ -96,7 +96,7 @@ pub struct StoppedFolder {
     _lock: File,
 }
 
-impl StoppedFolder {
+impl StoppedDataDir {
     /// Locks a member's directory and copies it below `scratch`, which needs room for the log. Nothing
     /// in the directory is changed, now or later.
     ///

@@ -12,8 +12,8 @@ mod survey;
 mod tables;
 mod verify;
 
+pub use data_dir::StoppedDataDir;
 pub use data_dir::StoppedError;
-pub use data_dir::StoppedFolder;
 pub use replay::ReplayError;
 pub use replay::Replayed;
 pub use survey::LogRange;

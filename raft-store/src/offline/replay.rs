@@ -1,7 +1,7 @@
 //! Rebuilds the state at a given index from a stopped member's snapshot and log. All members must reach the same hash.
 
+use super::data_dir::StoppedDataDir;
 use super::data_dir::StoppedError;
-use super::data_dir::StoppedFolder;
 use super::survey::each_entry;
 use super::survey::log_range;
 use crate::snapshot::SnapshotError;
@@ -45,7 +45,7 @@ pub struct Replayed {
     pub committed: Option<u64>,
 }
 
-impl StoppedFolder {
+impl StoppedDataDir {
     /// Builds the state after entry `to`; without it, after the last entry known to be committed.
     ///
     /// # Errors

@@ -1,7 +1,7 @@
 //! Summarizes a stopped member's data directory and lists its log entries.
 
+use super::data_dir::StoppedDataDir;
 use super::data_dir::StoppedError;
-use super::data_dir::StoppedFolder;
 use super::tables::table_counts;
 use super::tables::value;
 use crate::identity::Identity;
@@ -74,7 +74,7 @@ pub struct Survey {
     pub tables: BTreeMap<&'static str, u64>,
 }
 
-impl StoppedFolder {
+impl StoppedDataDir {
     /// Looks at what a member would start from.
     ///
     /// # Errors

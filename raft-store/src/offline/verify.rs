@@ -1,7 +1,7 @@
 //! Verifies a stopped member's data directory by decoding all of it. Continues after a problem where it can.
 
+use super::data_dir::StoppedDataDir;
 use super::data_dir::StoppedError;
-use super::data_dir::StoppedFolder;
 use super::replay::snapshot_names;
 use super::survey::each_entry;
 use super::survey::log_range;
@@ -25,7 +25,7 @@ pub struct VerifyReport {
     pub problems: Vec<String>,
 }
 
-impl StoppedFolder {
+impl StoppedDataDir {
     /// Checks everything. What it finds wrong is an answer, not an error.
     ///
     /// # Errors

@@ -4,8 +4,8 @@
 use crate::fatal::Fatal;
 use crate::snapshot::Loaded;
 use crate::snapshot::NotPublished;
+use crate::snapshot::SnapshotDirectory;
 use crate::snapshot::SnapshotFile;
-use crate::snapshot::SnapshotFolder;
 use crate::snapshot::SnapshotTrigger;
 use crate::types::LogId;
 use crate::types::Snapshot;
@@ -39,7 +39,7 @@ const REBUILD_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct StateMachine {
     view: ViewHandle,
-    snapshots: SnapshotFolder,
+    snapshots: SnapshotDirectory,
     trigger: SnapshotTrigger,
     fatal: Fatal,
     /// Dropped with the state machine, which ends the snapshot retries.
@@ -47,7 +47,7 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    pub(crate) fn new(view: ViewHandle, snapshots: SnapshotFolder, trigger: SnapshotTrigger, fatal: Fatal) -> Self {
+    pub(crate) fn new(view: ViewHandle, snapshots: SnapshotDirectory, trigger: SnapshotTrigger, fatal: Fatal) -> Self {
         StateMachine { view, snapshots, trigger, fatal, running: watch::Sender::new(()) }
     }
 
@@ -153,7 +153,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 #[derive(Debug)]
 pub struct SnapshotBuilder {
     view: ViewHandle,
-    snapshots: SnapshotFolder,
+    snapshots: SnapshotDirectory,
     trigger: SnapshotTrigger,
     fatal: Fatal,
     running: watch::Receiver<()>,

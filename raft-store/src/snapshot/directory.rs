@@ -113,9 +113,9 @@ struct Shared {
 
 /// The member's snapshots. Clones share them.
 #[derive(Clone, Debug)]
-pub struct SnapshotFolder(Arc<Shared>);
+pub struct SnapshotDirectory(Arc<Shared>);
 
-impl SnapshotFolder {
+impl SnapshotDirectory {
     /// Loads the newest valid snapshot. Skips corrupt ones, but fails on an unsupported version. Blocks.
     pub(crate) fn open(disk: &MemberDisk) -> Result<(Self, Option<Loaded>), SnapshotError> {
         let mut positions = Vec::new();
@@ -156,7 +156,7 @@ impl SnapshotFolder {
             published: Mutex::new(Published { positions, current }),
             temporaries: AtomicU64::new(0),
         };
-        Ok((SnapshotFolder(Arc::new(shared)), loaded))
+        Ok((SnapshotDirectory(Arc::new(shared)), loaded))
     }
 
     pub(crate) fn disk(&self) -> &MemberDisk {

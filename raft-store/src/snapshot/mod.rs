@@ -14,7 +14,7 @@ mod receiver;
 mod transfers;
 mod trigger;
 
-pub use directory::SnapshotFolder;
+pub use directory::SnapshotDirectory;
 pub use file::SnapshotFile;
 pub use format::SnapshotError;
 pub use receiver::SnapshotReceiver;

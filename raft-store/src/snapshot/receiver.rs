@@ -2,7 +2,7 @@
 //! verified; otherwise it is removed.
 
 use super::directory::Loaded;
-use super::directory::SnapshotFolder;
+use super::directory::SnapshotDirectory;
 use super::directory::Temporary;
 use super::file::SnapshotFile;
 use super::format::SnapshotError;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// A snapshot that is arriving.
 #[derive(Debug)]
 pub struct SnapshotReceiver {
-    folder: SnapshotFolder,
+    folder: SnapshotDirectory,
     /// Away only while a piece is written.
     file: Option<Box<dyn FileWriter>>,
     temporary: Arc<Temporary>,
@@ -24,7 +24,7 @@ pub struct SnapshotReceiver {
 
 impl SnapshotReceiver {
     /// Makes the temporary file for a snapshot of `length` bytes.
-    pub async fn begin(folder: &SnapshotFolder, length: u64) -> io::Result<Self> {
+    pub async fn begin(folder: &SnapshotDirectory, length: u64) -> io::Result<Self> {
         let maker = folder.clone();
         let (temporary, file) = folder.disk().blocking(move || maker.create_temporary()).await?;
         Ok(SnapshotReceiver { folder: folder.clone(), file: Some(file), temporary, announced: length, received: 0 })

@@ -20,7 +20,7 @@ const HELD_BYTES_MAX: u64 = 1 << 30;
 #[derive(Debug, Default)]
 struct Growth {
     /// In place of the constant.
-    pays_from: Option<u64>,
+    set_min_growth: Option<u64>,
     /// Bytes of entries appended since the start, and in the log before it.
     appended: u64,
     /// `appended` as of the last snapshot.
@@ -33,7 +33,7 @@ struct Growth {
 
 impl Growth {
     fn due(&self) -> bool {
-        let least = self.pays_from.unwrap_or(GROWTH_BYTES_MIN).min(GROWTH_BYTES_MAX);
+        let least = self.set_min_growth.unwrap_or(GROWTH_BYTES_MIN).min(GROWTH_BYTES_MAX);
         let threshold = self.snapshot_bytes.clamp(least, GROWTH_BYTES_MAX);
         let growth = self.appended.saturating_sub(self.covered);
         if self.building == 0 && self.transfers.need_another() {
@@ -85,9 +85,9 @@ impl SnapshotTrigger {
     }
 
     /// Overrides the minimum log growth before a snapshot.
-    pub fn pays_from(&self, growth_bytes: u64) {
+    pub fn set_min_growth(&self, growth_bytes: u64) {
         self.0.send_if_modified(|growth| {
-            growth.pays_from = Some(growth_bytes);
+            growth.set_min_growth = Some(growth_bytes);
             growth.due()
         });
     }

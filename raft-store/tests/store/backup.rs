@@ -17,8 +17,8 @@ use sdm_raft_store::backup::restore_backup;
 use sdm_raft_store::backup::write_backup;
 use sdm_raft_store::disk::FileWriter;
 use sdm_raft_store::offline::ReplayError;
+use sdm_raft_store::offline::StoppedDataDir;
 use sdm_raft_store::offline::StoppedError;
-use sdm_raft_store::offline::StoppedFolder;
 use sdm_state::Command;
 use sdm_state::Entry;
 use sdm_state::State;
@@ -203,7 +203,7 @@ async fn a_restored_folder_is_a_member_alone_and_looking_into_it_changes_nothing
     let before = content(&folder);
     let scratch = place.path("scratch");
     std::fs::create_dir(&scratch).expect("made");
-    let stopped = StoppedFolder::open(&folder, &scratch).await.expect("stopped");
+    let stopped = StoppedDataDir::open(&folder, &scratch).await.expect("stopped");
     let survey = stopped.survey().await.expect("whole");
     assert_eq!((survey.snapshot.map(|snapshot| snapshot.index), survey.voters), (Some(7), vec![8]));
     let verdict = stopped.verify().await.expect("listed");
@@ -212,7 +212,7 @@ async fn a_restored_folder_is_a_member_alone_and_looking_into_it_changes_nothing
     assert!(replayed.state.is_suspended() && replayed.state.sessions.is_empty());
     assert!(matches!(stopped.replay(Some(8)).await, Err(ReplayError::OutOfReach { wanted: 8, .. })));
     // While it is looked at, no member starts on it, and a second look is refused, too.
-    let running = StoppedFolder::open(&folder, &scratch).await;
+    let running = StoppedDataDir::open(&folder, &scratch).await;
     assert!(matches!(running, Err(StoppedError::Running { .. })), "{running:?}");
     assert!(sdm_raft_store::MemberDisk::open(&folder).await.is_err());
     stopped.close().await;
@@ -244,13 +244,13 @@ async fn damage_in_a_stopped_folder_is_named_and_the_folder_left_alone() {
     bytes[middle] ^= 1;
     std::fs::write(&name, bytes).expect("written");
     let before = content(&folder);
-    let stopped = StoppedFolder::open(&folder, place.folder.path()).await.expect("stopped");
+    let stopped = StoppedDataDir::open(&folder, place.folder.path()).await.expect("stopped");
     let verdict = stopped.verify().await.expect("listed");
     assert!(verdict.problems.iter().any(|problem| problem.contains("snap-")), "{:?}", verdict.problems);
     assert!(verdict.problems.len() == 2, "the log behind it has no beginning: {:?}", verdict.problems);
     assert!(stopped.survey().await.is_err());
     stopped.close().await;
     assert_eq!(content(&folder), before);
-    let nobody = StoppedFolder::open(place.folder.path(), place.folder.path()).await;
+    let nobody = StoppedDataDir::open(place.folder.path(), place.folder.path()).await;
     assert!(matches!(nobody, Err(StoppedError::NoMember { .. })), "{nobody:?}");
 }

@@ -13,7 +13,7 @@ use openraft::storage::RaftStateMachine;
 use sdm_raft_store::Identity;
 use sdm_raft_store::MemberDisk;
 use sdm_raft_store::Opened;
-use sdm_raft_store::seed_folder;
+use sdm_raft_store::seed_data_dir;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::fill::Fill;
@@ -179,7 +179,7 @@ async fn member_with_a_large_state(folder: &Path) -> Opened {
     let fill = Fill { volumes: 6000, disks: 2000, domains: 1, waiting: 0 };
     let state = fill.state(found).expect("it can be");
     let disk = disk(folder).await;
-    let seeded = seed_folder(&disk, &identity, "m1:7400", state).await.expect("seeded");
+    let seeded = seed_data_dir(&disk, &identity, "m1:7400", state).await.expect("seeded");
     assert!(seeded.snapshot_bytes > MIB as u64, "{} bytes", seeded.snapshot_bytes);
     sdm_raft_store::open(&disk).await.expect("opens")
 }

@@ -79,7 +79,7 @@ fn found() -> LogEntry {
         address: "m1:7400".to_owned(),
         incarnation: "one".to_owned(),
         version: "test".to_owned(),
-        feature_level_max: 1,
+        feature_level_max: 7,
     };
     let Identity { cluster_id, pool_id, .. } = identity(1);
     let settings = Settings::default();

@@ -20,8 +20,8 @@ use sdm_raft_store::NodeId;
 use sdm_raft_store::Raft;
 use sdm_raft_store::SimulatedDisk;
 use sdm_raft_store::Snapshot;
+use sdm_raft_store::SnapshotDirectory;
 use sdm_raft_store::SnapshotFile;
-use sdm_raft_store::SnapshotFolder;
 use sdm_raft_store::SnapshotReceiver;
 use sdm_raft_store::TypeConfig;
 use sdm_raft_store::ViewHandle;
@@ -48,7 +48,7 @@ struct Running {
     raft: Raft,
     fatal: Fatal,
     view: ViewHandle,
-    snapshots: SnapshotFolder,
+    snapshots: SnapshotDirectory,
     machine: SimulatedDisk,
 }
 

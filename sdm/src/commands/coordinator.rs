@@ -1,6 +1,6 @@
 //! `sdm coordinator`: runs a cluster member in the foreground until SIGINT or SIGTERM.
 
-use super::common::data_dir::folder_class;
+use super::common::data_dir::data_dir_error_class;
 use super::common::listening::Listening;
 use crate::logging;
 use crate::options::GlobalOptions;
@@ -78,9 +78,10 @@ fn failure_of(error: MemberError) -> Failure {
     if refusal.class == Class::Internal {
         refusal.class = match &error {
             MemberError::Open(OpenError::Writer(_)) => Class::Internal,
-            MemberError::Folder(_) | MemberError::Pending { .. } | MemberError::Identity(_) | MemberError::Open(_) => {
-                folder_class(&error)
-            }
+            MemberError::Folder(_)
+            | MemberError::SetupFile { .. }
+            | MemberError::Identity(_)
+            | MemberError::Open(_) => data_dir_error_class(&error),
             _ => Class::Internal,
         };
     }

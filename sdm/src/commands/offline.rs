@@ -1,6 +1,6 @@
 //! `sdm offline`: dumps, verifies and replays the data directory of a stopped member, without changing it.
 
-use super::common::data_dir::folder_class;
+use super::common::data_dir::data_dir_error_class;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -14,8 +14,8 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::OpenError;
 use sdm_raft_store::offline::ReplayError;
+use sdm_raft_store::offline::StoppedDataDir;
 use sdm_raft_store::offline::StoppedError;
-use sdm_raft_store::offline::StoppedFolder;
 use sdm_raft_store::offline::Survey;
 use sdm_raft_store::offline::TABLES;
 use sdm_raft_store::offline::rows_of;
@@ -190,8 +190,8 @@ impl OfflineCommand {
 }
 
 impl DataDirArgs {
-    async fn open(&self) -> Result<StoppedFolder, Failure> {
-        StoppedFolder::open(&self.folder, &self.scratch).await.map_err(|error| not_opened(&error))
+    async fn open(&self) -> Result<StoppedDataDir, Failure> {
+        StoppedDataDir::open(&self.folder, &self.scratch).await.map_err(|error| not_opened(&error))
     }
 
     fn shown(&self) -> String {
@@ -323,7 +323,7 @@ fn not_opened(error: &StoppedError) -> Failure {
         ),
         StoppedError::Files { source, .. } if is_damage(source) => return damaged(message),
         StoppedError::Files { .. } => {
-            (folder_class(error), Reason::FolderUnusable, "check the path, and the free space in --scratch")
+            (data_dir_error_class(error), Reason::FolderUnusable, "check the path, and the free space in --scratch")
         }
         StoppedError::Folder { .. } => return damaged(message),
         StoppedError::Content { source: OpenError::NoIdentity, .. } => {

@@ -30,11 +30,11 @@ pub enum Begun {
 }
 
 #[derive(Debug, Default)]
-pub struct Attachment {
+pub struct InFlight {
     begun: Mutex<Option<Begun>>,
 }
 
-impl Attachment {
+impl InFlight {
     pub fn set(&self, begun: Begun) {
         *self.begun.lock().unwrap_or_else(PoisonError::into_inner) = Some(begun);
     }
@@ -122,14 +122,14 @@ mod tests {
 
     #[test]
     fn an_end_before_the_beginning_says_that_nothing_was_begun() {
-        let failure = Attachment::default().interrupted();
+        let failure = InFlight::default().interrupted();
         assert_eq!(failure.exit_code.number(), 130);
         assert!(failure.refusal.message.as_str().contains("nothing was started") && !failure.refusal.hint.is_empty());
     }
 
     #[test]
     fn a_change_that_may_be_repeated_is_neither_denied_nor_promised() {
-        let attachment = Attachment::default();
+        let attachment = InFlight::default();
         attachment.set(Begun::Change("sdm member list".into()));
         let failure = attachment.interrupted();
         assert_eq!(failure.refusal.message, "interrupted; it is unknown whether the change was applied".into());
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn what_nobody_confirmed_is_not_promised_to_go_on() {
-        let attachment = Attachment::default();
+        let attachment = InFlight::default();
         attachment.set(Begun::Asked("6b1e".into()));
         let failure = attachment.interrupted();
         assert_eq!(failure.refusal.message, "interrupted; it is unknown whether transaction 6b1e has started".into());
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn what_goes_on_is_named_with_the_way_to_look() {
-        let attachment = Attachment::default();
+        let attachment = InFlight::default();
         attachment.set(Begun::Transaction("6b1e".into()));
         let failure = attachment.timed_out(Duration::from_secs(30));
         assert_eq!(failure.exit_code.number(), 9);

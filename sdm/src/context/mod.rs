@@ -6,8 +6,8 @@
 pub(crate) mod in_flight;
 pub(crate) mod timeout_diagnosis;
 
-pub use in_flight::Attachment;
 pub use in_flight::Begun;
+pub use in_flight::InFlight;
 pub use in_flight::repeat_hint;
 pub use timeout_diagnosis::with_diagnosis;
 
@@ -32,7 +32,7 @@ pub struct Context {
     pub cluster: Cluster,
     pub printer: Printer,
     /// What continues in the cluster if the command ends early.
-    pub attachment: Attachment,
+    pub attachment: InFlight,
     /// Temporary files to remove when the command ends early.
     pub parts: Arc<PartFiles>,
     pub shutdown: Shutdown,
@@ -50,7 +50,7 @@ impl Context {
         shutdown: Shutdown,
     ) -> Result<Self, Failure> {
         let cluster = Cluster::new(addresses, secret, transport)?;
-        let (attachment, parts) = (Attachment::default(), Arc::default());
+        let (attachment, parts) = (InFlight::default(), Arc::default());
         Ok(Self { cluster, printer, attachment, parts, shutdown, expires: None })
     }
 
@@ -63,7 +63,7 @@ impl Context {
 
     /// After Ctrl-C, aborts a transaction that needs this command's data, which releases its locks at once. A second
     /// Ctrl-C skips the wait.
-    pub async fn let_go(&self, failure: Failure) -> Failure {
+    pub async fn abort_on_interrupt(&self, failure: Failure) -> Failure {
         let Some(id) = self.attachment.transfer().filter(|_| failure.exit_code == ExitCode::Interrupted) else {
             return failure;
         };
@@ -75,7 +75,7 @@ impl Context {
     }
 
     /// Completes on Ctrl-C or `--timeout`, with a failure that says what continues.
-    pub async fn unwanted(&self) -> Failure {
+    pub async fn cancelled(&self) -> Failure {
         tokio::select! {
             () = self.shutdown.clone().requested() => self.attachment.interrupted(),
             (timeout, diagnosis) = self.expired() => with_diagnosis(self.attachment.timed_out(timeout), diagnosis),

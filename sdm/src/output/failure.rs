@@ -3,7 +3,7 @@
 
 use super::ExitCode;
 use super::Format;
-use super::human::sizes_told;
+use super::human::humanize_sizes;
 use super::one_line;
 use sdm_client::ErrorKind;
 use sdm_proto::refusal::Blocker;
@@ -67,7 +67,7 @@ impl Failure {
     #[must_use]
     pub fn render(&self, format: Format) -> String {
         match format {
-            Format::Table => sizes_told(&self.text()),
+            Format::Table => humanize_sizes(&self.text()),
             Format::Json | Format::Jsonl => self.json(),
         }
     }

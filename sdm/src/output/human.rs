@@ -19,13 +19,13 @@ pub fn bytes_text(bytes: u64) -> String {
     format!("{value:.1} {}", unit.unwrap_or(&"EiB"))
 }
 
-/// Smallest byte count that `sizes_told` rewrites.
+/// Smallest byte count that `humanize_sizes` rewrites.
 const MANY_BYTES: u64 = 1 << 20;
 
 /// Rewrites large byte counts in a text: `8388608 bytes` becomes `8.0 MiB`. The exact count is appended if the unit
 /// rounds it. Counts in parentheses are left exact.
 #[must_use]
-pub fn sizes_told(text: &str) -> String {
+pub fn humanize_sizes(text: &str) -> String {
     text.split_inclusive('\n').map(humanize_line).collect()
 }
 
@@ -171,7 +171,7 @@ mod tests {
             ("  two  spaces stay\nand 8388608 byteswise", "  two  spaces stay\nand 8388608 byteswise"),
         ];
         for (text, formatted) in expected {
-            assert_eq!(sizes_told(text), formatted);
+            assert_eq!(humanize_sizes(text), formatted);
         }
     }
 

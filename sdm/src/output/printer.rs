@@ -3,7 +3,7 @@
 use super::ExitCode;
 use super::Failure;
 use super::Format;
-use super::human::sizes_told;
+use super::human::humanize_sizes;
 use super::one_line;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -27,7 +27,7 @@ impl Printer {
     /// Prints a result. A closed pipe (`| head`) is not an error.
     pub fn print(self, report: &impl Report) -> Result<ExitCode, Failure> {
         let text = match self.format {
-            Format::Table => sizes_told(&report.text()),
+            Format::Table => humanize_sizes(&report.text()),
             Format::Json => json_of(report)?,
             Format::Jsonl => json_lines_of(report)?,
         };
@@ -43,7 +43,7 @@ impl Printer {
     /// Prints the next result of a stream, as a single line in JSON. Returns false if the pipe was closed.
     pub fn print_next(self, report: &impl Report) -> Result<bool, Failure> {
         let text = match self.format {
-            Format::Table => sizes_told(&report.text()),
+            Format::Table => humanize_sizes(&report.text()),
             Format::Json | Format::Jsonl => line_of(&report)?,
         };
         match write_all(&text) {

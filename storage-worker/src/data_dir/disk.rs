@@ -19,7 +19,7 @@ use super::host;
 use rustix::fs::FlockOperation;
 use sdm_proto::failpoint;
 use sdm_proto::ids::WorkerId;
-use sdm_proto::runtime::sync_check::folder_is_served;
+use sdm_proto::runtime::sync_check::check_directory_file_system;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -73,7 +73,7 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDi
 fn sync(directory: &Path) -> Result<(), DataDirError> {
     let synced = File::open(directory).and_then(|directory| {
         directory.sync_all()?;
-        folder_is_served(&directory)
+        check_directory_file_system(&directory)
     });
     synced.map_err(failed("fsync", directory))
 }

@@ -12,7 +12,7 @@ mod simulated;
 
 pub use disk::DiskDataDir;
 pub use error::DataDirError;
-pub use simulated::SimulatedFolder;
+pub use simulated::SimulatedDataDir;
 
 use sdm_proto::ids::WorkerId;
 use serde::Deserialize;

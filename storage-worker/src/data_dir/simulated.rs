@@ -25,7 +25,7 @@ struct Disk {
 
 /// A directory in memory. Clones are the same directory; `open` gives it to one worker at a time.
 #[derive(Debug, Clone)]
-pub struct SimulatedFolder {
+pub struct SimulatedDataDir {
     worker: WorkerId,
     machine_id: String,
     disk: Arc<Disk>,
@@ -38,7 +38,7 @@ struct OpenDataDir {
     disk: Arc<Disk>,
 }
 
-impl SimulatedFolder {
+impl SimulatedDataDir {
     /// An empty directory on this host.
     #[must_use]
     pub fn new(machine_id: &str) -> Self {

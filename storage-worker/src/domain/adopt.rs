@@ -40,7 +40,7 @@ pub async fn adopt_domain<S: Storage>(storage: &S, order: &AdoptDomain) -> Resul
         withdraw(driver, &owner, order.domain.cluster).await?;
     }
     if taken? {
-        return Ok(driver.sync_folder(&dom_md).await?);
+        return Ok(driver.sync_directory(&dom_md).await?);
     }
     let next = dom_md.join(NEXT_MARK)?;
     let adopted = adopted(owner.require_pool(&order.domain)?, order)?;
@@ -57,7 +57,7 @@ pub async fn adopt_domain<S: Storage>(storage: &S, order: &AdoptDomain) -> Resul
             other?;
         }
     }
-    driver.sync_folder(&dom_md).await?;
+    driver.sync_directory(&dom_md).await?;
     match read_owner(driver, &EntryPath::root()).await? {
         Some(owner) => owner.require(&order.domain),
         None => Err(missing()),
@@ -122,7 +122,7 @@ pub(super) async fn withdraw<D: DomainDriver>(driver: &D, owner: &Owner, loser: 
     }
     let dom_md = EntryPath::root().join("dom_md")?;
     match remove_next_mark(driver, &dom_md.join(NEXT_MARK)?, |cluster| cluster == loser).await {
-        Ok(()) => Ok(driver.sync_folder(&dom_md).await?),
+        Ok(()) => Ok(driver.sync_directory(&dom_md).await?),
         Err(DomainError::BeingAdopted { .. }) => Ok(()),
         Err(error) => Err(error),
     }

@@ -145,7 +145,7 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         let Some(mark) = domain.placement_mark(order.placement).await? else { return Ok(None) };
         require_origin(&domain.image(&order.placement.to_string())?, &mark, order.placement, &order.token)?;
         // The rename may have been seen by this call and yet not be durable.
-        domain.driver().sync_folder(&images()).await?;
+        domain.driver().sync_directory(&images()).await?;
         Ok(Some(mark.volumes))
     }
 
@@ -155,7 +155,7 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
     /// When something that is not ours is in it, or the storage fails.
     pub async fn begin(domain: &'d Domain<D>, order: &'d NewPlacement) -> Result<Self, DomainError> {
         let attempt = Self::of(domain, order)?;
-        match domain.driver().make_folder(&attempt.directory, DIRECTORY_MODE).await {
+        match domain.driver().create_directory(&attempt.directory, DIRECTORY_MODE).await {
             Err(error) if error.is(StorageErrorKind::AlreadyExists) => {
                 remove_contents(domain.driver(), &attempt.directory).await?;
             }
@@ -262,7 +262,7 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         for file in unsynced {
             file.sync()?;
         }
-        Ok(driver.sync_folder(&self.directory).await?)
+        Ok(driver.sync_directory(&self.directory).await?)
     }
 
     /// Publishes the completed placement by renaming it.
@@ -275,7 +275,7 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
             return Ok(());
         }
         self.rename().await?;
-        Ok(self.domain.driver().sync_folder(&images()).await?)
+        Ok(self.domain.driver().sync_directory(&images()).await?)
     }
 
     /// A retransmitted rename can report ENOENT for its own success; the mark under the new name tells.
@@ -310,6 +310,6 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
     /// Deletes the dot directory of a refused order.
     pub async fn discard(self) -> Result<(), DomainError> {
         remove_contents(self.domain.driver(), &self.directory).await?;
-        Ok(self.domain.driver().remove_folder(&self.directory).await?)
+        Ok(self.domain.driver().remove_directory(&self.directory).await?)
     }
 }

@@ -54,7 +54,7 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateDomain) -> Res
         build(&driver, &staged, order).await?;
         publish(&driver, &staged, order).await?;
     }
-    driver.sync_folder(&EntryPath::root()).await?;
+    driver.sync_directory(&EntryPath::root()).await?;
     report(&driver).await
 }
 
@@ -64,13 +64,13 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateDomain) -> Res
 async fn publish<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDomain) -> Result<(), DomainError> {
     let published = EntryPath::root().join(&order.domain.domain.to_string())?;
     driver.rename(staged, &published).await?;
-    driver.sync_folder(&EntryPath::root()).await?;
+    driver.sync_directory(&EntryPath::root()).await?;
     let Err(rival) = refuse_other_domains(driver, order).await else { return Ok(()) };
     driver.rename(&published, staged).await?;
-    driver.sync_folder(&EntryPath::root()).await?;
+    driver.sync_directory(&EntryPath::root()).await?;
     // The cluster assumes that a refused creation left nothing, and collects garbage only after a failure.
     remove_domain_directory(driver, staged).await?;
-    driver.sync_folder(&EntryPath::root()).await?;
+    driver.sync_directory(&EntryPath::root()).await?;
     Err(rival)
 }
 
@@ -127,15 +127,15 @@ async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDo
     // What an interrupted try of this very step left.
     remove_domain_directory(driver, staged).await?;
     let root = &order.domain;
-    driver.make_folder(staged, DIRECTORY_MODE).await.map_err(|source| match source.kind {
+    driver.create_directory(staged, DIRECTORY_MODE).await.map_err(|source| match source.kind {
         StorageErrorKind::AccessDenied | StorageErrorKind::ReadOnly => {
             DomainError::NotWritable { path: root.path.clone(), source }
         }
         _ => DomainError::Storage(source),
     })?;
     let dom_md = staged.join("dom_md")?;
-    driver.make_folder(&dom_md, DIRECTORY_MODE).await?;
-    driver.make_folder(&staged.join("images")?, DIRECTORY_MODE).await?;
+    driver.create_directory(&dom_md, DIRECTORY_MODE).await?;
+    driver.create_directory(&staged.join("images")?, DIRECTORY_MODE).await?;
     let mut block_bytes = DEFAULT_BLOCK_BYTES;
     for (name, bytes) in EMPTY_FILES {
         let file = driver.open(&dom_md.join(name)?, OpenHow::create_volume(FILE_MODE)).await?;
@@ -167,7 +167,7 @@ async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDo
         .map_err(|error| DomainError::Corrupt { entry: MARK.to_owned(), reason: error.to_string() })?;
     write_new(driver, &dom_md.join(MARK)?, &identity).await?;
     for directory in [staged.join("images")?, dom_md, staged.clone()] {
-        driver.sync_folder(&directory).await?;
+        driver.sync_directory(&directory).await?;
     }
     Ok(())
 }

@@ -48,14 +48,14 @@ pub async fn delete_placement<D: DomainDriver>(
     let published = order.placement.map(|placement| domain.image(&placement.to_string())).transpose()?;
     let mut report = DeletionReport::default();
     // What an interrupted run of this deletion had renamed already.
-    remove_folder(domain, &staged, order, &mut report).await?;
+    remove_directory(domain, &staged, order, &mut report).await?;
     let directories = [Some((dot, Evidence::TheName)), published.map(|directory| (directory, Evidence::TheMark))];
     for (directory, evidence) in directories.into_iter().flatten() {
         if move_for_deletion(domain, &directory, evidence, order, &staged).await? {
-            remove_folder(domain, &staged, order, &mut report).await?;
+            remove_directory(domain, &staged, order, &mut report).await?;
         }
     }
-    domain.driver().sync_folder(&images()).await?;
+    domain.driver().sync_directory(&images()).await?;
     Ok(report)
 }
 
@@ -105,7 +105,7 @@ async fn move_for_deletion<D: DomainDriver>(
         Err(error) if error.is(StorageErrorKind::NotFound) => {}
         answer => answer?,
     }
-    driver.sync_folder(&images()).await?;
+    driver.sync_directory(&images()).await?;
     Ok(true)
 }
 
@@ -148,7 +148,7 @@ fn mismatch(directory: &EntryPath, token: &str, found: String) -> DomainError {
 }
 
 /// Removes a directory that is ours, with its files; not there is fine.
-async fn remove_folder<D: DomainDriver>(
+async fn remove_directory<D: DomainDriver>(
     domain: &Domain<D>,
     directory: &EntryPath,
     order: &DeletePlacement,
@@ -163,7 +163,7 @@ async fn remove_folder<D: DomainDriver>(
     let removed = remove_contents(driver, directory).await?;
     report.files = report.files.saturating_add(removed.files);
     report.freed_bytes = report.freed_bytes.saturating_add(removed.freed_bytes);
-    match driver.remove_folder(directory).await {
+    match driver.remove_directory(directory).await {
         Err(error) if error.is(StorageErrorKind::NotFound) => Ok(()),
         // The NFS client keeps what is still open under a name of its own.
         Err(error) if error.is(StorageErrorKind::NotEmpty) => {

@@ -50,10 +50,10 @@ pub async fn delete_domain<S: Storage>(storage: &S, order: &DeleteDomain) -> Res
             Err(error) if error.is(StorageErrorKind::NotFound) => {}
             answer => answer?,
         }
-        driver.sync_folder(&EntryPath::root()).await?;
+        driver.sync_directory(&EntryPath::root()).await?;
         files = files.saturating_add(remove_domain_directory(&driver, &staged).await?);
     }
-    driver.sync_folder(&EntryPath::root()).await?;
+    driver.sync_directory(&EntryPath::root()).await?;
     Ok(DeletionReport { files, freed_bytes: 0 })
 }
 
@@ -139,8 +139,8 @@ pub(super) async fn remove_domain_directory<D: DomainDriver>(
             driver.unlink(&part.join(&file.name)?).await?;
             files = files.saturating_add(1);
         }
-        driver.remove_folder(&part).await?;
+        driver.remove_directory(&part).await?;
     }
-    driver.remove_folder(directory).await?;
+    driver.remove_directory(directory).await?;
     Ok(files)
 }

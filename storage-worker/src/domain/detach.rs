@@ -104,7 +104,7 @@ async fn write_catalog<D: DomainDriver>(driver: &D, name: &str, catalog: &str) -
     let path = dom_md.join(name)?;
     if !catalog.is_empty() {
         replace(driver, &path, &dom_md.join(&format!("{name}.new"))?, catalog.as_bytes()).await?;
-        return Ok(driver.sync_folder(&dom_md).await?);
+        return Ok(driver.sync_directory(&dom_md).await?);
     }
     // The catalog of an earlier detach is out of date.
     Ok(remove(driver, &path).await?)
@@ -130,7 +130,7 @@ pub(super) async fn write_mark<D: DomainDriver>(
         remove(driver, &next).await?;
         require_written(now?.and_then(|owner| owner.identity), identity)?;
     }
-    Ok(driver.sync_folder(&dom_md).await?)
+    Ok(driver.sync_directory(&dom_md).await?)
 }
 
 /// Accepts a changed mark only if a late rename of an earlier attempt wrote the same content.

@@ -52,7 +52,7 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
             Err(error) if error.is(StorageErrorKind::NotFound) => {}
             answer => answer?,
         }
-        path.sync_folder(&EntryPath::root()).await?;
+        path.sync_directory(&EntryPath::root()).await?;
         empty_tree(&path, &staged, &mut report).await?;
     } else if !begun && !order.emptied {
         let (path, domain) = (order.domain.path.clone(), order.domain.domain);
@@ -61,7 +61,7 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
     if order.emptied {
         remove_empty(&path, &staged).await?;
     }
-    path.sync_folder(&EntryPath::root()).await?;
+    path.sync_directory(&EntryPath::root()).await?;
     Ok(report)
 }
 
@@ -127,7 +127,7 @@ enum Seen {
 }
 
 async fn remove_empty<D: DomainDriver>(driver: &D, directory: &EntryPath) -> Result<(), DomainError> {
-    match driver.remove_folder(directory).await {
+    match driver.remove_directory(directory).await {
         Err(error) if error.is(StorageErrorKind::NotFound) => Ok(()),
         // The NFS client keeps what is still open under a name of its own.
         Err(error) if error.is(StorageErrorKind::NotEmpty) => {

@@ -60,5 +60,5 @@ async fn stage_metadata<D: DomainDriver>(
 
 /// Needed even if nothing was written: an earlier call may have died between its rename and its sync.
 async fn synced<D: DomainDriver>(driver: &D) -> Result<(), DomainError> {
-    Ok(driver.sync_folder(&EntryPath::root().join("dom_md")?).await?)
+    Ok(driver.sync_directory(&EntryPath::root().join("dom_md")?).await?)
 }

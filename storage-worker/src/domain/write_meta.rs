@@ -48,7 +48,7 @@ pub async fn project_placement<D: DomainDriver>(
         }
     }
     // Sync even if nothing was written: an earlier call may have died between its rename and its sync.
-    Ok(domain.driver().sync_folder(&directory).await?)
+    Ok(domain.driver().sync_directory(&directory).await?)
 }
 
 /// Whether another program has added a volume or merged the leaf away. The `.meta` files are then the only record of
@@ -136,7 +136,7 @@ impl<D: DomainDriver> Domain<D> {
             metadata.count_operation();
             self.write_metadata(&placed, volume, &metadata).await?;
         }
-        Ok(self.driver().sync_folder(&directory).await?)
+        Ok(self.driver().sync_directory(&directory).await?)
     }
 
     /// Replaces a volume's `.meta`; its directory is the caller's to sync.

@@ -18,7 +18,7 @@ use rustix::fs::StatxAttributes;
 use rustix::fs::StatxFlags;
 use rustix::io::Errno;
 use sdm_proto::failpoint;
-use sdm_proto::runtime::sync_check::folder_is_served;
+use sdm_proto::runtime::sync_check::check_directory_file_system;
 
 use super::Access;
 use super::Caching;
@@ -262,7 +262,7 @@ impl DomainDriver for FileDriver {
         Ok(Self { root: Arc::new(self.open_directory(path)?), display: self.name(path) })
     }
 
-    async fn make_folder(&self, path: &EntryPath, mode: u32) -> Result<(), StorageError> {
+    async fn create_directory(&self, path: &EntryPath, mode: u32) -> Result<(), StorageError> {
         let (parent, name) = self.parent(path)?;
         let display = self.name(path);
         let mode = Mode::from_raw_mode(mode);
@@ -294,7 +294,7 @@ impl DomainDriver for FileDriver {
         call("storage.unlink", &self.name(path), || rustix::fs::unlinkat(&parent, name, AtFlags::empty()))
     }
 
-    async fn remove_folder(&self, path: &EntryPath) -> Result<(), StorageError> {
+    async fn remove_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
         let (parent, name) = self.parent(path)?;
         call("storage.rmdir", &self.name(path), || rustix::fs::unlinkat(&parent, name, AtFlags::REMOVEDIR))
     }
@@ -343,13 +343,13 @@ impl DomainDriver for FileDriver {
         Ok(Some(entry_stat(&stat)))
     }
 
-    async fn sync_folder(&self, path: &EntryPath) -> Result<(), StorageError> {
+    async fn sync_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
         let directory = self.open_directory(path)?;
         let name = self.name(path);
         let stat = call("storage.stat", &name, || rustix::fs::fstat(&directory))?;
         let sync = || call("storage.fsync", &name, || rustix::fs::fsync(&directory));
         shared_sync::sync((stat.st_dev, stat.st_ino), &name, sync)?;
-        folder_is_served(&directory).map_err(|error| StorageError::new("fsync", &name, error))
+        check_directory_file_system(&directory).map_err(|error| StorageError::new("fsync", &name, error))
     }
 
     async fn space(&self) -> Result<Space, StorageError> {

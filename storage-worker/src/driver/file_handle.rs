@@ -12,7 +12,7 @@ use rustix::fs::Advice;
 use rustix::fs::FallocateFlags;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
-use sdm_proto::runtime::sync_check::file_is_served;
+use sdm_proto::runtime::sync_check::check_file_system;
 
 use super::Caching;
 use super::DIRECT_ALIGNMENT;
@@ -222,7 +222,7 @@ impl DomainFile for FileHandle {
             call("storage.fsync", &self.name, || rustix::fs::fdatasync(direct))?;
         }
         call("storage.fsync", &self.name, || rustix::fs::fdatasync(&self.buffered))?;
-        match file_is_served(&self.buffered) {
+        match check_file_system(&self.buffered) {
             // Open for reading alone: nothing was written through it.
             Err(error) if error.raw_os_error() == Some(Errno::BADF.raw_os_error()) => {}
             served => served.map_err(|error| StorageError::new("fsync", &self.name, error))?,

@@ -82,7 +82,7 @@ pub trait DomainDriver: Send + Sync + 'static {
         Self: Sized;
 
     /// Creates a directory with exactly this mode.
-    fn make_folder(&self, path: &EntryPath, mode: u32) -> impl Future<Output = Result<(), StorageError>> + Send;
+    fn create_directory(&self, path: &EntryPath, mode: u32) -> impl Future<Output = Result<(), StorageError>> + Send;
 
     /// Renames. A directory never replaces one that has content.
     fn rename(&self, from: &EntryPath, to: &EntryPath) -> impl Future<Output = Result<(), StorageError>> + Send;
@@ -94,7 +94,7 @@ pub trait DomainDriver: Send + Sync + 'static {
     fn unlink(&self, path: &EntryPath) -> impl Future<Output = Result<(), StorageError>> + Send;
 
     /// Removes an empty directory.
-    fn remove_folder(&self, path: &EntryPath) -> impl Future<Output = Result<(), StorageError>> + Send;
+    fn remove_directory(&self, path: &EntryPath) -> impl Future<Output = Result<(), StorageError>> + Send;
 
     /// Lists a directory, sorted by name, without `.` and `..`. Past a limit it is refused.
     fn list(&self, path: &EntryPath) -> impl Future<Output = Result<Vec<Entry>, StorageError>> + Send;
@@ -103,7 +103,7 @@ pub trait DomainDriver: Send + Sync + 'static {
     fn stat(&self, path: &EntryPath) -> impl Future<Output = Result<Option<EntryStat>, StorageError>> + Send;
 
     /// Makes the names in a directory durable.
-    fn sync_folder(&self, path: &EntryPath) -> impl Future<Output = Result<(), StorageError>> + Send;
+    fn sync_directory(&self, path: &EntryPath) -> impl Future<Output = Result<(), StorageError>> + Send;
 
     /// Room and traits of the root's file system.
     fn space(&self) -> impl Future<Output = Result<Space, StorageError>> + Send;

@@ -334,7 +334,7 @@ impl DomainDriver for SimulatedDriver {
         Ok(Self { storage: self.storage.clone(), root, boot: self.boot, display: self.name(path) })
     }
 
-    async fn make_folder(&self, path: &EntryPath, _mode: u32) -> Result<(), StorageError> {
+    async fn create_directory(&self, path: &EntryPath, _mode: u32) -> Result<(), StorageError> {
         self.call("mkdir", path, |state| {
             let (directory, name) = self.parent(state, path)?;
             state.tree.add(directory, name, Node::Directory(BTreeMap::new())).map(|_| ())
@@ -364,7 +364,7 @@ impl DomainDriver for SimulatedDriver {
         })
     }
 
-    async fn remove_folder(&self, path: &EntryPath) -> Result<(), StorageError> {
+    async fn remove_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
         self.call("rmdir", path, |state| {
             let (directory, name) = self.parent(state, path)?;
             state.tree.remove(directory, name, EntryKind::Directory)
@@ -386,7 +386,7 @@ impl DomainDriver for SimulatedDriver {
         })
     }
 
-    async fn sync_folder(&self, path: &EntryPath) -> Result<(), StorageError> {
+    async fn sync_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
         self.call("fsync", path, |state| {
             let id = self.find(state, path)?;
             state.tree.directory(id)?;

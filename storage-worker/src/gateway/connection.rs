@@ -55,7 +55,7 @@ pub(crate) enum GatewayError {
     Refused(#[from] Refusal),
     /// The membership cannot be remembered.
     #[error(transparent)]
-    Folder(#[from] DataDirError),
+    DataDir(#[from] DataDirError),
 }
 
 /// What a gateway needs.

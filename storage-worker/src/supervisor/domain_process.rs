@@ -292,9 +292,10 @@ fn found(end: OrderEnd) -> Probe {
         OrderEnd::Outcome(Outcome::Done(order::Done::DomainProbed(report))) => Probe::Good(report),
         OrderEnd::Outcome(Outcome::Refused(refusal)) => bad(refusal.code, refusal.message),
         OrderEnd::Outcome(Outcome::Failed(failure)) => bad(Reason::IoError, failure.message),
-        OrderEnd::Outcome(outcome) => {
-            Probe::Bad { reason: "INTERNAL".to_owned(), message: format!("unexpected probe result: {outcome:?}") }
-        }
+        OrderEnd::Outcome(outcome) => Probe::Bad {
+            reason: Reason::Internal.to_string(),
+            message: format!("unexpected probe result: {outcome:?}"),
+        },
         OrderEnd::ProcessGone(exit) => bad(Reason::ProcessDied, format!("the domain's I/O process exited: {}", exit.0)),
     }
 }

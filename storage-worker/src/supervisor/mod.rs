@@ -27,4 +27,4 @@ mod write_queue;
 pub use worker::WorkerConfig;
 pub use worker::WorkerError;
 pub use worker::run;
-pub use worker::run_in_folder;
+pub use worker::run_in_data_dir;

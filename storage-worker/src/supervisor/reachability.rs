@@ -2,6 +2,7 @@
 //! it unreachable. Capacity is reported again when it has changed enough.
 
 use crate::order;
+use sdm_proto::reason::Reason;
 use sdm_proto::wire::internal::v1::DomainReport;
 
 /// Bad probes in a row that make a reachable domain unreachable: one may be an accident (`soft`
@@ -59,7 +60,7 @@ impl Reachability {
             }
             Probe::Hung { message } => {
                 self.bad = BAD_PROBES;
-                unreachable(domain_id, "TIMEOUT".to_owned(), message)
+                unreachable(domain_id, Reason::Timeout.to_string(), message)
             }
         };
         if !self.needs_report(&report, now_ms) {

@@ -7,6 +7,7 @@ use crate::convert::task::Stream;
 use crate::convert::task::Task;
 use crate::process::IoProcess;
 use crate::process::OrderState;
+use sdm_proto::reason::Reason;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 use tokio::sync::watch;
@@ -19,7 +20,11 @@ const SILENCE_MAX_MS: u64 = 10 * 60_000;
 const REAP_PATIENCE_MS: u64 = 10_000;
 
 pub(super) fn stalled(message: &str, hint: &str) -> Answer {
-    Answer::Failed(wire::Failed { reason: "STALLED".to_owned(), message: message.to_owned(), hint: hint.to_owned() })
+    Answer::Failed(wire::Failed {
+        reason: Reason::Stalled.to_string(),
+        message: message.to_owned(),
+        hint: hint.to_owned(),
+    })
 }
 
 impl Task {

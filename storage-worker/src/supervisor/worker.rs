@@ -85,7 +85,7 @@ pub struct WorkerConfig {
 pub enum WorkerError {
     /// Its directory cannot be used.
     #[error(transparent)]
-    Folder(#[from] DataDirError),
+    DataDir(#[from] DataDirError),
     /// It cannot listen.
     #[error("cannot listen at {address}")]
     Listen {
@@ -105,7 +105,7 @@ impl From<GatewayError> for WorkerError {
     fn from(error: GatewayError) -> Self {
         match error {
             GatewayError::Refused(refusal) => Self::Refused(refusal),
-            GatewayError::Folder(error) => Self::Folder(error),
+            GatewayError::DataDir(error) => Self::DataDir(error),
         }
     }
 }
@@ -121,11 +121,11 @@ pub async fn run(config: WorkerConfig, shutdown: impl Future<Output = ()>) -> Re
         .run(move || DiskDataDir::open(&path))
         .await
         .unwrap_or_else(|source| Err(DataDirError::Io { action: "open", path: config.data_dir.clone(), source }))?;
-    run_in_folder(config, Arc::new(data_dir), shutdown).await
+    run_in_data_dir(config, Arc::new(data_dir), shutdown).await
 }
 
 /// Like [`run`], with a data directory that is already open. `config.data_dir` is ignored.
-pub async fn run_in_folder(
+pub async fn run_in_data_dir(
     config: WorkerConfig,
     data_dir: Arc<dyn DataDir>,
     shutdown: impl Future<Output = ()>,

@@ -196,7 +196,7 @@ async fn simulated(bytes: &[u8]) -> SimulatedStorage {
     let file = open(&storage, Path::new(MOUNT), "image", OpenHow::create_volume(0o660)).await;
     file.write_at(bytes, 0).and_then(|()| file.sync()).expect("the image is written");
     let driver = storage.open_root(Path::new(MOUNT)).await.expect("the root");
-    driver.sync_folder(&EntryPath::root()).await.expect("the name is durable");
+    driver.sync_directory(&EntryPath::root()).await.expect("the name is durable");
     storage
 }
 

@@ -17,7 +17,7 @@ use sdm_proto::wire::internal::v1::report::Outcome;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::upload_request;
 use sdm_storage_worker::WorkerError;
-use sdm_storage_worker::data_dir::SimulatedFolder;
+use sdm_storage_worker::data_dir::SimulatedDataDir;
 use sdm_storage_worker::order;
 use sdm_storage_worker::order::Order as WorkOrder;
 use sdm_storage_worker::process::InProcess;
@@ -418,7 +418,7 @@ async fn a_definite_refusal_ends_the_worker_and_a_transient_one_does_not() {
 #[tokio::test]
 async fn a_worker_remembers_its_cluster_and_serves_no_other() {
     let first = bench(&["m1"]).await;
-    let directory = SimulatedFolder::new("host");
+    let directory = SimulatedDataDir::new("host");
     let worker = first.setup.worker_in("w1", &[], &directory);
     first.answered_pings(1).await;
     worker.stop().await.unwrap();

@@ -77,7 +77,7 @@ const REMOVED: [Reason; 2] = [Reason::RemovedMember, Reason::MemberNotFound];
 fn is_disk_error(error: &MemberError) -> bool {
     matches!(
         error,
-        MemberError::Disk(_) | MemberError::Pending { .. } | MemberError::Identity(_) | MemberError::Open(_)
+        MemberError::Disk(_) | MemberError::SetupFile { .. } | MemberError::Identity(_) | MemberError::Open(_)
     )
 }
 
@@ -156,7 +156,7 @@ pub async fn worker(name: String, shared: Arc<Shared>) -> Ended {
     };
     shared.history.event("info", &name, "start", "", json!(null));
     let opened = dir.open()?;
-    let outcome = sdm_storage_worker::run_in_folder(config, opened, std::future::pending()).await;
+    let outcome = sdm_storage_worker::run_in_data_dir(config, opened, std::future::pending()).await;
     let why = outcome.err().map(|error| error.to_string()).unwrap_or_default();
     if *shared.phase.borrow() < Phase::Over {
         shared.violated(Guarantee::Serves, format!("worker {name} exited unexpectedly: {why}"));

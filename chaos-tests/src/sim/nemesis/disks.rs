@@ -7,7 +7,7 @@ use crate::sim::fault::KILL_OF_MAJORITY;
 use crate::sim::plan::Planted;
 use rand::RngExt;
 use sdm_raft_store::disk::Crash;
-use sdm_storage_worker::data_dir::SimulatedFolder;
+use sdm_storage_worker::data_dir::SimulatedDataDir;
 use std::io::ErrorKind;
 use std::time::Duration;
 use turmoil::Sim;
@@ -28,7 +28,7 @@ impl Nemesis {
         if let Some(nfs) = &self.shared.storage.nfs {
             nfs.forget_missing();
         }
-        self.shared.dirs.values().for_each(SimulatedFolder::reboot);
+        self.shared.dirs.values().for_each(SimulatedDataDir::reboot);
     }
 
     pub(super) fn fail_disk(&self, how: DiskFault, host: &str) {

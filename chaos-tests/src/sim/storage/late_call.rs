@@ -55,11 +55,11 @@ impl NameCall {
 
     pub async fn execute(&self, driver: &SimulatedDriver) -> Result<(), StorageError> {
         match self {
-            NameCall::MakeFolder(path, mode) => driver.make_folder(path, *mode).await,
+            NameCall::MakeFolder(path, mode) => driver.create_directory(path, *mode).await,
             NameCall::Rename(from, to) => driver.rename(from, to).await,
             NameCall::Link(from, to) => driver.link(from, to).await,
             NameCall::Unlink(path) => driver.unlink(path).await,
-            NameCall::RemoveFolder(path) => driver.remove_folder(path).await,
+            NameCall::RemoveFolder(path) => driver.remove_directory(path).await,
         }
     }
 }

@@ -427,7 +427,7 @@ impl DomainDriver for WatchedDriver {
         Ok(Self { inner, storage: self.storage.clone(), root: self.name(path) })
     }
 
-    async fn make_folder(&self, path: &EntryPath, mode: u32) -> Result<(), StorageError> {
+    async fn create_directory(&self, path: &EntryPath, mode: u32) -> Result<(), StorageError> {
         self.change(NameCall::MakeFolder(path.clone(), mode)).await
     }
 
@@ -443,7 +443,7 @@ impl DomainDriver for WatchedDriver {
         self.change(NameCall::Unlink(path.clone())).await
     }
 
-    async fn remove_folder(&self, path: &EntryPath) -> Result<(), StorageError> {
+    async fn remove_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
         self.change(NameCall::RemoveFolder(path.clone())).await
     }
 
@@ -464,9 +464,9 @@ impl DomainDriver for WatchedDriver {
         }
     }
 
-    async fn sync_folder(&self, path: &EntryPath) -> Result<(), StorageError> {
+    async fn sync_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
         self.storage.pass("fsync", &self.name(path)).await?;
-        self.inner.sync_folder(path).await
+        self.inner.sync_directory(path).await
     }
 
     async fn space(&self) -> Result<Space, StorageError> {

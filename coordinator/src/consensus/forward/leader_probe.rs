@@ -225,7 +225,7 @@ async fn start_election(core: &Core, gone: NodeId) {
     }
     let turn = {
         let leadership = core.inner.leadership.borrow();
-        let voters = leadership.seats.iter().filter(|(id, seat)| seat.voter && **id != gone);
+        let voters = leadership.raft_members.iter().filter(|(id, seat)| seat.voter && **id != gone);
         voters.map(|(id, _)| *id).position(|id| id == core.node_id())
     };
     // A learner waits for the others.

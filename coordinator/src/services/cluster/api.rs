@@ -66,7 +66,7 @@ impl ClusterService for ClusterApi {
             epoch: meta.epoch,
             revision: view.applied_index().unwrap_or_default(),
             feature_level: meta.feature_level,
-            clock_ms: core.shown_clock_ms(&view.state),
+            clock_ms: core.display_clock_ms(&view.state),
             has_quorum,
             leader: leader_name(&members),
             term: leadership.term,
@@ -158,7 +158,7 @@ impl ClusterApi {
         let leadership = self.core.inner.leadership.borrow().clone();
         let (mut voters, mut leader) = (changed.voters, changed.leader);
         if voters.is_empty() {
-            let known = leadership.seats.values().filter(|seat| seat.voter);
+            let known = leadership.raft_members.values().filter(|seat| seat.voter);
             voters = known.map(|seat| seat.node.name.clone()).collect();
         }
         if leader.is_empty() {
@@ -201,13 +201,13 @@ fn members(core: &Core, leadership: &Leadership, view: &Arc<StateView>, pings: &
     let committed = answers.map(|answer| answer.committed_index).chain([own.committed_index]).max().unwrap_or_default();
     let leader = leader_of(core, leadership.term, pings);
     let matched = core.inner.raft.data_metrics().borrow_watched().replication.clone().unwrap_or_default();
-    let role = |id: NodeId| match leadership.seats.get(&id) {
+    let role = |id: NodeId| match leadership.raft_members.get(&id) {
         _ if leader == Some(id) => LEADER,
         Some(seat) if seat.voter => "follower",
         Some(_) => "learner",
         None => JOINING,
     };
-    let own_address = leadership.seats.get(&core.node_id()).map(|seat| seat.node.address.clone());
+    let own_address = leadership.raft_members.get(&core.node_id()).map(|seat| seat.node.address.clone());
     let (hash_index, state_hash) = last_hash(&own);
     let mut members = vec![v1::Member {
         name: core.member_name().to_string(),
@@ -249,7 +249,7 @@ fn members(core: &Core, leadership: &Leadership, view: &Arc<StateView>, pings: &
                 row.error = refusal.message.to_string();
             }
         }
-        if !leadership.seats.contains_key(&ping.id) && row.error.is_empty() {
+        if !leadership.raft_members.contains_key(&ping.id) && row.error.is_empty() {
             "not in the Raft membership: the member is being admitted or removed".clone_into(&mut row.error);
         }
         members.push(row);
@@ -294,7 +294,7 @@ fn checks(
     answered_by: &str,
 ) -> Vec<v1::HealthCheck> {
     let mut checks = Vec::new();
-    let voters = leadership.seats.values().filter(|seat| seat.voter).count();
+    let voters = leadership.raft_members.values().filter(|seat| seat.voter).count();
     if !has_quorum {
         let message = format!("no leader confirmed this status: it comes from member {answered_by} and may be stale");
         let votes = |member: &&v1::Member| member.reachable && member.role != "learner" && !is_pending(member);

@@ -6,8 +6,8 @@ use super::validate::format_if_any;
 use super::validate::format_of;
 use super::validate::format_word;
 use crate::consensus::core::Core;
-use crate::request::mutation::Begun;
 use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use sdm_proto::ids::VolumeId;
@@ -79,7 +79,7 @@ pub(in crate::services) async fn begin_copy(
     core: &Core,
     header: Option<v1::MutationHeader>,
     copy: CopyRequest,
-) -> Result<Begun, Refusal> {
+) -> Result<MutationResult, Refusal> {
     let mutation = Mutation::parse(header, copy.hash())?;
     mutation.begin(core, |state| copy.spec(state)).await
 }
@@ -98,7 +98,7 @@ impl DiskApi {
             collapse: request.collapse,
             template: false,
         };
-        let Begun { transaction, plan } = begin_copy(self.core(), request.header, copy).await?;
+        let MutationResult { transaction, plan } = begin_copy(self.core(), request.header, copy).await?;
         Ok(v1::CopyDiskResponse { transaction, plan })
     }
 
@@ -127,7 +127,7 @@ impl DiskApi {
             let disk = disk.id;
             Ok(Spec::CopyDisk { disk, snapshot, name, description, to, format, preallocated, collapse, template })
         };
-        let Begun { transaction, plan } = mutation.begin(self.core(), resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         let (kind, kind_reason) = chosen.unwrap_or_else(|| recorded_kind(transaction.as_ref()));
         Ok(v1::CloneDiskResponse { transaction, plan, kind: kind.into(), kind_reason })
     }
@@ -142,7 +142,7 @@ impl DiskApi {
         let mutation = Mutation::parse(request.header, hash)?;
         let resolve =
             |state: &_| Ok(Spec::ConvertDisk { disk: resolve::disk(state, &request.disk)?.id, format, preallocated });
-        let Begun { transaction, plan } = mutation.begin(self.core(), resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         Ok(v1::ConvertDiskResponse { transaction, plan })
     }
 
@@ -150,7 +150,7 @@ impl DiskApi {
         let hash = RequestHash::of("disk-flatten").text("disk", &request.disk);
         let mutation = Mutation::parse(request.header, hash)?;
         let resolve = |state: &_| Ok(Spec::FlattenDisk { disk: resolve::disk(state, &request.disk)?.id });
-        let Begun { transaction, plan } = mutation.begin(self.core(), resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         Ok(v1::FlattenDiskResponse { transaction, plan })
     }
 }

@@ -8,8 +8,8 @@ use super::validate::format_of;
 use super::validate::rounded;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
-use crate::request::mutation::Begun;
 use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use crate::services::volume::check;
@@ -41,7 +41,7 @@ impl DiskApi {
             let domain = resolve::domain(state, &request.domain)?.id;
             Ok(Spec::CreateDisk { name, domain, size, format, preallocated, description })
         };
-        let Begun { transaction, plan } = mutation.begin(self.core(), resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         Ok(v1::CreateDiskResponse { transaction, plan })
     }
 
@@ -63,7 +63,7 @@ impl DiskApi {
             let domain = resolve::domain(state, &request.domain)?.id;
             Ok(Spec::ImportDisk { name, domain, format, file_size, allocated_bytes })
         };
-        let Begun { transaction, plan } = mutation.begin(self.core(), resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         Ok(v1::ImportDiskResponse { transaction, plan })
     }
 
@@ -83,7 +83,7 @@ impl DiskApi {
             let snapshot = resolve::snapshot_if_any(state, disk, &request.snapshot)?;
             Ok(Spec::ExportChain { disk: disk.id, snapshot, collapse: request.collapse })
         };
-        let Begun { transaction, plan } = mutation.begin(self.core(), resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         Ok(v1::ExportDiskResponse { transaction, plan })
     }
 
@@ -94,14 +94,14 @@ impl DiskApi {
             let disk = resolve::disk(state, &request.disk)?.id;
             Ok(Spec::MoveDisk { disk, to: resolve::domain(state, &request.to_domain)?.id })
         };
-        let Begun { transaction, plan } = mutation.begin(self.core(), resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         Ok(v1::MoveDiskResponse { transaction, plan })
     }
 
     pub(super) async fn delete(&self, request: v1::DeleteDiskRequest) -> Result<v1::DeleteDiskResponse, Refusal> {
         let hash = RequestHash::of("disk-delete").text("disk", &request.disk);
         let resolve = |state: &State| Ok(resolve::disk(state, &request.disk)?.id);
-        let Begun { transaction, plan } = begin_deletion(self.core(), request.header, hash, resolve).await?;
+        let MutationResult { transaction, plan } = begin_deletion(self.core(), request.header, hash, resolve).await?;
         Ok(v1::DeleteDiskResponse { transaction, plan })
     }
 }
@@ -112,7 +112,7 @@ pub(in crate::services) async fn begin_deletion(
     header: Option<v1::MutationHeader>,
     hash: RequestHash,
     which: impl Fn(&State) -> Result<sdm_proto::ids::DiskId, Refusal>,
-) -> Result<Begun, Refusal> {
+) -> Result<MutationResult, Refusal> {
     let mutation = Mutation::parse(header, hash)?;
     let view = Call::begin(core).read().await?;
     if let Ok(disk) = which(&view.state)

@@ -3,8 +3,8 @@
 use super::api::DiskApi;
 use super::validate::description;
 use super::validate::rounded;
-use crate::request::mutation::Begun;
 use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use sdm_proto::reason::Reason;
@@ -21,7 +21,7 @@ impl DiskApi {
         let hash = RequestHash::of("disk-rename").text("disk", &request.disk).text("name", name.as_str());
         let mutation = Mutation::parse(request.header, hash)?;
         let resolve = |state: &_| Ok(Spec::RenameDisk { disk: resolve::disk(state, &request.disk)?.id, name });
-        let Begun { transaction, plan } = mutation.begin(self.core(), resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         Ok(v1::RenameDiskResponse { transaction, plan })
     }
 
@@ -30,7 +30,7 @@ impl DiskApi {
         let hash = RequestHash::of("disk-describe").text("disk", &request.disk).text("description", &description);
         let mutation = Mutation::parse(request.header, hash)?;
         let resolve = |state: &_| Ok(Spec::DescribeDisk { disk: resolve::disk(state, &request.disk)?.id, description });
-        let Begun { transaction, plan } = mutation.begin(self.core(), resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         Ok(v1::DescribeDiskResponse { transaction, plan })
     }
 
@@ -45,7 +45,7 @@ impl DiskApi {
             let disk = resolve::disk(state, &request.disk)?;
             Ok(Spec::ResizeDisk { disk: disk.id, size: wanted.size(virtual_size(state, disk))? })
         };
-        let Begun { transaction, plan } = mutation.begin(self.core(), resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         Ok(v1::ResizeDiskResponse { transaction, plan })
     }
 }

@@ -4,8 +4,8 @@ use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use crate::request::call::answer;
-use crate::request::mutation::Begun;
 use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::page::Page;
 use crate::request::resolve;
@@ -54,7 +54,7 @@ impl DomainApi {
             .number("local", u64::from(local));
         let mutation = Mutation::parse(request.header, hash)?;
         let begun = mutation.begin(&self.core, |_| Ok(Spec::CreateDomain { name, path, local })).await?;
-        let Begun { transaction, plan } = begun;
+        let MutationResult { transaction, plan } = begun;
         Ok(v1::CreateDomainResponse { transaction, plan })
     }
 
@@ -75,14 +75,14 @@ impl DomainApi {
             let domain = resolve::domain(state, &request.domain)?.id;
             Ok(Spec::Garbage(GarbageOrder::SetRetention { domain, retention_ms }))
         });
-        let Begun { transaction, plan } = begun.await?;
+        let MutationResult { transaction, plan } = begun.await?;
         Ok(v1::SetDomainResponse { transaction, plan })
     }
 
     async fn get(&self, request: v1::GetDomainRequest) -> Result<v1::GetDomainResponse, Refusal> {
         let view = Call::begin(&self.core).read().await?;
         let domain = resolve::domain(&view.state, &request.domain)?;
-        let domain = Some(present::domain(&view.state, domain, self.core.shown_clock_ms(&view.state)));
+        let domain = Some(present::domain(&view.state, domain, self.core.display_clock_ms(&view.state)));
         Ok(v1::GetDomainResponse { domain, revision: view.state.applied_index() })
     }
 
@@ -92,7 +92,7 @@ impl DomainApi {
         let state = &view.state;
         let rows = state.domains.from_key(&page.first_key()).map(|(id, row)| (*id, row));
         let (rows, next) = page.take(rows, state.applied_index());
-        let now_ms = self.core.shown_clock_ms(state);
+        let now_ms = self.core.display_clock_ms(state);
         let items = rows.into_iter().map(|row| present::domain(state, row, now_ms)).collect();
         Ok(v1::ListDomainsResponse { items, page: Some(next) })
     }
@@ -149,7 +149,7 @@ impl DomainService for DomainApi {
         let request = request.into_inner();
         let activate = |domain| DomainChange::Activate { domain };
         let begun = lifecycle::change(&self.core, request.header, "domain-activate", &request.domain, activate).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::ActivateDomainResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::ActivateDomainResponse { transaction, plan }))
     }
 
     async fn rename_domain(
@@ -157,7 +157,7 @@ impl DomainService for DomainApi {
         request: Request<v1::RenameDomainRequest>,
     ) -> Result<Response<v1::RenameDomainResponse>, Status> {
         let begun = lifecycle::rename(&self.core, request.into_inner()).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::RenameDomainResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::RenameDomainResponse { transaction, plan }))
     }
 
     async fn detach_domain(
@@ -167,7 +167,7 @@ impl DomainService for DomainApi {
         let request = request.into_inner();
         let detach = |domain| DomainChange::Detach { domain };
         let begun = lifecycle::change(&self.core, request.header, "domain-detach", &request.domain, detach).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::DetachDomainResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::DetachDomainResponse { transaction, plan }))
     }
 
     async fn delete_domain(
@@ -177,7 +177,7 @@ impl DomainService for DomainApi {
         let request = request.into_inner();
         let delete = |domain| DomainChange::Delete { domain };
         let begun = lifecycle::change(&self.core, request.header, "domain-delete", &request.domain, delete).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::DeleteDomainResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::DeleteDomainResponse { transaction, plan }))
     }
 
     async fn forget_domain(
@@ -185,7 +185,7 @@ impl DomainService for DomainApi {
         request: Request<v1::ForgetDomainRequest>,
     ) -> Result<Response<v1::ForgetDomainResponse>, Status> {
         let begun = lifecycle::forget(&self.core, request.into_inner()).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::ForgetDomainResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::ForgetDomainResponse { transaction, plan }))
     }
 
     async fn attach_domain(
@@ -193,7 +193,7 @@ impl DomainService for DomainApi {
         request: Request<v1::AttachDomainRequest>,
     ) -> Result<Response<v1::AttachDomainResponse>, Status> {
         let begun = lifecycle::attach(&self.core, request.into_inner()).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::AttachDomainResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::AttachDomainResponse { transaction, plan }))
     }
 
     type CheckDomainStream = ReceiverStream<Result<v1::CheckDomainResponse, Status>>;

@@ -2,11 +2,11 @@
 //! stored in the detached domain; the state then decides whether it can be imported.
 
 use crate::consensus::core::Core;
-use crate::gateway::bar_differing_disks;
+use crate::gateway::mark_changed_disks_illegal;
 use crate::present;
 use crate::request::call::Call;
-use crate::request::mutation::Begun;
 use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use crate::request::worker_call;
@@ -37,7 +37,7 @@ pub(crate) async fn change(
     kind: &str,
     domain: &str,
     change: impl FnOnce(DomainId) -> DomainChange,
-) -> Result<Begun, Refusal> {
+) -> Result<MutationResult, Refusal> {
     let mutation = Mutation::parse(header, RequestHash::of(kind).text("domain", domain))?;
     let resolve = |state: &State| Ok(Spec::Domain(change(resolve::domain(state, domain)?.id)));
     mutation.begin(core, resolve).await
@@ -54,7 +54,7 @@ pub(crate) async fn maintain(
     let state = &view.state;
     let still_running =
         resolve::domain(state, &request.domain).map(|row| running_in(state, row.id)).unwrap_or_default();
-    let Begun { transaction, plan } = begun;
+    let MutationResult { transaction, plan } = begun;
     Ok(v1::MaintainDomainResponse { transaction, plan, still_running })
 }
 
@@ -74,7 +74,7 @@ fn running_in(state: &State, domain: DomainId) -> Vec<v1::Blocker> {
     locks.chain(attached).collect()
 }
 
-pub(crate) async fn rename(core: &Core, request: v1::RenameDomainRequest) -> Result<Begun, Refusal> {
+pub(crate) async fn rename(core: &Core, request: v1::RenameDomainRequest) -> Result<MutationResult, Refusal> {
     let name = resolve::new_name(&request.new_name)?;
     let hash = RequestHash::of("domain-rename").text("domain", &request.domain).text("name", name.as_str());
     let mutation = Mutation::parse(request.header, hash)?;
@@ -86,7 +86,7 @@ pub(crate) async fn rename(core: &Core, request: v1::RenameDomainRequest) -> Res
 }
 
 /// Removes a domain whose storage is lost from the catalog.
-pub(crate) async fn forget(core: &Core, request: v1::ForgetDomainRequest) -> Result<Begun, Refusal> {
+pub(crate) async fn forget(core: &Core, request: v1::ForgetDomainRequest) -> Result<MutationResult, Refusal> {
     let reason = request.header.as_ref().map(|header| header.reason.as_str()).unwrap_or_default();
     if reason.is_empty() {
         let message = "a reason is required to forget a domain, to record why its disks are gone";
@@ -109,7 +109,7 @@ pub(crate) async fn forget(core: &Core, request: v1::ForgetDomainRequest) -> Res
 }
 
 /// Attaches a detached domain.
-pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Result<Begun, Refusal> {
+pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Result<MutationResult, Refusal> {
     check_path(&request.path)?;
     let id: DomainId = request.domain_id.parse().map_err(|_| {
         let shown: String = request.domain_id.chars().take(64).collect();
@@ -221,7 +221,8 @@ async fn read_catalog(
             Ok(page) => {
                 let blake3 = blake3::hash(page.catalog.as_bytes()).to_hex().to_string();
                 let mut catalog = parse_catalog(state, id, &page)?;
-                let warnings = bar_differing_disks(&mut catalog.contents, &page.catalog_findings, state.meta.clock_ms);
+                let warnings =
+                    mark_changed_disks_illegal(&mut catalog.contents, &page.catalog_findings, state.meta.clock_ms);
                 return Ok(FoundCatalog { catalog, blake3, warnings });
             }
             // Every worker that sees the domain would say the same, and one that does not see it would hide this.

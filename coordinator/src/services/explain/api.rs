@@ -34,7 +34,7 @@ impl ExplainApi {
     async fn handle(&self, request: v1::ExplainRequest) -> Result<v1::ExplainResponse, Refusal> {
         let view = Call::begin(&self.core).read().await?;
         let state = &view.state;
-        let clock_ms = self.core.shown_clock_ms(state);
+        let clock_ms = self.core.display_clock_ms(state);
         let mut found = lookup::find(state, request.object.trim())?;
         let one = if found.len() == 1 { found.pop() } else { None };
         let candidates = found.iter().map(|object| lookup::candidate(state, object)).collect();

@@ -3,8 +3,8 @@
 
 use crate::consensus::core::Core;
 use crate::present;
-use crate::request::mutation::Begun;
 use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use sdm_proto::ids::DomainId;
@@ -91,7 +91,7 @@ pub(crate) fn domain_of(state: &State, text: &str) -> Result<Option<DomainId>, R
     if text.is_empty() { Ok(None) } else { resolve::domain(state, text).map(|domain| Some(domain.id)) }
 }
 
-pub(crate) async fn restore(core: &Core, request: v1::RestoreTrashRequest) -> Result<Begun, Refusal> {
+pub(crate) async fn restore(core: &Core, request: v1::RestoreTrashRequest) -> Result<MutationResult, Refusal> {
     let name = Some(request.name.as_str()).filter(|name| !name.is_empty()).map(resolve::new_name).transpose()?;
     let hash = RequestHash::of("trash-restore").text("id", &request.id).text("name", &request.name);
     let mutation = Mutation::parse(request.header, hash)?;
@@ -103,7 +103,7 @@ pub(crate) async fn restore(core: &Core, request: v1::RestoreTrashRequest) -> Re
 }
 
 /// Also returns whether more trash remains after a request with `all`.
-pub(crate) async fn purge(core: &Core, request: v1::PurgeTrashRequest) -> Result<(Begun, bool), Refusal> {
+pub(crate) async fn purge(core: &Core, request: v1::PurgeTrashRequest) -> Result<(MutationResult, bool), Refusal> {
     if request.all != request.ids.is_empty() {
         let refusal = Refusal::new(Class::Invalid, Reason::WhatToPurge, "specify either ids or --all, but not both");
         return Err(refusal.hint("sdm gc trash purge ID, or --all"));
@@ -144,7 +144,7 @@ fn all_trash(state: &State, domain: Option<DomainId>) -> Vec<Token> {
     waits.map(|row| row.id).take(NAMED_MAX + 1).collect()
 }
 
-pub(crate) async fn hold(core: &Core, request: v1::HoldGarbageRequest) -> Result<Begun, Refusal> {
+pub(crate) async fn hold(core: &Core, request: v1::HoldGarbageRequest) -> Result<MutationResult, Refusal> {
     let garbage = garbage_id(&request.id)?;
     let reason = request.header.as_ref().map(|header| header.reason.clone()).unwrap_or_default();
     let hash = RequestHash::of("gc-hold").text("id", &request.id).text("reason", &reason);
@@ -152,7 +152,7 @@ pub(crate) async fn hold(core: &Core, request: v1::HoldGarbageRequest) -> Result
     mutation.begin(core, |_| Ok(Spec::Garbage(GarbageOrder::Hold { garbage, reason }))).await
 }
 
-pub(crate) async fn unhold(core: &Core, request: v1::UnholdGarbageRequest) -> Result<Begun, Refusal> {
+pub(crate) async fn unhold(core: &Core, request: v1::UnholdGarbageRequest) -> Result<MutationResult, Refusal> {
     let garbage = garbage_id(&request.id)?;
     let mutation = Mutation::parse(request.header, RequestHash::of("gc-unhold").text("id", &request.id))?;
     mutation.begin(core, |_| Ok(Spec::Garbage(GarbageOrder::Unhold { garbage }))).await
@@ -173,7 +173,7 @@ pub(crate) async fn plan(
         let domain = domain_of(state, &request.domain)?;
         Ok(Spec::Garbage(GarbageOrder::PlanCollection { domain, kind, trash }))
     });
-    let Begun { transaction, plan } = begun.await?;
+    let MutationResult { transaction, plan } = begun.await?;
     let view = core.view();
     let id = transaction.as_ref().map(|txn| txn.id.clone()).unwrap_or_default();
     let made = view.state.gc_plans.values().find(|plan| plan.txn.to_string() == id);
@@ -181,7 +181,7 @@ pub(crate) async fn plan(
     Ok(v1::PlanCollectionResponse { transaction, plan, collection })
 }
 
-pub(crate) async fn apply(core: &Core, request: v1::ApplyCollectionPlanRequest) -> Result<Begun, Refusal> {
+pub(crate) async fn apply(core: &Core, request: v1::ApplyCollectionPlanRequest) -> Result<MutationResult, Refusal> {
     let (plan, skip_changed) = (request.id, request.skip_changed);
     let hash = RequestHash::of("gc-apply").number("id", plan).number("skip-changed", u64::from(skip_changed));
     let mutation = Mutation::parse(request.header, hash)?;

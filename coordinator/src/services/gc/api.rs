@@ -4,7 +4,7 @@ use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use crate::request::call::answer;
-use crate::request::mutation::Begun;
+use crate::request::mutation::MutationResult;
 use crate::request::page::Page;
 use crate::services::gc::admin;
 use crate::services::gc::audit::Audit;
@@ -146,7 +146,7 @@ impl GcService for GcApi {
         request: Request<v1::RestoreTrashRequest>,
     ) -> Result<Response<v1::RestoreTrashResponse>, Status> {
         let begun = admin::restore(&self.core, request.into_inner()).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::RestoreTrashResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::RestoreTrashResponse { transaction, plan }))
     }
 
     async fn purge_trash(
@@ -154,7 +154,11 @@ impl GcService for GcApi {
         request: Request<v1::PurgeTrashRequest>,
     ) -> Result<Response<v1::PurgeTrashResponse>, Status> {
         let begun = admin::purge(&self.core, request.into_inner()).await;
-        answer(begun.map(|(Begun { transaction, plan }, more)| v1::PurgeTrashResponse { transaction, plan, more }))
+        answer(begun.map(|(MutationResult { transaction, plan }, more)| v1::PurgeTrashResponse {
+            transaction,
+            plan,
+            more,
+        }))
     }
 
     async fn hold_garbage(
@@ -162,7 +166,7 @@ impl GcService for GcApi {
         request: Request<v1::HoldGarbageRequest>,
     ) -> Result<Response<v1::HoldGarbageResponse>, Status> {
         let begun = admin::hold(&self.core, request.into_inner()).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::HoldGarbageResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::HoldGarbageResponse { transaction, plan }))
     }
 
     async fn unhold_garbage(
@@ -170,7 +174,7 @@ impl GcService for GcApi {
         request: Request<v1::UnholdGarbageRequest>,
     ) -> Result<Response<v1::UnholdGarbageResponse>, Status> {
         let begun = admin::unhold(&self.core, request.into_inner()).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::UnholdGarbageResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::UnholdGarbageResponse { transaction, plan }))
     }
 
     async fn plan_collection(
@@ -192,7 +196,7 @@ impl GcService for GcApi {
         request: Request<v1::ApplyCollectionPlanRequest>,
     ) -> Result<Response<v1::ApplyCollectionPlanResponse>, Status> {
         let begun = admin::apply(&self.core, request.into_inner()).await;
-        answer(begun.map(|Begun { transaction, plan }| v1::ApplyCollectionPlanResponse { transaction, plan }))
+        answer(begun.map(|MutationResult { transaction, plan }| v1::ApplyCollectionPlanResponse { transaction, plan }))
     }
 
     type AuditDomainStream = ReceiverStream<Result<v1::AuditDomainResponse, Status>>;

@@ -19,7 +19,7 @@ use sdm_state::tables::locks::Owner;
 const BY_BYTES_MAX: usize = 256;
 
 fn shown(core: &Core, state: &State, lock: &LockSet) -> v1::Lock {
-    present::lock(state, lock, core.shown_clock_ms(state))
+    present::lock(state, lock, core.display_clock_ms(state))
 }
 
 /// Describes what releasing or breaking the lock would do.

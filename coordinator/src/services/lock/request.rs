@@ -119,11 +119,11 @@ pub(super) fn wait_ms(wait_ms: u64) -> Result<u64, Refusal> {
 }
 
 pub(super) fn why(text: String) -> Result<String, Refusal> {
-    line("reason", text, WHY_BYTES_MAX)
+    line("reason", text, WHY_BYTES_MAX, Reason::ReasonTooLong, Reason::BadReason)
 }
 
 pub(super) fn label(text: String) -> Result<String, Refusal> {
-    line("label", text, LABEL_BYTES_MAX)
+    line("label", text, LABEL_BYTES_MAX, Reason::LabelTooLong, Reason::BadLabel)
 }
 
 /// Validates the nonce that makes opening a session idempotent. The prefix keeps it distinct from a worker's nonce.
@@ -135,16 +135,14 @@ pub(super) fn nonce(text: &str) -> Result<String, Refusal> {
     Err(Refusal::new(Class::Invalid, Reason::BadNonce, message).hint("generate a random nonce for each session"))
 }
 
-fn line(field: &str, text: String, most: usize) -> Result<String, Refusal> {
+fn line(field: &str, text: String, most: usize, too_long: Reason, invalid: Reason) -> Result<String, Refusal> {
     if text.len() > most {
-        let reason = format!("{}_TOO_LONG", field.to_ascii_uppercase());
         let message = format!("the {field} is too long: {} bytes, and the limit is {most}", text.len());
-        return Err(Refusal::new(Class::Invalid, &reason, message).hint(format!("shorten the {field}")));
+        return Err(Refusal::new(Class::Invalid, too_long, message).hint(format!("shorten the {field}")));
     }
     if text.chars().any(char::is_control) {
-        let reason = format!("BAD_{}", field.to_ascii_uppercase());
         let message = format!("the {field} contains a line break or another control character");
-        return Err(Refusal::new(Class::Invalid, &reason, message).hint(format!("give the {field} as one line")));
+        return Err(Refusal::new(Class::Invalid, invalid, message).hint(format!("give the {field} as one line")));
     }
     Ok(text)
 }

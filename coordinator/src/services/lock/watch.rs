@@ -63,7 +63,7 @@ impl LockWatch {
         }
         let view = self.core.view();
         let state = &view.state;
-        let lock = state.locks.get(&self.id).map(|row| present::lock(state, row, self.core.shown_clock_ms(state)));
+        let lock = state.locks.get(&self.id).map(|row| present::lock(state, row, self.core.display_clock_ms(state)));
         self.ended = lock.is_none();
         Some(Ok(v1::WatchLockResponse { lock, revision: state.applied_index() }))
     }

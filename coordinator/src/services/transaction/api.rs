@@ -4,7 +4,7 @@ use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use crate::request::call::answer;
-use crate::request::mutation::Begun;
+use crate::request::mutation::MutationResult;
 use crate::request::page::Page;
 use crate::request::progress::ProgressReader;
 use crate::request::resolve;
@@ -47,7 +47,7 @@ impl TransactionApi {
         Ok(v1::GetTransactionResponse {
             transaction: Some(present::transaction(state, txn)),
             revision: state.applied_index(),
-            clock_ms: self.core.shown_clock_ms(state),
+            clock_ms: self.core.display_clock_ms(state),
         })
     }
 
@@ -57,7 +57,7 @@ impl TransactionApi {
             asked.page_size = asked.page_size.clamp(1, HISTORY_PAGE_SIZE_MAX);
         }
         let page = Page::<u64>::parse("transactions", Some(&asked))?;
-        resolve::begins_a_kind("transaction", &request.kind, &Spec::KINDS)?;
+        resolve::check_kind_prefix("transaction", &request.kind, &Spec::KINDS)?;
         let view = Call::begin(&self.core).read().await?;
         let state = &view.state;
         let rows = state
@@ -67,7 +67,7 @@ impl TransactionApi {
         let (rows, next) = page.take(rows, state.applied_index());
         let show = if request.with_history { present::transaction } else { present::without_history };
         let items = rows.into_iter().map(|txn| show(state, txn)).collect();
-        Ok(v1::ListTransactionsResponse { items, page: Some(next), clock_ms: self.core.shown_clock_ms(state) })
+        Ok(v1::ListTransactionsResponse { items, page: Some(next), clock_ms: self.core.display_clock_ms(state) })
     }
 
     async fn watch(&self, request: v1::WatchTransactionRequest) -> Result<TransactionWatch, Refusal> {
@@ -210,7 +210,7 @@ impl TransactionService for TransactionApi {
         request: Request<v1::BeginNoopRequest>,
     ) -> Result<Response<v1::BeginNoopResponse>, Status> {
         let begun = noop::begin(&self.core, request.into_inner()).await;
-        let answer = begun.map(|Begun { transaction, plan }| v1::BeginNoopResponse { transaction, plan });
+        let answer = begun.map(|MutationResult { transaction, plan }| v1::BeginNoopResponse { transaction, plan });
         answer.map(Response::new).map_err(|refusal| to_status(&refusal))
     }
 

@@ -2,8 +2,8 @@
 
 use crate::consensus::core::Core;
 use crate::present;
-use crate::request::mutation::Begun;
 use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use sdm_proto::names::is_lock_name;
@@ -21,7 +21,7 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The prefix of the names that a noop may lock.
 const PREFIX: &str = "bench/";
 
-pub(crate) async fn begin(core: &Core, asked: v1::BeginNoopRequest) -> Result<Begun, Refusal> {
+pub(crate) async fn begin(core: &Core, asked: v1::BeginNoopRequest) -> Result<MutationResult, Refusal> {
     let resource = name(&asked.resource)?;
     let hash = RequestHash::of("noop").text("resource", &resource);
     let mutation = Mutation::parse(asked.header, hash)?;
@@ -45,7 +45,7 @@ pub(crate) async fn begin(core: &Core, asked: v1::BeginNoopRequest) -> Result<Be
     }
     let view = core.view();
     let txn = view.state.txns.get(&id).ok_or_else(|| resolve::unknown_txn(&view.state, id))?;
-    Ok(Begun { transaction: Some(present::transaction(&view.state, txn)), plan: None })
+    Ok(MutationResult { transaction: Some(present::transaction(&view.state, txn)), plan: None })
 }
 
 fn name(resource: &str) -> Result<String, Refusal> {

@@ -6,8 +6,8 @@
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::progress::ProgressQuery;
 use crate::request::progress::ProgressReader;
-use crate::request::progress::Question;
 use crate::request::resolve;
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
@@ -158,7 +158,7 @@ impl TransactionWatch {
 
     fn poll_progress(&mut self, state: &State, txn: &Txn) {
         let attempt = present::current_work(state, txn).and_then(|work| work.attempt.as_ref());
-        let questions = Question::about(state, attempt.into_iter());
+        let questions = ProgressQuery::about(state, attempt.into_iter());
         let Some(token) = attempt.map(|attempt| attempt.token.to_string()).filter(|_| !questions.is_empty()) else {
             self.ask_at = Instant::now() + PROGRESS_EVERY;
             return;

@@ -5,8 +5,8 @@ use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use crate::request::call::answer;
-use crate::request::mutation::Begun;
 use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use crate::services::volume::check;
@@ -66,7 +66,7 @@ impl VolumeApi {
                 None => checked?,
             }
         }
-        let Begun { transaction, plan } = mutation.begin(&self.core, resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(&self.core, resolve).await?;
         Ok(v1::SetVolumeLegalityResponse { transaction, plan })
     }
 
@@ -78,7 +78,7 @@ impl VolumeApi {
             let volume = resolve::volume(state, &request.volume)?;
             Ok(Spec::AcceptVolume { disk: owner(state, volume)?, volume: volume.id })
         };
-        let Begun { transaction, plan } = mutation.begin(&self.core, resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(&self.core, resolve).await?;
         Ok(v1::AcceptVolumeResponse { transaction, plan })
     }
 
@@ -86,7 +86,7 @@ impl VolumeApi {
         let hash = RequestHash::of("projection-repair").text("disk", &request.disk);
         let mutation = Mutation::parse(request.header, hash)?;
         let resolve = |state: &_| Ok(Spec::RepairProjection { disk: resolve::disk(state, &request.disk)?.id });
-        let Begun { transaction, plan } = mutation.begin(&self.core, resolve).await?;
+        let MutationResult { transaction, plan } = mutation.begin(&self.core, resolve).await?;
         Ok(v1::RepairProjectionResponse { transaction, plan })
     }
 }

@@ -1,6 +1,6 @@
 //! `sdm backup verify` and `sdm backup restore`, which need only the backup file and no cluster.
 
-use crate::commands::common::data_dir::folder_class;
+use crate::commands::common::data_dir::data_dir_error_class;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -251,9 +251,9 @@ fn not_restored(error: &RestoreError) -> Failure {
             "pass a new or empty directory; an existing data directory is never overwritten",
         ),
         RestoreError::List { .. } | RestoreError::Folder(_) => {
-            (folder_class(error), Reason::FolderUnusable, "check the path")
+            (data_dir_error_class(error), Reason::FolderUnusable, "check the path")
         }
-        RestoreError::Seed(_) => (folder_class(error), Reason::NotRestored, "remove the directory and retry"),
+        RestoreError::Seed(_) => (data_dir_error_class(error), Reason::NotRestored, "remove the directory and retry"),
     };
     Refusal::new(class, reason, error.to_string()).hint(hint).into()
 }

@@ -1,7 +1,7 @@
 //! `sdm bench fill`: creates the data directory of a single-member cluster with a synthetic catalog, to measure the
 //! cost of its size. It works offline.
 
-use crate::commands::common::data_dir::folder_class;
+use crate::commands::common::data_dir::data_dir_error_class;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -17,8 +17,8 @@ use sdm_proto::refusal::Refusal;
 use sdm_raft_store::Identity;
 use sdm_raft_store::MemberDisk;
 use sdm_raft_store::SeedError;
-use sdm_raft_store::disk::OpenFolderError;
-use sdm_raft_store::seed_folder;
+use sdm_raft_store::disk::OpenDataDirError;
+use sdm_raft_store::seed_data_dir;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::fill::Fill;
@@ -102,7 +102,7 @@ impl FillBench {
         context.attachment.set(Begun::Folder(self.data_dir.display().to_string()));
         let snapshot_bytes = tokio::select! {
             seeded = self.seed(found.clone(), &listen) => seeded?,
-            unwanted = context.unwanted() => return Err(unwanted),
+            cancelled = context.cancelled() => return Err(cancelled),
         };
         context.printer.print(&Filled {
             name: found.member.name.to_string(),
@@ -156,7 +156,7 @@ impl FillBench {
             Refusal::new(Class::Invalid, Reason::BadFill, error.to_string())
                 .hint("use at least as many volumes as disks and at least one domain, within the cluster's limits")
         })?;
-        let seeded = seed_folder(&disk, &identity, listen, state).await.map_err(seed_refusal)?;
+        let seeded = seed_data_dir(&disk, &identity, listen, state).await.map_err(seed_refusal)?;
         drop(disk);
         // The member can start only after the directory lock is released.
         if tokio::time::timeout(CLOSE_TIME, closed.wait()).await.is_err() {
@@ -170,16 +170,16 @@ fn random_uuid() -> Uuid {
     uuid::Builder::from_random_bytes(rand::random()).into_uuid()
 }
 
-fn folder_refusal(error: OpenFolderError) -> Refusal {
+fn folder_refusal(error: OpenDataDirError) -> Refusal {
     let reason = match error {
-        OpenFolderError::InUse { .. } => Reason::FolderInUse,
-        OpenFolderError::Foreign { .. } => Reason::FolderNotEmpty,
+        OpenDataDirError::InUse { .. } => Reason::FolderInUse,
+        OpenDataDirError::Foreign { .. } => Reason::FolderNotEmpty,
         _ => Reason::FolderUnusable,
     };
-    Refusal::new(folder_class(&error), reason, error.to_string())
+    Refusal::new(data_dir_error_class(&error), reason, error.to_string())
 }
 
 fn seed_refusal(error: SeedError) -> Refusal {
     let reason = if matches!(error, SeedError::NotEmpty(_)) { Reason::FolderNotEmpty } else { Reason::FolderUnusable };
-    Refusal::new(folder_class(&error), reason, error.to_string())
+    Refusal::new(data_dir_error_class(&error), reason, error.to_string())
 }

@@ -62,10 +62,10 @@ pub fn clusters(context: &Context, clients: u32, connections: Option<u32>) -> Re
     Ok(apart.iter().cycle().zip(numbers).map(|(cluster, number)| cluster.starting_at(number)).collect())
 }
 
-/// Runs the clients until the time is up or `unwanted` completes. An operation that finishes after that is not counted;
+/// Runs the clients until the time is up or `cancelled` completes. An operation that finishes after that is not counted;
 /// one that does not finish soon counts as an error.
-pub async fn run<C: Client>(clients: Vec<C>, seconds: u64, unwanted: impl Future<Output = Failure>) -> Finished {
-    run_within(clients, seconds, unwanted, UNFINISHED_AFTER).await
+pub async fn run<C: Client>(clients: Vec<C>, seconds: u64, cancelled: impl Future<Output = Failure>) -> Finished {
+    run_within(clients, seconds, cancelled, UNFINISHED_AFTER).await
 }
 
 /// When operations that are under way are given up, once the load is stopped.
@@ -80,7 +80,7 @@ struct GiveUp {
 async fn run_within<C: Client>(
     clients: Vec<C>,
     seconds: u64,
-    unwanted: impl Future<Output = Failure>,
+    cancelled: impl Future<Output = Failure>,
     grace: Duration,
 ) -> Finished {
     let begun = Instant::now();
@@ -93,7 +93,7 @@ async fn run_within<C: Client>(
     }
     let cut = tokio::select! {
         () = tokio::time::sleep(Duration::from_secs(seconds)) => None,
-        failure = unwanted => Some(failure),
+        failure = cancelled => Some(failure),
     };
     let time = begun.elapsed();
     // `--timeout` says when the command ends, and the clients' sessions are still to be closed.

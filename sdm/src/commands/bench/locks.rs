@@ -53,11 +53,11 @@ impl LocksBench {
             .try_collect::<Vec<LockClient>>();
         let opened = tokio::select! {
             opened = opening => opened,
-            failure = context.unwanted() => Err(failure),
+            failure = context.cancelled() => Err(failure),
         };
         let renewing = tokio::spawn(keep_alive(context.cluster.starting_at(0), leases.clone()));
         let finished = match opened {
-            Ok(clients) => Ok(load::run(clients, self.load.seconds, context.unwanted()).await),
+            Ok(clients) => Ok(load::run(clients, self.load.seconds, context.cancelled()).await),
             Err(failure) => Err(failure),
         };
         renewing.abort();

@@ -33,7 +33,7 @@ impl TxnsBench {
             resource: format!("user/bench/{run:016x}/{number}"),
         };
         let finished =
-            load::run((0..self.load.clients).map(client).collect(), self.load.seconds, context.unwanted()).await;
+            load::run((0..self.load.clients).map(client).collect(), self.load.seconds, context.cancelled()).await;
         load::end(context, &finished)
     }
 }

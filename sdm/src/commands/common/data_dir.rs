@@ -6,7 +6,7 @@ use std::io;
 
 /// Returns the class of an error about a data directory.
 #[must_use]
-pub fn folder_class(error: &(dyn Error + 'static)) -> Class {
+pub fn data_dir_error_class(error: &(dyn Error + 'static)) -> Class {
     if is_denied(error) { Class::Denied } else { Class::Precondition }
 }
 
@@ -36,7 +36,7 @@ mod tests {
 
     #[test]
     fn permission_is_told_from_everything_else_at_any_depth() {
-        let class = |kind: io::ErrorKind| folder_class(&Wrapped { source: kind.into() });
+        let class = |kind: io::ErrorKind| data_dir_error_class(&Wrapped { source: kind.into() });
         assert_eq!(class(io::ErrorKind::PermissionDenied), Class::Denied);
         assert_eq!(class(io::ErrorKind::NotADirectory), Class::Precondition);
         assert_eq!(class(io::ErrorKind::ReadOnlyFilesystem), Class::Precondition);

@@ -105,15 +105,15 @@ impl AcquireLock {
             self.resources.iter().map(|text| wanted_of(text, self.mode)).collect::<Result<_, _>>()?;
         let context = global.context(shutdown)?.within(timeout);
         global.warn_of_secret(&context.printer);
-        let mut unwanted = std::pin::pin!(context.shutdown.clone().requested());
+        let mut cancelled = std::pin::pin!(context.shutdown.clone().requested());
         let mut expired = std::pin::pin!(context.expired());
         let opening = LockSession::open(&context.cluster, ttl.unwrap_or(SESSION_TTL), Arc::new(BootClock));
         let mut session = tokio::select! {
             session = opening => session?,
-            () = &mut unwanted => return Err(gave_up("interrupted", ExitCode::Interrupted)),
+            () = &mut cancelled => return Err(gave_up("interrupted", ExitCode::Interrupted)),
             (after, why) = &mut expired => return Err(gave_up_in_time(after, why)),
         };
-        let outcome = self.hold(&context, &mut session, wanted, wait.unwrap_or_default(), unwanted, expired).await;
+        let outcome = self.hold(&context, &mut session, wanted, wait.unwrap_or_default(), cancelled, expired).await;
         close(&context, &session).await;
         outcome
     }
@@ -125,7 +125,7 @@ impl AcquireLock {
         session: &mut LockSession,
         wanted: Vec<v1::LockedResource>,
         wait: Duration,
-        mut unwanted: impl Future<Output = ()> + Unpin,
+        mut cancelled: impl Future<Output = ()> + Unpin,
         mut expired: impl Future<Output = (Duration, Option<Refusal>)> + Unpin,
     ) -> Result<ExitCode, Failure> {
         let mut lost = std::pin::pin!(session.lost());
@@ -134,7 +134,7 @@ impl AcquireLock {
         let granted = tokio::select! {
             granted = session.acquire(wanted, wait, why) => granted?,
             why = &mut lost => return Err(lost_before(why)),
-            () = &mut unwanted => return Err(gave_up("interrupted", ExitCode::Interrupted)),
+            () = &mut cancelled => return Err(gave_up("interrupted", ExitCode::Interrupted)),
             (after, why) = &mut expired => return Err(gave_up_in_time(after, why)),
         };
         tracing::info!(session = session.id(), lock = granted.lock_id, token = granted.token, "the lock is held");
@@ -150,7 +150,7 @@ impl AcquireLock {
             biased;
             why = &mut lost => StopReason::Lost(why),
             status = command.ended() => return status.map(exit_code),
-            () = &mut unwanted => StopReason::Signalled,
+            () = &mut cancelled => StopReason::Signalled,
             (after, _) = &mut expired => StopReason::TimedOut(after),
         };
         // The lease is still renewed while the command shuts down.

@@ -3,7 +3,7 @@
 
 pub(crate) mod admin;
 
-use super::common::data_dir::folder_class;
+use super::common::data_dir::data_dir_error_class;
 use super::common::listening::Listening;
 use super::worker::admin::ChangeWorker;
 use super::worker::admin::ConfirmDown;
@@ -158,7 +158,7 @@ fn failure_of(error: WorkerError) -> Failure {
     match error {
         WorkerError::Refused(refusal) => refusal.into(),
         WorkerError::Config(_) => Failure::new(Class::Invalid, Reason::BadConfiguration, message),
-        WorkerError::Folder(error) => Failure::new(folder_class(&error), Reason::FolderUnusable, message),
+        WorkerError::DataDir(error) => Failure::new(data_dir_error_class(&error), Reason::FolderUnusable, message),
         WorkerError::Listen { .. } => Refusal::new(Class::Precondition, Reason::CannotListen, message)
             .hint("check that no other process uses the port and that the address belongs to this host")
             .into(),

@@ -1,8 +1,8 @@
 //! The protobuf API and the reason codes of the release still exist.
 
 use super::fixture::FIXTURES;
-use crate::host::run;
 use prost_reflect::DescriptorPool;
+use sdm_proto::reason::Reason;
 use std::collections::BTreeSet;
 
 /// Describes each RPC, message, field and enum value of a descriptor set in one line.
@@ -39,16 +39,9 @@ fn every_rpc_message_field_and_enum_value_still_exists() {
     assert!(!recorded.is_empty() && missing.is_empty(), "removed or changed: {missing:#?}");
 }
 
-/// Reason codes are string literals and have no registry, so this test searches the sources.
 #[test]
-fn every_reason_code_still_occurs_in_the_sources() {
-    let directories = ["proto", "raft-store", "raft-store/state", "coordinator", "storage-worker", "sdm"]
-        .map(|name| format!("{}/../{name}/src", env!("CARGO_MANIFEST_DIR")));
-    let mut arguments = vec!["-rhoE", "--include=*.rs", "\"[A-Z0-9_]+\""];
-    arguments.extend(directories.iter().map(String::as_str));
-    let literals = run("grep", &arguments);
-    let current: BTreeSet<_> = literals.lines().map(|literal| literal.trim_matches('"')).collect();
+fn every_reason_code_still_exists() {
     let recorded = std::fs::read_to_string(format!("{FIXTURES}/reason_codes.txt")).expect("the fixture exists");
-    let missing: Vec<_> = recorded.lines().filter(|code| !current.contains(code)).collect();
+    let missing: Vec<_> = recorded.lines().filter(|code| code.parse::<Reason>().is_err()).collect();
     assert!(!recorded.is_empty() && missing.is_empty(), "removed or renamed: {missing:?}");
 }

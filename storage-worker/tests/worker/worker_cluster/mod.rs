@@ -23,7 +23,7 @@ use sdm_proto::wire::internal::v1::worker_message;
 use sdm_proto::wire::v1::transfer_service_client::TransferServiceClient;
 use sdm_storage_worker::WorkerConfig;
 use sdm_storage_worker::WorkerError;
-use sdm_storage_worker::data_dir::SimulatedFolder;
+use sdm_storage_worker::data_dir::SimulatedDataDir;
 use sdm_storage_worker::process::IoProcesses;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -325,10 +325,10 @@ pub struct Setup {
 impl Setup {
     /// Starts a worker on a host of its own name.
     pub fn worker(&self, name: &str, reach: &[&Path]) -> Worker {
-        self.worker_in(name, reach, &SimulatedFolder::new(name))
+        self.worker_in(name, reach, &SimulatedDataDir::new(name))
     }
 
-    pub fn worker_in(&self, name: &str, reach: &[&Path], directory: &SimulatedFolder) -> Worker {
+    pub fn worker_in(&self, name: &str, reach: &[&Path], directory: &SimulatedDataDir) -> Worker {
         let address = format!("{name}:7000");
         let config = WorkerConfig {
             name: name.to_owned(),
@@ -346,7 +346,7 @@ impl Setup {
         };
         let stop = CancellationToken::new();
         let directory = directory.open().unwrap();
-        let task = tokio::spawn(sdm_storage_worker::run_in_folder(config, directory, stop.clone().cancelled_owned()));
+        let task = tokio::spawn(sdm_storage_worker::run_in_data_dir(config, directory, stop.clone().cancelled_owned()));
         Worker { name: name.to_owned(), address, stop, task }
     }
 }

@@ -92,7 +92,7 @@ impl DisksBench {
             made: made.clone(),
         };
         let clients: Vec<DiskClient> = (0..).zip(clusters).map(client).collect();
-        let finished = load::run(clients, self.load.seconds, context.unwanted()).await;
+        let finished = load::run(clients, self.load.seconds, context.cancelled()).await;
         let removed = Removal::new(context, &domains, made).run().await;
         let report = DisksReport { load: &finished.report, removed: &removed };
         let code = load::end_with(context, &finished, &report)?;
