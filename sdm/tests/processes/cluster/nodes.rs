@@ -18,6 +18,9 @@ use std::process::Command;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering;
 
+/// What a worker of ad40abb logs when it has connected to a member.
+const RELEASED_WELCOME: &str = ": welcomed ";
+
 /// The port of every process. Each has an address of its own, so a process that is started again
 /// never finds its port taken by somebody's outgoing connection.
 const PORT: u16 = 7400;
@@ -369,7 +372,7 @@ impl Cluster {
             .get(node.said_before..)
             .unwrap_or_default()
             .lines()
-            .filter(|line| line.contains(": connected to a member "));
+            .filter(|line| line.contains(": connected to a member ") || line.contains(RELEASED_WELCOME));
         let session = welcomes
             .next_back()
             .and_then(|line| line.split_once("session=\""))
