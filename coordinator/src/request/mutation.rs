@@ -243,6 +243,9 @@ const NEW_ID: &str = "retry with a new request id (sdm request-id)";
 
 /// Extends the hint of a recorded refusal, which every retry with the same request id gets again.
 fn as_recorded(refusal: &Refusal) -> Refusal {
+    if refusal.hint.as_str().contains("new request id") {
+        return refusal.clone();
+    }
     let again = "this is the recorded result for this request id (get a new request id with `sdm request-id`)";
     let hint = if refusal.hint.is_empty() { again.to_owned() } else { format!("{}; {again}", refusal.hint) };
     refusal.clone().hint(hint)
@@ -297,8 +300,8 @@ mod tests {
         let mut state = Sample::with_disk().state;
         let own = state.cluster_id().to_string();
         assert!(
-            refuse_foreign_lock(&state, true, "the field is optional in a cluster that was never restored").is_ok(),
-            "of an earlier build, and there is no other cluster"
+            refuse_foreign_lock(&state, true, "").is_ok(),
+            "the field is optional in a cluster that was never restored"
         );
         state.meta.restored = Some(Restored { ancestors: Vec::new(), epoch: 1, index: 9, suspended: false });
         assert_eq!(
