@@ -155,6 +155,7 @@ mod tests {
         state.meta.cluster_id = Some(identity().cluster_id);
         state.meta.pool_id = identity().pool_id;
         state.meta.epoch = 4;
+        state.meta.feature_level = sdm_state::tables::members::FEATURE_LEVEL_MAX;
         state.meta.applied_index = 1_000_000;
         state
     }

@@ -160,7 +160,7 @@ async fn answer<T>(
 
 /// Something answers that knows no joins.
 async fn no_member(peers: &Peers, address: &str) -> Refusal {
-    let what = if is_worker(peers, address).await { "a worker" } else { "a service that is not an sdm member" };
+    let what = if is_worker(peers, address).await { "a worker" } else { "a service that is not a cluster member" };
     Refusal::new(
         Class::Invalid,
         Reason::NotAMember,

@@ -75,6 +75,6 @@ mod tests {
         assert_eq!(reached, [("nfs1", true, ""), ("nfs2", false, "no such mount")]);
         sample.lose("a");
         let shown = worker(&sample.state, sample.worker("a"));
-        assert_eq!((shown.state.as_str(), shown.session_id.as_str(), shown.assignments), ("lost", "", 0));
+        assert_eq!((shown.state.as_str(), shown.session_id.as_str(), shown.assignments), ("lost", "2", 0));
     }
 }

@@ -50,7 +50,7 @@ fn end_for_newer(core: &Core, error: &WireError) {
 /// The refusal of what only a newer sdm can read.
 pub(super) fn newer(message: String) -> Refusal {
     Refusal::new(Class::Unsupported, Reason::NewerVersion, message)
-        .hint("restart this member on the same data directory with the sdm version that the other members run")
+        .hint("restart this member on the same data directory with the version that the other members run")
 }
 
 impl From<WireError> for Status {

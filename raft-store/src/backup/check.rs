@@ -26,7 +26,7 @@ const NAMED_MAX: usize = 8;
 /// Why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("the file is not an sdm backup")]
+    #[error("the file is not a backup made by sdm")]
     Foreign,
     #[error("the backup is truncated: {0}")]
     Truncated(String),

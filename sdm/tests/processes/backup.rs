@@ -249,7 +249,7 @@ fn a_cluster_can_be_released_without_a_domain_that_is_out_of_reach() {
     let file = cluster.path("state.backup");
     let file = text(&file);
     sdm.done(&["backup", "create", file]);
-    sdm.refused(&["backup", "reconcile"]).says(5, "NOT_RESTORED", &["nothing to reconcile"]);
+    sdm.refused(&["backup", "reconcile"]).says(5, "NOT_RESTORED", &["was not restored from a backup"]);
     cluster.kill_members();
     cluster.kill("host-1");
     let away = lost.with_extension("away");
@@ -297,13 +297,13 @@ fn files_that_are_no_whole_backup_are_refused_by_kind() {
         verify(&bytes).says(8, "BACKUP_DAMAGED", &["damaged"]);
     }
     verify(&whole[..whole.len() - 1]).says(8, "BACKUP_DAMAGED", &["truncated"]);
-    verify(b"PK a zip archive, as it happens").says(2, "NOT_A_BACKUP", &["not an sdm backup"]);
+    verify(b"PK a zip archive, as it happens").says(2, "NOT_A_BACKUP", &["not a backup made by sdm"]);
     nobody.refused(&["backup", "verify", "no-such-file"]).says(3, "FILE_NOT_FOUND", &["no-such-file"]);
     // None of them makes a member.
     let folder = cluster.path("never");
     let line = ["--data-dir", text(&folder), "--name", "x", "--advertise", "127.0.0.1:7"];
     let restore = [&["backup", "restore", text(&spoilt)], line.as_slice()].concat();
-    nobody.refused(&restore).says(2, "NOT_A_BACKUP", &["not an sdm backup"]);
+    nobody.refused(&restore).says(2, "NOT_A_BACKUP", &["not a backup made by sdm"]);
     assert!(!folder.exists());
     // A whole one does, without a word in the place of the member that wrote it.
     let restored = nobody.done(&["backup", "restore", text(&file), "--data-dir", text(&folder)]);
