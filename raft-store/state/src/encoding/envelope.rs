@@ -9,7 +9,7 @@
 
 use crate::command::Command;
 use crate::command::Entry;
-use crate::feature_level::FEATURE_LEVEL_FIRST;
+use crate::feature_level::FEATURE_LEVEL_MIN;
 use crate::reply::Reply;
 use crate::tables::members::FEATURE_LEVEL_MAX;
 use serde::Serialize;
@@ -17,6 +17,10 @@ use serde::de::DeserializeOwned;
 
 /// The highest version that this build reads: the highest feature level that it supports.
 pub const VERSION: u16 = FEATURE_LEVEL_MAX as u16;
+
+/// The version of an envelope that every supported build can read. The first release also wrote 2, 5 and 6 for such
+/// envelopes, so a low version does not mean that the data is too old.
+pub(crate) const VERSION_BASE: u32 = 1;
 
 /// What stands in front of the MessagePack: kind and version.
 const ENVELOPE_BYTES: usize = 3;
@@ -56,6 +60,14 @@ pub enum EnvelopeError {
         what: String,
         /// The version that it says.
         version: u16,
+    },
+    /// The founding entry of a cluster from before the first release.
+    #[error(
+        "an unsupported development build founded this cluster (feature level {level}, but {FEATURE_LEVEL_MIN} is required)"
+    )]
+    Older {
+        /// The level at which the cluster was founded.
+        level: u32,
     },
     /// Damaged.
     #[error("cannot be read: {cause}")]
@@ -132,7 +144,13 @@ pub fn encode_entry(entry: &Entry) -> Vec<u8> {
 /// # Errors
 /// The bytes are damaged, of something else, or of a newer version.
 pub fn decode_entry(bytes: &[u8]) -> Result<Entry, EnvelopeError> {
-    open(ENTRY, bytes)
+    let entry: Entry = open(ENTRY, bytes)?;
+    match &entry.command {
+        Command::Found(found) if found.member.feature_level_max < FEATURE_LEVEL_MIN => {
+            Err(EnvelopeError::Older { level: found.member.feature_level_max })
+        }
+        _ => Ok(entry),
+    }
 }
 
 /// A command as bytes, on its way to the leader.
@@ -153,7 +171,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, EnvelopeError> {
 #[must_use]
 pub fn encode_reply(reply: &Reply) -> Vec<u8> {
     // Who asked for it knows the level of its own command, and answers are of that level.
-    seal(REPLY, FEATURE_LEVEL_FIRST, reply)
+    seal(REPLY, VERSION_BASE, reply)
 }
 
 /// A reply from bytes.

@@ -2,9 +2,9 @@
 //! is derived is not stored; it is built again as rows come back.
 
 use crate::encoding::envelope::EnvelopeError;
+use crate::encoding::envelope::VERSION_BASE;
 use crate::encoding::envelope::decode_row;
 use crate::encoding::envelope::encode_row;
-use crate::feature_level::FEATURE_LEVEL_FIRST;
 use crate::index::volume_users::VolumeUser;
 use crate::state::Meta;
 use crate::state::State;
@@ -104,8 +104,8 @@ impl RowRef<'_> {
     /// The feature level that whoever reads it must support. The first row says it for all.
     fn reader_level(&self) -> u32 {
         match self {
-            Self::Meta(meta) => meta.feature_level.max(FEATURE_LEVEL_FIRST),
-            _ => FEATURE_LEVEL_FIRST,
+            Self::Meta(meta) => meta.feature_level.max(VERSION_BASE),
+            _ => VERSION_BASE,
         }
     }
 }

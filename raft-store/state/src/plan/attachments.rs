@@ -99,7 +99,7 @@ impl State {
         if let Some(draining) = &host.draining {
             let why = if draining.reason.is_empty() { String::new() } else { format!(" ({})", draining.reason) };
             let seconds = self.meta.clock_ms.saturating_sub(draining.since_ms) / 1000;
-            let long = self.for_how_long(seconds);
+            let long = format!(" for {seconds} s");
             let message = format!("worker {name} is drained{long} by {}{why}", draining.by);
             return Err(Refusal::new(Class::Precondition, Reason::WorkerDraining, message)
                 .hint(format!("sdm worker undrain {name}, or choose another host")));

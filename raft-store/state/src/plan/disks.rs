@@ -115,14 +115,9 @@ impl State {
         if self.disks.len() as u64 >= self.meta.settings.disks_max {
             let message = format!("there are {} disks, more are not allowed", self.disks.len());
             let refusal = Refusal::new(Class::Exhausted, Reason::TooManyDisks, message);
-            return Err(self.hinted(refusal, "delete disks that nobody needs: sdm disk list"));
+            return Err(refusal.hint("delete disks that nobody needs: sdm disk list"));
         }
         Ok(())
-    }
-
-    /// With a hint that the first level did not give.
-    pub(super) fn hinted(&self, refusal: Refusal, hint: &str) -> Refusal {
-        if self.meta.feature_level >= 2 { refusal.hint(hint) } else { refusal }
     }
 
     /// What surprises somebody who deletes a disk.

@@ -5,7 +5,6 @@ use super::Plan;
 use super::domain_word;
 use super::plan;
 use crate::index::volume_users::VolumeUser;
-use crate::plan::SAYS_SINCE_WHEN_LEVEL;
 use crate::state::State;
 use crate::tables::attachments::Attachment;
 use crate::tables::catalog::Domain;
@@ -154,17 +153,10 @@ impl State {
             let (name, worker) = (&domain.name, self.worker_word(worker));
             let message = format!("domain {name} is active, and worker {worker} reaches it: its storage is not lost");
             // Both ways out, too, are refused while it is active.
-            let hint = if self.meta.feature_level >= SAYS_SINCE_WHEN_LEVEL {
-                format!(
-                    "`sdm domain maintenance {name}` first; then what is there can be kept (sdm domain detach {name}), \
+            let hint = format!(
+                "`sdm domain maintenance {name}` first; then what is there can be kept (sdm domain detach {name}), \
                      deleted (sdm domain delete {name}) or forgotten all the same"
-                )
-            } else {
-                format!(
-                    "what is there can be kept (sdm domain detach {name}) or deleted (sdm domain delete {name}); if it \
-                     is to be forgotten all the same: `sdm domain maintenance {name}` first"
-                )
-            };
+            );
             return Err(Refusal::new(Class::Precondition, Reason::DomainReached, message).hint(hint).blocker(
                 "worker",
                 worker,
@@ -209,9 +201,6 @@ impl State {
 
     /// Another domain has the path, or the path lies within another domain's own folder.
     pub(super) fn refuse_domain_path(&self, path: &str) -> Result<(), Refusal> {
-        if self.meta.feature_level < 2 {
-            return Ok(());
-        }
         let taken = |domain: &&Domain| {
             let own = format!("{}/{}", domain.path.trim_end_matches('/'), domain.id);
             domain.path == path
@@ -249,8 +238,7 @@ impl State {
         }
         if let Some(garbage) = self.garbage_in(*domain).next() {
             let message = format!("domain {domain} was deleted, and its folder is being removed");
-            let tells = self.meta.feature_level >= SAYS_SINCE_WHEN_LEVEL;
-            let words = if tells { self.garbage_blocker(garbage).description } else { garbage.evidence.clone().into() };
+            let words = self.garbage_blocker(garbage).description;
             return Err(Refusal::new(Class::Precondition, Reason::DomainDeleted, message).hint("sdm gc list").blocker(
                 "garbage",
                 garbage.id.to_string(),
@@ -368,7 +356,7 @@ impl State {
         let locks = self.lock_blockers_but(&sole_use_of(id), ending).into_iter().filter(|lock| Some(*lock) != own_lock);
         let words = |lock: &LockSet| {
             let (state, seconds) = self.lock_standing(lock);
-            let long = self.for_how_long(seconds);
+            let long = format!(" for {seconds} s");
             let next = match lock.owner {
                 LockOwner::Txn(txn) if self.index.fencing_txns.contains(&txn) => {
                     format!("sdm txn show {txn} (unfenced)")

@@ -34,16 +34,6 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeMap;
 
-/// From this feature level on snapshots and disks of several volumes are exported.
-const EXPORTS_CHAINS_LEVEL: u32 = 3;
-
-/// The feature level from which on every refusal that names a holder says for how long it holds.
-const SAYS_HOW_LONG_LEVEL: u32 = 3;
-
-/// The feature level from which on refusals also say since when a worker is lost, an attempt runs or garbage lies there,
-/// and name no way out that is refused itself.
-pub(crate) const SAYS_SINCE_WHEN_LEVEL: u32 = 6;
-
 /// What a transaction needs and does.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Plan {
@@ -90,21 +80,8 @@ fn plan_noop(name: &str) -> Result<Plan, Refusal> {
 }
 
 impl State {
-    /// For how long somebody holds what is in the way, as refusals add it to his name.
-    fn for_how_long(&self, seconds: u64) -> String {
-        if self.meta.feature_level >= SAYS_HOW_LONG_LEVEL { format!(" for {seconds} s") } else { String::new() }
-    }
-
-    /// Whether refusals say all that there is to say of who is in the way, and the next command.
-    pub(crate) fn tells_all(&self) -> bool {
-        self.meta.feature_level >= SAYS_SINCE_WHEN_LEVEL
-    }
-
     /// For how long something is as a refusal says that it is, since this moment on the cluster's clock.
     pub(crate) fn since(&self, since_ms: u64) -> String {
-        if !self.tells_all() {
-            return String::new();
-        }
         format!(" for {} s", self.meta.clock_ms.saturating_sub(since_ms) / 1000)
     }
 
@@ -181,7 +158,7 @@ impl State {
         if bytes > most {
             let message = format!("{bytes} bytes are more than a disk may have ({most})");
             let refusal = Refusal::new(Class::Invalid, Reason::SizeTooLarge, message);
-            return Err(self.hinted(refusal, "give a smaller size; several disks hold more together"));
+            return Err(refusal.hint("give a smaller size; several disks hold more together"));
         }
         Ok(())
     }
@@ -222,29 +199,6 @@ impl State {
         Ok(plan(locks, format!("{verb} disk {name} in {}", domain.name), &objects))
     }
 
-    /// Refuses chains and snapshots to export below the level from which on all know how: an earlier member would have its
-    /// workers send the uppermost volume alone.
-    ///
-    /// # Errors
-    /// `FEATURE_LEVEL`.
-    pub fn check_exports_chains(&self, disk: &Name, snapshot: &str) -> Result<(), Refusal> {
-        if self.meta.feature_level >= EXPORTS_CHAINS_LEVEL {
-            return Ok(());
-        }
-        let message = format!(
-            "to export snapshots and disks of several volumes needs feature level {EXPORTS_CHAINS_LEVEL}, the cluster is at {}",
-            self.meta.feature_level
-        );
-        // Without a snapshot word for word what builds of the second level say where a chain is refused: a refusal is part
-        // of the state.
-        let hint = if snapshot.is_empty() {
-            format!("copy it into one volume first (sdm disk copy {disk} NAME --collapse), and export the copy")
-        } else {
-            format!("copy it first (sdm disk copy {disk} NAME --snapshot {snapshot} --collapse), and export the copy")
-        };
-        Err(Refusal::new(Class::Unsupported, Reason::FeatureLevel, message).hint(hint))
-    }
-
     fn plan_export(&self, disk: DiskId, snapshot: Option<VolumeId>, collapse: bool) -> Result<Plan, Refusal> {
         let (disk, domain) = self.known_disk(disk)?;
         self.check_snapshot(disk, snapshot)?;
@@ -262,10 +216,7 @@ impl State {
                 None => format!("sdm disk export {name} FILE --collapse"),
                 Some(snapshot) => format!("sdm disk export {name} FILE --snapshot {snapshot} --collapse"),
             };
-            let hint = match self.check_exports_chains(name, "") {
-                Ok(()) => format!("say that what a guest sees may be one raw image: {command}"),
-                Err(earlier) => earlier.hint.into(),
-            };
+            let hint = format!("pass --collapse to export the chain as a single raw image: {command}");
             return Err(Refusal::new(Class::Precondition, Reason::ChainTooLong, message).hint(hint));
         }
         let mut locks =

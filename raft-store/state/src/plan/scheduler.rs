@@ -138,7 +138,7 @@ impl State {
     /// Who drained a worker, when and why, and the way back.
     fn drained_words(&self, worker: &Worker) -> String {
         let name = &worker.identity.name;
-        match worker.draining.as_ref().filter(|_| self.tells_all()) {
+        match worker.draining.as_ref() {
             None => format!("is drained (sdm worker undrain {name})"),
             Some(draining) => {
                 let why = if draining.reason.is_empty() { "without a reason" } else { &draining.reason };
@@ -150,9 +150,6 @@ impl State {
 
     /// Some of the jobs for which room is kept in these domains.
     fn promised_to(&self, refusal: Refusal, domains: &BTreeSet<DomainId>) -> Refusal {
-        if !self.tells_all() {
-            return refusal;
-        }
         let holds = |job: &&Job| job.reserved_bytes > 0 && job.target.is_some_and(|target| domains.contains(&target));
         self.jobs.values().filter(holds).take(BLOCKERS_SHOWN).fold(refusal, |refusal, job| {
             let txn = self.txns.get(&job.txn);

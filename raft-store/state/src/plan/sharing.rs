@@ -145,7 +145,7 @@ impl State {
             VolumeUser::Disk(id) => {
                 let row = self.disks.get(id);
                 let name = row.map_or_else(|| id.to_string(), |disk| disk.name.to_string());
-                let there = row.filter(|_| self.tells_all()).map(|disk| self.since(disk.created_ms));
+                let there = row.map(|disk| self.since(disk.created_ms));
                 let there = there.map(|long| format!("; it has been there{long}")).unwrap_or_default();
                 refusal.blocker("disk", name, format!("shares its volumes{there}"))
             }

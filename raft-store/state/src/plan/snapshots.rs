@@ -26,9 +26,6 @@ const DESCRIPTION_BYTES_MAX: usize = 200;
 /// Snapshots that a summary names: it stands in lists, and a chain may have many.
 const SNAPSHOTS_NAMED: usize = 4;
 
-/// Below this feature level what lies beneath a linked clone counted as its own snapshots: going back to it was refused.
-const OWN_SNAPSHOTS_LEVEL: u32 = 4;
-
 /// Locks of an operation that changes one disk.
 pub(super) fn own_locks(disk: &Disk, domain: &Domain) -> Vec<(Resource, Mode)> {
     vec![(Resource::Domain(domain.id), Mode::IntentExclusive), (Resource::Disk(disk.id), Mode::Exclusive)]
@@ -138,15 +135,6 @@ impl State {
         let (disk, domain) = self.changeable_disk(disk, "merge volumes of")?;
         let at = self.frozen_at(disk, volume)?;
         self.refuse_illegal(disk)?;
-        if in_place && !self.merges_in_place() {
-            // Word for word what builds before that level say: the refusal is part of the state.
-            let message = "a merge in place is not built: a merge makes new files, and needs the space for them";
-            return Err(Refusal::new(Class::Unsupported, Reason::InPlaceUnsupported, message).hint(format!(
-                "free space in the domain (sdm gc run), or move the disk to one that has it (sdm disk move {} --to DOMAIN); \
-                 then without --in-place",
-                disk.name
-            )));
-        }
         let word = self.snapshot_word(disk, volume);
         if let Some(child) = disk.volumes.get(at + 1) {
             self.refuse_shared(disk, *child, &format!("delete {word} of disk {}", disk.name))?;
@@ -202,9 +190,8 @@ impl State {
 
     /// Snapshots of the disk that lie over a place in its chain.
     fn newer_snapshots<'a>(&'a self, disk: &'a Disk, at: usize) -> impl Iterator<Item = &'a Volume> + 'a {
-        let any_disks = self.meta.feature_level < OWN_SNAPSHOTS_LEVEL;
         let over = self.chain(disk.id).skip(at + 1);
-        over.filter(move |row| row.snapshot.is_some() && (any_disks || row.disk == disk.id))
+        over.filter(move |row| row.snapshot.is_some() && row.disk == disk.id)
     }
 
     /// Snapshots in words: the first of them by name.

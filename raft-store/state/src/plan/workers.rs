@@ -73,7 +73,7 @@ impl State {
         if !refusal.blockers.is_empty() {
             return Err(refusal);
         }
-        if worker.is_live() && self.tells_all() {
+        if worker.is_live() {
             // It would say hello again, and nobody would know any more that it is drained.
             let message = format!("worker {name} is drained and still runs");
             return Err(Refusal::new(Class::Precondition, Reason::WorkerLive, message).hint(format!(

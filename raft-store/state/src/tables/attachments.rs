@@ -314,7 +314,7 @@ impl State {
     fn host_to_name(&self, id: WorkerId) -> String {
         let name = self.worker_word(id);
         let is_namesake = |other: &Worker| other.identity.id != id && other.identity.name.as_str() == name;
-        let is_ambiguous = self.tells_all() && self.workers.values().any(is_namesake);
+        let is_ambiguous = self.workers.values().any(is_namesake);
         if is_ambiguous { id.to_string() } else { name }
     }
 

@@ -195,7 +195,7 @@ impl State {
     pub(crate) fn tell_level(&mut self, before: u32) {
         let level = self.meta.feature_level;
         if level != before {
-            self.index.telling = self.index.telling.or((level >= 2).then_some(0));
+            self.index.telling = self.index.telling.or(Some(0));
             self.tell(Kind::FeatureLevel, "cluster".to_owned(), None, format!("the feature level is {level}"));
         }
     }
@@ -206,7 +206,8 @@ impl State {
 
     /// From now until `end_telling` changes of rows are told.
     pub(crate) fn begin_telling(&mut self) {
-        self.index.telling = (self.meta.feature_level >= 2).then_some(0);
+        // The founding entry emits only its feature level.
+        self.index.telling = self.meta.cluster_id.map(|_| 0);
     }
 
     /// The entry is applied: the oldest events give way to its own.

@@ -207,11 +207,9 @@ impl State {
             let steps = remedies(self, Some(disk), row).into_iter().map(|(when, command)| format!("{when}: {command}"));
             return Err(refusal.hint(steps.collect::<Vec<_>>().join("; ")));
         }
-        // Members hash the refusals of aborted transactions, so older levels keep their text.
-        let reason = if self.meta.feature_level >= 3 { " --reason TEXT" } else { "" };
         Err(refusal.hint(format!(
             "sdm volume show {bad}; bring it back and run `sdm backup reconcile` again, say that it is legal (sdm volume \
-             set-legal {bad}{reason}), or delete the disk"
+             set-legal {bad} --reason TEXT), or delete the disk"
         )))
     }
 

@@ -2,7 +2,7 @@
 
 use crate::command::AddMember;
 use crate::command::Found;
-use crate::feature_level::FEATURE_LEVEL_FIRST;
+use crate::feature_level::FEATURE_LEVEL_MIN;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::events::Kind;
@@ -28,11 +28,15 @@ impl State {
             let message = format!("this is cluster {cluster} already");
             return Err(Refusal::new(Class::Conflict, Reason::AlreadyFounded, message));
         }
+        if found.member.feature_level_max < FEATURE_LEVEL_MIN {
+            let message = format!("a cluster needs feature level {FEATURE_LEVEL_MIN} or later");
+            return Err(Refusal::new(Class::Unsupported, Reason::FeatureLevel, message));
+        }
         self.meta.cluster_id = Some(found.cluster_id);
         self.meta.pool_id = found.pool_id;
         self.meta.epoch = found.epoch;
         // Of the entry alone, not of this build: the same entry founds the same cluster everywhere.
-        self.meta.feature_level = found.member.feature_level_max.max(FEATURE_LEVEL_FIRST);
+        self.meta.feature_level = found.member.feature_level_max;
         self.meta.settings = found.settings.clone();
         self.put_member(member(FIRST_MEMBER, &found.member));
         Ok(Reply::Member(FIRST_MEMBER))

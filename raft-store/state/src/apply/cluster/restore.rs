@@ -32,9 +32,6 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// The feature level that knows restored clusters.
-const FEATURE_LEVEL: u32 = 2;
-
 /// Why a reading bars a volume.
 const NOT_THERE: &str = "it was not on the storage when that was read";
 
@@ -65,7 +62,7 @@ impl State {
         meta.epoch = meta.epoch.saturating_add(1);
         meta.applied_index = meta.applied_index.max(restore.index);
         // Its one member is there: nobody holds the level back.
-        meta.feature_level = meta.feature_level.max(FEATURE_LEVEL).max(restore.member.feature_level_max);
+        meta.feature_level = meta.feature_level.max(restore.member.feature_level_max);
         meta.announced_members.clear();
         meta.removed_members.clear();
         self.forget_holders();

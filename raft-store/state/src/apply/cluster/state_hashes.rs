@@ -10,9 +10,6 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// Level from which on states are compared.
-const COMPARED_FROM: u32 = 2;
-
 impl State {
     /// Keeps the state's hash when this entry is the first one past a multiple of the interval. By
     /// index alone, which nothing in the rows can falsify: also states that have parted take theirs
@@ -21,7 +18,7 @@ impl State {
         let every = self.meta.settings.state_hash_every;
         let index = self.meta.applied_index;
         let due = every > 0 && previous_index / every < index / every;
-        if self.meta.feature_level < COMPARED_FROM || !due {
+        if !due {
             return;
         }
         let own = self.hash();

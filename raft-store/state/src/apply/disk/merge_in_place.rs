@@ -33,9 +33,6 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// From this feature level on snapshots are deleted in place: builds before it refuse that.
-const FEATURE_LEVEL: u32 = 3;
-
 /// What a worker says of a chain that it could not link anew, when it saw that the header was not changed.
 pub(in crate::apply) const NOT_REBASED: &str = "NOT_REBASED";
 
@@ -72,11 +69,6 @@ impl Txn {
 }
 
 impl State {
-    /// Whether the cluster merges in place.
-    pub(crate) fn merges_in_place(&self) -> bool {
-        self.meta.feature_level >= FEATURE_LEVEL
-    }
-
     /// The volume that lies over this one in a disk's chain.
     pub(crate) fn child_in_chain(&self, disk: DiskId, volume: VolumeId) -> Option<&Volume> {
         self.chain(disk).skip_while(|row| row.id != volume).nth(1)
@@ -235,7 +227,7 @@ impl State {
     pub(crate) fn name_in_place(&self, spec: &Spec, refusal: Refusal) -> Refusal {
         let Spec::DeleteSnapshot { disk, volume, in_place: false } = spec else { return refusal };
         let Some(row) = self.disks.get(disk) else { return refusal };
-        if refusal.reason != "NO_SPACE" || !self.merges_in_place() {
+        if refusal.reason != "NO_SPACE" {
             return refusal;
         }
         let (snapshot, hint) = (self.snapshot_name_or_id(*volume), refusal.hint.clone());

@@ -23,9 +23,6 @@ use sdm_proto::refusal::Refusal;
 /// What attempts are refused with that found nothing to write `.meta` into.
 const NOTHING_THERE: [&str; 3] = ["DOMAIN_MISSING", "PLACEMENT_MISSING", "VOLUME_MISSING"];
 
-/// The feature level from which on the state knows who said that a volume may not be used.
-const TELLS_WHO_BARRED_LEVEL: u32 = 6;
-
 impl State {
     /// A transaction that changes words alone: it is committed with the entry that begins it.
     pub(in crate::apply) fn commit_words(&mut self, turn: &mut Turn, mut txn: Txn) {
@@ -83,8 +80,7 @@ impl State {
     /// Writes down whether a volume may be used; of one that may not, who said so (empty: a reading of the storage), and why.
     pub(in crate::apply) fn put_legality(&mut self, row: Volume, legal: bool, by: &str, reason: &str) {
         let (since_ms, by, reason) = (self.meta.clock_ms, by.to_owned(), reason.to_owned());
-        let tells = !legal && self.meta.feature_level >= TELLS_WHO_BARRED_LEVEL;
-        let barred = tells.then(|| Box::new(Barred { since_ms, by, reason }));
+        let barred = (!legal).then(|| Box::new(Barred { since_ms, by, reason }));
         self.put_volume(Volume { legal, barred, ..row });
     }
 
@@ -114,7 +110,7 @@ impl State {
     /// The same, by the next entry: a placement in the trash is in the way of nothing else.
     pub(crate) fn want_projection(&mut self, placement: PlacementId) {
         let now = self.meta.clock_ms;
-        if self.meta.feature_level < 2 || self.domain_of_placement(placement).is_none() {
+        if self.domain_of_placement(placement).is_none() {
             return;
         }
         let fresh = Projection {

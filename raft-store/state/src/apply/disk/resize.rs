@@ -23,18 +23,12 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// The feature level from which on the size is read before a growth is given up.
-const MEASURES_LEVEL: u32 = 6;
-
-/// The feature level from which on a refusal speaks for its own attempt alone: one before it may have taken the last room.
-const OWN_WORD_LEVEL: u32 = 7;
-
 impl State {
     /// Whether an attempt may have made the disk larger without a word, and somebody is there to look. (Where nobody is,
     /// nobody waits: the next growth tells.)
     #[must_use]
     pub fn is_to_be_measured(&self, txn: &Txn) -> bool {
-        if self.meta.feature_level < MEASURES_LEVEL || txn.measures || txn.phase != Phase::Running {
+        if txn.measures || txn.phase != Phase::Running {
             return false;
         }
         let Spec::ResizeDisk { disk, .. } = txn.spec else { return false };
@@ -50,33 +44,17 @@ impl State {
         is_reached || work.failed_at.last().and_then(|id| self.workers.get(id)).is_some_and(will_say)
     }
 
-    /// What has grown stands: that its chain may not be used any more, say, takes nothing back.
-    pub(in crate::apply) fn stands_grown(&self, txn: &Txn) -> bool {
-        self.meta.feature_level >= MEASURES_LEVEL && matches!(txn.spec, Spec::ResizeDisk { .. })
-    }
-
-    /// An attempt gave its word that it has not made the disk larger. Earlier levels take that for all before it, too.
-    pub(in crate::apply) fn has_not_grown(&mut self, owner: Owner) {
-        let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
-        if self.meta.feature_level < OWN_WORD_LEVEL
-            && txn.is_some_and(|txn| self.is_to_be_measured(txn))
-            && let Some(work) = self.work_of(owner).cloned()
-        {
-            self.put_work(owner, Work { last_error: None, ..work });
-        }
-    }
-
     /// One attempt more, which changes nothing and tells how large the disk is; then it is aborted, or done after all.
     pub(in crate::apply) fn measure_first(&mut self, turn: &mut Turn, id: TxnId, refusal: Refusal) {
         let owner = Owner::Step(id);
         self.close_attempt(turn, owner, refusal.message.as_str(), false);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
-        let why = if self.meta.feature_level < OWN_WORD_LEVEL {
-            "nobody said how its last attempt ended"
-        } else {
-            "an attempt may have made the file larger"
-        };
-        self.note(&mut txn, format!("to be aborted: {refusal}; {why}, so the disk's size is read first"));
+        self.note(
+            &mut txn,
+            format!(
+                "to be aborted: {refusal}; an attempt may have made the file larger, so the disk's size is read first"
+            ),
+        );
         (txn.ending, txn.measures) = (Some(refusal), true);
         self.put_txn(txn);
         if let Some(work) = self.work_of(owner).cloned() {

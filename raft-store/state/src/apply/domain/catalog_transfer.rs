@@ -25,9 +25,6 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeSet;
 
-/// Below this feature level nothing is said of the mark of a domain that was attached in one piece, or not.
-const TELLS_OF_MARKS_LEVEL: u32 = 4;
-
 /// What a worker says that read another name than this cluster's in the domain's mark.
 const NAMES_ANOTHER: [&str; 2] = ["DOMAIN_TAKEN", "OTHER_CLUSTERS_DOMAIN"];
 
@@ -146,7 +143,7 @@ impl State {
         let tried = txn.step.as_ref().filter(|step| step.attempts > 0);
         let may_be_taken = tried.is_some_and(|step| !step.failed_at.is_empty() || took_it_in_vain(&refusal));
         let is_anothers = NAMES_ANOTHER.contains(&refusal.reason.as_str());
-        if !may_be_taken || is_anothers || self.meta.feature_level < TELLS_OF_MARKS_LEVEL {
+        if !may_be_taken || is_anothers {
             return refusal;
         }
         refusal.message = format!("{}{STILL_TAKEN}", refusal.message).into();

@@ -61,7 +61,7 @@ impl State {
     /// A deleted domain's folder goes in two attempts, so that between the last file and the report there is always
     /// something on the storage that proves it was there. True after the first one.
     pub(in crate::apply) fn was_emptied(&mut self, turn: &mut Turn, id: Token) -> bool {
-        let emptied = |row: &&Garbage| self.meta.feature_level >= 2 && row.is_deleted_domain() && !row.emptied;
+        let emptied = |row: &&Garbage| row.is_deleted_domain() && !row.emptied;
         let Some(mut row) = self.garbage.get(&id).filter(emptied).cloned() else { return false };
         row.emptied = true;
         row.work.attempt = None;
@@ -72,9 +72,6 @@ impl State {
 
     /// Remembers the first deletion: whoever asks for the disk later is told since when it is too late.
     fn mark_doomed(&mut self, id: Token) {
-        if self.meta.feature_level < 2 {
-            return;
-        }
         let Some(row) = self.garbage.get(&id).filter(|row| row.doomed.is_none() && row.trash.is_some()) else { return };
         let Some(worker) = row.work.attempt.as_ref().map(|attempt| attempt.worker) else { return };
         let doomed = Some(Doomed { at_ms: self.meta.clock_ms, worker });

@@ -19,9 +19,6 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
 
-/// The feature level from which on it is known what the stages of a clone made.
-const READS_STAGES_LEVEL: u32 = 6;
-
 /// Orphans left alone of which the history tells why.
 const TOLD_MAX: usize = 4;
 
@@ -92,9 +89,6 @@ impl State {
     /// Whether a stage before the last one made this placement, as the transaction's history tells; None where it does not:
     /// of a long one only the first and the last events are kept.
     fn made_by_stage(&self, txn: &Txn, placement: PlacementId) -> Option<bool> {
-        if self.meta.feature_level < READS_STAGES_LEVEL {
-            return None;
-        }
         if txn.stage == 0 {
             return Some(false);
         }

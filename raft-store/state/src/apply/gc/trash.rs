@@ -12,12 +12,6 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::names::Name;
 use sdm_proto::token::Token;
 
-/// The level that knows trash.
-const FEATURE_LEVEL: u32 = 2;
-
-/// The level from which on others are told that a disk which came back shares volumes with them.
-const TELLS_SHARERS_LEVEL: u32 = 6;
-
 impl State {
     /// How long disks that are deleted from this domain can be restored, in milliseconds.
     #[must_use]
@@ -28,7 +22,7 @@ impl State {
 
     /// What a restore of this disk would need; asked before its rows go. None where nothing is kept.
     pub(in crate::apply) fn trashed(&self, disk: &Disk, retention_ms: u64) -> Option<Box<Trashed>> {
-        if self.meta.feature_level < FEATURE_LEVEL || retention_ms == 0 {
+        if retention_ms == 0 {
             return None;
         }
         let placement = self.placements.get(&disk.placement)?.clone();
@@ -57,11 +51,9 @@ impl State {
         self.put_placement(placement);
         self.put_disk(disk);
         self.remove_garbage(id);
-        if self.meta.feature_level >= TELLS_SHARERS_LEVEL {
-            // Whoever was alone with one of its volumes shares it again, and its folder is to say so.
-            for sharer in self.only_sharers(domain, disk_id, &volumes) {
-                self.want_projection(sharer);
-            }
+        // Whoever was alone with one of its volumes shares it again, and its folder is to say so.
+        for sharer in self.only_sharers(domain, disk_id, &volumes) {
+            self.want_projection(sharer);
         }
         outcome
     }

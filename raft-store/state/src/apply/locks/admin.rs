@@ -101,7 +101,7 @@ impl State {
     fn check_break_of_session(&self, lock: &LockSet, session: u64) -> Result<(), Refusal> {
         let id = lock.id;
         if let Some(txn) = lock.txn {
-            let row = self.txns.get(&txn).filter(|_| self.tells_all());
+            let row = self.txns.get(&txn);
             let long = row.map(|row| self.since(row.began_ms)).unwrap_or_default();
             let what = row.map_or_else(|| "runs under it".to_owned(), |row| row.summary.clone());
             let message = format!("transaction {txn} runs{long} under lock {id}");
@@ -115,13 +115,10 @@ impl State {
         }
         let who = self.owner_words(lock);
         let promised_ms = self.sessions.get(&session).map_or(0, |row| row.ttl_ms);
-        // As long as the leader keeps it (`limits::lease_kept_ms`). Another figure there is another level here.
-        let longer_ms = if self.meta.feature_level >= 5 { promised_ms / 5 } else { 0 };
-        let seconds = (promised_ms + longer_ms).div_ceil(1000);
+        let seconds = sdm_proto::limits::lease_kept_ms(promised_ms).div_ceil(1000);
         let held = self.since(lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms));
-        let held = if held.is_empty() { held } else { format!(" holds it{held} and") };
         let message = format!(
-            "refusing to break lock {id} on {}: {who}{held} has a lease that is renewed, or was within the last {seconds} s, so \
+            "refusing to break lock {id} on {}: {who} holds it{held} and has a lease that is renewed, or was within the last {seconds} s, so \
              its command may still write",
             self.resources_in_words(lock)
         );

@@ -61,7 +61,7 @@ impl State {
                     let way = format!("sdm lock acquire {}:X -- COMMAND, or :S to keep it from being changed", {
                         self.resource_word(resource)
                     });
-                    return Err(if self.tells_all() { refusal.hint(way) } else { refusal });
+                    return Err(refusal.hint(way));
                 }
                 Resource::Name(name) => {
                     let bare = name.strip_prefix("disk/").or_else(|| name.strip_prefix("domain/"));
@@ -88,9 +88,6 @@ impl State {
 
     /// A session's wait is over. What it waited for may be another by now: then it is refused, as a transaction is.
     pub(in crate::apply) fn granted_to_session(&mut self, turn: &mut Turn, lock: u64, session: u64) {
-        if self.meta.feature_level < 2 {
-            return;
-        }
         let Some(held) = self.locks.get(&lock) else { return };
         let Err(cause) = self.check_session_set(held) else { return };
         let message = format!("while it waited for its locks, things changed: {}", cause.message);
@@ -143,7 +140,7 @@ impl State {
             words.join(", ")
         );
         let refusal = Refusal::new(Class::Precondition, Reason::TokenDoesNotCover, message);
-        if self.tells_all() && !missing.iter().all(|(resource, _)| self.is_for_clients(resource)) {
+        if !missing.iter().all(|(resource, _)| self.is_for_clients(resource)) {
             return Err(
                 refusal.hint(format!("only the command itself can lock that: run it outside of this lock; {NEW_ID}"))
             );

@@ -17,9 +17,6 @@ impl State {
     /// again (a refused or an instant transaction), so this goes on until nothing is left, or the entry
     /// has done its share.
     pub(in crate::apply) fn settle_locks(&mut self, turn: &mut Turn) {
-        if self.meta.feature_level < 2 {
-            return self.settle_locks_one_by_one(turn);
-        }
         let mut left = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX).max(1);
         let mut passes = Passes::resume(std::mem::take(&mut self.meta.unsettled));
         loop {
@@ -38,20 +35,6 @@ impl State {
             }
         }
         self.meta.unsettled = passes.rest();
-    }
-
-    /// As the first level did it: one released set after the other, the last one first, each time
-    /// looking at everyone who waits for any of its resources. The grants are the same; the order of
-    /// their tokens is not.
-    fn settle_locks_one_by_one(&mut self, turn: &mut Turn) {
-        while let Some(released) = turn.released.pop() {
-            for id in self.index.lock_queues.waiters(&released) {
-                let Some(asked) = self.locks.get(&id).filter(|lock| lock.granted.is_none()).cloned() else { continue };
-                if !self.is_blocked(&asked) {
-                    self.grant_waiting(turn, asked);
-                }
-            }
-        }
     }
 }
 

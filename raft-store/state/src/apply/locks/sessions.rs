@@ -97,8 +97,7 @@ impl State {
         let known = self.workers.get(&identity.id).cloned();
         match &known {
             None => self.make_room_for_worker()?,
-            Some(old) if self.meta.feature_level >= 2 => self.refuse_moved(old, identity)?,
-            Some(_) => {}
+            Some(old) => self.refuse_moved(old, identity)?,
         }
         if let Some(session) = known.as_ref().and_then(|worker| worker.session) {
             self.end_session(turn, session, "its process was replaced");
@@ -180,9 +179,7 @@ impl State {
         let Some(mut worker) = self.workers.get(&id).cloned() else { return };
         let name = worker.identity.name.clone();
         let session = worker.session.unwrap_or_default();
-        if self.meta.feature_level >= 2 {
-            worker.last_session = Some(session);
-        }
+        worker.last_session = Some(session);
         worker.session = None;
         worker.since_ms = self.meta.clock_ms;
         worker.domains.clear();
@@ -207,9 +204,7 @@ impl State {
         if let Some(reply) = self.repeated(acquire.session, acquire.sequence)? {
             return Ok(reply);
         }
-        if self.meta.feature_level >= 2 {
-            self.client_of(acquire.session)?;
-        }
+        self.client_of(acquire.session)?;
         let reply = self.acquire_new(turn, acquire).unwrap_or_else(Reply::Refused);
         self.remember(acquire.session, acquire.sequence, &reply);
         Ok(reply)
@@ -224,27 +219,18 @@ impl State {
             let message = format!("a lock set has 1 to {} resources, not {size}", settings.lock_set_max);
             let refusal = Refusal::new(Class::Invalid, Reason::BadLockSet, message);
             let way = "name what is to be locked: sdm lock acquire RESOURCE:MODE -- COMMAND; for more at once, lock their domain";
-            return Err(if self.tells_all() { refusal.hint(way) } else { refusal });
-        }
-        let foreign = acquire.resources.iter().any(|(resource, _)| !matches!(resource, Resource::User(_)));
-        if foreign && self.meta.feature_level < 2 {
-            return Err(Refusal::new(Class::Invalid, Reason::BadLockSet, "a session locks user/… resources only")
-                .hint("disks and domains are locked by the transactions that work on them"));
+            return Err(refusal.hint(way));
         }
         if self.locks.len() as u64 >= settings.locks_max {
-            let refusal = Refusal::new(Class::Exhausted, Reason::TooManyLocks, "the lock table is full");
-            return Err(if !self.tells_all() {
-                refusal
-            } else {
-                let hint = "wait until locks are released; who holds or waits for so many, and the way to end it: sdm lock list";
-                Refusal { message: format!("the lock table is full: {} lock sets", self.locks.len()).into(), ..refusal }
-                    .hint(hint)
-            });
+            let message = format!("the lock table is full: {} lock sets", self.locks.len());
+            return Err(Refusal::new(Class::Exhausted, Reason::TooManyLocks, message)
+                .hint("wait until locks are released; to see the holders and waiters: sdm lock list"));
         }
+        let has_catalog_locks = acquire.resources.iter().any(|(resource, _)| !matches!(resource, Resource::User(_)));
         let asked = LockSet {
             id: self.meta.applied_index,
             owner: LockOwner::Session(acquire.session.id),
-            resources: if foreign {
+            resources: if has_catalog_locks {
                 self.session_set(&acquire.resources)?
             } else {
                 joined(acquire.resources.iter().cloned())
@@ -272,9 +258,6 @@ impl State {
     }
 
     fn tried_once(&self, asked: &LockSet, blockers: &[u64]) -> Refusal {
-        if self.meta.feature_level < 2 {
-            return self.locked_refusal(&asked.why, blockers);
-        }
         let first = blockers.first().copied().unwrap_or_default();
         self.locked_refusal(&format!("lock {}", self.resources_in_words(asked)), blockers).hint(format!(
             "wait for it (--wait 5m), or see who holds it, and the safe ways out: sdm lock explain {first}"
@@ -311,7 +294,7 @@ impl State {
     /// No lock set has the id 0: it stands for what the request before this one got or waits for, whose answer
     /// its session may never have heard.
     fn lock_meant(&self, session: SessionRef, sequence: u64, lock: u64) -> u64 {
-        if lock != 0 || self.meta.feature_level < 2 {
+        if lock != 0 {
             return lock;
         }
         let live = self.sessions.get(&session.id).filter(|live| live.last_sequence.checked_add(1) == Some(sequence));

@@ -29,9 +29,6 @@ use sdm_proto::request_id::issued_at_ms;
 
 const NEW_ID: &str = "repeat it under a new request id (sdm request-id)";
 
-/// The feature level from which on what changed while a transaction waited is told with the way out of it.
-const LEADS_ON_LEVEL: u32 = 6;
-
 impl State {
     pub(in crate::apply) fn begin(&mut self, turn: &mut Turn, begin: &Begin) -> Result<Reply, Refusal> {
         if let Some(known) = self.txns.get(&begin.id) {
@@ -200,8 +197,7 @@ impl State {
         match lock.owner {
             LockOwner::Txn(id) => format!("transaction {id}, {}", lock.why),
             LockOwner::Session(id) => match self.sessions.get(&id).map(|session| &session.holder) {
-                // Such words get into outcomes, which members of the first level must word alike.
-                Some(Holder::Client(label)) if self.meta.feature_level >= 2 && !label.is_empty() => {
+                Some(Holder::Client(label)) if !label.is_empty() => {
                     let why = if lock.why.is_empty() { String::new() } else { format!(", {}", lock.why) };
                     format!("session {id} ({label}{why})")
                 }
@@ -221,21 +217,17 @@ impl State {
     pub fn locked_refusal(&self, what: &str, blockers: &[u64]) -> Refusal {
         let message = format!("cannot {what}: it is locked by {}", self.lock_words(blockers));
         let hint = match blockers.first() {
-            Some(first) if self.meta.feature_level >= 2 => {
+            Some(first) => {
                 format!(
                     "wait for it (--wait-lock 5m), or see who holds it, and the safe ways out: sdm lock explain {first}"
                 )
             }
-            _ => "wait for it (--wait-lock 5m), or look at it: sdm lock list, sdm txn list".to_owned(),
+            None => "wait for it (--wait-lock 5m), or look at it: sdm lock list, sdm txn list".to_owned(),
         };
         let mut refusal = Refusal::new(Class::Precondition, Reason::Locked, message).hint(hint);
         for lock in blockers.iter().filter_map(|id| self.locks.get(id)) {
             let (state, seconds) = self.lock_standing(lock);
-            let what = if self.meta.feature_level >= 2 {
-                format!(", on {}", self.resources_in_words(lock))
-            } else {
-                String::new()
-            };
+            let what = format!(", on {}", self.resources_in_words(lock));
             refusal = refusal.blocker(
                 "lock",
                 lock.id.to_string(),
@@ -394,7 +386,7 @@ impl State {
             Ok(plan) if plan.locks == locks => self.start(turn, txn),
             // A name that is taken, or a thing that is gone, is that to whoever waited, too: who comes first is chance,
             // and the loser is told the same either way.
-            Err(mut refusal) if self.meta.feature_level >= 2 && refusal.class != Class::Precondition => {
+            Err(mut refusal) if refusal.class != Class::Precondition => {
                 refusal.message = format!("while it waited for its locks, things changed: {}", refusal.message).into();
                 self.note(&mut txn, format!("refused: {refusal}"));
                 self.end(turn, txn, Phase::Refused(refusal));
@@ -404,9 +396,7 @@ impl State {
                 let said =
                     cause.as_ref().map_or("it would need other locks now", |cause| cause.message.as_str()).to_owned();
                 let mut refusal = changed(said);
-                if let Some(cause) =
-                    cause.filter(|cause| self.meta.feature_level >= LEADS_ON_LEVEL && !cause.hint.is_empty())
-                {
+                if let Some(cause) = cause.filter(|cause| !cause.hint.is_empty()) {
                     let again =
                         if cause.hint.as_str().contains("new request id") { "" } else { &format!("; then {NEW_ID}") };
                     refusal.hint = format!("{}{again}", cause.hint).into();

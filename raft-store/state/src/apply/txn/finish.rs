@@ -227,7 +227,7 @@ impl State {
         // The catalog can only have changed under our locks through a defect; what would be wrong
         // then is found here, before anything becomes visible. What has no way back is not judged again: a base that it
         // shares with another disk may have become illegal meanwhile.
-        if !txn.goes_only_forward() && !self.stands_grown(txn) {
+        if !txn.goes_only_forward() && !matches!(txn.spec, Spec::ResizeDisk { .. }) {
             self.plan(&txn.spec)?;
         }
         let Some(marker) = &txn.marker else { return Ok(()) };
@@ -237,7 +237,7 @@ impl State {
             return Err(Refusal::new(Class::Internal, Reason::WrongVolumes, message));
         }
         self.check_sizes(&txn.spec, volumes)?;
-        if let Some(blueprint) = self.blueprint(txn).filter(|_| self.meta.feature_level >= 2) {
+        if let Some(blueprint) = self.blueprint(txn) {
             return self.check_layers(&blueprint, volumes);
         }
         if let Spec::AcceptVolume { .. } = txn.spec {
@@ -274,7 +274,7 @@ impl State {
             let refusal = Refusal::new(Class::Invalid, Reason::SizeTooLarge, message);
             let way =
                 "the image says that it is so large: make it smaller in the guest, or split it, and import it again";
-            return Err(if self.tells_all() { refusal.hint(way) } else { refusal });
+            return Err(refusal.hint(way));
         }
         let Spec::ImportDisk { format, file_size, .. } = spec else { return Ok(()) };
         for volume in volumes {

@@ -72,7 +72,7 @@ fn with_volume_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {
 impl State {
     /// A worker's refusal with the way out that only the catalog knows.
     pub(in crate::apply) fn leading_on(&self, txn: TxnId, refusal: Refusal) -> Refusal {
-        let Some(txn) = self.txns.get(&txn).filter(|_| self.meta.feature_level >= 2) else { return refusal };
+        let Some(txn) = self.txns.get(&txn) else { return refusal };
         match refusal.reason.as_str() {
             VOLUME_MISSING => match self.way_of_the_lost(txn) {
                 Some(hint) => refusal.hint(hint),

@@ -100,7 +100,7 @@ impl State {
             return false;
         }
         let Some(mut work) = self.work_of(owner).cloned().filter(|work| work.attempt.is_none()) else { return false };
-        if self.meta.feature_level >= 2 && work.attempts > 0 && self.frees_own_space(turn, owner) {
+        if work.attempts > 0 && self.frees_own_space(turn, owner) {
             // Looked at again when that is gone, or after a while.
             work.retry_at_ms = self.meta.clock_ms.saturating_add(self.meta.settings.retry_first_ms);
             self.put_work(owner, work);

@@ -98,7 +98,7 @@ impl State {
     /// How whoever wants what a running transaction holds gets it.
     pub(crate) fn way_to_end(&self, id: TxnId) -> String {
         let worker = self.txns.get(&id).and_then(|txn| self.abort_awaits(txn)).and_then(|id| self.workers.get(&id));
-        match worker.filter(|worker| self.tells_all() && !worker.is_live()) {
+        match worker.filter(|worker| !worker.is_live()) {
             Some(lost) => format!(
                 "when its host is down for sure: sdm worker confirm-down {} --session {} --reason TEXT",
                 lost.identity.name,
@@ -188,9 +188,7 @@ impl State {
         let session = self.workers.get(&worker).and_then(|row| row.session).unwrap_or_default();
         for owner in self.in_place_at(worker) {
             self.end_fencing(owner);
-            if self.tells_all() {
-                self.pin_in_place(owner, worker, session);
-            }
+            self.pin_in_place(owner, worker, session);
             if let Some(txn) = self.txn_of(owner) {
                 self.note_txn(txn, format!("worker {name} is back and goes on"));
             }

@@ -94,7 +94,7 @@ impl State {
     ) -> Result<Reply, Refusal> {
         let id = self.worker_of(session)?;
         let Some(mut worker) = self.workers.get(&id).cloned() else { return Ok(Reply::Done) };
-        let seen_ms = if self.meta.feature_level >= 2 { self.meta.clock_ms } else { 0 };
+        let seen_ms = self.meta.clock_ms;
         for item in items {
             let newest = worker.domains.get(&item.domain).map_or(0, |sight| sight.sequence);
             if self.domains.contains(&item.domain) && item.sight.sequence >= newest {
@@ -280,8 +280,7 @@ impl State {
                     let row = self.garbage.get(&id).filter(|row| row.kind == GarbageKind::ClosedAttempt);
                     let txn = row.and_then(|row| self.txns.get(&row.txn));
                     // Its transaction may wait for the space.
-                    turn.workers_changed |=
-                        self.meta.feature_level >= 2 && txn.is_some_and(|txn| !txn.phase.is_final());
+                    turn.workers_changed |= txn.is_some_and(|txn| !txn.phase.is_final());
                     self.remove_garbage(id);
                 }
             }
@@ -313,9 +312,6 @@ impl State {
         let leaves_names = !domain_path || refusal.class == Class::Exhausted;
         if domain_path && refusal.reason == "PATH_MISSING" && self.try_another(turn, owner, worker, refusal) {
             return;
-        }
-        if !is_in_use {
-            self.has_not_grown(owner);
         }
         self.abort(turn, txn, self.leading_on(txn, refusal.clone()), leaves_names);
     }

@@ -78,7 +78,6 @@ impl State {
     pub(in crate::apply) fn welcome(&mut self, turn: &mut Turn, identity: &WorkerIdentity, known: Option<&Worker>) {
         let old = known.map(|worker| &worker.identity);
         let same_machine = old.filter(|old| old.machine_id == identity.machine_id);
-        let counts = self.meta.feature_level >= 2;
         // What an earlier process saw is not believed: the new one looks for itself.
         self.put_worker(Worker {
             identity: identity.clone(),
@@ -86,7 +85,7 @@ impl State {
             since_ms: self.meta.clock_ms,
             domains: BTreeMap::new(),
             draining: known.and_then(|worker| worker.draining.clone()),
-            last_session: counts.then_some(self.meta.applied_index),
+            last_session: Some(self.meta.applied_index),
             // What was confirmed about an earlier session stays true of it.
             confirmed_down: known.and_then(|worker| worker.confirmed_down.clone()),
         });
