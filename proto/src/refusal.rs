@@ -2,6 +2,7 @@
 //! state records it, the wire carries it as google.rpc.Status details (see `status`), the command
 //! line prints it.
 
+use crate::reason::Reason;
 use crate::text::Text;
 use serde::Deserialize;
 use serde::Serialize;
@@ -57,20 +58,27 @@ pub struct Refusal {
     /// The next command, or what to change. May be empty.
     pub hint: Text,
     /// What stands in the way.
+    #[serde(serialize_with = "crate::text::serialize_list")]
     pub blockers: Vec<Blocker>,
 }
 
 impl Refusal {
     /// A refusal without blockers or hint.
     #[must_use]
-    pub fn new(class: Class, reason: impl AsRef<str>, message: impl Into<String>) -> Self {
+    pub fn new(class: Class, reason: Reason, message: impl Into<String>) -> Self {
         Self {
             class,
-            reason: reason.as_ref().to_owned(),
+            reason: reason.into(),
             message: message.into().into(),
             hint: Text::default(),
             blockers: Vec::new(),
         }
+    }
+
+    /// Whether the reason code is one of these.
+    #[must_use]
+    pub fn is_any(&self, reasons: &[Reason]) -> bool {
+        reasons.iter().any(|reason| self.reason == *reason)
     }
 
     /// The same with a hint.

@@ -24,6 +24,11 @@ pub fn without_text<T>(encode: impl FnOnce() -> T) -> T {
     encoded
 }
 
+/// Serializes a list that is only displayed: as an empty list within [`without_text`].
+pub(crate) fn serialize_list<T: Serialize, S: Serializer>(list: &[T], serializer: S) -> Result<S::Ok, S::Error> {
+    if IS_OMITTED.get() { &[] } else { list }.serialize(serializer)
+}
+
 impl Text {
     /// The text, for output and tests.
     #[must_use]

@@ -171,11 +171,10 @@ fn hash_of(file: &Section, bytes: u64) -> Result<[u8; 32], BackupError> {
 
 fn read_state(file: &Section, header: &BackupHeader) -> Result<(State, Vec<String>), BackupError> {
     let Contents { header: snapshot, state, .. } = read_contents(file)?;
-    let hash = state.hash();
+    let hash = snapshot.state_hash;
     let hex = blake3::Hash::from_bytes(hash).to_hex().to_string();
     let meta = &state.meta;
-    let fits = hash == snapshot.state_hash
-        && hex == header.state_hash
+    let fits = hex == header.state_hash
         && meta.cluster_id == Some(header.cluster_id)
         && (meta.pool_id, meta.epoch) == (header.pool_id, header.epoch)
         && snapshot.meta.last_log_id.map(|id| id.index) == Some(header.index);

@@ -72,7 +72,7 @@ pub fn write_backup(view: &StateView, facts: BackupFacts, out: Box<dyn FileWrite
     let (Some(cluster_id), Some(last)) = (meta.cluster_id, view.applied) else {
         return Err(io::Error::other("there is no cluster yet"));
     };
-    let state_hash = view.state.hash();
+    let snapshot_header = SnapshotHeader::of(view);
     let header = BackupHeader {
         format: FORMAT,
         cluster_id,
@@ -80,14 +80,14 @@ pub fn write_backup(view: &StateView, facts: BackupFacts, out: Box<dyn FileWrite
         epoch: meta.epoch,
         index: last.index,
         feature_level: meta.feature_level,
-        state_hash: blake3::Hash::from_bytes(state_hash).to_hex().to_string(),
+        state_hash: blake3::Hash::from_bytes(snapshot_header.state_hash).to_hex().to_string(),
         created_unix_ms: facts.created_unix_ms,
         member: facts.member,
         sdm_version: facts.sdm_version,
     };
     let mut sink = Sink(Arc::new(Mutex::new(Hashed { out, hash: blake3::Hasher::new(), bytes: 0 })));
     sink.append(&header::encode(&header)?)?;
-    let mut writer = SnapshotWriter::begin(Box::new(sink.clone()), &SnapshotHeader::of(view))?;
+    let mut writer = SnapshotWriter::begin(Box::new(sink.clone()), &snapshot_header)?;
     for row in view.state.to_rows() {
         writer.row(&row)?;
     }

@@ -100,7 +100,7 @@ impl StoppedDataDir {
             voters: membership.voter_ids().collect(),
             members: membership.nodes().map(|(id, node)| (*id, node.to_string())).collect(),
             clock_ms: view.state.meta.clock_ms,
-            state_hash: hex(view.state.hash()),
+            state_hash: hex(view.state.stored_hash()),
             tables: table_counts(&view.state),
         })
     }

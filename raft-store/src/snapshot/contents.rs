@@ -42,7 +42,7 @@ pub(crate) fn read_contents(file: &dyn FileReader) -> Result<Contents, SnapshotE
         return Err(SnapshotError::Older(header.format));
     }
     let state = state?;
-    if state.hash() != header.state_hash {
+    if state.stored_hash() != header.state_hash {
         return Err(SnapshotError::Damaged("its rows do not match the recorded state hash"));
     }
     Ok(Contents { header, hash, state })

@@ -113,7 +113,7 @@ impl Header {
     pub(crate) fn of(view: &StateView) -> Self {
         Header {
             meta: SnapshotMeta { last_log_id: view.applied, last_membership: view.membership.clone() },
-            state_hash: view.state.hash(),
+            state_hash: view.state.stored_hash(),
             format: u16::try_from(view.state.meta.feature_level.max(1)).unwrap_or(u16::MAX),
         }
     }

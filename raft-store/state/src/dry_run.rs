@@ -72,7 +72,7 @@ impl State {
             id: u64::MAX,
             owner: Owner::Txn(TxnId::default()),
             resources: plan.locks.clone(),
-            why: plan.summary.clone(),
+            why: plan.summary.clone().into(),
             asked_ms: self.meta.clock_ms,
             deadline_ms: self.meta.clock_ms,
             granted: None,

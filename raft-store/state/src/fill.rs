@@ -221,7 +221,7 @@ fn put_session(state: &mut State, holds: bool) {
         id: lock,
         owner: Owner::Session(id),
         resources: [(Resource::User(BUSY.to_owned()), Mode::Exclusive)].into(),
-        why: "measuring".to_owned(),
+        why: "measuring".into(),
         asked_ms: now,
         deadline_ms: now.saturating_add(state.meta.settings.session_ttl_max_ms),
         granted: holds.then_some(Granted { token, at_ms: now }),

@@ -3,21 +3,19 @@
 
 use crate::state::State;
 use crate::tables::catalog::Disk;
+use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
 
 /// Recorded as the author when an attach finds that a disk differs from its domain's catalog.
 pub const BARRED_BY_ATTACH: &str = "sdm domain attach";
 
-/// Recorded as the reason when a restored cluster finds a newer placement of a disk.
-pub(crate) const SUPERSEDED: &str = "its disk has a folder on the storage that was made after the backup";
-
 /// The remedies for an illegal volume of `disk`, in order, each as a purpose and a command.
 #[must_use]
 pub fn remedies(state: &State, disk: Option<&Disk>, volume: &Volume) -> Vec<(&'static str, String)> {
     let set_legal = format!("sdm volume set-legal {} --reason TEXT", volume.id);
-    let barred = volume.barred.as_deref().map(|bar| (bar.by.as_str(), bar.reason.as_str()));
+    let barred = volume.barred.as_deref().map(|bar| (bar.by.as_str(), &bar.reason));
     match barred {
-        Some(("", SUPERSEDED)) => vec![
+        Some(("", IllegalReason::Superseded)) => vec![
             ("this copy may be stale, so list the disk's placements", "sdm backup reconcile --dry-run".to_owned()),
             ("choose one", "sdm backup reconcile --adopt PLACEMENT".to_owned()),
         ],

@@ -143,37 +143,46 @@ impl State {
         self.meta.cluster_id.unwrap_or_default()
     }
 
-    /// Equal on two members exactly when their tables are.
+    /// The hash that members compare. It skips display text and events, which depend on a build's wording.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
+        self.hash_tables(&Meta { events_floor: 0, ..self.meta.clone() }, false)
+    }
+
+    /// The hash that a snapshot or backup records. At level 7 it covers text, because released members verify it.
+    #[must_use]
+    pub fn stored_hash(&self) -> [u8; 32] {
+        if self.is_level_7() { self.hash_tables(&self.meta, true) } else { self.hash() }
+    }
+
+    fn hash_tables(&self, meta: &Meta, with_text: bool) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("sdm 2026 state hash");
         // Encoding into memory; see Table for why a failure need not be told apart.
-        hasher.update(&rmp_serde::to_vec_named(&self.meta).unwrap_or_default());
+        hasher.update(&rmp_serde::to_vec_named(meta).unwrap_or_default());
         let sums = [
-            self.members.sum(),
-            self.sessions.sum(),
-            self.workers.sum(),
-            self.locks.sum(),
-            self.domains.sum(),
-            self.disks.sum(),
-            self.volumes.sum(),
-            self.placements.sum(),
-            self.txns.sum(),
-            self.jobs.sum(),
-            self.garbage.sum(),
+            self.members.sum(with_text),
+            self.sessions.sum(with_text),
+            self.workers.sum(with_text),
+            self.locks.sum(with_text),
+            self.domains.sum(with_text),
+            self.disks.sum(with_text),
+            self.volumes.sum(with_text),
+            self.placements.sum(with_text),
+            self.txns.sum(with_text),
+            self.jobs.sum(with_text),
+            self.garbage.sum(with_text),
         ];
         for lane in sums.iter().flatten() {
             hasher.update(&lane.to_le_bytes());
         }
-        // Tables that came later count from their first row on: a state without one has the hash
-        // that an older build computes.
+        // These tables count only if they have rows. The split into two lists is part of the level-7 hash.
         let later = [
-            ("hashes", self.hashes.len(), self.hashes.sum()),
-            ("gc plans", self.gc_plans.len(), self.gc_plans.sum()),
-            ("projections", self.projections.len(), self.projections.sum()),
-            ("attachments", self.attachments.len(), self.attachments.sum()),
-            ("events", self.events.len(), self.events.sum()),
-            ("forgotten", self.forgotten.len(), self.forgotten.sum()),
+            ("hashes", self.hashes.len(), self.hashes.sum(with_text)),
+            ("gc plans", self.gc_plans.len(), self.gc_plans.sum(with_text)),
+            ("projections", self.projections.len(), self.projections.sum(with_text)),
+            ("attachments", self.attachments.len(), self.attachments.sum(with_text)),
+            ("events", if with_text { self.events.len() } else { 0 }, self.events.sum(with_text)),
+            ("forgotten", self.forgotten.len(), self.forgotten.sum(with_text)),
         ];
         for (name, _, sum) in later.iter().filter(|(_, rows, _)| *rows > 0) {
             hasher.update(name.as_bytes());

@@ -2,7 +2,6 @@
 //! missing other ends are given up, finished transactions are forgotten.
 
 use crate::apply::Turn;
-use crate::apply::txn::finish::NO_WORKER;
 use crate::index::deadlines::Due;
 use crate::index::deadlines::hang_deadline_ms;
 use crate::state::State;
@@ -44,9 +43,9 @@ impl State {
         match lock.owner {
             LockOwner::Session(_) => self.release(turn, id),
             LockOwner::Txn(txn) => {
-                let mut refusal = self.locked_refusal(&lock.why, &blockers);
+                let mut refusal = self.locked_refusal(lock.why.as_str(), &blockers);
                 refusal.class = Class::Timeout;
-                refusal.reason = "LOCK_WAIT_OVER".to_owned();
+                refusal.reason = Reason::LockWaitOver.into();
                 self.abort(turn, txn, refusal, false);
             }
         }
@@ -74,7 +73,8 @@ impl State {
         if given_up && work.pinned.is_none() {
             let last = work.last_error.map(|error| format!("; the last attempt failed: {error}")).unwrap_or_default();
             let message = format!("no worker could take it for {} s{last}", (now - work.unassigned_since_ms) / 1000);
-            let refusal = Refusal::new(Class::Aborted, NO_WORKER, message).hint("sdm worker list, sdm domain list");
+            let refusal =
+                Refusal::new(Class::Aborted, Reason::NoWorker, message).hint("sdm worker list, sdm domain list");
             return self.abort(turn, txn, refusal, true);
         }
         if work.retry_at_ms > 0 && work.retry_at_ms <= now {

@@ -258,12 +258,6 @@ impl LockQueues {
         found
     }
 
-    /// Everyone who waits for a resource of this lock set, by rising id.
-    pub(crate) fn waiters(&self, released: &LockSet) -> BTreeSet<u64> {
-        let queues = released.resources.keys().filter_map(|resource| self.queues.get(resource));
-        queues.flat_map(|queue| queue.waiting.iter().flat_map(Ids::iter)).collect()
-    }
-
     /// Waiters that a release of these modes lets through at this resource, by rising id from `from` on:
     /// the first `most`, and perhaps some more. Whoever is not among them waits as before.
     pub fn let_through(&self, resource: &Resource, freed: Modes, from: u64, most: usize) -> BTreeSet<u64> {

@@ -7,7 +7,7 @@ use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
-use crate::tables::domain_catalog::import_hint;
+use crate::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::txn::domain_spec::DomainContents;
 use crate::tables::txn::gc_spec::RETENTION_MAX_MS;
@@ -92,7 +92,7 @@ impl State {
             let message = format!("what domain {domain} says about its disks cannot be right: {why}");
             Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint(format!(
                 "the domain is left as it is; the files of its disks can be imported: {}",
-                import_hint(self)
+                IMPORT_CHAIN_HINT
             ))
         })
     }

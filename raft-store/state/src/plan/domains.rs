@@ -402,7 +402,7 @@ fn sole_use_of(id: DomainId) -> LockSet {
         id: u64::MAX,
         owner: LockOwner::Txn(TxnId::default()),
         resources: BTreeMap::from([(Resource::Domain(id), Mode::Exclusive)]),
-        why: String::new(),
+        why: String::new().into(),
         asked_ms: 0,
         deadline_ms: 0,
         granted: None,

@@ -8,9 +8,11 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
+use std::fmt;
 
 /// A raw file is padded to a multiple of this. A layer on top of it, or a copy of it, is as large as the padded file.
 pub const RAW_BLOCK_BYTES: u64 = 4096;
@@ -185,8 +187,54 @@ pub struct Barred {
     pub since_ms: u64,
     /// Who said so; empty: a reading of the storage.
     pub by: String,
-    /// Why.
-    pub reason: String,
+    pub reason: IllegalReason,
+}
+
+/// Why a volume is illegal. It is stored as a string, in which two fixed sentences stand for the typed variants.
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(from = "String")]
+pub enum IllegalReason {
+    /// A reconcile did not find the volume on the storage.
+    Missing,
+    /// A reconcile found a placement of the disk that is newer than the backup.
+    Superseded,
+    /// The words of an operator or of a check.
+    Other(Text),
+}
+
+// Stored values, not messages: they must never be reworded.
+const STORED_MISSING: &str = "it was not on the storage when that was read";
+const STORED_SUPERSEDED: &str = "its disk has a folder on the storage that was made after the backup";
+
+impl From<String> for IllegalReason {
+    fn from(stored: String) -> Self {
+        match stored.as_str() {
+            STORED_MISSING => Self::Missing,
+            STORED_SUPERSEDED => Self::Superseded,
+            _ => Self::Other(stored.into()),
+        }
+    }
+}
+
+impl Serialize for IllegalReason {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Missing => serializer.serialize_str(STORED_MISSING),
+            Self::Superseded => serializer.serialize_str(STORED_SUPERSEDED),
+            Self::Other(text) => text.serialize(serializer),
+        }
+    }
+}
+
+impl fmt::Display for IllegalReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Missing => f.write_str("the volume was not found on the storage"),
+            Self::Superseded => f.write_str("the storage has a directory of this disk that is newer than the backup"),
+            Self::Other(text) if text.is_empty() => f.write_str("no reason was given"),
+            Self::Other(text) => text.fmt(f),
+        }
+    }
 }
 
 /// What a frozen volume of a chain is to users: how its disk was at one moment.

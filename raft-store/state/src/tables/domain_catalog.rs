@@ -2,7 +2,6 @@
 //! attaches it knows its disks. Written to the domain before the rows leave the catalog; of a large domain in pieces, one
 //! step after the other, because no command and no entry takes them all.
 
-use crate::feature_level::GUEST_DATA_LEVEL;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Volume;
@@ -28,14 +27,6 @@ pub const DOMAIN_CATALOG_VERSION: u32 = 1;
 pub const IMPORT_CHAIN_HINT: &str = "find the disk's volume whose .meta file says VOLTYPE=LEAF, collapse its \
     chain with `qemu-img convert -f FORMAT -O qcow2 VOLUME FILE`, then run: sdm disk import FILE --name NAME --domain \
     DOMAIN --format qcow2";
-
-/// [`IMPORT_CHAIN_HINT`], or the older text at levels whose members hash that text into the state.
-pub(crate) fn import_hint(state: &State) -> &'static str {
-    if state.meta.feature_level >= GUEST_DATA_LEVEL {
-        return IMPORT_CHAIN_HINT;
-    }
-    "sdm disk import FILE --name NAME --domain ANOTHER --format FORMAT"
-}
 
 /// What a detached domain says about itself.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -18,6 +18,7 @@ use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use crate::tables::workers::Worker;
 use sdm_proto::ids::TxnId;
+use sdm_proto::text::Text;
 use serde::Deserialize;
 use serde::Serialize;
 
@@ -159,7 +160,7 @@ pub struct Event {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub txn: Option<TxnId>,
     /// In words.
-    pub text: String,
+    pub text: Text,
 }
 
 /// Its place in the order of events.
@@ -188,7 +189,7 @@ impl State {
         let Some(ordinal) = self.index.telling else { return };
         self.index.telling = Some(ordinal.saturating_add(1));
         let (index, at_ms) = (self.meta.applied_index, self.meta.clock_ms);
-        self.put_event(Event { index, ordinal, at_ms, kind, object, txn, text: cut(text.into()) });
+        self.put_event(Event { index, ordinal, at_ms, kind, object, txn, text: cut(text.into()).into() });
     }
 
     /// Tells that the level is another than it was when the entry came.
@@ -258,6 +259,7 @@ impl State {
     }
 
     /// Told while the row of a step's transaction is still the old one.
+    #[expect(clippy::disallowed_methods, reason = "events are only displayed, and the state hash skips them")]
     pub(crate) fn tell_work(&mut self, owner: Owner, old: Option<&Work>, new: &Work) {
         if self.index.telling.is_none() || self.is_noop(owner) {
             return;
@@ -276,7 +278,7 @@ impl State {
             let text = format!("attempt {number} ({token}) assigned to worker {}", self.worker_word(attempt.worker));
             self.tell(Kind::AttemptAssigned, object, txn, text);
         } else if let Some(error) = new.last_error.as_ref()
-            && old.and_then(|old| old.last_error.as_ref()) != Some(error)
+            && old.and_then(|old| old.last_error.as_ref()).map(Text::as_str) != Some(error.as_str())
         {
             self.tell(Kind::AttemptFailed, object, txn, error.clone());
         }

@@ -13,6 +13,7 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -79,7 +80,7 @@ pub struct Garbage {
     /// Of which transaction.
     pub txn: TxnId,
     /// In words.
-    pub evidence: String,
+    pub evidence: Text,
     /// Bytes it frees, as far as known.
     pub bytes: u64,
     /// Since when, and from when it may be deleted, on the cluster's clock.

@@ -5,6 +5,7 @@
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -104,7 +105,7 @@ pub struct LockSet {
     /// The whole set, joined per resource.
     pub resources: BTreeMap<Resource, Mode>,
     /// What for, in words.
-    pub why: String,
+    pub why: Text,
     /// When it was asked for, on the cluster's clock.
     pub asked_ms: u64,
     /// Until when it waits.

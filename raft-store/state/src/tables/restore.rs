@@ -6,7 +6,6 @@
 //!  backup ─────────────▶ suspended ──── each domain adopted ────▶ released
 //! ```
 
-use crate::feature_level::GUEST_DATA_LEVEL;
 use crate::remedies::remedies;
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -187,30 +186,16 @@ impl State {
         let barred = volume.barred.as_deref()?;
         let seconds = self.meta.clock_ms.saturating_sub(barred.since_ms) / 1000;
         let who = if barred.by.is_empty() { "noted" } else { &format!("said by {}", barred.by) };
-        let why = if barred.reason.is_empty() { "without a reason" } else { &barred.reason };
-        Some(format!("{who} {seconds} s ago: {why}"))
+        Some(format!("{who} {seconds} s ago: {}", barred.reason))
     }
 
     /// Refuses to read the bytes of a disk that are known to be gone.
     pub(crate) fn refuse_illegal(&self, disk: &Disk) -> Result<(), Refusal> {
-        if self.is_legal(disk) {
-            return Ok(());
-        }
-        let row = self.chain(disk.id).find(|row| !row.legal);
-        let bad = row.map_or_else(VolumeId::default, |row| row.id);
-        let why = row
-            .and_then(|row| self.why_illegal(row))
-            .unwrap_or_else(|| "an operator said so, or it was not on the storage when that was read".to_owned());
-        let message = format!("disk {} is illegal: its volume {bad} must not be used ({why})", disk.name);
-        let refusal = Refusal::new(Class::Precondition, Reason::DiskIllegal, message);
-        if let Some(row) = row.filter(|_| self.meta.feature_level >= GUEST_DATA_LEVEL) {
-            let steps = remedies(self, Some(disk), row).into_iter().map(|(when, command)| format!("{when}: {command}"));
-            return Err(refusal.hint(steps.collect::<Vec<_>>().join("; ")));
-        }
-        Err(refusal.hint(format!(
-            "sdm volume show {bad}; bring it back and run `sdm backup reconcile` again, say that it is legal (sdm volume \
-             set-legal {bad} --reason TEXT), or delete the disk"
-        )))
+        let Some(row) = self.chain(disk.id).find(|row| !row.legal) else { return Ok(()) };
+        let why = self.why_illegal(row).unwrap_or_else(|| "no reason is recorded".to_owned());
+        let message = format!("disk {} is illegal: its volume {} must not be used ({why})", disk.name, row.id);
+        let steps = remedies(self, Some(disk), row).into_iter().map(|(when, command)| format!("{when}: {command}"));
+        Err(Refusal::new(Class::Precondition, Reason::DiskIllegal, message).hint(steps.collect::<Vec<_>>().join("; ")))
     }
 
     pub(crate) fn not_adopted(&self, without: &[DomainId]) -> Option<Refusal> {

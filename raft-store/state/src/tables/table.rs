@@ -2,6 +2,7 @@
 //! clone is O(1), so a snapshot or a reader never stops `apply`; the sum lets members compare
 //! their states without reading them.
 
+use sdm_proto::text::without_text;
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -49,7 +50,12 @@ impl<K: Ord + Clone, V> Default for Table<K, V> {
 /// Most rows are encoded without growing: a buffer that grows from nothing takes half as long again.
 const ROW_BYTES: usize = 512;
 
+/// The hash of a row without its display text.
 pub(crate) fn hash_of<K: Serialize, V: Serialize>(key: &K, value: &V) -> Sum {
+    without_text(|| hash_as_serialized(key, value))
+}
+
+fn hash_as_serialized<K: Serialize, V: Serialize>(key: &K, value: &V) -> Sum {
     let mut bytes = Vec::with_capacity(ROW_BYTES);
     // Encoding to memory fails only for types that cannot be encoded at all, which every snapshot
     // test would show; a constant keeps apply total even then.
@@ -100,9 +106,13 @@ impl<K: Ord + Clone + Serialize, V: Serialize> Table<K, V> {
         self.rows.iter().map(|(_, row)| &row.0.value)
     }
 
-    /// The sum of the rows' hashes.
-    pub fn sum(&self) -> Sum {
-        self.sum
+    /// The sum of the rows' hashes. It takes constant time without text, and reads every row with text.
+    pub fn sum(&self, with_text: bool) -> Sum {
+        if !with_text {
+            return self.sum;
+        }
+        let hashes = self.iter().map(|(key, value)| hash_as_serialized(key, value));
+        hashes.fold([0; 4], |sum, hash| std::array::from_fn(|lane| sum[lane].wrapping_add(hash[lane])))
     }
 
     pub(crate) fn put(&mut self, key: K, value: V) {

@@ -8,6 +8,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -39,7 +40,10 @@ pub struct Work {
     /// Since when it has no worker; 0 while it has one.
     pub unassigned_since_ms: u64,
     /// Of the last attempt that failed.
-    pub last_error: Option<String>,
+    pub last_error: Option<Text>,
+    /// Whether the last failure was a missing volume or placement. Recorded from level 8 on, for merges in place.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub volumes_missing: bool,
     /// Workers that said they cannot.
     pub excluded: Vec<WorkerId>,
     /// Workers at which attempts failed, the last few: others come first.

@@ -5,6 +5,7 @@ use crate::world;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -137,7 +138,7 @@ fn a_stage_that_was_built_is_garbage_when_the_next_one_is_refused() {
     world.work("w1", s1);
     let built = world.state.txns.get(&id).unwrap().built[0].clone();
     let second = world.assignments("w1").remove(0);
-    let full = Refusal::new(Class::Exhausted, "NO_SPACE", "the file system is full").hint("free some");
+    let full = Refusal::new(Class::Exhausted, Reason::NoSpace, "the file system is full").hint("free some");
     world.report(s1, second.token, Report::Refused(full));
     assert!(matches!(world.phase(id), Phase::Aborted(_)));
     assert_eq!(row(&world, "a"), before);
@@ -182,7 +183,7 @@ fn a_resize_waits_for_the_fence_of_a_lost_worker_and_an_abort_does_not_release_i
 fn a_leaf_that_superseded_garbage_still_links_is_grown_when_that_is_gone() {
     let (mut world, s1, _, disk) = with_disk(Settings::default());
     let id = world.begin(Spec::ResizeDisk { disk, size: 4 << 20 });
-    let refusal = Refusal::new(Class::Precondition, "VOLUME_SHARED", "the leaf has 2 links");
+    let refusal = Refusal::new(Class::Precondition, Reason::VolumeShared, "the leaf has 2 links");
     let token = world.assignments("w1")[0].token;
     world.report(s1, token, Report::Refused(refusal));
     assert!(matches!(world.phase(id), Phase::Running));
@@ -332,26 +333,6 @@ fn what_is_in_the_trash_is_illegal_on_the_storage_until_it_is_back() {
     assert!(legal(&world));
     world.work("w1", s1);
     assert!(world.state.projections.is_empty());
-}
-
-#[test]
-fn a_cluster_of_the_first_level_takes_none_of_it() {
-    let mut world = World::founded_at(1);
-    let (_, domain) = world.with_domain("w1", "d1");
-    let disk = DiskId::derive("none", &[]);
-    let full = Spec::CreateDisk {
-        name: name("a"),
-        domain,
-        size: 1 << 20,
-        format: Format::Raw,
-        preallocated: true,
-        description: String::new(),
-    };
-    for (n, spec) in [snapshot(disk, "s"), clone_of(disk, "b"), full].into_iter().enumerate() {
-        let id = TxnId::derive("first level", &[&[n as u8]]);
-        let reply = world.begin_as(id, spec, 0);
-        assert!(matches!(reply, Reply::Refused(refusal) if refusal.reason == "FEATURE_LEVEL"), "{n}");
-    }
 }
 
 /// A file holds one image: a chain becomes one only when that is said, and its hash is that of no volume.

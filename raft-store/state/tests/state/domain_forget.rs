@@ -6,6 +6,7 @@ use crate::crafted::with_rows;
 use crate::world;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
@@ -194,7 +195,7 @@ fn a_deleted_domain_whose_folder_is_lost_is_forgotten_by_its_id() {
     let [deletion] = &world.assignments("w1")[..] else { panic!("one deletion") };
     let missing = Refusal::new(
         sdm_proto::refusal::Class::Precondition,
-        "DOMAIN_MISSING",
+        Reason::DomainMissing,
         format!("domain {domain} is not at /srv/d1"),
     );
     world.report(session, deletion.token, Report::Refused(missing));
@@ -242,7 +243,7 @@ fn a_path_at_which_a_forgotten_domain_lies_says_how_it_gets_free() {
     let create = |name: sdm_proto::names::Name| Spec::CreateDomain { name, path: "/srv/d1".into(), local: true };
     let said = |text: String| {
         let class = sdm_proto::refusal::Class::Conflict;
-        Report::Refused(Refusal::new(class, "DOMAIN_PATH_IN_USE", text).hint("give each domain a path of its own"))
+        Report::Refused(Refusal::new(class, Reason::DomainPathInUse, text).hint("give each domain a path of its own"))
     };
     let id = world.begin(create(name("again")));
     let [order] = &world.assignments("w1")[..] else { panic!("one step") };

@@ -7,6 +7,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::limits::COMMAND_BYTES_MAX;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -265,7 +266,7 @@ fn an_attach_that_ends_where_nobody_can_give_the_domain_back_says_so() {
     let (mut world, session, id, written) = half_attached("");
     abort(&mut world, id);
     let (token, _) = giving_back(&world);
-    let never = Refusal::new(Class::Denied, "OTHER_CLUSTERS_DOMAIN", "it is another's");
+    let never = Refusal::new(Class::Denied, Reason::OtherClustersDomain, "it is another's");
     world.report(session, token, Report::Refused(never));
     while world.state.domains.contains(&written[0].domain) {
         world.apply(Command::Tick);

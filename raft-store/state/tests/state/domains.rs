@@ -287,9 +287,9 @@ fn a_detached_domain_comes_back_with_its_disks() {
     assert_eq!(world.state.domain_of(&before).map(|row| row.id), Some(domain));
 }
 
-/// An attach that one worker was told to carry out, in a cluster of this feature level.
-fn attaching(level: u32) -> (World, sdm_state::command::SessionRef, DomainId, sdm_proto::ids::TxnId) {
-    let mut world = World::founded_at(level);
+/// An attach that one worker was told to carry out.
+fn attaching() -> (World, sdm_state::command::SessionRef, DomainId, sdm_proto::ids::TxnId) {
+    let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let catalog = detached(&mut world, session, domain);
     let id = change(&mut world, attach(&catalog, catalog.contents.clone()));
@@ -298,23 +298,20 @@ fn attaching(level: u32) -> (World, sdm_state::command::SessionRef, DomainId, sd
 
 #[test]
 fn an_attach_that_broke_off_and_is_given_up_says_that_the_mark_may_name_this_cluster() {
-    for level in [3, 4] {
-        let (mut world, session, domain, id) = attaching(level);
-        let token = world.assignments("w1")[0].token;
-        let broke_off = Report::Failed { reason: "IO_FAILED".into(), message: "eio".into(), hint: String::new() };
-        world.report(session, token, broke_off);
-        world.apply(Command::Abort { txn: id, reason: "no more".into() });
-        assert_eq!(world.phase(id), &Phase::Running, "it may still be written");
-        world.apply(Command::ExpireSessions { sessions: vec![session] });
-        let down = WorkerChange::ConfirmDown { worker: worker_id("w1"), session: session.id };
-        world.begin(Spec::Worker(down));
-        let refusal = world.refusal_of(id);
-        assert_eq!(refusal.reason, "ABORTED");
-        // Below that level word for word what builds say that know no other.
-        assert_eq!(refusal.message.as_str().contains("may name this cluster"), level > 3, "{refusal}");
-        let again = format!("sdm domain attach /srv/d1/{domain} --local");
-        assert_eq!(refusal.hint.as_str().contains(&again), level > 3, "{refusal}");
-    }
+    let (mut world, session, domain, id) = attaching();
+    let token = world.assignments("w1")[0].token;
+    let broke_off = Report::Failed { reason: "IO_FAILED".into(), message: "eio".into(), hint: String::new() };
+    world.report(session, token, broke_off);
+    world.apply(Command::Abort { txn: id, reason: "no more".into() });
+    assert_eq!(world.phase(id), &Phase::Running, "it may still be written");
+    world.apply(Command::ExpireSessions { sessions: vec![session] });
+    let down = WorkerChange::ConfirmDown { worker: worker_id("w1"), session: session.id };
+    world.begin(Spec::Worker(down));
+    let refusal = world.refusal_of(id);
+    assert_eq!(refusal.reason, "ABORTED");
+    assert!(refusal.message.as_str().contains("may name this cluster"), "{refusal}");
+    let again = format!("sdm domain attach /srv/d1/{domain} --local");
+    assert!(refusal.hint.as_str().contains(&again), "{refusal}");
 }
 
 #[test]
@@ -324,7 +321,7 @@ fn an_attach_without_room_says_so_too_and_one_of_anothers_domain_does_not() {
         (Class::Conflict, "DOMAIN_TAKEN", false),
         (Class::NotFound, "PATH_MISSING", false),
     ] {
-        let (mut world, session, _, id) = attaching(4);
+        let (mut world, session, _, id) = attaching();
         let token = world.assignments("w1")[0].token;
         let refused = Refusal::new(class, reason, "it cannot be").hint("look there first");
         world.report(session, token, Report::Refused(refused));

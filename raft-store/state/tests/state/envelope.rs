@@ -59,11 +59,20 @@ fn a_command_or_a_part_of_one_that_this_build_does_not_know_is_named() {
 fn what_sets_the_level_or_needs_it_is_of_that_version_and_the_rest_of_the_first() {
     let version = |command| encode_entry(&Entry { stamp_ms: 0, entropy: [0; 16], command })[2];
     assert_eq!(version(Command::Tick), 1);
-    assert_eq!(version(Command::RaiseFeatureLevel { level: 2 }), 2);
+    assert_eq!(version(Command::RaiseFeatureLevel { level: 8 }), 8);
     assert_eq!(
         u16::from(version(Command::RaiseFeatureLevel { level: 900 })),
         VERSION,
         "what nobody supports stays readable"
     );
-    assert_eq!(version(Command::ReportStateHash { member: 1, index: 1, hash: [0; 32] }), 2);
+    assert_eq!(version(Command::ReportStateHash { member: 1, index: 1, hash: [0; 32] }), 1);
+}
+
+#[test]
+fn a_log_founded_by_a_development_build_is_refused() {
+    let mut entry = crate::world::World::founded().entries.remove(0);
+    let Command::Found(found) = &mut entry.command else { panic!("the first entry founds the cluster") };
+    found.member.feature_level_max = 6;
+    let error = decode_entry(&encode_entry(&entry)).expect_err("level 6 is not supported");
+    assert!(error.to_string().contains("unsupported development build") && !error.is_newer(), "{error}");
 }

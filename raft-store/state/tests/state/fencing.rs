@@ -5,6 +5,7 @@ use crate::measuring::measured;
 use crate::world;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
@@ -516,7 +517,7 @@ fn a_refusal_that_may_have_come_before_anything_was_made_durable_leaves_it_to_it
 fn a_first_attempt_that_is_refused_wrote_nothing_and_ends() {
     let (mut world, s1, _, _, id) = growing();
     let token = world.assignments("w1")[0].token;
-    let refusal = Refusal::new(sdm_proto::refusal::Class::NotFound, "PLACEMENT_MISSING", "it is not there");
+    let refusal = Refusal::new(sdm_proto::refusal::Class::NotFound, Reason::PlacementMissing, "it is not there");
     world.report(s1, token, Report::Refused(refusal));
     assert_eq!(world.refusal_of(id).reason, "PLACEMENT_MISSING");
     assert!(world.state.locks.is_empty());
@@ -527,7 +528,7 @@ fn a_refusal_at_the_host_itself_ends_what_is_pinned_there() {
     let (mut world, s1, _, id) = broken_off();
     world.pass(60_000);
     let token = world.assignments("w1")[0].token;
-    let refusal = Refusal::new(sdm_proto::refusal::Class::Exhausted, "NO_SPACE", "it is full");
+    let refusal = Refusal::new(sdm_proto::refusal::Class::Exhausted, Reason::NoSpace, "it is full");
     world.report(s1, token, Report::Refused(refusal));
     measured(&mut world, id, 1 << 20);
     assert_eq!(world.refusal_of(id).reason, "NO_SPACE");
@@ -568,7 +569,7 @@ fn a_drain_that_is_asked_again_with_another_reason_has_that_reason() {
 #[test]
 fn a_disk_whose_file_is_gone_is_refused_with_the_next_commands() {
     let (mut world, s1, _, _, id) = growing();
-    let said = Refusal::new(sdm_proto::refusal::Class::Precondition, "VOLUME_MISSING", "the volume is not there");
+    let said = Refusal::new(sdm_proto::refusal::Class::Precondition, Reason::VolumeMissing, "the volume is not there");
     world.report(s1, world.assignments("w1")[0].token, Report::Refused(said.hint("look")));
     let refusal = world.refusal_of(id);
     assert!(

@@ -19,7 +19,7 @@ fn found() -> Found {
             address: "m1:7400".to_owned(),
             incarnation: "1".to_owned(),
             version: "0".to_owned(),
-            feature_level_max: 1,
+            feature_level_max: 7,
         },
         settings: Settings::default(),
     }

@@ -7,8 +7,10 @@
 
 use crate::world;
 use sdm_proto::ids::DomainId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::without_text;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::State;
@@ -23,6 +25,7 @@ use sdm_state::command::SessionRef;
 use sdm_state::command::Under;
 use sdm_state::encoding::envelope::decode_entry;
 use sdm_state::encoding::envelope::encode_entry;
+use sdm_state::feature_level::FEATURE_LEVEL_MIN;
 use sdm_state::reply::Reply;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
@@ -54,43 +57,11 @@ use world::name;
 use world::request;
 
 /// Recordings that stand for good: level, BLAKE3 of the log's text, hash of the state it replays to.
-const SETTLED: [(u32, &str, &str); 7] = [
-    (
-        1,
-        "dbf8f89906df40ecf95d4d41349fbe6da5a2300e3d74dc1208a13fe5383f2012",
-        "5ddb8e02eeff7a8aa3cc7edac4ba80a7dd360d7388459ff046092d6a3b16d58c",
-    ),
-    (
-        2,
-        "a367a1c987c72c048e8b8392bb1b9eda97835cae78f338d4ca828afe7f630e1b",
-        "58f549989c7c3d6795a3a91418b7ab6bff96ae8fb44e7d33348e66ffb911faca",
-    ),
-    (
-        3,
-        "c4723e2f2419a04d8bff0a35122ddec1ab6376ec4dc47f7c802eb6e09d48bff7",
-        "fb9cef5b1c2c2ecccbf134ed893410bc613baa20129399762934a0ab3cffbfbb",
-    ),
-    (
-        4,
-        "f2097559a3b6fbb9347278d6b508eb6191fe66946ca42c9f26c3680b35b5896f",
-        "5be66c7f446fdde4f55f5797aac8757d8a44297173ea3b6c97c4ba81d2c47016",
-    ),
-    (
-        5,
-        "6b5f9f94866ad6d73423a8c99f68268ebf3063650eff3183b29bea96fef26154",
-        "60271c86cfaebd6cc3e96d4097735fcbe86a90099c063815ff11645494a714eb",
-    ),
-    (
-        6,
-        "73ba358557f84ea71978ca6f3a328ca68d5c1deef9d9467264f78df8dbaaba71",
-        "a7c74add0a70398e9db9d72cdb5165cd0743c835764304411ccdb1f3f5f01c30",
-    ),
-    (
-        7,
-        "2fc8535c2f11a710d658277c400dfae5382dc1bf221708575d401a71318a7001",
-        "b042017d8d1febb51631984b91083fb0644de95320293cad9081468e2e555d46",
-    ),
-];
+const SETTLED: [(u32, &str, &str); 1] = [(
+    7,
+    "2fc8535c2f11a710d658277c400dfae5382dc1bf221708575d401a71318a7001",
+    "b042017d8d1febb51631984b91083fb0644de95320293cad9081468e2e555d46",
+)];
 
 fn file(level: u32, name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/level-{level}")).join(name)
@@ -136,7 +107,7 @@ fn story() -> World {
     world.report(
         s2,
         token,
-        Report::Refused(Refusal::new(Class::Invalid, "QCOW2_CORRUPT", "no").hint("x").blocker("a", "b", "c")),
+        Report::Refused(Refusal::new(Class::Invalid, Reason::Qcow2Corrupt, "no").hint("x").blocker("a", "b", "c")),
     );
     world.begin(Spec::MoveDisk { disk, to: d2 });
     world.begin_as(request(250), Spec::DeleteDisk { disk }, 60_000);
@@ -465,7 +436,7 @@ fn unfinished(world: &mut World, worker: SessionRef, domain: DomainId) {
     let crashed = world.add_disk("w1", worker, "crashed", domain);
     let freeze = world.begin(Spec::CreateSnapshot { disk: crashed, name: name("repaired"), description: words() });
     let token = world.assignments("w1").into_iter().find(|at| at.txn == freeze).expect("a step").token;
-    world.report(worker, token, Report::Refused(Refusal::new(Class::Invalid, "QCOW2_DIRTY", "not closed")));
+    world.report(worker, token, Report::Refused(Refusal::new(Class::Invalid, Reason::Qcow2Dirty, "not closed")));
     world.work("w1", worker);
     let snapshot = None;
     world.begin(Spec::CloneLinked { disk: first, snapshot, name: name("half"), description: words() });
@@ -570,23 +541,55 @@ fn replay(level: u32) -> State {
     state
 }
 
+fn recorded(level: u32) -> State {
+    State::from_rows(read(level, "rows.hex").lines().map(unhex)).expect("recorded rows decode")
+}
+
+fn apply_next(state: &mut State, command: Command) {
+    let entry = sdm_state::Entry { stamp_ms: state.meta.clock_ms, entropy: [0; 16], command };
+    state.apply(state.applied_index() + 1, &entry);
+}
+
 #[test]
-fn every_recorded_log_replays_to_its_recorded_hash() {
+fn every_recorded_log_replays_to_its_recorded_rows_apart_from_text() {
     bless();
-    for level in 1..=FEATURE_LEVEL_MAX {
-        let state = replay(level);
-        assert_eq!(state.meta.feature_level, level);
-        assert_eq!(hex(&state.hash()), read(level, "log.hash").trim(), "level {level}");
+    for level in FEATURE_LEVEL_MIN..=FEATURE_LEVEL_MAX {
+        let mut states = [replay(level), recorded(level)];
+        // At level 7, the first entry that this build applies drops the released build's hash points.
+        states.iter_mut().for_each(|state| apply_next(state, Command::Tick));
+        let [replayed, recorded] = states.each_ref().map(|state| without_text(|| state.to_rows().collect::<Vec<_>>()));
+        assert_eq!((states[0].meta.feature_level, replayed.len()), (level, recorded.len()));
+        for (replayed, recorded) in replayed.iter().zip(&recorded) {
+            let [now, then] = [replayed, recorded].map(|row| String::from_utf8_lossy(row));
+            assert!(replayed == recorded, "level {level}:\n{now}\n{then}");
+        }
     }
+}
+
+/// One member has the released build's rows and wording, and the other has replayed the same log with this build.
+#[test]
+fn members_with_different_wording_agree_after_the_level_is_raised() {
+    let mut states = [replay(7), recorded(7)];
+    for state in &mut states {
+        for id in state.members.values().map(|member| member.id).collect::<Vec<_>>() {
+            apply_next(state, Command::ReportMember { id, version: "8".into(), feature_level_max: 8 });
+        }
+        apply_next(state, Command::RaiseFeatureLevel { level: 8 });
+        assert_eq!(state.meta.feature_level, 8);
+        assert!(state.txns.values().any(|txn| txn.earlier_placement.is_some()), "a stage's placement is migrated");
+        assert!(state.txns.values().any(|txn| txn.adopted_orphans.is_some()), "an audit's count is migrated");
+    }
+    assert_eq!(states[0].hash(), states[1].hash());
+    assert!(!states[0].to_rows().eq(states[1].to_rows()), "the wording differs");
 }
 
 #[test]
 fn every_recorded_snapshot_reads_back_to_the_hash_of_its_log() {
     bless();
-    for level in 1..=FEATURE_LEVEL_MAX {
+    for level in FEATURE_LEVEL_MIN..=FEATURE_LEVEL_MAX {
         let rows = read(level, "rows.hex");
         let state = State::from_rows(rows.lines().map(unhex)).expect("recorded rows decode");
-        assert_eq!(hex(&state.hash()), read(level, "log.hash").trim(), "level {level}");
+        assert_eq!(hex(&state.stored_hash()), read(level, "log.hash").trim(), "level {level}");
         let written: Vec<String> = state.to_rows().map(|row| hex(&row)).collect();
         assert_eq!(written, rows.lines().collect::<Vec<_>>(), "rows of level {level} are written differently now");
     }
@@ -645,7 +648,8 @@ fn a_state_comes_back_whole_from_its_rows_and_each_row_counts_for_its_hash() {
         for missing in (1..rows.len()).filter(|at| counted.insert(rows[*at].clone())) {
             let without = rows.iter().enumerate().filter(|(at, _)| *at != missing).map(|(_, row)| row.clone());
             let less = State::from_rows(without).expect("rows decode");
-            assert_ne!(less.hash(), state.hash(), "row {missing} does not count after {entry}");
+            let is_event = less.events.len() < state.events.len();
+            assert_eq!(less.hash() == state.hash(), is_event, "row {missing} after {entry}");
         }
     }
     let all: BTreeSet<String> = tables(&State::default()).into_keys().collect();

@@ -19,64 +19,39 @@ fn report(world: &World, member: u64, hash: [u8; 32]) -> Command {
     Command::ReportStateHash { member, index, hash }
 }
 
-#[test]
-fn below_their_level_commands_are_refused_and_who_holds_the_level_back_is_named() {
-    let mut world = World::founded_at(1);
-    world.apply(Command::AddMember(member("m2")));
-    let before = (world.state.members.sum(), world.state.hashes.sum());
-    let refusal = world.refused(Command::ReportStateHash { member: 1, index: 1, hash: [1; 32] });
-    assert_eq!(refusal.reason, "FEATURE_LEVEL");
-    let blockers: Vec<&str> = refusal.blockers.iter().map(|blocker| blocker.id.as_str()).collect();
-    assert_eq!(blockers, ["m1"], "m2 supports it");
-    assert_eq!((world.state.members.sum(), world.state.hashes.sum()), before);
-    let begun = world.begin_as(request(7), Spec::Noop { resource: "bench/1".into() }, 0);
-    let Reply::Refused(refusal) = begun else { panic!("a part of a command has a level, too: {begun}") };
-    assert_eq!(refusal.reason, "FEATURE_LEVEL");
-    assert!(world.state.txns.is_empty(), "nothing is remembered of it: the id may be used again");
+/// Upgrades the only member and raises the cluster to level 8.
+pub fn raise(world: &mut World) {
+    world.apply(Command::ReportMember { id: 1, version: "8".into(), feature_level_max: 8 });
+    assert_eq!(world.apply(Command::RaiseFeatureLevel { level: 8 }), Reply::Done);
 }
 
 #[test]
-fn the_level_is_that_of_the_first_entry_and_rises_only_when_all_support_it() {
-    assert_eq!(World::founded_at(0).state.meta.feature_level, 1, "an entry without a level is of the first");
-    let mut world = World::founded_at(1);
-    assert_eq!(world.state.meta.feature_level, 1);
-    assert_eq!(world.refused(Command::RaiseFeatureLevel { level: 2 }).reason, "FEATURE_LEVEL");
-    world.apply(Command::ReportMember { id: 1, version: "2".into(), feature_level_max: 2 });
-    assert_eq!(world.apply(Command::RaiseFeatureLevel { level: 2 }), Reply::Done);
-    assert_eq!(world.state.meta.feature_level, 2);
-    assert_eq!(world.apply(Command::RaiseFeatureLevel { level: 1 }), Reply::Done, "it never sinks");
-    assert_eq!(world.state.meta.feature_level, 2);
-    let older = Command::AddMember(AddMember { feature_level_max: 1, ..member("old") });
+fn a_newer_command_is_refused_and_the_older_members_are_named() {
+    let mut world = World::founded_at(7);
+    world.apply(Command::AddMember(member("m2")));
+    let accept = Spec::AcceptVolume { disk: Default::default(), volume: Default::default() };
+    let Reply::Refused(refusal) = world.begin_as(request(7), accept, 0) else { panic!("level 7 has no accept") };
+    assert_eq!(refusal.reason, "FEATURE_LEVEL");
+    let blockers: Vec<&str> = refusal.blockers.iter().map(|blocker| blocker.id.as_str()).collect();
+    assert_eq!(blockers, ["m1"], "m2 supports the level");
+    assert!(world.state.txns.is_empty(), "the request id can be used again");
+}
+
+#[test]
+fn the_level_rises_only_when_all_members_support_it() {
+    let mut world = World::founded_at(7);
+    assert_eq!(world.state.meta.feature_level, 7);
+    assert_eq!(world.refused(Command::RaiseFeatureLevel { level: 8 }).reason, "FEATURE_LEVEL");
+    raise(&mut world);
+    assert_eq!(world.apply(Command::RaiseFeatureLevel { level: 7 }), Reply::Done);
+    assert_eq!(world.state.meta.feature_level, 8, "the level never falls");
+    let older = Command::AddMember(AddMember { feature_level_max: 7, ..member("old") });
     assert_eq!(world.refused(older).reason, "FEATURE_LEVEL");
 }
 
 #[test]
-fn snapshots_are_deleted_in_place_from_the_third_level_on() {
-    let mut world = World::founded_at(2);
-    let (session, domain) = world.with_domain("w1", "d1");
-    let disk = world.add_disk("w1", session, "a", domain);
-    let of = Spec::CreateSnapshot { disk, name: name("one"), description: String::new() };
-    world.begin(of);
-    world.work("w1", session);
-    let volume = world.state.disks.get(&disk).expect("it was made").volumes[0];
-    let delete = Spec::DeleteSnapshot { disk, volume, in_place: true };
-    let refused = world.begin(delete.clone());
-    // In the words of builds that know no other level: it stays in the state.
-    let refusal = world.refusal_of(refused);
-    assert_eq!(refusal.reason, "IN_PLACE_UNSUPPORTED");
-    assert!(
-        refusal.message.as_str().starts_with("a merge in place is not built: a merge makes new files"),
-        "{refusal}"
-    );
-    world.apply(Command::ReportMember { id: 1, version: "3".into(), feature_level_max: 3 });
-    assert_eq!(world.apply(Command::RaiseFeatureLevel { level: 3 }), Reply::Done);
-    let begun = world.begin(delete);
-    assert_eq!(world.state.txns.get(&begun).expect("it runs").phase_word(), "running");
-}
-
-#[test]
-fn what_a_clone_lies_over_are_no_snapshots_of_it_from_the_fourth_level_on() {
-    let mut world = World::founded_at(3);
+fn the_snapshots_of_a_clones_base_do_not_block_its_revert() {
+    let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", session, "a", domain);
     for snapshot in ["one", "two"] {
@@ -88,11 +63,7 @@ fn what_a_clone_lies_over_are_no_snapshots_of_it_from_the_fourth_level_on() {
     world.work("w1", session);
     let clone = world.state.disk_named(&name("b")).expect("the clone").id;
     let back = Spec::RevertSnapshot { disk: clone, volume: volumes[0], discard_newer: false };
-    let refused = world.begin(back.clone());
-    assert_eq!(world.refusal_of(refused).reason, "NEWER_SNAPSHOTS", "as builds say that know no other level");
-    world.apply(Command::ReportMember { id: 1, version: "4".into(), feature_level_max: 4 });
-    assert_eq!(world.apply(Command::RaiseFeatureLevel { level: 4 }), Reply::Done);
-    world.begin(back.clone());
+    world.begin(back);
     world.work("w1", session);
     let chain = world.state.disks.get(&clone).expect("the clone").volumes.clone();
     assert_eq!((chain.len(), chain[0]), (2, volumes[0]));
@@ -119,14 +90,26 @@ fn a_hash_is_taken_at_the_first_entry_past_each_interval_and_the_last_few_are_ke
 }
 
 #[test]
-fn a_cluster_of_the_first_level_takes_no_hashes_and_one_that_is_told_to_takes_none_either() {
-    let mut old = World::founded_at(1);
-    old.index = 100_000;
-    old.apply(Command::Tick);
-    let mut never = World::founded_with(Settings { state_hash_every: 0, ..Settings::default() });
-    never.index = 100_000;
-    never.apply(Command::Tick);
-    assert!(old.state.hashes.is_empty() && never.state.hashes.is_empty());
+fn level_7_pauses_hashing_until_the_level_is_raised() {
+    let mut world = World::founded_at(7);
+    world.index = 100_000;
+    world.apply(Command::Tick);
+    assert!(world.state.hashes.is_empty());
+    let snapshot = State::from_rows(world.state.to_rows()).expect("its own rows");
+    assert!(snapshot.meta.settings.state_hash_every >= 1 << 63, "a released member that installs it stops hashing");
+    raise(&mut world);
+    assert_eq!(world.state.meta.settings, Settings::default());
+    world.index = 200_000;
+    world.apply(Command::Tick);
+    assert_eq!(world.state.hashes.len(), 1);
+}
+
+#[test]
+fn an_interval_of_zero_disables_hashing() {
+    let mut world = World::founded_with(Settings { state_hash_every: 0, ..Settings::default() });
+    world.index = 100_000;
+    world.apply(Command::Tick);
+    assert!(world.state.hashes.is_empty());
 }
 
 #[test]
@@ -164,10 +147,10 @@ fn reports_are_kept_by_member_for_points_that_there_are() {
     assert_eq!(point.reports.into_iter().collect::<Vec<_>>(), [(1, [2; 32])], "the last word counts");
     let stranger = report(&world, 9, [1; 32]);
     assert_eq!(world.refused(stranger).reason, "MEMBER_NOT_FOUND");
-    let hash = world.state.hashes.sum();
+    let hash = world.state.hashes.sum(false);
     let unknown = Command::ReportStateHash { member: 1, index: 3, hash: [9; 32] };
     assert_eq!(world.apply(unknown), Reply::Done);
-    assert_eq!(world.state.hashes.sum(), hash, "nothing to compare with");
+    assert_eq!(world.state.hashes.sum(false), hash, "nothing to compare with");
 }
 
 #[test]

@@ -32,14 +32,14 @@ struct World {
 }
 
 impl World {
-    fn new(feature_level_max: u32) -> Self {
+    fn new() -> Self {
         let mut world = Self { state: State::default(), index: 0, now_ms: 0 };
         let member = AddMember {
             name: "m1".parse().unwrap(),
             address: "m1:7400".into(),
             incarnation: "m1".into(),
             version: "test".into(),
-            feature_level_max,
+            feature_level_max: FEATURE_LEVEL_MAX,
         };
         let settings = Settings { work_per_entry: SHARE as u64, ..Settings::default() };
         world.apply(Command::Found(Found {
@@ -105,7 +105,7 @@ impl World {
 
 #[test]
 fn each_entry_lets_so_many_through_and_a_tick_is_due_until_all_are() {
-    let mut world = World::new(FEATURE_LEVEL_MAX);
+    let mut world = World::new();
     let holder = world.ask(&[("r", Mode::Exclusive)], 0);
     let sharers: Vec<_> = (0..3 * SHARE + 5).map(|_| world.ask(&[("r", Mode::Shared)], WAIT_MS)).collect();
     let after = world.ask(&[("r", Mode::Exclusive)], WAIT_MS);
@@ -132,7 +132,7 @@ fn each_entry_lets_so_many_through_and_a_tick_is_due_until_all_are() {
 
 #[test]
 fn those_that_wait_for_something_else_too_do_not_keep_the_rest_from_its_turn() {
-    let mut world = World::new(FEATURE_LEVEL_MAX);
+    let mut world = World::new();
     let holder = world.ask(&[("r", Mode::Exclusive)], 0);
     let other = world.ask(&[("q", Mode::Exclusive)], 0);
     let both = [("q", Mode::Shared), ("r", Mode::Shared)];
@@ -154,7 +154,7 @@ fn those_that_wait_for_something_else_too_do_not_keep_the_rest_from_its_turn() {
 
 #[test]
 fn whose_turn_had_come_is_let_through_though_its_time_is_over() {
-    let mut world = World::new(FEATURE_LEVEL_MAX);
+    let mut world = World::new();
     let holder = world.ask(&[("r", Mode::Exclusive)], 0);
     let sharers: Vec<_> = (0..3 * SHARE).map(|_| world.ask(&[("r", Mode::Shared)], WAIT_MS)).collect();
     world.release(holder);
@@ -163,14 +163,4 @@ fn whose_turn_had_come_is_let_through_though_its_time_is_over() {
     world.apply(Command::Tick);
     world.apply(Command::Tick);
     assert_eq!(world.granted(&sharers), sharers.len(), "the lock was theirs, only their entry had not come");
-}
-
-#[test]
-fn the_first_level_lets_all_through_in_one_entry_as_it_always_did() {
-    let mut world = World::new(1);
-    let holder = world.ask(&[("r", Mode::Exclusive)], 0);
-    let sharers: Vec<_> = (0..3 * SHARE).map(|_| world.ask(&[("r", Mode::Shared)], WAIT_MS)).collect();
-    world.release(holder);
-    assert_eq!(world.granted(&sharers), sharers.len());
-    assert!(world.state.meta.unsettled.is_empty());
 }

@@ -140,21 +140,6 @@ fn an_expiry_of_another_opening_is_void() {
 }
 
 #[test]
-fn at_the_first_level_sessions_lock_user_resources_only() {
-    let mut world = World::founded_at(1);
-    let (_, domain) = world.with_domain("w1", "d1");
-    let session = client(&mut world, "a");
-    let command = Command::AcquireLocks(AcquireLocks {
-        session,
-        sequence: 1,
-        resources: vec![(Resource::Domain(domain), Mode::Exclusive)],
-        wait_ms: 0,
-        why: String::new(),
-    });
-    assert_eq!(world.refused(command).reason, "BAD_LOCK_SET");
-}
-
-#[test]
 fn a_second_worker_under_a_live_workers_name_is_refused_and_may_come_when_that_one_is_lost() {
     let mut world = World::founded();
     let first = world.open_worker("w1", "p1");

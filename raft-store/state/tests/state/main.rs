@@ -1,6 +1,8 @@
 //! The tests of the pure state, one program: stories by topic, golden scripts and recordings, and random histories
 //! against models. Each module says what it is about; `cargo test -p sdm-state --test state garbage` runs one.
 
+#![expect(clippy::disallowed_methods, reason = "tests check display text")]
+
 mod adoption;
 mod attachments;
 mod chains;

@@ -6,6 +6,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
@@ -68,7 +69,7 @@ fn forget(at: &mut Merging) -> TxnId {
 }
 
 fn not_rebased() -> Report {
-    Report::Refused(Refusal::new(Class::Precondition, "NOT_REBASED", "the volume is in use [VOLUME_IN_USE]"))
+    Report::Refused(Refusal::new(Class::Precondition, Reason::NotRebased, "the volume is in use [VOLUME_IN_USE]"))
 }
 
 fn died() -> Report {
@@ -144,7 +145,7 @@ fn the_second_stage_is_tried_until_it_is_done_whatever_happens() {
         panic!("there is no way back")
     };
     assert_eq!(refusal.reason, "TXN_GOES_FORWARD");
-    let refused = Refusal::new(Class::Invalid, "QCOW2_INVALID", "of no kind");
+    let refused = Refusal::new(Class::Invalid, Reason::Qcow2Invalid, "of no kind");
     for round in 0..20 {
         let token = only(&at.world, "w1").token;
         at.world.report(at.s1, token, if round % 2 == 0 { Report::Refused(refused.clone()) } else { died() });
@@ -178,7 +179,7 @@ fn no_lock_is_broken_where_there_is_no_way_back() {
     at.world.apply(Command::ExpireSessions { sessions: vec![at.s2] });
     at.world.work("w1", at.s1);
     let token = only(&at.world, "w1").token;
-    let refused = Refusal::new(Class::Precondition, "NO_SPACE", "it is full");
+    let refused = Refusal::new(Class::Precondition, Reason::NoSpace, "it is full");
     at.world.report(at.s1, token, Report::Refused(refused));
     let lock = at.world.state.txns.get(&at.id).unwrap().lock.expect("its locks");
     let order = BreakLock { lock, reason: "stuck".into(), by: "op".into() };
@@ -306,7 +307,7 @@ fn the_second_stage_is_aborted_on_request_where_its_volumes_are_gone() {
     let token = only(&at.world, "w1").token;
     let abort = Command::Abort { txn: at.id, reason: "no more".into() };
     assert_eq!(at.world.refused(abort.clone()).reason, "TXN_GOES_FORWARD");
-    let missing = Refusal::new(Class::NotFound, "VOLUME_MISSING", "the volume is not in its placement");
+    let missing = Refusal::new(Class::NotFound, Reason::VolumeMissing, "the volume is not in its placement");
     at.world.report(at.s1, token, Report::Refused(missing));
     assert_eq!(at.world.state.txns.get(&at.id).unwrap().phase, Phase::Running, "nobody said that it is to end");
     at.world.apply(abort);
@@ -338,7 +339,11 @@ fn storage_that_is_lost_for_good_ends_either_stage_with_its_domain() {
         }
         at.world.unreach(at.s1, at.domain);
         if !hung && !pinned {
-            at.world.report(at.s1, token, Report::Refused(Refusal::new(Class::Precondition, "DOMAIN_MISSING", "gone")));
+            at.world.report(
+                at.s1,
+                token,
+                Report::Refused(Refusal::new(Class::Precondition, Reason::DomainMissing, "gone")),
+            );
         }
         let spec = Spec::Domain(DomainChange::Forget { domain: at.domain });
         let shown = at.world.state.dry_run(&spec, None).expect("allowed");

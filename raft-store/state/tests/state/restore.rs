@@ -121,13 +121,13 @@ fn acquire(world: &mut World, session: SessionRef) -> Reply {
 #[test]
 fn a_restored_cluster_is_another_one_in_the_next_epoch_with_nobodys_sessions_and_nothing_in_hand() {
     let mut world = busy();
-    let (old, catalog) = (world.state.meta.clone(), (world.state.disks.sum(), world.state.placements.sum()));
+    let (old, catalog) = (world.state.meta.clone(), (world.state.disks.sum(false), world.state.placements.sum(false)));
     assert!(world.state.open_txns() == 3 && world.state.jobs.len() == 2);
     restore(&mut world, 1);
     let state = &world.state;
     assert_eq!((state.cluster_id(), state.meta.pool_id), (cluster(1), old.pool_id));
     assert_eq!((state.meta.epoch, state.meta.clock_ms), (old.epoch + 1, old.clock_ms));
-    assert_eq!(catalog, (state.disks.sum(), state.placements.sum()));
+    assert_eq!(catalog, (state.disks.sum(false), state.placements.sum(false)));
     assert!(state.sessions.is_empty() && state.locks.is_empty() && state.jobs.is_empty());
     assert_eq!((state.open_txns(), state.members.len()), (0, 1));
     assert!(state.workers.values().all(|worker| !worker.is_live()));

@@ -6,6 +6,7 @@ use crate::crafted::with_rows;
 use crate::world;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
@@ -113,7 +114,7 @@ fn an_aborted_flatten_leaves_the_disk_as_it_was() {
     assert_eq!(scene.row("b"), clone);
     assert!(scene.world.state.locks.is_empty());
     assert!(scene.world.state.garbage.values().any(|row| row.made_by == token));
-    let full = Refusal::new(Class::Exhausted, "NO_SPACE", "the file system is full").hint("free some");
+    let full = Refusal::new(Class::Exhausted, Reason::NoSpace, "the file system is full").hint("free some");
     let id = scene.world.begin(Spec::FlattenDisk { disk: clone.id });
     let token = scene.world.assignments("w1")[0].token;
     scene.world.report(scene.worker, token, Report::Refused(full));

@@ -1,6 +1,7 @@
 //! Transactions from begin to outcome, with workers that succeed, fail, lie or die.
 
 use crate::world;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
@@ -188,7 +189,7 @@ fn a_definite_refusal_aborts_at_once_and_what_was_made_is_garbage() {
         Spec::ImportDisk { name: name("a"), domain, format: Format::Qcow2, file_size: 1 << 20, allocated_bytes: 0 };
     let id = world.begin(spec);
     let token = world.assignments("w1")[0].token;
-    let refusal = Refusal::new(Class::Invalid, "QCOW2_BACKING_FILE", "the image names a backing file");
+    let refusal = Refusal::new(Class::Invalid, Reason::Qcow2BackingFile, "the image names a backing file");
     world.report(session, token, Report::Refused(refusal.clone()));
     assert_eq!(world.refusal_of(id), &refusal);
     assert_eq!(world.state.garbage.len(), 1);
@@ -200,7 +201,7 @@ fn a_path_that_one_host_lacks_is_tried_at_the_others_then_refused_without_garbag
     let mut world = World::founded();
     let sessions = [("w1", world.open_worker("w1", "p")), ("w2", world.open_worker("w2", "p"))];
     let id = world.begin(Spec::CreateDomain { name: name("d"), path: "/srv/d".into(), local: true });
-    let missing = || Report::Refused(Refusal::new(Class::NotFound, "PATH_MISSING", "/srv/d does not exist"));
+    let missing = || Report::Refused(Refusal::new(Class::NotFound, Reason::PathMissing, "/srv/d does not exist"));
     for _ in 0..2 {
         let (worker, session) =
             sessions.iter().find(|(worker, _)| !world.assignments(worker).is_empty()).copied().unwrap();

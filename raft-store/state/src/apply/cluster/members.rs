@@ -160,7 +160,7 @@ impl State {
             let message = format!("not every member supports feature level {level}");
             return Err(self.held_back(level, Refusal::new(Class::Precondition, Reason::FeatureLevel, message)));
         }
-        self.meta.feature_level = level;
+        self.raise_level_to(level);
         Ok(Reply::Done)
     }
 }

@@ -5,11 +5,11 @@
 use crate::apply::Turn;
 use crate::apply::cluster::members::member;
 use crate::command::AddMember;
-use crate::remedies::SUPERSEDED;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
+use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Leaving;
 use crate::tables::catalog::Volume;
 use crate::tables::garbage::Hold;
@@ -19,6 +19,7 @@ use crate::tables::restore::ReadVolume;
 use crate::tables::restore::Reconcile;
 use crate::tables::restore::Restored;
 use crate::tables::restore::Sight;
+use crate::tables::table::Table;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
@@ -31,9 +32,6 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-
-/// Why a reading bars a volume.
-const NOT_THERE: &str = "it was not on the storage when that was read";
 
 /// Who a backup becomes.
 #[derive(Clone, Debug)]
@@ -61,10 +59,10 @@ impl State {
         meta.cluster_id = Some(restore.cluster_id);
         meta.epoch = meta.epoch.saturating_add(1);
         meta.applied_index = meta.applied_index.max(restore.index);
-        // Its one member is there: nobody holds the level back.
-        meta.feature_level = meta.feature_level.max(restore.member.feature_level_max);
         meta.announced_members.clear();
         meta.removed_members.clear();
+        // The only member is this build, so no other member limits the level.
+        self.raise_level_to(restore.member.feature_level_max);
         self.forget_holders();
         for id in self.members.values().map(|member| member.id).collect::<Vec<_>>() {
             self.members.remove(&id);
@@ -128,7 +126,12 @@ impl State {
             if self.users_of(id).next().is_none()
                 && let Some(row) = self.volumes.get(&id).cloned()
             {
-                self.put_legality(row, false, "", "not looked for on the storage since the restore");
+                self.put_legality(
+                    row,
+                    false,
+                    "",
+                    IllegalReason::Other("the storage was not checked since the restore".into()),
+                );
             }
         }
     }
@@ -155,9 +158,7 @@ impl State {
             self.put_worker(worker);
         }
         // What the old members entered about a state that this one is not.
-        for index in self.hashes.values().map(|point| point.index).collect::<Vec<_>>() {
-            self.remove_hash_point(index);
-        }
+        self.hashes = Table::default();
         for id in self.locks.values().map(|lock| lock.id).collect::<Vec<_>>() {
             self.remove_lock(id);
         }
@@ -248,7 +249,7 @@ impl State {
                 let volumes = self.disks.get(id).map(|disk| disk.volumes.clone()).unwrap_or_default();
                 for volume in volumes {
                     if let Some(row) = self.volumes.get(&volume).filter(|row| row.legal != legal).cloned() {
-                        self.put_legality(row, legal, "", NOT_THERE);
+                        self.put_legality(row, legal, "", IllegalReason::Missing);
                     }
                 }
             }
@@ -264,14 +265,15 @@ impl State {
         for read in volumes.iter().filter(|read| self.placements.contains(&read.placement)).collect::<Vec<_>>() {
             let Some(row) = self.volumes.get(&read.volume).cloned() else { continue };
             // What an operator said, a reading does not take back.
-            let was_missing = row.barred.as_ref().is_some_and(|bar| bar.by.is_empty() && bar.reason == NOT_THERE);
+            let was_missing =
+                row.barred.as_ref().is_some_and(|bar| bar.by.is_empty() && bar.reason == IllegalReason::Missing);
             match read.sight {
-                Sight::Missing if row.legal => self.put_legality(row, false, "", NOT_THERE),
+                Sight::Missing if row.legal => self.put_legality(row, false, "", IllegalReason::Missing),
                 // Once the cluster works, whoever made the folder may be this one, or the operator has decided.
                 Sight::Superseded if row.legal && self.is_suspended() => {
-                    self.put_legality(row, false, "", SUPERSEDED);
+                    self.put_legality(row, false, "", IllegalReason::Superseded);
                 }
-                Sight::There if was_missing => self.put_legality(row, true, "", ""),
+                Sight::There if was_missing => self.put_legality(row, true, "", IllegalReason::Missing),
                 _ => {}
             }
         }

@@ -2,6 +2,7 @@
 //! rows of the volumes say what lies there now. And the stages before the last, which wait for it.
 
 use crate::apply::Turn;
+use crate::apply::cluster::level7::NEXT_STAGE;
 use crate::assignments::From;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::blueprint::Blueprint;
@@ -27,9 +28,6 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
-/// How a transaction's history ends what it says of a stage that was not the last. What built it stands before.
-pub(in crate::apply) const NEXT_STAGE: &str = "; on to the next one";
-
 impl State {
     /// A stage is done that is not the last: what it built waits, under its name, for the commit of all.
     pub(in crate::apply) fn next_stage(
@@ -46,6 +44,7 @@ impl State {
         txn.built.push(built);
         txn.stage += 1;
         txn.preparation = None;
+        txn.earlier_placement = (!self.is_level_7()).then_some(placement);
         self.note(&mut txn, format!("attempt {} ({}) built {placement}{NEXT_STAGE}", attempt.number, attempt.token));
         if let Some(job) = txn.job.take() {
             self.remove_job(job);
@@ -69,7 +68,7 @@ impl State {
                 made_by: built.token,
                 cluster: None,
                 txn: txn.id,
-                evidence: evidence.to_owned(),
+                evidence: evidence.into(),
                 bytes: 0,
                 since_ms: self.meta.clock_ms,
                 due_ms: self.meta.clock_ms,

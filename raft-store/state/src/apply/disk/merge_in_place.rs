@@ -11,6 +11,7 @@
 //! such.
 
 use crate::apply::Turn;
+use crate::apply::cluster::level7;
 use crate::assignments::Order;
 use crate::plan::blueprint::QCOW2_FIXED_BYTES;
 use crate::plan::blueprint::QCOW2_SHARE;
@@ -33,12 +34,6 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// What a worker says of a chain that it could not link anew, when it saw that the header was not changed.
-pub(in crate::apply) const NOT_REBASED: &str = "NOT_REBASED";
-
-/// What it says of a volume or a placement that somebody took away.
-const GONE: [&str; 2] = ["VOLUME_MISSING", "PLACEMENT_MISSING"];
-
 /// Tables and refcounts as a share of what they map, with the smallest clusters that there are, of 512 bytes: 8 bytes and
 /// 2 bytes for each, and refcounts for those, rounded up.
 const SMALLEST_CLUSTERS_SHARE: u64 = 32;
@@ -58,13 +53,6 @@ impl Txn {
     pub(crate) fn goes_only_forward(&self) -> bool {
         let has_begun = self.step.as_ref().is_some_and(|step| step.attempts > 0);
         self.is_merge_in_place() && self.stage > 0 && has_begun && matches!(self.phase, Phase::Running)
-    }
-
-    /// Whether what it would still change was not there any more when a worker looked for it.
-    fn lacks_its_volumes(&self) -> bool {
-        let step = self.step.as_ref().filter(|step| step.attempt.is_none());
-        let error = step.and_then(|step| step.last_error.as_ref());
-        error.is_some_and(|error| GONE.iter().any(|reason| error.contains(reason)))
     }
 }
 
@@ -92,7 +80,10 @@ impl State {
     /// Refuses an abort where there is no way back. One whose volumes somebody took away may end: it is no better for
     /// going on.
     pub(in crate::apply) fn refuse_way_back(&self, txn: &Txn) -> Result<(), Refusal> {
-        if !txn.goes_only_forward() || txn.lacks_its_volumes() {
+        let idle_step = txn.step.as_ref().filter(|step| step.attempt.is_none());
+        let volumes_missing = idle_step
+            .is_some_and(|step| if self.is_level_7() { level7::volumes_missing(txn) } else { step.volumes_missing });
+        if !txn.goes_only_forward() || volumes_missing {
             return Ok(());
         }
         let message = format!(
@@ -227,7 +218,7 @@ impl State {
     pub(crate) fn name_in_place(&self, spec: &Spec, refusal: Refusal) -> Refusal {
         let Spec::DeleteSnapshot { disk, volume, in_place: false } = spec else { return refusal };
         let Some(row) = self.disks.get(disk) else { return refusal };
-        if refusal.reason != "NO_SPACE" {
+        if refusal.reason != Reason::NoSpace {
             return refusal;
         }
         let (snapshot, hint) = (self.snapshot_name_or_id(*volume), refusal.hint.clone());
@@ -270,7 +261,7 @@ impl State {
             return;
         }
         if self.work_of(owner).is_some_and(|work| work.attempt.is_some()) {
-            return self.attempt_failed(turn, owner, &refusal.to_string(), true);
+            return self.attempt_failed_with(turn, owner, refusal.reason.parse().ok(), &refusal.to_string(), true);
         }
         if let Some(mut work) = self.work_of(owner).cloned() {
             work.unassigned_since_ms = self.meta.clock_ms;

@@ -5,6 +5,7 @@ use crate::apply::Turn;
 use crate::state::State;
 use crate::tables::catalog::Barred;
 use crate::tables::catalog::Disk;
+use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
 use crate::tables::projections::Projection;
 use crate::tables::txn::Outcome;
@@ -18,10 +19,11 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 
 /// What attempts are refused with that found nothing to write `.meta` into.
-const NOTHING_THERE: [&str; 3] = ["DOMAIN_MISSING", "PLACEMENT_MISSING", "VOLUME_MISSING"];
+const NOTHING_THERE: [Reason; 3] = [Reason::DomainMissing, Reason::PlacementMissing, Reason::VolumeMissing];
 
 impl State {
     /// A transaction that changes words alone: it is committed with the entry that begins it.
@@ -69,7 +71,7 @@ impl State {
     fn set_legality(&mut self, turn: &mut Turn, id: VolumeId, legal: bool, said_by: &Txn) {
         let Some(row) = self.volumes.get(&id).cloned() else { return };
         let by = if said_by.initiator.is_empty() { "an operator" } else { &said_by.initiator };
-        self.put_legality(row, legal, by, &said_by.reason);
+        self.put_legality(row, legal, by, IllegalReason::Other(said_by.reason.clone().into()));
         let users: Vec<PlacementId> =
             self.users_of(id).filter_map(|disk| self.disks.get(&disk)).map(|disk| disk.placement).collect();
         for placement in users {
@@ -78,8 +80,8 @@ impl State {
     }
 
     /// Writes down whether a volume may be used; of one that may not, who said so (empty: a reading of the storage), and why.
-    pub(in crate::apply) fn put_legality(&mut self, row: Volume, legal: bool, by: &str, reason: &str) {
-        let (since_ms, by, reason) = (self.meta.clock_ms, by.to_owned(), reason.to_owned());
+    pub(in crate::apply) fn put_legality(&mut self, row: Volume, legal: bool, by: &str, reason: IllegalReason) {
+        let (since_ms, by) = (self.meta.clock_ms, by.to_owned());
         let barred = (!legal).then(|| Box::new(Barred { since_ms, by, reason }));
         self.put_volume(Volume { legal, barred, ..row });
     }
@@ -94,7 +96,7 @@ impl State {
     /// have come as far as `.meta` before it broke off.
     pub(in crate::apply) fn project_given_up(&mut self, turn: &mut Turn, txn: &Txn, refusal: &Refusal) {
         // There is no `.meta` to write anew, and an order for it would fail for ever.
-        if NOTHING_THERE.contains(&refusal.reason.as_str()) {
+        if refusal.is_any(&NOTHING_THERE) {
             return;
         }
         let disk = match txn.spec {

@@ -47,7 +47,7 @@ impl State {
     /// One attempt more, which changes nothing and tells how large the disk is; then it is aborted, or done after all.
     pub(in crate::apply) fn measure_first(&mut self, turn: &mut Turn, id: TxnId, refusal: Refusal) {
         let owner = Owner::Step(id);
-        self.close_attempt(turn, owner, refusal.message.as_str(), false);
+        self.close_attempt(turn, owner, &refusal.message.to_string(), false);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
         self.note(
             &mut txn,

@@ -26,7 +26,7 @@ use sdm_proto::refusal::Refusal;
 use std::collections::BTreeSet;
 
 /// What a worker says that read another name than this cluster's in the domain's mark.
-const NAMES_ANOTHER: [&str; 2] = ["DOMAIN_TAKEN", "OTHER_CLUSTERS_DOMAIN"];
+const NAMES_ANOTHER: [Reason; 2] = [Reason::DomainTaken, Reason::OtherClustersDomain];
 
 impl State {
     /// Where the handing over of a domain begins; None where its catalog is one piece.
@@ -142,7 +142,7 @@ impl State {
         let Spec::Domain(DomainChange::Attach(attach)) = &txn.spec else { return refusal };
         let tried = txn.step.as_ref().filter(|step| step.attempts > 0);
         let may_be_taken = tried.is_some_and(|step| !step.failed_at.is_empty() || took_it_in_vain(&refusal));
-        let is_anothers = NAMES_ANOTHER.contains(&refusal.reason.as_str());
+        let is_anothers = refusal.is_any(&NAMES_ANOTHER);
         if !may_be_taken || is_anothers {
             return refusal;
         }

@@ -106,7 +106,7 @@ impl State {
             made_by: id,
             cluster: None,
             txn: txn.id,
-            evidence: format!("the domain was deleted (transaction {})", txn.id),
+            evidence: format!("the domain was deleted (transaction {})", txn.id).into(),
             bytes: 0,
             since_ms: self.meta.clock_ms,
             due_ms: self.meta.clock_ms,

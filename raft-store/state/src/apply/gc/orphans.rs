@@ -3,7 +3,8 @@
 //! nobody will ever own, however long ago it was seen.
 
 use crate::apply::Turn;
-use crate::apply::disk::chains::NEXT_STAGE;
+use crate::apply::cluster::level7;
+use crate::apply::cluster::level7::ADOPTED;
 use crate::state::State;
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Kind;
@@ -22,15 +23,11 @@ use sdm_proto::token::Token;
 /// Orphans left alone of which the history tells why.
 const TOLD_MAX: usize = 4;
 
-/// What a transaction's history says behind the number of those that became garbage.
-const ADOPTED: &str = " orphans are garbage now";
-
 impl Txn {
-    /// How many orphans it made garbage of. It stands in its history alone: the garbage may be gone at once.
+    /// How many orphans the transaction turned into garbage.
     #[must_use]
     pub fn orphans_adopted(&self) -> u64 {
-        let said = self.history.iter().filter_map(|event| event.text.split_once(ADOPTED));
-        said.filter_map(|(number, _)| number.parse::<u64>().ok()).sum()
+        self.adopted_orphans.or_else(|| level7::adopted_orphans(self)).unwrap_or(0)
     }
 }
 
@@ -86,14 +83,13 @@ impl State {
         Ok(())
     }
 
-    /// Whether a stage before the last one made this placement, as the transaction's history tells; None where it does not:
-    /// of a long one only the first and the last events are kept.
+    /// Whether a stage before the last one built this placement, or `None` if that is not recorded.
     fn made_by_stage(&self, txn: &Txn, placement: PlacementId) -> Option<bool> {
         if txn.stage == 0 {
             return Some(false);
         }
-        let told = txn.history.iter().filter_map(|event| event.text.strip_suffix(NEXT_STAGE)).next_back()?;
-        Some(told.ends_with(&placement.to_string()))
+        let earlier = if self.is_level_7() { level7::earlier_placement(txn) } else { txn.earlier_placement };
+        Some(earlier? == placement)
     }
 
     pub(in crate::apply) fn adopt_orphans(
@@ -126,7 +122,7 @@ impl State {
                 made_by: orphan.token,
                 cluster: None,
                 txn: orphan.txn.unwrap_or(txn.id),
-                evidence: format!("{} (audit, transaction {})", orphan.evidence, txn.id),
+                evidence: format!("{} (audit, transaction {})", orphan.evidence, txn.id).into(),
                 bytes: orphan.bytes,
                 since_ms: self.meta.clock_ms,
                 due_ms: self.meta.clock_ms,
@@ -138,6 +134,7 @@ impl State {
                 volumes: Vec::new(),
             });
         }
+        txn.adopted_orphans = (!self.is_level_7()).then_some(adopted);
         self.note(txn, format!("{adopted}{ADOPTED}, {left} are left alone"));
         Outcome { domain: Some(id), bytes, ..Outcome::default() }
     }

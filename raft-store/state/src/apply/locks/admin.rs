@@ -3,7 +3,6 @@
 //! storage, so it is broken only where the holder is proved to write no more.
 
 use crate::apply::Turn;
-use crate::apply::txn::finish::LOCK_BROKEN;
 use crate::command::BreakLock;
 use crate::command::SessionRef;
 use crate::reply::Reply;
@@ -21,7 +20,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-fn precondition(reason: &str, message: String) -> Refusal {
+fn precondition(reason: Reason, message: String) -> Refusal {
     Refusal::new(Class::Precondition, reason, message)
 }
 
@@ -50,7 +49,7 @@ impl State {
         match (lock.owner, session) {
             (LockOwner::Txn(txn), _) => {
                 let message = format!("lock {id} is not a session's: it is held{long} for {who}");
-                Err(precondition("LOCK_OF_TRANSACTION", message)
+                Err(precondition(Reason::LockOfTransaction, message)
                     .hint(format!("end the transaction: sdm txn abort {txn}; or see: sdm lock explain {id}"))
                     .blocker("transaction", txn.to_string(), lock.why.clone()))
             }
@@ -103,9 +102,9 @@ impl State {
         if let Some(txn) = lock.txn {
             let row = self.txns.get(&txn);
             let long = row.map(|row| self.since(row.began_ms)).unwrap_or_default();
-            let what = row.map_or_else(|| "runs under it".to_owned(), |row| row.summary.clone());
+            let what = row.map_or_else(|| "runs under it".to_owned(), |row| row.summary.to_string());
             let message = format!("transaction {txn} runs{long} under lock {id}");
-            return Err(precondition("TRANSACTION_UNDER_LOCK", message)
+            return Err(precondition(Reason::TransactionUnderLock, message)
                 .hint(format!("end it first: sdm txn abort {txn}; then break the lock"))
                 .blocker("transaction", txn.to_string(), what));
         }
@@ -122,7 +121,7 @@ impl State {
              its command may still write",
             self.resources_in_words(lock)
         );
-        Err(precondition("FENCE_REQUIRED", message)
+        Err(precondition(Reason::FenceRequired, message)
             .hint(format!(
                 "end that command (its lock is released with it); when its host is down or cut off, there is nothing to \
                  do: the lease ends within {seconds} s of its last renewal, and the lock with it; see: sdm lock explain {id}"
@@ -135,7 +134,7 @@ impl State {
         let abort = format!("sdm txn abort {}", txn.id);
         if matches!(txn.phase, Phase::Waiting { .. }) {
             let message = format!("lock {id} is not held yet: transaction {} waits for it", txn.id);
-            return Err(precondition("LOCK_NOT_HELD", message).hint(format!("to stop it from waiting: {abort}")));
+            return Err(precondition(Reason::LockNotHeld, message).hint(format!("to stop it from waiting: {abort}")));
         }
         self.refuse_way_back(txn)?;
         // What broke off in place there may not be on the storage yet: its locks end no sooner than it does.
@@ -160,7 +159,7 @@ impl State {
                  --session {session} --reason WHY"
             )
         };
-        Err(precondition("FENCE_REQUIRED", message).hint(hint).blocker("worker", name, state))
+        Err(precondition(Reason::FenceRequired, message).hint(hint).blocker("worker", name, state))
     }
 
     /// Whether a worker, as of that session, is proved to write no more: an operator confirmed it down. (That it is back
@@ -212,7 +211,7 @@ impl State {
             }
             LockOwner::Txn(id) => {
                 let message = format!("its lock {} was broken by {by}: {}", lock.id, order.reason);
-                let refusal = Refusal::new(Class::Aborted, LOCK_BROKEN, message)
+                let refusal = Refusal::new(Class::Aborted, Reason::LockBroken, message)
                     .hint("repeat it under a new request id (sdm request-id)");
                 if self.txns.get(&id).is_some_and(Txn::goes_only_forward) {
                     self.end_whatever_is_written(turn, id, refusal);

@@ -235,7 +235,7 @@ impl State {
             } else {
                 joined(acquire.resources.iter().cloned())
             },
-            why: acquire.why.clone(),
+            why: acquire.why.clone().into(),
             asked_ms: self.meta.clock_ms,
             deadline_ms: self.meta.clock_ms.saturating_add(acquire.wait_ms),
             granted: None,

@@ -95,7 +95,7 @@ impl State {
             initiator: begin.initiator.clone(),
             reason: begin.reason.clone(),
             spec: begin.spec.clone(),
-            summary: begin.spec.kind().to_owned(),
+            summary: begin.spec.kind().into(),
             objects: Vec::new(),
             began_ms: self.meta.clock_ms,
             began_index: self.meta.applied_index,
@@ -109,6 +109,8 @@ impl State {
             job: None,
             attempts: 0,
             last_error: None,
+            earlier_placement: None,
+            adopted_orphans: None,
             history: Vec::new(),
             under: None,
             vouched_by: None,
@@ -123,7 +125,7 @@ impl State {
     }
 
     fn ask_for_locks(&mut self, turn: &mut Turn, mut txn: Txn, plan: Plan, begin: &Begin) {
-        txn.summary = plan.summary;
+        txn.summary = plan.summary.into();
         txn.objects = plan.objects;
         match begin.under.map(|under| (under.token, self.lock_under(&under, &plan.locks))) {
             None => {}
@@ -167,7 +169,7 @@ impl State {
             self.put_lock(LockSet { granted, ..asked });
             self.start(turn, txn);
         } else if begin.lock_wait_ms == 0 {
-            let refusal = self.locked_refusal(&txn.summary, &blockers);
+            let refusal = self.locked_refusal(txn.summary.as_str(), &blockers);
             self.note(&mut txn, format!("refused: {refusal}"));
             self.finish(txn, Phase::Refused(refusal));
         } else {
@@ -393,10 +395,12 @@ impl State {
             }
             other => {
                 let cause = other.err();
-                let said =
-                    cause.as_ref().map_or("it would need other locks now", |cause| cause.message.as_str()).to_owned();
+                let said = cause
+                    .as_ref()
+                    .map_or_else(|| "it would need other locks now".to_owned(), |cause| cause.message.to_string());
                 let mut refusal = changed(said);
                 if let Some(cause) = cause.filter(|cause| !cause.hint.is_empty()) {
+                    #[expect(clippy::disallowed_methods, reason = "the search only shortens a hint")]
                     let again =
                         if cause.hint.as_str().contains("new request id") { "" } else { &format!("; then {NEW_ID}") };
                     refusal.hint = format!("{}{again}", cause.hint).into();

@@ -35,14 +35,8 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
-/// What ends work that no worker could take for too long.
-pub(in crate::apply) const NO_WORKER: &str = "NO_WORKER";
-
-/// What ends a transaction whose lock was taken away.
-pub(in crate::apply) const LOCK_BROKEN: &str = "LOCK_BROKEN";
-
 /// Where nobody reads the size of the disk first: nobody can, or it has no lock any more.
-const ENDS_AT_ONCE: [&str; 2] = [NO_WORKER, LOCK_BROKEN];
+const ENDS_AT_ONCE: [Reason; 2] = [Reason::NoWorker, Reason::LockBroken];
 
 impl State {
     /// Records the outcome. Locks, jobs and names must be dealt with already.
@@ -91,10 +85,10 @@ impl State {
             return self.end_later(id, refusal);
         }
         if self.work_of(owner).is_some_and(|work| work.pinned.is_some()) {
-            self.close_attempt(turn, owner, refusal.message.as_str(), leaves_names);
+            self.close_attempt(turn, owner, &refusal.message.to_string(), leaves_names);
             return self.end_later(id, refusal);
         }
-        if self.is_to_be_measured(txn) && !ENDS_AT_ONCE.contains(&refusal.reason.as_str()) {
+        if self.is_to_be_measured(txn) && !refusal.is_any(&ENDS_AT_ONCE) {
             return self.measure_first(turn, id, refusal);
         }
         // Whatever kept its size from being read, it ends as it was to end before.
@@ -464,7 +458,7 @@ impl State {
             // The cluster that made the placement: the token alone derives its name in this one only.
             cluster: self.maker_of(placement),
             txn,
-            evidence: format!("{why} (transaction {txn})"),
+            evidence: format!("{why} (transaction {txn})").into(),
             bytes,
             since_ms: self.meta.clock_ms,
             due_ms: self.meta.clock_ms.saturating_add(retention_ms),

@@ -13,7 +13,7 @@ use sdm_proto::refusal::Refusal;
 
 const NEW_ID: &str = "to ask for it once more, repeat the command under a new request id (sdm request-id)";
 
-fn precondition(reason: &str, message: String, hint: String) -> Refusal {
+fn precondition(reason: Reason, message: String, hint: String) -> Refusal {
     Refusal::new(Class::Precondition, reason, message).hint(hint)
 }
 
@@ -30,12 +30,12 @@ impl State {
         match &txn.phase {
             Phase::Committed(_) => {
                 let message = format!("transaction {id} is done: {}", txn.summary);
-                Err(precondition("TXN_FINAL", message, "there is nothing to retry".to_owned()))
+                Err(precondition(Reason::TxnFinal, message, "there is nothing to retry".to_owned()))
             }
             Phase::Aborted(refusal) | Phase::Refused(refusal) => {
                 let word = txn.phase.word();
                 let message = format!("transaction {id} is over: {word}: {} [{}]", refusal.message, refusal.reason);
-                Err(precondition("TXN_FINAL", message, NEW_ID.to_owned()))
+                Err(precondition(Reason::TxnFinal, message, NEW_ID.to_owned()))
             }
             Phase::Waiting { .. } => {
                 let lock = txn.lock.unwrap_or_default();
@@ -46,7 +46,7 @@ impl State {
                     self.lock_words(&blockers)
                 );
                 Err(precondition(
-                    "TXN_WAITS_FOR_LOCKS",
+                    Reason::TxnWaitsForLocks,
                     message,
                     format!("see who holds them: sdm lock explain {lock}"),
                 ))
@@ -68,12 +68,12 @@ impl State {
                     "bring the worker back, or, when its host is down for sure: sdm worker confirm-down {name} --session \
                      {session} --reason WHY"
                 );
-                return Err(precondition("FENCE_REQUIRED", message, hint));
+                return Err(precondition(Reason::FenceRequired, message, hint));
             }
             let attempt = self.work_of(owner).and_then(|work| work.attempt.as_ref());
             let long = attempt.map(|attempt| self.since(attempt.assigned_ms)).unwrap_or_default();
             let message = format!("transaction {id} is being tried now, at worker {name}{long}");
-            return Err(precondition("TXN_RUNNING", message, format!("watch it: sdm txn watch {id}")));
+            return Err(precondition(Reason::TxnRunning, message, format!("watch it: sdm txn watch {id}")));
         }
         Ok(owner)
     }

@@ -83,7 +83,7 @@ impl State {
         while txn.history.len() >= most {
             txn.history.remove(most / 2);
         }
-        let event = Event { at_ms: self.meta.clock_ms, index: self.meta.applied_index, text: text.into() };
+        let event = Event { at_ms: self.meta.clock_ms, index: self.meta.applied_index, text: text.into().into() };
         txn.history.push(event);
     }
 
@@ -234,7 +234,7 @@ impl State {
             made_by: attempt.token,
             cluster: None,
             txn,
-            evidence: evidence.to_owned(),
+            evidence: evidence.into(),
             bytes: attempt.checkpoint_bytes,
             since_ms: self.meta.clock_ms,
             due_ms: self.meta.clock_ms,

@@ -68,7 +68,7 @@ impl State {
         let Some(mut txn) = self.txn_of(owner).and_then(|id| self.txns.get(&id)).cloned() else { return };
         let name = self.worker_word(worker);
         let since_ms = self.meta.clock_ms;
-        txn.fencing = Some(Fencing { worker, session, since_ms, why: why.to_owned() });
+        txn.fencing = Some(Fencing { worker, session, since_ms, why: why.into() });
         self.note(
             &mut txn,
             format!(

@@ -11,10 +11,8 @@ use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
-
-/// The reason code with which a worker refuses a qcow2 image that was not closed.
-const QCOW2_DIRTY: &str = "QCOW2_DIRTY";
 
 /// The preparation with which a transaction starts.
 pub(in crate::apply) fn first_preparation(state: &State, txn: &Txn) -> Option<Preparation> {
@@ -51,12 +49,12 @@ pub(crate) fn repaired_volume<'s>(state: &'s State, txn: &Txn) -> Option<&'s Vol
 impl State {
     /// Repeats the step as work in place if the worker refused to freeze a dirty leaf. Returns whether it did.
     pub(in crate::apply) fn start_repair(&mut self, turn: &mut Turn, id: TxnId, refusal: &Refusal) -> bool {
-        if refusal.reason != QCOW2_DIRTY || self.meta.feature_level < GUEST_DATA_LEVEL {
+        if refusal.reason != Reason::Qcow2Dirty || self.meta.feature_level < GUEST_DATA_LEVEL {
             return false;
         }
         let txn = self.txns.get(&id).filter(|txn| txn.preparation.is_none());
         let Some(leaf) = txn.and_then(|txn| frozen_leaf(self, txn)).cloned() else { return false };
-        self.close_attempt(turn, Owner::Step(id), refusal.message.as_str(), true);
+        self.close_attempt(turn, Owner::Step(id), &refusal.message.to_string(), true);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return false };
         txn.preparation = Some(Preparation::RepairRefcounts);
         self.note(&mut txn, format!("volume {} was not closed properly; rebuilding its refcounts first", leaf.id));

@@ -2,7 +2,6 @@
 //! piece of work is believed; whatever an earlier one says comes too late.
 
 use crate::apply::Turn;
-use crate::apply::disk::merge_in_place::NOT_REBASED;
 use crate::command::SessionRef;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
@@ -29,48 +28,38 @@ use sdm_proto::token::Token;
 /// Workers of failed attempts that are kept: those of the attempts that one transaction has, both ends of a pull.
 const FAILED_AT_KEPT: usize = 12;
 
-/// What a worker says of a leaf that an older placement links as well: that one is garbage, and its deletion is on its
-/// way, so the next attempt may find it gone.
-const LEAF_LINKED: &str = "VOLUME_SHARED";
-
-/// Somebody has the image open, or a host that is gone still has its lock on it.
-const VOLUME_IN_USE: &str = "VOLUME_IN_USE";
+/// Reasons for which a merge in place cannot continue, so that an operator may abort it.
+pub(in crate::apply) const VOLUMES_MISSING: [Reason; 2] = [Reason::VolumeMissing, Reason::PlacementMissing];
 
 /// Attempts beyond the usual number that read the size of a disk before its growth is given up.
 const LOOKS_MORE: u32 = 3;
 
-/// What a worker says of a process that died.
-const PROCESS_DIED: &str = "PROCESS_DIED";
-
-/// What a worker says of a call to the storage that failed after the order had begun.
-const IO_FAILED: &str = "IO_FAILED";
-
 /// Refusals of work in place on a volume that a worker comes to only after it has made durable what an earlier attempt left
 /// on its host. Any other may have come before.
-const SETTLED_FIRST: [&str; 16] = [
-    NOT_REBASED,
-    VOLUME_IN_USE,
-    LEAF_LINKED,
-    "STORAGE_UNSUPPORTED",
-    "NO_SPACE",
-    "SIZE_INVALID",
-    "IMAGE_EMPTY",
-    "QCOW2_INVALID",
-    "QCOW2_UNSUPPORTED",
-    "QCOW2_BACKING_FILE",
-    "QCOW2_DATA_FILE",
-    "QCOW2_ENCRYPTED",
-    "QCOW2_TRUNCATED",
-    "QCOW2_DIRTY",
-    "QCOW2_CORRUPT",
-    "HASH_MISMATCH",
+const SETTLED_FIRST: [Reason; 16] = [
+    Reason::NotRebased,
+    Reason::VolumeInUse,
+    Reason::VolumeShared,
+    Reason::StorageUnsupported,
+    Reason::NoSpace,
+    Reason::SizeInvalid,
+    Reason::ImageEmpty,
+    Reason::Qcow2Invalid,
+    Reason::Qcow2Unsupported,
+    Reason::Qcow2BackingFile,
+    Reason::Qcow2DataFile,
+    Reason::Qcow2Encrypted,
+    Reason::Qcow2Truncated,
+    Reason::Qcow2Dirty,
+    Reason::Qcow2Corrupt,
+    Reason::HashMismatch,
 ];
 
 /// Whether an attempt ended after it may have written something that is not synced.
 fn broke_off(report: &Report) -> bool {
     match report {
         Report::Stopped => true,
-        Report::Failed { reason, .. } => reason == PROCESS_DIED || reason == IO_FAILED,
+        Report::Failed { reason, .. } => *reason == Reason::ProcessDied || *reason == Reason::IoFailed,
         _ => false,
     }
 }
@@ -192,7 +181,8 @@ impl State {
                 }
                 let text = format!("{message} [{reason}]{}{hint}", if hint.is_empty() { "" } else { "; " });
                 let who = self.worker_word(worker);
-                self.attempt_failed(turn, owner, &format!("attempt {token} failed at worker {who}: {text}"), true);
+                let error = format!("attempt {token} failed at worker {who}: {text}");
+                self.attempt_failed_with(turn, owner, reason.parse().ok(), &error, true);
             }
             Report::Stopped => {
                 let who = self.worker_word(worker);
@@ -225,7 +215,7 @@ impl State {
             Report::Done { .. } => true,
             // What is written of a domain itself are small files, each of them durable before it gets its name.
             Report::Refused(_) if txn.is_some_and(|txn| matches!(txn.spec, Spec::Domain(_))) => true,
-            Report::Refused(refusal) => SETTLED_FIRST.contains(&refusal.reason.as_str()),
+            Report::Refused(refusal) => refusal.is_any(&SETTLED_FIRST),
             _ => false,
         }
     }
@@ -290,17 +280,19 @@ impl State {
     fn attempt_refused(&mut self, turn: &mut Turn, owner: Owner, worker: WorkerId, refusal: &Refusal) {
         let Some(txn) = self.txn_of(owner) else {
             let who = self.worker_word(worker);
-            return self.attempt_failed(turn, owner, &format!("refused at worker {who}: {refusal}"), false);
+            let error = format!("refused at worker {who}: {refusal}");
+            return self.attempt_failed_with(turn, owner, refusal.reason.parse().ok(), &error, false);
         };
         // What an earlier attempt wrote there may still come to the storage.
         let is_pinned = self.work_of(owner).is_some_and(|work| work.pinned.is_some());
-        let is_in_use = refusal.reason == VOLUME_IN_USE;
+        let is_in_use = refusal.reason == Reason::VolumeInUse;
         let measures = self.txns.get(&txn).is_some_and(|txn| txn.measures);
-        if is_pinned || refusal.reason == LEAF_LINKED || (is_in_use && measures) {
+        if is_pinned || refusal.reason == Reason::VolumeShared || (is_in_use && measures) {
             let who = self.worker_word(worker);
-            return self.attempt_failed(turn, owner, &format!("refused at worker {who}: {refusal}"), false);
+            let error = format!("refused at worker {who}: {refusal}");
+            return self.attempt_failed_with(turn, owner, refusal.reason.parse().ok(), &error, false);
         }
-        if refusal.reason == NOT_REBASED {
+        if refusal.reason == Reason::NotRebased {
             return self.end_whatever_is_written(turn, txn, refusal.clone());
         }
         if self.start_repair(turn, txn, refusal) {
@@ -310,7 +302,7 @@ impl State {
         // A domain's path is looked at before anything is made there, so such a refusal leaves no
         // names, unless space ran out later.
         let leaves_names = !domain_path || refusal.class == Class::Exhausted;
-        if domain_path && refusal.reason == "PATH_MISSING" && self.try_another(turn, owner, worker, refusal) {
+        if domain_path && refusal.reason == Reason::PathMissing && self.try_another(turn, owner, worker, refusal) {
             return;
         }
         self.abort(turn, txn, self.leading_on(txn, refusal.clone()), leaves_names);
@@ -318,10 +310,10 @@ impl State {
 
     /// A local path may exist on another worker's host: each that owns it is asked once.
     fn try_another(&mut self, turn: &mut Turn, owner: Owner, worker: WorkerId, refusal: &Refusal) -> bool {
-        self.close_attempt(turn, owner, refusal.message.as_str(), false);
+        self.close_attempt(turn, owner, &refusal.message.to_string(), false);
         let Some(mut work) = self.work_of(owner).cloned() else { return false };
         work.excluded.push(worker);
-        work.last_error = Some(refusal.to_string());
+        work.last_error = Some(refusal.to_string().into());
         self.put_work(owner, work);
         self.assign(turn, owner)
     }
@@ -329,6 +321,21 @@ impl State {
     /// The attempt is over without a result: its names are garbage, and another one follows after
     /// a pause that grows, up to a limit.
     pub(crate) fn attempt_failed(&mut self, turn: &mut Turn, owner: Owner, error: &str, leaves_names: bool) {
+        self.attempt_failed_with(turn, owner, None, error, leaves_names);
+    }
+
+    /// [`Self::attempt_failed`] for a failure that has a reason code.
+    pub(crate) fn attempt_failed_with(
+        &mut self,
+        turn: &mut Turn,
+        owner: Owner,
+        reason: Option<Reason>,
+        error: &str,
+        leaves_names: bool,
+    ) {
+        let is_merge = self.txn_of(owner).and_then(|id| self.txns.get(&id)).is_some_and(|txn| txn.is_merge_in_place());
+        let volumes_missing =
+            is_merge && !self.is_level_7() && reason.is_some_and(|reason| VOLUMES_MISSING.contains(&reason));
         let tried = self.work_of(owner).and_then(|work| work.attempt.clone());
         self.close_attempt(turn, owner, error, leaves_names);
         let Some(mut work) = self.work_of(owner).cloned() else { return };
@@ -340,7 +347,8 @@ impl State {
         let doublings = work.attempts.saturating_sub(1).min(32);
         let pause = settings.retry_first_ms.saturating_mul(1 << doublings).min(settings.retry_max_ms);
         work.retry_at_ms = self.meta.clock_ms.saturating_add(pause);
-        work.last_error = Some(error.to_owned());
+        work.last_error = Some(error.into());
+        work.volumes_missing = volumes_missing;
         let used_up = work.attempts >= settings.attempts_max;
         let is_looked_at_enough = work.attempts >= settings.attempts_max.saturating_add(LOOKS_MORE);
         let attempts = work.attempts;
@@ -357,7 +365,7 @@ impl State {
             let message = format!("{attempts} attempts failed; the last one: {error}");
             let refusal = Refusal::new(Class::Aborted, Reason::AttemptsUsedUp, message)
                 .hint("mend the cause, then repeat under a new request id");
-            let refusal = if error.contains(LEAF_LINKED) { self.name_held(txn, refusal) } else { refusal };
+            let refusal = if reason == Some(Reason::VolumeShared) { self.name_held(txn, refusal) } else { refusal };
             return self.abort(turn, txn, refusal, true);
         }
         self.note_txn(txn, format!("{error}; next attempt in {} s", pause.div_ceil(1000)));

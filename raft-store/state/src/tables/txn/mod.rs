@@ -28,6 +28,7 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -425,7 +426,7 @@ pub struct Fencing {
     /// Since when, on the cluster's clock.
     pub since_ms: u64,
     /// How it was lost.
-    pub why: String,
+    pub why: Text,
 }
 
 /// Extra work on one volume that the first stage of a transaction needs.
@@ -445,10 +446,41 @@ pub struct Event {
     /// In which entry.
     pub index: u64,
     /// In words.
-    pub text: String,
+    pub text: Text,
 }
 
-/// A transaction.
+/// A transaction, and its state machine. [`Phase`] is the outer state:
+///
+/// ```text
+///  Begin ──▶ Waiting ──locks granted──▶ Running ──last stage done──▶ Committed
+///    │          │ timeout, abort, or       │ abort, refusal, attempts used up
+///    │          │ the plan changed         ▼
+///    └──────────┴──▶ Refused             Aborted
+/// ```
+///
+/// A running transaction does its `stage`s in order. Each stage has one [`Work`] (`step` or `job`), and a
+/// `preparation` can come before the first. The work goes through these states:
+///
+/// ```text
+///     ┌──────────── failed or stopped; retry after a pause ─────────────┐
+///     ▼                                                                 │
+///  pending ──worker chosen──▶ assigned ─────────────────────────────────┤
+///     ▲                        │   ▲  └──done──▶ next stage, or commit  │
+///     │     in place and the   │   │ the worker returns                 │ in place, and bytes
+///     │     worker is lost     ▼   │ on the same boot                   │ may be unsynced
+///     ├────────fenced─────── `fencing`                                  ▼
+///     └────────fenced, or a later attempt on that host has synced── `Work::pinned`
+/// ```
+///
+/// While work is pinned, only the pinned host gets the next attempt. An abort takes effect at once, except here:
+///
+/// | situation | effect of the abort |
+/// |---|---|
+/// | an attempt writes in place, or the work is pinned | It is saved in `ending` and applied after the worker reports or is fenced. Work that has finished by then commits. |
+/// | a resize attempt ended without a result | It is saved in `ending`, and `measures` is set: one more attempt reads the size. The resize commits if the disk grew. |
+/// | the second stage of a merge in place has started | The stage is retried. It ends early only if the header is unchanged, a volume is missing, or the domain is forgotten. |
+/// | a domain attach has taken the domain | It is saved in `ending`, and the transaction first returns the domain. |
+/// | a domain is already leaving the catalog | It is refused. |
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Txn {
     /// The request's id.
@@ -462,7 +494,7 @@ pub struct Txn {
     /// What it is to do.
     pub spec: Spec,
     /// The same in words, with the names of that moment.
-    pub summary: String,
+    pub summary: Text,
     /// What it works on, in words ("disk/web-01").
     pub objects: Vec<String>,
     /// When and in which entry it began.
@@ -491,7 +523,7 @@ pub struct Txn {
     pub attempts: u32,
     /// ... and the error of the last one that failed.
     #[serde(default)]
-    pub last_error: Option<String>,
+    pub last_error: Option<Text>,
     /// What happened, oldest first.
     pub history: Vec<Event>,
     /// The client's token under which it was begun: its locks are those of that client's session, unless they are its
@@ -523,6 +555,12 @@ pub struct Txn {
     /// Set while the current step or job prepares a volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preparation: Option<Preparation>,
+    /// The placement that the stage before the last one built. Recorded from level 8 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_placement: Option<PlacementId>,
+    /// How many orphans an audit turned into garbage. Recorded from level 8 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopted_orphans: Option<u64>,
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]

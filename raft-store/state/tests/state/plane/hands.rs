@@ -10,6 +10,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -87,7 +88,7 @@ pub fn do_order(storage: &mut Storage, assignment: &Assignment, reach: Reach, se
         Order::Resize { target, placement, made_by, volume, new_size } => {
             match grow(storage, target.domain, (*placement, *made_by), volume, *new_size) {
                 Err("linked") => {
-                    let refusal = Refusal::new(Class::Precondition, "VOLUME_SHARED", "an older folder links it");
+                    let refusal = Refusal::new(Class::Precondition, Reason::VolumeShared, "an older folder links it");
                     return Some(Report::Refused(refusal));
                 }
                 grown => grown,
@@ -115,7 +116,7 @@ pub fn do_order(storage: &mut Storage, assignment: &Assignment, reach: Reach, se
         Order::AttachDomain { target, name, catalog } => {
             let Some(place) = storage.domains.get_mut(&target.domain) else { return Some(failed("no such domain")) };
             if place.given_up.as_ref().is_some_and(|left| hash_of(left) != *catalog) {
-                let refusal = Refusal::new(Class::Precondition, "CATALOG_CHANGED", "it was detached once more");
+                let refusal = Refusal::new(Class::Precondition, Reason::CatalogChanged, "it was detached once more");
                 return Some(Report::Refused(refusal));
             }
             place.given_up = None;
