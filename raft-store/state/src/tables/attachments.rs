@@ -1,5 +1,4 @@
-//! Attachments: a host's right to use a disk. While one stands, operations on the disk's data are
-//! refused, with who has it and how it is given back.
+//! Attachments: a host's right to use a disk. While one exists, conflicting operations on the disk's data are refused.
 //!
 //! ```text
 //!                    its session ended, for writing           resumed
@@ -36,7 +35,6 @@ pub enum Access {
 }
 
 impl Access {
-    /// As users read it.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -46,17 +44,16 @@ impl Access {
     }
 }
 
-/// Whose attachment it is: how long it stays by itself.
+/// The owner determines how long an attachment lasts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum AttachmentOwner {
-    /// A client's session; whoever opens a session with the same nonce again gets it back.
+    /// A client session. A new session with the same nonce resumes the attachment.
     Session {
-        /// The session.
         id: u64,
         /// What its opener drew.
         nonce: String,
     },
-    /// Nobody's lease: it stays until it is detached.
+    /// No lease: the attachment lasts until it is detached.
     Durable,
 }
 
@@ -65,7 +62,7 @@ pub enum AttachmentOwner {
 pub enum AttachmentState {
     /// The host may use the disk.
     Attached,
-    /// Its owner is gone, and nothing proves yet that the host writes no more.
+    /// The owner is gone, and the host may still be writing.
     Unfenced {
         /// Since when, on the cluster's clock.
         since_ms: u64,
@@ -73,7 +70,6 @@ pub enum AttachmentState {
 }
 
 impl AttachmentState {
-    /// As users read it.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -88,13 +84,10 @@ impl AttachmentState {
 pub struct Attachment {
     /// Its id, and the fencing token of its grant.
     pub token: Token,
-    /// Which disk.
     pub disk: DiskId,
     /// At which host, named by its worker.
     pub worker: WorkerId,
-    /// How.
     pub access: Access,
-    /// Whose.
     pub owner: AttachmentOwner,
     /// Where it stands.
     pub state: AttachmentState,
@@ -102,7 +95,7 @@ pub struct Attachment {
     pub since_ms: u64,
     /// What for, in words.
     pub why: String,
-    /// Who asked, for people.
+    /// Who asked, for display.
     pub by: String,
     /// The transaction that gave it.
     pub txn: TxnId,
@@ -118,7 +111,7 @@ impl Attachment {
         }
     }
 
-    /// Whether nothing proves that the host writes no more, although its owner is gone.
+    /// Whether the owner is gone while the host may still be writing.
     #[must_use]
     pub fn is_unfenced(&self) -> bool {
         matches!(self.state, AttachmentState::Unfenced { .. })
@@ -130,23 +123,19 @@ impl Attachment {
 pub enum AttachmentChange {
     /// Gives a host the right to use a disk.
     Attach {
-        /// Which disk.
         disk: DiskId,
         /// At which host.
         worker: WorkerId,
-        /// How.
         access: Access,
         /// For as long as this client's session; None: until it is detached.
         session: Option<SessionRef>,
     },
     /// Takes the right back.
     Detach {
-        /// Which disk.
         disk: DiskId,
         /// At which host; None where there is one attachment only.
         worker: Option<WorkerId>,
-        /// Somebody looked at the host and says that nothing there uses the disk any more: what an unfenced
-        /// attachment needs.
+        /// An operator verified that the host no longer uses the disk. Required for an unfenced attachment.
         stopped: bool,
     },
 }
@@ -250,11 +239,7 @@ impl State {
         self.disks.get(&disk).map_or_else(|| format!("disk/{disk}"), |row| format!("disk/{}", row.name))
     }
 
-    /// Refuses an operation on the data of a disk that a host has attached: one that changes it by any
-    /// attachment, one that reads it by a writing one.
-    ///
-    /// # Errors
-    /// `ATTACHED`, with who has it and the command that gives it back.
+    /// Returns `ATTACHED` if an attachment conflicts with `wanted`. Only two reads do not conflict.
     pub fn refuse_attached(&self, disk: &Disk, wanted: Access) -> Result<(), Refusal> {
         let in_the_way = |at: &&Attachment| wanted == Access::Write || at.access == Access::Write;
         let mut found = self.attachments_of(disk.id).filter(in_the_way).peekable();
@@ -287,30 +272,33 @@ impl State {
         )
     }
 
-    /// The next command of whoever wants an attachment to end.
+    /// Returns the hint for ending an attachment. Callers split it: "condition: command; condition: command".
     #[must_use]
     pub fn way_to_detach(&self, attachment: &Attachment, disk: &str) -> String {
         let host = self.host_to_name(attachment.worker);
         let looked = format!("sdm disk detach {disk} --host {host} --stopped --reason TEXT");
         if !attachment.is_unfenced() && !self.may_write_lost(attachment) {
-            return format!("when nothing there uses it any more: sdm disk detach {disk} --host {host}");
+            return format!("when the host no longer uses the disk: sdm disk detach {disk} --host {host}");
         }
         match self.workers.get(&attachment.worker) {
             Some(worker) if !worker.is_live() => {
                 let session = worker.last_session().unwrap_or_default();
                 let down = format!(
-                    "when that host is down for sure: sdm worker confirm-down {host} --session {session} --reason TEXT"
+                    "when you have verified that the host is down: sdm worker confirm-down {host} --session \
+                         {session} --reason TEXT"
                 );
                 if attachment.is_unfenced() {
                     return down;
                 }
-                format!("{down}; when it runs, and you saw that nothing there uses the disk: {looked}")
+                format!(
+                    "{down}; when the host is running and you have verified that it does not use the disk: {looked}"
+                )
             }
-            _ => format!("when nothing on that host uses it any more: {looked}"),
+            _ => format!("when you have verified that the host no longer uses the disk: {looked}"),
         }
     }
 
-    /// A worker's name, or its id where another one has that name too: a host that was set up anew.
+    /// Returns the worker's name, or its id if the name is ambiguous, as after a host was reinstalled.
     fn host_to_name(&self, id: WorkerId) -> String {
         let name = self.worker_word(id);
         let is_namesake = |other: &Worker| other.identity.id != id && other.identity.name.as_str() == name;
@@ -318,7 +306,7 @@ impl State {
         if is_ambiguous { id.to_string() } else { name }
     }
 
-    /// Whether its host is lost, and nothing proves that a guest there writes no more.
+    /// Whether the attachment is read-write and its host is lost but not fenced, so a guest may still be writing.
     pub(crate) fn may_write_lost(&self, attachment: &Attachment) -> bool {
         attachment.access == Access::Write
             && self.workers.get(&attachment.worker).is_some_and(|host| {

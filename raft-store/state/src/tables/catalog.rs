@@ -1,4 +1,4 @@
-//! The catalog: domains, disks, volumes and placements. It is the truth; storage holds the bytes.
+//! The catalog: domains, disks, volumes and placements. It is authoritative; the storage only holds the data.
 
 use crate::tables::work::Work;
 use sdm_proto::ids::ClusterId;
@@ -20,11 +20,11 @@ pub const RAW_BLOCK_BYTES: u64 = 4096;
 /// A storage domain of type `file`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Domain {
-    /// For life; its folder's name.
+    /// For life; its directory's name.
     pub id: DomainId,
     /// Unique among domains.
     pub name: Name,
-    /// The folder beneath which the domain's own folder lies.
+    /// The parent of the domain's own directory.
     pub path: String,
     /// Whether the path need not be a mount point.
     pub local: bool,
@@ -41,7 +41,7 @@ pub struct Domain {
     /// Whether new work may begin in it.
     #[serde(default, skip_serializing_if = "DomainState::is_active")]
     pub state: DomainState,
-    /// Set while its name on the storage may be another than here.
+    /// Set while the name in the on-storage metadata may be out of date.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub describing: Option<Box<Work>>,
 }
@@ -49,18 +49,14 @@ pub struct Domain {
 /// Whether new work may begin in a domain.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub enum DomainState {
-    /// It may.
     #[default]
     Active,
-    /// Only what reads; whatever runs finishes.
+    /// Only reads may start; running work finishes.
     Maintenance(Maintenance),
-    /// It is gone for users, with all that lies in it: its rows leave the catalog, so many with each entry.
+    /// Hidden from users while its rows are removed from the catalog in batches.
     Leaving(Leaving),
     /// It is being attached: users see nothing of it before the last of its disks is there.
-    Arriving {
-        /// The transaction.
-        txn: TxnId,
-    },
+    Arriving { txn: TxnId },
 }
 
 impl DomainState {
@@ -99,13 +95,10 @@ pub struct Maintenance {
     pub since_ms: u64,
     /// Who wanted it.
     pub by: String,
-    /// Why.
     pub reason: String,
-    /// The transaction.
     pub txn: TxnId,
 }
 
-/// A disk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Disk {
     /// For life.
@@ -123,7 +116,7 @@ pub struct Disk {
     /// What users wrote about it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// Read-only for ever, the leaf too: a base for many linked clones.
+    /// Permanently read-only, including the leaf: a base for linked clones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub template: bool,
 }
@@ -138,7 +131,6 @@ pub enum Format {
 }
 
 impl Format {
-    /// As users write it.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -175,7 +167,7 @@ pub struct Volume {
     /// Set when it is a snapshot of the disk that made it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<Snapshot>,
-    /// Who said that it may not be used, and why; None while it may, and where that was said below feature level 6.
+    /// Who marked the volume illegal, and why. `None` if it is legal or was marked below feature level 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub barred: Option<Box<Barred>>,
 }
@@ -185,7 +177,7 @@ pub struct Volume {
 pub struct Barred {
     /// Since when, on the cluster's clock.
     pub since_ms: u64,
-    /// Who said so; empty: a reading of the storage.
+    /// The operator who marked it; empty if a reconcile did.
     pub by: String,
     pub reason: IllegalReason,
 }
@@ -237,7 +229,7 @@ impl fmt::Display for IllegalReason {
     }
 }
 
-/// What a frozen volume of a chain is to users: how its disk was at one moment.
+/// A named, frozen volume of a chain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Snapshot {
     /// Unique among the snapshots of its disk.
@@ -251,21 +243,19 @@ pub struct Snapshot {
     pub txn: TxnId,
 }
 
-/// One folder of one domain, made by one attempt.
+/// A disk's directory in one domain, created by one attempt.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Placement {
-    /// The folder's name; derived from the token.
+    /// The directory's name; derived from the token.
     pub id: PlacementId,
     /// In which domain.
     pub domain: DomainId,
-    /// Of which disk.
     pub disk: DiskId,
     /// Of the attempt that made it.
     pub token: Token,
     /// Of that attempt.
     pub txn: TxnId,
-    /// The cluster whose log made it, where that is neither this one nor one before it: it came with a domain that was
-    /// attached.
+    /// The cluster that created it, if it came with an attached domain from an unrelated cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,
 }

@@ -1,6 +1,5 @@
-//! What a detached domain carries along: the rows of the catalog that lie in it, so that a cluster that
-//! attaches it knows its disks. Written to the domain before the rows leave the catalog; of a large domain in pieces, one
-//! step after the other, because no command and no entry takes them all.
+//! The catalog rows that a detach writes to a domain, so that another cluster can attach it. They are written before
+//! they leave the catalog, in pieces if they do not fit into one command.
 
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -19,7 +18,7 @@ use sdm_proto::names::Name;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// Form of the catalog; another one is refused by whoever reads it.
+/// Format version. Readers refuse any other.
 pub const DOMAIN_CATALOG_VERSION: u32 = 1;
 
 /// How to import a disk from a domain that cannot be attached. A lower layer imports without an error but lacks all
@@ -28,18 +27,15 @@ pub const IMPORT_CHAIN_HINT: &str = "find the disk's volume whose .meta file say
     chain with `qemu-img convert -f FORMAT -O qcow2 VOLUME FILE`, then run: sdm disk import FILE --name NAME --domain \
     DOMAIN --format qcow2";
 
-/// What a detached domain says about itself.
+/// The catalog stored on a detached domain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DomainCatalog {
-    /// Its form.
     pub version: u32,
     /// The pool that gave the domain up.
     pub pool: PoolId,
-    /// The cluster.
     pub cluster: ClusterId,
     /// Its epoch then.
     pub epoch: u64,
-    /// The domain.
     pub domain: DomainId,
     /// The entry that began its detach: no two detaches write the same catalog, all attempts of one do.
     #[serde(default)]
@@ -61,7 +57,7 @@ fn is_zero(value: &u32) -> bool {
     *value == 0
 }
 
-/// How far a domain's catalog was handed to its storage, or taken from it.
+/// Progress of writing or reading a domain's catalog.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Handover {
     /// The piece that the current step writes or reads; where it writes the head, how many were written before.
@@ -69,7 +65,7 @@ pub struct Handover {
     /// The first disk of the piece that is written; None: the head, or pieces that are read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<DiskId>,
-    /// What was taken of a domain is given back: it is not attached after all.
+    /// The attach is being rolled back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gives_back: bool,
 }
@@ -93,20 +89,17 @@ impl Txn {
     }
 }
 
-/// What a piece weighs at most, in bytes of its text, roughly: it travels within one command and one frame to an I/O
-/// process, and each of those takes some hundred kilobytes.
+/// Approximate size limit of a piece in bytes. A piece must fit into one command and one frame to an I/O process.
 const PIECE_WEIGHT_MAX: usize = 128 << 10;
 
-/// Bytes of text that a disk and its placement take besides their words ...
+/// Serialized size of a disk and its placement, without names and descriptions.
 const DISK_WEIGHT: usize = 720;
 
-/// ... a volume ...
 const VOLUME_WEIGHT: usize = 520;
 
-/// ... and what makes a snapshot of it.
 const SNAPSHOT_WEIGHT: usize = 150;
 
-/// Words may have to be escaped.
+/// Doubles the length to allow for escaping.
 fn weight_of_words(words: &str) -> usize {
     words.len().saturating_mul(2)
 }
@@ -147,15 +140,15 @@ impl State {
             let mut placement = placement.clone();
             placement.cluster = self.maker_of(&placement).or(Some(self.cluster_id()));
             contents.placements.push(placement);
-            // Who barred a volume, and when, is said in the words and on the clock of this cluster.
+            // The details of an illegal volume use this cluster's clock, so they are not exported.
             contents.volumes.extend(volumes.into_iter().map(|volume| Volume { barred: None, ..volume.clone() }));
             contents.disks.push(disk.clone());
         }
         (contents, None)
     }
 
-    /// A piece of the catalog of a domain as it is now, for the detach that began with this entry. The domain is locked
-    /// for as long as its pieces are written, so together they are one moment.
+    /// Builds one piece of the catalog for the detach that began at `detached_at`. The domain stays locked while the
+    /// pieces are written, so they are consistent.
     pub(crate) fn domain_catalog(
         &self,
         id: DomainId,
@@ -184,8 +177,7 @@ impl State {
         })
     }
 
-    /// The head of a catalog in pieces, as it was read from a domain that is not attached after all: the mark names it
-    /// again, and the pieces lie there as they did.
+    /// Rebuilds the head of the catalog when an attach is rolled back. The other pieces are still on the storage.
     pub(crate) fn catalog_given_back(&self, attach: &AttachDomain) -> Option<DomainCatalog> {
         let more = attach.more.as_ref()?;
         let mut contents = attach.contents.clone();

@@ -1,9 +1,7 @@
-//! What happened in the cluster, for whoever watches it: a ring of the last so many events. Most of them follow
-//! from a row that came, went or changed, and are told where rows are put, whichever command changed them; what no
-//! row shows (a broken lock, a lost session) is told by the command itself.
+//! A ring buffer of recent cluster events. Most are emitted when a row is added, changed or removed; commands emit the
+//! rest (a broken lock, a lost session).
 //!
-//! Nothing is told of locks beneath `user/`, of noops, of checkpoints and of renewals: those come by the thousand,
-//! and nobody wants to read them.
+//! `user/` locks, noops, checkpoints and lease renewals are too frequent and emit no events.
 
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -22,7 +20,7 @@ use sdm_proto::text::Text;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// Bytes of an event's words: a refusal can be longer, and stands in its transaction.
+/// Longer event text is truncated. The transaction keeps the full refusal.
 const TEXT_BYTES_MAX: usize = 400;
 
 /// What kind of thing happened.
@@ -81,7 +79,6 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Every kind.
     pub const ALL: [Self; 25] = [
         Self::TxnBegun,
         Self::TxnFinished,
@@ -143,7 +140,6 @@ impl Kind {
     }
 }
 
-/// One of them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
     /// Index of the entry in which it happened.
@@ -159,7 +155,6 @@ pub struct Event {
     /// Of which transaction, where it is one's doing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub txn: Option<TxnId>,
-    /// In words.
     pub text: Text,
 }
 
@@ -183,8 +178,7 @@ fn named(noun: &str, id: impl std::fmt::Display) -> String {
 }
 
 impl State {
-    /// Tells that something happened. Nothing is told below the level that knows events, nor outside an entry (a state
-    /// that is read back has its events as rows).
+    /// Emits an event. Does nothing outside `apply`, because a loaded snapshot already contains its events.
     pub(crate) fn tell(&mut self, kind: Kind, object: String, txn: Option<TxnId>, text: impl Into<String>) {
         let Some(ordinal) = self.index.telling else { return };
         self.index.telling = Some(ordinal.saturating_add(1));
@@ -192,7 +186,7 @@ impl State {
         self.put_event(Event { index, ordinal, at_ms, kind, object, txn, text: cut(text.into()).into() });
     }
 
-    /// Tells that the level is another than it was when the entry came.
+    /// Emits an event if the entry changed the feature level.
     pub(crate) fn tell_level(&mut self, before: u32) {
         let level = self.meta.feature_level;
         if level != before {
@@ -205,13 +199,13 @@ impl State {
         self.events.put((event.index, event.ordinal), event);
     }
 
-    /// From now until `end_telling` changes of rows are told.
+    /// Enables events until `end_telling`.
     pub(crate) fn begin_telling(&mut self) {
         // The founding entry emits only its feature level.
         self.index.telling = self.meta.cluster_id.map(|_| 0);
     }
 
-    /// The entry is applied: the oldest events give way to its own.
+    /// Disables events and drops the oldest ones above `events_max`.
     pub(crate) fn end_telling(&mut self) {
         self.index.telling = None;
         while self.events.len() as u64 > self.meta.settings.events_max {
@@ -226,7 +220,7 @@ impl State {
         self.events.from_key(&(index.saturating_add(1), 0)).map(|(_, event)| event)
     }
 
-    /// The last entry of which an event gave way: whoever has seen all up to it, or more, misses nothing.
+    /// The last entry with a dropped event. A watcher that has seen this entry has missed nothing.
     #[must_use]
     pub fn events_floor(&self) -> u64 {
         self.meta.events_floor
@@ -251,14 +245,14 @@ impl State {
                     format!("{}: {}: {} [{}]", txn.phase.word(), txn.summary, refusal.message, refusal.reason);
                 (Kind::TxnFinished, message)
             }
-            (Phase::Waiting { .. }, None) => (Kind::TxnBegun, format!("{}{by}: waits for its locks", txn.summary)),
+            (Phase::Waiting { .. }, None) => (Kind::TxnBegun, format!("{}{by}: waiting for locks", txn.summary)),
             (_, None) => (Kind::TxnBegun, format!("{}{by}", txn.summary)),
             _ => return,
         };
         self.tell(kind, named("txn", txn.id), Some(txn.id), text);
     }
 
-    /// Told while the row of a step's transaction is still the old one.
+    /// Must be called before the row of the step's transaction is updated.
     #[expect(clippy::disallowed_methods, reason = "events are only displayed, and the state hash skips them")]
     pub(crate) fn tell_work(&mut self, owner: Owner, old: Option<&Work>, new: &Work) {
         if self.index.telling.is_none() || self.is_noop(owner) {
@@ -294,7 +288,7 @@ impl State {
             return;
         }
         let (kind, text) = match self.domains.get(&domain.id) {
-            None => (Kind::DomainMade, format!("made at {}", domain.path)),
+            None => (Kind::DomainMade, format!("created at {}", domain.path)),
             Some(old) if old == domain => return,
             Some(old) if old.name != domain.name => (Kind::DomainChanged, format!("renamed from {}", old.name)),
             Some(_) => (Kind::DomainChanged, "changed".to_owned()),
@@ -307,11 +301,11 @@ impl State {
             return;
         }
         let (kind, text) = match self.disks.get(&disk.id) {
-            None => (Kind::DiskMade, format!("made, id {}", disk.id)),
+            None => (Kind::DiskMade, format!("created, id {}", disk.id)),
             Some(old) if old == disk => return,
             Some(old) if old.name != disk.name => (Kind::DiskChanged, format!("renamed from {}", old.name)),
             Some(old) if old.placement != disk.placement => {
-                (Kind::DiskChanged, format!("lies in placement {} now", disk.placement))
+                (Kind::DiskChanged, format!("moved to placement {}", disk.placement))
             }
             Some(_) => (Kind::DiskChanged, "changed".to_owned()),
         };
@@ -319,7 +313,7 @@ impl State {
     }
 
     pub(crate) fn tell_disk_gone(&mut self, name: &sdm_proto::names::Name, id: sdm_proto::ids::DiskId) {
-        self.tell(Kind::DiskGone, named("disk", name), None, format!("gone, id {id}"));
+        self.tell(Kind::DiskGone, named("removed, id {id}", name), None, format!("gone, id {id}"));
     }
 
     pub(crate) fn tell_placement(&mut self, placement: &Placement, made: bool) {
@@ -350,7 +344,7 @@ impl State {
             (old, Some(now)) if old != Some(now) => {
                 (Kind::WorkerLive, format!("live at {}, session {now}", worker.identity.address))
             }
-            (Some(old), None) => (Kind::WorkerLost, format!("lost: session {old} is over")),
+            (Some(old), None) => (Kind::WorkerLost, format!("lost: session {old} ended")),
             _ => return,
         };
         self.tell(kind, named("worker", &worker.identity.name), None, text);

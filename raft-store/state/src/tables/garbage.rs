@@ -1,5 +1,5 @@
-//! Garbage: names on storage that lost their place in the catalog, with the evidence for it. Once
-//! a deletion is assigned nothing restores it.
+//! Garbage: directories on the storage that the catalog no longer references, with the evidence. Garbage cannot be
+//! restored once its deletion has been assigned.
 
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -21,18 +21,17 @@ use serde::Serialize;
 /// Why something is garbage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
-    /// Names of an attempt that did not win.
+    /// Left by an attempt that did not commit.
     ClosedAttempt,
     /// A placement that a newer one replaced.
     Superseded,
     /// The placement of a deleted disk.
     Deleted,
-    /// Found on storage by an audit: made by an attempt that did not win, and forgotten.
+    /// Left by an attempt that did not commit, and found by an audit.
     Orphan,
 }
 
 impl Kind {
-    /// As users read it.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -56,22 +55,18 @@ pub struct Place {
     pub path: String,
     /// Whether the path need not be a mount point.
     pub local: bool,
-    /// The names are of the domain's own folder, beneath `path`.
+    /// The names are of the domain's own directory, beneath `path`.
     pub whole_domain: bool,
 }
 
-/// Garbage.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Garbage {
-    /// Its id.
     pub id: Token,
-    /// Why.
     pub kind: Kind,
-    /// Where.
     pub place: Place,
     /// Published name, if it can have one.
     pub placement: Option<PlacementId>,
-    /// The attempt that made the names: the dot name derives from it, and the published folder
+    /// The attempt that made the names: the dot name derives from it, and the published directory
     /// must carry it.
     pub made_by: Token,
     /// The cluster whose names these are; None: this one. Set when the cluster is restored from a backup.
@@ -79,11 +74,10 @@ pub struct Garbage {
     pub cluster: Option<ClusterId>,
     /// Of which transaction.
     pub txn: TxnId,
-    /// In words.
     pub evidence: Text,
     /// Bytes it frees, as far as known.
     pub bytes: u64,
-    /// Since when, and from when it may be deleted, on the cluster's clock.
+    /// When it became garbage, on the cluster's clock.
     pub since_ms: u64,
     /// From when it may be deleted.
     pub due_ms: u64,
@@ -98,8 +92,8 @@ pub struct Garbage {
     /// The first deletion that was assigned: from then on nothing restores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub doomed: Option<Doomed>,
-    /// Of a whole domain: a deletion found it, proved it and emptied it. What is left is an empty folder under the
-    /// deletion's own name, by which a repetition knew that it was there; the next attempt takes that away.
+    /// Set once a deleted domain's directory has been verified and emptied. An empty directory named after the deletion
+    /// remains, so that a retry recognizes it; the next attempt removes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub emptied: bool,
     /// The volumes that the collector may delete. Empty for a placement that was never in the catalog, and for rows
@@ -111,7 +105,6 @@ pub struct Garbage {
 /// A deleted disk as it was.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Trashed {
-    /// Its row.
     pub disk: Disk,
     /// Of its whole chain, root first; some may be other disks' as well.
     pub volumes: Vec<Volume>,
@@ -119,12 +112,12 @@ pub struct Trashed {
     pub placement: Placement,
 }
 
-/// That garbage is kept.
+/// A hold, which prevents deletion.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Hold {
     /// Why, in words.
     pub reason: String,
-    /// Who said so, for people.
+    /// Who said so, for display.
     pub by: String,
     /// The transaction in which it was said.
     pub txn: TxnId,
@@ -132,17 +125,16 @@ pub struct Hold {
     pub since_ms: u64,
 }
 
-/// That a deletion was assigned.
+/// The first assignment of a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Doomed {
     /// When, on the cluster's clock.
     pub at_ms: u64,
-    /// To whom.
     pub worker: WorkerId,
 }
 
 impl State {
-    /// Garbage in a domain, and of a domain's own folder, by rising id.
+    /// Garbage in a domain, and of a domain's own directory, by rising id.
     pub fn garbage_in(&self, domain: DomainId) -> impl Iterator<Item = &Garbage> + '_ {
         let from = (domain, Token::default());
         let own = self.index.garbage_in.range(from..).take_while(move |(of, _)| *of == domain);
@@ -157,7 +149,7 @@ impl State {
 }
 
 impl Garbage {
-    /// Whether it is the folder of a domain that was deleted: it goes in two attempts.
+    /// Whether it is the directory of a domain that was deleted: it goes in two attempts.
     #[must_use]
     pub fn is_deleted_domain(&self) -> bool {
         self.place.whole_domain && self.kind == Kind::Deleted

@@ -1,5 +1,5 @@
-//! Plans of a collection: which rows would be deleted, each with a hash of what it said then. Whoever
-//! looked at a plan has it carried out exactly, or learns what is not any more what it was.
+//! Garbage collection plans. A plan stores a hash of each row, so applying it deletes exactly what the operator
+//! reviewed, or reports what changed.
 
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Kind;
@@ -11,7 +11,6 @@ use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// A plan.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct GcPlan {
     /// Index of the entry that made it.
@@ -30,9 +29,9 @@ pub struct GcPlan {
     pub trash: bool,
     /// What it deletes, by rising id.
     pub items: Vec<PlanItem>,
-    /// Rows that would belong in it and found no place: another plan takes them.
+    /// Matching rows that did not fit into the plan.
     pub left_out: u64,
-    /// The heap was too large to be looked at as a whole: more may belong in it than were counted.
+    /// The scan stopped early, so `left_out` is a lower bound.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cut: bool,
     /// The transaction that carried it out.
@@ -42,7 +41,6 @@ pub struct GcPlan {
 /// A row of garbage in a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanItem {
-    /// Which.
     pub garbage: Token,
     /// What it names: live again if it was restored since.
     pub placement: Option<PlacementId>,
@@ -51,8 +49,7 @@ pub struct PlanItem {
 }
 
 impl Garbage {
-    /// Hash of what the row says about itself: what it names, why, from when on it may go, and whether it
-    /// is held. How far its deletion has come does not count: that is what a plan asks for.
+    /// Hashes the row without the progress of its deletion.
     #[must_use]
     pub fn content_hash(&self) -> [u8; 32] {
         let content = Self { work: Work::default(), doomed: None, emptied: false, ..self.clone() };

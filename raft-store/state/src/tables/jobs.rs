@@ -1,4 +1,4 @@
-//! Jobs: the data-moving part of a transaction. One job builds, or reads, one placement.
+//! Jobs: the part of a transaction that moves data. A job builds or reads one placement.
 
 use crate::tables::work::Work;
 use sdm_proto::ids::DomainId;
@@ -6,7 +6,6 @@ use sdm_proto::ids::TxnId;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// A job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Job {
     /// Index of the entry that made it.
@@ -21,6 +20,5 @@ pub struct Job {
     pub total_bytes: u64,
     /// Promised on the target's file system.
     pub reserved_bytes: u64,
-    /// Its attempts.
     pub work: Work,
 }

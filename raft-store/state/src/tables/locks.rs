@@ -1,6 +1,5 @@
-//! The lock table. A request names its whole lock set; it is granted all at once and kept to the
-//! end, never extended. It waits only for holders and for earlier waiters whose modes conflict with
-//! its own: no deadlock, no starvation, and no convoy behind one hung domain.
+//! The lock table. A lock set is granted atomically and never extended. It waits only for conflicting holders and
+//! earlier conflicting waiters, which prevents deadlock, starvation and convoys behind a hung domain.
 
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -65,9 +64,7 @@ impl fmt::Display for Mode {
 /// What can be locked. Volumes are locked through their disk.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Resource {
-    /// A storage domain.
     Domain(DomainId),
-    /// A disk.
     Disk(DiskId),
     /// A name that is being given ("disk/web-01", "domain/nfs2", "path//srv/a").
     Name(String),
@@ -91,16 +88,13 @@ impl fmt::Display for Resource {
 pub enum Owner {
     /// A client's session.
     Session(u64),
-    /// A transaction.
     Txn(TxnId),
 }
 
-/// A lock set.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LockSet {
     /// Index of the entry that asked: also its place in every queue.
     pub id: u64,
-    /// Whose.
     pub owner: Owner,
     /// The whole set, joined per resource.
     pub resources: BTreeMap<Resource, Mode>,
@@ -135,7 +129,7 @@ pub fn joined(resources: impl IntoIterator<Item = (Resource, Mode)>) -> BTreeMap
     set
 }
 
-/// Blockers that a refusal names: it is kept with the transaction, and its details must fit the headers of an answer.
+/// Limit of blockers in a refusal, which is stored with the transaction and must fit into response headers.
 pub const BLOCKERS_SHOWN: usize = 8;
 
 /// Resources of a lock set that a sentence names.
@@ -159,14 +153,12 @@ pub fn resource_words<'a>(resources: impl ExactSizeIterator<Item = &'a Resource>
     words.join(", ")
 }
 
-/// A resource whose waiters were not all looked at when a lock on it was released: one entry does only so
-/// much.
+/// A resource whose waiters were not all checked after a release, because the work per entry is limited.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unsettled {
-    /// Which.
     pub resource: Resource,
     /// Id of the first lock set that was not looked at.
     pub from: u64,
-    /// Another lock on it was released meanwhile: the look begins again when it is over.
+    /// Another lock was released during the scan, so the scan must be repeated.
     pub again: bool,
 }

@@ -1,5 +1,4 @@
-//! Members as the state knows them: ids that are used once, unique names, and which feature levels
-//! each supports. Who votes is Raft's membership, not this.
+//! Member rows: ids that are never reused, unique names and supported feature levels. Raft tracks the voters.
 
 use sdm_proto::names::Name;
 use serde::Deserialize;
@@ -8,7 +7,6 @@ use serde::Serialize;
 /// Highest feature level that this build supports.
 pub const FEATURE_LEVEL_MAX: u32 = 8;
 
-/// A member.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Member {
     /// 1 for the first member, else the index of the entry that added it.
@@ -17,14 +15,13 @@ pub struct Member {
     pub name: Name,
     /// Where the others reach it.
     pub address: String,
-    /// Drawn once, kept in its folder: tells a repeated join from a newcomer under a taken name.
+    /// A random value in the data directory. It distinguishes a repeated join from a new member with the same name.
     pub incarnation: String,
-    /// Its program version, for people.
+    /// Its program version, for display.
     pub version: String,
     /// Highest feature level it supports.
     pub feature_level_max: u32,
-    /// How often its folder was started, as it reported last; 0 before its first report. A folder that counts fewer is
-    /// an old copy.
+    /// The last reported start count; 0 before the first report. A data directory with a lower count is a stale copy.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub starts: u64,
     /// It was announced as one that does not vote.
@@ -32,10 +29,9 @@ pub struct Member {
     pub learner: bool,
 }
 
-/// A name that the operator announced: whoever joins under it is expected.
+/// A member that an operator added and that has not joined yet.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct AnnouncedMember {
-    /// Its name.
     pub name: Name,
     /// Where it will be reached; empty: anywhere.
     pub address: String,
@@ -43,7 +39,7 @@ pub struct AnnouncedMember {
     pub learner: bool,
 }
 
-/// A member that was removed, for people: that its id has no row any more is what counts.
+/// A removed member, for display only. The missing `Member` row is authoritative.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RemovedMember {
     /// Its id, never given again.

@@ -1,4 +1,9 @@
-//! The tables modules.
+//! The row types of the replicated state, and the hashed `table` that stores them.
+//!
+//! - Storage: `catalog`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `restore`.
+//! - Operations: `txn`, `jobs`, `work`, `locks`, `sessions`, `events`.
+//! - Garbage collection: `garbage`, `gc_plans`.
+//! - Cluster: `members`, `workers`, `settings`, `state_hashes`.
 
 pub mod attachments;
 pub mod catalog;

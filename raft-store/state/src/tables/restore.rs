@@ -1,5 +1,5 @@
-//! What a restore from a backup leaves behind in the state: the backup does not know what was done
-//! after it, so until every domain was read and taken over nothing is begun, assigned or deleted.
+//! The state of a cluster restored from a backup. The backup lacks later changes, so nothing is started, assigned or
+//! deleted until every domain has been read and adopted.
 //!
 //! ```text
 //!            restored()             epoch above all that was found,
@@ -45,7 +45,6 @@ pub struct Restored {
 /// A volume as the storage has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrownVolume {
-    /// Which.
     pub volume: VolumeId,
     /// Bytes that a guest sees.
     pub virtual_size: u64,
@@ -55,23 +54,22 @@ pub struct GrownVolume {
     pub allocated_bytes: u64,
 }
 
-/// What the reading of a domain says of a volume.
+/// What a reconcile found for a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Sight {
-    /// Its file is there, in the folder of some disk.
+    /// Its file is there, in the directory of some disk.
     There,
     /// It is not.
     Missing,
-    /// A folder of its disk lies there that was made after the backup.
+    /// A directory of its disk lies there that was made after the backup.
     Superseded,
 }
 
 /// A volume of a disk, as a reading found it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadVolume {
-    /// The disk's folder when that was read. Where it has another one by now, this says nothing.
+    /// The disk's directory when that was read. Where it has another one by now, this says nothing.
     pub placement: PlacementId,
-    /// Which.
     pub volume: VolumeId,
     /// How it was found.
     pub sight: Sight,
@@ -96,14 +94,13 @@ pub struct DiskAdoption {
 /// A step of the reconciliation of a restored cluster with its storage.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reconcile {
-    /// Raises the epoch above what was found on a domain. Workers have to say hello anew.
+    /// Raises the epoch above any found on a domain. Workers must register again.
     RaiseEpoch {
         /// The new epoch.
         epoch: u64,
     },
     /// A domain carries this cluster's id and epoch now, durably.
     Adopted {
-        /// Which.
         domain: DomainId,
         /// The epoch that was written.
         epoch: u64,
@@ -142,20 +139,19 @@ impl State {
         self.meta.restored.as_ref().is_some_and(|restored| restored.suspended)
     }
 
-    /// Refuses while the cluster is suspended.
-    ///
-    /// # Errors
-    /// `SUSPENDED`.
+    /// Returns `SUSPENDED` while the cluster is suspended.
     pub fn refuse_suspended(&self) -> Result<(), Refusal> {
         let Some(restored) = self.meta.restored.as_ref().filter(|restored| restored.suspended) else { return Ok(()) };
         let message = format!(
-            "the cluster was restored from a backup of cluster {} (entry {}) and is suspended: the backup does not know \
-             what was made after it",
+            "the cluster was restored from a backup of cluster {} (entry {}) and is suspended: the backup \
+                 does not include later changes",
             restored.ancestors.last().copied().unwrap_or_default(),
             restored.index
         );
-        Err(Refusal::new(Class::Precondition, Reason::Suspended, message)
-            .hint("`sdm backup reconcile` reads and adopts the domains, `sdm backup reconcile --release` ends it"))
+        Err(Refusal::new(Class::Precondition, Reason::Suspended, message).hint(
+            "run `sdm backup reconcile` to read and adopt the domains, then `sdm backup reconcile --release` \
+                 to end the suspension",
+        ))
     }
 
     /// Whether the domain is known to carry this cluster's id and epoch.
@@ -185,7 +181,7 @@ impl State {
     pub fn why_illegal(&self, volume: &Volume) -> Option<String> {
         let barred = volume.barred.as_deref()?;
         let seconds = self.meta.clock_ms.saturating_sub(barred.since_ms) / 1000;
-        let who = if barred.by.is_empty() { "noted" } else { &format!("said by {}", barred.by) };
+        let who = if barred.by.is_empty() { "marked" } else { &format!("marked by {}", barred.by) };
         Some(format!("{who} {seconds} s ago: {}", barred.reason))
     }
 
@@ -199,15 +195,17 @@ impl State {
     }
 
     pub(crate) fn not_adopted(&self, without: &[DomainId]) -> Option<Refusal> {
-        // Those that leave are not taken over: they go with the first Tick after the release.
+        // Hidden domains are not adopted: the first `Tick` after the release removes them.
         let known = || self.domains.values().filter(|row| !row.state.is_hidden());
         let mut open: Vec<_> = known().filter(|row| !without.contains(&row.id) && !self.is_adopted(row.id)).collect();
         if open.is_empty() {
             return None;
         }
-        let message = format!("{} of {} domains are not read and adopted yet", open.len(), known().count());
+        let message =
+            format!("not all domains have been read and adopted: {} of {} remaining", open.len(), known().count());
         let mut refusal = Refusal::new(Class::Precondition, Reason::NotReconciled, message).hint(
-            "make them reachable for a worker and run `sdm backup reconcile`, or leave one out: --release --without DOMAIN",
+            "make the domains reachable from a worker and run `sdm backup reconcile`, or exclude a domain: \
+                 --release --without DOMAIN",
         );
         open.truncate(NAMED_MAX);
         for domain in open {

@@ -1,5 +1,5 @@
-//! Sessions: leases of clients and workers. Keepalives stay in the leader's memory; only opening,
-//! closing and expiry are entries.
+//! Sessions: the leases of clients and workers. Keepalives stay in the leader's memory; only open, close and expiry are
+//! logged.
 
 use crate::command::SessionRef;
 use crate::reply::Reply;
@@ -7,14 +7,12 @@ use sdm_proto::ids::WorkerId;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// A session.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Session {
     /// Index of the entry that first opened it.
     pub id: u64,
     /// Index of the entry that opened or resumed it last.
     pub epoch: u64,
-    /// Whose.
     pub holder: Holder,
     /// Its lease, in milliseconds.
     pub ttl_ms: u64,
@@ -22,9 +20,9 @@ pub struct Session {
     pub opened_ms: u64,
     /// Drawn by the opener.
     pub nonce: String,
-    /// Number of the last request that was done under it ...
+    /// Sequence number of the last applied request.
     pub last_sequence: u64,
-    /// ... and its answer, for a repetition.
+    /// The reply to that request, returned on a retry.
     pub last_reply: Option<Reply>,
     /// Locks that operators took away from it, the last few: its holder learns of them when it renews its lease.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -37,11 +35,10 @@ pub const BROKEN_KEPT: usize = 8;
 /// A lock that was taken away from a session.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct BrokenLock {
-    /// Which.
     pub lock: u64,
     /// When, on the cluster's clock.
     pub at_ms: u64,
-    /// By whom, for people.
+    /// By whom, for display.
     pub by: String,
     /// Why, in words.
     pub reason: String,
@@ -52,7 +49,6 @@ pub struct BrokenLock {
 pub enum Holder {
     /// A client, with a label for people.
     Client(String),
-    /// A worker.
     Worker(WorkerId),
 }
 

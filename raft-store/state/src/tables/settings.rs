@@ -1,6 +1,5 @@
-//! Limits and policies that `apply` obeys. They live in the state, not in the program, so that
-//! members of different builds decide alike. The cluster's first entry
-//! carries them. The default of a field that is added later must be what held before there was the field.
+//! Limits and policies for `apply`. They are replicated, starting with the first entry, so that different builds decide
+//! alike. The default of a new field must preserve the earlier behaviour.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -20,9 +19,9 @@ pub struct Settings {
     pub sessions_max: u64,
     /// Open transactions, waiting ones included: bounds every scan and the snapshot.
     pub open_txns_max: u64,
-    /// Finished transactions that are kept, by number ...
+    /// Finished transactions that are kept.
     pub finished_txns_max: u64,
-    /// ... and by age: how long a request id is remembered at most.
+    /// How long a request id is remembered at most.
     pub request_window_ms: u64,
     /// Finished transactions that did nothing (kind noop) and are kept beside those: so a measurement does not push the
     /// results of others out, and a late repetition does nothing once more.
@@ -34,9 +33,9 @@ pub struct Settings {
     pub lock_set_max: u64,
     /// Attempts of one step or job before the transaction aborts.
     pub attempts_max: u32,
-    /// First pause between attempts; doubled each time ...
+    /// First retry delay; it doubles with each attempt.
     pub retry_first_ms: u64,
-    /// ... up to this.
+    /// Longest retry delay.
     pub retry_max_ms: u64,
     /// How long a transaction may be without a worker before it aborts.
     pub unassigned_max_ms: u64,
@@ -66,13 +65,13 @@ pub struct Settings {
     pub disk_bytes_max: u64,
     /// Events kept in one transaction's history.
     pub history_max: u64,
-    /// Plans of a collection that are kept: each is up to a few hundred kilobytes ...
+    /// Garbage collection plans that are kept; each takes up to a few hundred kilobytes.
     #[serde(skip_serializing_if = "is_gc_plans_max_default")]
     pub gc_plans_max: u64,
-    /// ... of so many rows at most: what one entry looks at ...
+    /// Rows per plan, which one entry must process.
     #[serde(skip_serializing_if = "is_gc_plan_items_max_default")]
     pub gc_plan_items_max: u64,
-    /// ... and for so long may they be carried out.
+    /// How long a plan can be applied.
     #[serde(skip_serializing_if = "is_gc_plan_kept_default")]
     pub gc_plan_kept_ms: u64,
     /// Members compare the hashes of their states after so many entries; 0: never. Seldom enough that
@@ -93,22 +92,21 @@ pub struct Settings {
     /// Volumes in a disk's chain: each one more costs the guest a lookup, and QEMU a file that is open.
     #[serde(skip_serializing_if = "is_chain_max_default")]
     pub chain_max: u64,
-    /// How often words on the storage are looked at again that a host which was given up may still change: seldom enough
-    /// that a host which is gone for good costs nothing to speak of.
+    /// Interval for rechecking metadata that an abandoned attempt on a lost host may still overwrite.
     #[serde(skip_serializing_if = "is_late_writers_look_default")]
     pub late_writers_look_ms: u64,
 }
 
 const LATE_WRITERS_LOOK_MS_DEFAULT: u64 = 10 * 60_000;
 
-/// The first level knew no such setting: with its default it must encode to the same bytes.
+/// The default is omitted, so that older states encode to the same bytes.
 fn is_late_writers_look_default(value: &u64) -> bool {
     *value == LATE_WRITERS_LOOK_MS_DEFAULT
 }
 
 const CHAIN_MAX_DEFAULT: u64 = 32;
 
-/// The first level knew no such setting: with its default it must encode to the same bytes.
+/// The default is omitted, so that older states encode to the same bytes.
 fn is_chain_max_default(value: &u64) -> bool {
     *value == CHAIN_MAX_DEFAULT
 }
@@ -130,7 +128,6 @@ fn is_attachments_max_default(value: &u64) -> bool {
 
 const DOMAIN_ROWS_MAX_DEFAULT: u64 = 600;
 
-/// The same.
 fn is_domain_rows_max_default(value: &u64) -> bool {
     *value == DOMAIN_ROWS_MAX_DEFAULT
 }
@@ -161,7 +158,7 @@ fn is_gc_plan_kept_default(value: &u64) -> bool {
 
 const FINISHED_NOOPS_DEFAULT: u64 = 1_000;
 
-/// The first level knew no such setting: with its default it must encode to the same bytes.
+/// The default is omitted, so that older states encode to the same bytes.
 fn is_finished_noops_default(value: &u64) -> bool {
     *value == FINISHED_NOOPS_DEFAULT
 }

@@ -1,10 +1,7 @@
-//! Comparing states: after every so many entries `apply` keeps the hash of the state, members enter
-//! what they have, and from these rows each member derives whether it is one of those that have
-//! parted. Members that apply the same entries have the same state; where they have not (a flipped
-//! bit in memory, a defect of a build), nobody must go on deciding from the wrong one.
+//! Detects diverged replicas. `apply` periodically records the state hash, members report theirs, and each member
+//! checks whether it differs from the majority. A diverged member (bit flip, bug) must stop deciding.
 //!
-//! A hash covers the rows of the hashes before it. What parted once stays visible in every later
-//! hash, also when the row that was wrong is long gone.
+//! Each hash covers the earlier hash rows, so a divergence stays visible after the wrong row is gone.
 
 use crate::command::Command;
 use crate::state::State;
@@ -23,7 +20,6 @@ pub type Hash = [u8; 32];
 /// The state's hash after one entry, and what members entered about it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HashPoint {
-    /// The entry.
     pub index: u64,
     /// As this very state computed it.
     pub own: Hash,
@@ -36,9 +32,9 @@ pub struct HashPoint {
 pub enum Verdict {
     /// No difference is known, or only of a minority to which this state does not belong.
     Agrees,
-    /// A majority of the voters has another hash: this state is not to be believed.
+    /// A majority of the voters has a different hash: this state cannot be trusted.
     Parted(Parted),
-    /// Voters have different hashes, and none of these has a majority: nobody knows which is right.
+    /// The voters disagree, and no hash has a majority.
     Split(Split),
 }
 
@@ -93,8 +89,8 @@ impl HashPoint {
 }
 
 impl Command {
-    /// Whether it is written also while states are split: what may end that, and decides nothing
-    /// from the rows that may be wrong. Not even time passes meanwhile.
+    /// Whether the command is allowed during a split: it may end the split and does not depend on suspect rows. `Tick`
+    /// is not allowed.
     #[must_use]
     pub fn passes_a_split(&self) -> bool {
         matches!(
@@ -105,8 +101,7 @@ impl Command {
 }
 
 impl State {
-    /// What the entered hashes say about this state, with these voters. Those of others do not
-    /// count: who was removed can no longer be in the way. Costs next to nothing while all agree.
+    /// Compares this state with the hashes reported by `voters`. Cheap while all reports agree.
     #[must_use]
     pub fn hash_verdict(&self, voters: impl FnOnce() -> BTreeSet<u64>) -> Verdict {
         if self.hashes.values().all(HashPoint::is_unanimous) {
@@ -116,8 +111,7 @@ impl State {
         let mut split = None;
         for point in self.hashes.values().rev() {
             match point.judge(&voters) {
-                // What parted once stays visible in every later hash: whoever is right here was right
-                // before, whatever those entered who have been removed or replaced since.
+                // A divergence shows in every later hash, so agreement here overrides older reports.
                 Verdict::Agrees if point.has_majority(&voters) => break,
                 Verdict::Agrees => {}
                 Verdict::Split(found) => {

@@ -1,6 +1,5 @@
-//! One table of the state: a persistent map whose rows carry hashes, summed as rows come and go. A
-//! clone is O(1), so a snapshot or a reader never stops `apply`; the sum lets members compare
-//! their states without reading them.
+//! A persistent map with a running sum of row hashes. A clone is O(1), so snapshots and readers never block `apply`,
+//! and members can compare states without a scan.
 
 use sdm_proto::text::without_text;
 use serde::Serialize;
@@ -71,22 +70,18 @@ fn hash_as_serialized<K: Serialize, V: Serialize>(key: &K, value: &V) -> Sum {
 }
 
 impl<K: Ord + Clone + Serialize, V: Serialize> Table<K, V> {
-    /// The row, if there is one.
     pub fn get(&self, key: &K) -> Option<&V> {
         self.rows.get(key).map(|row| &row.0.value)
     }
 
-    /// Whether there is such a row.
     pub fn contains(&self, key: &K) -> bool {
         self.rows.contains_key(key)
     }
 
-    /// Number of rows.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }

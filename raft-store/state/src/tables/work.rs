@@ -1,5 +1,5 @@
-//! Work that workers do for the state: attempts of steps, jobs and deletions, and the reports on
-//! them. One attempt at a time; the entry that assigns a new one has closed the one before.
+//! Attempts of steps, jobs and deletions, and the workers' reports on them. Each piece of work has at most one open
+//! attempt.
 
 use crate::tables::txn::domain_spec::DomainContents;
 use sdm_proto::ids::DomainId;
@@ -18,11 +18,10 @@ use serde::Serialize;
 pub enum Owner {
     /// The step of a transaction.
     Step(TxnId),
-    /// A job.
     Job(u64),
     /// The deletion of garbage.
     Deletion(Token),
-    /// The writing of what a placement says to others.
+    /// The rewrite of a placement's `.meta` files.
     Projection(PlacementId),
     /// The writing of a domain's name into its metadata.
     Describe(DomainId),
@@ -52,11 +51,10 @@ pub struct Work {
     /// It writes into published files: an attempt of it is over only when its worker says so, or is fenced.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_place: bool,
-    /// What an attempt wrote in place before it broke off may still stand in the page cache of its host: the next one
-    /// sees it there only.
+    /// An interrupted write in place may exist only in one host's page cache, so the next attempt must run there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned: Option<Pin>,
-    /// Hosts at which an attempt was given up that may still write what others read.
+    /// Hosts on which an abandoned attempt may still write metadata.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub late: Vec<Pin>,
     /// Only an attempt that was assigned in this entry or later ends it: until then a host that was given up may have
@@ -69,7 +67,7 @@ fn is_zero(index: &u64) -> bool {
     *index == 0
 }
 
-/// The host, as of one boot, that alone may go on with work in place.
+/// The only host, and boot, that may continue work in place.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Pin {
     /// Named by its worker.
@@ -111,10 +109,7 @@ pub struct Attempt {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Report {
     /// So much is durable.
-    Checkpoint {
-        /// Bytes.
-        durable_bytes: u64,
-    },
+    Checkpoint { durable_bytes: u64 },
     /// The command at the other end of the byte stream came or went.
     Peer {
         /// Whether it is there.
@@ -142,7 +137,6 @@ pub enum Report {
     Failed {
         /// Stable code.
         reason: String,
-        /// In words.
         message: String,
         /// What to do.
         hint: String,
@@ -154,7 +148,6 @@ pub enum Report {
 /// A volume as an attempt left it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct VolumeResult {
-    /// Which.
     pub volume: VolumeId,
     /// What a guest sees, in bytes.
     pub virtual_size: u64,

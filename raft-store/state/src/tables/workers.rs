@@ -1,4 +1,4 @@
-//! Workers: who they are, which domains they reach, how much space they saw.
+//! Worker rows: identity, reachable domains and reported free space.
 
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 /// Who a worker is, as it says at hello.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WorkerIdentity {
-    /// Random, kept in its folder under a lock.
+    /// Random, kept in its directory under a lock.
     pub id: WorkerId,
     /// A label; unique among live workers.
     pub name: Name,
@@ -24,11 +24,10 @@ pub struct WorkerIdentity {
     pub boot_id: String,
     /// Drawn at every start.
     pub process_nonce: String,
-    /// Program version, for people.
+    /// Program version, for display.
     pub version: String,
 }
 
-/// A worker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Worker {
     /// As it said at its last hello.
@@ -57,7 +56,6 @@ pub struct Draining {
     pub since_ms: u64,
     /// Who wanted it.
     pub by: String,
-    /// Why.
     pub reason: String,
 }
 
@@ -70,31 +68,20 @@ pub struct ConfirmedDown {
     pub at_ms: u64,
     /// Who said it.
     pub by: String,
-    /// Why.
     pub reason: String,
 }
 
 /// A change of a worker's standing.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum WorkerChange {
-    /// No new work; what runs goes on.
-    Drain {
-        /// Which.
-        worker: WorkerId,
-    },
+    /// Assigns no new work; running work continues.
+    Drain { worker: WorkerId },
     /// New work again.
-    Undrain {
-        /// Which.
-        worker: WorkerId,
-    },
+    Undrain { worker: WorkerId },
     /// Forgets a worker that is lost or drained and has nothing any more.
-    Remove {
-        /// Which.
-        worker: WorkerId,
-    },
+    Remove { worker: WorkerId },
     /// Its host is down, says an operator: nothing there writes any more.
     ConfirmDown {
-        /// Which.
         worker: WorkerId,
         /// The session that the operator was shown.
         session: u64,
@@ -125,7 +112,7 @@ impl WorkerChange {
     }
 }
 
-/// What a worker saw of a domain.
+/// A worker's latest probe result for a domain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DomainSight {
     /// None when it reaches it, else why not.
@@ -149,10 +136,9 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// A change of that.
+/// A changed probe result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DomainReport {
-    /// Which domain.
     pub domain: DomainId,
     /// What it sees now.
     pub sight: DomainSight,

@@ -1,5 +1,4 @@
-//! Changes of a storage domain itself: what its transactions are to do, and what a detached domain
-//! carries along.
+//! Specifications of the transactions that change a storage domain.
 
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
@@ -13,33 +12,20 @@ use serde::Serialize;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum DomainChange {
     /// Nothing new is begun in it any more.
-    Maintenance {
-        /// Which.
-        domain: DomainId,
-    },
+    Maintenance { domain: DomainId },
     /// It is used again.
-    Activate {
-        /// Which.
-        domain: DomainId,
-    },
+    Activate { domain: DomainId },
     /// Another name.
     Rename {
-        /// Which.
         domain: DomainId,
         /// The new name.
         name: Name,
     },
     /// Out of this cluster, with its disks, to be attached again here or elsewhere.
-    Detach {
-        /// Which.
-        domain: DomainId,
-    },
-    /// Away with it and its folder.
-    Delete {
-        /// Which.
-        domain: DomainId,
-    },
-    /// Out of the catalog with it, its disks and its garbage, without a look at its storage: that is lost for good.
+    Detach { domain: DomainId },
+    /// Deletes the domain and its directory.
+    Delete { domain: DomainId },
+    /// Removes a permanently lost domain, its disks and its garbage from the catalog without accessing the storage.
     Forget {
         /// Which; also one of which there is nothing but garbage.
         domain: DomainId,
@@ -55,13 +41,13 @@ pub struct AttachDomain {
     pub domain: DomainId,
     /// Its name here.
     pub name: Name,
-    /// The folder beneath which its own folder lies.
+    /// The directory beneath which its own directory lies.
     pub path: String,
     /// Whether the path need not be a mount point.
     pub local: bool,
     /// What lies in it.
     pub contents: DomainContents,
-    /// Whether disks got other names than they had: what stands beside their volumes is written anew then.
+    /// Whether disks were renamed, so that their `.meta` files must be rewritten.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renamed: bool,
     /// BLAKE3 of the catalog that the contents were read from, in hexadecimal digits: the worker takes the domain only
@@ -85,10 +71,9 @@ pub struct MorePieces {
     pub prefix: String,
 }
 
-/// What lies in a domain: the rows of the catalog that go with it.
+/// The catalog rows that belong to a domain.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DomainContents {
-    /// Its disks.
     pub disks: Vec<Disk>,
     /// All their volumes.
     pub volumes: Vec<Volume>,
@@ -106,7 +91,7 @@ impl DomainContents {
         (self.disks.len() + self.volumes.len() + self.placements.len()) as u64
     }
 
-    /// What another cluster said of illegal volumes is on its own clock, and members of earlier builds would not keep it.
+    /// Drops the details of illegal volumes: they use another cluster's clock, and older builds would not store them.
     pub fn forget_who_barred(&mut self) {
         self.volumes.iter_mut().for_each(|volume| volume.barred = None);
     }

@@ -1,6 +1,4 @@
-//! What users have done about garbage: trash that comes back or goes for good, rows that are held,
-//! plans of a collection that are made, looked at and carried out as they stand, orphans that an audit
-//! found. Each is a transaction without work for a worker: its first entry decides it.
+//! Specifications of trash and garbage collection transactions. They need no worker and finish in their first entry.
 
 use crate::tables::garbage::Kind;
 use sdm_proto::ids::DomainId;
@@ -16,7 +14,6 @@ pub const NAMED_MAX: usize = 256;
 /// Longest retention: longer ones are meant as "for ever", for which there is `hold`.
 pub const RETENTION_MAX_MS: u64 = 3_650 * 24 * 3_600_000;
 
-/// An order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum GarbageOrder {
     /// A deleted disk back, as it was.
@@ -31,18 +28,14 @@ pub enum GarbageOrder {
         /// Which; at most `NAMED_MAX`.
         garbage: Vec<Token>,
     },
-    /// Nothing deletes it until it is given free.
+    /// Prevents deletion until `Unhold`.
     Hold {
-        /// Which.
         garbage: Token,
         /// Why, in words.
         reason: String,
     },
     /// Gives it free.
-    Unhold {
-        /// Which.
-        garbage: Token,
-    },
+    Unhold { garbage: Token },
     /// Writes down what would be deleted, row by row.
     PlanCollection {
         /// Only in this domain.
@@ -52,23 +45,20 @@ pub enum GarbageOrder {
         /// Trash as well whose retention is not over.
         trash: bool,
     },
-    /// Has deleted what a plan names.
+    /// Deletes the rows of a plan.
     ApplyPlan {
-        /// The plan.
         plan: u64,
         /// Do the rest where some rows are not what they were; else nothing is done then.
         skip_changed: bool,
     },
-    /// What an audit found on storage and nobody owns becomes garbage.
+    /// Turns the orphans that an audit found into garbage.
     AdoptOrphans {
-        /// Where.
         domain: DomainId,
         /// Which; at most `NAMED_MAX`.
         orphans: Vec<Orphan>,
     },
     /// How long deleted disks of a domain can be restored.
     SetRetention {
-        /// The domain.
         domain: DomainId,
         /// In milliseconds; None: what the cluster's settings say.
         retention_ms: Option<u64>,
@@ -80,7 +70,7 @@ pub enum GarbageOrder {
 pub struct Orphan {
     /// The attempt's: both names derive from it.
     pub token: Token,
-    /// Its transaction, as the mark in the folder says; None where there is no mark yet.
+    /// Its transaction, as the mark in the directory says; None where there is no mark yet.
     pub txn: Option<TxnId>,
     /// Bytes that lie there, as far as known.
     pub bytes: u64,

@@ -1,10 +1,10 @@
-//! Transactions: metadata operations with what they want, where they stand and what happened.
-//! Finished ones stay for the window in which their request id is remembered.
+//! Transactions: the specification, phase and history of each metadata operation. Finished ones are kept so that a
+//! retried request id gets the same result. `domain_spec` and `gc_spec` hold the domain and garbage operations.
 //!
 //! ```text
 //!            locks free                 report of the winning attempt
 //! Begin ──────────────▶ Running ──────────────────────────────────────▶ Committed
-//!   │  └─▶ Waiting ──────▲   │ refusal, attempts used up, abort, nobody there
+//!   │  └─▶ Waiting ──────▲   │ refusal, attempts used up, abort, no worker
 //!   │        │               └────────────────────────────────────────▶ Aborted
 //!   └────────┴─ not allowed, wait over, changed meanwhile ────────────▶ Refused
 //! ```
@@ -38,18 +38,14 @@ use serde::Serialize;
 pub enum Spec {
     /// A new, empty domain.
     CreateDomain {
-        /// Its name.
         name: Name,
-        /// Where.
         path: String,
         /// Whether the path need not be a mount point.
         local: bool,
     },
     /// A new, empty disk.
     CreateDisk {
-        /// Its name.
         name: Name,
-        /// Where.
         domain: DomainId,
         /// Virtual size in bytes.
         size: u64,
@@ -64,9 +60,7 @@ pub enum Spec {
     },
     /// A disk from a file's bytes.
     ImportDisk {
-        /// Its name.
         name: Name,
-        /// Where.
         domain: DomainId,
         /// Of the file.
         format: Format,
@@ -76,13 +70,9 @@ pub enum Spec {
         allocated_bytes: u64,
     },
     /// A disk's bytes to a file.
-    ExportDisk {
-        /// Which.
-        disk: DiskId,
-    },
+    ExportDisk { disk: DiskId },
     /// What a guest sees of a disk, or of a snapshot of it, to a file: a lone volume as it is, a chain as one raw image.
     ExportChain {
-        /// Which.
         disk: DiskId,
         /// A snapshot of it; None: as it is now.
         snapshot: Option<VolumeId>,
@@ -91,40 +81,32 @@ pub enum Spec {
     },
     /// A disk to another domain.
     MoveDisk {
-        /// Which.
         disk: DiskId,
         /// Where to.
         to: DomainId,
     },
     /// Away with a disk.
-    DeleteDisk {
-        /// Which.
-        disk: DiskId,
-    },
+    DeleteDisk { disk: DiskId },
     /// Another name for a disk.
     RenameDisk {
-        /// Which.
         disk: DiskId,
         /// Its new name.
         name: Name,
     },
     /// Other words about a disk.
     DescribeDisk {
-        /// Which.
         disk: DiskId,
         /// The words; may be empty.
         description: String,
     },
     /// A larger disk: its leaf grows in place.
     ResizeDisk {
-        /// Which.
         disk: DiskId,
         /// Its new virtual size in bytes.
         size: u64,
     },
     /// A new disk, or a template, of one volume with what a guest sees in a disk or a snapshot of it.
     CopyDisk {
-        /// Which.
         disk: DiskId,
         /// A snapshot of it; None: as it is now.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -134,7 +116,6 @@ pub enum Spec {
         /// What users write about it.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         description: String,
-        /// Where.
         to: DomainId,
         /// Of its volume; None: that of the source's leaf.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -151,7 +132,6 @@ pub enum Spec {
     },
     /// A new disk that shares what is frozen in another one's chain.
     CloneLinked {
-        /// Of which disk.
         disk: DiskId,
         /// A snapshot of it; None: as it is now.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -164,7 +144,6 @@ pub enum Spec {
     },
     /// A disk's only volume in another format.
     ConvertDisk {
-        /// Which.
         disk: DiskId,
         /// Of its volume then.
         format: Format,
@@ -173,13 +152,9 @@ pub enum Spec {
         preallocated: bool,
     },
     /// A disk that shares nothing any more, and has no layer but its own snapshots and its leaf.
-    FlattenDisk {
-        /// Which.
-        disk: DiskId,
-    },
+    FlattenDisk { disk: DiskId },
     /// Freezes what a disk holds now under a name.
     CreateSnapshot {
-        /// Of which disk.
         disk: DiskId,
         /// Unique among its snapshots.
         name: Name,
@@ -187,19 +162,17 @@ pub enum Spec {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         description: String,
     },
-    /// Away with a snapshot: its volume and the one above become one.
+    /// Deletes a snapshot by merging its volume with the one above.
     DeleteSnapshot {
-        /// Of which disk.
         disk: DiskId,
         /// Its frozen volume.
         volume: VolumeId,
-        /// Whether nothing is to be written anew: for want of space.
+        /// Merges in place instead of writing a new volume, to save space.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         in_place: bool,
     },
     /// A disk as it was at a snapshot.
     RevertSnapshot {
-        /// Which.
         disk: DiskId,
         /// The snapshot's frozen volume.
         volume: VolumeId,
@@ -209,9 +182,7 @@ pub enum Spec {
     },
     /// Whether a volume may be used.
     SetVolumeLegality {
-        /// Of which disk.
         disk: DiskId,
-        /// Which.
         volume: VolumeId,
         /// Whether it may.
         legal: bool,
@@ -223,11 +194,8 @@ pub enum Spec {
         /// The changed volume.
         volume: VolumeId,
     },
-    /// Writes anew what a disk's placement says to others.
-    RepairProjection {
-        /// Of which disk.
-        disk: DiskId,
-    },
+    /// Rewrites the `.meta` files of a disk.
+    RepairProjection { disk: DiskId },
     /// A change of a storage domain itself.
     Domain(DomainChange),
     /// A change of a disk's attachments.
@@ -236,8 +204,7 @@ pub enum Spec {
     Worker(WorkerChange),
     /// Something about garbage.
     Garbage(GarbageOrder),
-    /// Nothing, by way of everything: a lock, a step, a worker that receives and reports it. Shows how
-    /// long the cluster takes for the shortest transaction there is.
+    /// Takes a lock and runs an empty step on a worker, to measure the minimum transaction latency.
     Noop {
         /// What it locks, beneath `user/`.
         resource: String,
@@ -343,7 +310,6 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// As users read it.
     #[must_use]
     pub fn word(&self) -> &'static str {
         match self {
@@ -367,7 +333,6 @@ impl Phase {
 pub struct Outcome {
     /// The domain it made or works in.
     pub domain: Option<DomainId>,
-    /// The disk.
     pub disk: Option<DiskId>,
     /// Where the disk lies now.
     pub placement: Option<PlacementId>,
@@ -383,10 +348,10 @@ pub struct Outcome {
     /// The worker whose standing it changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub worker: Option<WorkerId>,
-    /// The trash out of which a disk that it deleted can be put back ...
+    /// The trash entry from which the deleted disk can be restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trash: Option<Token>,
-    /// ... for so long after it, in milliseconds.
+    /// How long the disk can be restored, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_ms: Option<u64>,
 }
@@ -396,7 +361,6 @@ pub struct Outcome {
 pub struct Marker {
     /// The disk that is made or moved.
     pub disk: Option<DiskId>,
-    /// Its volumes.
     pub volumes: Vec<VolumeId>,
 }
 
@@ -404,9 +368,7 @@ pub struct Marker {
 /// last stage.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Built {
-    /// Where.
     pub domain: DomainId,
-    /// Which.
     pub placement: PlacementId,
     /// Of the attempt that made it.
     pub token: Token,
@@ -416,10 +378,9 @@ pub struct Built {
     pub volumes: Vec<VolumeResult>,
 }
 
-/// That a lost worker may still write in place for a transaction: nothing else may happen to what it locks.
+/// A lost worker may still write in place, so the transaction must keep its locks.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Fencing {
-    /// The worker.
     pub worker: WorkerId,
     /// Its session when it was lost.
     pub session: u64,
@@ -445,7 +406,6 @@ pub struct Event {
     pub at_ms: u64,
     /// In which entry.
     pub index: u64,
-    /// In words.
     pub text: Text,
 }
 
@@ -487,7 +447,7 @@ pub struct Txn {
     pub id: TxnId,
     /// Hash of the request as the user gave it.
     pub request_hash: [u8; 32],
-    /// Who asked, for people.
+    /// Who asked, for display.
     pub initiator: String,
     /// Why, for the audit log.
     pub reason: String,
@@ -497,7 +457,6 @@ pub struct Txn {
     pub summary: Text,
     /// What it works on, in words ("disk/web-01").
     pub objects: Vec<String>,
-    /// When and in which entry it began.
     pub began_ms: u64,
     /// In which entry it began.
     pub began_index: u64,
@@ -518,10 +477,10 @@ pub struct Txn {
     pub step: Option<Work>,
     /// Its job, if it has one.
     pub job: Option<u64>,
-    /// Attempts that its step or job took, once it is over ...
+    /// Attempts that its step or job took; set when it finishes.
     #[serde(default)]
     pub attempts: u32,
-    /// ... and the error of the last one that failed.
+    /// The error of the last failed attempt.
     #[serde(default)]
     pub last_error: Option<Text>,
     /// What happened, oldest first.
@@ -543,10 +502,10 @@ pub struct Txn {
     /// Set while a lost worker may still write in place.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fencing: Option<Fencing>,
-    /// Set when it is to be aborted as soon as nobody writes in place any more.
+    /// A pending abort, applied once no worker can write in place.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ending: Option<Refusal>,
-    /// Set while nothing is wanted any more but to know how large its disk is.
+    /// Set while the only remaining work is to read the disk's size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub measures: bool,
     /// How far the catalog of a domain that is detached or attached has been written or read.
