@@ -44,11 +44,8 @@ impl Command {
 }
 
 impl State {
-    /// Refuses a command that is newer than the cluster's feature level, naming the members that
-    /// hold it back. The level never sinks, so what passes here passes in every later state.
-    ///
-    /// # Errors
-    /// `FEATURE_LEVEL`.
+    /// Refuses a command that needs a higher feature level, and lists the members that lack it. The level never
+    /// decreases, so a command that passes here passes in every later state.
     pub fn check_feature_level(&self, command: &Command) -> Result<(), Refusal> {
         let needed = command.feature_level();
         let level = self.meta.feature_level.max(FEATURE_LEVEL_MIN);
@@ -56,21 +53,20 @@ impl State {
             return Ok(());
         }
         let what = command.kind();
-        let message = format!("{what} needs feature level {needed}, the cluster is at {level}");
+        let message = format!("{what} needs feature level {needed}, but the cluster is at {level}");
         Err(self.held_back(needed, Refusal::new(Class::Precondition, Reason::FeatureLevel, message)))
     }
 
-    /// The refusal with every member as a blocker that does not support this level, and the hint
-    /// that follows.
+    /// Adds each member that does not support `level` as a blocker, and a matching hint.
     pub(crate) fn held_back(&self, level: u32, mut refusal: Refusal) -> Refusal {
         for member in self.members.values().filter(|member| member.feature_level_max < level) {
             let supports = format!("runs {}, supports level {}", member.version, member.feature_level_max);
             refusal = refusal.blocker("member", member.name.as_str(), supports);
         }
         let hint = if refusal.blockers.is_empty() {
-            "every member supports it: the leader raises the level within a minute, try again then"
+            "every member supports this level; retry after the leader raises the level, within a minute"
         } else {
-            "upgrade the members named first"
+            "upgrade the listed members first"
         };
         refusal.hint(hint)
     }

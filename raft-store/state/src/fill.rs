@@ -1,6 +1,4 @@
-//! A state of a given size, for measuring: made at once instead of by a million commands. All that
-//! it holds is well-formed, and what must hold of every state holds of it, but no storage lies
-//! beneath: its domains name folders that nobody made.
+//! Builds a large state directly, for benchmarks. The state satisfies all invariants, but its domains have no storage.
 
 use crate::command::Entry;
 use crate::command::Found;
@@ -27,46 +25,28 @@ use sdm_proto::names::BadName;
 use sdm_proto::names::Name;
 use sdm_proto::token::Token;
 
-/// How much of everything.
+/// The size of the state to build.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fill {
-    /// Volumes of all disks together.
+    /// The total over all disks.
     pub volumes: u64,
-    /// Disks; each has an equal share of the volumes as its chain, the first ones one more.
+    /// The volumes are divided evenly among the disks.
     pub disks: u64,
-    /// Domains; the disks lie in them by turns.
+    /// Disks are assigned to domains round-robin.
     pub domains: u64,
-    /// Lock requests that wait, all for one name: each of a session of its own.
+    /// Lock requests that wait for [`BUSY`], each in its own session.
     pub waiting: u64,
 }
 
-/// Why a state of such a size is not made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FillError {
-    /// A disk without a volume, or without a domain to lie in.
     #[error("{volumes} volumes in {disks} disks in {domains} domains: every disk needs a volume and a domain")]
-    Shape {
-        /// Asked for.
-        volumes: u64,
-        /// Asked for.
-        disks: u64,
-        /// Asked for.
-        domains: u64,
-    },
-    /// More than the state's own settings allow.
-    #[error("{asked} {what}: the settings allow {most}")]
-    TooMany {
-        /// Of what.
-        what: &'static str,
-        /// Asked for.
-        asked: u64,
-        /// Allowed.
-        most: u64,
-    },
+    Shape { volumes: u64, disks: u64, domains: u64 },
+    #[error("too many {what}: {asked} requested, but the settings allow {most}")]
+    TooMany { what: &'static str, asked: u64, most: u64 },
     /// The first entry was refused.
-    #[error("the cluster cannot be founded: {0}")]
+    #[error("cannot bootstrap the cluster: {0}")]
     Refused(String),
-    /// A number that makes no name.
     #[error(transparent)]
     Name(#[from] BadName),
 }
@@ -87,10 +67,7 @@ pub fn disk_name(number: u64) -> String {
 pub const BUSY: &str = "fill/busy";
 
 impl Fill {
-    /// The state of a cluster that `found` begins, with all this in it.
-    ///
-    /// # Errors
-    /// Such a state cannot be.
+    /// Bootstraps a cluster with `found` and fills its state.
     pub fn state(self, found: Found) -> Result<State, FillError> {
         self.check(&found)?;
         let mut state = State::default();

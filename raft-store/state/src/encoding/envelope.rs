@@ -1,11 +1,9 @@
-//! The versioned envelope of everything that is stored or sent for others to apply: log entries,
-//! commands on their way to the leader, replies, snapshot rows. One byte of kind, two of version,
-//! then MessagePack with field names, so that a later build can add fields with defaults.
+//! The versioned envelope around log entries, forwarded commands, replies and snapshot rows: one byte of kind, two
+//! bytes of version, then MessagePack with field names, so that later builds can add fields with defaults.
 //!
-//! The version is the feature level that the reader must support. Every log and every snapshot of a
-//! cluster at a higher level holds at least one envelope that says so (the entry that founded or
-//! raised it, or the snapshot's first row), in front of all that depends on it: an older build
-//! stops there, and cannot misread what follows.
+//! The version is the feature level that the reader must support. The entry that sets a level, and the first row of a
+//! snapshot, carry that level and precede all data that depends on it. An older build stops there and cannot misread
+//! the rest.
 
 use crate::command::Command;
 use crate::command::Entry;
@@ -22,7 +20,7 @@ pub const VERSION: u16 = FEATURE_LEVEL_MAX as u16;
 /// envelopes, so a low version does not mean that the data is too old.
 pub(crate) const VERSION_BASE: u32 = 1;
 
-/// What stands in front of the MessagePack: kind and version.
+/// The size of the header: kind and version.
 const ENVELOPE_BYTES: usize = 3;
 
 const ENTRY: u8 = b'E';
@@ -30,37 +28,23 @@ const COMMAND: u8 = b'C';
 const REPLY: u8 = b'R';
 const ROW: u8 = b'S';
 
-/// Bytes that cannot be taken.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
-    /// Too short to be one.
-    #[error("{bytes} bytes are too short for an envelope")]
-    TooShort {
-        /// How many there are.
-        bytes: usize,
-    },
-    /// An envelope of something else.
-    #[error("an envelope of kind {found:?} where {expected:?} was expected")]
-    WrongKind {
-        /// What it says.
-        found: char,
-        /// What should be here.
-        expected: char,
-    },
-    /// Written by a newer build.
-    #[error("a newer sdm wrote it (version {found}, this one reads up to {VERSION}): run that one on this member")]
-    Newer {
-        /// Its version.
-        found: u16,
-    },
-    /// Of a version that this build reads, and with something in it that it does not know.
-    #[error("a newer sdm wrote it: this one does not know {what} (in version {version}); run that one on this member")]
-    Unknown {
-        /// The command, row or part of one.
-        what: String,
-        /// The version that it says.
-        version: u16,
-    },
+    #[error("the envelope is too short (length {bytes})")]
+    TooShort { bytes: usize },
+    #[error("expected an envelope of kind {expected:?}, but found {found:?}")]
+    WrongKind { found: char, expected: char },
+    #[error(
+        "a newer sdm wrote it (version {found}, but this build reads up to {VERSION}): run the newer sdm on this \
+         member"
+    )]
+    Newer { found: u16 },
+    /// The version is supported, but the data contains an unknown variant.
+    #[error(
+        "a newer sdm wrote it: this build does not support {what} (in version {version}); run the newer sdm on \
+         this member"
+    )]
+    Unknown { what: String, version: u16 },
     /// The founding entry of a cluster from before the first release.
     #[error(
         "an unsupported development build founded this cluster (feature level {level}, but {FEATURE_LEVEL_MIN} is required)"
@@ -69,16 +53,13 @@ pub enum EnvelopeError {
         /// The level at which the cluster was founded.
         level: u32,
     },
-    /// Damaged.
+    /// The data is corrupt.
     #[error("cannot be read: {cause}")]
-    Unreadable {
-        /// The decoder's words.
-        cause: String,
-    },
+    Unreadable { cause: String },
 }
 
 impl EnvelopeError {
-    /// Whether a newer build wrote it, and nothing is damaged: that build can read it.
+    /// Whether the data is intact but needs a newer build.
     #[must_use]
     pub fn is_newer(&self) -> bool {
         matches!(self, Self::Newer { .. } | Self::Unknown { .. })
@@ -86,12 +67,11 @@ impl EnvelopeError {
 }
 
 fn seal<T: Serialize>(kind: u8, level: u32, value: &T) -> Vec<u8> {
-    // Rows are written and gone; entries stay for a while, and most are small.
+    // Entries stay in memory and most are small, so they get a smaller buffer than rows.
     let mut bytes = Vec::with_capacity(if kind == ROW { 512 } else { 128 });
     bytes.push(kind);
     bytes.extend_from_slice(&u16::try_from(level).unwrap_or(VERSION).to_be_bytes());
-    // Encoding into memory fails only for types that cannot be encoded at all; none of ours is
-    // such, and the reader would refuse the rest.
+    // All our types are encodable. If encoding failed anyway, the reader would reject the empty body.
     if rmp_serde::encode::write_named(&mut bytes, value).is_err() {
         bytes.truncate(ENVELOPE_BYTES);
     }
@@ -113,7 +93,7 @@ fn readable(version: u16) -> Result<u16, EnvelopeError> {
     if version > VERSION { Err(EnvelopeError::Newer { found: version }) } else { Ok(version) }
 }
 
-/// serde says no other way than in words that it met a variant that the type does not have.
+/// serde reports an unknown variant only in its error text.
 fn not_decoded(version: u16, cause: &str) -> EnvelopeError {
     match cause.split_once("unknown variant `").and_then(|(_, rest)| rest.split_once('`')) {
         Some((what, _)) => EnvelopeError::Unknown { what: what.to_owned(), version },
@@ -121,10 +101,7 @@ fn not_decoded(version: u16, cause: &str) -> EnvelopeError {
     }
 }
 
-/// Whether this build reads a log entry of this version: looks at its first bytes alone.
-///
-/// # Errors
-/// The bytes are of something else or of a newer version.
+/// Checks the kind and version of a log entry without decoding its body.
 pub fn check_entry_version(bytes: &[u8]) -> Result<(), EnvelopeError> {
     match bytes {
         [ENTRY, high, low, ..] => readable(u16::from_be_bytes([*high, *low])).map(|_| ()),
@@ -133,16 +110,11 @@ pub fn check_entry_version(bytes: &[u8]) -> Result<(), EnvelopeError> {
     }
 }
 
-/// A log entry as bytes.
 #[must_use]
 pub fn encode_entry(entry: &Entry) -> Vec<u8> {
     seal(ENTRY, entry.command.reader_level(), entry)
 }
 
-/// A log entry from bytes.
-///
-/// # Errors
-/// The bytes are damaged, of something else, or of a newer version.
 pub fn decode_entry(bytes: &[u8]) -> Result<Entry, EnvelopeError> {
     let entry: Entry = open(ENTRY, bytes)?;
     match &entry.command {
@@ -153,36 +125,26 @@ pub fn decode_entry(bytes: &[u8]) -> Result<Entry, EnvelopeError> {
     }
 }
 
-/// A command as bytes, on its way to the leader.
 #[must_use]
 pub fn encode_command(command: &Command) -> Vec<u8> {
     seal(COMMAND, command.reader_level(), command)
 }
 
-/// A command from bytes.
-///
-/// # Errors
-/// The bytes are damaged, of something else, or of a newer version.
 pub fn decode_command(bytes: &[u8]) -> Result<Command, EnvelopeError> {
     open(COMMAND, bytes)
 }
 
-/// A reply as bytes, on its way back from the leader.
 #[must_use]
 pub fn encode_reply(reply: &Reply) -> Vec<u8> {
-    // Who asked for it knows the level of its own command, and answers are of that level.
+    // A reply needs no higher level than the command, which the proposer supports.
     seal(REPLY, VERSION_BASE, reply)
 }
 
-/// A reply from bytes.
-///
-/// # Errors
-/// The bytes are damaged, of something else, or of a newer version.
 pub fn decode_reply(bytes: &[u8]) -> Result<Reply, EnvelopeError> {
     open(REPLY, bytes)
 }
 
-/// A row of a snapshot, for readers of this feature level or a higher one.
+/// Encodes a snapshot row for readers that support `level`.
 #[must_use]
 pub fn encode_row<T: Serialize>(level: u32, row: &T) -> Vec<u8> {
     seal(ROW, level, row)
