@@ -1,6 +1,5 @@
-//! Refusals: who or what stands in the way, why, and what to do next. A refusal is a value: the
-//! state records it, the wire carries it as google.rpc.Status details (see `status`), the command
-//! line prints it.
+//! A refusal says why a request was refused, what blocks it and what to do next. The state records it, gRPC carries it
+//! as `google.rpc.Status` details (see `status`), and the command line prints it.
 
 use crate::reason::Reason;
 use crate::text::Text;
@@ -8,12 +7,12 @@ use serde::Deserialize;
 use serde::Serialize;
 use std::fmt;
 
-/// What a refusal means to a program. Written into the log: never rename one, only add.
+/// The category of a refusal. Stored in the log: add variants, but never rename one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Class {
     /// The request itself is wrong.
     Invalid,
-    /// What it names does not exist.
+    /// The named object does not exist.
     NotFound,
     /// It exists already, with other content.
     Conflict,
@@ -25,31 +24,29 @@ pub enum Class {
     Exhausted,
     /// Ended by an abort.
     Aborted,
-    /// The time to wait is over; what was begun may go on.
+    /// The wait timed out; the operation may still be running.
     Timeout,
-    /// Nobody can answer now; try again.
+    /// The service cannot answer now; retry later.
     Unavailable,
-    /// This version does not know it.
+    /// This version does not support the request.
     Unsupported,
-    /// A defect of ours.
+    /// A bug in sdm.
     Internal,
 }
 
-/// One thing in the way.
+/// An object that blocks a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocker {
     /// "lock", "transaction", "job", "worker", "domain", "disk" ...
     pub kind: String,
     /// Its id or name.
     pub id: String,
-    /// What it does there, in words.
+    /// How the object blocks the request.
     pub description: Text,
 }
 
-/// A refusal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub struct Refusal {
-    /// What it means to a program.
     pub class: Class,
     /// Stable code in SCREAMING_SNAKE.
     pub reason: String,
@@ -57,7 +54,6 @@ pub struct Refusal {
     pub message: Text,
     /// The next command, or what to change. May be empty.
     pub hint: Text,
-    /// What stands in the way.
     #[serde(serialize_with = "crate::text::serialize_list")]
     pub blockers: Vec<Blocker>,
 }
@@ -81,14 +77,12 @@ impl Refusal {
         reasons.iter().any(|reason| self.reason == *reason)
     }
 
-    /// The same with a hint.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = hint.into().into();
         self
     }
 
-    /// The same with one more thing in the way.
     #[must_use]
     pub fn blocker(mut self, kind: &str, id: impl Into<String>, description: impl Into<String>) -> Self {
         self.blockers.push(Blocker { kind: kind.to_owned(), id: id.into(), description: description.into().into() });

@@ -1,5 +1,5 @@
-//! What a worker is to do now: derived from the state by any member, so a lost message is never
-//! lost work. The full set each time; what is absent is to stop.
+//! Derives a worker's assignments from the state. Any member can do this, so a lost message never loses work. A worker
+//! always receives its full set, and stops any attempt that is not in it.
 
 use crate::apply::hashed_volume;
 use crate::apply::repaired_volume;
@@ -20,27 +20,24 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::token::Token;
 
-/// One thing to do.
+/// One attempt that a worker must run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Assignment {
-    /// Of the attempt.
     pub token: Token,
-    /// For which transaction.
     pub txn: TxnId,
-    /// From 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// It is to be stopped, and to say so.
+    /// The worker must stop the attempt and report that.
     pub stop: bool,
-    /// What.
     pub order: Order,
 }
 
 /// A domain as a worker needs to know it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Target {
-    /// Its id and its folder's name.
+    /// Also the name of the domain's directory.
     pub domain: DomainId,
-    /// The folder beneath which that lies.
+    /// The parent of the domain's directory.
     pub path: String,
     /// Whether the path need not be a mount point.
     pub local: bool,
@@ -49,55 +46,35 @@ pub struct Target {
 /// A placement that is to be built.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NewPlacement {
-    /// Where.
     pub target: Target,
-    /// Folder's name while it is built.
+    /// The temporary directory name during the build.
     pub dot_name: String,
-    /// Folder's final name.
+    /// Also the final directory name.
     pub placement: PlacementId,
-    /// Of which disk.
     pub disk: DiskId,
     /// The disk's name.
     pub description: String,
-    /// What users wrote about it.
+    /// The user's description of the disk.
     pub disk_description: String,
-    /// Whether nobody writes any of its volumes.
     pub template: bool,
 }
 
-/// What to do.
+/// The storage operation of an assignment.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Order {
     /// Make a domain.
     CreateDomain {
-        /// Where and under which id.
         target: Target,
-        /// Its name, for people.
         name: String,
-        /// Folder's name while it is built.
+        /// The temporary directory name during the build.
         dot_name: String,
     },
     /// Make an empty disk.
-    CreateDisk {
-        /// Where.
-        new: NewPlacement,
-        /// Its volumes.
-        volumes: Vec<Volume>,
-    },
+    CreateDisk { new: NewPlacement, volumes: Vec<Volume> },
     /// Copy a placement.
-    Copy {
-        /// Where to.
-        new: NewPlacement,
-        /// Its volumes.
-        volumes: Vec<Volume>,
-        /// What is read.
-        source_placement: PlacementId,
-        /// Where it lies, when this worker reads it itself; else it pulls.
-        source: CopySource,
-    },
+    Copy { new: NewPlacement, volumes: Vec<Volume>, source_placement: PlacementId, source: CopySource },
     /// Take a volume's bytes from a command.
     Receive {
-        /// Where to.
         new: NewPlacement,
         /// The volume, with the file's length.
         volume: Volume,
@@ -106,41 +83,34 @@ pub enum Order {
     },
     /// Send a volume's bytes to a command.
     Send {
-        /// Where it lies.
         source: Target,
-        /// In which placement.
         placement: PlacementId,
-        /// The volume.
         volume: Volume,
-        /// What a guest sees through these, root first and the volume last, as a raw image; empty: the volume's file.
+        /// The chain to flatten into a raw image, root first. If empty, the volume's file is sent.
         chain: Vec<Volume>,
         /// Secret of the stream.
         ticket: Vec<u8>,
     },
     /// Serve a placement to the worker that pulls it.
     ServeSource {
-        /// Where it lies.
         source: Target,
-        /// Which.
         placement: PlacementId,
-        /// Its volumes.
         volumes: Vec<Volume>,
         /// Secret of the stream.
         ticket: Vec<u8>,
     },
     /// Delete garbage.
     Delete {
-        /// Where.
         target: Target,
         /// Name while it was built; looked for first.
         dot_name: String,
         /// Published name; looked for second.
         placement: Option<PlacementId>,
-        /// What the published folder must carry.
+        /// The token that the placement's mark must carry.
         made_by: Token,
         /// Name it gets before its files are unlinked.
         deletion_dot_name: String,
-        /// The names are of a domain's own folder.
+        /// The names refer to the domain's own directory.
         whole_domain: bool,
         /// The volumes that may be deleted; empty when the placement's mark has to list them.
         volumes: Vec<VolumeId>,
@@ -149,18 +119,14 @@ pub enum Order {
     },
     /// Check and hash one volume. The worker compares the hash if `volume` has one.
     Hash {
-        /// The domain.
         target: Target,
-        /// The placement that holds the volume.
         placement: PlacementId,
         /// The token that the placement's mark must carry.
         made_by: Token,
-        /// The volume to read.
         volume: Volume,
     },
-    /// Build a placement whose layers each come from somewhere else.
+    /// Build a placement with a separate source for each layer.
     Build {
-        /// Where to.
         new: NewPlacement,
         /// What it is built from; None when every layer is new.
         source: Option<BuildSource>,
@@ -168,54 +134,45 @@ pub enum Order {
         layers: Vec<Layer>,
         /// Volumes of it that other disks use in this domain.
         shared: Vec<VolumeId>,
-        /// A linked volume that lies over another one than in the source: first its header is made to say so, in place.
+        /// A linked volume whose parent changes. Its header is rewritten first, in place.
         rebase: Option<VolumeId>,
         /// A dirty volume of the source whose refcounts are rebuilt first, in place.
         repair: Option<VolumeId>,
     },
-    /// Give the last of these volumes, in place, what the one before it holds.
+    /// Merge the second-to-last volume into the last one, in place.
     Merge {
-        /// Where.
         target: Target,
-        /// In which placement.
         placement: PlacementId,
-        /// What the published folder must carry.
+        /// The token that the placement's mark must carry.
         made_by: Token,
-        /// Whose.
         disk: DiskId,
         /// The chain, root first, up to the volume that is written.
         volumes: Vec<Volume>,
-        /// Write nothing: make durable what earlier attempts wrote.
+        /// Write nothing; only flush what earlier attempts wrote.
         settle_only: bool,
     },
     /// Grow the leaf in place.
     Resize {
-        /// Where.
         target: Target,
-        /// In which placement.
         placement: PlacementId,
-        /// What the published folder must carry.
+        /// The token that the placement's mark must carry.
         made_by: Token,
         /// The leaf as it is recorded now.
         volume: Volume,
         /// Virtual size in bytes; it can never shrink.
         new_size: u64,
     },
-    /// Write the `.meta` files of a published placement anew.
+    /// Rewrite the `.meta` files of a published placement.
     Project {
-        /// Where.
         target: Target,
-        /// Which.
         placement: PlacementId,
-        /// What the published folder must carry.
+        /// The token that the placement's mark must carry.
         made_by: Token,
-        /// Whose.
         disk: DiskId,
         /// The disk's name.
         description: String,
-        /// What users wrote about it.
+        /// The user's description of the disk.
         disk_description: String,
-        /// Whether nobody writes any of its volumes.
         template: bool,
         /// The chain, root first.
         volumes: Vec<Volume>,
@@ -223,49 +180,27 @@ pub enum Order {
         shared: Vec<VolumeId>,
     },
     /// Write a domain's name into its metadata.
-    RenameDomain {
-        /// Which.
-        target: Target,
-        /// The name.
-        name: String,
-    },
-    /// Give a domain up, with the catalog of what lies in it.
-    DetachDomain {
-        /// Which.
-        target: Target,
-        /// What a later attach is to find there.
-        catalog: Box<DomainCatalog>,
-    },
-    /// Write a piece of the catalog of a domain that is to be given up.
-    WriteCatalog {
-        /// Which.
-        target: Target,
-        /// The piece.
-        catalog: Box<DomainCatalog>,
-    },
+    RenameDomain { target: Target, name: String },
+    /// Detach a domain and store its catalog for a later attach.
+    DetachDomain { target: Target, catalog: Box<DomainCatalog> },
+    /// Write one piece of the catalog of a domain that is being detached.
+    WriteCatalog { target: Target, catalog: Box<DomainCatalog> },
     /// Read a piece of the catalog of a domain that was taken over.
-    ReadCatalog {
-        /// Which.
-        target: Target,
-        /// Which piece.
-        piece: u32,
-    },
+    ReadCatalog { target: Target, piece: u32 },
     /// Take over a domain that no cluster has.
     AttachDomain {
-        /// Which.
         target: Target,
         /// Its name here.
         name: String,
         /// BLAKE3 of the catalog that its mark must name, in hexadecimal digits.
         catalog: String,
     },
-    /// Delete the folder of a domain in which nothing lies any more.
+    /// Delete the directory of an empty domain.
     FormatDomain {
-        /// Which.
         target: Target,
         /// Name it gets before its files are unlinked.
         dot_name: String,
-        /// An attempt before emptied it: the empty folder of that name goes.
+        /// An earlier attempt emptied the directory, so only the empty directory remains to be removed.
         emptied: bool,
     },
     /// Report that there was nothing to do.
@@ -275,20 +210,17 @@ pub enum Order {
 /// The placement that another one is built from.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BuildSource {
-    /// Which.
     pub placement: PlacementId,
-    /// Its chain as it lies there, root first.
+    /// The source chain, root first.
     pub volumes: Vec<Volume>,
-    /// How the worker gets at it.
     pub source: CopySource,
 }
 
 /// A volume of a placement that is to be built.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Layer {
-    /// Its row as it shall be; sizes that are not known yet are 0.
+    /// The planned row. Unknown sizes are 0.
     pub volume: Volume,
-    /// Where its bytes come from.
     pub from: From,
 }
 
@@ -312,7 +244,6 @@ pub enum CopySource {
     Local(Target),
     /// Another worker.
     Pull {
-        /// Its address.
         address: String,
         /// Secret of the stream.
         ticket: Vec<u8>,
@@ -320,7 +251,7 @@ pub enum CopySource {
 }
 
 impl State {
-    /// What the worker is to do, by rising token, at most this many.
+    /// Up to `most` assignments of the worker, in token order.
     #[must_use]
     pub fn assignments(&self, worker: WorkerId, most: usize) -> Vec<Assignment> {
         self.attempts_of(worker).filter_map(|(_, owner)| self.assignment(worker, owner)).take(most).collect()
@@ -396,7 +327,7 @@ impl State {
                     target: self.target(placement.domain)?,
                     placement: placement.id,
                     made_by: placement.token,
-                    // To make it as large as it is changes nothing, and tells its size.
+                    // Resizing to the current size changes nothing and reports the size.
                     new_size: if txn.measures { leaf.virtual_size } else { *size },
                     volume: leaf.clone(),
                 })
@@ -511,7 +442,6 @@ impl State {
         Some(Order::Copy { new, volumes, source_placement: disk.placement, source: copy_source })
     }
 
-    /// How the worker that writes gets at what it reads.
     fn copy_source(&self, attempt: &Attempt, source: Target) -> Option<CopySource> {
         Some(match attempt.source_worker {
             None => CopySource::Local(source),
@@ -522,7 +452,7 @@ impl State {
         })
     }
 
-    /// The placement that a stage builds by layers; to the source of a pull, that it is to serve it.
+    /// The build order of the current stage, or `ServeSource` if `worker` is the source of a pull.
     fn build_order(&self, worker: WorkerId, txn: &Txn, attempt: &Attempt) -> Option<Order> {
         let blueprint = self.blueprint(txn)?;
         let mut source = None;
@@ -555,7 +485,7 @@ impl State {
             Some(placement) => {
                 (placement, self.disks.get(&placement.disk)?, self.chain(placement.disk).cloned().collect())
             }
-            // Whoever reads the storage is not to use what is in the trash.
+            // Trashed volumes are marked illegal so that other readers of the storage do not use them.
             None => {
                 let trash = self.trash_at(id)?;
                 let volumes: Vec<Volume> =

@@ -1,5 +1,4 @@
-//! Log entries and their commands: what members may ask the state to do. A command says what is
-//! wanted; whether it happens is decided in `apply`.
+//! Log entries and their commands. A command is a request; `apply` decides whether it takes effect.
 
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
@@ -22,34 +21,30 @@ use std::fmt;
 /// One log entry's payload.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The leader's stopwatch when it proposed this, in milliseconds of the cluster's clock.
+    /// The cluster's clock when the leader proposed the entry.
     pub stamp_ms: u64,
     /// Random bytes of the proposer: the only source of secrets.
     pub entropy: [u8; 16],
-    /// What is wanted.
     pub command: Command,
 }
 
-/// What is wanted. Stored in logs and snapshots: variants and fields are only ever added, with a
-/// default.
+/// A request to change the state. Commands are stored, so variants and fields may only be added, with a default.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Command {
     /// The first entry of a cluster.
     Found(Found),
-    /// Nothing but the passing of time.
+    /// Only advances the clock.
     Tick,
     /// Gives a joining process its member id, or the one it has.
     AddMember(AddMember),
     /// A member reports which feature levels it supports.
     ReportMember {
-        /// Its id.
         id: u64,
-        /// Its program version, for people.
         version: String,
         /// Highest feature level it supports.
         feature_level_max: u32,
     },
-    /// A member reports how often its folder was started, and where it is reached now.
+    /// A member reports its current address and how often its data directory was started.
     ReportStart {
         /// Its id.
         id: u64,
@@ -58,71 +53,37 @@ pub enum Command {
         /// Where the others reach it.
         address: String,
     },
-    /// The operator expects somebody to join under this name.
+    /// Announces that a member will join under this name.
     AnnounceMember(AnnouncedMember),
-    /// A member is in Raft's membership no more, and shall be none. Its id is not given again; its name is free.
-    RemoveMember {
-        /// Its id.
-        id: u64,
-    },
-    /// Nobody is expected under this name any more.
-    WithdrawMember {
-        /// The name.
-        name: Name,
-    },
-    /// A member enters the hash that its state had after an entry.
-    ReportStateHash {
-        /// Its id.
-        member: u64,
-        /// The entry.
-        index: u64,
-        /// The hash.
-        hash: [u8; 32],
-    },
+    /// Removes a member that has left the Raft membership. Its name can be reused, but its id cannot.
+    RemoveMember { id: u64 },
+    /// Withdraws an announcement.
+    WithdrawMember { name: Name },
+    /// A member reports its state hash after the entry at `index`.
+    ReportStateHash { member: u64, index: u64, hash: [u8; 32] },
     /// Raises the feature level, when every member supports it.
-    RaiseFeatureLevel {
-        /// The new level.
-        level: u32,
-    },
+    RaiseFeatureLevel { level: u32 },
     /// Opens a session of a client or a worker.
     OpenSession(OpenSession),
-    /// Ends a session of its own will.
+    /// Ends a session at its owner's request.
     CloseSession(SessionRef),
-    /// Ends sessions that the leader heard nothing from. Valid only for the epochs it saw.
-    ExpireSessions {
-        /// Which.
-        sessions: Vec<SessionRef>,
-    },
+    /// Ends sessions whose lease expired. Applies only to the epochs that the leader saw.
+    ExpireSessions { sessions: Vec<SessionRef> },
     /// A client session asks for a lock set of `user/…` resources.
     AcquireLocks(AcquireLocks),
-    /// A client session gives a lock set back, or stops waiting for it.
+    /// A client session releases a lock set, or stops waiting for it.
     ReleaseLocks {
-        /// Who.
         session: SessionRef,
-        /// Its request number, rising.
         sequence: u64,
         /// Index of the entry that asked for it.
         lock: u64,
     },
     /// A worker's domains changed.
-    ReportDomains {
-        /// The worker's session.
-        session: SessionRef,
-        /// What changed.
-        items: Vec<DomainReport>,
-    },
+    ReportDomains { session: SessionRef, items: Vec<DomainReport> },
     /// A worker reports on an attempt.
-    ReportAttempt {
-        /// The worker's session.
-        session: SessionRef,
-        /// The attempt.
-        token: Token,
-        /// What happened.
-        report: Report,
-    },
-    /// An operator gives a session's lock set back, outside the session's numbering.
+    ReportAttempt { session: SessionRef, token: Token, report: Report },
+    /// An operator releases a session's lock set, without using a sequence number.
     ReleaseLockOf {
-        /// Whose it is.
         session: SessionRef,
         /// Index of the entry that asked for it.
         lock: u64,
@@ -132,24 +93,11 @@ pub enum Command {
     /// Opens a transaction.
     Begin(Begin),
     /// Aborts a transaction.
-    Abort {
-        /// Which.
-        txn: TxnId,
-        /// Why, in words.
-        reason: String,
-    },
-    /// Has a transaction that waits for its next attempt try at once.
-    RetryTxn {
-        /// Which.
-        txn: TxnId,
-        /// Who asks, for people.
-        by: String,
-    },
-    /// Has garbage deleted that is due.
-    Collect {
-        /// Which.
-        garbage: Vec<Token>,
-    },
+    Abort { txn: TxnId, reason: String },
+    /// Starts the next attempt of a transaction without waiting for the retry delay.
+    RetryTxn { txn: TxnId, by: String },
+    /// Assigns the deletion of garbage that is due.
+    Collect { garbage: Vec<Token> },
     /// A restored cluster takes its storage over.
     Reconcile(Reconcile),
 }
@@ -163,7 +111,6 @@ pub struct Found {
     pub pool_id: PoolId,
     /// 1 at a bootstrap.
     pub epoch: u64,
-    /// The first member.
     pub member: AddMember,
     /// Limits and policies: in the entry, so that a member of a later build with other defaults replays to the
     /// same state.
@@ -175,17 +122,15 @@ pub struct Found {
 pub struct AddMember {
     /// Its name, unique.
     pub name: Name,
-    /// Where the others reach it.
     pub address: String,
-    /// Drawn once, kept in its folder.
+    /// A random value that is generated once and kept in the data directory.
     pub incarnation: String,
-    /// Its program version, for people.
     pub version: String,
     /// Highest feature level it supports.
     pub feature_level_max: u32,
 }
 
-/// Names a session and the opening of it that is meant.
+/// Identifies a session and one of its epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SessionRef {
     /// Id: index of the entry that first opened it.
@@ -194,49 +139,38 @@ pub struct SessionRef {
     pub epoch: u64,
 }
 
-/// Opens a session.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct OpenSession {
-    /// Whose.
     pub owner: SessionOwner,
-    /// Its lease in milliseconds; cut to the limits of the state.
+    /// The requested lease; clamped to the configured limits.
     pub ttl_ms: u64,
-    /// Drawn by the opener: the same nonce opens the same session once.
+    /// Chosen by the client to make opening idempotent.
     pub nonce: String,
 }
 
-/// Whose session.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum SessionOwner {
-    /// A client, with a label for people.
+    /// A client, with a display label.
     Client(String),
-    /// A worker.
     Worker(WorkerIdentity),
 }
 
-/// Asks for a lock set.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct AcquireLocks {
-    /// Who.
     pub session: SessionRef,
-    /// Its request number, rising.
     pub sequence: u64,
-    /// The whole set.
     pub resources: Vec<(Resource, Mode)>,
     /// How long to wait; 0 tries once.
     pub wait_ms: u64,
-    /// What for, in words.
     pub why: String,
 }
 
-/// Takes a lock set away from its owner.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct BreakLock {
     /// Index of the entry that asked for it.
     pub lock: u64,
     /// Why, in words; never empty.
     pub reason: String,
-    /// Who, for people.
     pub by: String,
 }
 
@@ -249,14 +183,13 @@ pub struct Under {
     pub token: Token,
 }
 
-/// Opens a transaction.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Begin {
     /// The request's id, which is the transaction's.
     pub id: TxnId,
     /// Hash of the request as the user gave it.
     pub request_hash: [u8; 32],
-    /// The proposing member's last moment for this copy of the request, on the cluster's clock.
+    /// The deadline for this copy of the request, on the cluster's clock.
     pub not_after_ms: u64,
     /// The cluster's clock at the member's linearizable read that did not know the id.
     #[serde(default)]
@@ -264,7 +197,6 @@ pub struct Begin {
     /// Wall clock of the member that took the request, milliseconds since 1970; shown, never compared.
     #[serde(default)]
     pub unix_ms: u64,
-    /// Who asks, for people.
     pub initiator: String,
     /// Why, for the audit log.
     pub reason: String,
@@ -278,7 +210,7 @@ pub struct Begin {
 }
 
 impl Command {
-    /// A word for it, for logs.
+    /// The command's name in logs.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {

@@ -1,9 +1,12 @@
-//! The replicated state of sdm: every decision of the cluster is made here, inside `State::apply`,
-//! a pure function of the state and one log entry. No clock, no randomness, no I/O, no async, no
-//! hash order, no panic; a refusal is a value. What members send to workers, show to operators and
-//! propose next is derived from the state by anybody who has it.
+//! The replicated state of sdm. `State::apply` makes every cluster decision as a pure function of the state and one log
+//! entry: no clock, randomness, I/O, async, hash order or panic. A refusal is a value.
 //!
-//! One table a file; `apply/` holds one file for each family of commands.
+//! - `state`, `tables`, `index`: the rows and the indexes derived from them.
+//! - `command`, `reply`, `apply`: the input, the output and the state machine.
+//! - `plan`, `assignments`: planned work, and the orders for workers.
+//! - `dry_run`, `remedies`: previews of commands, and suggested fixes.
+//! - `encoding`, `feature_level`: the stored format and version compatibility.
+//! - `invariants`, `fill`: consistency checks, and large states for benchmarks.
 
 #![forbid(unsafe_code)]
 

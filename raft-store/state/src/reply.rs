@@ -1,4 +1,4 @@
-//! What `apply` answers to the proposer of an entry.
+//! The result that `apply` returns to the proposer of an entry.
 
 use crate::command::SessionRef;
 use sdm_proto::ids::TxnId;
@@ -8,23 +8,18 @@ use serde::Deserialize;
 use serde::Serialize;
 use std::fmt;
 
-/// An answer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Done; there is nothing to say.
     Done,
     /// The transaction under the request's id, new or known: read its row for its phase.
     Txn(TxnId),
-    /// The session.
     Session {
-        /// Which.
         session: SessionRef,
         /// Its lease, in milliseconds.
         ttl_ms: u64,
     },
     /// The member's id.
     Member(u64),
-    /// A lock set.
     Lock {
         /// Index of the entry that asked.
         id: u64,

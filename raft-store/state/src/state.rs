@@ -1,5 +1,4 @@
-//! The state: all tables, and what may be read of them. `apply` decides, `changes` changes rows, `index`
-//! is what is derived from them.
+//! The tables of the replicated state, the state hash and read-only queries.
 
 use crate::index::Index;
 use crate::index::deadlines;
@@ -43,14 +42,14 @@ use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-/// The one row of what concerns the whole cluster.
+/// The single row of cluster-wide values.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Meta {
     /// None before the first entry.
     pub cluster_id: Option<ClusterId>,
     /// Outlives a restore.
     pub pool_id: PoolId,
-    /// Rises with every restore.
+    /// Increases with every restore.
     pub epoch: u64,
     /// The cluster's clock, in milliseconds.
     pub clock_ms: u64,
@@ -60,13 +59,11 @@ pub struct Meta {
     pub feature_level: u32,
     /// Index below which finished transactions were removed.
     pub prune_floor: u64,
-    /// When the youngest of them had got its outcome: of what is older, nobody can say any more
-    /// whether it was done.
+    /// When the newest pruned transaction finished. The outcome of older requests is unknown.
     #[serde(default)]
     pub forgotten_ms: u64,
-    /// Limits and policies.
     pub settings: Settings,
-    /// Names under which somebody is expected to join.
+    /// Members that are expected to join.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub announced_members: Vec<AnnouncedMember>,
     /// The members that were removed last, oldest first.
@@ -75,10 +72,10 @@ pub struct Meta {
     /// Set in a cluster that was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<Restored>,
-    /// Resources that were released and whose waiters were not all looked at yet.
+    /// Released resources whose waiters have not all been checked yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unsettled: Vec<Unsettled>,
-    /// Index of the last event that gave way to younger ones.
+    /// Index of the newest pruned event.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub events_floor: u64,
 }
@@ -91,39 +88,30 @@ fn is_zero(value: &u64) -> bool {
 /// The replicated state. A clone is O(1).
 #[derive(Clone, Debug, Default)]
 pub struct State {
-    /// What concerns the whole cluster.
     pub meta: Meta,
-    /// Members, by id.
     pub members: Table<u64, Member>,
-    /// Sessions, by id.
     pub sessions: Table<u64, Session>,
-    /// Workers, by identity.
     pub workers: Table<WorkerId, Worker>,
-    /// Lock sets, by the index of the entry that asked.
+    /// Keyed by the index of the requesting entry.
     pub locks: Table<u64, LockSet>,
-    /// Storage domains.
     pub domains: Table<DomainId, Domain>,
-    /// Disks.
     pub disks: Table<DiskId, Disk>,
-    /// Volumes.
     pub volumes: Table<VolumeId, Volume>,
-    /// Placements.
     pub placements: Table<PlacementId, Placement>,
-    /// Transactions, finished ones within the window too.
+    /// Open transactions, and finished ones that are not pruned yet.
     pub txns: Table<TxnId, Txn>,
     /// Jobs of running transactions.
     pub jobs: Table<u64, Job>,
-    /// Garbage.
     pub garbage: Table<Token, Garbage>,
-    /// Placements whose words on the storage are to be written anew.
+    /// Placements whose metadata on storage must be rewritten.
     pub projections: Table<PlacementId, Projection>,
     /// Attachments of disks to hosts, by the token of their grant.
     pub attachments: Table<Token, Attachment>,
-    /// Domains that were given up without a word to their storage.
+    /// Domains that were removed without changing their storage.
     pub forgotten: Table<DomainId, Forgotten>,
-    /// The last plans of a collection, by the index of the entry that made them.
+    /// Recent garbage collection plans, by the index of the entry that made them.
     pub gc_plans: Table<u64, GcPlan>,
-    /// Hashes of the state after some of the last entries, by the index of those.
+    /// Recent state hashes, by entry index.
     pub hashes: Table<u64, HashPoint>,
     /// The last events, by entry and number within it.
     pub events: Table<EventKey, Event>,
@@ -193,7 +181,7 @@ impl State {
         *hasher.finalize().as_bytes()
     }
 
-    /// When the next thing falls due, on the cluster's clock.
+    /// The next deadline on the cluster's clock.
     #[must_use]
     pub fn next_due_ms(&self) -> Option<u64> {
         if self.is_suspended() {
@@ -203,25 +191,22 @@ impl State {
         settling.or_else(|| self.index.due.get_min().map(|(at, _)| *at))
     }
 
-    /// The disk of this name.
     #[must_use]
     pub fn disk_named(&self, name: &Name) -> Option<&Disk> {
         self.disks.get(self.index.disk_names.get(name)?)
     }
 
-    /// The domain of this name.
     #[must_use]
     pub fn domain_named(&self, name: &Name) -> Option<&Domain> {
         self.domains.get(self.index.domain_names.get(name)?)
     }
 
-    /// Where a disk lies.
     #[must_use]
     pub fn domain_of(&self, disk: &Disk) -> Option<&Domain> {
         self.domains.get(&self.placements.get(&disk.placement)?.domain)
     }
 
-    /// Transactions by rising age index, from this index on: the order in which they began.
+    /// Transactions that began at or after `began_index`, oldest first.
     pub fn txns_from(&self, began_index: u64) -> impl Iterator<Item = &Txn> + '_ {
         self.index.txns_by_age.range(began_index..).filter_map(|(_, id)| self.txns.get(id))
     }
@@ -232,7 +217,7 @@ impl State {
         self.index.open_txns.len()
     }
 
-    /// The attempts that this worker has, or whose source it serves, by rising token.
+    /// The attempts that this worker runs or serves as the source, in token order.
     pub fn attempts_of(&self, worker: WorkerId) -> impl Iterator<Item = (Token, Owner)> + '_ {
         self.index.by_worker.get(&worker).into_iter().flatten().copied()
     }
@@ -249,13 +234,12 @@ impl State {
         self.index.locks_held
     }
 
-    /// Workers that are live.
     #[must_use]
     pub fn live_workers(&self) -> usize {
         self.index.contents.live().len()
     }
 
-    /// Placements in a domain: as many as disks.
+    /// The number of disks in a domain.
     #[must_use]
     pub fn disks_in(&self, domain: DomainId) -> u64 {
         self.index.contents.share(domain).placements
@@ -266,19 +250,18 @@ impl State {
         self.index.contents.disks_from(domain, first).filter_map(|id| self.disks.get(&id))
     }
 
-    /// Bytes in a domain that are promised to running jobs and not written yet.
+    /// Bytes that running jobs have reserved in a domain and not written yet.
     #[must_use]
     pub fn promised_bytes(&self, domain: DomainId) -> u64 {
         self.index.contents.share(domain).promised_bytes
     }
 
-    /// Garbage that no attempt is deleting, by where it lies.
+    /// Garbage that no attempt is deleting, by location.
     #[must_use]
     pub fn waiting_garbage(&self) -> &deadlines::WaitingGarbage {
         &self.index.waiting_garbage
     }
 
-    /// The work of this owner.
     #[must_use]
     pub fn work_of(&self, owner: Owner) -> Option<&Work> {
         match owner {
@@ -290,13 +273,13 @@ impl State {
         }
     }
 
-    /// The lock sets that this one waits for, as many as are worth naming.
+    /// The first `BLOCKERS_SHOWN` lock sets that block `asked`.
     #[must_use]
     pub fn lock_blockers(&self, asked: &LockSet) -> Vec<u64> {
         self.index.lock_queues.blockers(asked, crate::tables::locks::BLOCKERS_SHOWN)
     }
 
-    /// The same without these, which end before it is granted: as many are looked at as there are of them, and more.
+    /// Like `lock_blockers`, but omits the lock sets in `but`, which end before `asked` is granted.
     pub(crate) fn lock_blockers_but(&self, asked: &LockSet, but: &[(u64, TxnId)]) -> Vec<u64> {
         let but: BTreeSet<u64> = but.iter().map(|(lock, _)| *lock).collect();
         let mut found = self.index.lock_queues.blockers(asked, crate::tables::locks::BLOCKERS_SHOWN + but.len());
@@ -305,13 +288,12 @@ impl State {
         found
     }
 
-    /// Whether it has to wait.
     #[must_use]
     pub fn is_blocked(&self, asked: &LockSet) -> bool {
         self.index.lock_queues.block(asked)
     }
 
-    /// Where a placement lies, of a disk or in the trash.
+    /// The domain of a live or trashed placement.
     pub(crate) fn domain_of_placement(&self, id: PlacementId) -> Option<DomainId> {
         if let Some(placement) = self.placements.get(&id) {
             return Some(placement.domain);

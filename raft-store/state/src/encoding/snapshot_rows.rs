@@ -1,5 +1,4 @@
-//! The state as rows, for snapshots: each row in an envelope of its own, small and versioned. What
-//! is derived is not stored; it is built again as rows come back.
+//! Converts the state to and from snapshot rows, each in its own envelope. Indexes are rebuilt on load.
 
 use crate::encoding::envelope::EnvelopeError;
 use crate::encoding::envelope::VERSION_BASE;
@@ -53,22 +52,17 @@ enum Row {
     Forgotten(Forgotten),
 }
 
-/// A row that was decoded and is in no state yet. Decoding needs no state: a thread can do it beside the one that builds.
+/// A decoded row. Decoding needs no state, so it can run on a separate thread.
 pub struct DecodedRow {
     row: Row,
-    /// Of a volume: most rows are volumes, and most of the time goes into hashing them.
+    /// Precomputed for volumes, because hashing them dominates the load time.
     hash: Option<Sum>,
 }
 
 impl DecodedRow {
-    /// A row from its bytes.
-    ///
-    /// # Errors
-    /// They are damaged or of a newer version.
     pub fn decode(bytes: &[u8]) -> Result<Self, EnvelopeError> {
         let row = decode_row(bytes)?;
-        // Of what was understood, not of the bytes that were read: where another build wrote them otherwise, the sum of all
-        // must not be what that build said.
+        // Hash the decoded value, not the bytes, so that a row that this build misreads causes a hash mismatch.
         let hash = match &row {
             Row::Volume(volume) => Some(hash_of(&volume.id, volume)),
             _ => None,
@@ -77,7 +71,7 @@ impl DecodedRow {
     }
 }
 
-/// The same by reference: what is written.
+/// The borrowed form of `Row`, for writing.
 #[derive(Serialize)]
 enum RowRef<'a> {
     Meta(&'a Meta),
@@ -101,7 +95,7 @@ enum RowRef<'a> {
 }
 
 impl RowRef<'_> {
-    /// The feature level that whoever reads it must support. The first row says it for all.
+    /// The feature level that a reader must support. The first row carries it for the whole snapshot.
     fn reader_level(&self) -> u32 {
         match self {
             Self::Meta(meta) => meta.feature_level.max(VERSION_BASE),
@@ -110,13 +104,13 @@ impl RowRef<'_> {
     }
 }
 
-/// A bug that tests plant: what has its outcome is not in snapshots, and so its request id is free again.
+/// An injected bug for tests: snapshots omit finished transactions, which frees their request ids.
 fn is_forgotten(txn: &Txn) -> bool {
     txn.phase.is_final() && failpoint::skips("plant.snapshot-requests")
 }
 
 impl State {
-    /// The state as rows. The first one is the cluster's own.
+    /// Encodes the state as rows, starting with `Meta`.
     pub fn to_rows(&self) -> impl Iterator<Item = Vec<u8>> + '_ {
         std::iter::once(RowRef::Meta(&self.meta))
             .chain(self.members.values().map(RowRef::Member))
@@ -139,18 +133,11 @@ impl State {
             .map(|row| encode_row(row.reader_level(), &row))
     }
 
-    /// The state from its rows.
-    ///
-    /// # Errors
-    /// A row is damaged or of a newer version.
     pub fn from_rows(rows: impl Iterator<Item = Vec<u8>>) -> Result<Self, EnvelopeError> {
         Self::from_decoded(rows.map(|bytes| DecodedRow::decode(&bytes)))
     }
 
-    /// The state from its rows, which somebody else decoded; in their order.
-    ///
-    /// # Errors
-    /// The first row that could not be decoded.
+    /// Builds the state from decoded rows, which must be in snapshot order.
     pub fn from_decoded(rows: impl Iterator<Item = Result<DecodedRow, EnvelopeError>>) -> Result<Self, EnvelopeError> {
         let mut state = Self::default();
         let mut users = Vec::new();

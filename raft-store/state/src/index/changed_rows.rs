@@ -1,5 +1,4 @@
-//! What the last entry changed that somebody may wait for. Not part of the state: derived while an
-//! entry is applied, so that whoever waits for one row need not look at every entry.
+//! Tracks the rows that the last entry changed, so that waiters need not inspect every entry. Not replicated.
 
 use crate::state::State;
 use sdm_proto::ids::TxnId;
@@ -9,13 +8,12 @@ use sdm_proto::ids::TxnId;
 pub enum Touched {
     /// A lock set was granted, or is gone.
     Lock(u64),
-    /// A transaction, its step or its job is another than before.
+    /// A transaction, its step or its job changed.
     Txn(TxnId),
 }
 
 impl State {
-    /// What the entry that was applied last changed; empty after it was taken. A row may be named
-    /// more than once.
+    /// Takes the rows that the last entry changed. A row may appear more than once.
     pub fn take_touched(&mut self) -> Vec<Touched> {
         std::mem::take(&mut self.index.touched)
     }
@@ -24,8 +22,7 @@ impl State {
         self.index.touched.push(row);
     }
 
-    /// Counts a lock set as it is before it is changed: None when it goes, else whether it is held
-    /// then.
+    /// Call before a lock set changes. `held` is its new status, or `None` if it is removed.
     pub(crate) fn touch_lock(&mut self, id: u64, held: Option<bool>) {
         let before = self.locks.get(&id).is_some_and(|lock| lock.granted.is_some());
         let after = held == Some(true);

@@ -1,5 +1,5 @@
-//! What falls due by the passing of time: derived from rows, so that the leader knows when to
-//! propose a Tick and `apply` finds what is due without a scan.
+//! Deadlines derived from rows. The leader uses them to schedule a `Tick`, and `apply` to find due items without a
+//! scan.
 
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
@@ -47,14 +47,14 @@ pub(crate) fn of_work(owner: Owner, work: &Work, settings: &Settings) -> Vec<(u6
             if attempt.peer_deadline_ms > 0 {
                 times.push(attempt.peer_deadline_ms);
             }
-            // Time alone does not prove that nobody writes in place any more.
+            // A timeout does not prove that in-place writes have stopped.
             if let Some(at) = hang_deadline_ms(owner, attempt, settings).filter(|_| !work.in_place) {
                 times.push(at);
             }
         }
         None if matches!(owner, Owner::Deletion(_)) => {}
         None if matches!(owner, Owner::Describe(_) | Owner::Projection(_)) => {
-            // Nobody waits for it, so it is never given up.
+            // Nothing waits for this work, so it never times out.
             if work.retry_at_ms > 0 {
                 times.push(work.retry_at_ms);
             }
@@ -63,7 +63,7 @@ pub(crate) fn of_work(owner: Owner, work: &Work, settings: &Settings) -> Vec<(u6
             if work.retry_at_ms > 0 {
                 times.push(work.retry_at_ms);
             }
-            // Time alone does not prove that a host has written out what it began.
+            // A timeout does not prove that the host has finished its writes.
             if work.pinned.is_none() {
                 times.push(work.unassigned_since_ms.saturating_add(settings.unassigned_max_ms));
             }
@@ -72,8 +72,7 @@ pub(crate) fn of_work(owner: Owner, work: &Work, settings: &Settings) -> Vec<(u6
     times.into_iter().map(|at| (at, Due::Work(owner))).collect()
 }
 
-/// When an attempt is given up because nothing more is to be expected of it: storage that stays unreachable, or a step
-/// that takes longer than any step does.
+/// When an attempt is abandoned because its storage stays unreachable or its step takes too long.
 pub(crate) fn hang_deadline_ms(owner: Owner, attempt: &Attempt, settings: &Settings) -> Option<u64> {
     let unreachable = (attempt.unreachable_since_ms > 0)
         .then(|| attempt.unreachable_since_ms.saturating_add(settings.unreachable_max_ms));
@@ -81,15 +80,14 @@ pub(crate) fn hang_deadline_ms(owner: Owner, attempt: &Attempt, settings: &Setti
     unreachable.into_iter().chain(step).min()
 }
 
-/// Where garbage lies: in a domain, or (None) in the folder of one that never came to be.
+/// The domain that holds the garbage, or `None` for the directory of a domain that was never created.
 pub type GarbagePlace = Option<DomainId>;
 
-/// Garbage that no attempt is deleting, by place and by the time from which it may be deleted: a
-/// collector finds what is due where somebody can delete it without a look at all the rest.
+/// Garbage that no attempt is deleting, by location and earliest deletion time, so that collectors need no scan.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WaitingGarbage {
     all: imbl::OrdSet<(GarbagePlace, u64, Token)>,
-    /// The same by kind, for who asks for one of them in a heap of others.
+    /// The same garbage, by kind.
     by_kind: imbl::OrdSet<(Kind, GarbagePlace, u64, Token)>,
 }
 
@@ -123,19 +121,18 @@ impl WaitingGarbage {
         })
     }
 
-    /// What lies at this place: from when it may be deleted, on the cluster's clock, and which; in
-    /// the order of these times.
+    /// The garbage at `place` with its earliest deletion time, in time order.
     pub fn at(&self, place: GarbagePlace) -> impl Iterator<Item = (u64, Token)> + '_ {
         self.from(place, 0)
     }
 
-    /// The same without what may be deleted before this.
+    /// Like `at`, but starts at `from_ms`.
     pub fn from(&self, place: GarbagePlace, from_ms: u64) -> impl Iterator<Item = (u64, Token)> + '_ {
         let from = (place, from_ms, Token::default());
         self.all.range(from..).take_while(move |(at, _, _)| *at == place).map(|(_, from_ms, id)| (*from_ms, *id))
     }
 
-    /// The same of one kind; of all without one.
+    /// Like `from`, with an optional filter by kind.
     pub(crate) fn of_kind(
         &self,
         kind: Option<Kind>,

@@ -1,5 +1,4 @@
-//! What lies in each domain, what is promised there, and which workers reach it: derived from the
-//! tables, never stored, so that nobody has to walk over all disks, jobs or workers to know.
+//! Indexes each domain's placements, reserved bytes and live workers, to avoid table scans.
 
 use crate::tables::catalog::Placement;
 use crate::tables::jobs::Job;
@@ -9,7 +8,6 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
 
-/// A domain's share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Share {
     /// Placements in it.
@@ -18,7 +16,6 @@ pub(crate) struct Share {
     pub promised_bytes: u64,
 }
 
-/// Of all domains.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Contents {
     shares: imbl::OrdMap<DomainId, Share>,
@@ -30,7 +27,7 @@ pub(crate) struct Contents {
     live: imbl::OrdSet<WorkerId>,
 }
 
-/// What a job still takes of its target.
+/// The bytes that a job still has reserved in its target domain.
 fn promise(job: &Job) -> Option<(DomainId, u64)> {
     let durable = job.work.attempt.as_ref().map_or(0, |attempt| attempt.checkpoint_bytes);
     Some((job.target?, job.reserved_bytes.saturating_sub(durable)))
@@ -42,7 +39,6 @@ fn reached(worker: &Worker) -> impl Iterator<Item = DomainId> + '_ {
 }
 
 impl Contents {
-    /// Of this domain.
     pub(crate) fn share(&self, domain: DomainId) -> Share {
         self.shares.get(&domain).copied().unwrap_or_default()
     }

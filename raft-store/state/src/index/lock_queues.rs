@@ -1,7 +1,5 @@
-//! Who stands at each resource, by mode: holders, and waiters in the order of their requests. Derived
-//! from the lock table, never stored. It answers what a request meets, and whom a release could let
-//! through, by looking at the front of a queue only: neither costs more when more requests wait, or
-//! when many share what the request shares with them.
+//! Indexes the holders and waiters of each resource by mode, in request order. Queries read only the front of a queue,
+//! so their cost does not grow with the number of waiters or shared holders.
 
 use crate::tables::locks::LockSet;
 use crate::tables::locks::Mode;
@@ -11,14 +9,11 @@ use std::sync::Arc;
 
 const MODES: [Mode; 4] = [Mode::IntentShared, Mode::IntentExclusive, Mode::Shared, Mode::Exclusive];
 
-/// Ids of lock sets, in their order. Most resources have one holder and nobody waits: that costs no
-/// allocation of its own.
+/// Sorted lock set ids. The common case of a single id needs no allocation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) enum Ids {
-    /// None.
     #[default]
     Empty,
-    /// One.
     One(u64),
     /// At least two.
     Many(imbl::OrdSet<u64>),
@@ -86,7 +81,6 @@ impl Ids {
 pub struct Modes(u8);
 
 impl Modes {
-    /// One more.
     pub fn add(&mut self, mode: Mode) {
         self.0 |= 1 << mode as u8;
     }
@@ -100,7 +94,7 @@ impl Modes {
     }
 }
 
-/// Who stands at one resource.
+/// The holders and waiters of one resource.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Queue {
     held: [Ids; 4],
@@ -142,8 +136,7 @@ impl Queue {
         found
     }
 
-    /// Waiters from `from` on that nothing holds up here any more, of the modes that what was freed held
-    /// up. The first `most` at least, if there are so many.
+    /// Waiters from `from` on that releasing `freed` unblocks. Returns at least the first `most`, if that many exist.
     fn let_through(&self, freed: Modes, from: u64, most: usize) -> BTreeSet<u64> {
         let mut through = BTreeSet::new();
         for mode in MODES.into_iter().filter(|mode| freed.conflict_with(*mode)) {
@@ -151,13 +144,13 @@ impl Queue {
             if Self::in_conflict(&self.held, mode).any(|ids| !ids.is_empty()) {
                 continue;
             }
-            // The first waiter in conflict holds up all that came later; of a mode that excludes
-            // itself that is the second one of this very queue.
+            // The first conflicting waiter blocks all later ones. For a mode that conflicts with itself, the second
+            // waiter of this queue is already blocked.
             let others = MODES.into_iter().zip(&self.waiting).filter(|(other, _)| *other != mode);
             let barrier = others.filter(|(other, _)| !other.agrees_with(mode)).filter_map(|(_, ids)| ids.first()).min();
             let excludes_itself = !mode.agrees_with(mode);
             if excludes_itself && mine.first().is_some_and(|first| first < from) {
-                // The only one of them that could go on was looked at.
+                // The only waiter that could proceed was already checked.
                 continue;
             }
             let most = if excludes_itself { 1 } else { most };
@@ -174,7 +167,7 @@ pub struct LockQueues {
 }
 
 impl LockQueues {
-    /// Takes in a lock set as it is now; what it was before must have been removed.
+    /// Adds a lock set. Its previous version must have been removed.
     pub fn insert(&mut self, lock: &LockSet) {
         for (resource, mode) in &lock.resources {
             match self.queues.get_mut(resource) {
@@ -188,7 +181,7 @@ impl LockQueues {
         }
     }
 
-    /// Drops a lock set, given as it was taken in.
+    /// Removes a lock set, which must be unchanged since `insert`.
     pub fn remove(&mut self, lock: &LockSet) {
         for (resource, mode) in &lock.resources {
             let Some(queue) = self.queues.get_mut(resource) else { continue };
@@ -200,7 +193,6 @@ impl LockQueues {
         }
     }
 
-    /// Whether somebody holds this resource for itself alone.
     pub(crate) fn is_held_exclusively(&self, resource: &Resource) -> bool {
         self.queues.get(resource).is_some_and(|queue| !queue.held[Mode::Exclusive as usize].is_empty())
     }
@@ -219,7 +211,7 @@ impl LockQueues {
         let mut found: Vec<u64> = Vec::new();
         for (resource, mode) in &asked.resources {
             let Some(queue) = self.queues.get(resource) else { continue };
-            // What is known already may come again: so many more are asked for.
+            // Ask for extra ids, because known ones may repeat.
             for id in queue.blockers(asked.id, *mode, most + found.len()) {
                 if found.len() < most && !found.contains(&id) {
                     found.push(id);
@@ -229,20 +221,18 @@ impl LockQueues {
         found
     }
 
-    /// Everyone who stands at a resource.
+    /// All holders and waiters of a resource.
     pub(crate) fn at(&self, resource: &Resource) -> Vec<u64> {
         let queue = self.queues.get(resource).into_iter();
         queue.flat_map(|queue| queue.held.iter().chain(&queue.waiting).flat_map(Ids::iter)).collect()
     }
 
-    /// Those who wait before this waiting lock set for something in conflict with it, the first ones; at most this many
-    /// of each resource.
+    /// Earlier waiters that conflict with `asked`, up to `most` per resource.
     pub(crate) fn before(&self, asked: &LockSet, most: usize) -> BTreeSet<u64> {
         self.beside(asked, most, |id| id < asked.id)
     }
 
-    /// Those who wait behind this lock set because of what it holds or wants, the first ones; at most this many of each
-    /// resource.
+    /// Waiters that `lock` blocks, up to `most` per resource.
     pub(crate) fn behind(&self, lock: &LockSet, most: usize) -> BTreeSet<u64> {
         self.beside(lock, most, |id| lock.granted.is_some() || id > lock.id)
     }
@@ -258,8 +248,7 @@ impl LockQueues {
         found
     }
 
-    /// Waiters that a release of these modes lets through at this resource, by rising id from `from` on:
-    /// the first `most`, and perhaps some more. Whoever is not among them waits as before.
+    /// Waiters that releasing `freed` unblocks at `resource`, in id order from `from`: the first `most`, possibly more.
     pub fn let_through(&self, resource: &Resource, freed: Modes, from: u64, most: usize) -> BTreeSet<u64> {
         self.queues.get(resource).map(|queue| queue.let_through(freed, from, most)).unwrap_or_default()
     }

@@ -1,4 +1,10 @@
-//! What is derived from the tables, and how work stands in it. Which row changed is told by `changes`.
+//! Indexes derived from the tables. They are never stored.
+//!
+//! - `changed_rows`: rows that the last entry changed.
+//! - `deadlines`: due times and waiting garbage.
+//! - `domain_usage`: placements, reservations and workers per domain.
+//! - `lock_queues`: holders and waiters per resource.
+//! - `volume_users`: the disks that use each volume.
 
 pub(crate) mod changed_rows;
 pub(crate) mod deadlines;
@@ -31,7 +37,7 @@ pub(crate) struct Index {
     pub lock_queues: LockQueues,
     /// Lock sets of each client session.
     pub session_locks: imbl::OrdMap<u64, Ids>,
-    /// Sessions by what their openers drew.
+    /// Sessions by nonce.
     pub nonces: imbl::OrdMap<Arc<str>, u64>,
     pub disk_names: imbl::OrdMap<Name, DiskId>,
     pub volume_users: VolumeUsers,
@@ -45,20 +51,20 @@ pub(crate) struct Index {
     pub pending: imbl::OrdSet<Owner>,
     /// Placements whose projection has no worker, by domain.
     pub waiting_projections: imbl::OrdSet<(DomainId, PlacementId)>,
-    /// What hosts were given up at and may still write.
+    /// Hosts whose attempts were abandoned and that may still write.
     pub late_writers: imbl::OrdSet<(WorkerId, Owner)>,
     pub attempts: imbl::OrdMap<Token, Owner>,
     /// A worker's attempts, those whose source it serves included.
     pub by_worker: imbl::OrdMap<WorkerId, imbl::OrdSet<(Token, Owner)>>,
-    /// What lies in domains, and who reaches them.
+    /// Usage and reachability of domains.
     pub contents: Contents,
     /// What closed attempts left behind, by their transaction.
     pub attempt_garbage: imbl::OrdSet<(TxnId, Token)>,
-    /// Garbage by where it lies, or what domain it is of.
+    /// Garbage by domain.
     pub garbage_in: imbl::OrdSet<(DomainId, Token)>,
     /// Garbage by the attempt that made its names.
     pub garbage_by_maker: imbl::OrdSet<(Token, Token)>,
-    /// Placements whose words are to be written, with or without a worker, by domain.
+    /// Placements with a projection, assigned or not, by domain.
     pub projecting: imbl::OrdSet<(DomainId, PlacementId)>,
     /// Garbage that waits for its deletion.
     pub waiting_garbage: deadlines::WaitingGarbage,
@@ -73,22 +79,22 @@ pub(crate) struct Index {
     pub open_by_age: imbl::OrdSet<(u64, TxnId)>,
     /// Finished transactions by the entry that finished them.
     pub finished_txns: imbl::OrdMap<u64, imbl::OrdSet<TxnId>>,
-    /// The same of those that did nothing: they are forgotten by themselves.
+    /// Finished no-op transactions, which are pruned separately.
     pub finished_noops: imbl::OrdSet<(u64, TxnId)>,
     pub attachments_by_disk: imbl::OrdSet<(DiskId, Token)>,
-    /// Attachments by where their disk lies: it stays there as long as it is attached.
+    /// Attachments by domain. An attached disk cannot change its domain.
     pub attachments_in: imbl::OrdSet<(DomainId, Token)>,
     pub attachments_by_worker: imbl::OrdSet<(WorkerId, Token)>,
     /// Attachments that end or change with a client's session.
     pub attachments_by_session: imbl::OrdSet<(u64, Token)>,
     pub unfenced_attachments: imbl::OrdSet<Token>,
-    /// The same of clients' sessions, by what their openers drew: every session that is opened asks for its own.
+    /// Unfenced attachments by session nonce, looked up whenever a session opens.
     pub unfenced_by_nonce: imbl::OrdSet<(String, Token)>,
     /// Transactions for which a lost worker may still write in place.
     pub fencing_txns: imbl::OrdSet<TxnId>,
-    /// Domains whose name on the storage is to be written anew.
+    /// Domains whose name on storage must be rewritten.
     pub describing: imbl::OrdSet<DomainId>,
-    /// Set while an entry is applied whose events are told: how many were.
+    /// The number of events of the current entry. Set only while events are being emitted.
     pub telling: Option<u32>,
 }
 
@@ -98,7 +104,7 @@ impl State {
         Some((self.domain_of_placement(id)?, id))
     }
 
-    /// Keeps the indexes of work in step: of what was, and of what is.
+    /// Updates the work indexes when `old` is replaced by `new`.
     pub(crate) fn index_work(&mut self, owner: Owner, old: Option<Work>, new: Option<&Work>) {
         if let Some(new) = new {
             self.tell_work(owner, old.as_ref(), new);

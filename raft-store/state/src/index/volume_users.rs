@@ -1,5 +1,5 @@
-//! Who uses each volume: the disk that made it, its linked clones, and disks in the trash. Derived from
-//! the disks' and the garbage's rows; a volume's row stays as long as it has a user.
+//! Indexes the users of each volume: its disk, linked clones and trashed disks. A volume's row exists while it has a
+//! user.
 
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -10,21 +10,18 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::token::Token;
 
-/// Somebody who uses a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VolumeUser {
-    /// A disk.
     Disk(DiskId),
     /// Garbage out of which a disk could be restored.
     Trash(Token),
 }
 
-/// Of all volumes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct VolumeUsers(imbl::OrdSet<(VolumeId, VolumeUser)>);
 
 impl VolumeUsers {
-    /// A user's chain is another now.
+    /// Replaces a user's chain.
     pub(crate) fn change(&mut self, user: VolumeUser, old: &[VolumeId], new: &[VolumeId]) {
         if old == new {
             return;
@@ -37,7 +34,7 @@ impl VolumeUsers {
         }
     }
 
-    /// Many at once. A million of them in no order would take seconds.
+    /// Bulk insert. Inserting a million unsorted users would take seconds.
     pub(crate) fn add(&mut self, mut users: Vec<(VolumeId, VolumeUser)>) {
         users.sort_unstable();
         self.0.extend(users);
@@ -72,7 +69,7 @@ impl State {
         volumes.filter(|volume| self.sharers_in(*volume, domain, disk).next().is_some()).collect()
     }
 
-    /// Placements, but this disk's and templates', for which these volumes of it are shared only because it uses them.
+    /// Placements of other non-template disks whose volumes are shared only because `disk` uses them.
     pub(crate) fn only_sharers(&self, domain: DomainId, disk: DiskId, volumes: &[VolumeId]) -> Vec<PlacementId> {
         let mut found: Vec<PlacementId> = Vec::new();
         for volume in volumes {
@@ -87,8 +84,7 @@ impl State {
         found
     }
 
-    /// Counts a deleted disk in the trash as a user of its chain, as long as it is there. Answers with the volumes
-    /// that it does not use any more.
+    /// Counts a trashed disk as a user of its chain. Returns the volumes that it no longer uses.
     pub(crate) fn count_trash(&mut self, garbage: Token, trash: Option<&Trashed>) -> Vec<VolumeId> {
         let old = self.garbage.get(&garbage).and_then(|row| row.trash.as_ref());
         if let Some(old) = old.map(|trash| trash.disk.id) {
