@@ -313,7 +313,7 @@ impl State {
     }
 
     pub(crate) fn tell_disk_gone(&mut self, name: &sdm_proto::names::Name, id: sdm_proto::ids::DiskId) {
-        self.tell(Kind::DiskGone, named("removed, id {id}", name), None, format!("gone, id {id}"));
+        self.tell(Kind::DiskGone, named("disk", name), None, format!("removed, id {id}"));
     }
 
     pub(crate) fn tell_placement(&mut self, placement: &Placement, made: bool) {
