@@ -9,7 +9,7 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Share {
+pub(crate) struct DomainUsage {
     /// Placements in it.
     pub placements: u64,
     /// Bytes that jobs reserved there and have not made durable yet.
@@ -17,8 +17,8 @@ pub(crate) struct Share {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Contents {
-    shares: imbl::OrdMap<DomainId, Share>,
+pub(crate) struct UsageIndex {
+    shares: imbl::OrdMap<DomainId, DomainUsage>,
     /// By disk, for a list of a domain's disks.
     placed: imbl::OrdSet<(DomainId, DiskId, PlacementId)>,
     /// Live workers that reach it.
@@ -38,8 +38,8 @@ fn reached(worker: &Worker) -> impl Iterator<Item = DomainId> + '_ {
     worker.domains.iter().filter(move |(_, sight)| live && sight.error.is_none()).map(|(id, _)| *id)
 }
 
-impl Contents {
-    pub(crate) fn share(&self, domain: DomainId) -> Share {
+impl UsageIndex {
+    pub(crate) fn share(&self, domain: DomainId) -> DomainUsage {
         self.shares.get(&domain).copied().unwrap_or_default()
     }
 
@@ -59,10 +59,10 @@ impl Contents {
         self.live.iter().copied()
     }
 
-    fn change(&mut self, domain: DomainId, change: impl FnOnce(&mut Share)) {
+    fn change(&mut self, domain: DomainId, change: impl FnOnce(&mut DomainUsage)) {
         let mut share = self.share(domain);
         change(&mut share);
-        if share == Share::default() {
+        if share == DomainUsage::default() {
             self.shares.remove(&domain);
         } else {
             self.shares.insert(domain, share);

@@ -14,7 +14,7 @@ pub(crate) mod volume_users;
 
 use crate::index::changed_rows::Touched;
 use crate::index::deadlines::Due;
-use crate::index::domain_usage::Contents;
+use crate::index::domain_usage::UsageIndex;
 use crate::index::lock_queues::Ids;
 use crate::index::lock_queues::LockQueues;
 use crate::index::volume_users::VolumeUsers;
@@ -57,7 +57,7 @@ pub(crate) struct Index {
     /// A worker's attempts, those whose source it serves included.
     pub by_worker: imbl::OrdMap<WorkerId, imbl::OrdSet<(Token, Owner)>>,
     /// Usage and reachability of domains.
-    pub contents: Contents,
+    pub contents: UsageIndex,
     /// What closed attempts left behind, by their transaction.
     pub attempt_garbage: imbl::OrdSet<(TxnId, Token)>,
     /// Garbage by domain.
