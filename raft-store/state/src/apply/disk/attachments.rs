@@ -1,4 +1,4 @@
-//! Attachments given and taken, and what becomes of them when the session ends that they are for.
+//! Attaches and detaches disks, and handles attachments whose session ends or resumes.
 
 use crate::apply::Turn;
 use crate::command::SessionRef;
@@ -18,7 +18,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
 impl State {
-    /// Needs no worker: the right is in the table, or not any more, with this entry.
+    /// Commits in this entry; no worker is involved.
     pub(in crate::apply) fn commit_attachment(&mut self, turn: &mut Turn, mut txn: Txn, change: &AttachmentChange) {
         let outcome = match change {
             AttachmentChange::Attach { disk, worker, access, session } => {
@@ -65,7 +65,7 @@ impl State {
             by: txn.initiator.clone(),
             txn: txn.id,
         });
-        // What a guest writes changes the file's bytes behind our back.
+        // Guest writes invalidate the recorded hash.
         let leaf = leaf.filter(|_| access == Access::Write).and_then(|id| self.volumes.get(&id)).cloned();
         if let Some(mut volume) = leaf.filter(|volume| volume.blake3.is_some()) {
             volume.blake3 = None;
@@ -82,7 +82,7 @@ impl State {
         Ok(Outcome { disk: Some(disk), attachment: Some(token), worker: Some(worker), ..Outcome::default() })
     }
 
-    /// A session ended: what it read nobody misses; what it may have written stays until its host is fenced.
+    /// Removes an ended session's read-only attachments. Read-write ones remain until their host is fenced.
     pub(in crate::apply) fn leave_attachments(&mut self, session: u64) {
         for mut attachment in self.attachments_for(session) {
             if attachment.access == Access::Read {
@@ -100,7 +100,7 @@ impl State {
         own.filter_map(|(_, token)| self.attachments.get(token)).cloned().collect()
     }
 
-    /// A session was opened with what an earlier one's opener had drawn: it is the same client, and it has its own back.
+    /// Returns unfenced attachments to a new session with the same nonce, which identifies the same client.
     pub(in crate::apply) fn resume_attachments(&mut self, session: &Session) {
         let from = (session.nonce.clone(), Token::default());
         let own = self.index.unfenced_by_nonce.range(from.clone()..).take_while(|(of, _)| *of == from.0);
@@ -112,7 +112,7 @@ impl State {
         }
     }
 
-    /// The host writes no more: what nobody owns there is free.
+    /// Removes the unfenced attachments of a host that has been fenced.
     pub(in crate::apply) fn free_unfenced_attachments(&mut self, worker: WorkerId) {
         let unfenced: Vec<Token> =
             self.attachments_at(worker).filter(|at| at.is_unfenced()).map(|at| at.token).collect();

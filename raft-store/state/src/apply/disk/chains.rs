@@ -1,5 +1,5 @@
-//! Commits of placements that were built by layers: the new placement wins, the old one is garbage, the
-//! rows of the volumes say what lies there now. And the stages before the last, which wait for it.
+//! Commits placements that were built layer by layer. The new placement replaces the old one, which becomes garbage.
+//! The output of earlier stages is committed together with the last stage.
 
 use crate::apply::Turn;
 use crate::apply::cluster::level7::NEXT_STAGE;
@@ -29,7 +29,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
 impl State {
-    /// A stage is done that is not the last: what it built waits, under its name, for the commit of all.
+    /// Records the output of an intermediate stage and starts the next stage.
     pub(in crate::apply) fn next_stage(
         &mut self,
         turn: &mut Turn,
@@ -54,7 +54,7 @@ impl State {
         self.start_stage(turn, txn);
     }
 
-    /// What earlier stages of an aborted transaction built is garbage like all that did not win.
+    /// Turns the output of an aborted transaction's earlier stages into garbage.
     pub(in crate::apply) fn discard_built(&mut self, turn: &mut Turn, txn: &mut Txn, evidence: &str) {
         for built in std::mem::take(&mut txn.built) {
             let Some(domain) = self.domains.get(&built.domain) else { continue };
@@ -82,7 +82,7 @@ impl State {
         }
     }
 
-    /// What the worker reported of a placement that was built by layers, against what was wanted.
+    /// Verifies the reported hashes and sizes against the blueprint.
     pub(in crate::apply) fn check_layers(
         &self,
         blueprint: &Blueprint,
@@ -98,14 +98,14 @@ impl State {
             if let (Some(known), Some(seen), Some(id)) = (known, result.blake3, source)
                 && known != seen
             {
-                let message = format!("volume {id} does not have the hash that is recorded for it");
+                let message = format!("volume {id} does not match its recorded hash");
                 return Err(Refusal::new(Class::Internal, Reason::HashMismatch, message)
-                    .hint("its bytes changed on the storage; the source was left as it is"));
+                    .hint("the volume's data changed on storage; the source was not modified"));
             }
             // A child must not end before its parent, and a guest must not lose the end of its disk.
             if result.virtual_size < layer.volume.virtual_size {
                 let message = format!(
-                    "volume {} was made with {} bytes where {} were wanted",
+                    "volume {} was created with {} bytes, expected {}",
                     result.volume, result.virtual_size, layer.volume.virtual_size
                 );
                 return Err(Refusal::new(Class::Internal, Reason::WrongSize, message));
@@ -181,7 +181,7 @@ impl State {
         let is_new = !self.disks.contains(&disk);
         self.put_disk(row);
         if is_new {
-            // What it links is shared from now on, and the other folder is to say so.
+            // The linked volumes are now shared, so the other placement's metadata needs an update.
             for placement in self.only_sharers(domain, disk, &volumes) {
                 self.project(turn, placement);
             }
@@ -211,11 +211,11 @@ impl State {
             volumes: row.map(|row| row.volumes.clone()).unwrap_or_default(),
             ..Outcome::default()
         };
-        self.note(&mut txn, "committed: nothing was to be done");
+        self.note(&mut txn, "committed: no change was needed");
         self.end(turn, txn, Phase::Committed(outcome));
     }
 
-    /// Volumes that left a disk's chain: those that nobody else uses are gone, the others are no snapshots of it any more.
+    /// Removes unused volumes that left a disk's chain. The others stop being snapshots of that disk.
     pub(in crate::apply) fn drop_volumes(&mut self, disk: DiskId, dropped: &[VolumeId]) {
         self.forget_unused(dropped);
         for id in dropped {
@@ -226,8 +226,8 @@ impl State {
         }
     }
 
-    /// Bytes of the disk's volumes that lie in this placement alone: neither linked from where `linked` says, nor from
-    /// another disk's placement, or the trash, in the same domain.
+    /// Bytes that only this placement uses. Excludes `linked` volumes and volumes that another disk or the trash uses
+    /// in the same domain.
     pub(in crate::apply) fn own_bytes(&self, placement: &Placement, linked: impl Fn(&VolumeId) -> bool) -> u64 {
         let elsewhere = |id: VolumeId| {
             self.volume_users(id).any(|user| match user {
@@ -246,15 +246,15 @@ impl State {
     }
 }
 
-/// Why a placement gave way, for its garbage.
+/// The evidence text for a superseded placement.
 fn superseded_by(spec: &Spec) -> &'static str {
     match spec {
-        Spec::CreateSnapshot { .. } => "a snapshot was made",
+        Spec::CreateSnapshot { .. } => "a snapshot was created",
         Spec::DeleteSnapshot { .. } => "a snapshot was deleted",
         Spec::RevertSnapshot { .. } => "the disk was reverted to a snapshot",
         Spec::ConvertDisk { .. } => "the disk was converted",
         Spec::FlattenDisk { .. } => "the disk was flattened",
-        Spec::CloneLinked { .. } => "what the disk held was frozen for a clone",
+        Spec::CloneLinked { .. } => "the disk's contents were frozen for a clone",
         _ => "a newer placement replaced it",
     }
 }

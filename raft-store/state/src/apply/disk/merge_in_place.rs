@@ -1,14 +1,12 @@
-//! Merges in place: a snapshot is deleted without space for a new file. Its bytes go up into the volume above it, which
-//! is written as it lies there.
+//! Deletes a snapshot without space for a new file, by merging its data into the child volume in place.
 //!
 //! ```text
-//!  stage 0   the volume above gets what is missing in it; what a guest sees never changes: an abort leaves it as it is
-//!  stage 1   its header names what the snapshot lay over; a new placement of links has the chain without the snapshot
+//!  stage 0   copy the missing data into the child; guest-visible data never changes, so an abort is safe
+//!  stage 1   rebase the child onto the snapshot's parent; link a new placement without the snapshot
 //! ```
-//! Until the second stage begins all may be given up. From then on the header may say what the catalog does not say yet,
-//! so that stage is tried until it is done: it moves no bytes. It ends otherwise only where a worker saw that the header
-//! was not changed, where what it would change is gone, or with its domain. Both stages are work in place, fenced like all
-//! such.
+//! Once stage 1 has started, the header may be ahead of the catalog, so the stage is retried until it succeeds. It ends
+//! early only if a worker saw an unchanged header, the volumes are missing, or the domain is forgotten. Both stages are
+//! fenced like all in-place work.
 
 use crate::apply::Turn;
 use crate::apply::cluster::level7;
@@ -34,12 +32,12 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// Tables and refcounts as a share of what they map, with the smallest clusters that there are, of 512 bytes: 8 bytes and
-/// 2 bytes for each, and refcounts for those, rounded up.
+/// Divisor for the worst-case metadata overhead: 8 table bytes and 2 refcount bytes per 512-byte cluster, plus the
+/// refcounts of that metadata, rounded up.
 const SMALLEST_CLUSTERS_SHARE: u64 = 32;
 
-/// Whatever is rounded up to the largest clusters, of 2 MiB: data, a table and refcounts; and the largest refcount table,
-/// of 8 MiB, written anew.
+/// Worst-case fixed overhead: data, a table and refcounts rounded up to 2 MiB clusters, plus a rewritten 8 MiB refcount
+/// table.
 const LARGEST_CLUSTERS_BYTES: u64 = 16 << 20;
 
 impl Txn {
@@ -49,7 +47,7 @@ impl Txn {
         matches!(self.spec, Spec::DeleteSnapshot { in_place: true, .. })
     }
 
-    /// Whether there is no way back any more: until somebody was told to change the header, there is one.
+    /// Whether the rebase has been assigned, after which the merge cannot be rolled back.
     pub(crate) fn goes_only_forward(&self) -> bool {
         let has_begun = self.step.as_ref().is_some_and(|step| step.attempts > 0);
         self.is_merge_in_place() && self.stage > 0 && has_begun && matches!(self.phase, Phase::Running)
@@ -57,13 +55,13 @@ impl Txn {
 }
 
 impl State {
-    /// The volume that lies over this one in a disk's chain.
+    /// The child of this volume in a disk's chain.
     pub(crate) fn child_in_chain(&self, disk: DiskId, volume: VolumeId) -> Option<&Volume> {
         self.chain(disk).skip_while(|row| row.id != volume).nth(1)
     }
 
-    /// What the volume above takes more, as far as the catalog knows: what the snapshot takes; and what it never takes more
-    /// than. Between the two is what was compressed, and what lay in smaller pieces than the clusters above.
+    /// The expected and the maximum growth of the child. They differ for data that is compressed or stored in units
+    /// smaller than the child's clusters.
     fn merged_bytes(&self, disk: DiskId, volume: VolumeId) -> (u64, u64) {
         let Some(row) = self.chain(disk).find(|row| row.id == volume) else { return (0, 0) };
         let with = |bytes: u64, share: u64, fixed: u64| bytes.saturating_add(bytes / share).saturating_add(fixed);
@@ -71,14 +69,12 @@ impl State {
         (with(row.allocated_bytes, QCOW2_SHARE, QCOW2_FIXED_BYTES).min(most), most)
     }
 
-    /// Whether somebody may end it before it is done.
     #[must_use]
     pub fn may_be_aborted(&self, txn: &Txn) -> bool {
         self.refuse_way_back(txn).is_ok()
     }
 
-    /// Refuses an abort where there is no way back. One whose volumes somebody took away may end: it is no better for
-    /// going on.
+    /// Refuses to abort a merge that cannot be rolled back, unless its volumes are missing and retries cannot help.
     pub(in crate::apply) fn refuse_way_back(&self, txn: &Txn) -> Result<(), Refusal> {
         let idle_step = txn.step.as_ref().filter(|step| step.attempt.is_none());
         let volumes_missing = idle_step
@@ -87,14 +83,16 @@ impl State {
             return Ok(());
         }
         let message = format!(
-            "transaction {} has merged all bytes in place and is changing the chain now, which it does to the end: {}",
+            "cannot abort transaction {} because it has merged all data in place and is now updating the \
+                 chain: {}",
             txn.id, txn.summary
         );
         let domain = self.merges_in(txn).and_then(|id| self.domains.get(&id));
         let name = domain.map_or("DOMAIN", |domain| domain.name.as_str());
         Err(Refusal::new(Class::Precondition, Reason::TxnGoesForward, message).hint(format!(
-            "nothing is lost by it; see what it waits for: sdm txn show {}; where the storage is lost for good, the \
-             transaction ends with its domain: sdm domain forget {name} --confirm {name} --reason TEXT",
+            "no data is lost; see what the transaction is waiting for: sdm txn show {}; if the storage is \
+                 permanently lost, forget the domain to end the transaction: sdm domain forget {name} --confirm \
+                 {name} --reason TEXT",
             txn.id
         )))
     }
@@ -107,14 +105,13 @@ impl State {
         }
     }
 
-    /// Whether it ends when its domain is forgotten. What an abort ends is left to that; what waits for the word of a
-    /// worker that may never come, or goes only forward, has no other end once the storage is lost.
+    /// Whether forgetting the domain ends the transaction. This applies only if an abort cannot end it.
     fn ends_with_domain(&self, txn: &Txn, id: DomainId) -> bool {
         let has_no_other_end = txn.goes_only_forward() || txn.ending.is_some();
         if !matches!(txn.phase, Phase::Running) || !has_no_other_end || self.merges_in(txn) != Some(id) {
             return false;
         }
-        // Storage that somebody reaches is not lost: its own worker says its word soon, or is confirmed down.
+        // Reachable storage is not lost: the worker will report or be confirmed down.
         self.index.contents.reaching(id).next().is_none()
     }
 
@@ -130,16 +127,16 @@ impl State {
         locks.filter(|(_, txn)| ends(txn)).collect()
     }
 
-    /// What is still written for them is written where nobody believes anything any more.
+    /// Aborts those transactions. Late writes are harmless, because the domain is no longer used.
     pub(in crate::apply) fn end_with_domain(&mut self, turn: &mut Turn, id: DomainId) {
         let name = self.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string());
         for (_, txn) in self.ending_with_domain(id) {
-            let message = format!("domain {name} was forgotten, and with it what this was working on");
+            let message = format!("domain {name}, which this transaction was modifying, was forgotten");
             self.end_whatever_is_written(turn, txn, Refusal::new(Class::Aborted, Reason::DomainForgotten, message));
         }
     }
 
-    /// Ends a transaction without the word of whoever may still write for it, or with the word that nothing was changed.
+    /// Aborts without waiting for fencing. Safe only if nothing was changed or the domain is forgotten.
     pub(in crate::apply) fn end_whatever_is_written(&mut self, turn: &mut Turn, id: TxnId, refusal: Refusal) {
         let owner = Owner::Step(id);
         self.settle_in_place(owner);
@@ -157,8 +154,7 @@ impl State {
         Shape::InPlace { domain: domain.id, more_bytes, builds }
     }
 
-    /// The first stage: the volume above gets the bytes. When an abort waits for its end, only what was written before is
-    /// made durable.
+    /// The order for stage 0. If an abort is pending, the worker only syncs earlier writes.
     pub(crate) fn merge_order(&self, attempt: &Attempt, disk: DiskId, volume: VolumeId) -> Option<Order> {
         let row = self.disks.get(&disk)?;
         let placement = self.placements.get(&row.placement)?;
@@ -175,7 +171,7 @@ impl State {
         })
     }
 
-    /// The volume whose header names another one beneath it from this stage on.
+    /// The volume whose backing file this stage changes.
     pub(crate) fn rebased(&self, txn: &Txn) -> Option<VolumeId> {
         match txn.spec {
             Spec::DeleteSnapshot { disk, volume, in_place: true } => Some(self.child_in_chain(disk, volume)?.id),
@@ -189,32 +185,32 @@ impl State {
         txn.is_some_and(|txn| txn.is_merge_in_place() && txn.stage == 0 && txn.ending.is_some())
     }
 
-    /// Whether an attempt that goes on is wanted no more, though only its own word ends it. What settles is short, and has
-    /// to come to its end.
+    /// Whether the running attempt should be asked to stop. A sync-only attempt is short and must finish.
     pub(crate) fn is_to_stop(&self, owner: Owner) -> bool {
         let attempt = self.work_of(owner).and_then(|work| work.attempt.as_ref());
         attempt.is_some_and(|attempt| !attempt.settles) && self.is_to_settle(owner)
     }
 
-    /// What is done on the storage, in words.
+    /// Describes the storage operations for a dry run.
     pub(crate) fn merge_steps(&self, disk: DiskId, volume: VolumeId) -> Vec<String> {
         let child = self.child_in_chain(disk, volume).map(|row| row.id.to_string()).unwrap_or_default();
         let (bytes, most) = self.merged_bytes(disk, volume);
         vec![
             format!(
-                "write into volume {child}, in place, what it lacks of volume {volume}: it takes up to {bytes} bytes, or, \
-                 where those are compressed or lie in pieces smaller than its clusters, up to {most}, which the worker \
-                 counts and looks for before it writes; until that is done it can be aborted, and what the disk holds \
-                 never changes"
+                "copy into volume {child}, in place, the data that it needs from volume {volume}: this takes \
+                     up to {bytes} bytes, or up to {most} if the data is compressed or stored in units smaller \
+                     than the target's clusters; the worker checks free space before it writes; this step can be \
+                     aborted and never changes the disk's contents"
             ),
             format!(
-                "change what volume {child} lies over, and build a placement of links without volume {volume}: a moment, \
-                 which is not aborted any more; its space is free when the old placement is collected"
+                "change the backing file of volume {child} and build a placement of hard links without \
+                     volume {volume}: this step is short and cannot be aborted; the space is freed when the old \
+                     placement is collected"
             ),
         ]
     }
 
-    /// Names the way without space for a new file, where that is what is lacking.
+    /// Suggests `--in-place` if a snapshot deletion was refused for lack of space.
     pub(crate) fn name_in_place(&self, spec: &Spec, refusal: Refusal) -> Refusal {
         let Spec::DeleteSnapshot { disk, volume, in_place: false } = spec else { return refusal };
         let Some(row) = self.disks.get(disk) else { return refusal };
@@ -230,7 +226,7 @@ impl State {
         snapshot.map_or_else(|| volume.to_string(), |snapshot| snapshot.name.to_string())
     }
 
-    /// All bytes are where they are needed: on to the chain, unless an abort was asked for.
+    /// Finishes stage 0 and starts the rebase, unless an abort is pending.
     pub(in crate::apply) fn merged_in_place(
         &mut self,
         turn: &mut Turn,
@@ -249,13 +245,13 @@ impl State {
             return self.abort(turn, txn.id, ending, false);
         }
         txn.stage += 1;
-        self.note(&mut txn, format!("attempt {} ({}) merged the bytes in place", attempt.number, attempt.token));
+        self.note(&mut txn, format!("attempt {} ({}) merged the data in place", attempt.number, attempt.token));
         txn.step = None;
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage);
         self.start_stage(turn, txn);
     }
 
-    /// What would abort it only has it tried again.
+    /// Retries a transaction that cannot be rolled back, instead of aborting it.
     pub(in crate::apply) fn go_on(&mut self, turn: &mut Turn, id: TxnId, owner: Owner, refusal: &Refusal) {
         if self.writes_in_place(owner) {
             return;
@@ -267,6 +263,6 @@ impl State {
             work.unassigned_since_ms = self.meta.clock_ms;
             self.put_work(owner, work);
         }
-        self.note_txn(id, format!("it goes on all the same, because there is no way back: {refusal}"));
+        self.note_txn(id, format!("the transaction continues because it cannot be rolled back: {refusal}"));
     }
 }

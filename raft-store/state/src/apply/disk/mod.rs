@@ -1,4 +1,11 @@
-//! The disk modules.
+//! Applies changes to disks and volumes.
+//!
+//! - `acceptance`: records a volume's measured hash and size.
+//! - `attachments`: attaches and detaches disks.
+//! - `chains`: commits placements that were built layer by layer.
+//! - `merge_in_place`: deletes a snapshot without a new file.
+//! - `projections`: metadata changes and their `.meta` updates.
+//! - `resize`: grows a disk in place.
 
 pub(crate) mod acceptance;
 pub(crate) mod attachments;

@@ -1,5 +1,5 @@
-//! Changes of what is said about disks and volumes: decided at once, and then written on the storage for
-//! others to read, until a worker confirmed it. Nobody waits for that.
+//! Commits metadata changes of disks and volumes at once, then writes them to storage (`.meta`) in the background until
+//! a worker confirms the write.
 
 use crate::apply::Turn;
 use crate::state::State;
@@ -22,21 +22,21 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 
-/// What attempts are refused with that found nothing to write `.meta` into.
-const NOTHING_THERE: [Reason; 3] = [Reason::DomainMissing, Reason::PlacementMissing, Reason::VolumeMissing];
+/// Refusals that mean there is no directory to write `.meta` into.
+const TARGET_MISSING: [Reason; 3] = [Reason::DomainMissing, Reason::PlacementMissing, Reason::VolumeMissing];
 
 impl State {
-    /// A transaction that changes words alone: it is committed with the entry that begins it.
+    /// Commits a metadata-only transaction in the entry that begins it.
     pub(in crate::apply) fn commit_words(&mut self, turn: &mut Turn, mut txn: Txn) {
         let (disk, said) = match txn.spec.clone() {
             Spec::RenameDisk { disk, name } => {
-                let said = format!("its name is {name}");
+                let said = format!("the disk was renamed to {name}");
                 self.change_disk(turn, disk, |row| row.name = name);
                 (disk, said)
             }
             Spec::DescribeDisk { disk, description } => {
                 self.change_disk(turn, disk, |row| row.description = description);
-                (disk, "it is described".to_owned())
+                (disk, "the description was set".to_owned())
             }
             Spec::SetVolumeLegality { disk, volume, legal } => {
                 self.set_legality(turn, volume, legal, &txn);
@@ -44,7 +44,7 @@ impl State {
             }
             Spec::RepairProjection { disk } => {
                 self.change_disk(turn, disk, |_| {});
-                (disk, "what the storage says is written anew".to_owned())
+                (disk, "a metadata rewrite was requested".to_owned())
             }
             _ => return,
         };
@@ -56,7 +56,7 @@ impl State {
             volumes: row.map(|row| row.volumes.clone()).unwrap_or_default(),
             ..Outcome::default()
         };
-        self.note(&mut txn, format!("committed: {said}; the storage says so as soon as a worker wrote it"));
+        self.note(&mut txn, format!("committed: {said}; a worker updates the metadata on storage in the background"));
         self.end(turn, txn, Phase::Committed(outcome));
     }
 
@@ -79,24 +79,23 @@ impl State {
         }
     }
 
-    /// Writes down whether a volume may be used; of one that may not, who said so (empty: a reading of the storage), and why.
+    /// Records a volume's legality and, if it is illegal, why and by whom (`by` is empty if read from storage).
     pub(in crate::apply) fn put_legality(&mut self, row: Volume, legal: bool, by: &str, reason: IllegalReason) {
         let (since_ms, by) = (self.meta.clock_ms, by.to_owned());
         let barred = (!legal).then(|| Box::new(Barred { since_ms, by, reason }));
         self.put_volume(Volume { legal, barred, ..row });
     }
 
-    /// What this placement says on the storage is to be written anew.
+    /// Requests and assigns a rewrite of the placement's metadata.
     pub(crate) fn project(&mut self, turn: &mut Turn, placement: PlacementId) {
         self.want_projection(placement);
         self.assign(turn, Owner::Projection(placement));
     }
 
-    /// Of what a transaction changed in place the storage may tell already, though the catalog never will: an attempt may
-    /// have come as far as `.meta` before it broke off.
+    /// Rewrites the metadata after an aborted in-place change: an attempt may have updated `.meta` before it failed.
     pub(in crate::apply) fn project_given_up(&mut self, turn: &mut Turn, txn: &Txn, refusal: &Refusal) {
-        // There is no `.meta` to write anew, and an order for it would fail for ever.
-        if refusal.is_any(&NOTHING_THERE) {
+        // There is no `.meta` to rewrite, so the order would fail forever.
+        if refusal.is_any(&TARGET_MISSING) {
             return;
         }
         let disk = match txn.spec {
@@ -109,7 +108,7 @@ impl State {
         }
     }
 
-    /// The same, by the next entry: a placement in the trash is in the way of nothing else.
+    /// Requests a rewrite of the placement's metadata, which a later entry assigns.
     pub(crate) fn want_projection(&mut self, placement: PlacementId) {
         let now = self.meta.clock_ms;
         if self.domain_of_placement(placement).is_none() {
@@ -128,14 +127,14 @@ impl State {
         self.put_projection(projection);
     }
 
-    /// A worker wrote what a placement is to say, as it was when it was told, or later.
+    /// Handles a finished metadata write.
     pub(in crate::apply) fn projected(&mut self, turn: &mut Turn, id: PlacementId, attempt: &Attempt) {
         let Some(wanted_index) = self.projections.get(&id).map(|row| row.wanted_index) else { return };
         let (owner, domain) = (Owner::Projection(id), self.domain_of_placement(id));
-        if self.is_written_for_good(owner, attempt, wanted_index) {
+        if self.finish_metadata_write(owner, attempt, wanted_index) {
             self.remove_projection(id);
         } else if self.work_of(owner).is_some_and(|work| work.retry_at_ms <= self.meta.clock_ms) {
-            // It changed once more meanwhile, or somebody is to say that it is over.
+            // The metadata changed again, or a stale writer must rewrite it.
             self.assign(turn, owner);
             return;
         }
@@ -158,8 +157,7 @@ impl State {
         own.filter(move |id| self.projections.get(id).is_some_and(|row| row.work.retry_at_ms <= now))
     }
 
-    /// Gives projections to workers where there are some, at most so many in all. Each that is done calls the next one
-    /// of its domain.
+    /// Assigns at most `most` projections. Each finished projection assigns the next one of its domain.
     pub(crate) fn assign_projections(&mut self, turn: &mut Turn, most: usize) {
         let mut left = most;
         if self.index.waiting_projections.is_empty() {

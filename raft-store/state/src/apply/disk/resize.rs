@@ -1,6 +1,5 @@
-//! Resizing: the one change of a disk that is made in its published files, because a guest's bytes must
-//! not be copied for it. It can only grow, so doing it twice changes nothing. Where it is given up after an attempt of
-//! which nobody said how it ended, the size is read first: what has grown stays so, and then it is done.
+//! Grows a disk in place, to avoid copying guest data. Growing is idempotent. If an attempt's outcome is unknown, the
+//! size is read before an abort, and a disk that has already grown is committed instead.
 
 use crate::apply::Turn;
 use crate::plan::work_kind::Shape;
@@ -24,8 +23,8 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 impl State {
-    /// Whether an attempt may have made the disk larger without a word, and somebody is there to look. (Where nobody is,
-    /// nobody waits: the next growth tells.)
+    /// Whether an attempt may have grown the disk without reporting, and a worker can check. Without such a worker the
+    /// abort does not wait: the next resize finds the real size.
     #[must_use]
     pub fn is_to_be_measured(&self, txn: &Txn) -> bool {
         if txn.measures || txn.phase != Phase::Running {
@@ -39,21 +38,19 @@ impl State {
             return false;
         };
         let is_reached = self.workers_reaching(domain).any(Worker::takes_work);
-        // A host that has just come back will say in a moment what it reaches.
+        // A worker that has just reconnected will report its domains shortly.
         let will_say = |worker: &Worker| worker.takes_work() && !worker.domains.contains_key(&domain);
         is_reached || work.failed_at.last().and_then(|id| self.workers.get(id)).is_some_and(will_say)
     }
 
-    /// One attempt more, which changes nothing and tells how large the disk is; then it is aborted, or done after all.
+    /// Starts a read-only attempt that reports the disk's size, which decides between abort and commit.
     pub(in crate::apply) fn measure_first(&mut self, turn: &mut Turn, id: TxnId, refusal: Refusal) {
         let owner = Owner::Step(id);
         self.close_attempt(turn, owner, &refusal.message.to_string(), false);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
         self.note(
             &mut txn,
-            format!(
-                "to be aborted: {refusal}; an attempt may have made the file larger, so the disk's size is read first"
-            ),
+            format!("abort deferred: {refusal}; an attempt may have grown the file, so the disk's size is read first"),
         );
         (txn.ending, txn.measures) = (Some(refusal), true);
         self.put_txn(txn);
@@ -63,14 +60,14 @@ impl State {
         self.assign(turn, owner);
     }
 
-    /// What a growth that was measured ends with; None where it grew, which is what was wanted at first.
+    /// The deferred refusal, if the measured disk has not reached the requested size.
     pub(in crate::apply) fn ends_ungrown(&self, txn: &Txn, volumes: &[VolumeResult]) -> Option<Refusal> {
         let Spec::ResizeDisk { size, .. } = txn.spec else { return None };
         txn.ending.clone().filter(|_| txn.measures && volumes.iter().any(|volume| volume.virtual_size < size))
     }
 
-    /// Where there was no room for all of it, some file systems make a file longer by as much as there was. That stays, and the
-    /// catalog must say so: the next snapshot gets the size that it knows.
+    /// Records partial growth: some file systems extend a file as far as space allows. The next snapshot takes its size
+    /// from the catalog, so the catalog must match.
     pub(in crate::apply) fn follow_partly_grown(&mut self, turn: &mut Turn, txn: &Txn, volumes: &[VolumeResult]) {
         let Spec::ResizeDisk { disk, .. } = txn.spec else { return };
         let is_larger = |result: &VolumeResult| {
@@ -78,7 +75,7 @@ impl State {
             row.is_some_and(|row| result.virtual_size > row.virtual_size.next_multiple_of(RAW_BLOCK_BYTES))
         };
         if let Some(larger) = volumes.iter().find(|result| is_larger(result)) {
-            self.note_txn(txn.id, format!("the disk has {} bytes now, which stays so", larger.virtual_size));
+            self.note_txn(txn.id, format!("the disk has grown to {} bytes and keeps that size", larger.virtual_size));
             self.commit_resize(turn, disk, None, volumes);
         }
     }
@@ -93,7 +90,7 @@ impl State {
         Shape::InPlace { domain: domain.id, more_bytes, builds: false }
     }
 
-    /// From the first attempt on the file is another than the one whose hash is known.
+    /// Clears the recorded hash, which is invalid from the first in-place attempt on.
     pub(in crate::apply) fn forget_hash_of_written(&mut self, txn: &Txn) {
         let written = match txn.spec {
             Spec::ResizeDisk { disk, .. } => self.chain(disk).last(),
@@ -106,8 +103,8 @@ impl State {
         }
     }
 
-    /// What is written was linked to the end: an older folder of the disk that somebody holds is not deleted by itself.
-    pub(in crate::apply) fn name_held(&self, txn: TxnId, refusal: Refusal) -> Refusal {
+    /// Adds held garbage to the refusal: a held, superseded directory keeps the volume hard-linked indefinitely.
+    pub(in crate::apply) fn with_held_garbage(&self, txn: TxnId, refusal: Refusal) -> Refusal {
         let disk = match self.txns.get(&txn).map(|txn| &txn.spec) {
             Some(Spec::ResizeDisk { disk, .. } | Spec::DeleteSnapshot { disk, in_place: true, .. }) => disk,
             _ => return refusal,
@@ -115,12 +112,15 @@ impl State {
         let Some(domain) = self.disks.get(disk).and_then(|row| self.domain_of(row)) else { return refusal };
         let held: Vec<_> = self
             .garbage_in(domain.id)
-            .filter(|row| row.held.is_some() && row.kind == Kind::Superseded && self.was_of(row.txn, *disk))
+            .filter(|row| {
+                row.held.is_some() && row.kind == Kind::Superseded && self.superseded_placement_of(row.txn, *disk)
+            })
             .take(BLOCKERS_SHOWN)
             .collect();
         let Some(first) = held.first() else { return refusal };
         let hint = format!(
-            "a superseded folder that is held keeps the volume linked: sdm gc unhold {}; then repeat under a new request id",
+            "a held, superseded directory still has a hard link to the volume: sdm gc unhold {}; then retry \
+                 with a new request id",
             first.id
         );
         held.iter().fold(refusal.hint(hint), |refusal, row| {
@@ -129,9 +129,8 @@ impl State {
         })
     }
 
-    /// Whether a transaction gave this disk the placement after the one that it superseded; of one that is forgotten
-    /// nobody can say that it did not.
-    fn was_of(&self, txn: TxnId, disk: DiskId) -> bool {
+    /// Whether the transaction superseded a placement of this disk. True if the transaction is no longer recorded.
+    fn superseded_placement_of(&self, txn: TxnId, disk: DiskId) -> bool {
         let Some(txn) = self.txns.get(&txn) else { return true };
         let made = matches!(&txn.phase, Phase::Committed(outcome) if outcome.disk == Some(disk));
         made || matches!(txn.spec, Spec::CloneLinked { disk: source, .. } if source == disk)
@@ -142,7 +141,7 @@ impl State {
         match volumes.iter().find(|volume| volume.virtual_size < size) {
             None => Ok(()),
             Some(short) => {
-                let message = format!("the leaf has {} bytes where {size} were wanted", short.virtual_size);
+                let message = format!("the leaf volume has {} bytes, expected {size}", short.virtual_size);
                 Err(Refusal::new(Class::Internal, Reason::WrongSize, message))
             }
         }

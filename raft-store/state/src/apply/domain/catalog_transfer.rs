@@ -1,6 +1,5 @@
-//! A domain that is detached or attached: the catalog of its disks is written to its storage before the domain is given
-//! up, or read from there once it was taken. Of a large domain piece by piece, each in a step and an entry of its own.
-//! Users see all of it, or nothing.
+//! Transfers a domain's catalog. A detach writes it to storage before releasing the domain; an attach reads it after
+//! claiming the domain. A large catalog moves in pieces, one per step and entry. Users see all disks or none.
 
 use crate::apply::Turn;
 use crate::state::State;
@@ -25,11 +24,11 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeSet;
 
-/// What a worker says that read another name than this cluster's in the domain's mark.
-const NAMES_ANOTHER: [Reason; 2] = [Reason::DomainTaken, Reason::OtherClustersDomain];
+/// Refusals that mean the domain's ownership marker names another cluster.
+const OWNED_BY_OTHER_CLUSTER: [Reason; 2] = [Reason::DomainTaken, Reason::OtherClustersDomain];
 
 impl State {
-    /// Where the handing over of a domain begins; None where its catalog is one piece.
+    /// The first piece of a detach, or `None` if the catalog fits in one piece.
     pub(in crate::apply) fn first_handover(&self, change: &DomainChange) -> Option<Handover> {
         let DomainChange::Detach { domain } = change else { return None };
         self.contents_from(*domain, DiskId::default()).1.map(|from| Handover {
@@ -39,7 +38,7 @@ impl State {
         })
     }
 
-    /// A step is done: the next piece follows, or the domain is given up or taken.
+    /// Handles a finished step: starts the next piece, or completes the detach or attach.
     pub(in crate::apply) fn handed_over(
         &mut self,
         turn: &mut Turn,
@@ -50,7 +49,7 @@ impl State {
         match change {
             DomainChange::Detach { domain } => match txn.handover.clone() {
                 Some(Handover { piece, from: Some(first), .. }) => {
-                    // Pieces say nothing to anybody without their head: there is a way back still.
+                    // Pieces are ignored without their header, so an abort is still safe.
                     if let Some(ending) = txn.ending.clone() {
                         return self.abort(turn, txn.id, ending, false);
                     }
@@ -64,15 +63,15 @@ impl State {
                 }
                 _ => {
                     let Some(domain) = self.domains.get(domain).cloned() else { return };
-                    // Whoever asked for an abort meanwhile asked too late.
+                    // It is too late for a pending abort.
                     txn.ending = None;
-                    self.note(&mut txn, format!("attempt {} ({}) gave it up", attempt.number, attempt.token));
+                    self.note(&mut txn, format!("attempt {} ({}) released the domain", attempt.number, attempt.token));
                     self.begin_leaving(turn, txn, domain);
                 }
             },
             DomainChange::Attach(attach) => {
                 self.commit_domain_attach(&txn, attempt, attach);
-                self.note(&mut txn, format!("attempt {} ({}) took it over", attempt.number, attempt.token));
+                self.note(&mut txn, format!("attempt {} ({}) claimed the domain", attempt.number, attempt.token));
                 if attach.more.is_none() {
                     return self.arrived(turn, txn, attach.domain);
                 }
@@ -100,17 +99,17 @@ impl State {
         let Some(first) = self.sharers_of(domain, &volumes).into_iter().next() else { return Ok(()) };
         let message = format!("{} {} {}", first.kind, first.id, first.description);
         Err(Refusal::new(Class::Precondition, Reason::DomainInUse, message)
-            .hint("clear that, then repeat it under a new request id"))
+            .hint("remove that dependency, then retry with a new request id"))
     }
 
-    /// The last disk is there: from this entry on users see the domain.
+    /// Makes the domain visible after its last disk was imported.
     fn arrived(&mut self, turn: &mut Turn, mut txn: Txn, id: DomainId) {
         if let Some(domain) = self.domains.get(&id).cloned() {
             self.put_domain(Domain { state: DomainState::Active, ..domain });
         }
         txn.step = None;
         txn.handover = None;
-        self.note(&mut txn, format!("committed: {} disks came with the domain", self.disks_in(id)));
+        self.note(&mut txn, format!("committed: the domain was attached; disks added: {}", self.disks_in(id)));
         self.end(turn, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
     }
 
@@ -121,44 +120,42 @@ impl State {
         (domain.state == DomainState::Arriving { txn: txn.id }).then(|| domain.clone())
     }
 
-    /// A domain that was taken is not attached after all. Its mark names this cluster, so that is released before its rows
-    /// leave, while somebody reaches it: nobody could attach it elsewhere else. Where that fails, or is not wanted, the
-    /// words say how it stands.
+    /// Rolls back an attach. The ownership marker is released before the rows are removed; otherwise no other cluster
+    /// could attach the domain. If the release is impossible or fails, the refusal says so.
     pub(in crate::apply) fn return_domain(&mut self, turn: &mut Turn, mut txn: Txn, domain: Domain, refusal: Refusal) {
         if txn.gives_back() || self.index.contents.reaching(domain.id).next().is_none() {
             let refusal = txn.ending.take().unwrap_or(refusal);
             txn.ending = Some(still_taken(refusal, &domain));
             return self.begin_leaving(turn, txn, domain);
         }
-        self.note(&mut txn, format!("to be aborted when the domain is given back: {refusal}"));
+        self.note(&mut txn, format!("abort deferred until the domain is released: {refusal}"));
         txn.ending = Some(refusal);
         txn.handover = Some(Handover { piece: 0, from: None, gives_back: true });
         self.next_piece(turn, txn, true);
     }
 
-    /// The reason of an abort. An attach in one piece may have written this cluster's name into the domain's mark before
-    /// it ended: then the words say how to get it back.
+    /// Adds recovery advice if an aborted attach may already have written the ownership marker.
     pub(in crate::apply) fn with_what_is_taken(&self, txn: &Txn, mut refusal: Refusal) -> Refusal {
         let Spec::Domain(DomainChange::Attach(attach)) = &txn.spec else { return refusal };
         let tried = txn.step.as_ref().filter(|step| step.attempts > 0);
-        let may_be_taken = tried.is_some_and(|step| !step.failed_at.is_empty() || took_it_in_vain(&refusal));
-        let is_anothers = refusal.is_any(&NAMES_ANOTHER);
+        let may_be_taken = tried.is_some_and(|step| !step.failed_at.is_empty() || may_follow_claim(&refusal));
+        let is_anothers = refusal.is_any(&OWNED_BY_OTHER_CLUSTER);
         if !may_be_taken || is_anothers {
             return refusal;
         }
         refusal.message = format!("{}{STILL_TAKEN}", refusal.message).into();
         let separator = if refusal.hint.is_empty() { "" } else { "; " };
-        let hint = format!("{}{separator}{}", refusal.hint, take_it_again(attach.domain, &attach.path, attach.local));
+        let hint = format!("{}{separator}{}", refusal.hint, reattach_hint(attach.domain, &attach.path, attach.local));
         refusal.hint(hint)
     }
 
-    /// It is nobody's again.
+    /// Removes the domain after its ownership marker was released.
     pub(in crate::apply) fn given_back(&mut self, turn: &mut Turn, mut txn: Txn, attempt: &Attempt, domain: Domain) {
-        self.note(&mut txn, format!("attempt {} ({}) gave it back", attempt.number, attempt.token));
+        self.note(&mut txn, format!("attempt {} ({}) released the domain again", attempt.number, attempt.token));
         self.begin_leaving(turn, txn, domain);
     }
 
-    /// A worker read a piece. What it says was written by others: it is held against the rules before it is believed.
+    /// Imports a catalog piece that a worker read. Its contents are untrusted and are validated first.
     pub(in crate::apply) fn take_piece(
         &mut self,
         turn: &mut Turn,
@@ -181,10 +178,9 @@ impl State {
             })
         } else {
             let (at, piece) = says;
-            let message =
-                format!("a piece of its catalog is number {piece} of the detach at {at}, and another was wanted");
+            let message = format!("unexpected piece of the domain's catalog: number {piece} from the detach at {at}");
             Err(Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message)
-                .hint("the domain is left as it is"))
+                .hint("the domain was not modified"))
         };
         match checked {
             Err(refusal) => self.abort(turn, txn.id, refusal, false),
@@ -218,26 +214,24 @@ impl State {
     }
 }
 
-/// Why an attach ended, where the domain could not be given back.
+/// Adds recovery advice for a domain that could not be released.
 fn still_taken(refusal: Refusal, domain: &Domain) -> Refusal {
     let message = format!("{}{STILL_TAKEN}", refusal.message);
-    Refusal { message: message.into(), ..refusal }.hint(take_it_again(domain.id, &domain.path, domain.local))
+    Refusal { message: message.into(), ..refusal }.hint(reattach_hint(domain.id, &domain.path, domain.local))
 }
 
-/// Whether this can have come after the mark was written: there was no room for the rest, or the rows that came with it do
-/// not go with others any more.
-fn took_it_in_vain(refusal: &Refusal) -> bool {
+/// Whether this refusal can occur after the ownership marker was written.
+fn may_follow_claim(refusal: &Refusal) -> bool {
     matches!(refusal.class, Class::Exhausted | Class::Conflict)
 }
 
-/// What is said then, behind the reason.
-const STILL_TAKEN: &str = "; the domain's mark on the storage may name this cluster all the same";
+const STILL_TAKEN: &str = "; the domain's ownership marker on storage may still name this cluster";
 
-fn take_it_again(domain: DomainId, path: &str, local: bool) -> String {
+fn reattach_hint(domain: DomainId, path: &str, local: bool) -> String {
     let local = if local { " --local" } else { "" };
     format!(
-        "only this cluster can take it then, and give it up after that: `sdm domain attach {path}/{domain}{local}`, with \
-         --rename-prefix where names of its disks are taken here"
+        "in that case only this cluster can attach the domain and then detach it: `sdm domain attach \
+             {path}/{domain}{local}`, with --rename-prefix if its disk names are already in use here"
     )
 }
 

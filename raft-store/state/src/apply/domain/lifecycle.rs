@@ -1,5 +1,4 @@
-//! Changes of domains: most are done with their own entry; a detach and an attach first have a worker
-//! hand the domain over on the storage.
+//! Applies domain changes. Most commit in a single entry; detach and attach first need a worker to update storage.
 
 use crate::apply::Turn;
 use crate::state::State;
@@ -23,7 +22,7 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
 
 impl State {
-    /// Locked and allowed: done at once, or given to a worker.
+    /// Commits a locked and validated change, or assigns it to a worker.
     pub(in crate::apply) fn start_domain_change(&mut self, turn: &mut Turn, mut txn: Txn, change: &DomainChange) {
         if change.has_step() {
             let owner = Owner::Step(txn.id);
@@ -60,7 +59,7 @@ impl State {
         }
     }
 
-    /// The catalog says it at once; the storage follows, and nobody waits for that.
+    /// Renames the domain in the catalog. Storage is updated in the background.
     fn rename_domain(&mut self, turn: &mut Turn, mut domain: Domain, name: &Name) {
         if domain.name == *name {
             return;
@@ -68,7 +67,7 @@ impl State {
         let owner = Owner::Describe(domain.id);
         domain.name = name.clone();
         let unassigned_since_ms = self.meta.clock_ms;
-        // What an earlier attempt still writes is an older name: this one's report alone ends it.
+        // An earlier attempt may still write the old name, so only a new attempt can finish the work.
         self.leave_late_writer(owner);
         let late = self.work_of(owner).map(|work| work.late.clone()).unwrap_or_default();
         domain.describing = Some(Box::new(Work { unassigned_since_ms, late, ..Work::default() }));
@@ -79,7 +78,7 @@ impl State {
     /// A worker wrote the domain's name.
     pub(in crate::apply) fn described(&mut self, turn: &mut Turn, id: DomainId, attempt: &Attempt) {
         let owner = Owner::Describe(id);
-        if !self.is_written_for_good(owner, attempt, 0) {
+        if !self.finish_metadata_write(owner, attempt, 0) {
             if self.work_of(owner).is_some_and(|work| work.retry_at_ms <= self.meta.clock_ms) {
                 self.assign(turn, owner);
             }
@@ -91,8 +90,8 @@ impl State {
         }
     }
 
-    /// The domain is gone with this entry; its folder, in which nothing lies any more, is garbage. Its id is never used
-    /// again, so a late deletion finds nothing of value.
+    /// Removes the domain and records its empty directory as garbage. The id is never reused, so a late deletion is
+    /// harmless.
     fn delete_domain(&mut self, turn: &mut Turn, txn: &Txn, domain: &Domain) {
         self.remove_domain(domain.id);
         let (path, local) = (domain.path.clone(), domain.local);
@@ -102,7 +101,7 @@ impl State {
             kind: Kind::Deleted,
             place: Place { domain: domain.id, path, local, whole_domain: true },
             placement: None,
-            // The folder is known by the domain's own id.
+            // The directory is named after the domain's id.
             made_by: id,
             cluster: None,
             txn: txn.id,
@@ -117,11 +116,11 @@ impl State {
             emptied: false,
             volumes: Vec::new(),
         });
-        self.forget_sights(domain.id);
+        self.remove_domain_reports(domain.id);
     }
 
-    /// Workers see a domain only as long as it is known.
-    pub(in crate::apply) fn forget_sights(&mut self, domain: DomainId) {
+    /// Removes the workers' reports about a domain.
+    pub(in crate::apply) fn remove_domain_reports(&mut self, domain: DomainId) {
         let seeing: Vec<_> =
             self.workers.values().filter(|worker| worker.domains.contains_key(&domain)).cloned().collect();
         for mut worker in seeing {
@@ -130,7 +129,7 @@ impl State {
         }
     }
 
-    /// The domain is taken, with the first of its disks, or all.
+    /// Adds the claimed domain and the first piece of its catalog.
     pub(in crate::apply) fn commit_domain_attach(&mut self, txn: &Txn, attempt: &Attempt, attach: &AttachDomain) {
         let AttachDomain { domain, name, path, local, contents, .. } = attach.clone();
         self.put_domain(Domain {
@@ -149,7 +148,7 @@ impl State {
         self.put_contents(attach, contents);
     }
 
-    /// Who made or took a domain reaches it; its space is known with the first probe.
+    /// Records that the worker reaches a domain that it created or claimed. The first probe supplies the space.
     pub(in crate::apply) fn see_new_domain(&mut self, worker: WorkerId, domain: DomainId) {
         if let Some(mut worker) = self.workers.get(&worker).cloned() {
             let sight = DomainSight {

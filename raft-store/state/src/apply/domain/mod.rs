@@ -1,4 +1,8 @@
-//! The domain modules.
+//! Applies changes to storage domains.
+//!
+//! - `catalog_transfer`: writes or reads a domain's catalog during detach and attach.
+//! - `lifecycle`: maintenance, activation, rename and deletion.
+//! - `removal`: removes a detached or forgotten domain's rows in batches.
 
 pub(crate) mod catalog_transfer;
 pub(crate) mod lifecycle;

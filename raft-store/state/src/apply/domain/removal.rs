@@ -1,5 +1,5 @@
-//! Domains that leave the catalog: gone for users with one entry, and their rows after that, so many with each entry.
-//! What was in them is nobody's any more: its tokens and ids are never given again, its attempts are over.
+//! Removes a domain from the catalog. One entry hides it from users, and its rows are then removed in batches. Its
+//! tokens and ids are never reused, and its attempts end.
 
 use crate::apply::Turn;
 use crate::state::State;
@@ -18,11 +18,11 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
 
-/// Names that a dry run tells.
+/// Maximum number of names in a dry run.
 const NAMES_SHOWN: usize = 20;
 
 impl State {
-    /// Whether a transaction waits for nothing but its domain's rows to leave: there is no way back from that.
+    /// Whether the transaction only waits for its domain's rows to be removed, which cannot be rolled back.
     #[must_use]
     pub fn is_leaving_for(&self, txn: &Txn) -> bool {
         let Spec::Domain(change) = &txn.spec else { return false };
@@ -30,19 +30,19 @@ impl State {
         matches!(state, Some(DomainState::Leaving(leaving)) if leaving.txn == txn.id)
     }
 
-    /// Whether a disk left with its domain, or came with one of which not all is there yet: users do not see it.
+    /// Whether the disk is hidden because its domain is being removed or is only partly attached.
     #[must_use]
     pub fn is_hidden(&self, disk: &Disk) -> bool {
         self.domain_of(disk).is_some_and(|domain| domain.state.is_hidden())
     }
 
-    /// A domain whose storage is lost for good is given up.
+    /// Forgets a domain whose storage is permanently lost.
     pub(in crate::apply) fn forget_domain(&mut self, turn: &mut Turn, mut txn: Txn, id: DomainId) {
         let Some(domain) = self.domains.get(&id).cloned() else {
-            // Only the folder of a deleted domain, or of one that never came to be.
+            // Only the directory of a deleted or never created domain remains.
             let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
-            let given_up = self.give_up_garbage(id, txn.id, most);
-            self.note(&mut txn, format!("{given_up} rows of garbage are given up"));
+            let given_up = self.abandon_garbage(id, txn.id, most);
+            self.note(&mut txn, format!("garbage items abandoned: {given_up}"));
             return self.end(turn, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
         };
         self.put_forgotten(Forgotten {
@@ -57,24 +57,24 @@ impl State {
         self.begin_leaving(turn, txn, domain);
     }
 
-    /// From this entry on nobody sees the domain any more.
+    /// Hides the domain and starts removing its rows.
     pub(in crate::apply) fn begin_leaving(&mut self, turn: &mut Turn, mut txn: Txn, domain: Domain) {
         let (id, since_ms) = (domain.id, self.meta.clock_ms);
         let state = DomainState::Leaving(Leaving { since_ms, txn: txn.id, disks: 0, garbage: 0 });
         self.put_domain(Domain { state, describing: None, ..domain });
         txn.step = None;
-        self.note(&mut txn, "the domain leaves the catalog");
+        self.note(&mut txn, "removing the domain from the catalog");
         self.put_txn(txn);
         self.leave(turn, id);
     }
 
-    /// Takes out as many rows as one entry may, and the domain with the last of them.
+    /// Removes one batch of rows, and the domain with the last batch.
     pub(in crate::apply) fn leave(&mut self, turn: &mut Turn, id: DomainId) {
         let Some(mut domain) = self.domains.get(&id).cloned() else { return };
         let DomainState::Leaving(leaving) = &mut domain.state else { return };
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX).max(1);
-        let garbage = self.give_up_garbage(id, leaving.txn, most);
-        let disks = self.take_out_disks(id, most.saturating_sub(garbage));
+        let garbage = self.abandon_garbage(id, leaving.txn, most);
+        let disks = self.remove_domain_disks(id, most.saturating_sub(garbage));
         leaving.disks = leaving.disks.saturating_add(disks);
         leaving.garbage = leaving.garbage.saturating_add(garbage as u64);
         let leaving = leaving.clone();
@@ -85,36 +85,39 @@ impl State {
             return;
         }
         self.remove_domain(id);
-        self.forget_sights(id);
-        let text = format!("gone, with {} disks", leaving.disks);
+        self.remove_domain_reports(id);
+        let text = format!("removed from the catalog; disks removed: {}", leaving.disks);
         self.tell(Kind::DomainGone, format!("domain/{name}"), Some(leaving.txn), text);
         let Some(mut txn) = self.txns.get(&leaving.txn).filter(|txn| !txn.phase.is_final()).cloned() else { return };
         let garbage = match leaving.garbage {
             0 => String::new(),
-            count => format!(", {count} rows of garbage are given up"),
+            count => format!(", garbage items abandoned: {count}"),
         };
-        // What had arrived of a domain that is not taken after all goes the same way.
+        // An aborted attach removes its imported rows the same way.
         if let Some(refusal) = txn.ending.take() {
             self.note(&mut txn, format!("aborted: {refusal}"));
             return self.end(turn, txn, Phase::Aborted(refusal));
         }
-        self.note(&mut txn, format!("committed: {} disks left with the domain{garbage}", leaving.disks));
+        self.note(
+            &mut txn,
+            format!("committed: the domain was removed from the catalog; disks removed: {}{garbage}", leaving.disks),
+        );
         self.end(turn, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
     }
 
-    /// Garbage that nobody will ever delete: each row with an event. Answers how many.
-    fn give_up_garbage(&mut self, domain: DomainId, txn: TxnId, most: usize) -> usize {
+    /// Drops garbage rows without deleting their files, with one event each. Returns the count.
+    fn abandon_garbage(&mut self, domain: DomainId, txn: TxnId, most: usize) -> usize {
         let rows: Vec<Token> = self.garbage_in(domain).map(|row| row.id).take(most).collect();
         for id in &rows {
-            let text = "given up with its domain: nobody deletes it";
+            let text = "abandoned with its domain; the files will not be deleted";
             self.tell(Kind::GarbageChanged, format!("garbage/{id}"), Some(txn), text);
             self.remove_garbage(*id);
         }
         rows.len()
     }
 
-    /// Takes disks out, each with all that is its own. Answers how many.
-    fn take_out_disks(&mut self, domain: DomainId, most: usize) -> u64 {
+    /// Removes disks and their dependent rows. Returns the count.
+    fn remove_domain_disks(&mut self, domain: DomainId, most: usize) -> u64 {
         // Each row counts: a disk with a long chain is as much work as many others.
         let rows = usize::try_from(self.meta.settings.domain_rows_max).unwrap_or(usize::MAX);
         let (mut taken, mut disks) = (0_usize, 0_usize);
@@ -129,13 +132,13 @@ impl State {
             self.remove_projection(disk.placement);
             self.remove_disk(disk.id);
             self.remove_placement(disk.placement);
-            // What somebody outside uses all the same stays.
+            // Volumes that are used outside the domain remain.
             self.forget_unused(&disk.volumes);
         }
         disks as u64
     }
 
-    /// What forgetting a domain does, in words.
+    /// Describes the effects of forgetting a domain, for a dry run.
     pub(crate) fn forgetting_words(&self, domain: DomainId) -> Vec<String> {
         let mut words = Vec::new();
         let count = self.disks_in(domain);
@@ -143,24 +146,28 @@ impl State {
             let shown = self.disks_in_from(domain, DiskId::default()).take(NAMES_SHOWN);
             let names: Vec<&str> = shown.map(|disk| disk.name.as_str()).collect();
             let more = if count > names.len() as u64 { ", ..." } else { "" };
-            words.push(format!("take {count} disks out of the catalog: {}{more}", names.join(", ")));
+            words.push(format!("remove disks from the catalog ({count}): {}{more}", names.join(", ")));
         }
         for (_, txn) in self.ending_with_domain(domain).into_iter().take(NAMES_SHOWN) {
             let summary = self.txns.get(&txn).map_or("", |txn| txn.summary.as_str());
-            words.push(format!("end transaction {txn}, which only its storage could end: {summary}"));
+            words.push(format!("abort transaction {txn}, which cannot finish without the domain's storage: {summary}"));
         }
         let garbage = self.garbage_in(domain).count();
         if garbage > 0 {
             let trash = self.garbage_in(domain).filter_map(|row| Some(row.trash.as_ref()?.disk.name.as_str()));
             let trash: Vec<&str> = trash.take(NAMES_SHOWN).collect();
-            let trash = if trash.is_empty() { String::new() } else { format!(", with the trash {}", trash.join(", ")) };
-            words.push(format!("give up {garbage} rows of garbage: nobody deletes what they name{trash}"));
+            let trash = if trash.is_empty() {
+                String::new()
+            } else {
+                format!(", including the trashed disks {}", trash.join(", "))
+            };
+            words.push(format!("abandon garbage items ({garbage}) without deleting their files{trash}"));
         }
         for attachment in self.attachments_in(domain).take(NAMES_SHOWN) {
             let disk = self.disks.get(&attachment.disk).map_or("?", |disk| disk.name.as_str());
-            words.push(format!("end the attachment of {disk}: {}", self.attachment_words(attachment)));
+            words.push(format!("remove the attachment of {disk}: {}", self.attachment_words(attachment)));
         }
-        words.push("nothing is done on the storage".to_owned());
+        words.push("storage is not modified".to_owned());
         words
     }
 }

@@ -1,4 +1,4 @@
-//! Orders about garbage are carried out: the entry that begins such a transaction also ends it.
+//! Applies operator requests about garbage. Each transaction commits in the entry that begins it.
 
 use crate::apply::Turn;
 use crate::state::State;
@@ -15,18 +15,18 @@ use crate::tables::work::Owner;
 use sdm_proto::ids::DomainId;
 use sdm_proto::token::Token;
 
-/// What a plan takes in.
+/// The rows selected for a plan.
 struct PlannedRows<'s> {
     /// By rising id.
     rows: Vec<&'s Garbage>,
-    /// How many were seen that found no place.
+    /// Matching rows that did not fit.
     left_out: u64,
-    /// There is more that was not looked at.
+    /// Whether the scan stopped early.
     cut: bool,
 }
 
 impl State {
-    /// Does it; its plan was asked in this very entry.
+    /// Commits a request that was validated in this same entry.
     pub(in crate::apply) fn commit_garbage_order(&mut self, turn: &mut Turn, mut txn: Txn, order: GarbageOrder) {
         let outcome = match order {
             GarbageOrder::RestoreDisk { garbage, name } => self.restore_trash(garbage, name),
@@ -44,7 +44,7 @@ impl State {
 
     fn hold_garbage(&mut self, txn: &Txn, id: Token, reason: Option<String>) -> Outcome {
         let Some(mut row) = self.garbage.get(&id).cloned() else { return Outcome::default() };
-        // Held again: since when and by whom first stays, so that a repetition changes nothing.
+        // Repeating a hold with the same reason changes nothing.
         row.held = match (reason, row.held.take()) {
             (Some(reason), Some(known)) if known.reason == reason => Some(known),
             (Some(reason), _) => {
@@ -84,18 +84,18 @@ impl State {
         }
         let id = self.meta.applied_index;
         let least = if cut { "at least " } else { "" };
-        self.note(txn, format!("plan {id}: {} rows, {bytes} bytes, {least}{left_out} left out", items.len()));
+        self.note(txn, format!("plan {id}: items: {}, bytes: {bytes}, omitted: {least}{left_out}", items.len()));
         let (made_ms, applied) = (now, None);
         let plan = GcPlan { id, txn: txn.id, made_ms, expires_ms, domain, kind, trash, items, left_out, cut, applied };
         self.put_gc_plan(plan);
         Outcome { domain, bytes, ..Outcome::default() }
     }
 
-    /// What a plan takes in; no more is looked at than a few plans' worth.
+    /// Selects the rows for a plan with a bounded scan.
     fn rows_for_plan(&self, domain: Option<DomainId>, kind: Option<Kind>, trash: bool, most: usize) -> PlannedRows<'_> {
         let now = self.meta.clock_ms;
         let waiting = &self.index.waiting_garbage;
-        // What failed is due all the same, and in a pause: behind all that is not, as is what will only be due then.
+        // Rows in retry backoff are still due, but the index sorts them by their retry time.
         let until = if trash { u64::MAX } else { now.saturating_add(self.meta.settings.retry_max_ms) };
         let wanted = |row: &&Garbage| {
             let is_due = row.due_ms <= now || (trash && row.trash.is_some());
@@ -108,7 +108,7 @@ impl State {
             places().flat_map(at)
         };
         let mut rows = between(0, now).chain(between(now.saturating_add(1), until));
-        let looked_at = rows.by_ref().take(most.saturating_mul(LOOKED_AT_FOR_ONE));
+        let looked_at = rows.by_ref().take(most.saturating_mul(SCANNED_ROWS_PER_ITEM));
         let mut found: Vec<&Garbage> = looked_at.filter_map(|(_, id)| self.garbage.get(&id)).filter(wanted).collect();
         let left_out = found.len().saturating_sub(most) as u64;
         found.truncate(most);
@@ -126,7 +126,8 @@ impl State {
         self.note(
             txn,
             format!(
-                "of {} rows {assigned} deletions are assigned, {left} follow, {gone} were begun or done before, {} were skipped",
+                "plan items: {}, deletions assigned: {assigned}, queued: {left}, already started or done: \
+                     {gone}, skipped: {}",
                 plan.items.len(),
                 changed.len()
             ),
@@ -158,8 +159,8 @@ impl State {
         (assigned, left)
     }
 
-    /// Whether a retry would only meet what earlier attempts of this very work left behind: where space is
-    /// short, that goes first. Has it deleted, as far as that is not under way.
+    /// Whether a retry must wait because space is short and earlier attempts of this job left garbage. Starts the
+    /// deletion of that garbage.
     pub(crate) fn frees_own_space(&mut self, turn: &mut Turn, owner: Owner) -> bool {
         let Owner::Job(id) = owner else { return false };
         let Some((txn, Some(target))) = self.jobs.get(&id).map(|job| (job.txn, job.target)) else { return false };
@@ -172,7 +173,7 @@ impl State {
         for id in own {
             self.collect_one(turn, id);
             let tried = self.garbage.get(&id).filter(|row| row.held.is_none()).map(|row| row.work.attempts);
-            // What cannot be deleted must not hold the work up for good.
+            // Garbage that cannot be deleted must not block the work forever.
             waits |= tried.is_some_and(|tried| tried <= OWN_GARBAGE_TRIES_MAX);
         }
         waits
@@ -180,7 +181,7 @@ impl State {
 }
 
 /// Rows that a plan looks at for each one that it can hold.
-const LOOKED_AT_FOR_ONE: usize = 8;
+const SCANNED_ROWS_PER_ITEM: usize = 8;
 
 /// Deletions of its own garbage that work waits for.
 const OWN_GARBAGE_TRIES_MAX: u32 = 2;

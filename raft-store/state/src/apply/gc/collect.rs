@@ -1,5 +1,5 @@
-//! Collection: members propose what they see due, and here it is checked again. From the moment a
-//! deletion is assigned nothing restores what it names.
+//! Assigns deletions. Members propose the garbage that they see as due, and it is checked again here. An item cannot be
+//! restored once its deletion is assigned.
 
 use crate::apply::Turn;
 use crate::reply::Reply;
@@ -13,8 +13,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
 impl State {
-    /// Whether a collector may have it deleted now: due, not being deleted, not in a pause after a failure,
-    /// not held, and in a domain that nobody has for himself.
+    /// Whether the item is due, not being deleted, not in backoff, not held, and not in an exclusively locked domain.
     ///
     /// A domain in maintenance is no obstacle: its garbage has to go before it can be detached or deleted.
     #[must_use]
@@ -25,10 +24,10 @@ impl State {
             && (garbage.place.whole_domain || !self.is_domain_locked(garbage.place.domain))
     }
 
-    /// Whether somebody holds the domain for itself alone: what deletes it, or takes it away.
+    /// Whether the domain is locked exclusively, as for a deletion or a detach.
     #[must_use]
     pub fn is_domain_locked(&self, domain: DomainId) -> bool {
-        // Nobody of the first level locks a domain that way.
+        // Feature level 1 never locks a domain exclusively.
         self.index.lock_queues.is_held_exclusively(&Resource::Domain(domain))
     }
 
@@ -39,8 +38,7 @@ impl State {
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         let mut assigned = Vec::new();
         for id in garbage.iter().take(most) {
-            // What another member had collected first, or what is not due, is simply not ours to
-            // do: members propose from views of different age.
+            // Members propose from views of different age, so skip items that are already assigned or not due.
             if self.collect_one(turn, *id) {
                 assigned.push(*id);
             }
@@ -48,7 +46,7 @@ impl State {
         Ok(Reply::Collected(assigned))
     }
 
-    /// Assigns the deletion if it may be and somebody can do it.
+    /// Assigns the deletion if it is allowed and a worker is available.
     pub(in crate::apply) fn collect_one(&mut self, turn: &mut Turn, id: Token) -> bool {
         let collectable = self.garbage.get(&id).is_some_and(|row| self.is_collectable(row));
         if !collectable || !self.assign(turn, Owner::Deletion(id)) {
@@ -58,8 +56,8 @@ impl State {
         true
     }
 
-    /// A deleted domain's folder goes in two attempts, so that between the last file and the report there is always
-    /// something on the storage that proves it was there. True after the first one.
+    /// A deleted domain's directory is removed in two attempts, so that storage always holds proof of its existence
+    /// between the last file's deletion and the report. Returns true after the first attempt.
     pub(in crate::apply) fn was_emptied(&mut self, turn: &mut Turn, id: Token) -> bool {
         let emptied = |row: &&Garbage| row.is_deleted_domain() && !row.emptied;
         let Some(mut row) = self.garbage.get(&id).filter(emptied).cloned() else { return false };
@@ -70,7 +68,7 @@ impl State {
         true
     }
 
-    /// Remembers the first deletion: whoever asks for the disk later is told since when it is too late.
+    /// Records when the deletion was first assigned, for the refusal of a later restore.
     fn mark_doomed(&mut self, id: Token) {
         let Some(row) = self.garbage.get(&id).filter(|row| row.doomed.is_none() && row.trash.is_some()) else { return };
         let Some(worker) = row.work.attempt.as_ref().map(|attempt| attempt.worker) else { return };

@@ -1,6 +1,5 @@
-//! Orphans: what an audit saw on storage is held against the state once more, in the entry that makes
-//! garbage of it. A token is given once and its attempt never lives again, so what nobody owns now
-//! nobody will ever own, however long ago it was seen.
+//! Turns orphans that an audit found into garbage, after checking them against the state again. Tokens are never reused
+//! and closed attempts never resume, so an orphan stays an orphan however old the audit is.
 
 use crate::apply::Turn;
 use crate::apply::cluster::level7;
@@ -20,8 +19,8 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
 
-/// Orphans left alone of which the history tells why.
-const TOLD_MAX: usize = 4;
+/// Maximum number of skipped orphans that the history explains.
+const SKIP_NOTES_MAX: usize = 4;
 
 impl Txn {
     /// How many orphans the transaction turned into garbage.
@@ -32,53 +31,51 @@ impl Txn {
 }
 
 impl State {
-    /// Whether what an attempt of this token made is lost for good: it never won, it is no garbage yet, and
-    /// its transaction is over.
-    ///
-    /// # Errors
-    /// Why not, in words.
+    /// Checks that the token's output was never committed, is not yet garbage, and has no open transaction. The error
+    /// says why it is not an orphan.
     pub fn is_orphan(&self, token: Token, txn: Option<TxnId>) -> Result<(), String> {
         if token.epoch != self.meta.epoch {
-            return Err(format!("token {token} is of another epoch than {}", self.meta.epoch));
+            return Err(format!("token {token} is not from the current epoch {}", self.meta.epoch));
         }
         if token.index >= self.meta.applied_index {
-            return Err(format!("token {token} was not given yet"));
+            return Err(format!("token {token} has not been issued yet"));
         }
         if self.placements.contains(&token.placement(self.cluster_id())) {
-            return Err("the catalog has this placement".to_owned());
+            return Err("the placement is in the catalog".to_owned());
         }
         if self.garbage.contains(&token) || self.has_garbage_of(token) {
-            return Err("it is garbage already".to_owned());
+            return Err("it is already recorded as garbage".to_owned());
         }
         if self.index.attempts.contains_key(&token) {
-            return Err("an attempt is making it".to_owned());
+            return Err("a running attempt is creating it".to_owned());
         }
         match txn.map(|id| (id, self.txns.get(&id))) {
             Some((id, Some(row))) if !row.phase.is_final() => Err(format!("transaction {id} is open")),
-            Some((id, Some(row))) => self.lost_to(id, row, token),
-            // A published folder whose transaction is forgotten may have won.
-            Some((id, None)) => {
-                Err(format!("transaction {id} is over for so long that it is forgotten: whether this won nobody knows"))
-            }
-            // Nothing says whose it was: whatever was open when the token was given must be over.
+            Some((id, Some(row))) => self.check_not_committed(id, row, token),
+            // A published directory whose transaction has expired may have been committed.
+            Some((id, None)) => Err(format!(
+                "the record of transaction {id} has expired, so it is unknown whether this placement was \
+                     committed"
+            )),
+            // The owner is unknown, so every transaction that was open when the token was issued must have ended.
             None if self.index.open_by_age.get_min().is_none_or(|(began, _)| token.index < *began) => Ok(()),
-            None => Err("a transaction is open that is older than its token".to_owned()),
+            None => Err("a transaction older than its token is still open".to_owned()),
         }
     }
 
     /// Whether an attempt of a finished transaction is known not to have won.
-    fn lost_to(&self, id: TxnId, txn: &Txn, token: Token) -> Result<(), String> {
+    fn check_not_committed(&self, id: TxnId, txn: &Txn, token: Token) -> Result<(), String> {
         let Phase::Committed(outcome) = &txn.phase else { return Ok(()) };
         let placement = token.placement(self.cluster_id());
         let by_stage = self.made_by_stage(txn, placement);
         if outcome.placement == Some(placement) || by_stage == Some(true) {
             return Err(format!(
-                "transaction {id} made it and was committed, but the catalog does not have it any more"
+                "transaction {id} created and committed this placement, but it is no longer in the catalog"
             ));
         }
         // Its result names what its last stage made only.
         if matches!(txn.spec, Spec::CloneLinked { snapshot: None, .. }) && by_stage.is_none() {
-            return Err(format!("transaction {id} was committed, and this may be what its first stage made"));
+            return Err(format!("transaction {id} was committed, and its first stage may have created this placement"));
         }
         Ok(())
     }
@@ -105,8 +102,8 @@ impl State {
         for orphan in orphans {
             if let Err(why) = self.is_orphan(orphan.token, orphan.txn) {
                 left += 1;
-                if left <= TOLD_MAX {
-                    self.note(txn, format!("{} is left alone: {why}", orphan.token));
+                if left <= SKIP_NOTES_MAX {
+                    self.note(txn, format!("skipped {}: {why}", orphan.token));
                 }
                 continue;
             }
@@ -117,7 +114,7 @@ impl State {
                 id: turn.next_token(self),
                 kind: Kind::Orphan,
                 place,
-                // What was seen under a dot name alone says nothing about a published folder.
+                // A temporary (dot) name does not imply a published directory.
                 placement: orphan.txn.map(|_| orphan.token.placement(self.cluster_id())),
                 made_by: orphan.token,
                 cluster: None,

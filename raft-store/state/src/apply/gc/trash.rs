@@ -1,5 +1,4 @@
-//! Trash: what stays of a deleted disk while it can be put back. Nothing of it changes on storage but
-//! what the projection says of its legality; the folder stays where it is under its name.
+//! Keeps deleted disks restorable. On storage only the legality in `.meta` changes; the directory stays in place.
 
 use crate::apply::Turn;
 use crate::state::State;
@@ -20,7 +19,7 @@ impl State {
         own.unwrap_or(self.meta.settings.retention_ms)
     }
 
-    /// What a restore of this disk would need; asked before its rows go. None where nothing is kept.
+    /// The rows that a restore needs, or `None` without retention. Call this before the rows are removed.
     pub(in crate::apply) fn trashed(&self, disk: &Disk, retention_ms: u64) -> Option<Box<Trashed>> {
         if retention_ms == 0 {
             return None;
@@ -30,7 +29,7 @@ impl State {
         Some(Box::new(Trashed { disk: disk.clone(), volumes, placement }))
     }
 
-    /// Puts a deleted disk back. The plan said that it can be.
+    /// Restores a deleted disk. The plan has validated the request.
     pub(in crate::apply) fn restore_trash(&mut self, id: Token, name: Option<Name>) -> Outcome {
         let Some(row) = self.garbage.get(&id).cloned() else { return Outcome::default() };
         self.project_trash(&row);
@@ -46,12 +45,12 @@ impl State {
             volumes: disk.volumes.clone(),
             ..Outcome::default()
         };
-        // The rows of its volumes stayed, because the trash used them; the disk does before that goes.
+        // The trash keeps the volume rows alive, so add the disk before removing the trash.
         let (domain, disk_id, volumes) = (placement.domain, disk.id, disk.volumes.clone());
         self.put_placement(placement);
         self.put_disk(disk);
         self.remove_garbage(id);
-        // Whoever was alone with one of its volumes shares it again, and its folder is to say so.
+        // Its volumes are shared again, so the other placements' metadata needs an update.
         for sharer in self.only_sharers(domain, disk_id, &volumes) {
             self.want_projection(sharer);
         }
@@ -62,12 +61,15 @@ impl State {
     pub(in crate::apply) fn purge_trash(&mut self, turn: &mut Turn, txn: &mut Txn, ids: &[Token]) -> Outcome {
         let bytes = ids.iter().filter_map(|id| self.garbage.get(id)).map(|row| row.bytes).fold(0, u64::saturating_add);
         let (assigned, _) = self.make_due(turn, ids);
-        self.note(txn, format!("{assigned} of {} deletions are assigned; nothing restores those", ids.len()));
+        self.note(
+            txn,
+            format!("deletions assigned: {assigned} of {}; those disks can no longer be restored", ids.len()),
+        );
         Outcome { bytes, ..Outcome::default() }
     }
 
-    /// What lies on storage shall say that the disk is, or is not, one that may be used.
-    /// Which of both follows from where its row is when a worker is told.
+    /// Requests a rewrite of the disk's legality on storage. The value depends on whether the disk is in the trash when
+    /// the order is sent.
     pub(in crate::apply) fn project_trash(&mut self, garbage: &Garbage) {
         if let Some(placement) = garbage.placement {
             self.want_projection(placement);

@@ -1,5 +1,5 @@
-//! Giving work to workers and taking it back. Closing an attempt makes garbage of every name it
-//! could have made, in the same entry.
+//! Assigns and closes attempts. The entry that closes an attempt also records every path that the attempt could have
+//! created as garbage.
 
 use crate::apply::Turn;
 use crate::plan::work_kind::JobShape;
@@ -54,7 +54,7 @@ impl State {
         }
     }
 
-    /// The transaction of this work; None for a deletion, which goes on without one.
+    /// The transaction of this work, if it has one.
     pub(crate) fn txn_of(&self, owner: Owner) -> Option<TxnId> {
         match owner {
             Owner::Step(id) => Some(id),
@@ -70,14 +70,13 @@ impl State {
         Some((owner, self.work_of(owner)?.attempt.as_ref()?))
     }
 
-    /// A worker's name and id in words.
+    /// The worker's name, or its id if the worker is unknown.
     #[must_use]
     pub fn worker_word(&self, id: WorkerId) -> String {
         self.workers.get(&id).map_or_else(|| id.to_string(), |worker| worker.identity.name.to_string())
     }
 
-    /// Adds to a transaction's history; the middle gives way when it is full, so that both the
-    /// beginning and the end of the story stay.
+    /// Appends to a transaction's history. A full history drops a middle entry, to keep its start and end.
     pub(crate) fn note(&self, txn: &mut Txn, text: impl Into<String>) {
         let most = usize::try_from(self.meta.settings.history_max).unwrap_or(usize::MAX).max(2);
         while txn.history.len() >= most {
@@ -94,7 +93,7 @@ impl State {
         }
     }
 
-    /// Gives the work to a worker, if one suits; else it stays pending and says so once.
+    /// Assigns the work to a suitable worker. Returns false if it stays pending.
     pub(crate) fn assign(&mut self, turn: &mut Turn, owner: Owner) -> bool {
         if self.is_suspended() {
             return false;
@@ -116,7 +115,7 @@ impl State {
         if let Owner::Deletion(id) = owner
             && let Some(placement) = self.garbage.get(&id).and_then(|garbage| garbage.placement)
         {
-            // Nothing is to be said any more of what goes.
+            // A placement that is being deleted needs no metadata update.
             self.remove_projection(placement);
         }
         let mut token = turn.next_token(self);
@@ -153,13 +152,12 @@ impl State {
         if failpoint::skips("plant.collect-running")
             && let (Some((place, txn)), Some(attempt)) = (self.place_of(owner), attempt)
         {
-            self.put_names(turn, place, txn, &attempt, "planted");
+            self.record_attempt_garbage(turn, place, txn, &attempt, "planted");
         }
         true
     }
 
-    /// The work, and what its transaction's history says about it. A step stands in its transaction's
-    /// own row, which is written once.
+    /// Stores the work and a history note. A step is part of its transaction's row, which is written only once.
     fn put_work_and_note(&mut self, owner: Owner, work: Work, text: String) {
         if let Owner::Step(id) = owner {
             if let Some(mut txn) = self.txns.get(&id).cloned() {
@@ -205,7 +203,7 @@ impl State {
             }
             // Deletions of one garbage share its own dot name, so a closed one leaves nothing new.
             Owner::Deletion(_) => None,
-            // It writes into a published folder, and leaves no name behind.
+            // These write into a published directory and create no new paths.
             Owner::Projection(_) | Owner::Describe(_) => None,
         }
     }
@@ -219,12 +217,12 @@ impl State {
         self.put_work(owner, work);
         let Some((place, txn)) = place else { return };
         if !failpoint::skips("plant.forget-garbage") {
-            self.put_names(turn, place, txn, &attempt, evidence);
+            self.record_attempt_garbage(turn, place, txn, &attempt, evidence);
         }
     }
 
     /// Every name that the attempt could have made is garbage.
-    fn put_names(&mut self, turn: &mut Turn, place: Place, txn: TxnId, attempt: &Attempt, evidence: &str) {
+    fn record_attempt_garbage(&mut self, turn: &mut Turn, place: Place, txn: TxnId, attempt: &Attempt, evidence: &str) {
         let placement = Some(attempt.token.placement(self.cluster_id())).filter(|_| !place.whole_domain);
         self.put_garbage(Garbage {
             id: turn.next_token(self),
@@ -257,7 +255,7 @@ impl State {
             if assigned < most {
                 assigned += usize::from(self.assign(turn, owner));
             } else {
-                // Due at once: the next Tick goes on with it.
+                // Due at once, so the next Tick assigns it.
                 work.retry_at_ms = now.max(1);
                 self.put_work(owner, work);
             }

@@ -1,11 +1,10 @@
-//! Work that changes in place what lies there already. Once it is assigned it keeps its locks until
-//! its worker reported, or is fenced: proved to write no more. Neither a lost session nor an abort
-//! releases them.
+//! Fencing of work that modifies existing files in place. Once assigned, the work keeps its locks until its worker
+//! reports or is fenced (proven unable to write). Neither a lost session nor an abort releases them.
 //!
 //! ```text
 //!              session lost                 back on the same boot
 //! assigned ─────────────────▶ fencing ──────────────────────────────▶ assigned
-//!    │ reported                  │ machine started anew, or confirmed down
+//!    │ reported                  │ host rebooted, or confirmed down
 //!    ▼                           ▼
 //!  done, or the next attempt   the next attempt elsewhere, or the abort that was asked for
 //! ```
@@ -29,7 +28,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 impl Spec {
-    /// Whether its attempts change what lies there already.
+    /// Whether its attempts modify existing files.
     #[must_use]
     pub fn is_in_place(&self) -> bool {
         matches!(
@@ -47,23 +46,23 @@ impl State {
         self.index.fencing_txns.iter().filter_map(|id| self.txns.get(id))
     }
 
-    /// Whether the next attempt of this work will change in place what lies there.
+    /// Whether the next attempt of this work modifies existing files.
     pub(crate) fn will_write_in_place(&self, owner: Owner) -> bool {
         self.txn_of(owner)
             .and_then(|id| self.txns.get(&id))
-            // To read a size changes nothing, whoever is lost or hangs at it.
+            // Reading a size changes nothing, so it needs no fencing.
             .is_some_and(|txn| match txn.preparation {
                 Some(preparation) => preparation == Preparation::RepairRefcounts,
                 None => txn.spec.is_in_place() && !txn.reads_catalog() && !txn.measures,
             })
     }
 
-    /// Whether an attempt is out that changes in place what lies there.
+    /// Whether a running attempt modifies existing files.
     pub(crate) fn writes_in_place(&self, owner: Owner) -> bool {
         self.work_of(owner).is_some_and(|work| work.in_place && work.attempt.is_some())
     }
 
-    /// The worker is lost, which proves nothing: the attempt stays as it is.
+    /// Keeps the attempt of a lost worker open: a lost session does not prove that writes have stopped.
     pub(crate) fn leave_in_place(&mut self, owner: Owner, worker: WorkerId, session: u64, why: &str) {
         let Some(mut txn) = self.txn_of(owner).and_then(|id| self.txns.get(&id)).cloned() else { return };
         let name = self.worker_word(worker);
@@ -72,22 +71,23 @@ impl State {
         self.note(
             &mut txn,
             format!(
-                "worker {name} is lost: {why}; it may still write in place, so nobody else does before it is fenced"
+                "worker {name} is lost: {why}; it may still write in place, so the work is not reassigned \
+                     until the worker is fenced"
             ),
         );
         self.put_txn(txn);
     }
 
-    /// It is to be aborted as soon as nobody writes in place any more; what is done by then is committed all the same,
-    /// because a change in place has no way back.
+    /// Defers an abort until in-place writes have stopped. Work that completes first is still committed, because an
+    /// in-place change cannot be rolled back.
     pub(crate) fn end_later(&mut self, id: TxnId, refusal: Refusal) {
         let Some(mut txn) = self.txns.get(&id).filter(|txn| txn.ending.is_none()).cloned() else { return };
-        self.note(&mut txn, format!("to be aborted when its worker has reported or is fenced: {refusal}"));
+        self.note(&mut txn, format!("abort deferred until the worker reports or is fenced: {refusal}"));
         txn.ending = Some(refusal);
         self.put_txn(txn);
     }
 
-    /// Whose word, or fencing, an abort of this transaction waits for; None when it would take effect at once.
+    /// The worker that must report or be fenced before an abort takes effect.
     #[must_use]
     pub fn abort_awaits(&self, txn: &Txn) -> Option<WorkerId> {
         let work = self.work_of(txn.job.map_or(Owner::Step(txn.id), Owner::Job)).filter(|_| !txn.phase.is_final())?;
@@ -95,12 +95,13 @@ impl State {
         writer.or(work.pinned.as_ref().map(|pin| pin.worker))
     }
 
-    /// How whoever wants what a running transaction holds gets it.
+    /// A hint on how to end a running transaction that holds a lock.
     pub(crate) fn way_to_end(&self, id: TxnId) -> String {
         let worker = self.txns.get(&id).and_then(|txn| self.abort_awaits(txn)).and_then(|id| self.workers.get(&id));
         match worker.filter(|worker| !worker.is_live()) {
             Some(lost) => format!(
-                "when its host is down for sure: sdm worker confirm-down {} --session {} --reason TEXT",
+                "if you are certain that the worker's host is down: sdm worker confirm-down {} --session {} \
+                     --reason TEXT",
                 lost.identity.name,
                 lost.last_session().unwrap_or_default()
             ),
@@ -108,7 +109,7 @@ impl State {
         }
     }
 
-    /// The attempt has ended, by its own report or because its worker is fenced: from here on it is like any other.
+    /// Clears the in-place flag after the attempt reported or its worker was fenced.
     pub(crate) fn settle_in_place(&mut self, owner: Owner) {
         let Some(mut work) = self.work_of(owner).filter(|work| work.in_place).cloned() else { return };
         work.in_place = false;
@@ -116,8 +117,7 @@ impl State {
         self.end_fencing(owner);
     }
 
-    /// It ended, but what it wrote may not be on the storage yet: until the host is fenced, the next attempt is made
-    /// there, where its bytes are seen and can be synced.
+    /// Pins the next attempt to this host until it is fenced: only this host can see and sync its unsynced writes.
     pub(crate) fn pin_in_place(&mut self, owner: Owner, worker: WorkerId, session: u64) {
         let Some(mut work) = self.work_of(owner).filter(|work| work.in_place).cloned() else { return };
         let Some(row) = self.workers.get(&worker) else { return };
@@ -125,14 +125,14 @@ impl State {
         self.put_work(owner, work);
     }
 
-    /// What it wrote there is on the storage, or never will be: the next attempt may be made anywhere.
+    /// Removes the pin once the host's writes are on storage or can no longer reach it.
     pub(in crate::apply) fn unpin(&mut self, owner: Owner) {
         let Some(mut work) = self.work_of(owner).filter(|work| work.pinned.is_some()).cloned() else { return };
         work.pinned = None;
         self.put_work(owner, work);
     }
 
-    /// The worker that alone may make the next attempt; None when there is no such one, or it is fenced by now.
+    /// The worker that the next attempt is pinned to, unless it has been fenced.
     pub(crate) fn pin_of(&self, work: &Work) -> Option<WorkerId> {
         let pin = work.pinned.as_ref()?;
         let row = self.workers.get(&pin.worker)?;
@@ -145,7 +145,7 @@ impl State {
         self.index.pending.iter().filter(move |owner| pinned(owner)).filter_map(|owner| self.txn_of(*owner))
     }
 
-    /// Refuses the folder of a lost worker on another machine, while what that began on the old one is not over.
+    /// Refuses a worker whose data directory moved to another machine while the old machine may still write.
     pub(crate) fn refuse_moved(&self, old: &Worker, identity: &WorkerIdentity) -> Result<(), Refusal> {
         let (id, session) = (old.identity.id, old.last_session().unwrap_or_default());
         if old.identity.machine_id == identity.machine_id || self.fenced(id, session) {
@@ -155,20 +155,20 @@ impl State {
         let writes = in_place.chain(self.txns_pinned_to(id)).next();
         let attached = self.attachments_at(id).next();
         let why = match (writes, attached) {
-            (Some(txn), _) => format!("transaction {txn} wrote in place there"),
-            (None, Some(attachment)) => format!("attachment {} gives it a disk there", attachment.token),
+            (Some(txn), _) => format!("transaction {txn} wrote in place on the old machine"),
+            (None, Some(attachment)) => format!("the old machine still has attachment {}", attachment.token),
             (None, None) => return Ok(()),
         };
         let name = &old.identity.name;
         let message = format!(
-            "worker {name} was on machine {} and comes from machine {}, but {why}, and nothing proves that the old \
-             machine writes no more",
+            "worker {name} cannot move from machine {} to machine {}: {why}, and that machine is not fenced",
             old.identity.machine_id, identity.machine_id
         );
         Err(Refusal::new(Class::Precondition, Reason::FenceRequired, message)
             .hint(format!(
-                "start it on the old machine, or, when that is down for sure: sdm worker confirm-down {name} --session \
-                 {session} --reason TEXT; then start it here again"
+                "start the worker on the old machine, or, if you are certain that the old machine is down: \
+                     sdm worker confirm-down {name} --session {session} --reason TEXT; then start the worker \
+                     here again"
             ))
             .blocker("worker", name.as_str(), "lost, not fenced"))
     }
@@ -181,8 +181,8 @@ impl State {
         }
     }
 
-    /// The worker is back on the same boot: what it was doing in place is its own again, and it will say how it ended.
-    /// Until it has done so after a look at the storage, a process that it left there may write.
+    /// Returns in-place work to a worker that reconnected on the same boot. The work is pinned, because a leftover
+    /// process may write until the worker has checked the storage and reported.
     pub(crate) fn rejoin_in_place(&mut self, worker: WorkerId) {
         let name = self.worker_word(worker);
         let session = self.workers.get(&worker).and_then(|row| row.session).unwrap_or_default();
@@ -190,13 +190,12 @@ impl State {
             self.end_fencing(owner);
             self.pin_in_place(owner, worker, session);
             if let Some(txn) = self.txn_of(owner) {
-                self.note_txn(txn, format!("worker {name} is back and goes on"));
+                self.note_txn(txn, format!("worker {name} reconnected and continues the attempt"));
             }
         }
     }
 
-    /// Nothing of what this worker had in hand writes any more: its work in place goes to others or ends, and what it
-    /// held attached without an owner is free.
+    /// Fences a worker: reassigns or ends its in-place work and releases its unfenced attachments.
     pub(crate) fn fence(&mut self, turn: &mut Turn, worker: WorkerId, evidence: &str) {
         for owner in self.in_place_at(worker) {
             self.settle_in_place(owner);
@@ -208,7 +207,7 @@ impl State {
         self.free_unfenced_attachments(worker);
     }
 
-    /// What waited for this host alone goes to others, or to the end that was asked for.
+    /// Reassigns the work pinned to this host, or completes its deferred abort.
     fn release_pinned(&mut self, turn: &mut Turn, worker: WorkerId, evidence: &str) {
         let is_pinned = |owner: &&Owner| {
             let pin = self.work_of(**owner).and_then(|work| work.pinned.as_ref());
@@ -218,11 +217,11 @@ impl State {
         for owner in pinned {
             self.unpin(owner);
             let Some(mut work) = self.work_of(owner).cloned() else { continue };
-            // The time to find somebody begins now.
+            // The assignment timeout starts now.
             work.unassigned_since_ms = self.meta.clock_ms;
             self.put_work(owner, work);
             let Some(id) = self.txn_of(owner) else { continue };
-            self.note_txn(id, format!("it need not be gone on with there any more: {evidence}"));
+            self.note_txn(id, format!("the work is no longer pinned to its worker: {evidence}"));
             if let Some(ending) = self.txns.get(&id).and_then(|txn| txn.ending.clone()) {
                 self.abort(turn, id, ending, true);
             }

@@ -1,4 +1,11 @@
-//! The work modules.
+//! Applies changes to work that is assigned to workers.
+//!
+//! - `attempts`: assigns and closes attempts.
+//! - `fencing`: keeps in-place work locked until its worker reports or is fenced.
+//! - `preparation`: hash checks and refcount repairs that precede a stage.
+//! - `reports`: domain and attempt reports from workers.
+//! - `stale_writers`: abandoned attempts that may still write metadata.
+//! - `workers`: registration, draining and removal of workers.
 
 pub(crate) mod attempts;
 pub(crate) mod fencing;

@@ -1,5 +1,4 @@
-//! What workers report: their domains, and what became of attempts. Only the current attempt of a
-//! piece of work is believed; whatever an earlier one says comes too late.
+//! Applies worker reports about domains and attempts. Only the current attempt of a work item may report.
 
 use crate::apply::Turn;
 use crate::command::SessionRef;
@@ -25,18 +24,18 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
-/// Workers of failed attempts that are kept: those of the attempts that one transaction has, both ends of a pull.
+/// Length limit of `failed_at`: enough for both ends of a pull in every attempt of one transaction.
 const FAILED_AT_KEPT: usize = 12;
 
 /// Reasons for which a merge in place cannot continue, so that an operator may abort it.
 pub(in crate::apply) const VOLUMES_MISSING: [Reason; 2] = [Reason::VolumeMissing, Reason::PlacementMissing];
 
-/// Attempts beyond the usual number that read the size of a disk before its growth is given up.
-const LOOKS_MORE: u32 = 3;
+/// Extra attempts to read a disk's size before its resize is aborted.
+const EXTRA_MEASURE_ATTEMPTS: u32 = 3;
 
-/// Refusals of work in place on a volume that a worker comes to only after it has made durable what an earlier attempt left
-/// on its host. Any other may have come before.
-const SETTLED_FIRST: [Reason; 16] = [
+/// Refusals of in-place work that a worker returns only after it has synced the writes of earlier attempts on its host.
+/// Any other refusal may precede that sync.
+const REFUSALS_AFTER_SYNC: [Reason; 16] = [
     Reason::NotRebased,
     Reason::VolumeInUse,
     Reason::VolumeShared,
@@ -56,7 +55,7 @@ const SETTLED_FIRST: [Reason; 16] = [
 ];
 
 /// Whether an attempt ended after it may have written something that is not synced.
-fn broke_off(report: &Report) -> bool {
+fn may_have_unsynced_writes(report: &Report) -> bool {
     match report {
         Report::Stopped => true,
         Report::Failed { reason, .. } => *reason == Reason::ProcessDied || *reason == Reason::IoFailed,
@@ -69,7 +68,7 @@ impl State {
         match self.live_session(session)?.holder {
             Holder::Worker(worker) => Ok(worker),
             Holder::Client(_) => {
-                let message = format!("session {} is a client's, not a worker's", session.id);
+                let message = format!("session {} belongs to a client, not to a worker", session.id);
                 Err(Refusal::new(Class::Denied, Reason::NotAWorker, message))
             }
         }
@@ -95,13 +94,13 @@ impl State {
         self.wake_late_writer(id);
         let attempts: Vec<_> = self.attempts_of(id).collect();
         for (_, owner) in attempts {
-            self.judge_storage(owner);
+            self.update_reachability(owner);
         }
         Ok(Reply::Done)
     }
 
     /// Whether the workers of an attempt still reach the storage that it needs.
-    fn judge_storage(&mut self, owner: Owner) {
+    fn update_reachability(&mut self, owner: Owner) {
         let Some(mut attempt) = self.work_of(owner).and_then(|work| work.attempt.clone()) else { return };
         let (source, target) = self.domains_of(owner);
         let reader = attempt.source_worker.unwrap_or(attempt.worker);
@@ -150,12 +149,12 @@ impl State {
             Refusal::new(
                 Class::Precondition,
                 Reason::AttemptClosed,
-                format!("attempt {token} is closed; what it made is garbage"),
+                format!("attempt {token} is closed; its output is garbage"),
             )
         };
         let mut known = self.index.attempts.get(&token).copied();
         if known.is_none() && failpoint::skips("plant.closed-report") {
-            known = self.work_that_follows(token);
+            known = self.owner_of_closed_attempt(token);
         }
         let owner = known.ok_or_else(closed)?;
         let attempt = self.work_of(owner).and_then(|work| work.attempt.clone()).ok_or_else(closed)?;
@@ -165,7 +164,7 @@ impl State {
         }
         let ends = !matches!(report, Report::Checkpoint { .. } | Report::Peer { .. });
         if ends && !serves_source {
-            if broke_off(report) {
+            if may_have_unsynced_writes(report) {
                 self.pin_in_place(owner, worker, session.id);
             } else if self.settles(owner, report) {
                 self.unpin(owner);
@@ -189,7 +188,7 @@ impl State {
                 self.attempt_failed(turn, owner, &format!("attempt {token} was stopped at worker {who}"), true);
             }
             Report::Refused(refusal) => self.attempt_refused(turn, owner, worker, refusal),
-            // The source of a pull has nothing else to say: the one who pulls reports the rest.
+            // The source of a pull reports only failures. The pulling worker reports the rest.
             _ if serves_source => {}
             Report::Checkpoint { durable_bytes } => self.checkpoint(owner, attempt, *durable_bytes),
             Report::Peer { connected } => self.peer_changed(owner, attempt, *connected),
@@ -201,21 +200,21 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// A bug that tests plant: whose work it was that this attempt was closed of.
-    fn work_that_follows(&self, closed: Token) -> Option<Owner> {
+    /// Planted bug for tests: finds the owner of a closed attempt.
+    fn owner_of_closed_attempt(&self, closed: Token) -> Option<Owner> {
         let txn = self.garbage.values().find(|garbage| garbage.made_by == closed)?.txn;
         let step = self.txns.get(&txn).filter(|txn| txn.step.is_some()).map(|txn| Owner::Step(txn.id));
         step.or_else(|| self.jobs.values().find(|job| job.txn == txn).map(|job| Owner::Job(job.id)))
     }
 
-    /// Whether whoever comes to such an end has made durable first what an earlier attempt left there.
+    /// Whether this report proves that the writes of earlier attempts on the host are synced.
     fn settles(&self, owner: Owner, report: &Report) -> bool {
         let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
         match report {
             Report::Done { .. } => true,
-            // What is written of a domain itself are small files, each of them durable before it gets its name.
+            // Domain metadata consists of small files, each synced before it is renamed into place.
             Report::Refused(_) if txn.is_some_and(|txn| matches!(txn.spec, Spec::Domain(_))) => true,
-            Report::Refused(refusal) => refusal.is_any(&SETTLED_FIRST),
+            Report::Refused(refusal) => refusal.is_any(&REFUSALS_AFTER_SYNC),
             _ => false,
         }
     }
@@ -235,7 +234,7 @@ impl State {
     fn peer_changed(&mut self, owner: Owner, mut attempt: Attempt, connected: bool) {
         let was_connected = attempt.peer_deadline_ms == 0;
         if connected == was_connected {
-            // Reports are repeated: the time to wait for a command must not begin anew with each.
+            // Reports are repeated, and a repeat must not restart the peer timeout.
             return;
         }
         let now = self.meta.clock_ms;
@@ -243,9 +242,9 @@ impl State {
         self.put_attempt(owner, attempt);
         if let Some(txn) = self.txn_of(owner) {
             let text = if connected {
-                "the command's byte stream is connected"
+                "the client's data stream is connected"
             } else {
-                "the command's byte stream broke off"
+                "the client's data stream was disconnected"
             };
             self.note_txn(txn, text);
         }
@@ -266,7 +265,7 @@ impl State {
                         return;
                     }
                     let gone = self.garbage.get(&id).map(|garbage| garbage.txn);
-                    self.tell(Kind::GarbageCollected, format!("garbage/{id}"), gone, "deleted from the storage");
+                    self.tell(Kind::GarbageCollected, format!("garbage/{id}"), gone, "deleted from storage");
                     let row = self.garbage.get(&id).filter(|row| row.kind == GarbageKind::ClosedAttempt);
                     let txn = row.and_then(|row| self.txns.get(&row.txn));
                     // Its transaction may wait for the space.
@@ -283,7 +282,7 @@ impl State {
             let error = format!("refused at worker {who}: {refusal}");
             return self.attempt_failed_with(turn, owner, refusal.reason.parse().ok(), &error, false);
         };
-        // What an earlier attempt wrote there may still come to the storage.
+        // Unsynced writes of an earlier attempt on the pinned host may still reach storage.
         let is_pinned = self.work_of(owner).is_some_and(|work| work.pinned.is_some());
         let is_in_use = refusal.reason == Reason::VolumeInUse;
         let measures = self.txns.get(&txn).is_some_and(|txn| txn.measures);
@@ -302,14 +301,15 @@ impl State {
         // A domain's path is looked at before anything is made there, so such a refusal leaves no
         // names, unless space ran out later.
         let leaves_names = !domain_path || refusal.class == Class::Exhausted;
-        if domain_path && refusal.reason == Reason::PathMissing && self.try_another(turn, owner, worker, refusal) {
+        if domain_path && refusal.reason == Reason::PathMissing && self.try_another_worker(turn, owner, worker, refusal)
+        {
             return;
         }
         self.abort(turn, txn, self.leading_on(txn, refusal.clone()), leaves_names);
     }
 
     /// A local path may exist on another worker's host: each that owns it is asked once.
-    fn try_another(&mut self, turn: &mut Turn, owner: Owner, worker: WorkerId, refusal: &Refusal) -> bool {
+    fn try_another_worker(&mut self, turn: &mut Turn, owner: Owner, worker: WorkerId, refusal: &Refusal) -> bool {
         self.close_attempt(turn, owner, &refusal.message.to_string(), false);
         let Some(mut work) = self.work_of(owner).cloned() else { return false };
         work.excluded.push(worker);
@@ -318,8 +318,7 @@ impl State {
         self.assign(turn, owner)
     }
 
-    /// The attempt is over without a result: its names are garbage, and another one follows after
-    /// a pause that grows, up to a limit.
+    /// Closes a failed attempt and schedules a retry with capped exponential backoff.
     pub(crate) fn attempt_failed(&mut self, turn: &mut Turn, owner: Owner, error: &str, leaves_names: bool) {
         self.attempt_failed_with(turn, owner, None, error, leaves_names);
     }
@@ -350,22 +349,23 @@ impl State {
         work.last_error = Some(error.into());
         work.volumes_missing = volumes_missing;
         let used_up = work.attempts >= settings.attempts_max;
-        let is_looked_at_enough = work.attempts >= settings.attempts_max.saturating_add(LOOKS_MORE);
+        let measure_attempts_exhausted = work.attempts >= settings.attempts_max.saturating_add(EXTRA_MEASURE_ATTEMPTS);
         let attempts = work.attempts;
         self.put_work(owner, work);
         let Some(txn) = self.txn_of(owner) else { return };
-        // To give a domain back is tried again: it is what an abort does.
+        // Releasing a domain is retried, because the release is itself the abort.
         let measures = self.txns.get(&txn).is_some_and(|txn| txn.measures);
-        let ends = |txn: &&Txn| !txn.gives_back() && (!measures || is_looked_at_enough);
+        let ends = |txn: &&Txn| !txn.gives_back() && (!measures || measure_attempts_exhausted);
         let ending = self.txns.get(&txn).filter(ends).and_then(|txn| txn.ending.clone());
         if let Some(ending) = ending {
             return self.abort(turn, txn, ending, true);
         }
         if used_up && !measures {
-            let message = format!("{attempts} attempts failed; the last one: {error}");
+            let message = format!("{attempts} attempts failed; last error: {error}");
             let refusal = Refusal::new(Class::Aborted, Reason::AttemptsUsedUp, message)
-                .hint("mend the cause, then repeat under a new request id");
-            let refusal = if reason == Some(Reason::VolumeShared) { self.name_held(txn, refusal) } else { refusal };
+                .hint("fix the cause, then retry with a new request id");
+            let refusal =
+                if reason == Some(Reason::VolumeShared) { self.with_held_garbage(txn, refusal) } else { refusal };
             return self.abort(turn, txn, refusal, true);
         }
         self.note_txn(txn, format!("{error}; next attempt in {} s", pause.div_ceil(1000)));

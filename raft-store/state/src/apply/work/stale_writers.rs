@@ -1,15 +1,16 @@
-//! Attempts that were given up and may still write what others read (`.meta`, a domain's name). Nobody waits for those,
-//! so they are written anew elsewhere at once; but a rename that hung can come after that and bring back the old words.
-//! So the host is remembered, and the words are written once more when it can write no more: another attempt of its own
-//! is done there (attempts on one host take turns), it is fenced, or it was removed.
+//! Tracks abandoned attempts that may still write metadata (`.meta`, a domain's name).
+//!
+//! The work is reassigned at once, but a hung rename can complete later and restore the old contents. So the host is
+//! recorded, and the metadata is rewritten once the old attempt can no longer write: a later attempt finished on that
+//! host (attempts on one host are serialized), or the worker was fenced or removed.
 //!
 //! ```text
-//!           given up                    done elsewhere
-//! assigned ──────────▶ late: the host ──────────────────▶ at rest; looked at again after a while
-//!    ▲                    │ done there                        │ the host reaches the domain again
+//!           abandoned                   done elsewhere
+//! assigned ──────────▶ stale writer ────────────────────▶ idle; rechecked periodically
+//!    ▲                    │ done on that host                 │ the host reaches the domain again
 //!    └────────────────────┼───────────────────────────────────┘
-//!                         ▼ nobody is late any more
-//!                      written for good
+//!                         ▼ no stale writers remain
+//!                       final
 //! ```
 
 use crate::apply::Turn;
@@ -22,14 +23,14 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 
 impl Owner {
-    /// Whether an attempt of it may be given up although it changes what is there already.
+    /// Whether an attempt may be abandoned although it overwrites existing files.
     fn may_be_late(self) -> bool {
         matches!(self, Self::Projection(_) | Self::Describe(_))
     }
 }
 
 impl State {
-    /// The current attempt is about to be given up without its worker's word.
+    /// Records the current attempt's worker as a stale writer, before the attempt is closed without a report.
     pub(crate) fn leave_late_writer(&mut self, owner: Owner) {
         let Some(mut work) = self.work_of(owner).filter(|_| owner.may_be_late()).cloned() else { return };
         if let Some(late) = work.attempt.as_ref().and_then(|attempt| self.late_writer(attempt)) {
@@ -45,20 +46,19 @@ impl State {
         Some(Pin { worker: attempt.worker, session, boot_id: row.identity.boot_id.clone() })
     }
 
-    /// A host whose word about this work is still missing and that could give it now; not the one that failed last.
+    /// A stale writer of this work that reaches the domain and did not fail the last attempt.
     pub(crate) fn late_writer_reaching(&self, work: &Work, domain: DomainId) -> Option<WorkerId> {
-        let at_hand = |late: &&Pin| {
+        let is_available = |late: &&Pin| {
             let row = self.workers.get(&late.worker);
-            // Also when it is drained: nobody else can.
+            // A draining worker counts too: no other worker can clear its entry.
             work.failed_at.last() != Some(&late.worker)
                 && row.is_some_and(|row| row.reaches(domain) && row.identity.boot_id == late.boot_id)
         };
-        work.late.iter().find(at_hand).map(|late| late.worker)
+        work.late.iter().find(is_available).map(|late| late.worker)
     }
 
-    /// An attempt wrote what was wanted from this entry on. Answers with whether that is for good; else its work waits
-    /// for the next one.
-    pub(crate) fn is_written_for_good(&mut self, owner: Owner, attempt: &Attempt, wanted_index: u64) -> bool {
+    /// Records a successful write. Returns whether it is final; otherwise another attempt is scheduled.
+    pub(crate) fn finish_metadata_write(&mut self, owner: Owner, attempt: &Attempt, wanted_index: u64) -> bool {
         let Some(mut work) = self.work_of(owner).cloned() else { return false };
         let boot = self.workers.get(&attempt.worker).map(|row| row.identity.boot_id.clone());
         work.late.retain(|late| late.worker != attempt.worker || Some(&late.boot_id) != boot.as_ref());
@@ -76,14 +76,14 @@ impl State {
             Owner::Describe(id) => Some(id),
             _ => None,
         };
-        let at_hand = domain.and_then(|domain| self.late_writer_reaching(&work, domain)).is_some();
-        let pause = if is_newest && !at_hand { self.meta.settings.late_writers_look_ms } else { 0 };
+        let is_available = domain.and_then(|domain| self.late_writer_reaching(&work, domain)).is_some();
+        let pause = if is_newest && !is_available { self.meta.settings.late_writers_look_ms } else { 0 };
         work.retry_at_ms = now.saturating_add(pause);
         self.put_work(owner, work);
         false
     }
 
-    /// Whether all is written as far as anybody can tell now, and only a late writer could still change it.
+    /// Whether the metadata is written and only a stale writer could still change it.
     #[must_use]
     pub fn rests(&self, work: &Work) -> bool {
         work.attempt.is_none()
@@ -92,7 +92,7 @@ impl State {
             && work.retry_at_ms > self.meta.clock_ms
     }
 
-    /// The host sees its domains again: what rests until it says its word goes on.
+    /// Resumes idle work whose stale writer reaches the domain again.
     pub(crate) fn wake_late_writer(&mut self, worker: WorkerId) {
         for owner in self.late_at(worker) {
             let Some(mut work) = self.work_of(owner).filter(|work| self.rests(work)).cloned() else { continue };
@@ -108,7 +108,7 @@ impl State {
         }
     }
 
-    /// The host writes no more. What it wrote last may have come after what others wrote: once more, by anybody.
+    /// Schedules one more rewrite after the host stopped writing: its last write may have replaced a newer one.
     pub(crate) fn settle_late_writer(&mut self, turn: &mut Turn, worker: WorkerId) {
         for owner in self.late_at(worker) {
             let Some(mut work) = self.work_of(owner).cloned() else { continue };
@@ -122,14 +122,14 @@ impl State {
         }
     }
 
-    /// What may still be written by attempts of this worker that were given up.
+    /// The work that abandoned attempts of this worker may still write.
     pub(crate) fn late_at(&self, worker: WorkerId) -> Vec<Owner> {
         let least = Owner::Step(sdm_proto::ids::TxnId::default());
         let own = self.index.late_writers.range((worker, least)..).take_while(|(of, _)| *of == worker);
         own.map(|(_, owner)| *owner).collect()
     }
 
-    /// Who may still write although it was given up, and the way to an end of that, in words; None when nobody may.
+    /// Describes the first stale writer and how to clear it.
     #[must_use]
     pub fn late_words(&self, owner: Owner) -> Option<String> {
         let late = self.work_of(owner)?.late.first()?;
@@ -137,8 +137,8 @@ impl State {
         let session = self.workers.get(&late.worker).and_then(crate::tables::workers::Worker::last_session);
         let session = session.unwrap_or(late.session);
         Some(format!(
-            "worker {name} was given up while it wrote there and may still write: start it again, or, when its host is \
-             down for sure: sdm worker confirm-down {name} --session {session} --reason WHY"
+            "an abandoned attempt on worker {name} may still write: restart the worker, or, if you are \
+                 certain that its host is down: sdm worker confirm-down {name} --session {session} --reason WHY"
         ))
     }
 }

@@ -1,5 +1,4 @@
-//! Changes of a worker's standing that operators ask for, and what a worker's return says about what
-//! it had in hand.
+//! Applies worker registration and operator changes: drain, undrain, remove and confirm-down.
 
 use crate::apply::Turn;
 use crate::state::State;
@@ -16,7 +15,7 @@ use sdm_proto::ids::WorkerId;
 use std::collections::BTreeMap;
 
 impl State {
-    /// Needs no worker: done with this entry.
+    /// Commits in this entry; no worker is involved.
     pub(in crate::apply) fn commit_worker_change(&mut self, turn: &mut Turn, txn: Txn, change: &WorkerChange) {
         let id = change.worker();
         if let Some(row) = self.workers.get(&id).cloned() {
@@ -37,7 +36,7 @@ impl State {
         let (by, reason) = (txn.initiator.clone(), txn.reason.clone());
         match &mut worker.draining {
             None => worker.draining = Some(Draining { since_ms: self.meta.clock_ms, by, reason }),
-            // Said again with a reason: that one counts, and since when stays.
+            // A repeated drain updates the reason and keeps the start time.
             Some(known) if !reason.is_empty() && known.reason != reason => (known.by, known.reason) = (by, reason),
             Some(_) => return,
         }
@@ -59,7 +58,7 @@ impl State {
         self.forget_worker(worker.identity.id);
     }
 
-    /// Takes a worker's row out; it is not live.
+    /// Removes the row of a worker that is not live.
     pub(in crate::apply) fn forget_worker(&mut self, id: WorkerId) {
         self.workers.remove(&id);
     }
@@ -74,11 +73,11 @@ impl State {
         turn.workers_changed = true;
     }
 
-    /// The row of a worker that says hello, and what that proves about its earlier processes.
+    /// Registers a worker. A new boot id on the same machine fences its earlier processes.
     pub(in crate::apply) fn welcome(&mut self, turn: &mut Turn, identity: &WorkerIdentity, known: Option<&Worker>) {
         let old = known.map(|worker| &worker.identity);
         let same_machine = old.filter(|old| old.machine_id == identity.machine_id);
-        // What an earlier process saw is not believed: the new one looks for itself.
+        // The new process probes the domains itself, so earlier reports are dropped.
         self.put_worker(Worker {
             identity: identity.clone(),
             session: Some(self.meta.applied_index),
@@ -92,11 +91,11 @@ impl State {
         turn.workers_changed = true;
         match same_machine {
             Some(old) if old.boot_id != identity.boot_id => {
-                let evidence = format!("the machine of worker {} was started anew", identity.name);
+                let evidence = format!("the host of worker {} was rebooted", identity.name);
                 self.fence(turn, identity.id, &evidence);
             }
             Some(_) => self.rejoin_in_place(identity.id),
-            // A new one, or one that left nothing behind on the machine where it was.
+            // The worker is new, or left no work on its previous machine.
             None => {}
         }
     }
