@@ -1,5 +1,13 @@
-//! `apply`: one entry, one command, every decision. Time passes first (waits that end, work that
-//! falls due), then the command is done, then whatever it freed is given on.
+//! Applies one log entry: runs due timers, executes the command, then grants released locks and assigns work.
+//!
+//! - `cluster`: bootstrap, members, feature levels, restore and state hashes.
+//! - `disk`, `domain`: changes to disks and storage domains.
+//! - `gc`: garbage, orphans and the trash.
+//! - `locks`: sessions and their locks.
+//! - `txn`: the transaction lifecycle.
+//! - `work`: workers and their attempts.
+//! - `timers`: deadlines and retention.
+//! - `writes`: row updates that maintain the indexes.
 
 pub(crate) mod cluster;
 pub(crate) mod disk;
@@ -24,15 +32,14 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
-/// What one entry carries along while it is applied.
+/// Scratch state for applying one entry.
 #[derive(Debug)]
 pub(crate) struct Turn {
-    /// Its random bytes.
     pub entropy: [u8; 16],
     ordinal: u32,
-    /// Locks that were released; whoever waits for them is looked at before the entry ends.
+    /// Released locks. Their waiters are checked before the entry ends.
     pub released: Vec<crate::tables::locks::LockSet>,
-    /// Something about workers changed: pending work may find one now.
+    /// A worker changed, so pending work may now be assignable.
     pub workers_changed: bool,
 }
 
@@ -56,7 +63,7 @@ impl State {
         let previous_index = std::mem::replace(&mut self.meta.applied_index, index);
         if self.meta.cluster_id.is_none() && !matches!(entry.command, Command::Found(_)) {
             return Reply::Refused(
-                Refusal::new(Class::Unavailable, Reason::NotFounded, "this cluster has no first entry yet")
+                Refusal::new(Class::Unavailable, Reason::NotFounded, "this cluster is not bootstrapped yet")
                     .hint("start one member with --bootstrap"),
             );
         }
@@ -64,7 +71,7 @@ impl State {
         self.meta.clock_ms = entry.stamp_ms.clamp(self.meta.clock_ms, self.meta.clock_ms.saturating_add(step));
         let level = self.meta.feature_level;
         self.begin_telling();
-        self.pass_time(&mut turn);
+        self.run_timers(&mut turn);
         let reply = self.dispatch(&mut turn, &entry.command);
         self.settle_locks(&mut turn);
         if turn.workers_changed {
@@ -72,7 +79,7 @@ impl State {
         }
         self.tell_level(level);
         self.end_telling();
-        self.take_hash(previous_index);
+        self.record_state_hash(previous_index);
         reply
     }
 
@@ -104,7 +111,7 @@ impl State {
             Command::BreakLock(order) => self.break_lock(turn, order),
             Command::Begin(begin) => self.begin(turn, begin),
             Command::Abort { txn, reason } => self.abort_asked(turn, *txn, reason),
-            Command::RetryTxn { txn, by } => self.retry_asked(turn, *txn, by),
+            Command::RetryTxn { txn, by } => self.request_retry(turn, *txn, by),
             Command::Collect { garbage } => self.collect(turn, garbage),
             Command::Reconcile(step) => self.reconcile(turn, step),
         };

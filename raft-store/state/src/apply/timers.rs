@@ -1,5 +1,4 @@
-//! What happens by the passing of time: waits for locks end, retries come due, missing workers and
-//! missing other ends are given up, finished transactions are forgotten.
+//! Handles deadlines: lock timeouts, retries, missing workers and clients, and expiry of finished transactions.
 
 use crate::apply::Turn;
 use crate::index::deadlines::Due;
@@ -15,7 +14,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 impl State {
-    pub(super) fn pass_time(&mut self, turn: &mut Turn) {
+    pub(super) fn run_timers(&mut self, turn: &mut Turn) {
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         let now = self.meta.clock_ms;
         if self.is_suspended() {
@@ -25,7 +24,7 @@ impl State {
             self.index.due.iter().take_while(|(at, _)| *at <= now).take(most).map(|(_, due)| *due).collect();
         for due in due {
             match due {
-                Due::LockWait(lock) => self.lock_wait_over(turn, lock),
+                Due::LockWait(lock) => self.expire_lock_wait(turn, lock),
                 Due::Work(owner) => self.work_due(turn, owner),
                 Due::Leaving(domain) => self.leave(turn, domain),
             }
@@ -33,10 +32,10 @@ impl State {
         self.forget_finished(most);
     }
 
-    fn lock_wait_over(&mut self, turn: &mut Turn, id: u64) {
+    fn expire_lock_wait(&mut self, turn: &mut Turn, id: u64) {
         let Some(lock) = self.locks.get(&id).filter(|lock| lock.granted.is_none()).cloned() else { return };
         if !self.is_blocked(&lock) {
-            // Its turn had come; no entry has come to it yet.
+            // The lock is free, but no entry has granted it yet.
             return self.grant_waiting(turn, lock);
         }
         let blockers = self.lock_blockers(&lock);
@@ -56,7 +55,7 @@ impl State {
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         let hung = |attempt: &&Attempt| !work.in_place && self.is_hung(owner, attempt);
         if let Some(attempt) = work.attempt.as_ref().filter(hung) {
-            let error = self.hang_words(attempt);
+            let error = self.hang_message(attempt);
             self.leave_late_writer(owner);
             return self.attempt_failed(turn, owner, &error, true);
         }
@@ -68,11 +67,11 @@ impl State {
             }
             return;
         }
-        // What is pinned to a host keeps its locks until that is fenced or says its word, however long it takes.
+        // Work pinned to a host has no timeout: it keeps its locks until the host reports or is fenced.
         let given_up = work.unassigned_since_ms.saturating_add(self.meta.settings.unassigned_max_ms) <= now;
         if given_up && work.pinned.is_none() {
             let last = work.last_error.map(|error| format!("; the last attempt failed: {error}")).unwrap_or_default();
-            let message = format!("no worker could take it for {} s{last}", (now - work.unassigned_since_ms) / 1000);
+            let message = format!("no worker was available for {} s{last}", (now - work.unassigned_since_ms) / 1000);
             let refusal =
                 Refusal::new(Class::Aborted, Reason::NoWorker, message).hint("sdm worker list, sdm domain list");
             return self.abort(turn, txn, refusal, true);
@@ -84,7 +83,7 @@ impl State {
         }
     }
 
-    /// What brings the storage up to what the catalog says is tried until it is done.
+    /// Work that syncs the storage with the catalog is retried until it succeeds.
     fn retry_without_txn(&mut self, turn: &mut Turn, owner: Owner, mut work: Work) {
         let due = work.attempt.is_none() && work.retry_at_ms > 0 && work.retry_at_ms <= self.meta.clock_ms;
         if due && !matches!(owner, Owner::Deletion(_)) {
@@ -94,7 +93,7 @@ impl State {
         }
     }
 
-    /// When an attempt is given up because nothing more is to be expected of it; None while that is not foreseen.
+    /// When the attempt is abandoned as hung, if it has such a deadline.
     #[must_use]
     pub fn hang_deadline_ms(&self, owner: Owner, attempt: &Attempt) -> Option<u64> {
         let in_place = self.work_of(owner).is_some_and(|work| work.in_place);
@@ -105,16 +104,14 @@ impl State {
         hang_deadline_ms(owner, attempt, &self.meta.settings).is_some_and(|at| at <= self.meta.clock_ms)
     }
 
-    fn hang_words(&self, attempt: &Attempt) -> String {
+    fn hang_message(&self, attempt: &Attempt) -> String {
         let (token, worker) = (attempt.token, self.worker_word(attempt.worker));
         let since = if attempt.unreachable_since_ms > 0 { attempt.unreachable_since_ms } else { attempt.assigned_ms };
         let seconds = self.meta.clock_ms.saturating_sub(since) / 1000;
         if attempt.unreachable_since_ms > 0 {
-            return format!(
-                "attempt {token} is given up: its storage was unreachable for {seconds} s (worker {worker})"
-            );
+            return format!("attempt {token} timed out: its storage was unreachable for {seconds} s (worker {worker})");
         }
-        format!("attempt {token} is given up: worker {worker} did not finish it in {seconds} s")
+        format!("attempt {token} timed out: worker {worker} did not finish it in {seconds} s")
     }
 
     fn peer_gone(&self, owner: Owner) -> Refusal {
@@ -124,15 +121,15 @@ impl State {
             .and_then(|id| self.txns.get(&id))
             .is_some_and(|txn| matches!(txn.spec, Spec::ExportDisk { .. } | Spec::ExportChain { .. }));
         if exports {
-            let message = format!("nobody read the disk's bytes for {seconds} s");
+            let message = format!("no client read the disk's data for {seconds} s");
             return Refusal::new(Class::Aborted, Reason::ReaderGone, message)
                 .hint("repeat the export under a new request id");
         }
-        let message = format!("nobody sent the file's bytes for {seconds} s");
+        let message = format!("no client sent the file's data for {seconds} s");
         Refusal::new(Class::Aborted, Reason::SourceGone, message).hint("repeat the import under a new request id")
     }
 
-    /// Of those that did nothing, the last few stay: nobody can tell whether one was done twice.
+    /// Only the latest no-ops are kept, because running one twice is harmless.
     fn forget_finished_noops(&mut self, most: usize) {
         let keep = usize::try_from(self.meta.settings.finished_noops_max).unwrap_or(usize::MAX);
         for _ in 0..most {

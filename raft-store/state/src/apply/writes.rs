@@ -1,5 +1,4 @@
-//! The only ways to change a row: each keeps what is derived from the tables in step, and tells the
-//! events. Whether a change is right is decided in `apply`.
+//! The only functions that change rows. Each updates the indexes and emits events. Callers validate the change.
 
 use crate::index::changed_rows::Touched;
 use crate::index::deadlines;
@@ -47,7 +46,7 @@ impl State {
         self.sessions.put(session.id, session);
     }
 
-    /// Takes a session out, and nothing of what it held.
+    /// Removes a session, but not its locks.
     pub(crate) fn remove_session(&mut self, id: u64) {
         if let Some(session) = self.sessions.get(&id) {
             self.index.nonces.remove(session.nonce.as_str());
@@ -133,7 +132,7 @@ impl State {
         self.domains.put(domain.id, domain);
     }
 
-    /// Takes a domain out; nothing may lie in it any more.
+    /// Removes a domain, which must be empty.
     pub(crate) fn remove_domain(&mut self, id: DomainId) {
         let Some(domain) = self.domains.get(&id).cloned() else { return };
         self.index_work(Owner::Describe(id), domain.describing.as_deref().cloned(), None);
@@ -151,7 +150,7 @@ impl State {
         self.put_disk_alone(disk);
     }
 
-    /// Without counting who uses which volume.
+    /// Stores a disk without updating the index of volume users.
     pub(crate) fn put_disk_alone(&mut self, disk: Disk) {
         self.tell_disk(&disk);
         if let Some(old) = self.disks.get(&disk.id).filter(|old| old.name != disk.name) {
@@ -316,7 +315,7 @@ impl State {
             self.index.waiting_garbage.remove(old);
         }
         self.index.waiting_garbage.insert(&garbage);
-        // What it names, where and of whom never changes.
+        // A garbage row's target, location and owner never change.
         self.index.garbage_in.insert((garbage.place.domain, garbage.id));
         self.index.garbage_by_maker.insert((garbage.made_by, garbage.id));
         if garbage.kind == GarbageKind::ClosedAttempt {

@@ -33,7 +33,7 @@ fn check_catalog(state: &State, adoption: &DiskAdoption) -> Result<(), Refusal> 
     let domain = state.known_domain(placement.domain)?;
     // Until the takeover, another cluster may still change the domain.
     if domain.adopted_epoch.is_none() {
-        return Err(refusal(format!("domain {} is not taken over yet", domain.name), again));
+        return Err(refusal(format!("domain {} has not been taken over yet", domain.name), again));
     }
     if let Some(trash) = state.index.trashed_disks.get(&disk.id) {
         let hint = format!("release the cluster, restore the disk (sdm gc trash restore {trash}), then {again}");
@@ -105,7 +105,7 @@ fn checked_volumes(state: &State, adoption: &DiskAdoption) -> Result<Vec<Volume>
     let empty = State { meta: state.meta.clone(), ..State::default() };
     empty.find_wrong(adoption.placement.domain, &contents).map_err(|why| {
         let message = format!("placement {} is not a valid disk: {why}", adoption.placement.id);
-        refusal(message, "its files are left as they are")
+        refusal(message, "its files were not changed")
     })?;
     Ok(contents.volumes)
 }

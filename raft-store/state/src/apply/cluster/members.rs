@@ -1,4 +1,4 @@
-//! The cluster itself: its first entry, its members, its feature level.
+//! Bootstrap, membership and the feature level.
 
 use crate::command::AddMember;
 use crate::command::Found;
@@ -25,7 +25,7 @@ impl State {
             if cluster == found.cluster_id {
                 return Ok(Reply::Member(FIRST_MEMBER));
             }
-            let message = format!("this is cluster {cluster} already");
+            let message = format!("this cluster is already bootstrapped as {cluster}");
             return Err(Refusal::new(Class::Conflict, Reason::AlreadyFounded, message));
         }
         if found.member.feature_level_max < FEATURE_LEVEL_MIN {
@@ -35,7 +35,7 @@ impl State {
         self.meta.cluster_id = Some(found.cluster_id);
         self.meta.pool_id = found.pool_id;
         self.meta.epoch = found.epoch;
-        // Of the entry alone, not of this build: the same entry founds the same cluster everywhere.
+        // Taken from the entry, not from this build, so that every member computes the same state.
         self.meta.feature_level = found.member.feature_level_max;
         self.meta.settings = found.settings.clone();
         self.put_member(member(FIRST_MEMBER, &found.member));
@@ -47,31 +47,34 @@ impl State {
             return Ok(Reply::Member(known.id));
         }
         if let Some(known) = self.members.values().find(|known| known.name == add.name) {
-            let message = format!("there is a member {} already (id {}, at {})", known.name, known.id, known.address);
-            return Err(Refusal::new(Class::Conflict, Reason::MemberExists, message)
-                .hint(format!(
-                    "start that member on its own folder; if the folder is lost, `sdm member remove {0}` frees the name, or join under another --name and `sdm member replace {0} --with NAME`",
-                    known.name
-                )));
+            let message = format!("member {} already exists (id {}, at {})", known.name, known.id, known.address);
+            return Err(Refusal::new(Class::Conflict, Reason::MemberExists, message).hint(format!(
+                "start that member with its own data directory; if the directory is lost, free the name \
+                         with `sdm member remove {0}`, or join under another --name and run `sdm member replace \
+                         {0} --with NAME`",
+                known.name
+            )));
         }
         let announced = self.meta.announced_members.iter().find(|announced| announced.name == add.name).cloned();
         let elsewhere = announced.as_ref().filter(|known| !known.address.is_empty() && known.address != add.address);
         if let Some(known) = elsewhere {
             let message =
-                format!("{} was announced at {}, and asks to join from {}", add.name, known.address, add.address);
+                format!("{} was announced at {}, but is joining from {}", add.name, known.address, add.address);
             return Err(Refusal::new(Class::Conflict, Reason::AnnouncedElsewhere, message).hint(format!(
-                "start it with --advertise {}, or `sdm member remove {}` takes the announcement back",
+                "start it with --advertise {}, or withdraw the announcement with `sdm member remove {}`",
                 known.address, known.name
             )));
         }
         if self.members.len() as u64 >= self.meta.settings.members_max {
-            let message = format!("there are {} members, more are not allowed", self.members.len());
+            let message = format!("the member limit ({}) is reached", self.members.len());
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyMembers, message));
         }
         if add.feature_level_max < self.meta.feature_level {
             let (own, theirs) = (self.meta.feature_level, add.feature_level_max);
-            let message = format!("{} supports feature level {theirs}, the cluster is at {own}", add.name);
-            return Err(Refusal::new(Class::Unsupported, Reason::FeatureLevel, message).hint("run a newer sdm there"));
+            let message = format!("{} supports feature level {theirs}, but the cluster is at {own}", add.name);
+            return Err(
+                Refusal::new(Class::Unsupported, Reason::FeatureLevel, message).hint("upgrade sdm on that host")
+            );
         }
         let id = self.meta.applied_index;
         self.meta.announced_members.retain(|announced| announced.name != add.name);
@@ -82,7 +85,7 @@ impl State {
 
     pub(in crate::apply) fn announce_member(&mut self, announced: &AnnouncedMember) -> Result<Reply, Refusal> {
         if let Some(known) = self.members.values().find(|known| known.name == announced.name) {
-            let message = format!("there is a member {} already (id {}, at {})", known.name, known.id, known.address);
+            let message = format!("member {} already exists (id {}, at {})", known.name, known.id, known.address);
             return Err(Refusal::new(Class::Conflict, Reason::MemberExists, message).hint("choose another name"));
         }
         if let Some(known) = self.meta.announced_members.iter().find(|known| known.name == announced.name) {
@@ -94,15 +97,15 @@ impl State {
                 let place = if known.address.is_empty() { "anywhere" } else { known.address.as_str() };
                 format!("as {role}, {place}")
             };
-            let message = format!("{} is announced already, {}, not {}", known.name, how(known), how(announced));
-            let hint = format!("`sdm member remove {}` takes that back", known.name);
+            let message = format!("{} is already announced {}, not {}", known.name, how(known), how(announced));
+            let hint = format!("withdraw the announcement with `sdm member remove {}`", known.name);
             return Err(Refusal::new(Class::Conflict, Reason::AnnouncedOtherwise, message).hint(hint));
         }
         let members = self.members.len() + self.meta.announced_members.len();
         if members as u64 >= self.meta.settings.members_max {
-            let message = format!("there are {members} members, announced ones included: more are not allowed");
+            let message = format!("the member limit ({members}, including announced members) is reached");
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyMembers, message)
-                .hint("remove one that is not needed: `sdm member remove NAME`"));
+                .hint("remove an unneeded member: `sdm member remove NAME`"));
         }
         self.meta.announced_members.push(announced.clone());
         Ok(Reply::Done)
@@ -127,10 +130,10 @@ impl State {
 
     pub(in crate::apply) fn report_start(&mut self, id: u64, starts: u64, address: &str) -> Result<Reply, Refusal> {
         let Some(known) = self.members.get(&id) else {
-            let message = format!("there is no member {id}");
+            let message = format!("member {id} does not exist");
             return Err(Refusal::new(Class::NotFound, Reason::MemberNotFound, message));
         };
-        // Of two reports the one of the earlier start came late.
+        // Ignore a late report from an earlier start.
         if starts >= known.starts {
             let member = Member { starts, address: address.to_owned(), ..known.clone() };
             self.put_member(member);
@@ -144,7 +147,7 @@ impl State {
         version: &str,
         feature_level_max: u32,
     ) -> Result<Reply, Refusal> {
-        let unknown = || Refusal::new(Class::NotFound, Reason::MemberNotFound, format!("there is no member {id}"));
+        let unknown = || Refusal::new(Class::NotFound, Reason::MemberNotFound, format!("member {id} does not exist"));
         let mut member = self.members.get(&id).ok_or_else(unknown)?.clone();
         member.version = version.to_owned();
         member.feature_level_max = feature_level_max;
@@ -179,14 +182,13 @@ pub(in crate::apply) fn member(id: u64, add: &AddMember) -> Member {
 }
 
 impl State {
-    /// Whether this id was a member's and is none's any more. Ids are indexes of the entries that gave them, so one
-    /// that was applied and has no row was removed.
+    /// Whether the member was removed. Ids are log indexes, so an applied id without a row counts as removed.
     #[must_use]
     pub fn was_removed(&self, id: u64) -> bool {
         self.meta.cluster_id.is_some() && id <= self.meta.applied_index && self.members.get(&id).is_none()
     }
 
-    /// What is said to a member that was removed; None to any other.
+    /// The refusal for a removed member; `None` for any other.
     #[must_use]
     pub fn refuse_removed(&self, id: u64) -> Option<Refusal> {
         if !self.was_removed(id) || failpoint::skips("plant.removed-stays") {
@@ -196,7 +198,7 @@ impl State {
         let who = known.map_or_else(|| format!("member {id}"), |known| format!("member {} (id {id})", known.name));
         Some(
             Refusal::new(Class::Precondition, Reason::RemovedMember, format!("{who} was removed from the cluster"))
-                .hint("to have it back, start it with --join on an empty data folder: it gets a new id"),
+                .hint("to add it again, start it with --join and an empty data directory; it gets a new id"),
         )
     }
 }

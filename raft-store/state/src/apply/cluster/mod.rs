@@ -1,4 +1,9 @@
-//! The cluster modules.
+//! Commands that affect the whole cluster.
+//!
+//! - `members`: bootstrap, membership and the feature level.
+//! - `restore`, `adoption`: restore from a backup and reconciliation.
+//! - `state_hashes`: hashes that detect diverged members.
+//! - `level7`: compatibility with feature level 7.
 
 pub(crate) mod adoption;
 pub(crate) mod level7;

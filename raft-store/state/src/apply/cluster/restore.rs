@@ -1,6 +1,5 @@
-//! The state of a restored cluster, and its way out of the suspension. What was open at the backup
-//! is aborted without making garbage of it: the old cluster may have finished it afterwards, so its
-//! names may hold the only copy of somebody's bytes.
+//! Builds the state of a restored cluster and reconciles it. Transactions that were open at the backup are aborted
+//! without creating garbage: the old cluster may have committed them, so their files may be the only copy of a disk.
 
 use crate::apply::Turn;
 use crate::apply::cluster::members::member;
@@ -33,22 +32,22 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// Who a backup becomes.
+/// The identity of the restored cluster.
 #[derive(Clone, Debug)]
 pub struct RestoreAs {
     /// Newly drawn: two restores of one backup are two clusters.
     pub cluster_id: ClusterId,
-    /// Its only member, under an id that the backup's cluster never gave.
+    /// The only member.
     pub member: AddMember,
-    /// That id.
+    /// An id that the backup's cluster never assigned.
     pub member_id: u64,
     /// The last entry that the backup holds, membership changes and empty ones included.
     pub index: u64,
 }
 
 impl State {
-    /// This state, out of a backup, as that of a new cluster: another cluster id, the next epoch, one
-    /// member, nobody else's sessions, and suspended. Not an entry: it happens to a stopped copy.
+    /// Turns a backup into a new, suspended cluster with a new id, the next epoch, one member and no sessions. This
+    /// runs on an offline copy, not as a log entry.
     #[must_use]
     pub fn restored(mut self, restore: RestoreAs) -> Self {
         let old = self.cluster_id();
@@ -70,26 +69,26 @@ impl State {
         self.put_member(member(restore.member_id, &restore.member));
         for mut domain in self.domains.values().cloned().collect::<Vec<_>>() {
             domain.adopted_epoch = None;
-            // Whoever was writing its name worked for another cluster.
+            // The attempt in progress belonged to the old cluster.
             domain.describing = domain.describing.map(|_| Box::default());
             self.put_domain(domain);
         }
         for id in self.index.open_txns.clone() {
             self.abort_at_restore(id);
         }
-        self.give_up_hidden();
+        self.drop_arriving_domains();
         for mut projection in self.projections.values().cloned().collect::<Vec<_>>() {
             projection.work = Work::default();
             self.put_projection(projection);
         }
         for mut garbage in self.garbage.values().cloned().collect::<Vec<_>>() {
-            // Names on storage derive from the cluster that made them, for ever.
+            // Names on storage always derive from the cluster that created them.
             garbage.cluster.get_or_insert(old);
             if garbage.is_doomed() {
                 garbage.trash = None;
             }
             if garbage.trash.is_some() && garbage.held.is_none() {
-                // The old cluster may have put the disk back after the backup, and somebody uses it.
+                // The old cluster may have restored the disk after the backup, and it may be in use.
                 garbage.held = Some(Hold {
                     reason: "the backup does not know whether this disk was restored after it".to_owned(),
                     by: "the restore from a backup".to_owned(),
@@ -101,14 +100,14 @@ impl State {
             garbage.work = Work { last_error: garbage.work.last_error, ..Work::default() };
             self.put_garbage(garbage);
         }
-        self.doubt_trash();
+        self.mark_trash_illegal();
         self.forget_hashes();
         self
     }
 
-    /// Domains that were on their way out or in: those that came go as well. The old cluster may have taken one in and used
-    /// it since, so what the backup holds of it is not believed. Their rows leave after the release.
-    fn give_up_hidden(&mut self) {
+    /// Drops domains that were being attached: the old cluster may have used them since, so the backup's rows cannot be
+    /// trusted. The rows are removed after the release.
+    fn drop_arriving_domains(&mut self) {
         for domain in self.domains.values().filter(|row| row.state.is_hidden()).cloned().collect::<Vec<_>>() {
             if let DomainState::Arriving { txn } = domain.state {
                 let leaving = Leaving { since_ms: self.meta.clock_ms, txn, disks: 0, garbage: 0 };
@@ -117,9 +116,8 @@ impl State {
         }
     }
 
-    /// Whether trash was deleted after the backup nobody here knows: what comes back is illegal until a reading of
-    /// the storage found it.
-    fn doubt_trash(&mut self) {
+    /// Trash may have been deleted after the backup, so its volumes are illegal until a scan finds them.
+    fn mark_trash_illegal(&mut self) {
         let trash = self.garbage.values().filter_map(|row| row.trash.as_ref());
         let volumes: Vec<_> = trash.flat_map(|trash| trash.disk.volumes.clone()).collect();
         for id in volumes {
@@ -136,14 +134,14 @@ impl State {
         }
     }
 
-    /// Guests went on writing after the backup, and layers were merged in place: nobody here knows which.
+    /// Guest writes and in-place merges after the backup may have changed any volume.
     fn forget_hashes(&mut self) {
         for row in self.volumes.values().filter(|row| row.blake3.is_some()).cloned().collect::<Vec<_>>() {
             self.put_volume(Volume { blake3: None, ..row });
         }
     }
 
-    /// Sessions are gone, and with them the locks of clients and what workers had in hand.
+    /// Removes all sessions, locks and state hashes.
     fn forget_holders(&mut self) {
         for id in self.sessions.values().map(|session| session.id).collect::<Vec<_>>() {
             self.remove_session(id);
@@ -157,7 +155,7 @@ impl State {
             worker.domains.clear();
             self.put_worker(worker);
         }
-        // What the old members entered about a state that this one is not.
+        // The old members' hashes describe another state.
         self.hashes = Table::default();
         for id in self.locks.values().map(|lock| lock.id).collect::<Vec<_>>() {
             self.remove_lock(id);
@@ -183,13 +181,15 @@ impl State {
         {
             // Decided before the backup: the last rows leave after the release.
             let outcome = Outcome { domain: Some(change.domain()), ..Outcome::default() };
-            self.note(&mut txn, "committed: the domain leaves the catalog of the restored cluster, too");
+            self.note(&mut txn, "committed: the domain is also removed from the catalog of the restored cluster");
             return self.finish(txn, Phase::Committed(outcome));
         }
-        let message = "it was open when the backup was made that this cluster was restored from; whether it was done \
-                       afterwards the backup does not know";
-        let refusal = Refusal::new(Class::Aborted, Reason::Restored, message)
-            .hint("`sdm backup reconcile` reports what lies on the storage; then repeat it under a new request id");
+        let message = "this cluster was restored from a backup in which the transaction was still open; it may have \
+             completed after the backup";
+        let refusal = Refusal::new(Class::Aborted, Reason::Restored, message).hint(
+            "run `sdm backup reconcile` to see what is on the storage, then repeat the command under a new \
+                 request id",
+        );
         self.note(&mut txn, format!("aborted: {refusal}"));
         self.finish(txn, Phase::Aborted(refusal));
     }
@@ -207,13 +207,13 @@ impl State {
             Reconcile::Adopted { domain, epoch } => self.adopted(*domain, *epoch),
             Reconcile::MarkDisks { missing, found } => self.mark_disks(missing, found),
             Reconcile::MarkVolumes { volumes } => self.mark_volumes(volumes),
-            Reconcile::GrownVolumes { volumes } => self.take_sizes(volumes),
+            Reconcile::GrownVolumes { volumes } => self.record_grown_sizes(volumes),
             Reconcile::AdoptDisk(adoption) => self.adopt_disk(turn, adoption),
             Reconcile::Release { without } => self.release_suspension(turn, without),
         }
     }
 
-    /// Workers learn the epoch with their welcome, so each has to get a new one.
+    /// Workers learn the epoch when they open a session, so their sessions are ended.
     fn raise_epoch(&mut self, turn: &mut Turn, epoch: u64) -> Result<Reply, Refusal> {
         if epoch <= self.meta.epoch {
             return Ok(Reply::Done);
@@ -228,7 +228,8 @@ impl State {
 
     fn adopted(&mut self, domain: DomainId, epoch: u64) -> Result<Reply, Refusal> {
         if epoch != self.meta.epoch {
-            let message = format!("the domain was adopted in epoch {epoch}, the cluster is at {}", self.meta.epoch);
+            let message =
+                format!("the domain was adopted in epoch {epoch}, but the cluster is at epoch {}", self.meta.epoch);
             return Err(
                 Refusal::new(Class::Aborted, Reason::EpochChanged, message).hint("run `sdm backup reconcile` again")
             );
@@ -241,7 +242,10 @@ impl State {
 
     fn mark_disks(&mut self, missing: &[DiskId], found: &[DiskId]) -> Result<Reply, Refusal> {
         if missing.len() + found.len() > MARKED_DISKS_MAX {
-            let message = format!("{} disks at once, at most {MARKED_DISKS_MAX}", missing.len() + found.len());
+            let message = format!(
+                "too many disks in one request: {} (the limit is {MARKED_DISKS_MAX})",
+                missing.len() + found.len()
+            );
             return Err(Refusal::new(Class::Invalid, Reason::TooManyDisks, message));
         }
         for (disks, legal) in [(missing, false), (found, true)] {
@@ -259,17 +263,18 @@ impl State {
 
     fn mark_volumes(&mut self, volumes: &[ReadVolume]) -> Result<Reply, Refusal> {
         if volumes.len() > MARKED_DISKS_MAX {
-            let message = format!("{} volumes at once, at most {MARKED_DISKS_MAX}", volumes.len());
+            let message =
+                format!("too many volumes in one request: {} (the limit is {MARKED_DISKS_MAX})", volumes.len());
             return Err(Refusal::new(Class::Invalid, Reason::TooManyVolumes, message));
         }
         for read in volumes.iter().filter(|read| self.placements.contains(&read.placement)).collect::<Vec<_>>() {
             let Some(row) = self.volumes.get(&read.volume).cloned() else { continue };
-            // What an operator said, a reading does not take back.
+            // A scan never overrides an operator's decision.
             let was_missing =
                 row.barred.as_ref().is_some_and(|bar| bar.by.is_empty() && bar.reason == IllegalReason::Missing);
             match read.sight {
                 Sight::Missing if row.legal => self.put_legality(row, false, "", IllegalReason::Missing),
-                // Once the cluster works, whoever made the folder may be this one, or the operator has decided.
+                // After the release, this cluster may have created the directory, or the operator has decided.
                 Sight::Superseded if row.legal && self.is_suspended() => {
                     self.put_legality(row, false, "", IllegalReason::Superseded);
                 }
@@ -280,14 +285,15 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Whether nothing lies over a volume: what does must not be smaller.
+    /// Whether no disk has a layer above the volume. Such a layer must not be smaller than its parent.
     fn is_leaf_everywhere(&self, volume: VolumeId) -> bool {
         self.users_of(volume).all(|id| self.disks.get(&id).is_some_and(|disk| disk.volumes.last() == Some(&volume)))
     }
 
-    fn take_sizes(&mut self, volumes: &[GrownVolume]) -> Result<Reply, Refusal> {
+    fn record_grown_sizes(&mut self, volumes: &[GrownVolume]) -> Result<Reply, Refusal> {
         if volumes.len() > MARKED_DISKS_MAX {
-            let message = format!("{} volumes at once, at most {MARKED_DISKS_MAX}", volumes.len());
+            let message =
+                format!("too many volumes in one request: {} (the limit is {MARKED_DISKS_MAX})", volumes.len());
             return Err(Refusal::new(Class::Invalid, Reason::TooManyVolumes, message));
         }
         for grown in volumes {

@@ -1,5 +1,5 @@
-//! Hashes of the state, taken and collected. What follows from them is derived by each member (see
-//! `crate::tables::state_hashes`): a state that is wrong cannot be trusted to judge itself in `apply`.
+//! Records state hashes. Each member compares them outside `apply` (see `crate::tables::state_hashes`), because a
+//! corrupt state cannot be trusted to check itself.
 
 use crate::reply::Reply;
 use crate::state::State;
@@ -11,10 +11,9 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 impl State {
-    /// Keeps the state's hash when this entry is the first one past a multiple of the interval. By
-    /// index alone, which nothing in the rows can falsify: also states that have parted take theirs
-    /// at the same entries.
-    pub(in crate::apply) fn take_hash(&mut self, previous_index: u64) {
+    /// Records the state's hash at the first entry past each multiple of the interval. The choice depends only on the
+    /// index, so diverged states still hash at the same entries.
+    pub(in crate::apply) fn record_state_hash(&mut self, previous_index: u64) {
         if self.meta.cluster_id.is_some() && self.is_level_7() {
             return self.pause_hashing();
         }
@@ -39,9 +38,13 @@ impl State {
         hash: Hash,
     ) -> Result<Reply, Refusal> {
         if !self.members.contains(&member) {
-            return Err(Refusal::new(Class::NotFound, Reason::MemberNotFound, format!("there is no member {member}")));
+            return Err(Refusal::new(
+                Class::NotFound,
+                Reason::MemberNotFound,
+                format!("member {member} does not exist"),
+            ));
         }
-        // Of an entry that is too long ago, or was none to take a hash at: nothing to compare with.
+        // The entry is too old or was not hashed, so there is nothing to compare.
         let Some(mut point) = self.hashes.get(&index).cloned() else { return Ok(Reply::Done) };
         if point.reports.insert(member, hash) != Some(hash) {
             self.put_hash_point(point);

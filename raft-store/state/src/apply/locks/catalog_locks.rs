@@ -1,7 +1,6 @@
-//! Locks on the catalog that clients' sessions take, and the transactions that run under them. A session locks a
-//! disk as an operation would: with its domain in the matching intent. A transaction under such a lock takes none
-//! of its own: the session's set covers all it needs, or it is refused, so nobody holds one lock while he waits
-//! for another.
+//! Session locks on the catalog, and the transactions that run under them. Locking a disk also takes the matching
+//! intent lock on its domain. A transaction under such a lock takes no locks of its own: it is refused unless the
+//! session's set covers it, so it never holds one lock while waiting for another.
 
 use crate::apply::Turn;
 use crate::command::Under;
@@ -19,10 +18,10 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use std::collections::BTreeMap;
 
-/// Waiters that are counted at one resource: a list shows a thousand lock sets, and a queue can be as long as the table.
+/// Limits the waiters counted per resource: a list shows 1000 lock sets, and a queue can be as long as the table.
 const COUNTED_MAX: usize = 500;
 
-const NEW_ID: &str = "a repetition needs a new request id (sdm request-id)";
+const NEW_ID: &str = "a retry needs a new request id (sdm request-id)";
 
 type Resources = BTreeMap<Resource, Mode>;
 
@@ -31,8 +30,8 @@ fn covers(set: &Resources, resource: &Resource, mode: Mode) -> bool {
 }
 
 fn stale(token: Token, why: &str) -> Refusal {
-    Refusal::new(Class::Precondition, Reason::TokenStale, format!("token {token} is not valid any more: {why}"))
-        .hint("whoever took the lock since may be at work: stop, and take the lock anew (sdm lock acquire)")
+    Refusal::new(Class::Precondition, Reason::TokenStale, format!("token {token} is no longer valid: {why}"))
+        .hint("another client may hold the lock now: stop, and acquire the lock again (sdm lock acquire)")
 }
 
 /// What a lock on a disk needs on its domain.
@@ -44,7 +43,7 @@ fn intent_of(mode: Mode) -> Mode {
 }
 
 impl State {
-    /// The whole set that a session's request means: as it was asked for, with the domains of its disks.
+    /// The requested resources plus the domains of the requested disks.
     pub(in crate::apply) fn session_set(&self, asked: &[(Resource, Mode)]) -> Result<Resources, Refusal> {
         let mut set = asked.to_vec();
         for (resource, mode) in asked {
@@ -56,9 +55,9 @@ impl State {
                     set.push((Resource::Domain(domain.id), intent_of(*mode)));
                 }
                 Resource::Disk(_) => {
-                    let message = format!("a disk is locked X or S, not {mode}: nothing beneath it is locked");
+                    let message = format!("a disk can be locked in mode X or S, not {mode}: it has no child resources");
                     let refusal = Refusal::new(Class::Invalid, Reason::BadMode, message);
-                    let way = format!("sdm lock acquire {}:X -- COMMAND, or :S to keep it from being changed", {
+                    let way = format!("sdm lock acquire {}:X -- COMMAND, or use :S to prevent changes", {
                         self.resource_word(resource)
                     });
                     return Err(refusal.hint(way));
@@ -76,23 +75,23 @@ impl State {
         Ok(crate::tables::locks::joined(set))
     }
 
-    /// Whether a session's set that waited is still the one that it would have to be.
+    /// Checks that a set that waited still names the right domains.
     fn check_session_set(&self, lock: &LockSet) -> Result<(), Refusal> {
         let asked: Vec<(Resource, Mode)> =
             lock.resources.iter().map(|(resource, mode)| (resource.clone(), *mode)).collect();
         if self.session_set(&asked)? == lock.resources {
             return Ok(());
         }
-        Err(Refusal::new(Class::Precondition, Reason::OtherLocks, "its disk lies in another domain now"))
+        Err(Refusal::new(Class::Precondition, Reason::OtherLocks, "the disk is now in another domain"))
     }
 
-    /// A session's wait is over. What it waited for may be another by now: then it is refused, as a transaction is.
+    /// Completes a session's wait. The request is refused if its resources changed in the meantime.
     pub(in crate::apply) fn granted_to_session(&mut self, turn: &mut Turn, lock: u64, session: u64) {
         let Some(held) = self.locks.get(&lock) else { return };
         let Err(cause) = self.check_session_set(held) else { return };
-        let message = format!("while it waited for its locks, things changed: {}", cause.message);
+        let message = format!("the state changed during the wait for locks: {}", cause.message);
         let refusal = Refusal::new(Class::Precondition, Reason::ChangedWhileWaiting, message)
-            .hint("look again (sdm disk list), then ask for the lock anew");
+            .hint("check the current state (sdm disk list), then request the lock again");
         if let Some(mut row) = self.sessions.get(&session).cloned()
             && matches!(row.last_reply, Some(Reply::Lock { id, .. }) if id == lock)
         {
@@ -102,8 +101,8 @@ impl State {
         self.release(turn, lock);
     }
 
-    /// The lock set of the client's session under which a transaction with these locks is to run. None where it takes
-    /// its own: a session that holds nothing but `user/` names vouches with its token for no more than that it lives.
+    /// The session's lock set under which a transaction that needs `locks` runs. `None` if the transaction takes its
+    /// own locks: the token of a set of only `user/` names proves only that the session is live.
     ///
     /// # Errors
     /// The token is stale, the set does not cover the locks, or another transaction runs under it.
@@ -118,7 +117,8 @@ impl State {
                     Class::Precondition,
                     Reason::TokenInUse,
                     format!(
-                        "transaction {other} runs{} under token {} already: one at a time",
+                        "transaction {other} is already running{} under token {}, which allows one \
+                             transaction at a time",
                         self.txns.get(&other).map(|txn| self.since(txn.began_ms)).unwrap_or_default(),
                         under.token
                     ),
@@ -134,21 +134,20 @@ impl State {
         let words: Vec<String> =
             missing.iter().map(|(resource, mode)| format!("{}:{mode}", self.resource_word(resource))).collect();
         let message = format!(
-            "lock {} (token {}) does not cover all it needs: {} is missing",
+            "lock {} (token {}) does not cover this operation: it lacks {}",
             lock.id,
             under.token,
             words.join(", ")
         );
         let refusal = Refusal::new(Class::Precondition, Reason::TokenDoesNotCover, message);
         if !missing.iter().all(|(resource, _)| self.is_for_clients(resource)) {
-            return Err(
-                refusal.hint(format!("only the command itself can lock that: run it outside of this lock; {NEW_ID}"))
-            );
+            return Err(refusal
+                .hint(format!("only the command itself can lock that resource: run it outside this lock; {NEW_ID}")));
         }
         Err(refusal.hint(format!(
-            "take the whole set at once: sdm lock acquire {} {} -- COMMAND; or give this lock back first: the command \
-             then takes locks of its own; {NEW_ID}",
-            self.set_in_words(lock),
+            "acquire all locks at once: sdm lock acquire {} {} -- COMMAND; or release this lock first, so \
+                 that the command takes its own locks; {NEW_ID}",
+            self.format_lock_set(lock),
             words.join(" ")
         )))
     }
@@ -162,32 +161,28 @@ impl State {
         }
     }
 
-    /// Whether the token that a transaction was begun under still vouches for it: it may have waited for locks of its
-    /// own while its client lost the one that it named, and another took that. One that passed to a transaction when
-    /// its session ended vouches on: nobody else has taken it.
-    ///
-    /// # Errors
-    /// The token is stale.
-    pub(in crate::apply) fn check_vouched(&self, txn: &Txn) -> Result<(), Refusal> {
+    /// Checks that the transaction's token is still valid. The client may have lost its lock to another while the
+    /// transaction waited. A lock that passed to a transaction stays valid, because no other client has taken it.
+    pub(in crate::apply) fn check_token_valid(&self, txn: &Txn) -> Result<(), Refusal> {
         let (Some(token), Some(id)) = (txn.under, txn.vouched_by) else { return Ok(()) };
         let lock = self.locks.get(&id);
         if lock.and_then(|lock| lock.granted).is_some_and(|granted| granted.token == token) {
             return Ok(());
         }
-        Err(stale(token, &format!("lock {id} was lost while transaction {} was under way", txn.id)))
+        Err(stale(token, &format!("lock {id} was lost while transaction {} was open", txn.id)))
     }
 
     pub(crate) fn lock_of_token(&self, under: &Under) -> Result<&LockSet, Refusal> {
         let stale = |why: String| stale(under.token, &why);
         let session = self
             .live_session(under.session)
-            .map_err(|_| stale(format!("session {} that held it is over", under.session.id)))?;
+            .map_err(|_| stale(format!("session {}, which held it, has ended", under.session.id)))?;
         let own = self.index.session_locks.get(&session.id);
         let held = own.into_iter().flat_map(|own| own.iter()).filter_map(|id| self.locks.get(&id));
         held.into_iter().find(|lock| lock.granted.is_some_and(|granted| granted.token == under.token)).ok_or_else(
             || match session.broken.last() {
                 Some(broken) => stale(format!("lock {} was broken by {}: {}", broken.lock, broken.by, broken.reason)),
-                None => stale(format!("session {} holds no lock under it", session.id)),
+                None => stale(format!("session {} holds no lock with this token", session.id)),
             },
         )
     }
@@ -206,7 +201,7 @@ impl State {
         }
     }
 
-    /// The resources of a lock set as users name them, a few of them.
+    /// The first few resources of a lock set, as users name them.
     #[must_use]
     pub fn resources_in_words(&self, lock: &LockSet) -> String {
         const SHOWN: usize = 3;
@@ -218,13 +213,13 @@ impl State {
         words.join(", ")
     }
 
-    /// The same with their modes, as `sdm lock acquire` takes them.
-    fn set_in_words(&self, lock: &LockSet) -> String {
+    /// All resources with their modes, in the syntax of `sdm lock acquire`.
+    fn format_lock_set(&self, lock: &LockSet) -> String {
         let words = lock.resources.iter().map(|(resource, mode)| format!("{}:{mode}", self.resource_word(resource)));
         words.collect::<Vec<_>>().join(" ")
     }
 
-    /// Its place among those that wait, from 1; 0 when it is held. Not counted beyond some hundreds.
+    /// The 1-based position in the queue, or 0 if held. Counts at most `COUNTED_MAX` waiters per resource.
     #[must_use]
     pub fn wait_position(&self, lock: &LockSet) -> usize {
         if lock.granted.is_some() {
@@ -233,14 +228,13 @@ impl State {
         1 + self.index.lock_queues.before(lock, COUNTED_MAX).len()
     }
 
-    /// Those who wait because of what this lock set holds, or wants before them, in the order of their requests; of
-    /// each resource at most so many.
+    /// The lock sets that wait for `lock`, in request order, at most `most` per resource.
     #[must_use]
     pub fn waiters_behind(&self, lock: &LockSet, most: usize) -> Vec<&LockSet> {
         self.index.lock_queues.behind(lock, most).iter().filter_map(|id| self.locks.get(id)).collect()
     }
 
-    /// How many they are. Not counted beyond some hundreds.
+    /// Counts at most `COUNTED_MAX` waiters per resource.
     #[must_use]
     pub fn waiter_count(&self, lock: &LockSet) -> usize {
         self.index.lock_queues.behind(lock, COUNTED_MAX).len()
@@ -262,7 +256,7 @@ impl State {
         own.into_iter().flat_map(|own| own.iter()).filter_map(|id| self.locks.get(&id)).collect()
     }
 
-    /// Whether a lock set is a session's.
+    /// The session that owns the lock set, if any.
     #[must_use]
     pub fn session_of(&self, lock: &LockSet) -> Option<u64> {
         match lock.owner {

@@ -1,6 +1,6 @@
-//! Who goes on when locks are released. One entry looks at a limited number of those that waited; how
-//! far it came is part of the state, and every later entry goes on from there (a Tick is due at once).
-//! So a lock with thousands of sharers behind it holds up nobody else when it is released.
+//! Grants released locks to their waiters. One entry checks a limited number of waiters and stores its position, and
+//! the next entry resumes there (a Tick is due at once). So releasing a lock with thousands of waiters does not delay
+//! other commands.
 
 use crate::apply::Turn;
 use crate::index::lock_queues::LockQueues;
@@ -13,9 +13,8 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 impl State {
-    /// Grants what the released locks held up, in the order of the requests. A grant can release
-    /// again (a refused or an instant transaction), so this goes on until nothing is left, or the entry
-    /// has done its share.
+    /// Grants locks in request order. A grant can release locks again (a refused or instant transaction), so this loops
+    /// until no waiter is left or the entry's budget is used.
     pub(in crate::apply) fn settle_locks(&mut self, turn: &mut Turn) {
         let mut left = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX).max(1);
         let mut passes = Passes::resume(std::mem::take(&mut self.meta.unsettled));
@@ -38,14 +37,14 @@ impl State {
     }
 }
 
-/// One look at those who wait for a resource, from the front of its queue to the end.
+/// One scan of a resource's wait queue.
 struct Pass {
     freed: Modes,
     from: u64,
     again: bool,
 }
 
-/// The looks that are not over, by resource.
+/// Unfinished scans by resource.
 struct Passes(BTreeMap<Resource, Pass>);
 
 impl Passes {
@@ -54,8 +53,8 @@ impl Passes {
         Self(unsettled.into_iter().map(pass).collect())
     }
 
-    /// Something was released. A look that is past the front of the queue is not cut off: it would never
-    /// come to the end where releases come fast. It begins again when it is over.
+    /// Starts scans for released locks. A scan in progress finishes before it restarts; otherwise frequent releases
+    /// would starve the end of the queue.
     fn begin(&mut self, released: &[LockSet]) {
         for (resource, mode) in released.iter().flat_map(|lock| &lock.resources) {
             let new = || Pass { freed: Modes::default(), from: 0, again: false };
@@ -69,7 +68,7 @@ impl Passes {
         self.0.is_empty()
     }
 
-    /// The next ones to look at, by rising id, at most so many.
+    /// The next waiters to check, by ascending id, at most `most`.
     fn next(&mut self, queues: &LockQueues, most: usize) -> BTreeSet<u64> {
         let look = |(resource, pass): (&Resource, &Pass)| {
             (resource.clone(), queues.let_through(resource, pass.freed, pass.from, most.saturating_add(1)))

@@ -1,4 +1,9 @@
-//! The locks modules.
+//! Sessions and locks.
+//!
+//! - `sessions`: session lifecycle, acquire and release.
+//! - `catalog_locks`: session locks on disks and domains.
+//! - `grant_waiters`: grants released locks to waiters.
+//! - `admin`: release and break by an operator.
 
 pub(crate) mod admin;
 pub(crate) mod catalog_locks;

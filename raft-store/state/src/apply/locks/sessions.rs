@@ -1,5 +1,5 @@
-//! Sessions and the locks that client sessions hold. A session's end releases its locks and its
-//! waits; a worker's end closes its attempts, and their work goes to others.
+//! Sessions and their locks. Ending a session releases its locks and cancels its waits. Ending a worker's session also
+//! closes its attempts, so that the work is reassigned.
 
 use crate::apply::Turn;
 use crate::command::AcquireLocks;
@@ -23,12 +23,12 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// Why a session ended whose holder wanted no more.
+/// The reason for a session that its holder closed.
 const CLOSED: &str = "it closed its session";
 
 fn expired(session: SessionRef) -> Refusal {
-    Refusal::new(Class::Precondition, Reason::SessionExpired, format!("session {} is over", session.id))
-        .hint("open a new session; what the old one held is released")
+    Refusal::new(Class::Precondition, Reason::SessionExpired, format!("session {} has ended", session.id))
+        .hint("open a new session; the old session's locks were released")
 }
 
 impl State {
@@ -45,7 +45,7 @@ impl State {
         }
         let settings = &self.meta.settings;
         if self.sessions.len() as u64 >= settings.sessions_max {
-            let message = format!("{} sessions are open, more are not allowed", self.sessions.len());
+            let message = format!("the limit on open sessions ({}) is reached", self.sessions.len());
             return Err(Refusal::new(Class::Exhausted, Reason::TooManySessions, message).hint("close idle clients"));
         }
         let ttl_ms = open.ttl_ms.clamp(settings.session_ttl_min_ms, settings.session_ttl_max_ms);
@@ -74,8 +74,8 @@ impl State {
         Ok(Reply::Session { session: reference, ttl_ms })
     }
 
-    /// Makes the worker's row live; a session of an earlier process of the same folder ends, since
-    /// the folder's lock proves that process gone.
+    /// Marks the worker live. An earlier session from the same data directory ends, because the directory's lock proves
+    /// that its process has exited.
     fn admit_worker(&mut self, turn: &mut Turn, identity: &WorkerIdentity) -> Result<(), Refusal> {
         let clash = self.workers.values().filter(|other| other.is_live()).find(|other| {
             let same_name = other.identity.name == identity.name && other.identity.id != identity.id;
@@ -84,14 +84,14 @@ impl State {
         });
         if let Some(other) = clash {
             let message = format!(
-                "worker {} is alive already{}, at {} (session {})",
+                "worker {} is already live{}, at {} (session {})",
                 other.identity.name,
                 self.since(other.since_ms),
                 other.identity.address,
                 other.session.unwrap_or_default()
             );
             return Err(Refusal::new(Class::Conflict, Reason::WorkerNameInUse, message)
-                .hint("choose another --name; if that process is gone, its session ends by itself within its lease")
+                .hint("choose another --name; if that process has exited, wait for its lease to expire")
                 .blocker("worker", other.identity.id.to_string(), format!("machine {}", other.identity.machine_id)));
         }
         let known = self.workers.get(&identity.id).cloned();
@@ -112,10 +112,12 @@ impl State {
         }
         let lost = self.workers.values().filter(|worker| !worker.is_live() && !self.is_needed(worker));
         let Some(id) = lost.min_by_key(|worker| worker.since_ms).map(|worker| worker.identity.id) else {
-            let message =
-                format!("{} workers are known and none can be forgotten, more are not allowed", self.workers.len());
+            let message = format!(
+                "the worker limit ({}) is reached, and no worker can be removed automatically",
+                self.workers.len()
+            );
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyWorkers, message).hint(
-                "`sdm worker list` shows them; drain one that is not needed, and remove it: sdm worker remove NAME",
+                "find an unneeded worker with `sdm worker list`, drain it, and remove it: sdm worker remove NAME",
             ));
         };
         self.forget_worker(id);
@@ -123,7 +125,7 @@ impl State {
     }
 
     pub(in crate::apply) fn close_session(&mut self, turn: &mut Turn, session: SessionRef) -> Result<Reply, Refusal> {
-        // Closed already is closed.
+        // Closing is idempotent.
         if self.live_session(session).is_ok() {
             self.end_session(turn, session.id, CLOSED);
         }
@@ -153,7 +155,7 @@ impl State {
             self.tell_session_lost(id, label, why);
         }
         for lock in owned.iter() {
-            self.release_or_pass(turn, lock);
+            self.release_or_transfer(turn, lock);
         }
         self.leave_attachments(id);
         if let Holder::Worker(worker) = session.holder {
@@ -211,14 +213,15 @@ impl State {
     }
 
     fn acquire_new(&mut self, turn: &mut Turn, acquire: &AcquireLocks) -> Result<Reply, Refusal> {
-        // The epoch of its token is not settled before the storage was read.
+        // The token's epoch is not final until the storage has been reconciled.
         self.refuse_suspended()?;
         let settings = &self.meta.settings;
         let size = acquire.resources.len() as u64;
         if size == 0 || size > settings.lock_set_max {
-            let message = format!("a lock set has 1 to {} resources, not {size}", settings.lock_set_max);
+            let message = format!("a lock set must have 1 to {} resources, not {size}", settings.lock_set_max);
             let refusal = Refusal::new(Class::Invalid, Reason::BadLockSet, message);
-            let way = "name what is to be locked: sdm lock acquire RESOURCE:MODE -- COMMAND; for more at once, lock their domain";
+            let way = "specify the resources: sdm lock acquire RESOURCE:MODE -- COMMAND; to lock more at once, lock \
+                 their domain";
             return Err(refusal.hint(way));
         }
         if self.locks.len() as u64 >= settings.locks_max {
@@ -250,17 +253,17 @@ impl State {
             return Ok(Reply::Lock { id, token: Some(token) });
         }
         if acquire.wait_ms == 0 {
-            return Err(self.tried_once(&asked, &blockers));
+            return Err(self.no_wait_refusal(&asked, &blockers));
         }
         let id = asked.id;
         self.put_lock(asked);
         Ok(Reply::Lock { id, token: None })
     }
 
-    fn tried_once(&self, asked: &LockSet, blockers: &[u64]) -> Refusal {
+    fn no_wait_refusal(&self, asked: &LockSet, blockers: &[u64]) -> Refusal {
         let first = blockers.first().copied().unwrap_or_default();
         self.locked_refusal(&format!("lock {}", self.resources_in_words(asked)), blockers).hint(format!(
-            "wait for it (--wait 5m), or see who holds it, and the safe ways out: sdm lock explain {first}"
+            "wait for the lock (--wait 5m), or see its holder and the safe options: sdm lock explain {first}"
         ))
     }
 
@@ -274,11 +277,11 @@ impl State {
         if let Some(reply) = self.repeated(session, sequence)? {
             return Ok(reply);
         }
-        let lock = self.lock_meant(session, sequence, lock);
+        let lock = self.resolve_lock_id(session, sequence, lock);
         let own = self.locks.get(&lock).is_some_and(|held| held.owner == LockOwner::Session(session.id));
         let broken = self.sessions.get(&session.id).and_then(|row| row.broken.iter().find(|gone| gone.lock == lock));
         let reply = if own {
-            self.release_or_pass(turn, lock);
+            self.release_or_transfer(turn, lock);
             Reply::Done
         } else if let Some(broken) = broken {
             let message = format!("lock {lock} was broken by {}: {}", broken.by, broken.reason);
@@ -291,9 +294,8 @@ impl State {
         Ok(reply)
     }
 
-    /// No lock set has the id 0: it stands for what the request before this one got or waits for, whose answer
-    /// its session may never have heard.
-    fn lock_meant(&self, session: SessionRef, sequence: u64, lock: u64) -> u64 {
+    /// Lock id 0 means the lock of the previous request, whose reply the client may not have received.
+    fn resolve_lock_id(&self, session: SessionRef, sequence: u64, lock: u64) -> u64 {
         if lock != 0 {
             return lock;
         }
@@ -309,8 +311,8 @@ impl State {
         match &self.live_session(session)?.holder {
             Holder::Client(_) => Ok(()),
             Holder::Worker(_) => {
-                let message = format!("session {} is a worker's, not a client's", session.id);
-                Err(Refusal::new(Class::Denied, Reason::NotAClient, message).hint("open a session of its own"))
+                let message = format!("session {} belongs to a worker, not a client", session.id);
+                Err(Refusal::new(Class::Denied, Reason::NotAClient, message).hint("open a client session"))
             }
         }
     }
@@ -323,8 +325,10 @@ impl State {
             return Ok(live.last_reply.clone());
         }
         if sequence < live.last_sequence {
-            let message =
-                format!("request {sequence} of session {} is older than its last, {}", session.id, live.last_sequence);
+            let message = format!(
+                "request {sequence} of session {} is older than its latest request, {}",
+                session.id, live.last_sequence
+            );
             return Err(Refusal::new(Class::Invalid, Reason::RequestTooOld, message));
         }
         Ok(None)

@@ -1,5 +1,5 @@
-//! How transactions begin: the request's id first, then the plan, then the locks. Also how locks
-//! are released and whoever waited for them goes on.
+//! Begins transactions: checks the request id, plans, takes the locks and starts the work. Also resumes a transaction
+//! whose locks were granted after a wait.
 
 use crate::apply::Turn;
 use crate::apply::work::preparation::first_preparation;
@@ -42,12 +42,12 @@ impl State {
         self.refuse_suspended()?;
         self.check_request_age(begin)?;
         if self.open_txns() as u64 >= self.meta.settings.open_txns_max {
-            let message = format!("{} transactions are open, more are not allowed", self.open_txns());
+            let message = format!("the limit on open transactions ({}) is reached", self.open_txns());
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyTransactions, message)
                 .hint("wait until some of them end (sdm txn list)"));
         }
         let mut txn = self.new_txn(begin);
-        // What it will run under is no obstacle to it.
+        // The lock that the transaction runs under does not block it.
         let own_lock = begin.under.and_then(|under| self.lock_of_token(&under).ok()).map(|lock| lock.id);
         match self.plan_admitted(&begin.spec, own_lock) {
             Ok(plan) => self.ask_for_locks(turn, txn, plan, begin),
@@ -64,21 +64,21 @@ impl State {
         let too_old = |message: String| Refusal::new(Class::Precondition, Reason::RequestTooOld, message).hint(NEW_ID);
         if clock > begin.not_after_ms {
             let late = clock - begin.not_after_ms;
-            return Err(too_old(format!("this copy of request {} came {late} ms too late", begin.id)));
+            return Err(too_old(format!("this copy of request {} arrived {late} ms after its deadline", begin.id)));
         }
         if matches!(begin.spec, Spec::Noop { .. }) {
-            // Nothing is done twice where nothing is done: its result may be forgotten.
+            // Repeating a no-op is harmless, so its result may be pruned.
             return Ok(());
         }
-        // Results are forgotten by number too. Whoever looked the id up, or had it issued, no later than
-        // the youngest forgotten result cannot know that this one was not among them.
+        // Results are also pruned by count. An id looked up or issued no later than the newest pruned result may have
+        // been among them.
         let forgotten = self.meta.prune_floor > 0;
         if forgotten && begin.looked_up_ms <= self.meta.forgotten_ms {
-            return Err(too_old(format!("since request {} was looked up, results were forgotten", begin.id)));
+            return Err(too_old(format!("old results were pruned after request {} was looked up", begin.id)));
         }
         let Some(issued) = issued_at_ms(begin.id) else { return Ok(()) };
         if issued.saturating_add(window) < clock || (forgotten && issued <= self.meta.forgotten_ms) {
-            return Err(too_old(format!("request id {} was issued longer ago than results are remembered", begin.id)));
+            return Err(too_old(format!("request id {} is older than the retained results", begin.id)));
         }
         if issued > clock.saturating_add(window) {
             let message = format!("request id {} was not issued by this cluster", begin.id);
@@ -173,7 +173,7 @@ impl State {
             self.note(&mut txn, format!("refused: {refusal}"));
             self.finish(txn, Phase::Refused(refusal));
         } else {
-            let text = format!("waits for {}", self.lock_words(&blockers));
+            let text = format!("waits for {}", self.describe_locks(&blockers));
             self.note(&mut txn, text);
             txn.lock = Some(asked.id);
             txn.phase = Phase::Waiting { deadline_ms: asked.deadline_ms };
@@ -182,8 +182,8 @@ impl State {
         }
     }
 
-    /// What holds or precedes, in words: never longer than a few names.
-    pub(crate) fn lock_words(&self, locks: &[u64]) -> String {
+    /// Describes the owners of the first few lock sets.
+    pub(crate) fn describe_locks(&self, locks: &[u64]) -> String {
         let named = locks.iter().take(3).filter_map(|id| self.locks.get(id));
         let mut words: Vec<String> =
             named.map(|lock| format!("{} (lock {})", self.owner_words(lock), lock.id)).collect();
@@ -214,17 +214,18 @@ impl State {
         (state, self.meta.clock_ms.saturating_sub(since) / 1000)
     }
 
-    /// That it cannot be done now: which lock sets are in the way, whose, and since when.
+    /// The refusal for a lock conflict, with each blocker's owner and age.
     #[must_use]
     pub fn locked_refusal(&self, what: &str, blockers: &[u64]) -> Refusal {
-        let message = format!("cannot {what}: it is locked by {}", self.lock_words(blockers));
+        let message = format!("cannot {what}: it is locked by {}", self.describe_locks(blockers));
         let hint = match blockers.first() {
             Some(first) => {
                 format!(
-                    "wait for it (--wait-lock 5m), or see who holds it, and the safe ways out: sdm lock explain {first}"
+                    "wait for the lock (--wait-lock 5m), or see its holder and the safe options: sdm lock \
+                         explain {first}"
                 )
             }
-            None => "wait for it (--wait-lock 5m), or look at it: sdm lock list, sdm txn list".to_owned(),
+            None => "wait for the lock (--wait-lock 5m), or inspect it: sdm lock list, sdm txn list".to_owned(),
         };
         let mut refusal = Refusal::new(Class::Precondition, Reason::Locked, message).hint(hint);
         for lock in blockers.iter().filter_map(|id| self.locks.get(id)) {
@@ -239,8 +240,8 @@ impl State {
         refusal
     }
 
-    /// Locked: the marker, the reservation and the work. The catalog is asked once more, because a
-    /// waiting request may meet another world than the one it was planned in.
+    /// Creates the marker, the reservation and the work once the locks are held. The checks run again, because the
+    /// state may have changed during the wait.
     fn start(&mut self, turn: &mut Turn, mut txn: Txn) {
         txn.phase = Phase::Running;
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage);
@@ -278,7 +279,7 @@ impl State {
             }
             Shape::Anywhere | Shape::AtPath { .. } | Shape::Step { .. } => self.start_step(turn, txn),
             Shape::Instant => {
-                let message = format!("{} has nothing that a worker could do", txn.spec.kind());
+                let message = format!("{} has no work for a worker", txn.spec.kind());
                 let refusal = Refusal::new(Class::Internal, Reason::NoShape, message);
                 self.end(turn, txn, Phase::Aborted(refusal));
             }
@@ -313,7 +314,7 @@ impl State {
         if self.workers.values().any(Worker::takes_work) {
             return Ok(());
         }
-        let message = "no worker is live, and a noop is received and reported by one";
+        let message = "no worker is live, and a noop needs one";
         Err(Refusal::new(Class::Precondition, Reason::NoLiveWorker, message)
             .hint("start a worker (sdm worker --help), then repeat under a new request id"))
     }
@@ -354,14 +355,14 @@ impl State {
         self.assign(turn, Owner::Job(id));
     }
 
-    /// Takes a lock set out of the table; whoever waits for it is looked at before the entry ends.
+    /// Removes a lock set. Its waiters are checked before the entry ends.
     pub(crate) fn release(&mut self, turn: &mut Turn, lock: u64) {
         if let Some(lock) = self.remove_lock(lock) {
             turn.released.push(lock);
         }
     }
 
-    /// Its turn has come: nothing is in its way any more.
+    /// Grants a waiting lock set that is no longer blocked.
     pub(in crate::apply) fn grant_waiting(&mut self, turn: &mut Turn, asked: LockSet) {
         let granted = Some(Granted { token: turn.next_token(self), at_ms: self.meta.clock_ms });
         let (owner, lock) = (asked.owner, asked.id);
@@ -376,28 +377,29 @@ impl State {
             Refusal::new(
                 Class::Precondition,
                 Reason::ChangedWhileWaiting,
-                format!("while it waited for its locks, things changed: {cause}"),
+                format!("the state changed during the wait for locks: {cause}"),
             )
-            .hint(format!("look again, then {NEW_ID}"))
+            .hint(format!("check the current state, then {NEW_ID}"))
         };
-        if let Err(refusal) = self.check_vouched(&txn) {
+        if let Err(refusal) = self.check_token_valid(&txn) {
             self.note(&mut txn, format!("refused: {refusal}"));
             return self.end(turn, txn, Phase::Refused(refusal));
         }
         match self.plan_admitted(&txn.spec, Some(lock)) {
             Ok(plan) if plan.locks == locks => self.start(turn, txn),
-            // A name that is taken, or a thing that is gone, is that to whoever waited, too: who comes first is chance,
-            // and the loser is told the same either way.
+            // Keep the reason code of a name conflict or a missing object, so that the loser of a race gets the same
+            // code whether or not it waited.
             Err(mut refusal) if refusal.class != Class::Precondition => {
-                refusal.message = format!("while it waited for its locks, things changed: {}", refusal.message).into();
+                refusal.message = format!("the state changed during the wait for locks: {}", refusal.message).into();
                 self.note(&mut txn, format!("refused: {refusal}"));
                 self.end(turn, txn, Phase::Refused(refusal));
             }
             other => {
                 let cause = other.err();
-                let said = cause
-                    .as_ref()
-                    .map_or_else(|| "it would need other locks now".to_owned(), |cause| cause.message.to_string());
+                let said = cause.as_ref().map_or_else(
+                    || "the transaction now needs different locks".to_owned(),
+                    |cause| cause.message.to_string(),
+                );
                 let mut refusal = changed(said);
                 if let Some(cause) = cause.filter(|cause| !cause.hint.is_empty()) {
                     #[expect(clippy::disallowed_methods, reason = "the search only shortens a hint")]

@@ -1,5 +1,5 @@
-//! How transactions end: the commit converts the marker, an abort makes garbage of it, and both
-//! release the locks in the same entry.
+//! Ends transactions. A commit turns the marker into catalog rows, and an abort turns it into garbage. Both release the
+//! locks in the same entry.
 
 use crate::apply::Turn;
 use crate::apply::disk::acceptance::check_not_shrunk;
@@ -35,8 +35,8 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
-/// Where nobody reads the size of the disk first: nobody can, or it has no lock any more.
-const ENDS_AT_ONCE: [Reason; 2] = [Reason::NoWorker, Reason::LockBroken];
+/// Aborts that skip reading the disk's size first, because there is no worker or no lock.
+const IMMEDIATE_ABORTS: [Reason; 2] = [Reason::NoWorker, Reason::LockBroken];
 
 impl State {
     /// Records the outcome. Locks, jobs and names must be dealt with already.
@@ -51,7 +51,7 @@ impl State {
         self.put_txn(txn);
     }
 
-    /// Ends a transaction: its job goes, its locks are released.
+    /// Ends a transaction, removes its job and releases its locks.
     pub(crate) fn end(&mut self, turn: &mut Turn, mut txn: Txn, phase: Phase) {
         if let Some(work) = self.work_of(Self::work_owner(&txn)) {
             txn.attempts = work.attempts;
@@ -88,10 +88,10 @@ impl State {
             self.close_attempt(turn, owner, &refusal.message.to_string(), leaves_names);
             return self.end_later(id, refusal);
         }
-        if self.is_to_be_measured(txn) && !refusal.is_any(&ENDS_AT_ONCE) {
+        if self.is_to_be_measured(txn) && !refusal.is_any(&IMMEDIATE_ABORTS) {
             return self.measure_first(turn, id, refusal);
         }
-        // Whatever kept its size from being read, it ends as it was to end before.
+        // If reading the size failed, keep the original reason for the abort.
         let refusal = txn.ending.clone().filter(|_| txn.measures).unwrap_or(refusal);
         self.close_attempt(turn, owner, &format!("transaction {id} was aborted: {}", refusal.message), leaves_names);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
@@ -109,25 +109,25 @@ impl State {
 
     pub(in crate::apply) fn abort_asked(&mut self, turn: &mut Turn, id: TxnId, reason: &str) -> Result<Reply, Refusal> {
         let unknown = || {
-            Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("there is no transaction {id}"))
+            Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("transaction {id} does not exist"))
                 .hint("sdm txn list")
         };
         let txn = self.txns.get(&id).ok_or_else(unknown)?;
         if let Phase::Committed(_) = txn.phase {
-            let message = format!("transaction {id} is committed already: {}", txn.summary);
-            return Err(
-                Refusal::new(Class::Precondition, Reason::TxnCommitted, message).hint("undo it with its opposite")
-            );
+            let message = format!("transaction {id} is already committed: {}", txn.summary);
+            return Err(Refusal::new(Class::Precondition, Reason::TxnCommitted, message)
+                .hint("to undo it, run the opposite command"));
         }
         self.refuse_way_back(txn)?;
         if self.is_leaving_for(txn) {
-            let message = format!("transaction {id} is done but for the last rows: {}", txn.summary);
+            let message =
+                format!("transaction {id} cannot be aborted, because only catalog cleanup remains: {}", txn.summary);
             return Err(
                 Refusal::new(Class::Precondition, Reason::TxnEnding, message).hint(format!("sdm txn watch {id}"))
             );
         }
         if txn.measures {
-            // The same request may come twice, for nobody knew whether the first one was recorded.
+            // The client may repeat a request whose outcome it did not learn.
             return Ok(Reply::Txn(id));
         }
         let refusal = Refusal::new(Class::Aborted, Reason::Aborted, format!("aborted on request: {reason}"));
@@ -139,7 +139,7 @@ impl State {
         Ok(Reply::Txn(id))
     }
 
-    /// An attempt said all is done. The commit checks once more that what it builds on still holds.
+    /// Commits a successful attempt after checking its preconditions again.
     pub(in crate::apply) fn commit(
         &mut self,
         turn: &mut Turn,
@@ -211,23 +211,22 @@ impl State {
     fn check_commit(&self, txn: &Txn, volumes: &[VolumeResult]) -> Result<(), Refusal> {
         let held = txn.lock.and_then(|id| self.locks.get(&id)).is_some_and(|lock| lock.granted.is_some());
         if !held {
-            return Err(Refusal::new(Class::Internal, Reason::LocksLost, "its locks are not held any more"));
+            return Err(Refusal::new(Class::Internal, Reason::LocksLost, "the transaction no longer holds its locks"));
         }
-        // What was written into a published file or a domain's own ones stands there: only the catalog can follow.
+        // Writes to a published file or to domain metadata cannot be undone, so the catalog must follow.
         let stands = matches!(txn.spec, Spec::Domain(_)) || matches!(self.shape(txn), Shape::InPlace { .. });
         if !stands || txn.preparation.is_some() {
-            self.check_vouched(txn)?;
+            self.check_token_valid(txn)?;
         }
-        // The catalog can only have changed under our locks through a defect; what would be wrong
-        // then is found here, before anything becomes visible. What has no way back is not judged again: a base that it
-        // shares with another disk may have become illegal meanwhile.
+        // Only a bug can change the catalog under our locks; detect that before anything becomes visible. An
+        // irreversible transaction is not checked again, because a shared base may have become illegal meanwhile.
         if !txn.goes_only_forward() && !matches!(txn.spec, Spec::ResizeDisk { .. }) {
             self.plan(&txn.spec)?;
         }
         let Some(marker) = &txn.marker else { return Ok(()) };
         let reported: Vec<_> = volumes.iter().map(|volume| volume.volume).collect();
         if reported != marker.volumes {
-            let message = format!("the worker reported volumes {reported:?} where {:?} were wanted", marker.volumes);
+            let message = format!("the worker reported volumes {reported:?}, but {:?} were expected", marker.volumes);
             return Err(Refusal::new(Class::Internal, Reason::WrongVolumes, message));
         }
         self.check_sizes(&txn.spec, volumes)?;
@@ -251,23 +250,22 @@ impl State {
             if let (Some(known), Some(seen)) = (known, result.blake3)
                 && known != seen
             {
-                let message = format!("volume {} does not have the hash that is recorded for it", result.volume);
+                let message = format!("volume {} does not match its recorded hash", result.volume);
                 return Err(Refusal::new(Class::Internal, Reason::HashMismatch, message)
-                    .hint("its bytes changed on the storage; the source was left as it is"));
+                    .hint("its data changed on the storage; this transaction did not modify the source"));
             }
         }
         Ok(())
     }
 
-    /// What arrived must be what was announced: space was promised, and limits were checked, for that.
+    /// The data must have the declared size, which the reservation and the limit checks relied on.
     fn check_sizes(&self, spec: &Spec, volumes: &[VolumeResult]) -> Result<(), Refusal> {
         let most = self.meta.settings.disk_bytes_max;
         if let Some(large) = volumes.iter().find(|volume| volume.virtual_size > most) {
             let message =
-                format!("a virtual size of {} bytes is more than a disk may have ({most})", large.virtual_size);
+                format!("the virtual size of {} bytes exceeds the maximum disk size ({most})", large.virtual_size);
             let refusal = Refusal::new(Class::Invalid, Reason::SizeTooLarge, message);
-            let way =
-                "the image says that it is so large: make it smaller in the guest, or split it, and import it again";
+            let way = "the image declares this size: shrink it in the guest or split it, then import it again";
             return Err(refusal.hint(way));
         }
         let Spec::ImportDisk { format, file_size, .. } = spec else { return Ok(()) };
@@ -275,9 +273,9 @@ impl State {
             // A raw file is stored rounded up; its own length is then what a guest sees.
             let arrived = if *format == Format::Raw { volume.virtual_size } else { volume.file_size };
             if arrived != *file_size {
-                let message = format!("{arrived} bytes arrived where {file_size} were announced");
+                let message = format!("received {arrived} bytes, but expected {file_size}");
                 return Err(Refusal::new(Class::Invalid, Reason::SizeMismatch, message)
-                    .hint("the file changed while it was sent; import it again"));
+                    .hint("the file changed during the upload; import it again"));
             }
         }
         Ok(())
@@ -375,7 +373,7 @@ impl State {
         self.put_placement(Placement { id: placement, domain: to, disk: id, token: attempt.token, txn, cluster: None });
         self.put_disk(disk);
         if let Some(old) = old {
-            self.discard(turn, &old, txn, Kind::Superseded, "the disk was moved away", 0);
+            self.discard(turn, &old, txn, Kind::Superseded, "the disk was moved", 0);
             for placement in self.only_sharers(old.domain, id, &chain) {
                 self.project(turn, placement);
             }
@@ -417,9 +415,10 @@ impl State {
         self.note(
             &mut txn,
             match outcome.trash {
-                None => "committed: the disk is gone, its bytes are garbage".to_owned(),
+                None => "committed: the disk is deleted, and its files await garbage collection".to_owned(),
                 Some(trash) => format!(
-                    "committed: the disk is in the trash, and can be put back for {} s: sdm gc trash restore {trash}",
+                    "committed: the disk is in the trash and can be restored for {} s: sdm gc trash restore \
+                         {trash}",
                     retention / 1000
                 ),
             },

@@ -14,7 +14,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// The disk whose files it reads or changes.
+/// The disk whose files the transaction reads or changes.
 fn disk_of(txn: &Txn) -> Option<DiskId> {
     match &txn.spec {
         Spec::MoveDisk { disk, .. }
@@ -61,32 +61,32 @@ fn with_volume_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {
 }
 
 impl State {
-    /// A worker's refusal with the way out that only the catalog knows.
+    /// Adds a hint that needs catalog data to a worker's refusal.
     pub(in crate::apply) fn leading_on(&self, txn: TxnId, refusal: Refusal) -> Refusal {
         let Some(txn) = self.txns.get(&txn) else { return refusal };
         match refusal.reason.parse() {
-            Ok(Reason::VolumeMissing) => match self.way_of_the_lost(txn) {
+            Ok(Reason::VolumeMissing) => match self.missing_volume_hint(txn) {
                 Some(hint) => refusal.hint(hint),
                 None => refusal,
             },
-            Ok(Reason::DomainPathInUse) => self.name_forgotten(txn, refusal),
+            Ok(Reason::DomainPathInUse) => self.with_forgotten_domain_hint(txn, refusal),
             _ => with_volume_hint(self, txn, refusal),
         }
     }
 
-    /// For a disk of which a file is gone.
-    fn way_of_the_lost(&self, txn: &Txn) -> Option<String> {
+    /// The hint for a disk with a missing file.
+    fn missing_volume_hint(&self, txn: &Txn) -> Option<String> {
         let disk = self.disks.get(&disk_of(txn)?)?;
         let domain = self.domain_of(disk)?;
         Some(format!(
-            "see what lies there, perhaps under another name: sdm domain check {}; put the file back, or bring it from a \
-             backup of the storage, and repeat under a new request id; or give the disk up: sdm disk delete {}",
+            "check whether the file was renamed: sdm domain check {}; move it back or restore it from a \
+                 storage backup, then repeat under a new request id; or delete the disk: sdm disk delete {}",
             domain.name, disk.name
         ))
     }
 
-    /// The domain that lies at the path was given up for good: nobody detaches or deletes it any more.
-    fn name_forgotten(&self, txn: &Txn, refusal: Refusal) -> Refusal {
+    /// Explains that the domain at the path was forgotten, so it can no longer be detached or deleted.
+    fn with_forgotten_domain_hint(&self, txn: &Txn, refusal: Refusal) -> Refusal {
         let Spec::CreateDomain { path, .. } = &txn.spec else { return refusal };
         #[expect(clippy::disallowed_methods, reason = "the search only selects a hint")]
         let told = |id: DomainId| refusal.message.as_str().contains(&id.to_string());
@@ -95,16 +95,15 @@ impl State {
         };
         let seconds = self.meta.clock_ms.saturating_sub(row.at_ms) / 1000;
         let hint = format!(
-            "that one ({}) was forgotten {seconds} s ago ({}), and nothing of it is taken for this cluster's again: save \
-             what is still needed ({IMPORT_CHAIN_HINT}), remove its folder {} \
-             by hand, then repeat; or choose another path",
+            "that domain ({}) was forgotten {seconds} s ago ({}), and this cluster cannot use it again: save \
+                 the data that you need ({IMPORT_CHAIN_HINT}), remove its directory {} manually, then retry; or \
+                 choose another path",
             row.name, row.reason, row.domain
         );
-        refusal.hint(hint).blocker("transaction", row.txn.to_string(), "forgot it")
+        refusal.hint(hint).blocker("transaction", row.txn.to_string(), "forgot the domain")
     }
 
-    /// A detach whose domain is not there any more, and that nobody else could do: it ends at once, since time alone
-    /// brings no storage back.
+    /// Fails a detach immediately if the domain is missing and no other worker reaches it.
     pub(in crate::apply) fn lost_before_detach(
         &self,
         owner: Owner,
@@ -112,7 +111,7 @@ impl State {
         reason: &str,
         said: &str,
     ) -> Option<Refusal> {
-        // An attempt before this one may have written that the domain is released: only time brings its storage back then.
+        // An earlier attempt may have marked the domain released. In that case, wait for the storage.
         let is_first = self.work_of(owner).is_some_and(|work| work.pinned.is_none() && work.attempts <= 1);
         if reason != Reason::DomainMissing.as_ref() || !is_first {
             return None;
@@ -124,8 +123,8 @@ impl State {
             return None;
         }
         Some(Refusal::new(Class::Precondition, Reason::DomainMissing, said).hint(format!(
-            "mount its storage there again, then repeat under a new request id; where it is lost for good: sdm domain forget \
-             {name} --confirm {name} --reason TEXT"
+            "remount the storage, then repeat under a new request id; if it is permanently lost: sdm domain \
+                 forget {name} --confirm {name} --reason TEXT"
         )))
     }
 }

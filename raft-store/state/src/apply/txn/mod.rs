@@ -1,4 +1,9 @@
-//! The txn modules.
+//! The transaction lifecycle.
+//!
+//! - `begin`: admission, locking and start.
+//! - `finish`: commit and abort.
+//! - `retry`: immediate retry on request.
+//! - `hints`: hints for refusals from workers.
 
 pub(crate) mod begin;
 pub(crate) mod finish;

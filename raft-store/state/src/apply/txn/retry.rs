@@ -1,4 +1,4 @@
-//! An operator has a transaction try again now instead of at its next retry.
+//! Retries a transaction immediately on an operator's request, skipping the backoff.
 
 use crate::apply::Turn;
 use crate::reply::Reply;
@@ -11,39 +11,36 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-const NEW_ID: &str = "to ask for it once more, repeat the command under a new request id (sdm request-id)";
+const NEW_ID: &str = "to run it again, repeat the command under a new request id (sdm request-id)";
 
 fn precondition(reason: Reason, message: String, hint: String) -> Refusal {
     Refusal::new(Class::Precondition, reason, message).hint(hint)
 }
 
 impl State {
-    /// The work that a retry would give to a worker now.
-    ///
-    /// # Errors
-    /// There is no such transaction, or it does not wait for a retry: then what it waits for, and what to do.
+    /// The work that a retry would assign now. A refusal says what the transaction is waiting for instead.
     pub fn check_retry(&self, id: TxnId) -> Result<Owner, Refusal> {
         let txn = self.txns.get(&id).ok_or_else(|| {
-            Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("there is no transaction {id}"))
+            Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("transaction {id} does not exist"))
                 .hint("sdm txn list")
         })?;
         match &txn.phase {
             Phase::Committed(_) => {
-                let message = format!("transaction {id} is done: {}", txn.summary);
+                let message = format!("transaction {id} is already committed: {}", txn.summary);
                 Err(precondition(Reason::TxnFinal, message, "there is nothing to retry".to_owned()))
             }
             Phase::Aborted(refusal) | Phase::Refused(refusal) => {
                 let word = txn.phase.word();
-                let message = format!("transaction {id} is over: {word}: {} [{}]", refusal.message, refusal.reason);
+                let message = format!("transaction {id} has ended: {word}: {} [{}]", refusal.message, refusal.reason);
                 Err(precondition(Reason::TxnFinal, message, NEW_ID.to_owned()))
             }
             Phase::Waiting { .. } => {
                 let lock = txn.lock.unwrap_or_default();
                 let blockers = self.locks.get(&lock).map(|asked| self.lock_blockers(asked)).unwrap_or_default();
                 let message = format!(
-                    "transaction {id} waits{} for its locks, not for a retry; before it: {}",
+                    "transaction {id} is waiting{} for its locks, not for a retry; blocked by: {}",
                     self.since(txn.began_ms),
-                    self.lock_words(&blockers)
+                    self.describe_locks(&blockers)
                 );
                 Err(precondition(
                     Reason::TxnWaitsForLocks,
@@ -62,34 +59,36 @@ impl State {
             let name = self.worker_word(worker);
             if self.workers.get(&worker).is_none_or(|row| !row.is_live()) {
                 let lost = self.workers.get(&worker).map(|row| self.since(row.since_ms)).unwrap_or_default();
-                let message =
-                    format!("transaction {id} waits for proof that worker {name}, which is lost{lost}, writes no more");
+                let message = format!(
+                    "transaction {id} is waiting for proof that worker {name}, which is lost{lost}, has \
+                         stopped writing"
+                );
                 let hint = format!(
-                    "bring the worker back, or, when its host is down for sure: sdm worker confirm-down {name} --session \
-                     {session} --reason WHY"
+                    "restart the worker, or, if you know that its host is down: sdm worker confirm-down \
+                         {name} --session {session} --reason WHY"
                 );
                 return Err(precondition(Reason::FenceRequired, message, hint));
             }
             let attempt = self.work_of(owner).and_then(|work| work.attempt.as_ref());
             let long = attempt.map(|attempt| self.since(attempt.assigned_ms)).unwrap_or_default();
-            let message = format!("transaction {id} is being tried now, at worker {name}{long}");
+            let message = format!("transaction {id} is already running on worker {name}{long}");
             return Err(precondition(Reason::TxnRunning, message, format!("watch it: sdm txn watch {id}")));
         }
         Ok(owner)
     }
 
-    pub(in crate::apply) fn retry_asked(&mut self, turn: &mut Turn, id: TxnId, by: &str) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn request_retry(&mut self, turn: &mut Turn, id: TxnId, by: &str) -> Result<Reply, Refusal> {
         let owner = self.check_retry(id)?;
         if let Some(mut work) = self.work_of(owner).cloned() {
             work.retry_at_ms = 0;
-            // Whoever asks has reason to think that things are better now: those who could not are asked again, and
-            // the time to find somebody begins anew. How often it may be tried stays as it is.
+            // The operator expects the cause to be fixed, so excluded workers are tried again and the assignment
+            // timeout restarts. The attempt limit is unchanged.
             work.excluded.clear();
             work.unassigned_since_ms = self.meta.clock_ms;
             self.put_work(owner, work);
         }
         let by = if by.is_empty() { String::new() } else { format!(" by {by}") };
-        self.note_txn(id, format!("tried at once, as asked{by}"));
+        self.note_txn(id, format!("immediate retry requested{by}"));
         self.assign(turn, owner);
         Ok(Reply::Txn(id))
     }
