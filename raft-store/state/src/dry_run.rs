@@ -1,5 +1,4 @@
-//! What an operation would do now: the same plan and the same checks as when it begins, and nothing
-//! changed. Words for people are made here from the rows, because only the plan knows what they mean.
+//! Describes what an operation would do now. It runs the same planning and checks as a real start and changes nothing.
 
 use crate::assignments::From;
 use crate::assignments::Layer;
@@ -30,7 +29,7 @@ pub struct PlanShown {
     pub locks: BTreeMap<Resource, Mode>,
     /// What would be done on the storage, in order, in words.
     pub steps: Vec<String>,
-    /// Folders that would be made.
+    /// Directories that would be created.
     pub placements: Vec<PlacementShown>,
     /// Entries that it costs when nothing goes wrong; checkpoints come on top.
     pub log_entries: u32,
@@ -40,10 +39,9 @@ pub struct PlanShown {
     pub warnings: Vec<String>,
 }
 
-/// A folder that would be made.
+/// A placement that would be created.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlacementShown {
-    /// Where.
     pub domain: DomainId,
     /// Its volumes, root of the chain first, in words.
     pub layers: Vec<String>,
@@ -68,7 +66,7 @@ impl State {
             self.check_start(draft)?;
         }
         let asked = LockSet {
-            // Behind everybody who waits already.
+            // Queue behind every existing waiter.
             id: u64::MAX,
             owner: Owner::Txn(TxnId::default()),
             resources: plan.locks.clone(),
@@ -97,27 +95,30 @@ impl State {
             vec![PlacementShown { domain: *domain, layers: vec![layer], reserved_bytes }]
         };
         match spec {
-            Spec::CreateDomain { path, .. } => (vec![format!("make the domain's folder in {path}")], Vec::new(), 2),
+            Spec::CreateDomain { path, .. } => {
+                (vec![format!("create the domain's directory in {path}")], Vec::new(), 2)
+            }
             Spec::CreateDisk { domain, size, format, preallocated: false, .. } => {
                 let layer = format!("new {} volume of {size} bytes", format.word());
-                (step("make an empty volume"), placement(domain, layer, 0), 2)
+                (step("create an empty volume"), placement(domain, layer, 0), 2)
             }
             Spec::ImportDisk { domain, format, file_size, allocated_bytes, .. } => {
                 let layer = format!("{} volume, {file_size} bytes long", format.word());
-                (step("receive the file's bytes, check and hash them"), placement(domain, layer, *allocated_bytes), 2)
+                (step("receive, verify and hash the file"), placement(domain, layer, *allocated_bytes), 2)
             }
             Spec::ExportDisk { disk } => {
                 let bytes: u64 = self.chain(*disk).map(|volume| volume.file_size).sum();
-                (vec![format!("read {bytes} bytes, hash them, send them to the command")], Vec::new(), 2)
+                (vec![format!("read and hash {bytes} bytes, and send them to the client")], Vec::new(), 2)
             }
             Spec::ExportChain { disk, snapshot, .. } => {
                 let (layers, bytes) = (self.seen_chain(*disk, *snapshot).len(), self.exported_bytes(*disk, *snapshot));
                 let step = if layers > 1 {
                     format!(
-                        "read {layers} layers as one, hash what a guest sees ({bytes} bytes, raw), send it to the command"
+                        "read {layers} layers as one raw image ({bytes} bytes), hash it, and send it to the \
+                             client"
                     )
                 } else {
-                    format!("read {bytes} bytes, hash them, send them to the command")
+                    format!("read and hash {bytes} bytes, and send them to the client")
                 };
                 (vec![step], Vec::new(), 2)
             }
@@ -126,26 +127,28 @@ impl State {
                     self.chain(*disk).map(|v| format!("copy of {} volume {}", v.format.word(), v.id)).collect();
                 let reserved_bytes = self.chain(*disk).map(|volume| volume.allocated_bytes).sum();
                 let placements = vec![PlacementShown { domain: *to, layers, reserved_bytes }];
-                (step("copy and verify the chain; its old place becomes garbage"), placements, 2)
+                (step("copy and verify the chain; the old placement becomes garbage"), placements, 2)
             }
-            Spec::DeleteDisk { .. } => (step("nothing on the storage: its place becomes garbage"), Vec::new(), 1),
+            Spec::DeleteDisk { .. } => (step("no storage change: the disk's placement becomes garbage"), Vec::new(), 1),
             Spec::AcceptVolume { .. } => {
                 (step("check and hash the volume, then record its hash and size"), Vec::new(), 2)
             }
-            Spec::Noop { .. } => (step("a worker receives and reports it"), Vec::new(), 2),
+            Spec::Noop { .. } => (step("a worker receives the step and reports completion"), Vec::new(), 2),
             Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }
             | Spec::SetVolumeLegality { .. }
             | Spec::RepairProjection { .. } => {
-                (step("nothing is waited for; afterwards a worker writes the words into .meta"), Vec::new(), 1)
+                (step("commit immediately; a worker updates .meta afterwards"), Vec::new(), 1)
             }
-            Spec::FlattenDisk { .. } if drafts.iter().all(|draft| self.flattens_nothing(draft)) => {
-                (step("nothing: the disk shares no volume, and has no layer but its own snapshots"), Vec::new(), 1)
-            }
+            Spec::FlattenDisk { .. } if drafts.iter().all(|draft| self.flattens_nothing(draft)) => (
+                step("nothing to do: the disk shares no volume and has no layers other than its own snapshots"),
+                Vec::new(),
+                1,
+            ),
             Spec::ResizeDisk { size, .. } => {
                 let grows = format!(
-                    "grow the leaf in place to {size} bytes; once it is assigned, only its report or the \
-                                     fencing of its worker ends it"
+                    "grow the leaf in place to {size} bytes; once assigned, the step ends only when its \
+                         worker reports or is fenced"
                 );
                 (vec![grows], Vec::new(), 2)
             }
@@ -185,10 +188,10 @@ impl State {
         let mut warnings = match spec {
             Spec::DeleteDisk { disk } => self.deletion_warnings(*disk),
             Spec::Domain(DomainChange::Forget { .. }) => vec![
-                "there is no way back: should the storage come back, nothing in it is taken for this cluster's again"
+                "this cannot be undone: if the storage returns, this cluster will not use its contents again"
                     .to_owned(),
             ],
-            Spec::ResizeDisk { .. } => vec!["a disk never shrinks again".to_owned()],
+            Spec::ResizeDisk { .. } => vec!["the disk cannot be shrunk afterwards".to_owned()],
             Spec::RevertSnapshot { disk, volume, .. } => self.revert_warnings(*disk, *volume),
             Spec::FlattenDisk { disk } => self.flatten_warnings(*disk),
             Spec::CloneLinked { disk, snapshot, .. } => self.clone_warnings(*disk, *snapshot, self.stages(spec)),
@@ -196,9 +199,7 @@ impl State {
             _ => Vec::new(),
         };
         if placements.iter().any(|placement| placement.reserved_bytes > 0) {
-            warnings.push(
-                "the space is reserved for the time of the copy; what it takes in the end may be less".to_owned(),
-            );
+            warnings.push("the space is reserved during the copy; the final usage may be lower".to_owned());
         }
         warnings
     }
@@ -206,9 +207,9 @@ impl State {
 
 fn build_words(blueprint: &Blueprint) -> String {
     if blueprint.is_job() {
-        format!("build a placement of disk {}: up to {} bytes are moved", blueprint.name, blueprint.total_bytes())
+        format!("build a placement of disk {}: copy up to {} bytes", blueprint.name, blueprint.total_bytes())
     } else {
-        format!("build a placement of disk {} of links and empty files: a moment", blueprint.name)
+        format!("build a placement of disk {} from links and empty files; no data is copied", blueprint.name)
     }
 }
 
@@ -225,10 +226,10 @@ fn layer_words(layer: &Layer) -> String {
     match &layer.from {
         From::Link => format!("link of {format} volume {}", row.id),
         From::Fresh => format!("new empty {kind}{format} volume of {size} bytes"),
-        From::Bytes(id) => format!("new {format} volume of {size} bytes: the file of volume {id}"),
+        From::Bytes(id) => format!("new {format} volume of {size} bytes: a copy of volume {id}"),
         From::Flatten(ids) => {
             let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
-            format!("new {kind}{format} volume of {size} bytes: what is seen through {}", ids.join(", "))
+            format!("new {kind}{format} volume of {size} bytes: the merged contents of {}", ids.join(", "))
         }
     }
 }
@@ -238,10 +239,10 @@ fn domain_steps(change: &DomainChange) -> Vec<String> {
     let step = match change {
         DomainChange::Maintenance { .. } | DomainChange::Activate { .. } => return Vec::new(),
         DomainChange::Rename { .. } => "write the name into the domain's metadata, after the transaction",
-        DomainChange::Detach { .. } => "write the catalog of its disks into the domain, then give it up",
-        DomainChange::Delete { .. } => "delete the domain's folder, after the transaction, as garbage",
+        DomainChange::Detach { .. } => "write the disk catalog into the domain, then release the domain",
+        DomainChange::Delete { .. } => "delete the domain's directory as garbage, after the transaction",
         DomainChange::Forget { .. } => return Vec::new(),
-        DomainChange::Attach(_) => "take the domain over: its pool and its mark become this cluster's",
+        DomainChange::Attach(_) => "take over the domain: set its pool and ownership mark to this cluster",
     };
     vec![step.to_owned()]
 }

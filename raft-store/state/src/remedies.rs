@@ -29,7 +29,7 @@ pub fn remedies(state: &State, disk: Option<&Disk>, volume: &Volume) -> Vec<(&'s
         _ => {
             let restored = matches!(barred, Some(("", _)) | None) && state.meta.restored.is_some();
             let reconcile = restored.then(|| ("when its files are back", "sdm backup reconcile".to_owned()));
-            let delete = disk.map(|disk| ("give the disk up", format!("sdm disk delete {}", disk.name)));
+            let delete = disk.map(|disk| ("delete the disk", format!("sdm disk delete {}", disk.name)));
             reconcile.into_iter().chain([("when the volume is intact", set_legal)]).chain(delete).collect()
         }
     }

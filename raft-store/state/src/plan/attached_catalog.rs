@@ -1,5 +1,5 @@
-//! What comes with a domain that is attached: rows that another cluster wrote, or whoever could write to the storage.
-//! They are held against every rule that this cluster's own rows keep, before any of them is in the catalog.
+//! Validates the catalog of a domain that is being attached. The rows are untrusted, because another cluster or any
+//! writer to the storage produced them, so they must satisfy every catalog invariant before they are inserted.
 
 use crate::plan::snapshots::check_description;
 use crate::state::State;
@@ -33,8 +33,8 @@ struct Arriving<'a> {
     users: BTreeMap<VolumeId, u64>,
 }
 
-fn none_twice(wrong: bool, what: &str) -> Result<(), String> {
-    if wrong { Err(format!("two {what} of it have one id or name")) } else { Ok(()) }
+fn check_unique(wrong: bool, what: &str) -> Result<(), String> {
+    if wrong { Err(format!("two {what} have the same id or name")) } else { Ok(()) }
 }
 
 impl<'a> Arriving<'a> {
@@ -43,19 +43,19 @@ impl<'a> Arriving<'a> {
         let placements: BTreeMap<_, _> = contents.placements.iter().map(|row| (row.id, row)).collect();
         let disks: BTreeSet<DiskId> = contents.disks.iter().map(|disk| disk.id).collect();
         let names: BTreeSet<&Name> = contents.disks.iter().map(|disk| &disk.name).collect();
-        none_twice(volumes.len() < contents.volumes.len(), "volumes")?;
-        none_twice(placements.len() < contents.placements.len(), "placements")?;
-        none_twice(disks.len().min(names.len()) < contents.disks.len(), "disks")?;
+        check_unique(volumes.len() < contents.volumes.len(), "volumes")?;
+        check_unique(placements.len() < contents.placements.len(), "placements")?;
+        check_unique(disks.len().min(names.len()) < contents.disks.len(), "disks")?;
         let mut users = BTreeMap::new();
         for id in contents.disks.iter().flat_map(|disk| &disk.volumes) {
             *users.entry(*id).or_default() += 1;
         }
         if let Some(id) = volumes.keys().find(|id| !users.contains_key(id)) {
-            return Err(format!("no disk of it uses its volume {id}"));
+            return Err(format!("no disk uses volume {id}"));
         }
         let placed: BTreeSet<_> = contents.disks.iter().map(|disk| disk.placement).collect();
         if placed.len() < contents.disks.len() || placements.keys().any(|id| !placed.contains(id)) {
-            return Err("not every disk of it has a placement of its own".to_owned());
+            return Err("disks and placements do not match one to one".to_owned());
         }
         Ok(Self { volumes, placements, users })
     }
@@ -68,32 +68,28 @@ impl State {
         let domains = self.domains.len() as u64 + new_domains;
         if disks > settings.disks_max || domains > settings.domains_max || contents.rows() > settings.domain_rows_max {
             let message = format!(
-                "with it there would be {domains} domains (at most {}) and {disks} disks (at most {}); it brings {} rows at once (at most {})",
+                "attaching the domain would exceed a limit: {domains} domains (at most {}), {disks} disks \
+                     (at most {}), {} rows at once (at most {})",
                 settings.domains_max,
                 settings.disks_max,
                 contents.rows(),
                 settings.domain_rows_max
             );
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyDisks, message).hint(
-                "delete what nobody needs here (sdm disk list, sdm domain list), or there before it is detached; then \
-                 repeat it",
+                "delete unused disks or domains in this cluster (sdm disk list, sdm domain list), or in the \
+                     source cluster before the detach; then retry",
             ));
         }
         Ok(())
     }
 
-    /// What comes with the domain: it must be whole, keep all rules, and meet nothing that is here. Of volumes that are
-    /// shared, those that came before with the same domain are known already.
-    ///
-    /// # Errors
-    /// `BAD_DOMAIN_CATALOG`, with what is wrong.
+    /// Checks that the rows are complete, valid and free of conflicts with the catalog. Shared volumes may have arrived
+    /// in an earlier piece of the same domain.
     pub(crate) fn check_contents(&self, domain: DomainId, contents: &DomainContents) -> Result<(), Refusal> {
         self.find_wrong(domain, contents).map_err(|why| {
-            let message = format!("what domain {domain} says about its disks cannot be right: {why}");
-            Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint(format!(
-                "the domain is left as it is; the files of its disks can be imported: {}",
-                IMPORT_CHAIN_HINT
-            ))
+            let message = format!("the disk catalog of domain {domain} is invalid: {why}");
+            Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message)
+                .hint(format!("the domain was not changed; to import the files of its disks: {}", IMPORT_CHAIN_HINT))
         })
     }
 
@@ -117,15 +113,15 @@ impl State {
     fn check_volume(&self, volume: &Volume) -> Result<(), String> {
         let most = self.meta.settings.disk_bytes_max;
         if self.volumes.contains(&volume.id) {
-            return Err("is in the catalog already".to_owned());
+            return Err("is already in the catalog".to_owned());
         }
         if volume.virtual_size == 0 || volume.virtual_size > most {
-            return Err(format!("has {} bytes, and 1 to {most} are possible", volume.virtual_size));
+            return Err(format!("has {} bytes; the allowed range is 1 to {most}", volume.virtual_size));
         }
         let file_most = most.saturating_mul(FILE_SHARE);
         if volume.file_size > file_most || volume.allocated_bytes > file_most {
             let (file, allocated) = (volume.file_size, volume.allocated_bytes);
-            return Err(format!("has a file of {file} bytes, {allocated} allocated, and {file_most} are possible"));
+            return Err(format!("has a file of {file} bytes, {allocated} allocated; the limit is {file_most}"));
         }
         if let Some(snapshot) = &volume.snapshot {
             check_description(&snapshot.description).map_err(|refusal| refusal.message)?;
@@ -133,54 +129,54 @@ impl State {
         Ok(())
     }
 
-    /// Its name derives from its token, and neither was or will be given by this cluster to anything else.
+    /// The placement id must derive from its token, and this cluster must never use either for anything else.
     fn check_placement(&self, domain: DomainId, placement: &Placement) -> Result<(), String> {
         if placement.domain != domain {
-            return Err(format!("lies in domain {}", placement.domain));
+            return Err(format!("is in domain {}", placement.domain));
         }
         if self.domain_of_placement(placement.id).is_some() {
-            return Err("is in the catalog already".to_owned());
+            return Err("is already in the catalog".to_owned());
         }
         let maker = placement.cluster.unwrap_or_else(|| self.cluster_id());
         let token = placement.token;
         if token.placement(maker) != placement.id {
-            return Err(format!("does not have the name that token {token} of cluster {maker} gives it"));
+            return Err(format!("does not match the name derived from token {token} of cluster {maker}"));
         }
         if maker != self.cluster_id() {
             return Ok(());
         }
         if (token.epoch, token.index) >= (self.meta.epoch, self.meta.applied_index) {
-            return Err(format!("has token {token}, which this cluster has not given yet"));
+            return Err(format!("has token {token}, which this cluster has not issued yet"));
         }
         if self.has_garbage_of(token) || self.index.attempts.contains_key(&token) {
-            return Err(format!("has token {token}, whose names are garbage or being made here"));
+            return Err(format!("has token {token}, which belongs to garbage or a running attempt in this cluster"));
         }
         Ok(())
     }
 
     fn check_disk(&self, domain: DomainId, disk: &Disk, arriving: &Arriving<'_>) -> Result<(), String> {
         if self.disks.contains(&disk.id) || self.index.trashed_disks.contains_key(&disk.id) {
-            return Err(format!("({}) is in the catalog or in the trash already", disk.id));
+            return Err(format!("({}) is already in the catalog or in the trash", disk.id));
         }
         check_description(&disk.description).map_err(|refusal| refusal.message)?;
         if arriving.placements.get(&disk.placement).is_none_or(|at| at.disk != disk.id) {
-            return Err(format!("does not lie in its placement {}", disk.placement));
+            return Err(format!("does not match its placement {}", disk.placement));
         }
         let most = self.meta.settings.chain_max;
         if disk.volumes.is_empty() || disk.volumes.len() as u64 > most {
-            return Err(format!("has a chain of {} volumes, and 1 to {most} are possible", disk.volumes.len()));
+            return Err(format!("has a chain of {} volumes; the allowed range is 1 to {most}", disk.volumes.len()));
         }
         let mut parent: Option<&Volume> = None;
         let mut snapshots = BTreeSet::new();
         for id in &disk.volumes {
             let known = || self.volumes.get(id).filter(|_| self.is_shared_in(*id, domain));
             let volume = arriving.volumes.get(id).copied().or_else(known);
-            let volume = volume.ok_or_else(|| format!("lacks its volume {id}"))?;
+            let volume = volume.ok_or_else(|| format!("is missing volume {id}"))?;
             check_layer(volume, parent)?;
             if let Some(snapshot) = volume.snapshot.as_ref().filter(|_| volume.disk == disk.id)
                 && !snapshots.insert(&snapshot.name)
             {
-                return Err(format!("has two snapshots {}", snapshot.name));
+                return Err(format!("has two snapshots named {}", snapshot.name));
             }
             parent = Some(volume);
         }
@@ -189,12 +185,12 @@ impl State {
             return Err(format!("would write into its snapshot {}", leaf.id));
         }
         if !arriving.volumes.contains_key(&leaf.id) || arriving.users.get(&leaf.id) != Some(&1) {
-            return Err(format!("would write into volume {}, which others use", leaf.id));
+            return Err(format!("would write into volume {}, which other disks use", leaf.id));
         }
         Ok(())
     }
 
-    /// Whether a volume came with this domain, and is nobody's leaf. Leaves have one user, so the first one tells.
+    /// Whether a volume arrived with this domain and is not a leaf. A leaf has one user, so the first user decides.
     fn is_shared_in(&self, volume: VolumeId, domain: DomainId) -> bool {
         self.users_of(volume).next().and_then(|id| self.disks.get(&id)).is_some_and(|disk| {
             let here = self.domain_of(disk).is_some_and(|at| at.id == domain);
@@ -208,11 +204,13 @@ impl State {
         if count == 0 {
             return Ok(());
         }
-        let message = format!("{count} disks of the domain have names that are taken here");
-        let mut refusal = Refusal::new(Class::Conflict, Reason::DiskExists, message)
-            .hint("rename those here (sdm disk rename), or give all that come another name: --rename-prefix TEXT");
+        let message = format!("the domain has disk names that are already in use in this cluster ({count} in total)");
+        let mut refusal = Refusal::new(Class::Conflict, Reason::DiskExists, message).hint(
+            "rename the existing disks (sdm disk rename), or add a prefix to the incoming disks: \
+                 --rename-prefix TEXT",
+        );
         for disk in clashes().take(BLOCKERS_SHOWN) {
-            refusal = refusal.blocker("disk", disk.name.as_str(), "has this name here, too");
+            refusal = refusal.blocker("disk", disk.name.as_str(), "already exists in this cluster");
         }
         Err(refusal)
     }
@@ -226,10 +224,13 @@ fn check_layer(volume: &Volume, parent: Option<&Volume>) -> Result<(), String> {
     }
     let Some(parent) = parent else { return Ok(()) };
     if volume.format != Format::Qcow2 {
-        return Err(format!("has a {} volume {id} over another one: only qcow2 can be", volume.format.word()));
+        return Err(format!(
+            "has a {} volume {id} with a backing volume; only qcow2 supports that",
+            volume.format.word()
+        ));
     }
     if volume.virtual_size < parent.virtual_size {
-        return Err(format!("has a volume {id} that is smaller than the one beneath"));
+        return Err(format!("has a volume {id} that is smaller than its backing volume"));
     }
     Ok(())
 }

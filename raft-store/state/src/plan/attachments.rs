@@ -1,4 +1,4 @@
-//! Plans of attachments: who may use a disk where, and who may take that back.
+//! Plans attaching a disk to a host and detaching it.
 
 use super::Plan;
 use super::disk_word;
@@ -35,7 +35,7 @@ impl State {
                     self.client_session(*session)?;
                 }
                 if let Some(own) = self.attachments_of(disk.id).find(|own| own.worker == *worker) {
-                    let message = format!("disk {} is {} already", disk.name, self.attachment_words(own));
+                    let message = format!("disk {} is already {}", disk.name, self.attachment_words(own));
                     return Err(Refusal::new(Class::Conflict, Reason::AlreadyAttached, message)
                         .hint(self.way_to_detach(own, disk.name.as_str())));
                 }
@@ -61,7 +61,7 @@ impl State {
 
     pub(crate) fn known_worker(&self, id: WorkerId) -> Result<&Worker, Refusal> {
         self.workers.get(&id).ok_or_else(|| {
-            Refusal::new(Class::NotFound, Reason::WorkerNotFound, format!("there is no worker {id}"))
+            Refusal::new(Class::NotFound, Reason::WorkerNotFound, format!("worker {id} does not exist"))
                 .hint("sdm worker list")
         })
     }
@@ -72,8 +72,8 @@ impl State {
         match live.holder {
             Holder::Client(_) => Ok(live),
             Holder::Worker(_) => {
-                let message = format!("session {} is a worker's, not a client's", session.id);
-                Err(Refusal::new(Class::Denied, Reason::NotAClient, message).hint("open a session of its own"))
+                let message = format!("session {} belongs to a worker, not a client", session.id);
+                Err(Refusal::new(Class::Denied, Reason::NotAClient, message).hint("open a client session"))
             }
         }
     }
@@ -82,9 +82,9 @@ impl State {
         self.refuse_illegal(disk)?;
         self.refuse_maintenance(domain)?;
         if disk.template && access == Access::Write {
-            let message = format!("disk {} is a template, which nobody writes", disk.name);
+            let message = format!("disk {} is a template and is read-only", disk.name);
             return Err(Refusal::new(Class::Precondition, Reason::TemplateReadOnly, message)
-                .hint(format!("attach it with --read-only, or make a disk of it: sdm disk clone {} NAME", disk.name)));
+                .hint(format!("attach it with --read-only, or clone it: sdm disk clone {} NAME", disk.name)));
         }
         Ok(())
     }
@@ -94,7 +94,7 @@ impl State {
         if !host.is_live() {
             let message = format!("worker {name} is lost{}", self.since(host.since_ms));
             return Err(Refusal::new(Class::Precondition, Reason::WorkerLost, message)
-                .hint("start it on its data folder, or choose another host: sdm worker list"));
+                .hint("start the worker with its data directory, or choose another host: sdm worker list"));
         }
         if let Some(draining) = &host.draining {
             let why = if draining.reason.is_empty() { String::new() } else { format!(" ({})", draining.reason) };
@@ -107,12 +107,12 @@ impl State {
         if !host.reaches(domain.id) {
             let why = host.domains.get(&domain.id).and_then(|sight| sight.error.clone());
             let message = format!(
-                "host {name} does not reach domain {}{}",
+                "host {name} cannot reach domain {}{}",
                 domain.name,
                 why.map(|why| format!(": {why}")).unwrap_or_default()
             );
             return Err(Refusal::new(Class::Precondition, Reason::DomainUnreachable, message)
-                .hint(format!("`sdm domain show {}` tells who reaches it", domain.name)));
+                .hint(format!("`sdm domain show {}` lists the workers that reach the domain", domain.name)));
         }
         Ok(())
     }
@@ -122,12 +122,11 @@ impl State {
         if (self.attachments.len() as u64) < most {
             return Ok(());
         }
-        let message = format!("{most} disks are attached, more are not allowed");
-        Err(Refusal::new(Class::Exhausted, Reason::TooManyAttachments, message)
-            .hint("detach what nobody uses any more"))
+        let message = format!("the limit of {most} attachments is reached");
+        Err(Refusal::new(Class::Exhausted, Reason::TooManyAttachments, message).hint("detach unused disks"))
     }
 
-    /// The one attachment that a detach means, if it may be taken back now.
+    /// The attachment that a detach refers to, if it may be removed now.
     pub(crate) fn attachment_meant(
         &self,
         disk: DiskId,
@@ -151,7 +150,7 @@ impl State {
             _ => {
                 let message = format!("disk {name} is attached to {} hosts", fitting.len());
                 let refusal =
-                    Refusal::new(Class::Invalid, Reason::HostNeeded, message).hint("say which: --host WORKER");
+                    Refusal::new(Class::Invalid, Reason::HostNeeded, message).hint("specify the host: --host WORKER");
                 let named = fitting.iter().take(BLOCKERS_SHOWN);
                 return Err(named.fold(refusal, |refusal, at| {
                     refusal.blocker("attachment", at.token.to_string(), self.attachment_words(at))
@@ -162,10 +161,8 @@ impl State {
         let proved =
             if attachment.is_unfenced() { stopped && live } else { stopped || !self.may_write_lost(attachment) };
         if !proved {
-            let message = format!(
-                "disk {name} is {}: nothing proves that the host writes no more",
-                self.attachment_words(attachment)
-            );
+            let message =
+                format!("disk {name} is {}: the host may still be writing", self.attachment_words(attachment));
             return Err(Refusal::new(Class::Precondition, Reason::FenceRequired, message)
                 .hint(self.way_to_detach(attachment, &name))
                 .blocker(

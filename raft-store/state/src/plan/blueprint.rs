@@ -1,6 +1,5 @@
-//! Blueprints: the placement that a stage of a transaction builds, layer by layer. The plan shows it,
-//! the order carries it to a worker, and the commit makes rows of it; all three derive it from the
-//! catalog as it is under the transaction's locks, so it is stored nowhere.
+//! A blueprint describes, layer by layer, the placement that a transaction stage builds. The dry run, the work order
+//! and the commit each derive it from the catalog under the transaction's locks, so it is never stored.
 
 use crate::assignments::From;
 use crate::assignments::Layer;
@@ -24,26 +23,21 @@ use sdm_proto::names::Name;
 /// A qcow2 image has whole sectors.
 pub(crate) const SECTOR_BYTES: u64 = 512;
 
-/// What a qcow2 file holds besides data, at most: a header, an L1 table and refcounts of the largest disk ...
+/// Upper bound of fixed qcow2 overhead: the header, L1 table and refcounts of the largest disk.
 pub(crate) const QCOW2_FIXED_BYTES: u64 = 1 << 20;
 
-/// ... and a share of its data for L2 tables and refcount blocks: 10 bytes for a cluster of 64 KiB, rounded up.
+/// Divisor for qcow2 overhead that grows with data (L2 tables, refcount blocks): 10 bytes per 64 KiB, rounded up.
 pub(crate) const QCOW2_SHARE: u64 = 4096;
 
 /// A placement that is to be built.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Blueprint {
-    /// Whose it will be.
     pub disk: DiskId,
-    /// The disk's name.
     pub name: Name,
-    /// What users wrote about it.
     pub description: String,
-    /// Whether nobody will write any of its volumes.
+    /// Whether all volumes are read-only.
     pub template: bool,
-    /// Where.
     pub target: DomainId,
-    /// What it is built from.
     pub source: Option<Source>,
     /// The chain, root first.
     pub layers: Vec<Layer>,
@@ -106,13 +100,13 @@ pub(crate) fn size_for(format: Format, bytes: u64) -> u64 {
     }
 }
 
-/// A volume that stays the file that it is.
+/// A layer that hard-links the volume's existing file.
 pub(crate) fn linked(volume: &Volume) -> Layer {
     Layer { volume: volume.clone(), from: From::Link }
 }
 
 /// A volume that is still to be made.
-pub(crate) fn unmade(id: VolumeId, disk: DiskId, format: Format, virtual_size: u64) -> Volume {
+pub(crate) fn planned_volume(id: VolumeId, disk: DiskId, format: Format, virtual_size: u64) -> Volume {
     Volume {
         id,
         disk,
@@ -132,7 +126,7 @@ pub(crate) fn unmade(id: VolumeId, disk: DiskId, format: Format, virtual_size: u
 /// The new leaf over a chain.
 fn leaf_over(chain: &[Volume], id: VolumeId, disk: DiskId) -> Option<Layer> {
     let parent = chain.last()?;
-    let row = unmade(id, disk, Format::Qcow2, parent.virtual_size);
+    let row = planned_volume(id, disk, Format::Qcow2, parent.virtual_size);
     Some(Layer { volume: Volume { parent: Some(parent.id), ..row }, from: From::Fresh })
 }
 
@@ -152,7 +146,7 @@ impl State {
         volumes.iter().filter_map(|id| self.volumes.get(id))
     }
 
-    /// What a guest sees the disk through, root first: as it is now, or as a snapshot froze it.
+    /// The chain of the disk, or of one of its snapshots, root first.
     pub(crate) fn seen_chain(&self, disk: DiskId, snapshot: Option<VolumeId>) -> Vec<&Volume> {
         let mut chain: Vec<&Volume> = self.chain(disk).collect();
         if let Some(at) = snapshot.and_then(|volume| chain.iter().position(|row| row.id == volume)) {
@@ -169,7 +163,7 @@ impl State {
         }
     }
 
-    /// The rows of a disk's volumes, root first; None when one is missing: nothing is built from a part of a chain.
+    /// A disk's volumes, root first. None if one is missing, so that nothing is built from a partial chain.
     pub(crate) fn whole_chain(&self, disk: &Disk) -> Option<Vec<Volume>> {
         disk.volumes.iter().map(|id| self.volumes.get(id).cloned()).collect()
     }
@@ -182,11 +176,11 @@ impl State {
     /// Stages of an operation; each builds one placement.
     pub(crate) fn stages(&self, spec: &Spec) -> u32 {
         match spec {
-            // What a live disk holds is frozen first, so that both may go on from there.
+            // The source's leaf is frozen first, so that both disks can use it as their base.
             Spec::CloneLinked { disk, snapshot: None, .. } => {
                 if self.disks.get(disk).is_some_and(|disk| disk.template) { 1 } else { 2 }
             }
-            // The bytes first, which can be given up at any time; then the chain, which cannot.
+            // First copy the data, which can be aborted; then change the chain, which cannot.
             Spec::DeleteSnapshot { in_place: true, .. } => 2,
             _ => 1,
         }
@@ -240,7 +234,7 @@ impl State {
         let new_volume = *marker.volumes.last()?;
         match &txn.spec {
             Spec::CreateDisk { name, domain, size, format, preallocated, description } => {
-                let row = unmade(new_volume, marker.disk?, *format, *size);
+                let row = planned_volume(new_volume, marker.disk?, *format, *size);
                 Some(Blueprint {
                     disk: marker.disk?,
                     name: name.clone(),
@@ -274,7 +268,7 @@ impl State {
                 let volume = Volume {
                     preallocated: *preallocated,
                     snapshot: old.snapshot.clone(),
-                    ..unmade(old.id, old.disk, *format, old.virtual_size)
+                    ..planned_volume(old.id, old.disk, *format, old.virtual_size)
                 };
                 let layers = vec![Layer { volume, from: From::Flatten(vec![old.id]) }];
                 Some(of_disk(disk, source, layers))
@@ -347,7 +341,7 @@ impl State {
         let as_it_is = chain.len() == 1 && seen.format == format && (seen.preallocated || !*preallocated);
         let from =
             if as_it_is { From::Bytes(seen.id) } else { From::Flatten(chain.iter().map(|row| row.id).collect()) };
-        let row = unmade(new_volume, new_disk, format, seen.virtual_size);
+        let row = planned_volume(new_volume, new_disk, format, seen.virtual_size);
         Some(Blueprint {
             disk: new_disk,
             name: name.clone(),
@@ -372,8 +366,8 @@ fn of_disk(disk: &Disk, source: Source, layers: Vec<Layer>) -> Blueprint {
     }
 }
 
-/// The chain without a volume: the one above it takes what it holds, and its place. That one keeps its id, format
-/// and virtual size, so whatever lies over it is right as it is.
+/// The chain with a volume merged into its child. The child keeps its id, format and virtual size, so the layers above
+/// stay valid.
 fn merged(chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
     let at = chain.iter().position(|row| row.id == gone)?;
     let (base, child) = (chain.get(at)?, chain.get(at + 1)?);
@@ -382,7 +376,7 @@ fn merged(chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
         legal: child.legal,
         barred: child.barred.clone(),
         snapshot: child.snapshot.clone(),
-        ..unmade(child.id, child.disk, child.format, child.virtual_size)
+        ..planned_volume(child.id, child.disk, child.format, child.virtual_size)
     };
     let beneath = chain.iter().take(at).map(linked);
     let above = chain.iter().skip(at + 2).map(linked);
@@ -390,7 +384,7 @@ fn merged(chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
     Some(beneath.chain(std::iter::once(new)).chain(above).collect())
 }
 
-/// The chain without a volume that the one above it needs no more: that one lies over what this one lay over.
+/// The chain without a volume that was already merged into its child. The child takes over its parent.
 fn left_out(chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
     let at = chain.iter().position(|row| row.id == gone)?;
     let (base, child) = (chain.get(at)?, chain.get(at + 1)?);

@@ -1,5 +1,4 @@
-//! Planning of what makes a disk out of another one: a copy (a full clone, a template), a linked clone;
-//! and of a disk's only volume in another format.
+//! Plans copies, templates, linked clones and format conversions.
 
 use super::Plan;
 use super::disk_name;
@@ -27,7 +26,7 @@ pub(super) fn check_preallocated(format: Format, preallocated: bool) -> Result<(
     if preallocated && format != Format::Raw {
         let message = format!("a {} volume cannot be preallocated", format.word());
         return Err(Refusal::new(Class::Invalid, Reason::BadPreallocation, message)
-            .hint("preallocate a raw one: --format raw --preallocate"));
+            .hint("use the raw format: --format raw --preallocate"));
     }
     Ok(())
 }
@@ -42,7 +41,7 @@ impl State {
     }
 
     /// A disk as it is now, or at a snapshot of it, in words.
-    pub(super) fn seen_word(&self, disk: &Disk, snapshot: Option<VolumeId>) -> String {
+    pub(super) fn source_label(&self, disk: &Disk, snapshot: Option<VolumeId>) -> String {
         snapshot.map_or_else(
             || disk.name.to_string(),
             |volume| format!("{} at {}", disk.name, self.snapshot_word(disk, volume)),
@@ -55,9 +54,9 @@ impl State {
         if at + 1 < disk.volumes.len() || disk.template {
             return Ok(());
         }
-        let message = format!("volume {volume} is what disk {} holds now, no snapshot of it", disk.name);
+        let message = format!("volume {volume} is the active layer of disk {}, not a snapshot", disk.name);
         Err(Refusal::new(Class::Precondition, Reason::NotASnapshot, message)
-            .hint(format!("leave --snapshot out, or see `sdm snapshot list {}`", disk.name)))
+            .hint(format!("omit --snapshot, or see `sdm snapshot list {}`", disk.name)))
     }
 
     pub(super) fn plan_copy(&self, spec: &Spec) -> Result<Plan, Refusal> {
@@ -71,7 +70,7 @@ impl State {
         self.check_new_disk(name)?;
         self.check_snapshot(disk, *snapshot)?;
         self.refuse_illegal(disk)?;
-        // What a snapshot froze is read: whoever writes the leaf does not change it.
+        // A snapshot is immutable, so a writer of the leaf does not affect it.
         if snapshot.is_none() {
             self.refuse_attached(disk, Access::Read)?;
         }
@@ -79,16 +78,18 @@ impl State {
             snapshot.map_or(Ok(disk.volumes.len()), |volume| self.place_in_chain(disk, volume).map(|at| at + 1))?;
         if length > 1 && !collapse {
             let message = format!(
-                "disk {} has a chain of {length} volumes, and a copy is one volume: it would have no snapshots",
-                self.seen_word(disk, *snapshot)
+                "disk {} has a chain of {length} volumes, but a copy is a single volume without snapshots",
+                self.source_label(disk, *snapshot)
             );
             let hint = match snapshot {
                 None => format!(
-                    "say that they may go: --collapse; or move the disk with all it has: sdm disk move {} --to DOMAIN",
+                    "pass --collapse to copy without snapshots; or move the disk with its snapshots: sdm \
+                         disk move {} --to DOMAIN",
                     disk.name
                 ),
                 Some(volume) => format!(
-                    "say that it may be one volume: --collapse; or share what is frozen: sdm disk clone {} NAME --snapshot {}",
+                    "pass --collapse to copy into a single volume; or create a linked clone: sdm disk clone \
+                         {} NAME --snapshot {}",
                     disk.name,
                     self.snapshot_named_or_id(disk, *volume)
                 ),
@@ -125,7 +126,7 @@ impl State {
         self.check_new_disk(name)?;
         self.check_snapshot(disk, *snapshot)?;
         self.refuse_illegal(disk)?;
-        // What the disk holds now is frozen first: that makes a new leaf, so nobody may be writing the old one.
+        // Freezing the source replaces its leaf, so the old leaf must have no writer.
         let freezes = self.stages(spec) > 1;
         if snapshot.is_none() {
             self.refuse_attached(disk, if freezes { Access::Write } else { Access::Read })?;
@@ -143,7 +144,7 @@ impl State {
         Ok(plan(locks, summary, &[format!("disk/{name}"), disk_word(disk), domain_word(domain)]))
     }
 
-    /// What surprises somebody who clones a disk by sharing: whatever has something beneath it is qcow2.
+    /// Dry-run warnings for a linked clone: a volume with a backing volume is always qcow2.
     pub(crate) fn clone_warnings(&self, disk: DiskId, snapshot: Option<VolumeId>, stages: u32) -> Vec<String> {
         let seen = match snapshot {
             Some(volume) => self.volumes.get(&volume),
@@ -152,20 +153,20 @@ impl State {
         if seen.is_none_or(|row| row.format != Format::Raw) {
             return Vec::new();
         }
-        let mut warnings = vec!["the clone is qcow2, over the raw volume that it shares".to_owned()];
+        let mut warnings = vec!["the clone will be qcow2, backed by the shared raw volume".to_owned()];
         if stages > 1 {
-            warnings.push("the source gets a new layer, too, and is qcow2 from then on".to_owned());
+            warnings.push("the source also gets a new layer and becomes qcow2".to_owned());
         }
         warnings
     }
 
-    /// That a disk has layers, and how it gets rid of them.
+    /// The refusal to convert a disk that has several layers.
     fn not_one_volume(&self, disk: &Disk, format: Format) -> Refusal {
         let snapshots = self.snapshots_of(disk).count();
         let others = disk.volumes.len().saturating_sub(snapshots + 1);
         let message = format!(
-            "disk {} has a chain of {} volumes: {snapshots} snapshots of its own, {others} layers beside them, and what it \
-             holds now",
+            "disk {} has a chain of {} volumes (own snapshots: {snapshots}, other layers: {others}, and the \
+                 active layer)",
             disk.name,
             disk.volumes.len()
         );
@@ -177,7 +178,7 @@ impl State {
             ));
         }
         if others > 0 {
-            ways.push(format!("take in the other layers (sdm disk flatten {})", disk.name));
+            ways.push(format!("merge the other layers (sdm disk flatten {})", disk.name));
         }
         let hint = format!(
             "first {}; or copy it: sdm disk copy {} NAME --format {} --collapse",
@@ -202,10 +203,8 @@ impl State {
         let Some(row) = self.chain(disk.id).last() else { return Err(super::not_yet_word("disk-convert")) };
         self.refuse_shared(disk, row.id, &format!("convert disk {}", disk.name))?;
         if row.format == format && row.preallocated == preallocated {
-            let message = format!("disk {} is {} already", disk.name, format.word());
-            return Err(
-                Refusal::new(Class::Precondition, Reason::AlreadySo, message).hint("nothing is to be converted")
-            );
+            let message = format!("disk {} is already {}", disk.name, format.word());
+            return Err(Refusal::new(Class::Precondition, Reason::AlreadySo, message).hint("no conversion is needed"));
         }
         let kind = if preallocated { "preallocated " } else { "" };
         let summary = format!("convert disk {} in {} to {kind}{}", disk.name, domain.name, format.word());

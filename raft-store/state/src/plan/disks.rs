@@ -1,5 +1,4 @@
-//! Planning of what concerns a disk as a whole: its name and words, its size, and what users decide
-//! about its volumes.
+//! Plans changes to a disk's name, description and size, and operator decisions about its volumes.
 
 use super::Plan;
 use super::disk_name;
@@ -36,8 +35,8 @@ impl State {
     pub(super) fn plan_rename(&self, disk: DiskId, name: &Name) -> Result<Plan, Refusal> {
         let (disk, domain) = self.known_disk(disk)?;
         if disk.name == *name {
-            let message = format!("the disk is called {name} already");
-            return Err(Refusal::new(Class::Precondition, Reason::AlreadySo, message).hint("nothing is to be renamed"));
+            let message = format!("the disk is already named {name}");
+            return Err(Refusal::new(Class::Precondition, Reason::AlreadySo, message).hint("no rename is needed"));
         }
         self.refuse_taken_name(name)?;
         let mut locks = own_locks(disk, domain);
@@ -59,14 +58,14 @@ impl State {
         self.refuse_illegal(disk)?;
         let now = self.chain(disk.id).last().map_or(0, |leaf| leaf.virtual_size);
         if !size.is_multiple_of(SECTOR_BYTES) {
-            let message = format!("{size} bytes are not a whole number of sectors ({SECTOR_BYTES} bytes)");
+            let message = format!("{size} bytes is not a multiple of the sector size ({SECTOR_BYTES} bytes)");
             return Err(Refusal::new(Class::Invalid, Reason::SizeUnaligned, message)
-                .hint(format!("give {} bytes", size.next_multiple_of(SECTOR_BYTES))));
+                .hint(format!("use {} bytes", size.next_multiple_of(SECTOR_BYTES))));
         }
         if size <= now {
-            let message = format!("disk {} has {now} bytes already, and a disk never shrinks", disk.name);
+            let message = format!("disk {} already has {now} bytes, and disks can only grow", disk.name);
             return Err(Refusal::new(Class::Precondition, Reason::NotLarger, message)
-                .hint("give a larger size; for a smaller disk, create one and copy inside the guest"));
+                .hint("specify a larger size; for a smaller disk, create one and copy the data inside the guest"));
         }
         if let Some(leaf) = disk.volumes.last() {
             self.refuse_shared(disk, *leaf, &format!("resize disk {}", disk.name))?;
@@ -80,15 +79,15 @@ impl State {
         self.place_in_chain(disk, volume)?;
         let word = if legal { "legal" } else { "illegal" };
         if self.volumes.get(&volume).is_some_and(|row| row.legal == legal) {
-            let message = format!("volume {volume} of disk {} is {word} already", disk.name);
-            return Err(Refusal::new(Class::Precondition, Reason::AlreadySo, message).hint("nothing is to be changed"));
+            let message = format!("volume {volume} of disk {} is already {word}", disk.name);
+            return Err(Refusal::new(Class::Precondition, Reason::AlreadySo, message).hint("no change is needed"));
         }
-        // Whoever shares it has it on the storage, too, and all that is written anew is one entry's work.
+        // The metadata of every disk that shares the volume is rewritten, and that must fit in one entry.
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         if self.volume_users(volume).take(most + 1).count() > most {
             let message = format!("volume {volume} is shared by more than {most} disks");
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyClones, message)
-                .hint("flatten clones until fewer are left (sdm disk flatten CLONE), or delete some"));
+                .hint("flatten some clones (sdm disk flatten CLONE), or delete some"));
         }
         let summary = format!("make volume {volume} of disk {} in {} {word}", disk.name, domain.name);
         Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk), format!("volume/{volume}")]))
@@ -96,14 +95,14 @@ impl State {
 
     pub(super) fn plan_repair(&self, disk: DiskId) -> Result<Plan, Refusal> {
         let (disk, domain) = self.known_disk(disk)?;
-        let summary = format!("write anew what the storage says about disk {} in {}", disk.name, domain.name);
+        let summary = format!("rewrite the storage metadata of disk {} in {}", disk.name, domain.name);
         Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk)]))
     }
 
     /// Refuses a name that a disk has.
     pub(super) fn refuse_taken_name(&self, name: &Name) -> Result<(), Refusal> {
         if self.disk_named(name).is_some() {
-            return Err(Refusal::new(Class::Conflict, Reason::DiskExists, format!("there is a disk {name} already"))
+            return Err(Refusal::new(Class::Conflict, Reason::DiskExists, format!("disk {name} already exists"))
                 .hint(format!("choose another name, or see `sdm disk show {name}`")));
         }
         Ok(())
@@ -113,14 +112,14 @@ impl State {
     pub(crate) fn check_new_disk(&self, name: &Name) -> Result<(), Refusal> {
         self.refuse_taken_name(name)?;
         if self.disks.len() as u64 >= self.meta.settings.disks_max {
-            let message = format!("there are {} disks, more are not allowed", self.disks.len());
+            let message = format!("the disk limit is reached: the cluster has {} disks", self.disks.len());
             let refusal = Refusal::new(Class::Exhausted, Reason::TooManyDisks, message);
-            return Err(refusal.hint("delete disks that nobody needs: sdm disk list"));
+            return Err(refusal.hint("delete unused disks: sdm disk list"));
         }
         Ok(())
     }
 
-    /// What surprises somebody who deletes a disk.
+    /// Dry-run warnings for deleting a disk.
     pub(crate) fn deletion_warnings(&self, disk: DiskId) -> Vec<String> {
         let Some(row) = self.disks.get(&disk) else { return Vec::new() };
         let others = row.volumes.iter().flat_map(|volume| self.volume_users(*volume));
@@ -137,18 +136,20 @@ impl State {
         let Some(domain) = self.domain_of(disk) else { return String::new() };
         match self.retention_ms(domain.id) {
             0 => format!(
-                "it is gone for good at once: domain {0} keeps no deleted disks (sdm domain set {0} --retention 7d, before)",
+                "the disk is deleted permanently and immediately: domain {0} does not retain deleted disks \
+                     (to retain them, first run `sdm domain set {0} --retention 7d`)",
                 domain.name
             ),
             ms => {
                 let twin = |row: &Garbage| row.trash.as_ref().is_some_and(|trash| trash.disk.name == disk.name);
                 let which = match self.garbage.values().any(twin) {
-                    true => "ID, which its deletion tells (another disk of that name is there already)",
+                    true => "ID, using the id that the deletion prints (the trash already has a disk with this name)",
                     false => disk.name.as_str(),
                 };
                 let seconds = ms / 1000;
                 format!(
-                    "it can be put back for {seconds} s (the retention of domain {}): sdm gc trash restore {which}",
+                    "the disk can be restored for {seconds} s (the retention of domain {}): sdm gc trash \
+                         restore {which}",
                     domain.name
                 )
             }

@@ -1,5 +1,4 @@
-//! Plans of changes of domains, and what is refused at once because of how a domain stands instead of
-//! waiting for it.
+//! Plans domain changes, and refuses requests immediately when a domain's state forbids them.
 
 use super::Plan;
 use super::domain_word;
@@ -35,27 +34,27 @@ use sdm_proto::refusal::Refusal;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// Disks that leave with a domain at most: their catalog is written and read piece by piece, each in an entry of its own.
+/// Most disks in a detached domain. The catalog is written and read in pieces, one log entry each.
 const DETACHED_DISKS_MAX: u64 = 100_000;
 
 /// Pieces of a catalog: enough for that many disks whose chains are the longest.
 const PIECES_MAX: u32 = 100_000;
 
-/// Disks at which a detach looks for sharers outside before it begins; at the others it looks piece by piece.
-const LOOKED_AT_MAX: usize = 200;
+/// Disks checked for users in other domains before a detach begins. The rest are checked piece by piece.
+const PRECHECKED_DISKS_MAX: usize = 200;
 
 fn name_of(domain: &Name) -> (Resource, Mode) {
     (Resource::Name(format!("domain/{domain}")), Mode::Exclusive)
 }
 
 impl State {
-    /// The plan, if nothing forbids to begin it now. Asked when a request arrives and when its locks are granted (then
-    /// with its own lock set); what runs already is asked for its plan alone, and finishes.
+    /// The plan, if the operation may begin now. Called when a request arrives and when its locks are granted. A
+    /// running transaction uses `plan` alone, so that it can finish.
     pub(crate) fn plan_admitted(&self, spec: &Spec, own_lock: Option<u64>) -> Result<Plan, Refusal> {
         let plan = self.plan(spec)?;
         match spec {
             Spec::Domain(DomainChange::Detach { domain } | DomainChange::Delete { domain }) => {
-                self.refuse_named(*domain, spec, own_lock)?;
+                self.refuse_domain_in_use(*domain, spec, own_lock)?;
             }
             Spec::Domain(DomainChange::Forget { domain }) => self.refuse_forget(*domain, own_lock)?,
             Spec::Domain(_) => {}
@@ -88,14 +87,14 @@ impl State {
             format!("sdm domain activate {name}")
         } else {
             format!(
-                "when a worker reaches it again (sdm worker list): sdm domain activate {name}; where its storage is lost for \
-                 good: sdm domain forget {name} --confirm {name} --reason TEXT"
+                "when a worker reaches the domain again (sdm worker list): sdm domain activate {name}; if \
+                     its storage is permanently lost: sdm domain forget {name} --confirm {name} --reason TEXT"
             )
         };
         Err(Refusal::new(Class::Precondition, Reason::DomainInMaintenance, message).hint(hint).blocker(
             "transaction",
             maintenance.txn.to_string(),
-            "put it into maintenance",
+            "put the domain into maintenance",
         ))
     }
 
@@ -131,20 +130,23 @@ impl State {
     fn plan_domain_end(&self, id: DomainId, verb: &str) -> Result<Plan, Refusal> {
         let domain = self.known_domain(id)?;
         if domain.state.is_active() {
-            let message = format!("domain {} is active; only one in maintenance can be {verb}ed", domain.name)
-                .replace("deleteed", "deleted");
+            let message = format!("cannot {verb} domain {}: it is active and must be in maintenance", domain.name);
             return Err(Refusal::new(Class::Precondition, Reason::DomainActive, message)
-                .hint(format!("sdm domain maintenance {}, then repeat it", domain.name)));
+                .hint(format!("sdm domain maintenance {}, then retry", domain.name)));
         }
         let locks = vec![(Resource::Domain(id), Mode::Exclusive), name_of(&domain.name)];
         Ok(plan(locks, format!("{verb} domain {}", domain.name), &[domain_word(domain)]))
     }
 
-    /// Only what is in maintenance, or nobody reaches any more: that its storage is lost is for people to say.
+    /// Only a domain in maintenance or an unreachable one can be forgotten. The operator decides that it is lost.
     fn plan_domain_forget(&self, id: DomainId) -> Result<Plan, Refusal> {
         let lock = (Resource::Domain(id), Mode::Exclusive);
         if !self.domains.contains(&id) && self.garbage_in(id).next().is_some() {
-            return Ok(plan(vec![lock], format!("forget what is left of domain {id}"), &[format!("domain/{id}")]));
+            return Ok(plan(
+                vec![lock],
+                format!("forget the remaining garbage of domain {id}"),
+                &[format!("domain/{id}")],
+            ));
         }
         let domain = self.known_domain(id)?;
         if domain.state.is_active()
@@ -152,19 +154,19 @@ impl State {
         {
             let (name, worker) = (&domain.name, self.worker_word(worker));
             let message = format!("domain {name} is active, and worker {worker} reaches it: its storage is not lost");
-            // Both ways out, too, are refused while it is active.
+            // Detach and delete are also refused while the domain is active.
             let hint = format!(
-                "`sdm domain maintenance {name}` first; then what is there can be kept (sdm domain detach {name}), \
-                     deleted (sdm domain delete {name}) or forgotten all the same"
+                "run `sdm domain maintenance {name}` first; then keep its data (sdm domain detach {name}), \
+                     delete it (sdm domain delete {name}), or forget the domain anyway"
             );
             return Err(Refusal::new(Class::Precondition, Reason::DomainReached, message).hint(hint).blocker(
                 "worker",
                 worker,
-                "reaches it",
+                "reaches the domain",
             ));
         }
         if self.forgotten.len() >= FORGOTTEN_MAX {
-            let message = format!("{FORGOTTEN_MAX} domains were forgotten, more are not remembered");
+            let message = format!("the limit of {FORGOTTEN_MAX} forgotten domains is reached");
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyForgotten, message)
                 .hint("leave the domain in maintenance: sdm domain maintenance NAME"));
         }
@@ -184,9 +186,9 @@ impl State {
         }
         found.truncate(BLOCKERS_SHOWN);
         let name = self.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string());
-        let message = format!("domain {name} cannot be forgotten: something works in it; nothing was changed");
+        let message = format!("domain {name} cannot be forgotten: it is in use; nothing was changed");
         let refusal = Refusal::new(Class::Precondition, Reason::DomainInUse, message)
-            .hint("clear what is listed, then repeat it under a new request id");
+            .hint("clear the listed blockers, then retry with a new request id");
         Err(found.into_iter().fold(refusal, |refusal, at| refusal.blocker(&at.kind, at.id, at.description)))
     }
 
@@ -195,11 +197,11 @@ impl State {
         if self.domain_named(name).is_none_or(|other| Some(other.id) == own) {
             return Ok(());
         }
-        Err(Refusal::new(Class::Conflict, Reason::DomainExists, format!("there is a domain {name} already"))
+        Err(Refusal::new(Class::Conflict, Reason::DomainExists, format!("domain {name} already exists"))
             .hint(format!("choose another name, or see `sdm domain show {name}`")))
     }
 
-    /// Another domain has the path, or the path lies within another domain's own folder.
+    /// Refuses a path that another domain uses, or that is inside another domain's directory.
     pub(super) fn refuse_domain_path(&self, path: &str) -> Result<(), Refusal> {
         let taken = |domain: &&Domain| {
             let own = format!("{}/{}", domain.path.trim_end_matches('/'), domain.id);
@@ -207,21 +209,21 @@ impl State {
                 || path.strip_prefix(own.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
         let Some(other) = self.domains.values().find(taken) else { return Ok(()) };
-        let message = format!("domain {} has the path {} already", other.name, other.path);
+        let message = format!("domain {} already uses the path {}", other.name, other.path);
         Err(Refusal::new(Class::Conflict, Reason::DomainPathTaken, message)
-            .hint("two domains never lie on one path: choose another folder")
+            .hint("two domains cannot share a path; choose another directory")
             .blocker("domain", other.name.as_str(), format!("at {}", other.path)))
     }
 
     fn plan_domain_attach(&self, attach: &AttachDomain) -> Result<Plan, Refusal> {
         let AttachDomain { domain, name, path, contents, .. } = attach;
         if !is_domain_path(path) {
-            let message = format!("{path:?} is not the absolute path of a folder");
+            let message = format!("{path:?} is not an absolute directory path");
             return Err(Refusal::new(Class::Invalid, Reason::BadPath, message)
-                .hint("give it without '.', '..', doubled or trailing slashes"));
+                .hint("specify the path without '.', '..', doubled or trailing slashes"));
         }
         if let Some(known) = self.domains.get(domain) {
-            let message = format!("domain {domain} is attached already, as {}", known.name);
+            let message = format!("domain {domain} is already attached as {}", known.name);
             return Err(Refusal::new(Class::Conflict, Reason::DomainExists, message).hint("sdm domain list"));
         }
         self.refuse_forgotten(*domain)?;
@@ -232,12 +234,13 @@ impl State {
         self.refuse_clashes(contents)?;
         if let Some(more) = attach.more.as_ref().filter(|more| more.pieces > PIECES_MAX) {
             let message =
-                format!("the catalog of domain {domain} has {} pieces, and {PIECES_MAX} are possible", more.pieces);
-            return Err(Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message)
-                .hint("the domain is left as it is"));
+                format!("the catalog of domain {domain} has {} pieces; the limit is {PIECES_MAX}", more.pieces);
+            return Err(
+                Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint("the domain was not changed")
+            );
         }
         if let Some(garbage) = self.garbage_in(*domain).next() {
-            let message = format!("domain {domain} was deleted, and its folder is being removed");
+            let message = format!("domain {domain} was deleted, and its directory is being removed");
             let words = self.garbage_blocker(garbage).description;
             return Err(Refusal::new(Class::Precondition, Reason::DomainDeleted, message).hint("sdm gc list").blocker(
                 "garbage",
@@ -259,14 +262,14 @@ impl State {
         if disks <= DETACHED_DISKS_MAX {
             return Ok(());
         }
-        let message = format!("{disks} disks lie in the domain, and at most {DETACHED_DISKS_MAX} leave with one");
+        let message =
+            format!("the domain has {disks} disks; at most {DETACHED_DISKS_MAX} can be detached with a domain");
         Err(Refusal::new(Class::Exhausted, Reason::DomainTooLarge, message)
             .hint("move disks to other domains (sdm disk move) until it is small enough"))
     }
 
-    /// Refuses a detach or a delete while something names the domain, and lists what, each with the command that clears
-    /// it.
-    fn refuse_named(&self, id: DomainId, spec: &Spec, own_lock: Option<u64>) -> Result<(), Refusal> {
+    /// Refuses a detach or delete while the domain is in use. Each blocker names the command that clears it.
+    fn refuse_domain_in_use(&self, id: DomainId, spec: &Spec, own_lock: Option<u64>) -> Result<(), Refusal> {
         let deleting = matches!(spec, Spec::Domain(DomainChange::Delete { .. }));
         let mut found: Vec<Blocker> = self.domain_locks(id, own_lock, &[]);
         found.extend(self.garbage_in(id).take(BLOCKERS_SHOWN).map(|row| self.garbage_blocker(row)));
@@ -276,12 +279,12 @@ impl State {
         let projections = projections.take_while(|(of, _)| *of == id).take(BLOCKERS_SHOWN);
         found.extend(projections.map(|(_, placement)| {
             let late = self.late_words(Owner::Projection(*placement));
-            let words = late.unwrap_or_else(|| "its words on the storage are being written; wait".to_owned());
+            let words = late.unwrap_or_else(|| "its metadata is being written to the storage; wait".to_owned());
             blocker("projection", placement.to_string(), &words)
         }));
         if self.index.describing.contains(&id) {
             let late = self.late_words(Owner::Describe(id));
-            let words = late.unwrap_or_else(|| "the domain's name is being written to it; wait".to_owned());
+            let words = late.unwrap_or_else(|| "the domain's name is being written to the storage; wait".to_owned());
             found.push(blocker("projection", id.to_string(), &words));
         }
         if !deleting {
@@ -290,7 +293,8 @@ impl State {
         if deleting {
             for disk in self.disks_in_from(id, DiskId::default()).take(BLOCKERS_SHOWN) {
                 let words = format!(
-                    "lies in it; sdm disk move {0} --to DOMAIN, or sdm disk delete {0} (after `sdm domain activate`)",
+                    "is in the domain; sdm disk move {0} --to DOMAIN, or sdm disk delete {0} (after `sdm \
+                         domain activate`)",
                     disk.name
                 );
                 found.push(blocker("disk", disk.name.to_string(), &words));
@@ -301,22 +305,22 @@ impl State {
         }
         let name = self.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string());
         let verb = if deleting { "deleted" } else { "detached" };
-        let message = format!("domain {name} cannot be {verb}: something names it; nothing was changed");
+        let message = format!("domain {name} cannot be {verb}: it is in use; nothing was changed");
         found.truncate(BLOCKERS_SHOWN);
         let refusal = Refusal::new(Class::Precondition, Reason::DomainInUse, message)
-            .hint("clear what is listed, then repeat it under a new request id");
+            .hint("clear the listed blockers, then retry with a new request id");
         Err(found.into_iter().fold(refusal, |refusal, at| refusal.blocker(&at.kind, at.id, at.description)))
     }
 
-    /// Who outside the domain uses volumes of its disks: linked clones that were moved away, what is in the trash. The
-    /// rows of shared volumes cannot both go and stay.
+    /// Disks and trash in other domains that share this domain's volumes. A shared volume's row cannot both leave and
+    /// stay.
     fn sharers_elsewhere(&self, id: DomainId) -> Vec<Blocker> {
-        let looked_at = self.disks_in_from(id, DiskId::default()).take(LOOKED_AT_MAX);
+        let looked_at = self.disks_in_from(id, DiskId::default()).take(PRECHECKED_DISKS_MAX);
         let volumes: BTreeSet<_> = looked_at.flat_map(|disk| disk.volumes.iter().copied()).collect();
         self.sharers_of(id, &volumes)
     }
 
-    /// The same of these volumes.
+    /// Users of these volumes outside the domain.
     pub(crate) fn sharers_of(&self, id: DomainId, volumes: &BTreeSet<VolumeId>) -> Vec<Blocker> {
         let users: BTreeSet<_> = volumes.iter().flat_map(|volume| self.volume_users(*volume)).collect();
         let mut found = Vec::new();
@@ -329,7 +333,7 @@ impl State {
                         continue;
                     }
                     let words = format!(
-                        "lies in domain {} and shares volumes with disks here; `sdm disk flatten {}` ends that",
+                        "is in domain {} and shares volumes with disks in this domain; run `sdm disk flatten {}`",
                         domain.map_or("?", |domain| domain.name.as_str()),
                         disk.name
                     );
@@ -347,13 +351,14 @@ impl State {
 
     /// Lock sets that hold the domain, as far as they keep others from it.
     pub fn domain_holders(&self, id: DomainId) -> impl Iterator<Item = &LockSet> + '_ {
-        let locks = self.lock_blockers(&sole_use_of(id)).into_iter();
+        let locks = self.lock_blockers(&exclusive_lock_on(id)).into_iter();
         locks.filter_map(|lock| self.locks.get(&lock)).filter(|lock| lock.granted.is_some())
     }
 
-    /// The same, without one's own and those that end when it is given up, with what clears each.
+    /// Blockers for the locks on a domain, except `own_lock` and those in `ending`.
     fn domain_locks(&self, id: DomainId, own_lock: Option<u64>, ending: &[(u64, TxnId)]) -> Vec<Blocker> {
-        let locks = self.lock_blockers_but(&sole_use_of(id), ending).into_iter().filter(|lock| Some(*lock) != own_lock);
+        let locks =
+            self.lock_blockers_but(&exclusive_lock_on(id), ending).into_iter().filter(|lock| Some(*lock) != own_lock);
         let words = |lock: &LockSet| {
             let (state, seconds) = self.lock_standing(lock);
             let long = format!(" for {seconds} s");
@@ -362,7 +367,7 @@ impl State {
                     format!("sdm txn show {txn} (unfenced)")
                 }
                 LockOwner::Txn(txn) if self.txns.get(&txn).is_some_and(Txn::goes_only_forward) => {
-                    format!("wait, it goes only forward: sdm txn show {txn}")
+                    format!("wait, the transaction can only roll forward: sdm txn show {txn}")
                 }
                 LockOwner::Txn(txn) => self.way_to_end(txn),
                 LockOwner::Session(session) => format!("wait, or sdm lock release {} --session {session}", lock.id),
@@ -387,7 +392,7 @@ impl State {
             (None, None) => "sdm gc run".to_owned(),
         };
         let long = self.since(garbage.since_ms);
-        let there = if long.is_empty() { long } else { format!(", there{long}") };
+        let there = if long.is_empty() { long } else { format!(", pending{long}") };
         blocker("garbage", garbage.id.to_string(), &format!("{}{there}; {next}", garbage.evidence))
     }
 }
@@ -396,8 +401,8 @@ fn blocker(kind: &str, id: impl Into<String>, description: &str) -> Blocker {
     Blocker { kind: kind.to_owned(), id: id.into(), description: description.into() }
 }
 
-/// What whoever wants a domain for itself would have to wait for.
-fn sole_use_of(id: DomainId) -> LockSet {
+/// A lock request for exclusive use of a domain, used to find its blockers.
+fn exclusive_lock_on(id: DomainId) -> LockSet {
     LockSet {
         id: u64::MAX,
         owner: LockOwner::Txn(TxnId::default()),

@@ -1,19 +1,18 @@
-//! What is left of a chain when its disk is flattened: the leaf and the disk's own snapshots. Every other layer -
-//! another disk's, or one that was frozen for a clone that is gone - is taken into the one above it; and what others
-//! go on using gets a copy under a new id, so that nothing is shared any more.
+//! Computes the chain of a flattened disk: its own snapshots and its leaf. Every other layer is merged into the one
+//! above it. A kept volume that other disks use is copied under a new id, so that nothing stays shared.
 //!
 //! ```text
 //!   before   t (template's) ◄─ s (own snapshot, a clone uses it) ◄─ x (frozen for a clone) ◄─ leaf
 //!   after                      s' = what is seen through t, s    ◄─ leaf = what is seen through x, leaf
 //! ```
-//! Which ids stay is decided once, when the transaction begins, and written down in its marker: others may stop
-//! sharing while it runs, nobody can begin to. All else follows from that and from the chain, which is under its lock.
+//! The ids are chosen when the transaction begins and are stored in its marker. While it runs, other disks can stop
+//! sharing but cannot start. Everything else follows from the marker and the locked chain.
 
 use crate::assignments::From;
 use crate::assignments::Layer;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::blueprint::linked;
-use crate::plan::blueprint::unmade;
+use crate::plan::blueprint::planned_volume;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Volume;
@@ -25,7 +24,6 @@ use sdm_proto::ids::VolumeId;
 
 /// A volume that a flattened disk keeps.
 pub(crate) struct Kept<'a> {
-    /// Its row.
     pub volume: &'a Volume,
     /// Whether others use it, too: then a copy takes its place.
     pub shared: bool,
@@ -42,7 +40,7 @@ impl State {
         kept.map(|volume| Kept { volume, shared: self.is_used_beside(disk, volume.id) })
     }
 
-    /// Whether anybody but this disk uses a volume: another disk, or one in the trash.
+    /// Whether another disk, live or in the trash, uses the volume.
     pub(crate) fn is_used_beside(&self, disk: &Disk, volume: VolumeId) -> bool {
         self.volume_users(volume).any(|user| user != VolumeUser::Disk(disk.id))
     }
@@ -63,7 +61,7 @@ impl State {
         (0..).zip(self.kept_volumes(disk)).map(id).collect()
     }
 
-    /// Whether the transaction is to flatten a disk with which nothing is to be done.
+    /// Whether the transaction flattens a disk that is already flat.
     pub(crate) fn flattens_nothing(&self, txn: &Txn) -> bool {
         let Spec::FlattenDisk { disk } = &txn.spec else { return false };
         let chain = self.disks.get(disk).map(|disk| &disk.volumes);
@@ -91,12 +89,12 @@ pub(crate) fn flattened(disk: &Disk, chain: &[Volume], marker: &Marker) -> Optio
 
 /// The layer that takes the place of a volume and of those beneath it that are not kept.
 fn kept_layer(group: &[&Volume], top: &Volume, id: VolumeId, parent: Option<VolumeId>) -> Layer {
-    // A header names the volume beneath by its id: while that stays, so may the file.
+    // A qcow2 header names its backing volume by id, so the file can be reused while that id is unchanged.
     let as_it_is = group.len() == 1 && top.parent == parent;
     if as_it_is && id == top.id {
         return linked(top);
     }
-    let row = unmade(id, top.disk, top.format, top.virtual_size);
+    let row = planned_volume(id, top.disk, top.format, top.virtual_size);
     let (snapshot, barred) = (top.snapshot.clone(), top.barred.clone());
     let volume = Volume { parent, legal: top.legal, snapshot, barred, ..row };
     let from =

@@ -1,4 +1,4 @@
-//! Planning of orders about garbage: what each locks, and whether it is allowed as things are now.
+//! Plans garbage and trash requests: restore, purge, hold, collection plans and retention.
 
 use super::Plan;
 use crate::state::State;
@@ -34,7 +34,7 @@ impl State {
             GarbageOrder::Hold { garbage, reason } => self.plan_hold(*garbage, reason),
             GarbageOrder::Unhold { garbage } => {
                 let row = self.known_garbage(*garbage)?;
-                Ok(unlocked(format!("give garbage {} free", row.id), vec![garbage_word(row)]))
+                Ok(unlocked(format!("release the hold on garbage {}", row.id), vec![garbage_word(row)]))
             }
             GarbageOrder::PlanCollection { domain, .. } => self.plan_collection(*domain),
             GarbageOrder::ApplyPlan { plan, skip_changed } => self.plan_apply(*plan, *skip_changed),
@@ -43,20 +43,16 @@ impl State {
                 let domain = self.known_domain(*domain)?;
                 // A domain in maintenance is cleaned as well: it has to be empty before it goes.
                 let locks = joined(vec![(Resource::Domain(domain.id), Mode::IntentShared)]);
-                let summary = format!("have {} orphans in {} deleted", orphans.len(), domain.name);
+                let summary = format!("delete {} orphans in {}", orphans.len(), domain.name);
                 Ok(Plan { locks, summary, objects: vec![format!("domain/{}", domain.name)] })
             }
             GarbageOrder::SetRetention { domain, retention_ms } => self.plan_retention(*domain, *retention_ms),
         }
     }
 
-    /// The row, or that there is none.
-    ///
-    /// # Errors
-    /// `GARBAGE_NOT_FOUND`.
     pub fn known_garbage(&self, id: Token) -> Result<&Garbage, Refusal> {
         self.garbage.get(&id).ok_or_else(|| {
-            let message = format!("there is no garbage {id}: it was deleted or restored, or never was");
+            let message = format!("garbage {id} does not exist; it may have been deleted or restored");
             Refusal::new(Class::NotFound, Reason::GarbageNotFound, message).hint("sdm gc list, sdm gc trash list")
         })
     }
@@ -67,13 +63,13 @@ impl State {
         let domain = self.known_domain(row.place.domain)?;
         let name = name.unwrap_or(&trashed.disk.name);
         if let Some(other) = self.disk_named(name) {
-            let message = format!("there is a disk {name} already ({})", other.id);
+            let message = format!("disk {name} already exists ({})", other.id);
             return Err(Refusal::new(Class::Conflict, Reason::DiskExists, message)
-                .hint(format!("give it another name: sdm gc trash restore {id} --name NEW")));
+                .hint(format!("restore the disk under another name: sdm gc trash restore {id} --name NEW")));
         }
         if self.disks.len() as u64 >= self.meta.settings.disks_max {
-            let message = format!("there are {} disks, more are not allowed", self.disks.len());
-            return Err(Refusal::new(Class::Exhausted, Reason::TooManyDisks, message).hint("delete some first"));
+            let message = format!("the disk limit is reached: the cluster has {} disks", self.disks.len());
+            return Err(Refusal::new(Class::Exhausted, Reason::TooManyDisks, message).hint("delete unused disks first"));
         }
         let locks = joined(vec![
             (Resource::Domain(domain.id), Mode::IntentExclusive),
@@ -90,9 +86,9 @@ impl State {
     /// It is no deleted disk, its deletion was assigned, or a volume of its chain is another one now.
     pub fn restorable<'a>(&self, row: &'a Garbage) -> Result<&'a Trashed, Refusal> {
         let Some(trashed) = &row.trash else {
-            let message = format!("garbage {} ({}) holds no disk that could be put back", row.id, row.kind.word());
+            let message = format!("garbage {} ({}) does not contain a restorable disk", row.id, row.kind.word());
             return Err(Refusal::new(Class::Precondition, Reason::NotRestorable, message)
-                .hint("what can be restored: sdm gc trash list"));
+                .hint("list the restorable disks: sdm gc trash list"));
         };
         if row.is_doomed() {
             return Err(self.doomed_refusal(row, trashed));
@@ -100,11 +96,11 @@ impl State {
         for volume in &trashed.volumes {
             let Some(live) = self.volumes.get(&volume.id) else {
                 let message = format!(
-                    "volume {} of disk {} is not in the catalog any more, and other disks may have changed it",
+                    "volume {} of disk {} is no longer in the catalog, and other disks may have changed it",
                     volume.id, trashed.disk.name
                 );
                 return Err(Refusal::new(Class::Precondition, Reason::VolumeMissing, message)
-                    .hint("keep what lies there (`sdm gc hold`); its files can be imported as a new disk"));
+                    .hint("keep the files (`sdm gc hold`); they can be imported as a new disk"));
             };
             let same =
                 (live.parent, live.format, live.virtual_size) == (volume.parent, volume.format, volume.virtual_size);
@@ -114,7 +110,7 @@ impl State {
                     volume.id, trashed.disk.name
                 );
                 return Err(Refusal::new(Class::Precondition, Reason::VolumeChanged, message)
-                    .hint("`sdm disk list` shows who has that volume now"));
+                    .hint("`sdm disk list` shows which disk uses the volume now"));
             }
         }
         Ok(trashed)
@@ -125,7 +121,7 @@ impl State {
             let seconds = self.meta.clock_ms.saturating_sub(doomed.at_ms) / 1000;
             format!(" to worker {} {seconds} s ago", self.worker_word(doomed.worker))
         });
-        let message = format!("disk {} cannot be restored any more: its deletion was given{given}", trashed.disk.name);
+        let message = format!("disk {} can no longer be restored: its deletion was assigned{given}", trashed.disk.name);
         let message = if given.is_empty() { format!("{message} to a worker") } else { message };
         Refusal::new(Class::Precondition, Reason::DeletionAssigned, message)
             .hint("a longer retention keeps disks longer: sdm domain set NAME --retention 7d")
@@ -139,15 +135,15 @@ impl State {
             if row.trash.is_none() {
                 let message = format!("garbage {id} ({}) is not in the trash", row.kind.word());
                 return Err(Refusal::new(Class::Precondition, Reason::NotInTrash, message)
-                    .hint("it is deleted by itself when it is due; what is in the trash: sdm gc trash list"));
+                    .hint("it is deleted automatically when due; to list the trash: sdm gc trash list"));
             }
             self.refuse_held(row)?;
             objects.push(garbage_word(row));
         }
         objects.truncate(CHANGED_SHOWN);
         let summary = match ids {
-            [one] => format!("delete trash {one} for good"),
-            _ => format!("delete {} rows of trash for good", ids.len()),
+            [one] => format!("permanently delete trash {one}"),
+            _ => format!("permanently delete {} trash entries", ids.len()),
         };
         Ok(unlocked(summary, objects))
     }
@@ -157,21 +153,21 @@ impl State {
         let seconds = self.meta.clock_ms.saturating_sub(hold.since_ms) / 1000;
         let message = format!("garbage {} has been held for {seconds} s by {}: {}", row.id, hold.by, hold.reason);
         Err(Refusal::new(Class::Precondition, Reason::GarbageHeld, message)
-            .hint(format!("give it free first: sdm gc unhold {}", row.id)))
+            .hint(format!("release the hold first: sdm gc unhold {}", row.id)))
     }
 
     fn plan_hold(&self, id: Token, reason: &str) -> Result<Plan, Refusal> {
         let row = self.known_garbage(id)?;
         if reason.is_empty() {
-            return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, "whoever finds it held wants to know why")
+            return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, "a hold requires a reason")
                 .hint(format!("sdm gc hold {id} --reason TEXT")));
         }
         if let Some(attempt) = &row.work.attempt {
             let seconds = self.meta.clock_ms.saturating_sub(attempt.assigned_ms) / 1000;
             let who = self.worker_word(attempt.worker);
-            let message = format!("garbage {id} is being deleted since {seconds} s by worker {who}");
+            let message = format!("worker {who} has been deleting garbage {id} for {seconds} s");
             return Err(Refusal::new(Class::Precondition, Reason::DeletionAssigned, message)
-                .hint("what is being deleted is not called back"));
+                .hint("a running deletion cannot be cancelled"));
         }
         Ok(unlocked(format!("hold garbage {id}"), vec![garbage_word(row)]))
     }
@@ -184,7 +180,7 @@ impl State {
             .into_iter()
             .collect();
         let place = objects.first().map_or_else(String::new, |word| format!(" of {word}"));
-        Ok(unlocked(format!("plan a collection{place}"), objects))
+        Ok(unlocked(format!("plan garbage collection{place}"), objects))
     }
 
     /// The plan of this id while it may be carried out.
@@ -192,13 +188,13 @@ impl State {
     /// # Errors
     /// `PLAN_NOT_FOUND`, `PLAN_EXPIRED`, `PLAN_APPLIED`.
     pub fn open_gc_plan(&self, id: u64) -> Result<&GcPlan, Refusal> {
-        let again = "make another one: sdm gc plan";
+        let again = "create a new plan: sdm gc plan";
         let plan = self.gc_plans.get(&id).ok_or_else(|| {
-            let message = format!("there is no plan {id}; of old ones only the last few are kept");
+            let message = format!("plan {id} does not exist; only the most recent plans are kept");
             Refusal::new(Class::NotFound, Reason::PlanNotFound, message).hint(again)
         })?;
         if let Some(txn) = plan.applied {
-            let message = format!("plan {id} was carried out in transaction {txn}");
+            let message = format!("plan {id} was already applied in transaction {txn}");
             return Err(Refusal::new(Class::Precondition, Reason::PlanApplied, message).hint(again));
         }
         if plan.expires_ms <= self.meta.clock_ms {
@@ -214,17 +210,17 @@ impl State {
         let changed: Vec<(Token, String)> = self.changed_since(plan).collect();
         if !changed.is_empty() && !skip_changed {
             let message = format!(
-                "{} of {} rows of plan {id} are not what they were when it was made; nothing was deleted",
+                "{} of {} entries of plan {id} changed after it was created; nothing was deleted",
                 changed.len(),
                 plan.items.len()
             );
             let refusal = Refusal::new(Class::Precondition, Reason::PlanChanged, message).hint(format!(
-                "look at a new one: sdm gc plan; or do the rest of this one: sdm gc apply {id} --skip-changed"
+                "create a new plan: sdm gc plan; or apply the unchanged entries: sdm gc apply {id} --skip-changed"
             ));
             let blockers = changed.into_iter().take(CHANGED_SHOWN);
             return Err(blockers.fold(refusal, |refusal, (id, why)| refusal.blocker("garbage", id.to_string(), why)));
         }
-        Ok(unlocked(format!("carry out plan {id} of a collection"), vec![format!("gc-plan/{id}")]))
+        Ok(unlocked(format!("apply garbage collection plan {id}"), vec![format!("gc-plan/{id}")]))
     }
 
     /// The rows of a plan that are not what they were, with what happened. What is deleted already, or is
@@ -239,7 +235,7 @@ impl State {
                 return None;
             }
             let why = row.held.as_ref().map_or_else(
-                || "it is due at another time, or its evidence changed".to_owned(),
+                || "its due time or evidence changed".to_owned(),
                 |hold| format!("it is held by {}: {}", hold.by, hold.reason),
             );
             Some((item.garbage, why))
@@ -249,11 +245,11 @@ impl State {
     fn plan_retention(&self, domain: DomainId, retention_ms: Option<u64>) -> Result<Plan, Refusal> {
         let domain = self.known_domain(domain)?;
         if retention_ms.is_some_and(|ms| ms > RETENTION_MAX_MS) {
-            let message = format!("a retention has at most {} days", RETENTION_MAX_MS / 86_400_000);
+            let message = format!("the retention cannot exceed {} days", RETENTION_MAX_MS / 86_400_000);
             return Err(Refusal::new(Class::Invalid, Reason::RetentionTooLong, message)
-                .hint("what is to stay for ever is held: sdm gc hold ID --reason TEXT"));
+                .hint("to keep a deleted disk indefinitely, hold it: sdm gc hold ID --reason TEXT"));
         }
-        let words = retention_ms.map_or_else(|| "the cluster's own".to_owned(), |ms| format!("{} s", ms / 1000));
+        let words = retention_ms.map_or_else(|| "the cluster default".to_owned(), |ms| format!("{} s", ms / 1000));
         let summary = format!("set the retention of {} to {words}", domain.name);
         Ok(unlocked(summary, vec![format!("domain/{}", domain.name)]))
     }
@@ -267,6 +263,6 @@ fn check_named(count: usize) -> Result<(), Refusal> {
     if (1..=NAMED_MAX).contains(&count) {
         return Ok(());
     }
-    let message = format!("{count} rows are named; 1 to {NAMED_MAX} can be at once");
-    Err(Refusal::new(Class::Invalid, Reason::BadCount, message).hint("name some of them, then the rest"))
+    let message = format!("{count} entries were specified; the allowed range is 1 to {NAMED_MAX}");
+    Err(Refusal::new(Class::Invalid, Reason::BadCount, message).hint("split the entries across several requests"))
 }

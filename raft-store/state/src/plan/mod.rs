@@ -1,5 +1,10 @@
-//! Planning: which locks a transaction needs, and whether it is allowed, given the catalog as it is
-//! now. Asked when a request arrives and again just before its locks are granted.
+//! Decides which locks a transaction needs and whether the current catalog allows it. Planning runs when a request
+//! arrives and again just before its locks are granted.
+//!
+//! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `workers`: plans by kind of request.
+//! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
+//! - `blueprint`, `flatten`: the layers that a stage builds.
+//! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
 
 mod attached_catalog;
 mod attachments;
@@ -37,7 +42,6 @@ use std::collections::BTreeMap;
 /// What a transaction needs and does.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Plan {
-    /// Its lock set.
     pub locks: BTreeMap<Resource, Mode>,
     /// What it does, in words.
     pub summary: String,
@@ -61,18 +65,18 @@ fn disk_name(name: &Name) -> (Resource, Mode) {
     (Resource::Name(format!("disk/{name}")), Mode::Exclusive)
 }
 
-/// That this build knows the operation and cannot do it.
+/// The refusal for an operation that this build knows but does not support.
 pub(crate) fn not_yet(spec: &Spec) -> Refusal {
     not_yet_word(spec.kind())
 }
 
 fn not_yet_word(kind: &str) -> Refusal {
-    Refusal::new(Class::Unsupported, Reason::NotYet, format!("{kind} cannot be done by this version"))
+    Refusal::new(Class::Unsupported, Reason::NotYet, format!("this version does not support {kind}"))
 }
 
 fn plan_noop(name: &str) -> Result<Plan, Refusal> {
     if !is_lock_name(name) {
-        return Err(Refusal::new(Class::Invalid, Reason::BadResource, "a noop locks one name beneath user/"));
+        return Err(Refusal::new(Class::Invalid, Reason::BadResource, "a noop must lock one name under user/"));
     }
     let resource = Resource::User(name.to_owned());
     let word = resource.to_string();
@@ -80,7 +84,7 @@ fn plan_noop(name: &str) -> Result<Plan, Refusal> {
 }
 
 impl State {
-    /// For how long something is as a refusal says that it is, since this moment on the cluster's clock.
+    /// Formats the time since `since_ms` on the cluster clock as " for N s".
     pub(crate) fn since(&self, since_ms: u64) -> String {
         format!(" for {} s", self.meta.clock_ms.saturating_sub(since_ms) / 1000)
     }
@@ -135,14 +139,15 @@ impl State {
 
     pub(crate) fn known_domain(&self, id: DomainId) -> Result<&Domain, Refusal> {
         self.domains.get(&id).filter(|domain| !domain.state.is_hidden()).ok_or_else(|| {
-            Refusal::new(Class::NotFound, Reason::DomainNotFound, format!("there is no domain {id}"))
+            Refusal::new(Class::NotFound, Reason::DomainNotFound, format!("domain {id} does not exist"))
                 .hint("sdm domain list")
         })
     }
 
     pub(crate) fn known_disk(&self, id: DiskId) -> Result<(&Disk, &Domain), Refusal> {
         let missing = || {
-            Refusal::new(Class::NotFound, Reason::DiskNotFound, format!("there is no disk {id}")).hint("sdm disk list")
+            Refusal::new(Class::NotFound, Reason::DiskNotFound, format!("disk {id} does not exist"))
+                .hint("sdm disk list")
         };
         let disk = self.disks.get(&id).ok_or_else(missing)?;
         let domain = self.domain_of(disk).filter(|domain| !domain.state.is_hidden());
@@ -152,36 +157,32 @@ impl State {
     fn check_size(&self, bytes: u64) -> Result<(), Refusal> {
         let most = self.meta.settings.disk_bytes_max;
         if bytes == 0 {
-            return Err(Refusal::new(Class::Invalid, Reason::SizeZero, "a disk of 0 bytes holds nothing")
-                .hint("give a size of at least 4 KiB"));
+            return Err(Refusal::new(Class::Invalid, Reason::SizeZero, "the disk size cannot be 0 bytes")
+                .hint("specify a size of at least 4 KiB"));
         }
         if bytes > most {
-            let message = format!("{bytes} bytes are more than a disk may have ({most})");
+            let message = format!("{bytes} bytes exceeds the maximum disk size ({most})");
             let refusal = Refusal::new(Class::Invalid, Reason::SizeTooLarge, message);
-            return Err(refusal.hint("give a smaller size; several disks hold more together"));
+            return Err(refusal.hint("specify a smaller size, or use several disks"));
         }
         Ok(())
     }
 
     fn plan_create_domain(&self, name: &Name, path: &str, local: bool) -> Result<Plan, Refusal> {
         if !is_domain_path(path) {
-            let message = format!("{path:?} is not the absolute path of a folder");
+            let message = format!("{path:?} is not an absolute directory path");
             return Err(Refusal::new(Class::Invalid, Reason::BadPath, message)
-                .hint("give it without '.', '..', doubled or trailing slashes"));
+                .hint("specify the path without '.', '..', doubled or trailing slashes"));
         }
         if self.domain_named(name).is_some() {
-            return Err(Refusal::new(
-                Class::Conflict,
-                Reason::DomainExists,
-                format!("there is a domain {name} already"),
-            )
-            .hint(format!("choose another name, or see `sdm domain show {name}`")));
+            return Err(Refusal::new(Class::Conflict, Reason::DomainExists, format!("domain {name} already exists"))
+                .hint(format!("choose another name, or see `sdm domain show {name}`")));
         }
         self.refuse_domain_path(path)?;
         if self.domains.len() as u64 >= self.meta.settings.domains_max {
-            let message = format!("there are {} domains, more are not allowed", self.domains.len());
+            let message = format!("the domain limit is reached: the cluster has {} domains", self.domains.len());
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyDomains, message)
-                .hint("give up one that nobody needs (sdm domain list, sdm domain delete NAME), then repeat it"));
+                .hint("delete an unused domain (sdm domain list, sdm domain delete NAME), then retry"));
         }
         let locks = vec![
             (Resource::Name(format!("domain/{name}")), Mode::Exclusive),
@@ -203,7 +204,7 @@ impl State {
         let (disk, domain) = self.known_disk(disk)?;
         self.check_snapshot(disk, snapshot)?;
         self.refuse_illegal(disk)?;
-        // What a snapshot froze is read: whoever writes the leaf does not change it.
+        // A snapshot is immutable, so a writer of the leaf does not affect it.
         if snapshot.is_none() {
             self.refuse_attached(disk, Access::Read)?;
         }
@@ -232,8 +233,8 @@ impl State {
         self.refuse_attached(disk, Access::Write)?;
         let to = self.known_domain(to)?;
         if to.id == from.id {
-            let message = format!("disk {} is in {} already", disk.name, to.name);
-            return Err(Refusal::new(Class::Precondition, Reason::AlreadyThere, message).hint("nothing is to be moved"));
+            let message = format!("disk {} is already in {}", disk.name, to.name);
+            return Err(Refusal::new(Class::Precondition, Reason::AlreadyThere, message).hint("no move is needed"));
         }
         self.refuse_move_of_shared(disk, to)?;
         let locks = vec![

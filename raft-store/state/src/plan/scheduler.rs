@@ -1,5 +1,4 @@
-//! Placing work: which worker does it, and whether there is space for it. Fewest assigned attempts
-//! first, ties by id.
+//! Chooses the worker for a piece of work, and checks that domains are reachable and have enough space.
 
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
@@ -17,7 +16,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeSet;
 
-/// Who does it.
+/// The workers chosen for an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Choice {
     pub worker: WorkerId,
@@ -41,7 +40,7 @@ impl State {
         self.index.contents.reaching(domain).filter_map(|id| self.workers.get(&id))
     }
 
-    /// Who could do this work now; None when nobody can.
+    /// The worker that can do this work now, if any.
     pub(crate) fn choose_worker(&self, owner: Owner) -> Option<Choice> {
         let work = self.work_of(owner)?;
         let contents = &self.index.contents;
@@ -56,7 +55,7 @@ impl State {
         };
         match owner {
             Owner::Step(txn) if self.pin_of(work).is_some() => {
-                // Also when it is drained: nobody else can.
+                // The pinned worker is used even when drained, because no other worker may continue.
                 let pinned = self.pin_of(work)?;
                 let fits = match self.shape(self.txns.get(&txn)?) {
                     Shape::AtPath { path, .. } => owns(&pinned, &path) && contents.live().any(|id| id == pinned),
@@ -107,13 +106,14 @@ impl State {
         }
         let name = |id: DomainId| self.domains.get(&id).map_or_else(|| id.to_string(), |row| row.name.to_string());
         let message = format!(
-            "no live worker reaches both {} and {}, and a chain that becomes one volume, or another format, is read and \
-             written by one worker",
+            "no live worker reaches both {} and {}; collapsing a chain or changing the format requires one \
+                 worker that does",
             name(source),
             name(target)
         );
         Err(Refusal::new(Class::Precondition, Reason::NoCommonWorker, message).hint(
-            "copy it within its domain first, then move the copy (sdm disk move); or start a worker that reaches both",
+            "copy the disk within its domain first, then move the copy (sdm disk move); or start a worker \
+                 that reaches both domains",
         ))
     }
 
@@ -149,13 +149,13 @@ impl State {
     }
 
     /// Some of the jobs for which room is kept in these domains.
-    fn promised_to(&self, refusal: Refusal, domains: &BTreeSet<DomainId>) -> Refusal {
+    fn add_reservation_blockers(&self, refusal: Refusal, domains: &BTreeSet<DomainId>) -> Refusal {
         let holds = |job: &&Job| job.reserved_bytes > 0 && job.target.is_some_and(|target| domains.contains(&target));
         self.jobs.values().filter(holds).take(BLOCKERS_SHOWN).fold(refusal, |refusal, job| {
             let txn = self.txns.get(&job.txn);
             let long = txn.map(|txn| self.since(txn.began_ms)).unwrap_or_default();
             let what = txn.map(|txn| format!(" ({})", txn.summary)).unwrap_or_default();
-            let words = format!("{} bytes are promised{long} to transaction {}{what}", job.reserved_bytes, job.txn);
+            let words = format!("{} bytes are reserved{long} for transaction {}{what}", job.reserved_bytes, job.txn);
             refusal.blocker("job", job.id.to_string(), words)
         })
     }
@@ -173,11 +173,14 @@ impl State {
         )
         .hint(match self.drained_reaching(id) {
             Some(worker) => format!(
-                "sdm worker undrain {}, then repeat under a new request id; or start another worker that reaches it",
+                "sdm worker undrain {}, then retry with a new request id; or start another worker that \
+                     reaches the domain",
                 worker.identity.name
             ),
             None => {
-                format!("sdm domain show {name}; start a worker that reaches it, then repeat under a new request id")
+                format!(
+                    "sdm domain show {name}; start a worker that reaches the domain, then retry with a new request id"
+                )
             }
         });
         // Live ones first, and only so many: a refusal is kept with the transaction and has to fit an answer.
@@ -188,7 +191,7 @@ impl State {
                 _ if !worker.is_live() => format!("is lost{}", self.since(worker.since_ms)),
                 Some(sight) => sight.error.clone().unwrap_or_else(|| self.drained_words(worker)),
                 None => {
-                    "does not have the domain's path beneath its --reach prefixes, or has not looked yet".to_owned()
+                    "does not have the domain's path under its --reach prefixes, or has not probed it yet".to_owned()
                 }
             };
             refusal = refusal.blocker("worker", worker.identity.name.as_str(), why);
@@ -196,8 +199,8 @@ impl State {
         Err(refusal)
     }
 
-    /// Refuses when what is free on the domain's file system, less what is promised to jobs and the
-    /// floor, does not hold this many bytes. A domain whose space nobody reported yet is believed.
+    /// Refuses when free space, less job reservations and the floor, is below `need`. A domain with no space report
+    /// passes.
     pub(crate) fn check_space(&self, id: DomainId, need: u64) -> Result<(), Refusal> {
         let seen = self.workers_reaching(id).find_map(|w| Some((w, w.domains.get(&id)?)));
         let Some((worker, sight)) = seen.filter(|(_, sight)| sight.total_bytes > 0) else { return Ok(()) };
@@ -212,12 +215,14 @@ impl State {
         }
         let name = self.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string());
         let message = format!(
-            "domain {name} lacks {} bytes: {need} are needed, {} are free, {promised} of them promised to running jobs and {floor} kept free",
+            "domain {name} lacks {} bytes: {need} are needed and {} are free, of which {promised} are \
+                 reserved for running jobs and {floor} must stay free",
             need - usable,
             sight.free_bytes
         );
-        let refusal = Refusal::new(Class::Exhausted, Reason::NoSpace, message)
-            .hint("free space there (`sdm gc run`), or choose another domain; then repeat under a new request id");
-        Err(self.promised_to(refusal, &sharing))
+        let refusal = Refusal::new(Class::Exhausted, Reason::NoSpace, message).hint(
+            "free space in the domain (`sdm gc run`), or choose another domain; then retry with a new request id",
+        );
+        Err(self.add_reservation_blockers(refusal, &sharing))
     }
 }

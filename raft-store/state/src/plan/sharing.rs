@@ -1,5 +1,5 @@
-//! What sharing forbids: to change a volume that others use, to delete a template while it has clones, to move a disk
-//! away from those it shares with. And each way out of it.
+//! Refuses operations that would break shared volumes: changing one, deleting a template that has clones, or moving a
+//! disk away from the disks it shares with. Also plans the flatten that ends the sharing.
 
 use super::Plan;
 use super::disk_word;
@@ -18,26 +18,26 @@ use sdm_proto::refusal::Refusal;
 use std::collections::BTreeSet;
 
 impl State {
-    /// Refuses to change a volume that other disks, or disks in the trash, go on using.
+    /// Refuses to change a volume that another disk, live or in the trash, uses.
     pub(super) fn refuse_shared(&self, disk: &Disk, volume: VolumeId, what: &str) -> Result<(), Refusal> {
         let others = self.others_at(disk, volume);
         let Some(first) = others.first() else { return Ok(()) };
         let message = format!(
-            "cannot {what}: volume {volume} of disk {} is shared with {} and must stay as it is",
+            "cannot {what}: volume {volume} of disk {} is shared with {} and must not change",
             disk.name,
             self.user_word(first)
         );
         let refusal =
-            Refusal::new(Class::Precondition, Reason::SharedVolume, message).hint(self.way_to_part(disk, &others));
-        Err(others.iter().fold(refusal, |refusal, user| self.name_user(refusal, user)))
+            Refusal::new(Class::Precondition, Reason::SharedVolume, message).hint(self.unshare_hint(disk, &others));
+        Err(others.iter().fold(refusal, |refusal, user| self.add_user_blocker(refusal, user)))
     }
 
-    /// Refuses to move a disk away from those it shares volumes with: a shared volume is one file, and lies in one domain.
+    /// Refuses to move a disk that shares volumes: a shared volume is one file in one domain.
     pub(super) fn refuse_move_of_shared(&self, disk: &Disk, to: &Domain) -> Result<(), Refusal> {
         let others = self.others_of(disk);
         let Some(first) = others.first() else { return Ok(()) };
         let message = format!(
-            "cannot move disk {} to {}: it shares volumes with {}, and what is shared lies in one domain",
+            "cannot move disk {} to {}: it shares volumes with {}, and shared volumes must stay in one domain",
             disk.name,
             to.name,
             self.user_word(first)
@@ -45,12 +45,13 @@ impl State {
         let copy = if disk.template { "sdm template make" } else { "sdm disk copy" };
         let collapse = if disk.volumes.len() > 1 && !disk.template { " --collapse" } else { "" };
         let way =
-            if disk.template { self.way_to_part(disk, &others) } else { format!("sdm disk flatten {}", disk.name) };
+            if disk.template { self.unshare_hint(disk, &others) } else { format!("sdm disk flatten {}", disk.name) };
         let refusal = Refusal::new(Class::Precondition, Reason::SharedVolume, message).hint(format!(
-            "end the sharing first: {way}; or leave it here and make another one there: {copy} {} NAME --to {}{collapse}",
+            "end the sharing first: {way}; or keep the disk and create a copy in the target domain: {copy} \
+                 {} NAME --to {}{collapse}",
             disk.name, to.name
         ));
-        Err(others.iter().fold(refusal, |refusal, user| self.name_user(refusal, user)))
+        Err(others.iter().fold(refusal, |refusal, user| self.add_user_blocker(refusal, user)))
     }
 
     /// Some of those who use this volume besides the disk: disks, then what is in the trash.
@@ -64,14 +65,14 @@ impl State {
         others.into_iter().take(BLOCKERS_SHOWN).collect()
     }
 
-    /// The next command of whoever wants a disk to share nothing with these.
-    fn way_to_part(&self, disk: &Disk, others: &[VolumeUser]) -> String {
+    /// The command that ends the sharing between `disk` and `others`.
+    fn unshare_hint(&self, disk: &Disk, others: &[VolumeUser]) -> String {
         let way = match others.first() {
             Some(VolumeUser::Disk(id)) => {
                 let row = self.disks.get(id);
                 let name = row.map_or_else(|| id.to_string(), |disk| disk.name.to_string());
                 if row.is_some_and(|disk| disk.template) {
-                    // A template has nothing but its own: whoever stands on it takes a copy.
+                    // A template cannot be flattened, so its clone is.
                     format!("sdm disk flatten {}", disk.name)
                 } else {
                     format!("sdm disk flatten {name} (or delete it)")
@@ -80,7 +81,7 @@ impl State {
             Some(VolumeUser::Trash(garbage)) => format!("sdm gc trash purge {garbage}"),
             None => return String::new(),
         };
-        if others.len() > 1 { format!("{way}, and the same for each that is named") } else { way }
+        if others.len() > 1 { format!("{way}, and likewise for each listed blocker") } else { way }
     }
 
     pub(super) fn plan_flatten(&self, disk: DiskId) -> Result<Plan, Refusal> {
@@ -88,15 +89,15 @@ impl State {
         self.refuse_illegal(disk)?;
         let kept = self.kept_volumes(disk).count();
         let what = if self.is_flat(disk) {
-            "nothing is to be done: no volume is shared, and no layer is there but its own snapshots".to_owned()
+            "nothing to do: the disk shares no volume and has no layers other than its own snapshots".to_owned()
         } else {
-            format!("{kept} of {} layers stay, and none is shared", disk.volumes.len())
+            format!("{kept} of {} layers remain, and none is shared", disk.volumes.len())
         };
         let summary = format!("flatten disk {} in {}: {what}", disk.name, domain.name);
         Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk)]))
     }
 
-    /// What surprises somebody who flattens a disk.
+    /// Dry-run warnings for flattening a disk.
     pub(crate) fn flatten_warnings(&self, disk: DiskId) -> Vec<String> {
         let Some(disk) = self.disks.get(&disk).filter(|disk| !self.is_flat(disk)) else { return Vec::new() };
         let mut warnings = Vec::new();
@@ -107,7 +108,7 @@ impl State {
             .collect();
         if !copied.is_empty() {
             warnings.push(format!(
-                "{}: others use the same volume, so it gets a new one, with a new id",
+                "{}: the volume is shared, so it is copied to a volume with a new id",
                 copied.join(", ")
             ));
         }
@@ -116,8 +117,7 @@ impl State {
             && root.format != kept.volume.format
         {
             let format = kept.volume.format.word();
-            warnings
-                .push(format!("what was {} below is {format} afterwards, like the layer above it", root.format.word()));
+            warnings.push(format!("the {} base becomes {format}, like the layer above it", root.format.word()));
         }
         warnings
     }
@@ -138,15 +138,15 @@ impl State {
         }
     }
 
-    /// The same as something in the way.
-    pub(super) fn name_user(&self, refusal: Refusal, user: &VolumeUser) -> Refusal {
+    /// Adds a volume user to a refusal as a blocker.
+    pub(super) fn add_user_blocker(&self, refusal: Refusal, user: &VolumeUser) -> Refusal {
         let word = self.user_word(user);
         match user {
             VolumeUser::Disk(id) => {
                 let row = self.disks.get(id);
                 let name = row.map_or_else(|| id.to_string(), |disk| disk.name.to_string());
                 let there = row.map(|disk| self.since(disk.created_ms));
-                let there = there.map(|long| format!("; it has been there{long}")).unwrap_or_default();
+                let there = there.map(|long| format!("; it has existed{long}")).unwrap_or_default();
                 refusal.blocker("disk", name, format!("shares its volumes{there}"))
             }
             VolumeUser::Trash(garbage) => {
@@ -164,8 +164,8 @@ impl State {
         let others = self.others_of(disk);
         let Some(first) = others.first() else { return Ok(()) };
         let message = format!("template {} is the base of {}", disk.name, self.user_word(first));
-        let way = format!("first make what stands on it whole: {}", self.way_to_part(disk, &others));
+        let way = format!("make its clones independent first: {}", self.unshare_hint(disk, &others));
         let refusal = Refusal::new(Class::Precondition, Reason::TemplateInUse, message).hint(way);
-        Err(others.iter().fold(refusal, |refusal, user| self.name_user(refusal, user)))
+        Err(others.iter().fold(refusal, |refusal, user| self.add_user_blocker(refusal, user)))
     }
 }

@@ -1,5 +1,4 @@
-//! Planning of snapshots: to make one, to delete one (which merges its volume with the one above), to
-//! go back to one. Each is a new placement of the same disk.
+//! Plans creating, deleting (merging) and reverting to snapshots. Each builds a new placement of the same disk.
 
 use super::Plan;
 use super::disk_word;
@@ -34,12 +33,13 @@ pub(super) fn own_locks(disk: &Disk, domain: &Domain) -> Vec<(Resource, Mode)> {
 /// A description that can be kept.
 pub(super) fn check_description(text: &str) -> Result<(), Refusal> {
     if text.len() > DESCRIPTION_BYTES_MAX {
-        let message = format!("a description has at most {DESCRIPTION_BYTES_MAX} bytes, this one has {}", text.len());
-        return Err(Refusal::new(Class::Invalid, Reason::BadDescription, message).hint("give a shorter one"));
+        let message = format!("the description has {} bytes; the limit is {DESCRIPTION_BYTES_MAX} bytes", text.len());
+        return Err(Refusal::new(Class::Invalid, Reason::BadDescription, message).hint("shorten the description"));
     }
     if text.chars().any(char::is_control) {
-        let message = "a description is one line without control characters";
-        return Err(Refusal::new(Class::Invalid, Reason::BadDescription, message).hint("give it in one line"));
+        let message = "a description must be one line without control characters";
+        return Err(Refusal::new(Class::Invalid, Reason::BadDescription, message)
+            .hint("remove line breaks and control characters"));
     }
     Ok(())
 }
@@ -49,7 +49,7 @@ impl State {
     pub(super) fn changeable_disk(&self, id: DiskId, verb: &str) -> Result<(&Disk, &Domain), Refusal> {
         let (disk, domain) = self.known_disk(id)?;
         if disk.template {
-            let message = format!("disk {} is a template, nobody can {verb} it: it is read-only for ever", disk.name);
+            let message = format!("cannot {verb} disk {}: it is a template and is permanently read-only", disk.name);
             return Err(Refusal::new(Class::Precondition, Reason::TemplateReadOnly, message)
                 .hint(format!("clone it: sdm disk clone {} NAME --linked", disk.name)));
         }
@@ -83,7 +83,7 @@ impl State {
     fn frozen_at(&self, disk: &Disk, volume: VolumeId) -> Result<usize, Refusal> {
         let at = self.place_in_chain(disk, volume)?;
         if at + 1 == disk.volumes.len() {
-            let message = format!("volume {volume} is what disk {} holds now, no snapshot of it", disk.name);
+            let message = format!("volume {volume} is the active layer of disk {}, not a snapshot", disk.name);
             return Err(Refusal::new(Class::Precondition, Reason::NotASnapshot, message)
                 .hint(format!("sdm snapshot list {}", disk.name)));
         }
@@ -96,9 +96,8 @@ impl State {
         if length <= most {
             return Ok(());
         }
-        let message =
-            format!("the chain of disk {} would have {length} volumes, more than {most} are not allowed", disk.name);
-        let delete = format!("delete snapshots that nobody needs: sdm snapshot delete {} SNAPSHOT", disk.name);
+        let message = format!("the chain of disk {} would have {length} volumes; the limit is {most}", disk.name);
+        let delete = format!("delete unused snapshots: sdm snapshot delete {} SNAPSHOT", disk.name);
         // Layers that are no snapshots of it are taken into those above.
         let hint = match self.kept_volumes(disk).count() < disk.volumes.len() {
             true => format!("sdm disk flatten {}; or {delete}", disk.name),
@@ -122,7 +121,7 @@ impl State {
         let (disk, domain) = self.changeable_disk(disk, "make a snapshot of")?;
         self.refuse_illegal(disk)?;
         if let Some(other) = self.snapshot_named(disk, name) {
-            let message = format!("disk {} has a snapshot {name} already (volume {})", disk.name, other.id);
+            let message = format!("disk {} already has a snapshot {name} (volume {})", disk.name, other.id);
             return Err(Refusal::new(Class::Conflict, Reason::SnapshotExists, message)
                 .hint(format!("choose another name, or see `sdm snapshot list {}`", disk.name)));
         }
@@ -149,8 +148,11 @@ impl State {
         let at = self.frozen_at(disk, volume)?;
         let kept: Vec<&Volume> = self.chain(disk.id).take(at + 1).collect();
         if let Some(bad) = kept.iter().find(|row| !row.legal) {
-            let message =
-                format!("{} of disk {} is illegal, or lies over what is", self.snapshot_word(disk, bad.id), disk.name);
+            let message = format!(
+                "{} of disk {} is illegal, or is based on an illegal volume",
+                self.snapshot_word(disk, bad.id),
+                disk.name
+            );
             return Err(Refusal::new(Class::Precondition, Reason::DiskIllegal, message)
                 .hint(format!("sdm volume show {}; revert to an older snapshot", bad.id)));
         }
@@ -158,12 +160,13 @@ impl State {
         let newer: Vec<&Volume> = self.newer_snapshots(disk, at).collect();
         if !newer.is_empty() && !discard_newer {
             let message = format!(
-                "{} of disk {} made after {word} would be gone",
+                "reverting would discard {} of disk {} created after {word}",
                 if newer.len() == 1 { "a snapshot".to_owned() } else { format!("{} snapshots", newer.len()) },
                 disk.name
             );
             let refusal = Refusal::new(Class::Precondition, Reason::NewerSnapshots, message).hint(format!(
-                "give --discard-newer, or keep them: clone the snapshot instead (sdm disk clone {} NAME --snapshot {})",
+                "pass --discard-newer, or clone the snapshot to keep the newer ones (sdm disk clone {} NAME \
+                     --snapshot {})",
                 disk.name,
                 self.snapshot_named_or_id(disk, volume)
             ));
@@ -173,19 +176,15 @@ impl State {
             return Err(newer.iter().take(BLOCKERS_SHOWN).fold(refusal, name));
         }
         let gone = self.snapshot_names(disk, newer.into_iter());
-        let gone = if gone.is_empty() { gone } else { format!(", giving up {gone}") };
+        let gone = if gone.is_empty() { gone } else { format!(", discarding {gone}") };
         let summary = format!("revert disk {} in {} to {word}{gone}", disk.name, domain.name);
         Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk)]))
     }
 
-    /// What surprises somebody who has a disk frozen.
+    /// Dry-run warnings for creating a snapshot.
     pub(crate) fn leaf_warnings(&self, disk: DiskId) -> Vec<String> {
         let raw = self.chain(disk).last().is_some_and(|leaf| leaf.format == Format::Raw);
-        if raw {
-            vec!["the disk is qcow2 from then on, over the raw volume that is frozen".to_owned()]
-        } else {
-            Vec::new()
-        }
+        if raw { vec!["the disk becomes qcow2, backed by the frozen raw volume".to_owned()] } else { Vec::new() }
     }
 
     /// Snapshots of the disk that lie over a place in its chain.
@@ -205,13 +204,13 @@ impl State {
         names.join(", ")
     }
 
-    /// What surprises somebody who reverts a disk.
+    /// Dry-run warnings for reverting a disk.
     pub(crate) fn revert_warnings(&self, disk: DiskId, volume: VolumeId) -> Vec<String> {
-        let mut warnings = vec!["what the disk holds now is lost".to_owned()];
+        let mut warnings = vec!["the current contents of the disk will be lost".to_owned()];
         let Some(row) = self.disks.get(&disk) else { return warnings };
         let Ok(at) = self.place_in_chain(row, volume) else { return warnings };
         for gone in self.newer_snapshots(row, at) {
-            warnings.push(format!("{} is given up (volume {})", self.snapshot_word(row, gone.id), gone.id));
+            warnings.push(format!("{} will be discarded (volume {})", self.snapshot_word(row, gone.id), gone.id));
         }
         warnings
     }

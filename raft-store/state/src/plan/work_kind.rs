@@ -1,5 +1,5 @@
-//! What the current stage of a transaction is to whoever places it, assigns it, watches over it or
-//! closes it. Said here once for each operation; everybody else asks.
+//! Classifies a transaction's current stage as instant, a step or a job. Scheduling, assignment, monitoring and
+//! completion all use this classification.
 
 use crate::apply::hashed_volume;
 use crate::apply::repaired_volume;
@@ -19,25 +19,22 @@ pub(crate) enum Shape {
     Instant,
     /// A step that any live worker may do.
     Anywhere,
-    /// A step on a domain's own folder, by a worker that owns the path.
+    /// A step on a domain's directory, run by a worker that owns the path.
     AtPath {
-        /// The path.
         path: String,
         /// Whether it need not be a mount point.
         local: bool,
-        /// Whether the folder is new: then it is garbage where the attempt does not win.
+        /// Whether the directory is new. It becomes garbage if the attempt does not commit.
         makes: bool,
     },
     /// A step in a domain.
     Step {
-        /// Which.
         domain: DomainId,
         /// Whether it makes a placement: then its names are garbage where it does not win.
         builds: bool,
     },
     /// A step that writes into published files of a domain.
     InPlace {
-        /// Which.
         domain: DomainId,
         /// Bytes that it takes there.
         more_bytes: u64,
@@ -148,8 +145,8 @@ impl State {
             Spec::Domain(DomainChange::Attach(attach)) => {
                 Shape::AtPath { path: attach.path.clone(), local: attach.local, makes: false }
             }
-            // By whoever owns the path: where an earlier detach ended half done, probes find the domain given up, and
-            // nobody reaches it any more, until this one finishes that.
+            // Run by any worker that owns the path: after a partial detach, probes report the domain as released, so no
+            // worker reaches it until this detach finishes.
             Spec::Domain(DomainChange::Detach { domain }) => {
                 self.domains.get(domain).map_or(Shape::Instant, |domain| Shape::AtPath {
                     path: domain.path.clone(),

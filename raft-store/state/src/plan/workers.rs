@@ -1,4 +1,4 @@
-//! Plans of changes of a worker's standing.
+//! Plans draining, undraining and removing a worker, and confirming that it is down.
 
 use super::Plan;
 use super::plan;
@@ -19,7 +19,7 @@ impl State {
         let name = &worker.identity.name;
         let summary = match change {
             WorkerChange::Drain { .. } => format!("drain worker {name}"),
-            WorkerChange::Undrain { .. } => format!("give worker {name} work again"),
+            WorkerChange::Undrain { .. } => format!("undrain worker {name}"),
             WorkerChange::Remove { .. } => {
                 self.check_removable(worker)?;
                 format!("remove worker {name}")
@@ -36,28 +36,28 @@ impl State {
     fn check_removable(&self, worker: &Worker) -> Result<(), Refusal> {
         let (id, name) = (worker.identity.id, &worker.identity.name);
         if worker.takes_work() {
-            let message = format!("worker {name} is live{} and takes work", self.since(worker.since_ms));
+            let message = format!("worker {name} is live{} and accepts work", self.since(worker.since_ms));
             return Err(Refusal::new(Class::Precondition, Reason::WorkerLive, message)
-                .hint(format!("sdm worker drain {name}, and repeat it when it has nothing to do any more")));
+                .hint(format!("sdm worker drain {name}, then retry when the worker is idle")));
         }
         let mut refusal = Refusal::new(
             Class::Precondition,
             Reason::WorkerInUse,
-            format!("worker {name} cannot be removed: something names it; nothing was changed"),
+            format!("worker {name} cannot be removed: it is in use; nothing was changed"),
         )
-        .hint("clear what is listed, then repeat it under a new request id");
+        .hint("clear the listed blockers, then retry with a new request id");
         for (token, owner) in self.attempts_of(id).take(BLOCKERS_SHOWN) {
             let attempt = self.work_of(owner).and_then(|work| work.attempt.as_ref());
             let long = attempt.map(|attempt| self.since(attempt.assigned_ms)).unwrap_or_default();
             let words = match (owner, self.txn_of(owner)) {
-                (_, Some(txn)) => format!("it works{long} for transaction {txn}; {}", self.way_to_end(txn)),
-                (Owner::Deletion(garbage), None) => format!("it deletes garbage {garbage}{long}; wait"),
-                (_, None) => format!("it writes what the catalog says to the storage{long}; wait"),
+                (_, Some(txn)) => format!("running{long} for transaction {txn}; {}", self.way_to_end(txn)),
+                (Owner::Deletion(garbage), None) => format!("deleting garbage {garbage}{long}; wait"),
+                (_, None) => format!("writing metadata to the storage{long}; wait"),
             };
             refusal = refusal.blocker("attempt", token.to_string(), words);
         }
         for txn in self.txns_pinned_to(id).take(BLOCKERS_SHOWN) {
-            let words = format!("it alone may go on with what it wrote in place; {}", self.way_to_end(txn));
+            let words = format!("only this worker can continue its in-place write; {}", self.way_to_end(txn));
             refusal = refusal.blocker("transaction", txn.to_string(), words);
         }
         for attachment in self.attachments_at(id).take(BLOCKERS_SHOWN) {
@@ -74,30 +74,29 @@ impl State {
             return Err(refusal);
         }
         if worker.is_live() {
-            // It would say hello again, and nobody would know any more that it is drained.
-            let message = format!("worker {name} is drained and still runs");
-            return Err(Refusal::new(Class::Precondition, Reason::WorkerLive, message).hint(format!(
-                "end its process when it has nothing to do any more (sdm worker show {name}), and repeat it"
-            )));
+            // A running worker would register again and lose its drained state.
+            let message = format!("worker {name} is drained but still running");
+            return Err(Refusal::new(Class::Precondition, Reason::WorkerLive, message)
+                .hint(format!("stop the worker process when it is idle (sdm worker show {name}), then retry")));
         }
         Ok(())
     }
 
-    /// An operator says that a host is down. What is live is not, and whoever read an older session has not looked at
-    /// what happened since.
+    /// Refuses if the worker is live, or if the operator named an older session and so acted on stale information.
     fn check_down(&self, worker: &Worker, session: u64) -> Result<(), Refusal> {
         let name = &worker.identity.name;
         if let Some(live) = worker.session {
-            let message = format!("worker {name} is live{}: its session {live} is", self.since(worker.since_ms));
+            let message = format!("worker {name} is live{}: its session {live} is open", self.since(worker.since_ms));
             return Err(Refusal::new(Class::Precondition, Reason::WorkerLive, message).hint(format!(
-                "stop it, or its host, and wait until its session ends; `sdm worker show {name}` shows it"
+                "stop the worker or its host, and wait until its session ends; `sdm worker show {name}` \
+                     shows the session"
             )));
         }
         let last = worker.last_session().unwrap_or_default();
         if session != last {
-            let message = format!("session {session} is not the one that worker {name} had last");
+            let message = format!("session {session} is not the last session of worker {name}");
             return Err(Refusal::new(Class::Precondition, Reason::WrongSession, message).hint(format!(
-                "look again whether that host is down; `sdm worker show {name}` shows its session now"
+                "check again that the host is down; `sdm worker show {name}` shows its current session"
             )));
         }
         Ok(())
