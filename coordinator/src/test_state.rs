@@ -27,8 +27,8 @@ use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
+use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
-use sdm_state::tables::workers::DomainSight;
 use sdm_state::tables::workers::Worker;
 use sdm_state::tables::workers::WorkerIdentity;
 
@@ -170,7 +170,7 @@ impl Sample {
 
     /// A worker reports on a domain.
     pub(crate) fn see(&mut self, label: &str, domain: &str, error: Option<&str>) {
-        let sight = DomainSight {
+        let sight = DomainProbe {
             error: error.map(str::to_owned),
             total_bytes: 100 << 30,
             free_bytes: 50 << 30,

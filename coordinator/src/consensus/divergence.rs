@@ -101,7 +101,7 @@ async fn report_hashes(core: &Core) {
 /// # Errors
 /// `STATE_DIVERGED`. It is retryable if only this member has diverged, because another member will become the leader.
 pub(crate) async fn check(core: &Core, command: &Command) -> Result<(), WriteError> {
-    if command.passes_a_split() || agrees(&core.view()) {
+    if command.is_allowed_during_split() || agrees(&core.view()) {
         return Ok(());
     }
     let decided = async {

@@ -2,7 +2,7 @@
 
 use sdm_proto::wire::internal::v1::PlacementFinding;
 use sdm_state::remedies::BARRED_BY_ATTACH;
-use sdm_state::tables::catalog::Barred;
+use sdm_state::tables::catalog::IllegalMark;
 use sdm_state::tables::txn::domain_spec::DomainContents;
 
 /// Limits the reason, which every member stores.
@@ -16,7 +16,7 @@ pub(crate) fn mark_changed_disks_illegal(
     findings: &[PlacementFinding],
     clock_ms: u64,
 ) -> Vec<String> {
-    contents.forget_who_barred();
+    contents.clear_illegal_marks();
     let mut warnings = Vec::new();
     for finding in findings {
         let Some(disk) = contents.disks.iter().find(|disk| disk.placement.to_string() == finding.placement_id) else {
@@ -27,7 +27,8 @@ pub(crate) fn mark_changed_disks_illegal(
         let reason = format!("the disk changed while its domain was detached: {what}");
         warnings.push(format!("disk {} would be illegal: {reason}", disk.name));
         leaf.legal = false;
-        leaf.barred = Some(Box::new(Barred { since_ms: clock_ms, by: BARRED_BY_ATTACH.to_owned(), reason }));
+        leaf.barred =
+            Some(Box::new(IllegalMark { since_ms: clock_ms, by: BARRED_BY_ATTACH.to_owned(), reason: reason.into() }));
     }
     warnings
 }

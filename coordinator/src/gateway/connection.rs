@@ -34,8 +34,8 @@ use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::assignments::Assignment;
 use sdm_state::command::SessionRef;
+use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
-use sdm_state::tables::workers::DomainSight;
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -110,7 +110,7 @@ pub(super) struct Connection {
     reports: ReportQueue,
     pings: usize,
     /// Domains whose newest sight is still to be proposed, and whether one proposal is on its way.
-    domains: BTreeMap<DomainId, DomainSight>,
+    domains: BTreeMap<DomainId, DomainProbe>,
     reporting_domains: bool,
     /// To be sent, in this order: what is answered, then the set if it changed.
     answers: VecDeque<Out>,
@@ -332,8 +332,8 @@ impl Connection {
         let view = self.core.view();
         let known = view.state.workers.get(&self.worker).map(|worker| &worker.domains);
         // When it was seen, the state writes down itself.
-        let is_known = |known: &DomainSight, sight: &DomainSight| {
-            *known == DomainSight { seen_ms: known.seen_ms, ..sight.clone() }
+        let is_known = |known: &DomainProbe, sight: &DomainProbe| {
+            *known == DomainProbe { seen_ms: known.seen_ms, ..sight.clone() }
         };
         let shown = |domain: &DomainId| known.and_then(|known| known.get(domain));
         self.domains.retain(|domain, sight| !shown(domain).is_some_and(|known| is_known(known, sight)));
@@ -422,7 +422,7 @@ impl Connection {
         self.look_at_set = false;
         let set = FullSet {
             assignments: state.assignments(self.worker, limits::ASSIGNMENTS_MAX),
-            domains: state.domains.sum(),
+            domains: state.domains.sum(false),
         };
         let repeat = self.repeat_from.is_some_and(|index| state.applied_index() >= index);
         if !repeat && self.sent.as_ref() == Some(&set) {

@@ -15,8 +15,8 @@ use sdm_state::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
+use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
-use sdm_state::tables::workers::DomainSight;
 
 /// Longest text that is kept of a report, in bytes: it is written to every member's log.
 const TEXT_BYTES_MAX: usize = 2048;
@@ -122,7 +122,7 @@ pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadRepor
         (words, "") => cut_to(ITEM_BYTES_MAX, words.to_owned()),
         (words, reason) => cut_to(ITEM_BYTES_MAX, format!("{words} [{reason}]")),
     });
-    let sight = DomainSight {
+    let sight = DomainProbe {
         error,
         total_bytes: message.total_bytes,
         free_bytes: message.free_bytes,

@@ -25,7 +25,7 @@ pub(crate) fn attachment(state: &State, attachment: &Attachment) -> v1::Attachme
         token: Some(token(attachment.token)),
         disk_id: attachment.disk.to_string(),
         worker_id: attachment.worker.to_string(),
-        worker: state.worker_word(attachment.worker),
+        worker: state.worker_label(attachment.worker),
         access: access.into(),
         session_id: attachment.session().map(|session| session.to_string()).unwrap_or_default(),
         state: attachment.state.word().to_owned(),
@@ -39,7 +39,7 @@ pub(crate) fn attachment(state: &State, attachment: &Attachment) -> v1::Attachme
         transaction_id: attachment.txn.to_string(),
         path,
         format: leaf.map(|leaf| leaf.format.word().to_owned()).unwrap_or_default(),
-        hint: state.way_to_detach(attachment, &name),
+        hint: state.detach_hint(attachment, &name),
         disk: name,
     }
 }

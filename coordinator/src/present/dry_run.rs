@@ -49,7 +49,7 @@ fn holder(state: &State, lock: &LockSet) -> v1::Blocker {
     v1::Blocker {
         kind: "lock".to_owned(),
         id: lock.id.to_string(),
-        description: format!("{verb} for {seconds} s by {}", state.owner_words(lock)),
+        description: format!("{verb} for {seconds} s by {}", state.describe_lock_owner(lock)),
     }
 }
 

@@ -14,8 +14,11 @@ pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
     let mut last_error = work.last_error.clone().unwrap_or_default();
     if is_unreached(state, garbage) {
         let unreachable = unreachable_message(state, garbage);
-        last_error =
-            if last_error.is_empty() { unreachable } else { format!("{unreachable}; earlier error: {last_error}") };
+        last_error = if last_error.is_empty() {
+            unreachable.into()
+        } else {
+            format!("{unreachable}; earlier error: {last_error}").into()
+        };
     }
     let trash = garbage.trash.as_deref();
     v1::Garbage {
@@ -25,13 +28,13 @@ pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
         kind: garbage.kind.word().to_owned(),
         names: names(state, garbage),
         transaction_id: garbage.txn.to_string(),
-        evidence: garbage.evidence.clone(),
+        evidence: garbage.evidence.to_string(),
         due_ms: garbage.due_ms,
         state: state_word(state, garbage).to_owned(),
-        worker: work.attempt.as_ref().map(|attempt| state.worker_word(attempt.worker)).unwrap_or_default(),
+        worker: work.attempt.as_ref().map(|attempt| state.worker_label(attempt.worker)).unwrap_or_default(),
         attempts: work.attempts,
         retry_at_ms: if work.attempt.is_some() { 0 } else { work.retry_at_ms },
-        last_error,
+        last_error: last_error.into(),
         bytes: garbage.bytes,
         made_by: garbage.made_by.to_string(),
         since_ms: garbage.since_ms,
@@ -45,7 +48,7 @@ pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
             since_ms: hold.since_ms,
         }),
         doomed_ms: garbage.doomed.map_or(0, |doomed| doomed.at_ms),
-        doomed_worker: garbage.doomed.map(|doomed| state.worker_word(doomed.worker)).unwrap_or_default(),
+        doomed_worker: garbage.doomed.map(|doomed| state.worker_label(doomed.worker)).unwrap_or_default(),
         blocked_by: blocked_by(state, garbage),
     }
 }
@@ -83,7 +86,7 @@ pub(crate) fn blocked_by(state: &State, garbage: &Garbage) -> String {
         return unreachable_message(state, garbage);
     }
     if work.retry_at_ms > state.meta.clock_ms {
-        let error = work.last_error.as_deref().unwrap_or_default();
+        let error = work.last_error.as_ref().map_or("", |error| error.as_str());
         let seconds = seconds_until(state, work.retry_at_ms);
         return format!("attempt {} failed, retrying in {seconds} s; last error: {error}", work.attempts);
     }

@@ -21,10 +21,10 @@ pub(crate) fn job(state: &State, job: &Job, progress: Option<v1::JobProgress>) -
         transaction_id: job.txn.to_string(),
         kind: txn.map(|txn| txn.spec.kind().to_owned()).unwrap_or_default(),
         state: word.to_owned(),
-        worker: attempt.map(|attempt| state.worker_word(attempt.worker)).unwrap_or_default(),
+        worker: attempt.map(|attempt| state.worker_label(attempt.worker)).unwrap_or_default(),
         source_worker: attempt
             .and_then(|attempt| attempt.source_worker)
-            .map(|id| state.worker_word(id))
+            .map(|id| state.worker_label(id))
             .unwrap_or_default(),
         attempt: attempt.map_or(job.work.attempts, |attempt| attempt.number),
         token: attempt.map(|attempt| attempt.token.to_string()).unwrap_or_default(),
@@ -32,9 +32,9 @@ pub(crate) fn job(state: &State, job: &Job, progress: Option<v1::JobProgress>) -
         checkpoint_bytes: attempt.map_or(0, |attempt| attempt.checkpoint_bytes),
         reserved_bytes: job.reserved_bytes,
         retry_at_ms: if attempt.is_some() { 0 } else { job.work.retry_at_ms },
-        last_error: job.work.last_error.clone().unwrap_or_default(),
+        last_error: job.work.last_error.clone().unwrap_or_default().into(),
         progress,
-        summary: txn.map(|txn| txn.summary.clone()).unwrap_or_default(),
+        summary: txn.map(|txn| txn.summary.clone()).unwrap_or_default().into(),
     }
 }
 

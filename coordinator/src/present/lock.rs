@@ -28,7 +28,7 @@ pub(crate) fn lock(state: &State, lock: &LockSet, now_ms: u64) -> v1::Lock {
         state: state_word(state, lock).to_owned(),
         owner_kind: owner_kind.to_owned(),
         owner_id,
-        why: lock.why.clone(),
+        why: lock.why.to_string(),
         since_ms,
         age_ms: now_ms.saturating_sub(since_ms),
         deadline_ms: if lock.granted.is_some() { 0 } else { lock.deadline_ms },
@@ -38,7 +38,7 @@ pub(crate) fn lock(state: &State, lock: &LockSet, now_ms: u64) -> v1::Lock {
         waiters: u32::try_from(state.waiter_count(lock)).unwrap_or(u32::MAX),
         session_epoch: session(state, lock).map_or(0, |session| session.epoch),
         under_transaction_id: lock.txn.map(|txn| txn.to_string()).unwrap_or_default(),
-        names: lock.resources.keys().map(|resource| state.resource_word(resource)).collect(),
+        names: lock.resources.keys().map(|resource| state.resource_name(resource)).collect(),
     }
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn state_word(state: &State, lock: &LockSet) -> &'static str {
         Owner::Txn(id) => state.txns.get(&id),
     };
     match txn {
-        Some(txn) if txn.phase_word() == "fencing" => "fencing",
+        Some(txn) if txn.phase_name() == "fencing" => "fencing",
         Some(txn) if current_work(state, txn).is_some_and(|work| work.attempt.is_none()) => "stale",
         _ => "held",
     }
@@ -88,7 +88,7 @@ fn blockers(state: &State, lock: &LockSet) -> Vec<v1::Blocker> {
             description: format!(
                 "{} by {}",
                 if other.granted.is_some() { "held" } else { "requested earlier" },
-                state.owner_words(other)
+                state.describe_lock_owner(other)
             ),
         })
         .collect()

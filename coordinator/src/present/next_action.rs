@@ -42,7 +42,7 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
     let settings = &state.meta.settings;
     let (mut standing, mut commands) = match &txn.phase {
         Phase::Waiting { deadline_ms } => waiting(state, txn, *deadline_ms),
-        Phase::Running if txn.phase_word() == "fencing" => fencing(state, txn),
+        Phase::Running if txn.phase_name() == "fencing" => fencing(state, txn),
         Phase::Running => match current_work(state, txn) {
             Some(work) => match &work.attempt {
                 Some(attempt) => running(state, txn, attempt),
@@ -66,7 +66,7 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
     if let Some(work) = current_work(state, txn) {
         standing.attempt = work.attempts;
         standing.attempts_max = settings.attempts_max;
-        standing.last_error = work.last_error.clone().unwrap_or_default();
+        standing.last_error = work.last_error.clone().unwrap_or_default().into();
     }
     if let Some(ending) = &txn.ending {
         // An abort is already recorded, so another one is not suggested.
@@ -101,7 +101,7 @@ pub(crate) fn abort_deferral(state: &State, txn: &Txn) -> Option<String> {
         );
     }
     let worker = state.abort_awaits(txn)?;
-    let name = state.worker_word(worker);
+    let name = state.worker_label(worker);
     let session = state.workers.get(&worker).and_then(Worker::last_session).unwrap_or_default();
     let done = if txn.is_merge_in_place() { "" } else { " if the change has finished by then, it is committed;" };
     Some(format!(
@@ -113,7 +113,7 @@ pub(crate) fn abort_deferral(state: &State, txn: &Txn) -> Option<String> {
 
 /// The last attempt was interrupted during an in-place write.
 fn pinned(state: &State, txn: &Txn, work: &Work, pin: &Pin) -> NextAction {
-    let name = state.worker_word(pin.worker);
+    let name = state.worker_label(pin.worker);
     let row = state.workers.get(&pin.worker);
     let session = row.and_then(Worker::last_session).unwrap_or(pin.session);
     let commands = if row.is_some_and(Worker::is_live) {
@@ -148,7 +148,7 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> NextAction {
         .map(|other| v1::Blocker {
             kind: "lock".to_owned(),
             id: other.id.to_string(),
-            description: format!("{} on {}", super::holder(state, other), state.resources_in_words(other)),
+            description: format!("{} on {}", super::holder(state, other), state.describe_lock_resources(other)),
         })
         .collect();
     let explain = |id| suggest("see what blocks the transaction", format!("sdm lock explain {id}"));
@@ -168,7 +168,7 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> NextAction {
 
 fn running(state: &State, txn: &Txn, attempt: &Attempt) -> NextAction {
     let owner = txn.job.map_or(Owner::Step(txn.id), Owner::Job);
-    let worker = state.worker_word(attempt.worker);
+    let worker = state.worker_label(attempt.worker);
     let commands = vec![suggest("wait for the transaction to finish", format!("sdm txn watch {}", txn.id))];
     if attempt.peer_deadline_ms > 0 {
         let standing = v1::Standing {
@@ -222,7 +222,7 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> NextAction {
 
 fn fencing(state: &State, txn: &Txn) -> NextAction {
     let (worker, session) = state.writer_of(txn).unwrap_or_default();
-    let name = state.worker_word(worker);
+    let name = state.worker_label(worker);
     let commands = vec![confirm_down(&name, session)];
     let standing = v1::Standing {
         state: "fencing".to_owned(),

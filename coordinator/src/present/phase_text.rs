@@ -38,7 +38,7 @@ pub(super) fn of(state: &State, txn: &Txn) -> String {
 
 fn fencing(state: &State, txn: &Txn) -> String {
     let Some(fencing) = &txn.fencing else { return String::new() };
-    let worker = state.worker_word(fencing.worker);
+    let worker = state.worker_label(fencing.worker);
     let seconds = state.meta.clock_ms.saturating_sub(fencing.since_ms) / 1000;
     let ending = if txn.ending.is_some() { "; the transaction is then aborted as requested" } else { "" };
     format!(
@@ -58,7 +58,7 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> String {
         .iter()
         .map(|lock| {
             let state_word = if lock.granted.is_some() { "held" } else { "requested earlier" };
-            format!("lock {} {state_word} by {}", lock.id, state.owner_words(lock))
+            format!("lock {} {state_word} by {}", lock.id, state.describe_lock_owner(lock))
         })
         .collect();
     if blockers.len() > named.len() {
@@ -71,7 +71,7 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> String {
 }
 
 fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
-    let worker = state.worker_word(attempt.worker);
+    let worker = state.worker_label(attempt.worker);
     let again = if attempt.number > 1 { format!(" (attempt {})", attempt.number) } else { String::new() };
     let durable = current_job(state, txn).map(|job| durable(job, attempt)).unwrap_or_default();
     let what = match &txn.spec {
@@ -94,7 +94,7 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
         Spec::ExportDisk { .. } | Spec::ExportChain { .. } => format!("sending the data from worker {worker}"),
         Spec::MoveDisk { .. } => match attempt.source_worker {
             Some(source) => {
-                format!("copying on worker {worker}, which pulls from worker {}{durable}", state.worker_word(source))
+                format!("copying on worker {worker}, which pulls from worker {}{durable}", state.worker_label(source))
             }
             None => format!("copying on worker {worker}{durable}"),
         },
@@ -125,7 +125,7 @@ fn durable(job: &Job, attempt: &Attempt) -> String {
 
 fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
     if let Some(pin) = &work.pinned {
-        let worker = state.worker_word(pin.worker);
+        let worker = state.worker_label(pin.worker);
         let next = if work.retry_at_ms > state.meta.clock_ms {
             format!("next attempt there in {} s", seconds_until(state, work.retry_at_ms))
         } else {

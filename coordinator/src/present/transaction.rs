@@ -37,14 +37,14 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         kind: txn.spec.kind().to_owned(),
         initiator: txn.initiator.clone(),
         reason: txn.reason.clone(),
-        phase: txn.phase_word().to_owned(),
+        phase: txn.phase_name().to_owned(),
         phase_reason: phase_text::of(state, txn),
         began_ms: txn.began_ms,
         began_unix_ms: txn.began_unix_ms,
         finished_ms: txn.finished_ms,
         deadline_ms: deadline_ms(state, txn, work),
         retry_at_ms: work.filter(|work| work.attempt.is_none()).map_or(0, |work| work.retry_at_ms),
-        last_error: work.map_or(&txn.last_error, |work| &work.last_error).clone().unwrap_or_default(),
+        last_error: work.map_or(&txn.last_error, |work| &work.last_error).clone().unwrap_or_default().into(),
         objects: txn.objects.clone(),
         locks: locks(state, txn),
         attempt: attempt.map(|attempt| present_attempt(state, attempt, job)),
@@ -54,7 +54,7 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         transfer: attempt.and_then(|attempt| transfer(state, txn, attempt)),
         history: Vec::new(),
         revision: txn.changed_index,
-        summary: txn.summary.clone(),
+        summary: txn.summary.to_string(),
         job_id: job.map(|job| job.id.to_string()).unwrap_or_default(),
         standing: super::next_action(state, txn),
         under_token: txn.under.map(|token| token.to_string()).unwrap_or_default(),
@@ -75,7 +75,7 @@ pub(crate) fn current_work<'a>(state: &'a State, txn: &'a Txn) -> Option<&'a Wor
 }
 
 fn event(event: &Event) -> v1::Event {
-    v1::Event { at_ms: event.at_ms, index: event.index, text: event.text.clone() }
+    v1::Event { at_ms: event.at_ms, index: event.index, text: event.text.to_string() }
 }
 
 fn present_outcome(outcome: &Outcome) -> v1::Outcome {
@@ -98,8 +98,8 @@ fn present_attempt(state: &State, attempt: &Attempt, job: Option<&Job>) -> v1::A
         token: attempt.token.to_string(),
         number: attempt.number,
         worker_id: attempt.worker.to_string(),
-        worker: state.worker_word(attempt.worker),
-        source_worker: attempt.source_worker.map(|id| state.worker_word(id)).unwrap_or_default(),
+        worker: state.worker_label(attempt.worker),
+        source_worker: attempt.source_worker.map(|id| state.worker_label(id)).unwrap_or_default(),
         assigned_ms: attempt.assigned_ms,
         checkpoint_bytes: attempt.checkpoint_bytes,
         total_bytes: job.map_or(0, |job| job.total_bytes),
@@ -108,7 +108,7 @@ fn present_attempt(state: &State, attempt: &Attempt, job: Option<&Job>) -> v1::A
 
 fn locks(state: &State, txn: &Txn) -> Vec<String> {
     let set = txn.lock.and_then(|id| state.locks.get(&id));
-    let words = |(resource, mode)| format!("{mode} {}", state.resource_word(resource));
+    let words = |(resource, mode)| format!("{mode} {}", state.resource_name(resource));
     set.map_or_else(Vec::new, |set| set.resources.iter().map(words).collect())
 }
 

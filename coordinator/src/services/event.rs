@@ -172,7 +172,7 @@ pub(crate) fn shown(event: &Event) -> v1::ClusterEvent {
         kind: event.kind.word().to_owned(),
         object: event.object.clone(),
         transaction_id: event.txn.map(|txn| txn.to_string()).unwrap_or_default(),
-        text: event.text.clone(),
+        text: event.text.to_string(),
     }
 }
 

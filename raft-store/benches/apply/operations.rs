@@ -21,8 +21,8 @@ use sdm_state::tables::sessions::Holder;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
+use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
-use sdm_state::tables::workers::DomainSight;
 use sdm_state::tables::workers::WorkerIdentity;
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -113,7 +113,7 @@ impl Operations {
             version: "bench".to_owned(),
         };
         self.worker = self.open("hello", SessionOwner::Worker(identity));
-        let sight = |domain: &DomainId| DomainSight {
+        let sight = |domain: &DomainId| DomainProbe {
             error: None,
             total_bytes: 1 << 50,
             free_bytes: 1 << 50,

@@ -80,7 +80,7 @@ impl State {
         let covered = under.map(|under| self.lock_under(&under, &asked.resources)).transpose()?.flatten().is_some();
         let mut waits_for = if covered { Vec::new() } else { self.lock_blockers(&asked) };
         if let Spec::Domain(DomainChange::Forget { domain }) = spec {
-            waits_for = self.lock_blockers_but(&asked, &self.ending_with_domain(*domain));
+            waits_for = self.lock_blockers_except(&asked, &self.ending_with_domain(*domain));
         }
         let (steps, placements, log_entries) = self.shown_work(spec, &drafts);
         let warnings = self.shown_warnings(spec, &placements);
@@ -157,7 +157,7 @@ impl State {
                 (self.merge_steps(*disk, *volume), built.iter().map(placement_shown).collect(), 3)
             }
             Spec::Garbage(_) | Spec::Attachment(_) | Spec::Worker(_) => (Vec::new(), Vec::new(), 1),
-            Spec::Domain(DomainChange::Forget { domain }) => (self.forgetting_words(*domain), Vec::new(), 1),
+            Spec::Domain(DomainChange::Forget { domain }) => (self.describe_forget(*domain), Vec::new(), 1),
             Spec::Domain(change) => (domain_steps(change), Vec::new(), if change.has_step() { 2 } else { 1 }),
             _ => {
                 let built: Vec<Blueprint> = drafts.iter().filter_map(|draft| self.blueprint(draft)).collect();

@@ -54,11 +54,11 @@ impl State {
         }
         let what = command.kind();
         let message = format!("{what} needs feature level {needed}, but the cluster is at {level}");
-        Err(self.held_back(needed, Refusal::new(Class::Precondition, Reason::FeatureLevel, message)))
+        Err(self.add_level_blockers(needed, Refusal::new(Class::Precondition, Reason::FeatureLevel, message)))
     }
 
     /// Adds each member that does not support `level` as a blocker, and a matching hint.
-    pub(crate) fn held_back(&self, level: u32, mut refusal: Refusal) -> Refusal {
+    pub(crate) fn add_level_blockers(&self, level: u32, mut refusal: Refusal) -> Refusal {
         for member in self.members.values().filter(|member| member.feature_level_max < level) {
             let supports = format!("runs {}, supports level {}", member.version, member.feature_level_max);
             refusal = refusal.blocker("member", member.name.as_str(), supports);

@@ -280,7 +280,7 @@ impl State {
     }
 
     /// Like `lock_blockers`, but omits the lock sets in `but`, which end before `asked` is granted.
-    pub(crate) fn lock_blockers_but(&self, asked: &LockSet, but: &[(u64, TxnId)]) -> Vec<u64> {
+    pub(crate) fn lock_blockers_except(&self, asked: &LockSet, but: &[(u64, TxnId)]) -> Vec<u64> {
         let but: BTreeSet<u64> = but.iter().map(|(lock, _)| *lock).collect();
         let mut found = self.index.lock_queues.blockers(asked, crate::tables::locks::BLOCKERS_SHOWN + but.len());
         found.retain(|lock| !but.contains(lock));

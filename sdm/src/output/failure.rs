@@ -46,7 +46,7 @@ impl From<sdm_client::Error> for Failure {
 impl Failure {
     /// Creates a failure without a hint.
     #[must_use]
-    pub fn new(class: Class, reason: impl AsRef<str>, message: impl Into<String>) -> Self {
+    pub fn new(class: Class, reason: Reason, message: impl Into<String>) -> Self {
         Refusal::new(class, reason, message).into()
     }
 

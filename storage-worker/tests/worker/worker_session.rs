@@ -7,6 +7,7 @@ use crate::worker_cluster::assignment;
 use crate::worker_cluster::raw;
 use crate::worker_cluster::seen;
 use bytes::Bytes;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::SimulatedClock;
@@ -407,10 +408,10 @@ async fn a_session_that_ended_is_followed_by_a_new_one_and_nothing_goes_on() {
 async fn a_definite_refusal_ends_the_worker_and_a_transient_one_does_not() {
     let bench = bench(&["m1"]).await;
     let refuse = |class, reason| *bench.cluster().refusal.lock().unwrap() = Some(Refusal::new(class, reason, "no"));
-    refuse(Class::Unavailable, "NO_QUORUM");
+    refuse(Class::Unavailable, Reason::NoQuorum);
     let worker = bench.setup.worker("w1", &[]);
     bench.passing_time(seen(&bench.cluster().hellos, "three hellos", |hellos| hellos.len() >= 3)).await;
-    refuse(Class::Conflict, "WORKER_NAME_IN_USE");
+    refuse(Class::Conflict, Reason::WorkerNameInUse);
     let ended = bench.passing_time(worker.ended()).await;
     assert!(matches!(ended, Err(WorkerError::Refused(refusal)) if refusal.reason == "WORKER_NAME_IN_USE"));
 }

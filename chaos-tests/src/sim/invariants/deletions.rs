@@ -30,7 +30,7 @@ fn why_needed(view: &StateView, dir: &str) -> Option<String> {
             return Some(format!("garbage {} is held", garbage.id));
         }
         // A deletion that is assigned too early also dooms the garbage, so the due time is checked separately.
-        let is_kept = !garbage.is_doomed() || state.meta.clock_ms < garbage.due_ms;
+        let is_kept = !garbage.is_deletion_assigned() || state.meta.clock_ms < garbage.due_ms;
         if let Some(trash) = garbage.trash.as_ref().filter(|_| is_kept) {
             return Some(format!("the trash must still keep disk {} in it", trash.disk.name));
         }

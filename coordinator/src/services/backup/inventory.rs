@@ -19,7 +19,7 @@ use sdm_state::tables::catalog::Format;
 use sdm_state::tables::catalog::RAW_BLOCK_BYTES;
 use sdm_state::tables::restore::GrownVolume;
 use sdm_state::tables::restore::ReadVolume;
-use sdm_state::tables::restore::Sight;
+use sdm_state::tables::restore::VolumePresence;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
 use std::collections::BTreeMap;
@@ -154,7 +154,7 @@ impl DomainInventory {
             _ => image.words.clone(),
         };
         self.missing.push(disk);
-        self.add_item("missing", &image.name, format!("disk {}: {what}", disk_word(state, disk)));
+        self.add_item("missing", &image.name, format!("disk {}: {what}", disk_label(state, disk)));
     }
 
     /// Detects a disk that was grown after the backup. The size comes from the file, never from its `.meta`.
@@ -171,7 +171,7 @@ impl DomainInventory {
         if virtual_size > expected {
             let (file_size, allocated_bytes) = (found.file_size, found.allocated_bytes);
             self.grown.push(GrownVolume { volume: known.id, virtual_size, file_size, allocated_bytes });
-            let words = format!("disk {}: grown to {virtual_size} bytes after the backup", disk_word(state, disk));
+            let words = format!("disk {}: grown to {virtual_size} bytes after the backup", disk_label(state, disk));
             self.add_item("grown", &image.name, words);
         }
     }
@@ -183,7 +183,7 @@ impl DomainInventory {
             self.add_item(
                 "missing",
                 &placement.to_string(),
-                format!("disk {}: its directory from the backup is gone", disk_word(state, disk)),
+                format!("disk {}: its directory from the backup is gone", disk_label(state, disk)),
             );
         }
         self
@@ -203,16 +203,20 @@ impl DomainInventory {
         let chains = self.looked_for.iter().filter_map(|(at, disk)| Some((*at, state.disks.get(disk)?)));
         let read = chains.flat_map(|(placement, disk)| {
             disk.volumes.iter().map(move |volume| {
-                let sight = if self.volumes.contains(volume) { Sight::There } else { Sight::Missing };
+                let sight = if self.volumes.contains(volume) { VolumePresence::There } else { VolumePresence::Missing };
                 ReadVolume { placement, volume: *volume, sight }
             })
         });
         let later = self.later.iter().filter_map(|disk| {
             let disk = state.disks.get(disk)?;
-            Some(ReadVolume { placement: disk.placement, volume: *disk.volumes.last()?, sight: Sight::Superseded })
+            Some(ReadVolume {
+                placement: disk.placement,
+                volume: *disk.volumes.last()?,
+                sight: VolumePresence::Superseded,
+            })
         });
         let differs = |read: &ReadVolume| {
-            state.volumes.get(&read.volume).is_some_and(|row| row.legal != (read.sight == Sight::There))
+            state.volumes.get(&read.volume).is_some_and(|row| row.legal != (read.sight == VolumePresence::There))
         };
         read.chain(later).filter(differs).collect()
     }
@@ -247,7 +251,7 @@ fn may_be_newer(state: &State, image: &wire::FoundImage) -> bool {
     image.cluster_id != state.cluster_id().to_string() && txn.is_none_or(was_open)
 }
 
-fn disk_word(state: &State, disk: DiskId) -> String {
+fn disk_label(state: &State, disk: DiskId) -> String {
     state.disks.get(&disk).map_or_else(|| disk.to_string(), |row| row.name.to_string())
 }
 
@@ -319,10 +323,10 @@ mod tests {
             changed.into_iter().map(|read| (read.placement, read.sight)).collect::<Vec<_>>()
         };
         assert_eq!(changed(vec![placement(&sample, true)]), []);
-        assert_eq!(changed(Vec::new()), [(disk.placement, Sight::Missing)]);
+        assert_eq!(changed(Vec::new()), [(disk.placement, VolumePresence::Missing)]);
         let later =
             wire::FoundImage { name: "later".to_owned(), disk_id: disk.id.to_string(), ..placement(&sample, true) };
-        assert_eq!(changed(vec![placement(&sample, true), later]), [(disk.placement, Sight::Superseded)]);
+        assert_eq!(changed(vec![placement(&sample, true), later]), [(disk.placement, VolumePresence::Superseded)]);
     }
 
     #[test]

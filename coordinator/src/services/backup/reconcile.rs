@@ -187,7 +187,7 @@ impl Reconciliation {
     async fn read(&self, domain: &Domain) -> Result<(DomainInventory, WorkerAddress), Refusal> {
         let workers = worker_call::owners(&self.view.state, domain);
         self.try_workers(domain, workers, |worker, address| async move {
-            let name = self.view.state.worker_word(worker);
+            let name = self.view.state.worker_label(worker);
             let mut reading = DomainInventory::begin(&self.view.state, domain.id, name);
             let mut after = String::new();
             loop {

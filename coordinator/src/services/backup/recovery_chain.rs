@@ -6,9 +6,9 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::State;
-use sdm_state::tables::catalog::Barred;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Format;
+use sdm_state::tables::catalog::IllegalMark;
 use sdm_state::tables::catalog::Placement;
 use sdm_state::tables::catalog::RAW_BLOCK_BYTES;
 use sdm_state::tables::catalog::Snapshot;
@@ -81,7 +81,7 @@ pub(crate) fn disk_rows(
     }
     if let Some(leaf) = volumes.last_mut().filter(|_| top.illegal) {
         let reason = "its .meta file says ILLEGAL: the disk was in the trash or out of use".to_owned();
-        let barred = Barred { since_ms: state.meta.clock_ms, by: String::new(), reason };
+        let barred = IllegalMark { since_ms: state.meta.clock_ms, by: String::new(), reason: reason.into() };
         (leaf.legal, leaf.barred) = (false, Some(Box::new(barred)));
     }
     let ids = volumes.iter().map(|row| row.id).collect();

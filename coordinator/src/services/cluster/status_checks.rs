@@ -70,8 +70,8 @@ fn unfenced(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let rows = state.unfenced_attachments().filter_map(|token| state.attachments.get(token));
     let all = rows.map(|row| {
         let disk = state.disks.get(&row.disk).map_or_else(|| row.disk.to_string(), |disk| disk.name.to_string());
-        let message = format!("disk {disk} is {}: the host may still write to it", state.attachment_words(row));
-        (message, state.way_to_detach(row, &disk))
+        let message = format!("disk {disk} is {}: the host may still write to it", state.describe_attachment(row));
+        (message, state.detach_hint(row, &disk))
     });
     push_warnings(checks, Reason::AttachmentUnfenced, all.collect());
 }
@@ -79,7 +79,7 @@ fn unfenced(state: &State, checks: &mut Vec<v1::HealthCheck>) {
 fn fencing(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let all = state.fencing_txns().filter_map(|txn| {
         let fencing = txn.fencing.as_ref()?;
-        let (worker, since) = (state.worker_word(fencing.worker), ago(state, fencing.since_ms));
+        let (worker, since) = (state.worker_label(fencing.worker), ago(state, fencing.since_ms));
         let message = format!(
             "transaction {} ({}) is waiting for worker {worker}, which was lost {since} and may still be \
                  writing in place",

@@ -79,7 +79,7 @@ impl DomainCheck {
                 batch.iter().filter_map(|id| expected(&before.state, &self.domain, *id)).collect();
             summary.placements += expected.len() as u64;
             let (findings, worker) = self.compare(&before.state, expected).await?;
-            summary.worker = before.state.worker_word(worker);
+            summary.worker = before.state.worker_label(worker);
             // Findings about disks that changed during the comparison are void.
             let after = Call::begin(&self.core).read().await?;
             for finding in

@@ -63,12 +63,12 @@ fn running_in(state: &State, domain: DomainId) -> Vec<v1::Blocker> {
     let locks = state.domain_holders(domain).take(RUNNING_NAMED_MAX).map(|lock| v1::Blocker {
         kind: "lock".to_owned(),
         id: lock.id.to_string(),
-        description: state.owner_words(lock),
+        description: state.describe_lock_owner(lock),
     });
     let attached = state.attachments_in(domain).take(RUNNING_NAMED_MAX);
     let attached = attached.map(|at| {
         let shown = present::attachment(state, at);
-        let description = format!("disk {} is {}", shown.disk, state.attachment_words(at));
+        let description = format!("disk {} is {}", shown.disk, state.describe_attachment(at));
         v1::Blocker { kind: "attachment".to_owned(), id: at.token.to_string(), description }
     });
     locks.chain(attached).collect()

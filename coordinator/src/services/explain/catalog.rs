@@ -33,7 +33,7 @@ const DETACH_SUGGESTIONS_MAX: usize = 3;
 
 pub(super) fn of_disk(state: &State, id: DiskId, now_ms: u64) -> v1::Explanation {
     let Some(disk) = state.disks.get(&id) else { return v1::Explanation::default() };
-    let name = state.disk_word(id);
+    let name = state.disk_label(id);
     let held = of_resource(state, &Resource::Disk(id), now_ms);
     let is_locked = held.state != "free";
     let size = disk.volumes.last().and_then(|leaf| state.volumes.get(leaf)).map_or(0, |leaf| leaf.virtual_size);
@@ -120,7 +120,7 @@ fn attachment_link(state: &State, attachment: &Attachment) -> v1::ExplainedLink 
         text: format!(
             "{} on worker {}, {owner}, {}",
             attachment.access.word(),
-            state.worker_word(attachment.worker),
+            state.worker_label(attachment.worker),
             attribution(&attachment.by, &attachment.why)
         ),
         ..link("attached as", "attachment", attachment.token, format!("attachment/{}", attachment.token))
@@ -143,7 +143,7 @@ pub(super) fn of_volume(state: &State, id: VolumeId) -> v1::Explanation {
         .volume_users(id)
         .take(NAMED_MAX)
         .map(|user| match user {
-            VolumeUser::Disk(disk) => link("used by", "disk", disk, state.disk_word(disk)),
+            VolumeUser::Disk(disk) => link("used by", "disk", disk, state.disk_label(disk)),
             VolumeUser::Trash(row) => link("used by", "garbage", row, format!("garbage/{row}")),
         })
         .collect();
@@ -179,10 +179,10 @@ pub(super) fn of_placement(state: &State, id: PlacementId) -> v1::Explanation {
     v1::Explanation {
         kind: "placement".to_owned(),
         id: id.to_string(),
-        title: format!("the directory of {}", state.disk_word(placement.disk)),
+        title: format!("the directory of {}", state.disk_label(placement.disk)),
         state: "current".to_owned(),
         chain: vec![
-            link("of", "disk", placement.disk, state.disk_word(placement.disk)),
+            link("of", "disk", placement.disk, state.disk_label(placement.disk)),
             domain_link(state, "in", placement.domain),
             txn_link(state, "made by", placement.txn),
         ],
@@ -195,8 +195,8 @@ pub(super) fn of_placement(state: &State, id: PlacementId) -> v1::Explanation {
 
 pub(super) fn of_attachment(state: &State, id: Token) -> v1::Explanation {
     let Some(attachment) = state.attachments.get(&id) else { return v1::Explanation::default() };
-    let disk = state.disk_word(attachment.disk);
-    let worker = state.worker_word(attachment.worker);
+    let disk = state.disk_label(attachment.disk);
+    let worker = state.worker_label(attachment.worker);
     let name = format!("attachment/{id}");
     let mut explanation = v1::Explanation {
         kind: "attachment".to_owned(),

@@ -20,14 +20,14 @@ use sdm_state::tables::locks::Resource;
 
 /// A link to the domain that contains an object. It shows the domain's state, which may block that object.
 pub(super) fn domain_link(state: &State, role: &str, id: DomainId) -> v1::ExplainedLink {
-    let place = link(role, "domain", id, state.resource_word(&Resource::Domain(id)));
+    let place = link(role, "domain", id, state.resource_name(&Resource::Domain(id)));
     let Some(domain) = state.domains.get(&id) else { return place };
     v1::ExplainedLink { state: present::domain_state(state, domain).to_owned(), text: domain.path.clone(), ..place }
 }
 
 pub(super) fn of_domain(state: &State, id: DomainId) -> v1::Explanation {
     let Some(domain) = state.domains.get(&id) else { return of_forgotten(state, id) };
-    let name = state.resource_word(&Resource::Domain(id));
+    let name = state.resource_name(&Resource::Domain(id));
     let reached: Vec<String> =
         state.workers_reaching(id).take(NAMED_MAX).map(|worker| worker.identity.name.to_string()).collect();
     let mut explanation = v1::Explanation {

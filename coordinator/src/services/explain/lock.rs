@@ -25,7 +25,7 @@ pub(super) fn of_lock(state: &State, id: u64, now_ms: u64) -> v1::Explanation {
     let Some(lock) = state.locks.get(&id) else { return v1::Explanation::default() };
     let held = lock.granted.is_some();
     let modes: Vec<String> =
-        lock.resources.iter().map(|(resource, mode)| format!("{mode} on {}", state.resource_word(resource))).collect();
+        lock.resources.iter().map(|(resource, mode)| format!("{mode} on {}", state.resource_name(resource))).collect();
     let token = lock.granted.map(|granted| format!(", token {}", granted.token)).unwrap_or_default();
     let word = present::lock_state(state, lock);
     let since_ms = lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms);
@@ -89,7 +89,7 @@ fn add_txn_owner(state: &State, lock: &LockSet, txn: Option<&Txn>, explanation: 
     });
     match state.writer_of(txn) {
         Some((worker, session)) if explanation.state == "fencing" => {
-            let name = state.worker_word(worker);
+            let name = state.worker_label(worker);
             explanation.ways_out = vec![
                 suggestion(format!("wait for worker {name} to return: it resumes its work automatically"), ""),
                 suggestion(
@@ -105,7 +105,7 @@ fn add_txn_owner(state: &State, lock: &LockSet, txn: Option<&Txn>, explanation: 
             ));
         }
         Some((worker, _)) => {
-            let name = state.worker_word(worker);
+            let name = state.worker_label(worker);
             explanation.ways_out =
                 vec![suggestion(format!("wait for worker {name} to finish"), format!("sdm txn watch {id}"))];
             explanation.ways_out.extend(end);
@@ -212,7 +212,7 @@ fn holder_words(state: &State, holder: &Holder) -> String {
     match holder {
         Holder::Client(label) if label.is_empty() => "a client".to_owned(),
         Holder::Client(label) => label.clone(),
-        Holder::Worker(worker) => format!("worker {}", state.worker_word(*worker)),
+        Holder::Worker(worker) => format!("worker {}", state.worker_label(*worker)),
     }
 }
 
@@ -233,10 +233,10 @@ pub(super) fn of_session(state: &State, id: u64) -> v1::Explanation {
         explanation.chain.push(lock_link(state, if lock.granted.is_some() { "holds" } else { "waits for" }, lock));
     }
     if let Holder::Worker(worker) = session.holder {
-        explanation.chain.push(link("of", "worker", worker, format!("worker/{}", state.worker_word(worker))));
+        explanation.chain.push(link("of", "worker", worker, format!("worker/{}", state.worker_label(worker))));
         explanation
             .ways_out
-            .push(suggestion("explain the worker", format!("sdm explain worker/{}", state.worker_word(worker))));
+            .push(suggestion("explain the worker", format!("sdm explain worker/{}", state.worker_label(worker))));
     }
     explanation.facts.extend(
         session
@@ -257,7 +257,7 @@ pub(super) fn of_resource(state: &State, resource: &Resource, now_ms: u64) -> v1
     if let [only] = holders.as_slice() {
         return of_lock(state, only.id, now_ms);
     }
-    let word = state.resource_word(resource);
+    let word = state.resource_name(resource);
     let mut explanation = v1::Explanation {
         kind: "resource".to_owned(),
         id: resource.to_string(),
@@ -277,7 +277,7 @@ pub(super) fn of_resource(state: &State, resource: &Resource, now_ms: u64) -> v1
         && let Some(attachment) = state.attachments_of(*id).next()
     {
         // An attachment blocks operations on the disk without holding a lock.
-        let what = format!("the disk is {}", state.attachment_words(attachment));
+        let what = format!("the disk is {}", state.describe_attachment(attachment));
         explanation.ways_out.push(suggestion(what, format!("sdm explain {word}")));
     }
     for lock in locks.iter().take(NAMED_MAX) {

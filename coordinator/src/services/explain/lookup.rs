@@ -203,7 +203,7 @@ pub(super) fn candidate(state: &State, object: &Object) -> v1::ExplainedLink {
         Object::Lock(id) => {
             let lock = state.locks.get(id);
             v1::ExplainedLink {
-                text: lock.map(|lock| state.resources_in_words(lock)).unwrap_or_default(),
+                text: lock.map(|lock| state.describe_lock_resources(lock)).unwrap_or_default(),
                 ..numbered("lock", id)
             }
         }
@@ -217,23 +217,23 @@ pub(super) fn candidate(state: &State, object: &Object) -> v1::ExplainedLink {
             let name = state.members.get(id).map(|member| member.name.to_string()).unwrap_or_default();
             link("", "member", id, format!("member/{name}"))
         }
-        Object::Worker(id) => link("", "worker", id, format!("worker/{}", state.worker_word(*id))),
+        Object::Worker(id) => link("", "worker", id, format!("worker/{}", state.worker_label(*id))),
         Object::Domain(id) => match state.forgotten.get(id) {
             Some(row) => {
                 let text = format!("{}, forgotten", row.name);
                 v1::ExplainedLink { text, ..numbered("domain", id) }
             }
-            None => link("", "domain", id, state.resource_word(&Resource::Domain(*id))),
+            None => link("", "domain", id, state.resource_name(&Resource::Domain(*id))),
         },
-        Object::Disk(id) => link("", "disk", id, state.disk_word(*id)),
+        Object::Disk(id) => link("", "disk", id, state.disk_label(*id)),
         Object::Volume(id) => {
-            let of = state.volumes.get(id).map(|volume| state.disk_word(volume.disk)).unwrap_or_default();
+            let of = state.volumes.get(id).map(|volume| state.disk_label(volume.disk)).unwrap_or_default();
             v1::ExplainedLink { text: format!("of {of}"), ..numbered("volume", id) }
         }
         Object::Placement(id) => numbered("placement", id),
         Object::Garbage(id) => {
             let text = state.garbage.get(id).map(|row| row.evidence.clone()).unwrap_or_default();
-            v1::ExplainedLink { text, ..numbered("garbage", id) }
+            v1::ExplainedLink { text: text.into(), ..numbered("garbage", id) }
         }
         Object::Plan(id) => numbered("gc-plan", id),
         Object::Attachment(id) => numbered("attachment", id),

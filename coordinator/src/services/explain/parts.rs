@@ -42,7 +42,7 @@ pub(super) fn lock_link(state: &State, role: &str, lock: &LockSet) -> v1::Explai
         state: present::lock_state(state, lock).to_owned(),
         since_ms: lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms),
         position: u32::try_from(state.wait_position(lock)).unwrap_or(u32::MAX),
-        text: format!("{}, {}: {}", state.resources_in_words(lock), present::holder(state, lock), lock.why),
+        text: format!("{}, {}: {}", state.describe_lock_resources(lock), present::holder(state, lock), lock.why),
         ..link(role, "lock", lock.id, format!("lock/{}", lock.id))
     }
 }
@@ -51,7 +51,7 @@ pub(super) fn txn_link(state: &State, role: &str, id: TxnId) -> v1::ExplainedLin
     let Some(txn) = state.txns.get(&id) else { return link(role, "transaction", id, format!("txn/{id}")) };
     let by = if txn.initiator.is_empty() { String::new() } else { format!(", by {}", txn.initiator) };
     v1::ExplainedLink {
-        state: txn.phase_word().to_owned(),
+        state: txn.phase_name().to_owned(),
         since_ms: txn.began_ms,
         text: format!("{}{by}", txn.summary),
         ..link(role, "transaction", id, format!("txn/{id}"))

@@ -25,7 +25,7 @@ pub(super) fn of_txn(state: &State, id: TxnId) -> v1::Explanation {
         id: id.to_string(),
         name: format!("txn/{id}"),
         title: format!("{} ({})", txn.summary, txn.spec.kind()),
-        state: txn.phase_word().to_owned(),
+        state: txn.phase_name().to_owned(),
         facts: vec![fact("phase", shown.phase_reason)],
         events: events(state, &[format!("txn/{id}")], Some(id)),
         ..Default::default()

@@ -118,7 +118,7 @@ impl Scan {
         let found = AuditFindings::compare(&self.before.state, &view.state, self.domain.id, &first, &second);
         let mut summary = found.summary;
         summary.domain = self.domain.name.to_string();
-        summary.worker = self.before.state.worker_word(worker);
+        summary.worker = self.before.state.worker_label(worker);
         summary.grace_ms = u64::try_from(self.grace.as_millis()).unwrap_or(u64::MAX);
         for finding in found.findings {
             send(to, Message::Finding(finding)).await?;

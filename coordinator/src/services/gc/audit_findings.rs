@@ -196,7 +196,7 @@ impl AuditFindings {
             }
         }
         for row in after.garbage.values().filter(|row| row.place.domain == domain && before.garbage.contains(&row.id)) {
-            let Some(trash) = row.trash.as_deref().filter(|_| !row.is_doomed()) else { continue };
+            let Some(trash) = row.trash.as_deref().filter(|_| !row.is_deletion_assigned()) else { continue };
             let volumes: Vec<&Volume> = trash.volumes.iter().collect();
             for (name, evidence) in missing(trash.placement.id, &volumes, first, second) {
                 let evidence = format!("{evidence}; the disk is in the trash ({})", row.id);

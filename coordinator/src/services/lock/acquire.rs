@@ -149,7 +149,7 @@ impl Waiting {
             id: self.id,
             owner: Owner::Session(self.session.id),
             resources: joined(self.asked.resources.iter().cloned()),
-            why: self.asked.why.clone(),
+            why: self.asked.why.clone().into(),
             asked_ms: 0,
             deadline_ms: 0,
             granted: None,

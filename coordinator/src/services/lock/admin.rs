@@ -27,8 +27,8 @@ fn dry_run_effects(state: &State, lock: &LockSet, verb: &str) -> Vec<String> {
     let mut lines = vec![format!(
         "lock {} on {} would be {verb} ({})",
         lock.id,
-        state.resources_in_words(lock),
-        state.owner_words(lock)
+        state.describe_lock_resources(lock),
+        state.describe_lock_owner(lock)
     )];
     if let (Owner::Session(_), Some(txn)) = (lock.owner, lock.txn) {
         lines.push(format!(
@@ -39,7 +39,7 @@ fn dry_run_effects(state: &State, lock: &LockSet, verb: &str) -> Vec<String> {
         lines.push(format!("transaction {txn} would be aborted"));
     }
     lines.extend(state.waiters_behind(lock, 8).into_iter().map(|waiter| {
-        format!("lock {} would have one fewer lock to wait for ({})", waiter.id, state.owner_words(waiter))
+        format!("lock {} would have one fewer lock to wait for ({})", waiter.id, state.describe_lock_owner(waiter))
     }));
     lines
 }

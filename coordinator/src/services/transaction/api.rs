@@ -161,14 +161,14 @@ fn abort_effects(state: &State, txn: &Txn) -> Vec<String> {
         Phase::Running => vec![format!("transaction {} would be aborted: {}", txn.id, txn.summary)],
     };
     if let Some(attempt) = present::current_work(state, txn).and_then(|work| work.attempt.as_ref()) {
-        let worker = state.worker_word(attempt.worker);
+        let worker = state.worker_label(attempt.worker);
         lines.push(format!(
             "attempt {} on worker {worker} would be closed; the files that it created would become garbage",
             attempt.number
         ));
     }
     if let Some(lock) = txn.lock.and_then(|id| state.locks.get(&id)) {
-        lines.push(format!("its locks would be released: {}", state.resources_in_words(lock)));
+        lines.push(format!("its locks would be released: {}", state.describe_lock_resources(lock)));
     }
     lines
 }

@@ -132,7 +132,7 @@ async fn refuse_writer(
     else {
         return Ok(());
     };
-    let seen = format!("{}, as seen from host {}", found.words, before.worker_word(worker));
+    let seen = format!("{}, as seen from host {}", found.words, before.worker_label(worker));
     let message = format!("volume {} of disk {} is open for writing: {seen}", found.volume_id, disk.name);
     Err(Refusal::new(Class::Precondition, Reason::VolumeInUse, message)
         .hint("stop that virtual machine or program, or unplug the disk from it, then try again")

@@ -34,7 +34,7 @@ use sdm_proto::token::Token;
 
 /// Scratch state for applying one entry.
 #[derive(Debug)]
-pub(crate) struct Turn {
+pub(crate) struct ApplyContext {
     pub entropy: [u8; 16],
     ordinal: u32,
     /// Released locks. Their waiters are checked before the entry ends.
@@ -43,7 +43,7 @@ pub(crate) struct Turn {
     pub workers_changed: bool,
 }
 
-impl Turn {
+impl ApplyContext {
     /// The next token of this entry.
     pub(crate) fn next_token(&mut self, state: &State) -> Token {
         let token = Token { epoch: state.meta.epoch, index: state.meta.applied_index, ordinal: self.ordinal };
@@ -59,7 +59,8 @@ impl State {
     /// `index` is the entry's log index; entries come in rising order.
     pub fn apply(&mut self, index: u64, entry: &Entry) -> Reply {
         self.index.touched.clear();
-        let mut turn = Turn { entropy: entry.entropy, ordinal: 0, released: Vec::new(), workers_changed: false };
+        let mut turn =
+            ApplyContext { entropy: entry.entropy, ordinal: 0, released: Vec::new(), workers_changed: false };
         let previous_index = std::mem::replace(&mut self.meta.applied_index, index);
         if self.meta.cluster_id.is_none() && !matches!(entry.command, Command::Found(_)) {
             return Reply::Refused(
@@ -70,20 +71,20 @@ impl State {
         let step = self.meta.settings.clock_step_max_ms;
         self.meta.clock_ms = entry.stamp_ms.clamp(self.meta.clock_ms, self.meta.clock_ms.saturating_add(step));
         let level = self.meta.feature_level;
-        self.begin_telling();
+        self.begin_events();
         self.run_timers(&mut turn);
         let reply = self.dispatch(&mut turn, &entry.command);
         self.settle_locks(&mut turn);
         if turn.workers_changed {
             self.assign_pending(&mut turn);
         }
-        self.tell_level(level);
-        self.end_telling();
+        self.emit_level_event(level);
+        self.end_events();
         self.record_state_hash(previous_index);
         reply
     }
 
-    fn dispatch(&mut self, turn: &mut Turn, command: &Command) -> Reply {
+    fn dispatch(&mut self, turn: &mut ApplyContext, command: &Command) -> Reply {
         if let Err(refusal) = self.check_feature_level(command) {
             return Reply::Refused(refusal);
         }
@@ -110,7 +111,7 @@ impl State {
             Command::ReleaseLockOf { session, lock } => self.release_lock_of(turn, *session, *lock),
             Command::BreakLock(order) => self.break_lock(turn, order),
             Command::Begin(begin) => self.begin(turn, begin),
-            Command::Abort { txn, reason } => self.abort_asked(turn, *txn, reason),
+            Command::Abort { txn, reason } => self.request_abort(turn, *txn, reason),
             Command::RetryTxn { txn, by } => self.request_retry(turn, *txn, by),
             Command::Collect { garbage } => self.collect(turn, garbage),
             Command::Reconcile(step) => self.reconcile(turn, step),

@@ -1,6 +1,6 @@
 //! Handles deadlines: lock timeouts, retries, missing workers and clients, and expiry of finished transactions.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::index::deadlines::Due;
 use crate::index::deadlines::hang_deadline_ms;
 use crate::state::State;
@@ -14,7 +14,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 impl State {
-    pub(super) fn run_timers(&mut self, turn: &mut Turn) {
+    pub(super) fn run_timers(&mut self, turn: &mut ApplyContext) {
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         let now = self.meta.clock_ms;
         if self.is_suspended() {
@@ -32,7 +32,7 @@ impl State {
         self.forget_finished(most);
     }
 
-    fn expire_lock_wait(&mut self, turn: &mut Turn, id: u64) {
+    fn expire_lock_wait(&mut self, turn: &mut ApplyContext, id: u64) {
         let Some(lock) = self.locks.get(&id).filter(|lock| lock.granted.is_none()).cloned() else { return };
         if !self.is_blocked(&lock) {
             // The lock is free, but no entry has granted it yet.
@@ -50,7 +50,7 @@ impl State {
         }
     }
 
-    fn work_due(&mut self, turn: &mut Turn, owner: Owner) {
+    fn work_due(&mut self, turn: &mut ApplyContext, owner: Owner) {
         let now = self.meta.clock_ms;
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         let hung = |attempt: &&Attempt| !work.in_place && self.is_hung(owner, attempt);
@@ -84,7 +84,7 @@ impl State {
     }
 
     /// Work that syncs the storage with the catalog is retried until it succeeds.
-    fn retry_without_txn(&mut self, turn: &mut Turn, owner: Owner, mut work: Work) {
+    fn retry_without_txn(&mut self, turn: &mut ApplyContext, owner: Owner, mut work: Work) {
         let due = work.attempt.is_none() && work.retry_at_ms > 0 && work.retry_at_ms <= self.meta.clock_ms;
         if due && !matches!(owner, Owner::Deletion(_)) {
             work.retry_at_ms = 0;
@@ -105,7 +105,7 @@ impl State {
     }
 
     fn hang_message(&self, attempt: &Attempt) -> String {
-        let (token, worker) = (attempt.token, self.worker_word(attempt.worker));
+        let (token, worker) = (attempt.token, self.worker_label(attempt.worker));
         let since = if attempt.unreachable_since_ms > 0 { attempt.unreachable_since_ms } else { attempt.assigned_ms };
         let seconds = self.meta.clock_ms.saturating_sub(since) / 1000;
         if attempt.unreachable_since_ms > 0 {

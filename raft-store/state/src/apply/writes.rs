@@ -34,7 +34,7 @@ use sdm_proto::token::Token;
 
 impl State {
     pub(crate) fn put_member(&mut self, member: Member) {
-        self.tell_member(&member);
+        self.emit_member_event(&member);
         self.members.put(member.id, member);
     }
 
@@ -55,7 +55,7 @@ impl State {
     }
 
     pub(crate) fn put_worker(&mut self, worker: Worker) {
-        self.tell_worker(&worker);
+        self.emit_worker_event(&worker);
         if let Some(old) = self.workers.get(&worker.identity.id) {
             self.index.contents.leave(old);
         }
@@ -110,7 +110,7 @@ impl State {
     }
 
     pub(crate) fn put_domain(&mut self, domain: Domain) {
-        self.tell_domain(&domain);
+        self.emit_domain_event(&domain);
         let old = self.domains.get(&domain.id);
         if let Some(old) = old.filter(|old| old.name != domain.name) {
             self.index.domain_names.remove(&old.name);
@@ -152,7 +152,7 @@ impl State {
 
     /// Stores a disk without updating the index of volume users.
     pub(crate) fn put_disk_alone(&mut self, disk: Disk) {
-        self.tell_disk(&disk);
+        self.emit_disk_event(&disk);
         if let Some(old) = self.disks.get(&disk.id).filter(|old| old.name != disk.name) {
             self.index.disk_names.remove(&old.name);
         }
@@ -165,7 +165,7 @@ impl State {
             let name = disk.name.clone();
             self.index.disk_names.remove(&name);
             self.index.volume_users.change(VolumeUser::Disk(id), &disk.volumes, &[]);
-            self.tell_disk_gone(&name, id);
+            self.emit_disk_gone_event(&name, id);
         }
         self.disks.remove(&id);
     }
@@ -190,7 +190,7 @@ impl State {
     }
 
     pub(crate) fn put_placement(&mut self, placement: Placement) {
-        self.tell_placement(&placement, true);
+        self.emit_placement_event(&placement, true);
         if let Some(old) = self.placements.get(&placement.id) {
             self.index.contents.unplace(old);
         }
@@ -201,7 +201,7 @@ impl State {
     pub(crate) fn remove_placement(&mut self, id: PlacementId) {
         if let Some(old) = self.placements.get(&id).cloned() {
             self.index.contents.unplace(&old);
-            self.tell_placement(&old, false);
+            self.emit_placement_event(&old, false);
         }
         self.placements.remove(&id);
     }
@@ -209,7 +209,7 @@ impl State {
     pub(crate) fn put_txn(&mut self, mut txn: Txn) {
         txn.changed_index = self.meta.applied_index;
         self.touch(Touched::Txn(txn.id));
-        self.tell_txn(&txn);
+        self.emit_txn_event(&txn);
         let old = self.txns.get(&txn.id).and_then(|old| old.step.clone());
         // A finished transaction's step has nothing left to wait for.
         let step = txn.step.as_ref().filter(|_| !txn.phase.is_final());
@@ -309,7 +309,7 @@ impl State {
     }
 
     pub(crate) fn put_garbage(&mut self, garbage: Garbage) {
-        self.tell_garbage(&garbage);
+        self.emit_garbage_event(&garbage);
         let owner = Owner::Deletion(garbage.id);
         if let Some(old) = self.garbage.get(&garbage.id) {
             self.index.waiting_garbage.remove(old);

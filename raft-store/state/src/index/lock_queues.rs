@@ -137,7 +137,7 @@ impl Queue {
     }
 
     /// Waiters from `from` on that releasing `freed` unblocks. Returns at least the first `most`, if that many exist.
-    fn let_through(&self, freed: Modes, from: u64, most: usize) -> BTreeSet<u64> {
+    fn unblocked_waiters(&self, freed: Modes, from: u64, most: usize) -> BTreeSet<u64> {
         let mut through = BTreeSet::new();
         for mode in MODES.into_iter().filter(|mode| freed.conflict_with(*mode)) {
             let mine = &self.waiting[mode as usize];
@@ -249,7 +249,7 @@ impl LockQueues {
     }
 
     /// Waiters that releasing `freed` unblocks at `resource`, in id order from `from`: the first `most`, possibly more.
-    pub fn let_through(&self, resource: &Resource, freed: Modes, from: u64, most: usize) -> BTreeSet<u64> {
-        self.queues.get(resource).map(|queue| queue.let_through(freed, from, most)).unwrap_or_default()
+    pub fn unblocked_waiters(&self, resource: &Resource, freed: Modes, from: u64, most: usize) -> BTreeSet<u64> {
+        self.queues.get(resource).map(|queue| queue.unblocked_waiters(freed, from, most)).unwrap_or_default()
     }
 }

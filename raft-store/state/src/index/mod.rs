@@ -107,7 +107,7 @@ impl State {
     /// Updates the work indexes when `old` is replaced by `new`.
     pub(crate) fn index_work(&mut self, owner: Owner, old: Option<Work>, new: Option<&Work>) {
         if let Some(new) = new {
-            self.tell_work(owner, old.as_ref(), new);
+            self.emit_work_event(owner, old.as_ref(), new);
         }
         if let Some(work) = old {
             for entry in deadlines::of_work(owner, &work, &self.meta.settings) {

@@ -1,7 +1,7 @@
 //! Plans attaching a disk to a host and detaching it.
 
 use super::Plan;
-use super::disk_word;
+use super::disk_label;
 use super::plan;
 use crate::command::SessionRef;
 use crate::state::State;
@@ -35,9 +35,9 @@ impl State {
                     self.client_session(*session)?;
                 }
                 if let Some(own) = self.attachments_of(disk.id).find(|own| own.worker == *worker) {
-                    let message = format!("disk {} is already {}", disk.name, self.attachment_words(own));
+                    let message = format!("disk {} is already {}", disk.name, self.describe_attachment(own));
                     return Err(Refusal::new(Class::Conflict, Reason::AlreadyAttached, message)
-                        .hint(self.way_to_detach(own, disk.name.as_str())));
+                        .hint(self.detach_hint(own, disk.name.as_str())));
                 }
                 self.refuse_attached(disk, *access)?;
                 self.refuse_full()?;
@@ -47,14 +47,14 @@ impl State {
                     host.identity.name,
                     if *access == Access::Write { "writing" } else { "reading" }
                 );
-                Ok(plan(lock(disk.id), summary, &[disk_word(disk), format!("worker/{}", host.identity.name)]))
+                Ok(plan(lock(disk.id), summary, &[disk_label(disk), format!("worker/{}", host.identity.name)]))
             }
             AttachmentChange::Detach { disk, worker, stopped } => {
                 let (row, _) = self.known_disk(*disk)?;
                 let attachment = self.attachment_meant(*disk, *worker, *stopped)?;
-                let host = self.worker_word(attachment.worker);
+                let host = self.worker_label(attachment.worker);
                 let summary = format!("detach disk {} from host {host}", row.name);
-                Ok(plan(lock(*disk), summary, &[disk_word(row), format!("worker/{host}")]))
+                Ok(plan(lock(*disk), summary, &[disk_label(row), format!("worker/{host}")]))
             }
         }
     }
@@ -139,7 +139,7 @@ impl State {
         let attachment = match fitting[..] {
             [one] => one,
             [] => {
-                let host = worker.map(|id| format!(" to host {}", self.worker_word(id))).unwrap_or_default();
+                let host = worker.map(|id| format!(" to host {}", self.worker_label(id))).unwrap_or_default();
                 return Err(Refusal::new(
                     Class::Precondition,
                     Reason::NotAttached,
@@ -153,7 +153,7 @@ impl State {
                     Refusal::new(Class::Invalid, Reason::HostNeeded, message).hint("specify the host: --host WORKER");
                 let named = fitting.iter().take(BLOCKERS_SHOWN);
                 return Err(named.fold(refusal, |refusal, at| {
-                    refusal.blocker("attachment", at.token.to_string(), self.attachment_words(at))
+                    refusal.blocker("attachment", at.token.to_string(), self.describe_attachment(at))
                 }));
             }
         };
@@ -162,12 +162,12 @@ impl State {
             if attachment.is_unfenced() { stopped && live } else { stopped || !self.may_write_lost(attachment) };
         if !proved {
             let message =
-                format!("disk {name} is {}: the host may still be writing", self.attachment_words(attachment));
+                format!("disk {name} is {}: the host may still be writing", self.describe_attachment(attachment));
             return Err(Refusal::new(Class::Precondition, Reason::FenceRequired, message)
-                .hint(self.way_to_detach(attachment, &name))
+                .hint(self.detach_hint(attachment, &name))
                 .blocker(
                     "worker",
-                    self.worker_word(attachment.worker),
+                    self.worker_label(attachment.worker),
                     if live { "live" } else { "lost, not fenced" },
                 ));
         }

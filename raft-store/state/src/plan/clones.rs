@@ -1,8 +1,8 @@
 //! Plans copies, templates, linked clones and format conversions.
 
 use super::Plan;
+use super::disk_label;
 use super::disk_name;
-use super::disk_word;
 use super::domain_word;
 use super::plan;
 use super::snapshots::check_description;
@@ -112,7 +112,7 @@ impl State {
         } else {
             format!("{verb} {of}disk {} in {} to {name} in {}", disk.name, from.name, to.name)
         };
-        let mut objects = vec![format!("disk/{name}"), disk_word(disk), domain_word(from)];
+        let mut objects = vec![format!("disk/{name}"), disk_label(disk), domain_word(from)];
         if from.id != to.id {
             objects.push(domain_word(to));
         }
@@ -141,7 +141,7 @@ impl State {
         locks.extend(self.base_locks(disk));
         let of = snapshot.map(|volume| format!("{} of ", self.snapshot_word(disk, volume))).unwrap_or_default();
         let summary = format!("clone {of}disk {} in {} to {name}, sharing its volumes", disk.name, domain.name);
-        Ok(plan(locks, summary, &[format!("disk/{name}"), disk_word(disk), domain_word(domain)]))
+        Ok(plan(locks, summary, &[format!("disk/{name}"), disk_label(disk), domain_word(domain)]))
     }
 
     /// Dry-run warnings for a linked clone: a volume with a backing volume is always qcow2.
@@ -208,6 +208,6 @@ impl State {
         }
         let kind = if preallocated { "preallocated " } else { "" };
         let summary = format!("convert disk {} in {} to {kind}{}", disk.name, domain.name, format.word());
-        Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk)]))
+        Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
     }
 }

@@ -1,8 +1,8 @@
 //! Plans changes to a disk's name, description and size, and operator decisions about its volumes.
 
 use super::Plan;
+use super::disk_label;
 use super::disk_name;
-use super::disk_word;
 use super::plan;
 use super::snapshots::check_description;
 use super::snapshots::own_locks;
@@ -28,7 +28,7 @@ pub(super) fn plan_accept(state: &State, disk: DiskId, volume: VolumeId) -> Resu
         state.refuse_attached(disk, Access::Read)?;
     }
     let summary = format!("accept the current contents of volume {volume} of disk {} in {}", disk.name, domain.name);
-    Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk), format!("volume/{volume}")]))
+    Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk), format!("volume/{volume}")]))
 }
 
 impl State {
@@ -41,7 +41,7 @@ impl State {
         self.refuse_taken_name(name)?;
         let mut locks = own_locks(disk, domain);
         locks.extend([disk_name(&disk.name), disk_name(name)]);
-        let objects = [disk_word(disk), format!("disk/{name}")];
+        let objects = [disk_label(disk), format!("disk/{name}")];
         Ok(plan(locks, format!("rename disk {} in {} to {name}", disk.name, domain.name), &objects))
     }
 
@@ -49,7 +49,7 @@ impl State {
         check_description(description)?;
         let (disk, domain) = self.known_disk(disk)?;
         let summary = format!("describe disk {} in {}", disk.name, domain.name);
-        Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk)]))
+        Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
     }
 
     pub(super) fn plan_resize(&self, disk: DiskId, size: u64) -> Result<Plan, Refusal> {
@@ -71,7 +71,7 @@ impl State {
             self.refuse_shared(disk, *leaf, &format!("resize disk {}", disk.name))?;
         }
         let summary = format!("resize disk {} in {} from {now} to {size} bytes", disk.name, domain.name);
-        Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk)]))
+        Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
     }
 
     pub(super) fn plan_legality(&self, disk: DiskId, volume: VolumeId, legal: bool) -> Result<Plan, Refusal> {
@@ -90,13 +90,13 @@ impl State {
                 .hint("flatten some clones (sdm disk flatten CLONE), or delete some"));
         }
         let summary = format!("make volume {volume} of disk {} in {} {word}", disk.name, domain.name);
-        Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk), format!("volume/{volume}")]))
+        Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk), format!("volume/{volume}")]))
     }
 
     pub(super) fn plan_repair(&self, disk: DiskId) -> Result<Plan, Refusal> {
         let (disk, domain) = self.known_disk(disk)?;
         let summary = format!("rewrite the storage metadata of disk {} in {}", disk.name, domain.name);
-        Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk)]))
+        Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
     }
 
     /// Refuses a name that a disk has.

@@ -152,7 +152,7 @@ impl State {
         if domain.state.is_active()
             && let Some(worker) = self.index.contents.reaching(id).next()
         {
-            let (name, worker) = (&domain.name, self.worker_word(worker));
+            let (name, worker) = (&domain.name, self.worker_label(worker));
             let message = format!("domain {name} is active, and worker {worker} reaches it: its storage is not lost");
             // Detach and delete are also refused while the domain is active.
             let hint = format!(
@@ -278,12 +278,12 @@ impl State {
         let projections = self.index.projecting.range((id, PlacementId::default())..);
         let projections = projections.take_while(|(of, _)| *of == id).take(BLOCKERS_SHOWN);
         found.extend(projections.map(|(_, placement)| {
-            let late = self.late_words(Owner::Projection(*placement));
+            let late = self.describe_stale_writer(Owner::Projection(*placement));
             let words = late.unwrap_or_else(|| "its metadata is being written to the storage; wait".to_owned());
             blocker("projection", placement.to_string(), &words)
         }));
         if self.index.describing.contains(&id) {
-            let late = self.late_words(Owner::Describe(id));
+            let late = self.describe_stale_writer(Owner::Describe(id));
             let words = late.unwrap_or_else(|| "the domain's name is being written to the storage; wait".to_owned());
             found.push(blocker("projection", id.to_string(), &words));
         }
@@ -357,22 +357,28 @@ impl State {
 
     /// Blockers for the locks on a domain, except `own_lock` and those in `ending`.
     fn domain_locks(&self, id: DomainId, own_lock: Option<u64>, ending: &[(u64, TxnId)]) -> Vec<Blocker> {
-        let locks =
-            self.lock_blockers_but(&exclusive_lock_on(id), ending).into_iter().filter(|lock| Some(*lock) != own_lock);
+        let locks = self
+            .lock_blockers_except(&exclusive_lock_on(id), ending)
+            .into_iter()
+            .filter(|lock| Some(*lock) != own_lock);
         let words = |lock: &LockSet| {
-            let (state, seconds) = self.lock_standing(lock);
+            let (state, seconds) = self.lock_state_and_age(lock);
             let long = format!(" for {seconds} s");
             let next = match lock.owner {
                 LockOwner::Txn(txn) if self.index.fencing_txns.contains(&txn) => {
                     format!("sdm txn show {txn} (unfenced)")
                 }
-                LockOwner::Txn(txn) if self.txns.get(&txn).is_some_and(Txn::goes_only_forward) => {
+                LockOwner::Txn(txn) if self.txns.get(&txn).is_some_and(Txn::is_irreversible) => {
                     format!("wait, the transaction can only roll forward: sdm txn show {txn}")
                 }
-                LockOwner::Txn(txn) => self.way_to_end(txn),
+                LockOwner::Txn(txn) => self.release_hint(txn),
                 LockOwner::Session(session) => format!("wait, or sdm lock release {} --session {session}", lock.id),
             };
-            blocker("lock", lock.id.to_string(), &format!("{state}{long} by {}; {next}", self.owner_words(lock)))
+            blocker(
+                "lock",
+                lock.id.to_string(),
+                &format!("{state}{long} by {}; {next}", self.describe_lock_owner(lock)),
+            )
         };
         locks.filter_map(|lock| self.locks.get(&lock)).map(words).collect()
     }
@@ -381,7 +387,7 @@ impl State {
         let disk =
             self.disks.get(&attachment.disk).map_or_else(|| attachment.disk.to_string(), |disk| disk.name.to_string());
         let words =
-            format!("disk {disk} is {}; {}", self.attachment_words(attachment), self.way_to_detach(attachment, &disk));
+            format!("disk {disk} is {}; {}", self.describe_attachment(attachment), self.detach_hint(attachment, &disk));
         blocker("attachment", attachment.token.to_string(), &words)
     }
 

@@ -90,7 +90,7 @@ impl State {
             return Err(Refusal::new(Class::Precondition, Reason::NotRestorable, message)
                 .hint("list the restorable disks: sdm gc trash list"));
         };
-        if row.is_doomed() {
+        if row.is_deletion_assigned() {
             return Err(self.doomed_refusal(row, trashed));
         }
         for volume in &trashed.volumes {
@@ -119,7 +119,7 @@ impl State {
     fn doomed_refusal(&self, row: &Garbage, trashed: &Trashed) -> Refusal {
         let given = row.doomed.map_or_else(String::new, |doomed| {
             let seconds = self.meta.clock_ms.saturating_sub(doomed.at_ms) / 1000;
-            format!(" to worker {} {seconds} s ago", self.worker_word(doomed.worker))
+            format!(" to worker {} {seconds} s ago", self.worker_label(doomed.worker))
         });
         let message = format!("disk {} can no longer be restored: its deletion was assigned{given}", trashed.disk.name);
         let message = if given.is_empty() { format!("{message} to a worker") } else { message };
@@ -164,7 +164,7 @@ impl State {
         }
         if let Some(attempt) = &row.work.attempt {
             let seconds = self.meta.clock_ms.saturating_sub(attempt.assigned_ms) / 1000;
-            let who = self.worker_word(attempt.worker);
+            let who = self.worker_label(attempt.worker);
             let message = format!("worker {who} has been deleting garbage {id} for {seconds} s");
             return Err(Refusal::new(Class::Precondition, Reason::DeletionAssigned, message)
                 .hint("a running deletion cannot be cancelled"));

@@ -57,7 +57,7 @@ fn domain_word(domain: &Domain) -> String {
     format!("domain/{}", domain.name)
 }
 
-fn disk_word(disk: &Disk) -> String {
+fn disk_label(disk: &Disk) -> String {
     format!("disk/{}", disk.name)
 }
 
@@ -114,7 +114,7 @@ impl State {
                     (Resource::Domain(domain.id), Mode::IntentExclusive),
                     (Resource::Disk(disk.id), Mode::Exclusive),
                 ];
-                Ok(plan(locks, format!("delete disk {} in {}", disk.name, domain.name), &[disk_word(disk)]))
+                Ok(plan(locks, format!("delete disk {} in {}", disk.name, domain.name), &[disk_label(disk)]))
             }
             Spec::Garbage(order) => self.plan_garbage(order),
             Spec::Domain(change) => self.plan_domain_change(change),
@@ -224,7 +224,7 @@ impl State {
             vec![(Resource::Domain(domain.id), Mode::IntentShared), (Resource::Disk(disk.id), Mode::Shared)];
         locks.extend(self.base_locks(disk));
         let of = snapshot.map(|volume| format!("{} of ", self.snapshot_word(disk, volume))).unwrap_or_default();
-        Ok(plan(locks, format!("export {of}disk {} from {}", disk.name, domain.name), &[disk_word(disk)]))
+        Ok(plan(locks, format!("export {of}disk {} from {}", disk.name, domain.name), &[disk_label(disk)]))
     }
 
     fn plan_move(&self, disk: DiskId, to: DomainId) -> Result<Plan, Refusal> {
@@ -243,6 +243,6 @@ impl State {
             (Resource::Disk(disk.id), Mode::Exclusive),
         ];
         let summary = format!("move disk {} from {} to {}", disk.name, from.name, to.name);
-        Ok(plan(locks, summary, &[disk_word(disk), domain_word(from), domain_word(to)]))
+        Ok(plan(locks, summary, &[disk_label(disk), domain_word(from), domain_word(to)]))
     }
 }

@@ -2,7 +2,7 @@
 //! disk away from the disks it shares with. Also plans the flatten that ends the sharing.
 
 use super::Plan;
-use super::disk_word;
+use super::disk_label;
 use super::plan;
 use super::snapshots::own_locks;
 use crate::index::volume_users::VolumeUser;
@@ -94,7 +94,7 @@ impl State {
             format!("{kept} of {} layers remain, and none is shared", disk.volumes.len())
         };
         let summary = format!("flatten disk {} in {}: {what}", disk.name, domain.name);
-        Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk)]))
+        Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
     }
 
     /// Dry-run warnings for flattening a disk.

@@ -1,7 +1,7 @@
 //! Plans creating, deleting (merging) and reverting to snapshots. Each builds a new placement of the same disk.
 
 use super::Plan;
-use super::disk_word;
+use super::disk_label;
 use super::plan;
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -127,7 +127,7 @@ impl State {
         }
         self.check_room_for_leaf(disk)?;
         let summary = format!("make snapshot {name} of disk {} in {}", disk.name, domain.name);
-        Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk)]))
+        Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
     }
 
     pub(super) fn plan_delete_snapshot(&self, disk: DiskId, volume: VolumeId, in_place: bool) -> Result<Plan, Refusal> {
@@ -140,7 +140,7 @@ impl State {
         }
         let how = if in_place { ", merged in place" } else { "" };
         let summary = format!("delete {word} of disk {} in {}{how}", disk.name, domain.name);
-        Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk)]))
+        Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
     }
 
     pub(super) fn plan_revert(&self, disk: DiskId, volume: VolumeId, discard_newer: bool) -> Result<Plan, Refusal> {
@@ -178,7 +178,7 @@ impl State {
         let gone = self.snapshot_names(disk, newer.into_iter());
         let gone = if gone.is_empty() { gone } else { format!(", discarding {gone}") };
         let summary = format!("revert disk {} in {} to {word}{gone}", disk.name, domain.name);
-        Ok(plan(own_locks(disk, domain), summary, &[disk_word(disk)]))
+        Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
     }
 
     /// Dry-run warnings for creating a snapshot.

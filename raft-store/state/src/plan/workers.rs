@@ -50,22 +50,22 @@ impl State {
             let attempt = self.work_of(owner).and_then(|work| work.attempt.as_ref());
             let long = attempt.map(|attempt| self.since(attempt.assigned_ms)).unwrap_or_default();
             let words = match (owner, self.txn_of(owner)) {
-                (_, Some(txn)) => format!("running{long} for transaction {txn}; {}", self.way_to_end(txn)),
+                (_, Some(txn)) => format!("running{long} for transaction {txn}; {}", self.release_hint(txn)),
                 (Owner::Deletion(garbage), None) => format!("deleting garbage {garbage}{long}; wait"),
                 (_, None) => format!("writing metadata to the storage{long}; wait"),
             };
             refusal = refusal.blocker("attempt", token.to_string(), words);
         }
         for txn in self.txns_pinned_to(id).take(BLOCKERS_SHOWN) {
-            let words = format!("only this worker can continue its in-place write; {}", self.way_to_end(txn));
+            let words = format!("only this worker can continue its in-place write; {}", self.release_hint(txn));
             refusal = refusal.blocker("transaction", txn.to_string(), words);
         }
         for attachment in self.attachments_at(id).take(BLOCKERS_SHOWN) {
             let disk = self.disks.get(&attachment.disk).map_or_else(String::new, |disk| disk.name.to_string());
             let words = format!(
                 "disk {disk} is {}; {}",
-                self.attachment_words(attachment),
-                self.way_to_detach(attachment, &disk)
+                self.describe_attachment(attachment),
+                self.detach_hint(attachment, &disk)
             );
             refusal = refusal.blocker("attachment", attachment.token.to_string(), words);
         }

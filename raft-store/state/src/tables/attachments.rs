@@ -172,7 +172,7 @@ impl State {
     }
 
     pub(crate) fn put_attachment(&mut self, attachment: Attachment) {
-        self.tell_attachment(&attachment);
+        self.emit_attachment_event(&attachment);
         self.unindex_attachment(attachment.token);
         if let Some(domain) = self.domain_of_attached(attachment.disk) {
             self.index.attachments_in.insert((domain, attachment.token));
@@ -195,8 +195,8 @@ impl State {
         let Some(old) = self.attachments.get(&token).cloned() else { return };
         self.unindex_attachment(token);
         self.attachments.remove(&token);
-        let text = format!("detached from host {}", self.worker_word(old.worker));
-        self.tell(Kind::Detached, self.disk_object(old.disk), None, text);
+        let text = format!("detached from host {}", self.worker_label(old.worker));
+        self.emit_event(Kind::Detached, self.disk_object(old.disk), None, text);
     }
 
     pub(crate) fn unindex_attachment(&mut self, token: Token) {
@@ -226,13 +226,13 @@ impl State {
         own.filter_map(|(_, token)| self.attachments.get(token))
     }
 
-    fn tell_attachment(&mut self, attachment: &Attachment) {
+    fn emit_attachment_event(&mut self, attachment: &Attachment) {
         let known = self.attachments.get(&attachment.token);
         if known == Some(attachment) {
             return;
         }
-        let text = self.attachment_words(attachment);
-        self.tell(Kind::Attached, self.disk_object(attachment.disk), Some(attachment.txn), text);
+        let text = self.describe_attachment(attachment);
+        self.emit_event(Kind::Attached, self.disk_object(attachment.disk), Some(attachment.txn), text);
     }
 
     fn disk_object(&self, disk: DiskId) -> String {
@@ -244,11 +244,11 @@ impl State {
         let in_the_way = |at: &&Attachment| wanted == Access::Write || at.access == Access::Write;
         let mut found = self.attachments_of(disk.id).filter(in_the_way).peekable();
         let Some(first) = found.peek() else { return Ok(()) };
-        let message = format!("disk {} is {}", disk.name, self.attachment_words(first));
-        let hint = self.way_to_detach(first, disk.name.as_str());
+        let message = format!("disk {} is {}", disk.name, self.describe_attachment(first));
+        let hint = self.detach_hint(first, disk.name.as_str());
         let mut refusal = Refusal::new(Class::Precondition, Reason::Attached, message).hint(hint);
         for attachment in found.take(BLOCKERS_SHOWN) {
-            let words = self.attachment_words(attachment);
+            let words = self.describe_attachment(attachment);
             refusal = refusal.blocker("attachment", attachment.token.to_string(), words);
         }
         Err(refusal)
@@ -256,7 +256,7 @@ impl State {
 
     /// An attachment in words: where, how, since when, whose, why.
     #[must_use]
-    pub fn attachment_words(&self, attachment: &Attachment) -> String {
+    pub fn describe_attachment(&self, attachment: &Attachment) -> String {
         let seconds = self.meta.clock_ms.saturating_sub(attachment.since_ms) / 1000;
         let whose = match &attachment.owner {
             AttachmentOwner::Session { id, .. } => format!("for session {id}"),
@@ -267,14 +267,14 @@ impl State {
         let unfenced = if attachment.is_unfenced() { ", unfenced since that session ended" } else { "" };
         format!(
             "attached to host {} for {} for {seconds} s, {whose}{by}{why}{unfenced}",
-            self.worker_word(attachment.worker),
+            self.worker_label(attachment.worker),
             if attachment.access == Access::Write { "writing" } else { "reading" },
         )
     }
 
     /// Returns the hint for ending an attachment. Callers split it: "condition: command; condition: command".
     #[must_use]
-    pub fn way_to_detach(&self, attachment: &Attachment, disk: &str) -> String {
+    pub fn detach_hint(&self, attachment: &Attachment, disk: &str) -> String {
         let host = self.host_to_name(attachment.worker);
         let looked = format!("sdm disk detach {disk} --host {host} --stopped --reason TEXT");
         if !attachment.is_unfenced() && !self.may_write_lost(attachment) {
@@ -300,7 +300,7 @@ impl State {
 
     /// Returns the worker's name, or its id if the name is ambiguous, as after a host was reinstalled.
     fn host_to_name(&self, id: WorkerId) -> String {
-        let name = self.worker_word(id);
+        let name = self.worker_label(id);
         let is_namesake = |other: &Worker| other.identity.id != id && other.identity.name.as_str() == name;
         let is_ambiguous = self.workers.values().any(is_namesake);
         if is_ambiguous { id.to_string() } else { name }

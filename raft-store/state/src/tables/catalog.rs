@@ -169,12 +169,12 @@ pub struct Volume {
     pub snapshot: Option<Snapshot>,
     /// Who marked the volume illegal, and why. `None` if it is legal or was marked below feature level 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub barred: Option<Box<Barred>>,
+    pub barred: Option<Box<IllegalMark>>,
 }
 
 /// Why a volume may not be used.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Barred {
+pub struct IllegalMark {
     /// Since when, on the cluster's clock.
     pub since_ms: u64,
     /// The operator who marked it; empty if a reconcile did.

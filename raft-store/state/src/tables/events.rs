@@ -179,7 +179,7 @@ fn named(noun: &str, id: impl std::fmt::Display) -> String {
 
 impl State {
     /// Emits an event. Does nothing outside `apply`, because a loaded snapshot already contains its events.
-    pub(crate) fn tell(&mut self, kind: Kind, object: String, txn: Option<TxnId>, text: impl Into<String>) {
+    pub(crate) fn emit_event(&mut self, kind: Kind, object: String, txn: Option<TxnId>, text: impl Into<String>) {
         let Some(ordinal) = self.index.telling else { return };
         self.index.telling = Some(ordinal.saturating_add(1));
         let (index, at_ms) = (self.meta.applied_index, self.meta.clock_ms);
@@ -187,11 +187,11 @@ impl State {
     }
 
     /// Emits an event if the entry changed the feature level.
-    pub(crate) fn tell_level(&mut self, before: u32) {
+    pub(crate) fn emit_level_event(&mut self, before: u32) {
         let level = self.meta.feature_level;
         if level != before {
             self.index.telling = self.index.telling.or(Some(0));
-            self.tell(Kind::FeatureLevel, "cluster".to_owned(), None, format!("the feature level is {level}"));
+            self.emit_event(Kind::FeatureLevel, "cluster".to_owned(), None, format!("the feature level is {level}"));
         }
     }
 
@@ -199,14 +199,14 @@ impl State {
         self.events.put((event.index, event.ordinal), event);
     }
 
-    /// Enables events until `end_telling`.
-    pub(crate) fn begin_telling(&mut self) {
+    /// Enables events until `end_events`.
+    pub(crate) fn begin_events(&mut self) {
         // The founding entry emits only its feature level.
         self.index.telling = self.meta.cluster_id.map(|_| 0);
     }
 
     /// Disables events and drops the oldest ones above `events_max`.
-    pub(crate) fn end_telling(&mut self) {
+    pub(crate) fn end_events(&mut self) {
         self.index.telling = None;
         while self.events.len() as u64 > self.meta.settings.events_max {
             let Some(oldest) = self.events.iter().next().map(|(key, _)| *key) else { return };
@@ -228,11 +228,11 @@ impl State {
 
     /// How a disk is called now: its id where it is gone.
     #[must_use]
-    pub fn disk_word(&self, id: sdm_proto::ids::DiskId) -> String {
+    pub fn disk_label(&self, id: sdm_proto::ids::DiskId) -> String {
         self.disks.get(&id).map_or_else(|| named("disk", id), |disk| named("disk", &disk.name))
     }
 
-    pub(crate) fn tell_txn(&mut self, txn: &Txn) {
+    pub(crate) fn emit_txn_event(&mut self, txn: &Txn) {
         if self.index.telling.is_none() || matches!(txn.spec, Spec::Noop { .. }) {
             return;
         }
@@ -249,12 +249,12 @@ impl State {
             (_, None) => (Kind::TxnBegun, format!("{}{by}", txn.summary)),
             _ => return,
         };
-        self.tell(kind, named("txn", txn.id), Some(txn.id), text);
+        self.emit_event(kind, named("txn", txn.id), Some(txn.id), text);
     }
 
     /// Must be called before the row of the step's transaction is updated.
     #[expect(clippy::disallowed_methods, reason = "events are only displayed, and the state hash skips them")]
-    pub(crate) fn tell_work(&mut self, owner: Owner, old: Option<&Work>, new: &Work) {
+    pub(crate) fn emit_work_event(&mut self, owner: Owner, old: Option<&Work>, new: &Work) {
         if self.index.telling.is_none() || self.is_noop(owner) {
             return;
         }
@@ -269,12 +269,12 @@ impl State {
         let txn = self.txn_of(owner);
         if let Some(attempt) = new.attempt.as_ref().filter(|attempt| old.and_then(token) != Some(attempt.token)) {
             let (number, token) = (attempt.number, attempt.token);
-            let text = format!("attempt {number} ({token}) assigned to worker {}", self.worker_word(attempt.worker));
-            self.tell(Kind::AttemptAssigned, object, txn, text);
+            let text = format!("attempt {number} ({token}) assigned to worker {}", self.worker_label(attempt.worker));
+            self.emit_event(Kind::AttemptAssigned, object, txn, text);
         } else if let Some(error) = new.last_error.as_ref()
             && old.and_then(|old| old.last_error.as_ref()).map(Text::as_str) != Some(error.as_str())
         {
-            self.tell(Kind::AttemptFailed, object, txn, error.clone());
+            self.emit_event(Kind::AttemptFailed, object, txn, error.clone());
         }
     }
 
@@ -283,7 +283,7 @@ impl State {
         self.txns.get(&id).is_some_and(|txn| matches!(txn.spec, Spec::Noop { .. }))
     }
 
-    pub(crate) fn tell_domain(&mut self, domain: &Domain) {
+    pub(crate) fn emit_domain_event(&mut self, domain: &Domain) {
         if self.index.telling.is_none() {
             return;
         }
@@ -293,10 +293,10 @@ impl State {
             Some(old) if old.name != domain.name => (Kind::DomainChanged, format!("renamed from {}", old.name)),
             Some(_) => (Kind::DomainChanged, "changed".to_owned()),
         };
-        self.tell(kind, named("domain", &domain.name), None, text);
+        self.emit_event(kind, named("domain", &domain.name), None, text);
     }
 
-    pub(crate) fn tell_disk(&mut self, disk: &Disk) {
+    pub(crate) fn emit_disk_event(&mut self, disk: &Disk) {
         if self.index.telling.is_none() {
             return;
         }
@@ -309,33 +309,33 @@ impl State {
             }
             Some(_) => (Kind::DiskChanged, "changed".to_owned()),
         };
-        self.tell(kind, named("disk", &disk.name), None, text);
+        self.emit_event(kind, named("disk", &disk.name), None, text);
     }
 
-    pub(crate) fn tell_disk_gone(&mut self, name: &sdm_proto::names::Name, id: sdm_proto::ids::DiskId) {
-        self.tell(Kind::DiskGone, named("disk", name), None, format!("removed, id {id}"));
+    pub(crate) fn emit_disk_gone_event(&mut self, name: &sdm_proto::names::Name, id: sdm_proto::ids::DiskId) {
+        self.emit_event(Kind::DiskGone, named("disk", name), None, format!("removed, id {id}"));
     }
 
-    pub(crate) fn tell_placement(&mut self, placement: &Placement, made: bool) {
+    pub(crate) fn emit_placement_event(&mut self, placement: &Placement, made: bool) {
         if self.index.telling.is_none() || (made && self.placements.contains(&placement.id)) {
             return;
         }
         let kind = if made { Kind::PlacementMade } else { Kind::PlacementGone };
         let domain = self.domains.get(&placement.domain).map(|domain| domain.name.to_string());
         let place = domain.unwrap_or_else(|| placement.domain.to_string());
-        let text = format!("of {} in {place}", self.disk_word(placement.disk));
-        self.tell(kind, named("placement", placement.id), Some(placement.txn), text);
+        let text = format!("of {} in {place}", self.disk_label(placement.disk));
+        self.emit_event(kind, named("placement", placement.id), Some(placement.txn), text);
     }
 
-    pub(crate) fn tell_garbage(&mut self, garbage: &Garbage) {
+    pub(crate) fn emit_garbage_event(&mut self, garbage: &Garbage) {
         if self.index.telling.is_none() || self.garbage.contains(&garbage.id) {
             return;
         }
         let text = format!("{}: {}", garbage.kind.word(), garbage.evidence);
-        self.tell(Kind::GarbageMade, named("garbage", garbage.id), Some(garbage.txn), text);
+        self.emit_event(Kind::GarbageMade, named("garbage", garbage.id), Some(garbage.txn), text);
     }
 
-    pub(crate) fn tell_worker(&mut self, worker: &Worker) {
+    pub(crate) fn emit_worker_event(&mut self, worker: &Worker) {
         if self.index.telling.is_none() {
             return;
         }
@@ -347,13 +347,13 @@ impl State {
             (Some(old), None) => (Kind::WorkerLost, format!("lost: session {old} ended")),
             _ => return,
         };
-        self.tell(kind, named("worker", &worker.identity.name), None, text);
+        self.emit_event(kind, named("worker", &worker.identity.name), None, text);
     }
 
-    pub(crate) fn tell_member(&mut self, member: &Member) {
+    pub(crate) fn emit_member_event(&mut self, member: &Member) {
         if self.index.telling.is_some() && !self.members.contains(&member.id) {
             let text = format!("added, id {}, at {}", member.id, member.address);
-            self.tell(Kind::MemberAdded, named("member", &member.name), None, text);
+            self.emit_event(Kind::MemberAdded, named("member", &member.name), None, text);
         }
     }
 }

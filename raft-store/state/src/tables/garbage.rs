@@ -91,7 +91,7 @@ pub struct Garbage {
     pub held: Option<Hold>,
     /// The first deletion that was assigned: from then on nothing restores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub doomed: Option<Doomed>,
+    pub doomed: Option<DeletionStart>,
     /// Set once a deleted domain's directory has been verified and emptied. An empty directory named after the deletion
     /// remains, so that a retry recognizes it; the next attempt removes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -127,7 +127,7 @@ pub struct Hold {
 
 /// The first assignment of a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Doomed {
+pub struct DeletionStart {
     /// When, on the cluster's clock.
     pub at_ms: u64,
     pub worker: WorkerId,
@@ -163,7 +163,7 @@ impl Garbage {
 
     /// Whether a deletion was assigned, now or before.
     #[must_use]
-    pub fn is_doomed(&self) -> bool {
+    pub fn is_deletion_assigned(&self) -> bool {
         self.doomed.is_some() || self.work.attempts > 0
     }
 }

@@ -138,13 +138,13 @@ const RESOURCES_SHOWN: usize = 3;
 impl LockSet {
     /// The resources in words: never more than a few.
     #[must_use]
-    pub fn resource_words(&self) -> String {
-        resource_words(self.resources.keys())
+    pub fn describe_resources(&self) -> String {
+        describe_resources(self.resources.keys())
     }
 }
 
 /// Resources in words: never more than a few.
-pub fn resource_words<'a>(resources: impl ExactSizeIterator<Item = &'a Resource>) -> String {
+pub fn describe_resources<'a>(resources: impl ExactSizeIterator<Item = &'a Resource>) -> String {
     let more = resources.len().saturating_sub(RESOURCES_SHOWN);
     let mut words: Vec<String> = resources.take(RESOURCES_SHOWN).map(Resource::to_string).collect();
     if more > 0 {

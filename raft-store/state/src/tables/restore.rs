@@ -56,7 +56,7 @@ pub struct GrownVolume {
 
 /// What a reconcile found for a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Sight {
+pub enum VolumePresence {
     /// Its file is there, in the directory of some disk.
     There,
     /// It is not.
@@ -72,7 +72,7 @@ pub struct ReadVolume {
     pub placement: PlacementId,
     pub volume: VolumeId,
     /// How it was found.
-    pub sight: Sight,
+    pub sight: VolumePresence,
 }
 
 /// A disk as the storage has it after a restore: changed or created since the backup.

@@ -92,7 +92,7 @@ impl Command {
     /// Whether the command is allowed during a split: it may end the split and does not depend on suspect rows. `Tick`
     /// is not allowed.
     #[must_use]
-    pub fn passes_a_split(&self) -> bool {
+    pub fn is_allowed_during_split(&self) -> bool {
         matches!(
             self,
             Self::Found(_) | Self::ReportMember { .. } | Self::ReportStateHash { .. } | Self::RemoveMember { .. }

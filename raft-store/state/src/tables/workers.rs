@@ -37,7 +37,7 @@ pub struct Worker {
     /// Since when it is live or lost, on the cluster's clock.
     pub since_ms: u64,
     /// What it saw of each domain.
-    pub domains: BTreeMap<DomainId, DomainSight>,
+    pub domains: BTreeMap<DomainId, DomainProbe>,
     /// Set while it gets no new work.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<Draining>,
@@ -114,7 +114,7 @@ impl WorkerChange {
 
 /// A worker's latest probe result for a domain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct DomainSight {
+pub struct DomainProbe {
     /// None when it reaches it, else why not.
     pub error: Option<String>,
     /// Bytes of the file system.
@@ -141,7 +141,7 @@ fn is_zero(number: &u64) -> bool {
 pub struct DomainReport {
     pub domain: DomainId,
     /// What it sees now.
-    pub sight: DomainSight,
+    pub sight: DomainProbe,
 }
 
 impl Worker {

@@ -155,11 +155,11 @@ fn a_resize_waits_for_the_fence_of_a_lost_worker_and_an_abort_does_not_release_i
     let s2 = world.open_worker("w2", "p1");
     world.reach(s2, domain, 1 << 39);
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
-    assert_eq!(world.state.txns.get(&first).unwrap().phase_word(), "fencing");
+    assert_eq!(world.state.txns.get(&first).unwrap().phase_name(), "fencing");
     world.pass(3_600_000);
     assert!(world.assignments("w2").is_empty(), "nobody else touches the file");
     world.apply(Command::Abort { txn: first, reason: "enough".into() });
-    assert_eq!(world.state.txns.get(&first).unwrap().phase_word(), "fencing");
+    assert_eq!(world.state.txns.get(&first).unwrap().phase_name(), "fencing");
     let second = world.begin(Spec::ResizeDisk { disk, size: 40 << 20 });
     assert!(matches!(world.phase(second), Phase::Waiting { .. }));
     // The machine was started anew: what it was doing has ended.

@@ -29,8 +29,8 @@ use sdm_state::tables::txn::domain_spec::MorePieces;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::gc_spec::Orphan;
 use sdm_state::tables::work::Report;
+use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
-use sdm_state::tables::workers::DomainSight;
 use std::time::Duration;
 use std::time::Instant;
 use world::done;
@@ -81,7 +81,7 @@ impl Filled {
     }
 
     fn reach(&mut self) {
-        let sight = DomainSight {
+        let sight = DomainProbe {
             error: None,
             total_bytes: 1 << 50,
             free_bytes: 1 << 50,

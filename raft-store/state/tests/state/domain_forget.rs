@@ -200,7 +200,7 @@ fn a_deleted_domain_whose_folder_is_lost_is_forgotten_by_its_id() {
     );
     world.report(session, deletion.token, Report::Refused(missing));
     let row = world.state.garbage.values().next().expect("the row stays");
-    assert!(row.work.last_error.as_ref().is_some_and(|error| error.contains("is not at /srv/d1")), "{row:?}");
+    assert!(row.work.last_error.as_ref().is_some_and(|error| error.as_str().contains("is not at /srv/d1")), "{row:?}");
     committed(&mut world, Spec::Domain(DomainChange::Forget { domain }));
     assert!(world.state.garbage.is_empty());
     assert_eq!(refused(&mut world, DomainChange::Forget { domain }).reason, "DOMAIN_NOT_FOUND");

@@ -139,7 +139,7 @@ fn a_worker_that_dies_between_two_pieces_loses_nothing() {
     let first = world.assignments("w1").remove(0);
     world.report(session, first.token, done(&first.order).expect("a report"));
     world.apply(Command::ExpireSessions { sessions: vec![session] });
-    assert_eq!(world.state.txns.get(&id).expect("the transaction").phase_word(), "fencing");
+    assert_eq!(world.state.txns.get(&id).expect("the transaction").phase_name(), "fencing");
     let session = world.open_worker("w1", "p2");
     let second = world.assignments("w1").remove(0);
     let Order::WriteCatalog { catalog, .. } = &second.order else { panic!("{second:?}") };

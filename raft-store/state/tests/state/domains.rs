@@ -323,7 +323,7 @@ fn an_attach_without_room_says_so_too_and_one_of_anothers_domain_does_not() {
     ] {
         let (mut world, session, _, id) = attaching();
         let token = world.assignments("w1")[0].token;
-        let refused = Refusal::new(class, reason, "it cannot be").hint("look there first");
+        let refused = Refusal::new(class, reason.parse().unwrap(), "it cannot be").hint("look there first");
         world.report(session, token, Report::Refused(refused));
         let refusal = world.refusal_of(id);
         assert_eq!(refusal.message.as_str().contains("may name this cluster"), says, "{refusal}");
@@ -398,9 +398,9 @@ fn a_detach_whose_worker_is_lost_waits_until_that_is_fenced() {
     let (holder, holder_session) = if world.assignments("w1").is_empty() { ("w2", other) } else { ("w1", session) };
     world.apply(Command::ExpireSessions { sessions: vec![holder_session] });
     world.pass(3_600_000);
-    assert_eq!(world.state.txns.get(&id).unwrap().phase_word(), "fencing");
+    assert_eq!(world.state.txns.get(&id).unwrap().phase_name(), "fencing");
     world.apply(Command::Abort { txn: id, reason: "no more".into() });
-    assert_eq!(world.state.txns.get(&id).unwrap().phase_word(), "fencing", "an abort does not release it");
+    assert_eq!(world.state.txns.get(&id).unwrap().phase_name(), "fencing", "an abort does not release it");
     let down = WorkerChange::ConfirmDown { worker: worker_id(holder), session: holder_session.id };
     world.begin(Spec::Worker(down));
     assert_eq!(world.refusal_of(id).reason, "ABORTED");

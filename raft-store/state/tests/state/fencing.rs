@@ -46,7 +46,7 @@ pub(crate) fn growing_in(mut world: World) -> (World, SessionRef, SessionRef, Di
 }
 
 fn word(world: &World, id: TxnId) -> &'static str {
-    world.state.txns.get(&id).unwrap().phase_word()
+    world.state.txns.get(&id).unwrap().phase_name()
 }
 
 pub(crate) fn confirm(world: &mut World, worker: &str, session: u64) -> Result<(), Refusal> {
@@ -499,7 +499,7 @@ fn a_refusal_that_may_have_come_before_anything_was_made_durable_leaves_it_to_it
     {
         world.pass(60_000);
         let token = world.assignments("w1")[0].token;
-        let refusal = Refusal::new(sdm_proto::refusal::Class::NotFound, reason, "it is not there");
+        let refusal = Refusal::new(sdm_proto::refusal::Class::NotFound, reason.parse().unwrap(), "it is not there");
         world.report(s1, token, Report::Refused(refusal));
         assert_eq!(world.phase(id), &Phase::Running, "{reason}");
         assert!(holds_its_locks(&world, id) && world.assignments("w2").is_empty(), "{reason}");

@@ -368,7 +368,7 @@ fn garbage_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
     let (epoch, kind) = (world.state.meta.epoch, Some(Kind::Deleted));
     order(world, GarbageOrder::PlanCollection { domain: Some(domain), kind, trash: true });
     order(world, GarbageOrder::ApplyPlan { plan: world.index, skip_changed: true });
-    assert!(world.state.garbage.get(&planned).is_some_and(Garbage::is_doomed), "the plan names it");
+    assert!(world.state.garbage.get(&planned).is_some_and(Garbage::is_deletion_assigned), "the plan names it");
     let orphan = Orphan { token: Token { epoch, index: 2, ordinal: 7 }, txn: None, bytes: 9, evidence: words() };
     order(world, GarbageOrder::AdoptOrphans { domain, orphans: vec![orphan] });
     assert!(world.state.garbage.values().any(|row| row.kind == Kind::Orphan), "it is nobody's");
@@ -448,7 +448,7 @@ fn unfinished(world: &mut World, worker: SessionRef, domain: DomainId) {
     let resize = world.begin(Spec::ResizeDisk { disk: third, size: 4 << 20 });
     world.apply(Command::ExpireSessions { sessions: vec![worker] });
     world.apply(Command::Abort { txn: resize, reason: "enough".into() });
-    assert_eq!(world.state.txns.get(&resize).expect("the resize").phase_word(), "fencing");
+    assert_eq!(world.state.txns.get(&resize).expect("the resize").phase_name(), "fencing");
 }
 
 /// Names of an enum's variants, as serde knows them: what may stand in an entry.

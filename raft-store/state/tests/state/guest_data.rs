@@ -52,7 +52,7 @@ impl Scene {
     }
 
     fn refuse(&mut self, txn: TxnId, reason: &str) {
-        let refusal = Refusal::new(Class::Precondition, reason, "refused");
+        let refusal = Refusal::new(Class::Precondition, reason.parse().unwrap(), "refused");
         self.world.report(self.worker, self.step(txn).token, Report::Refused(refusal));
     }
 
@@ -110,7 +110,7 @@ fn a_repair_keeps_its_locks_until_the_worker_reports_or_is_fenced() {
     scene.refuse(txn, "QCOW2_DIRTY");
     scene.world.apply(Command::ExpireSessions { sessions: vec![scene.worker] });
     scene.world.pass(3_600_000);
-    assert_eq!(scene.world.state.txns.get(&txn).unwrap().phase_word(), "fencing");
+    assert_eq!(scene.world.state.txns.get(&txn).unwrap().phase_name(), "fencing");
 }
 
 #[test]

@@ -19,7 +19,7 @@ fn lock(id: u64, resources: &[(&str, Mode)], held: bool) -> LockSet {
         id,
         owner: Owner::Session(id),
         resources: resources.iter().map(|(name, mode)| (Resource::User((*name).to_owned()), *mode)).collect(),
-        why: String::new(),
+        why: Default::default(),
         asked_ms: 0,
         deadline_ms: 0,
         granted: held.then(|| Granted { token: Token::default(), at_ms: 0 }),
@@ -28,7 +28,7 @@ fn lock(id: u64, resources: &[(&str, Mode)], held: bool) -> LockSet {
 }
 
 /// Of a release of all these, looked at in pieces.
-fn let_through(queues: &LockQueues, released: &[LockSet]) -> BTreeSet<u64> {
+fn unblocked_waiters(queues: &LockQueues, released: &[LockSet]) -> BTreeSet<u64> {
     let mut freed: BTreeMap<&Resource, Modes> = BTreeMap::new();
     for (resource, mode) in released.iter().flat_map(|lock| &lock.resources) {
         freed.entry(resource).or_default().add(*mode);
@@ -37,7 +37,7 @@ fn let_through(queues: &LockQueues, released: &[LockSet]) -> BTreeSet<u64> {
     for (resource, modes) in freed {
         let mut from = 0;
         loop {
-            let some = queues.let_through(resource, modes, from, 2);
+            let some = queues.unblocked_waiters(resource, modes, from, 2);
             through.extend(some.iter().take(2));
             match some.iter().nth(1) {
                 Some(last) => from = last + 1,
@@ -109,7 +109,7 @@ proptest! {
                 queues.remove(&lock);
                 gone.push(lock);
             }
-            let through = let_through(&queues, &gone);
+            let through = unblocked_waiters(&queues, &gone);
             let free: Vec<u64> = through.into_iter().filter(|id| !queues.block(&scan.0[id])).collect();
             prop_assert_eq!(&free, &scan.free(), "exactly those that nothing holds up any more");
             for id in free {
@@ -134,7 +134,7 @@ fn of_a_queue_that_excludes_itself_one_waiter_is_looked_at() {
         queues.insert(&lock(id, &[("r", Mode::Exclusive)], false));
     }
     let released = [lock(1, &[("r", Mode::Exclusive)], true)];
-    assert_eq!(let_through(&queues, &released), BTreeSet::from([2]));
+    assert_eq!(unblocked_waiters(&queues, &released), BTreeSet::from([2]));
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn behind_a_waiter_that_excludes_them_nobody_is_looked_at() {
         queues.insert(&lock(id, &[("r", Mode::Shared)], false));
     }
     let released = [lock(1, &[("r", Mode::Exclusive)], true)];
-    assert_eq!(let_through(&queues, &released), BTreeSet::from([2]));
+    assert_eq!(unblocked_waiters(&queues, &released), BTreeSet::from([2]));
 }
 
 #[test]
@@ -157,6 +157,6 @@ fn who_shares_with_what_was_released_was_not_held_up_by_it_and_is_not_looked_at(
         queues.insert(&lock(id, &both, false));
     }
     let released = [lock(2, &[("domain", Mode::IntentExclusive)], true)];
-    assert_eq!(let_through(&queues, &released), BTreeSet::new());
+    assert_eq!(unblocked_waiters(&queues, &released), BTreeSet::new());
     assert!(!queues.block(&lock(10_001, &[("domain", Mode::IntentExclusive)], false)));
 }

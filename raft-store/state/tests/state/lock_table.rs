@@ -323,7 +323,7 @@ fn a_users_lock_is_broken_for_a_reason_and_its_session_learns_it() {
     assert_eq!((row.broken.len(), row.broken[0].lock, row.broken[0].by.as_str()), (1, lock, "op"));
     let told = scene.world.state.events.values().last().unwrap();
     assert_eq!((told.kind, told.object.clone()), (Kind::LockBroken, format!("lock/{lock}")));
-    assert!(told.text.contains("it hangs") && told.text.contains("user/r"), "{}", told.text);
+    assert!(told.text.as_str().contains("it hangs") && told.text.as_str().contains("user/r"), "{}", told.text);
     assert_eq!(scene.world.refused(order).reason, "LOCK_NOT_FOUND");
     let sequence = scene.sequence + 1;
     let late = scene.world.refused(Command::ReleaseLocks { session: scene.client, sequence, lock });
@@ -420,7 +420,7 @@ fn events_tell_what_happened_in_order_and_give_way_to_younger_ones() {
         assert!(kinds.contains(&kind), "{kind:?} is missing in {kinds:?}");
     }
     let last: Vec<(Kind, String)> =
-        scene.world.state.events.values().rev().take(3).map(|event| (event.kind, event.text.clone())).collect();
+        scene.world.state.events.values().rev().take(3).map(|event| (event.kind, event.text.to_string())).collect();
     assert!(
         last.iter().any(|(kind, text)| *kind == Kind::TxnFinished && text == "committed: move disk a from d1 to d2"),
         "{last:?}"
@@ -468,8 +468,12 @@ fn a_lost_session_is_told_with_what_it_held() {
     scene.world.apply(Command::ExpireSessions { sessions: vec![scene.client] });
     let told = scene.world.state.events.values().last().unwrap();
     assert_eq!(told.kind, Kind::SessionLost);
-    assert!(told.text.contains("ann@host:7") && told.text.contains(&format!("lock {lock}")), "{}", told.text);
-    assert!(told.text.contains("disk/a"), "{}", told.text);
+    assert!(
+        told.text.as_str().contains("ann@host:7") && told.text.as_str().contains(&format!("lock {lock}")),
+        "{}",
+        told.text
+    );
+    assert!(told.text.as_str().contains("disk/a"), "{}", told.text);
 }
 
 #[test]

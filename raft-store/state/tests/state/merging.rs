@@ -38,7 +38,10 @@ struct Merging {
 }
 
 fn merging() -> Merging {
-    let mut world = World::founded();
+    merging_in(World::founded())
+}
+
+fn merging_in(mut world: World) -> Merging {
     let (s1, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", s1, "a", domain);
     for of in ["one", "two"] {
@@ -60,7 +63,7 @@ fn only(world: &World, worker: &str) -> Assignment {
 }
 
 fn word(at: &Merging) -> &'static str {
-    at.world.state.txns.get(&at.id).unwrap().phase_word()
+    at.world.state.txns.get(&at.id).unwrap().phase_name()
 }
 
 fn forget(at: &mut Merging) -> TxnId {
@@ -301,18 +304,23 @@ fn the_second_stage_ends_where_a_worker_saw_that_it_changed_nothing() {
 
 #[test]
 fn the_second_stage_is_aborted_on_request_where_its_volumes_are_gone() {
-    let mut at = merging();
-    at.world.apply(Command::ExpireSessions { sessions: vec![at.s2] });
-    at.world.work("w1", at.s1);
-    let token = only(&at.world, "w1").token;
-    let abort = Command::Abort { txn: at.id, reason: "no more".into() };
-    assert_eq!(at.world.refused(abort.clone()).reason, "TXN_GOES_FORWARD");
-    let missing = Refusal::new(Class::NotFound, Reason::VolumeMissing, "the volume is not in its placement");
-    at.world.report(at.s1, token, Report::Refused(missing));
-    assert_eq!(at.world.state.txns.get(&at.id).unwrap().phase, Phase::Running, "nobody said that it is to end");
-    at.world.apply(abort);
-    assert_eq!(at.world.refusal_of(at.id).reason, "ABORTED");
-    is_as_before(&at);
+    for (level, raises) in [(8, false), (7, false), (7, true)] {
+        let mut at = merging_in(World::founded_at(level));
+        at.world.apply(Command::ExpireSessions { sessions: vec![at.s2] });
+        at.world.work("w1", at.s1);
+        let token = only(&at.world, "w1").token;
+        let abort = Command::Abort { txn: at.id, reason: "no more".into() };
+        assert_eq!(at.world.refused(abort.clone()).reason, "TXN_GOES_FORWARD");
+        let missing = Refusal::new(Class::NotFound, Reason::VolumeMissing, "the volume is not in its placement");
+        at.world.report(at.s1, token, Report::Refused(missing));
+        assert_eq!(at.world.state.txns.get(&at.id).unwrap().phase, Phase::Running, "nobody said that it is to end");
+        if raises {
+            crate::levels::raise(&mut at.world);
+        }
+        at.world.apply(abort);
+        assert_eq!(at.world.refusal_of(at.id).reason, "ABORTED");
+        is_as_before(&at);
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ use naive::Naive;
 use naive::Phase;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -31,8 +32,8 @@ use sdm_state::tables::settings::Settings;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::work::Report;
+use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
-use sdm_state::tables::workers::DomainSight;
 use world::World;
 use world::done;
 use world::name;
@@ -363,7 +364,7 @@ impl History {
     }
 
     fn see(&mut self, session: SessionRef, domain: DomainId, well: bool) -> Result<(), String> {
-        let sight = DomainSight {
+        let sight = DomainProbe {
             error: (!well).then(|| "the mount hangs".to_owned()),
             total_bytes: 1 << 40,
             free_bytes: 1 << 39,
@@ -385,7 +386,7 @@ impl History {
         }
         let report = match self.dice.below(12) {
             0 => Report::Failed { reason: "IO".into(), message: "no".into(), hint: String::new() },
-            1 => Report::Refused(Refusal::new(Class::Invalid, "NO", "no")),
+            1 => Report::Refused(Refusal::new(Class::Invalid, Reason::InvalidOrder, "no")),
             2 => Report::Stopped,
             3 => Report::Checkpoint { durable_bytes: 4096 },
             _ => match done(&assignment.order) {

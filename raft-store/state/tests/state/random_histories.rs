@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -400,7 +401,7 @@ impl History {
         self.seen.push((session, assignment.clone()));
         let report = match outcome {
             0 => Report::Failed { reason: "IO".into(), message: "no".into(), hint: String::new() },
-            1 => Report::Refused(Refusal::new(Class::Invalid, "NO", "no")),
+            1 => Report::Refused(Refusal::new(Class::Invalid, Reason::InvalidOrder, "no")),
             2 => Report::Stopped,
             3 => Report::Checkpoint { durable_bytes: 4096 },
             4 => Report::Peer { connected: which.is_multiple_of(2) },

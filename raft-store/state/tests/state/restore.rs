@@ -24,7 +24,7 @@ use sdm_state::tables::restore::GrownVolume;
 use sdm_state::tables::restore::MARKED_DISKS_MAX;
 use sdm_state::tables::restore::ReadVolume;
 use sdm_state::tables::restore::Reconcile;
-use sdm_state::tables::restore::Sight;
+use sdm_state::tables::restore::VolumePresence;
 use sdm_state::tables::settings::Settings;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
@@ -286,9 +286,12 @@ fn a_reading_says_of_volumes_what_it_saw_and_no_more() {
     let (placement, volume) = (row.placement, row.volumes[0]);
     let read = |sight| Reconcile::MarkVolumes { volumes: vec![ReadVolume { placement, volume, sight }] };
     let is_legal = |world: &World| world.state.volumes.get(&volume).unwrap().legal;
-    for (sight, legal) in
-        [(Sight::Missing, false), (Sight::There, true), (Sight::Superseded, false), (Sight::There, false)]
-    {
+    for (sight, legal) in [
+        (VolumePresence::Missing, false),
+        (VolumePresence::There, true),
+        (VolumePresence::Superseded, false),
+        (VolumePresence::There, false),
+    ] {
         step(&mut world, read(sight));
         assert_eq!(is_legal(&world), legal, "after {sight:?}");
     }
@@ -297,14 +300,14 @@ fn a_reading_says_of_volumes_what_it_saw_and_no_more() {
     let set = |legal| Spec::SetVolumeLegality { disk, volume, legal };
     world.begin(set(true));
     // From now on it is the operator who knows.
-    step(&mut world, read(Sight::Superseded));
+    step(&mut world, read(VolumePresence::Superseded));
     assert!(is_legal(&world));
     world.begin(set(false));
-    step(&mut world, read(Sight::There));
+    step(&mut world, read(VolumePresence::There));
     assert!(!is_legal(&world), "what an operator said stands");
     world.begin(set(true));
     // What was read of a folder that is not the disk's any more says nothing.
-    let old = ReadVolume { placement: PlacementId::default(), volume, sight: Sight::Missing };
+    let old = ReadVolume { placement: PlacementId::default(), volume, sight: VolumePresence::Missing };
     step(&mut world, Reconcile::MarkVolumes { volumes: vec![old] });
     assert!(is_legal(&world));
 }

@@ -425,7 +425,7 @@ fn a_report_on_a_domain_that_was_held_up_does_not_undo_a_newer_one() {
     let sight = world.state.workers.get(&world::worker_id("w1")).unwrap().domains[&domain].clone();
     let report = |sequence, error: Option<&str>| {
         let sight =
-            sdm_state::tables::workers::DomainSight { sequence, error: error.map(str::to_owned), ..sight.clone() };
+            sdm_state::tables::workers::DomainProbe { sequence, error: error.map(str::to_owned), ..sight.clone() };
         Command::ReportDomains { session, items: vec![sdm_state::tables::workers::DomainReport { domain, sight }] }
     };
     world.apply(report(50, None));

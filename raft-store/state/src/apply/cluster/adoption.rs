@@ -1,6 +1,6 @@
 //! Adopts a disk that was changed or created after the backup from which the cluster was restored.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::index::volume_users::VolumeUser;
 use crate::reply::Reply;
 use crate::state::State;
@@ -111,7 +111,11 @@ fn checked_volumes(state: &State, adoption: &DiskAdoption) -> Result<Vec<Volume>
 }
 
 impl State {
-    pub(in crate::apply) fn adopt_disk(&mut self, turn: &mut Turn, adoption: &DiskAdoption) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn adopt_disk(
+        &mut self,
+        turn: &mut ApplyContext,
+        adoption: &DiskAdoption,
+    ) -> Result<Reply, Refusal> {
         let DiskAdoption { disk, placement, replaces, rejected, .. } = adoption;
         let old = self.disks.get(&disk.id).cloned();
         if old.as_ref().is_some_and(|old| old.placement == placement.id) && *replaces != Some(placement.id) {
@@ -144,7 +148,7 @@ impl State {
     }
 
     /// Records a placement that was not chosen as held garbage, so that later readings do not offer it again.
-    fn hold_rejected(&mut self, turn: &mut Turn, placement: &Placement, bytes: u64, disk: &Disk) {
+    fn hold_rejected(&mut self, turn: &mut ApplyContext, placement: &Placement, bytes: u64, disk: &Disk) {
         if self.domain_of_placement(placement.id).is_some() || self.has_garbage_of(placement.token) {
             return;
         }

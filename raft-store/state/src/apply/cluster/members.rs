@@ -119,7 +119,7 @@ impl State {
     pub(in crate::apply) fn remove_member(&mut self, id: u64) -> Result<Reply, Refusal> {
         if let Some(member) = self.members.get(&id).cloned() {
             self.members.remove(&id);
-            self.tell(Kind::MemberRemoved, format!("member/{}", member.name), None, format!("removed, id {id}"));
+            self.emit_event(Kind::MemberRemoved, format!("member/{}", member.name), None, format!("removed, id {id}"));
             let removed = &mut self.meta.removed_members;
             removed.push(RemovedMember { id, name: member.name, index: self.meta.applied_index });
             let excess = removed.len().saturating_sub(REMOVED_MEMBERS_KEPT);
@@ -161,7 +161,9 @@ impl State {
         }
         if self.members.values().any(|member| member.feature_level_max < level) {
             let message = format!("not every member supports feature level {level}");
-            return Err(self.held_back(level, Refusal::new(Class::Precondition, Reason::FeatureLevel, message)));
+            return Err(
+                self.add_level_blockers(level, Refusal::new(Class::Precondition, Reason::FeatureLevel, message))
+            );
         }
         self.raise_level_to(level);
         Ok(Reply::Done)

@@ -1,7 +1,7 @@
 //! Builds the state of a restored cluster and reconciles it. Transactions that were open at the backup are aborted
 //! without creating garbage: the old cluster may have committed them, so their files may be the only copy of a disk.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::apply::cluster::members::member;
 use crate::command::AddMember;
 use crate::reply::Reply;
@@ -17,7 +17,7 @@ use crate::tables::restore::MARKED_DISKS_MAX;
 use crate::tables::restore::ReadVolume;
 use crate::tables::restore::Reconcile;
 use crate::tables::restore::Restored;
-use crate::tables::restore::Sight;
+use crate::tables::restore::VolumePresence;
 use crate::tables::table::Table;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
@@ -84,7 +84,7 @@ impl State {
         for mut garbage in self.garbage.values().cloned().collect::<Vec<_>>() {
             // Names on storage always derive from the cluster that created them.
             garbage.cluster.get_or_insert(old);
-            if garbage.is_doomed() {
+            if garbage.is_deletion_assigned() {
                 garbage.trash = None;
             }
             if garbage.trash.is_some() && garbage.held.is_none() {
@@ -194,7 +194,7 @@ impl State {
         self.finish(txn, Phase::Aborted(refusal));
     }
 
-    pub(in crate::apply) fn reconcile(&mut self, turn: &mut Turn, step: &Reconcile) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn reconcile(&mut self, turn: &mut ApplyContext, step: &Reconcile) -> Result<Reply, Refusal> {
         if self.meta.restored.is_none() {
             return Err(Refusal::new(
                 Class::Precondition,
@@ -214,7 +214,7 @@ impl State {
     }
 
     /// Workers learn the epoch when they open a session, so their sessions are ended.
-    fn raise_epoch(&mut self, turn: &mut Turn, epoch: u64) -> Result<Reply, Refusal> {
+    fn raise_epoch(&mut self, turn: &mut ApplyContext, epoch: u64) -> Result<Reply, Refusal> {
         if epoch <= self.meta.epoch {
             return Ok(Reply::Done);
         }
@@ -273,12 +273,12 @@ impl State {
             let was_missing =
                 row.barred.as_ref().is_some_and(|bar| bar.by.is_empty() && bar.reason == IllegalReason::Missing);
             match read.sight {
-                Sight::Missing if row.legal => self.put_legality(row, false, "", IllegalReason::Missing),
+                VolumePresence::Missing if row.legal => self.put_legality(row, false, "", IllegalReason::Missing),
                 // After the release, this cluster may have created the directory, or the operator has decided.
-                Sight::Superseded if row.legal && self.is_suspended() => {
+                VolumePresence::Superseded if row.legal && self.is_suspended() => {
                     self.put_legality(row, false, "", IllegalReason::Superseded);
                 }
-                Sight::There if was_missing => self.put_legality(row, true, "", IllegalReason::Missing),
+                VolumePresence::There if was_missing => self.put_legality(row, true, "", IllegalReason::Missing),
                 _ => {}
             }
         }
@@ -306,7 +306,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    fn release_suspension(&mut self, turn: &mut Turn, without: &[DomainId]) -> Result<Reply, Refusal> {
+    fn release_suspension(&mut self, turn: &mut ApplyContext, without: &[DomainId]) -> Result<Reply, Refusal> {
         if !self.is_suspended() {
             return Ok(Reply::Done);
         }

@@ -1,6 +1,6 @@
 //! Commits `sdm volume accept`: the catalog takes the hash and the size that a worker measured.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::state::State;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::RAW_BLOCK_BYTES;
@@ -34,7 +34,7 @@ pub(in crate::apply) fn check_not_shrunk(state: &State, results: &[VolumeResult]
 impl State {
     pub(in crate::apply) fn commit_acceptance(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         txn: &mut Txn,
         id: DiskId,
         results: &[VolumeResult],

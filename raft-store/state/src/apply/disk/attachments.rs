@@ -1,6 +1,6 @@
 //! Attaches and detaches disks, and handles attachments whose session ends or resumes.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::command::SessionRef;
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -19,7 +19,12 @@ use sdm_proto::token::Token;
 
 impl State {
     /// Commits in this entry; no worker is involved.
-    pub(in crate::apply) fn commit_attachment(&mut self, turn: &mut Turn, mut txn: Txn, change: &AttachmentChange) {
+    pub(in crate::apply) fn commit_attachment(
+        &mut self,
+        turn: &mut ApplyContext,
+        mut txn: Txn,
+        change: &AttachmentChange,
+    ) {
         let outcome = match change {
             AttachmentChange::Attach { disk, worker, access, session } => {
                 self.attach(turn, &txn, *disk, (*worker, *access, *session))
@@ -38,7 +43,7 @@ impl State {
 
     fn attach(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         txn: &Txn,
         disk: DiskId,
         (worker, access, session): (WorkerId, Access, Option<SessionRef>),

@@ -1,7 +1,7 @@
 //! Commits placements that were built layer by layer. The new placement replaces the old one, which becomes garbage.
 //! The output of earlier stages is committed together with the last stage.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::apply::cluster::level7::NEXT_STAGE;
 use crate::assignments::From;
 use crate::index::volume_users::VolumeUser;
@@ -32,7 +32,7 @@ impl State {
     /// Records the output of an intermediate stage and starts the next stage.
     pub(in crate::apply) fn next_stage(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         mut txn: Txn,
         attempt: &Attempt,
         volumes: &[VolumeResult],
@@ -55,7 +55,7 @@ impl State {
     }
 
     /// Turns the output of an aborted transaction's earlier stages into garbage.
-    pub(in crate::apply) fn discard_built(&mut self, turn: &mut Turn, txn: &mut Txn, evidence: &str) {
+    pub(in crate::apply) fn discard_built(&mut self, turn: &mut ApplyContext, txn: &mut Txn, evidence: &str) {
         for built in std::mem::take(&mut txn.built) {
             let Some(domain) = self.domains.get(&built.domain) else { continue };
             let place =
@@ -117,7 +117,7 @@ impl State {
     /// All that the transaction's stages built becomes visible at once.
     pub(in crate::apply) fn commit_built(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         txn: &mut Txn,
         attempt: &Attempt,
         volumes: &[VolumeResult],
@@ -137,7 +137,7 @@ impl State {
 
     fn put_built(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         txn: &Txn,
         blueprint: &Blueprint,
         token: Token,
@@ -202,7 +202,7 @@ impl State {
     }
 
     /// Commits a transaction that found nothing to do.
-    pub(in crate::apply) fn commit_unchanged(&mut self, turn: &mut Turn, mut txn: Txn, disk: DiskId) {
+    pub(in crate::apply) fn commit_unchanged(&mut self, turn: &mut ApplyContext, mut txn: Txn, disk: DiskId) {
         let row = self.disks.get(&disk);
         let outcome = Outcome {
             domain: row.and_then(|row| self.domain_of(row)).map(|domain| domain.id),

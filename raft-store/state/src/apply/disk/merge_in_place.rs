@@ -8,7 +8,7 @@
 //! early only if a worker saw an unchanged header, the volumes are missing, or the domain is forgotten. Both stages are
 //! fenced like all in-place work.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::apply::cluster::level7;
 use crate::assignments::Order;
 use crate::plan::blueprint::QCOW2_FIXED_BYTES;
@@ -48,7 +48,7 @@ impl Txn {
     }
 
     /// Whether the rebase has been assigned, after which the merge cannot be rolled back.
-    pub(crate) fn goes_only_forward(&self) -> bool {
+    pub(crate) fn is_irreversible(&self) -> bool {
         let has_begun = self.step.as_ref().is_some_and(|step| step.attempts > 0);
         self.is_merge_in_place() && self.stage > 0 && has_begun && matches!(self.phase, Phase::Running)
     }
@@ -71,15 +71,15 @@ impl State {
 
     #[must_use]
     pub fn may_be_aborted(&self, txn: &Txn) -> bool {
-        self.refuse_way_back(txn).is_ok()
+        self.check_abortable(txn).is_ok()
     }
 
     /// Refuses to abort a merge that cannot be rolled back, unless its volumes are missing and retries cannot help.
-    pub(in crate::apply) fn refuse_way_back(&self, txn: &Txn) -> Result<(), Refusal> {
+    pub(in crate::apply) fn check_abortable(&self, txn: &Txn) -> Result<(), Refusal> {
         let idle_step = txn.step.as_ref().filter(|step| step.attempt.is_none());
         let volumes_missing = idle_step
             .is_some_and(|step| if self.is_level_7() { level7::volumes_missing(txn) } else { step.volumes_missing });
-        if !txn.goes_only_forward() || volumes_missing {
+        if !txn.is_irreversible() || volumes_missing {
             return Ok(());
         }
         let message = format!(
@@ -107,7 +107,7 @@ impl State {
 
     /// Whether forgetting the domain ends the transaction. This applies only if an abort cannot end it.
     fn ends_with_domain(&self, txn: &Txn, id: DomainId) -> bool {
-        let has_no_other_end = txn.goes_only_forward() || txn.ending.is_some();
+        let has_no_other_end = txn.is_irreversible() || txn.ending.is_some();
         if !matches!(txn.phase, Phase::Running) || !has_no_other_end || self.merges_in(txn) != Some(id) {
             return false;
         }
@@ -128,16 +128,16 @@ impl State {
     }
 
     /// Aborts those transactions. Late writes are harmless, because the domain is no longer used.
-    pub(in crate::apply) fn end_with_domain(&mut self, turn: &mut Turn, id: DomainId) {
+    pub(in crate::apply) fn end_with_domain(&mut self, turn: &mut ApplyContext, id: DomainId) {
         let name = self.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string());
         for (_, txn) in self.ending_with_domain(id) {
             let message = format!("domain {name}, which this transaction was modifying, was forgotten");
-            self.end_whatever_is_written(turn, txn, Refusal::new(Class::Aborted, Reason::DomainForgotten, message));
+            self.abort_without_fencing(turn, txn, Refusal::new(Class::Aborted, Reason::DomainForgotten, message));
         }
     }
 
     /// Aborts without waiting for fencing. Safe only if nothing was changed or the domain is forgotten.
-    pub(in crate::apply) fn end_whatever_is_written(&mut self, turn: &mut Turn, id: TxnId, refusal: Refusal) {
+    pub(in crate::apply) fn abort_without_fencing(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: Refusal) {
         let owner = Owner::Step(id);
         self.settle_in_place(owner);
         self.unpin(owner);
@@ -211,7 +211,7 @@ impl State {
     }
 
     /// Suggests `--in-place` if a snapshot deletion was refused for lack of space.
-    pub(crate) fn name_in_place(&self, spec: &Spec, refusal: Refusal) -> Refusal {
+    pub(crate) fn suggest_in_place(&self, spec: &Spec, refusal: Refusal) -> Refusal {
         let Spec::DeleteSnapshot { disk, volume, in_place: false } = spec else { return refusal };
         let Some(row) = self.disks.get(disk) else { return refusal };
         if refusal.reason != Reason::NoSpace {
@@ -229,7 +229,7 @@ impl State {
     /// Finishes stage 0 and starts the rebase, unless an abort is pending.
     pub(in crate::apply) fn merged_in_place(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         mut txn: Txn,
         attempt: &Attempt,
         results: &[VolumeResult],
@@ -252,7 +252,13 @@ impl State {
     }
 
     /// Retries a transaction that cannot be rolled back, instead of aborting it.
-    pub(in crate::apply) fn go_on(&mut self, turn: &mut Turn, id: TxnId, owner: Owner, refusal: &Refusal) {
+    pub(in crate::apply) fn retry_irreversible(
+        &mut self,
+        turn: &mut ApplyContext,
+        id: TxnId,
+        owner: Owner,
+        refusal: &Refusal,
+    ) {
         if self.writes_in_place(owner) {
             return;
         }

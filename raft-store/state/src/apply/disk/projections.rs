@@ -1,10 +1,10 @@
 //! Commits metadata changes of disks and volumes at once, then writes them to storage (`.meta`) in the background until
 //! a worker confirms the write.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::state::State;
-use crate::tables::catalog::Barred;
 use crate::tables::catalog::Disk;
+use crate::tables::catalog::IllegalMark;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
 use crate::tables::projections::Projection;
@@ -27,7 +27,7 @@ const TARGET_MISSING: [Reason; 3] = [Reason::DomainMissing, Reason::PlacementMis
 
 impl State {
     /// Commits a metadata-only transaction in the entry that begins it.
-    pub(in crate::apply) fn commit_words(&mut self, turn: &mut Turn, mut txn: Txn) {
+    pub(in crate::apply) fn commit_metadata_change(&mut self, turn: &mut ApplyContext, mut txn: Txn) {
         let (disk, said) = match txn.spec.clone() {
             Spec::RenameDisk { disk, name } => {
                 let said = format!("the disk was renamed to {name}");
@@ -60,7 +60,7 @@ impl State {
         self.end(turn, txn, Phase::Committed(outcome));
     }
 
-    fn change_disk(&mut self, turn: &mut Turn, id: DiskId, change: impl FnOnce(&mut Disk)) {
+    fn change_disk(&mut self, turn: &mut ApplyContext, id: DiskId, change: impl FnOnce(&mut Disk)) {
         let Some(mut disk) = self.disks.get(&id).cloned() else { return };
         change(&mut disk);
         let placement = disk.placement;
@@ -68,7 +68,7 @@ impl State {
         self.project(turn, placement);
     }
 
-    fn set_legality(&mut self, turn: &mut Turn, id: VolumeId, legal: bool, said_by: &Txn) {
+    fn set_legality(&mut self, turn: &mut ApplyContext, id: VolumeId, legal: bool, said_by: &Txn) {
         let Some(row) = self.volumes.get(&id).cloned() else { return };
         let by = if said_by.initiator.is_empty() { "an operator" } else { &said_by.initiator };
         self.put_legality(row, legal, by, IllegalReason::Other(said_by.reason.clone().into()));
@@ -82,18 +82,18 @@ impl State {
     /// Records a volume's legality and, if it is illegal, why and by whom (`by` is empty if read from storage).
     pub(in crate::apply) fn put_legality(&mut self, row: Volume, legal: bool, by: &str, reason: IllegalReason) {
         let (since_ms, by) = (self.meta.clock_ms, by.to_owned());
-        let barred = (!legal).then(|| Box::new(Barred { since_ms, by, reason }));
+        let barred = (!legal).then(|| Box::new(IllegalMark { since_ms, by, reason }));
         self.put_volume(Volume { legal, barred, ..row });
     }
 
     /// Requests and assigns a rewrite of the placement's metadata.
-    pub(crate) fn project(&mut self, turn: &mut Turn, placement: PlacementId) {
+    pub(crate) fn project(&mut self, turn: &mut ApplyContext, placement: PlacementId) {
         self.want_projection(placement);
         self.assign(turn, Owner::Projection(placement));
     }
 
     /// Rewrites the metadata after an aborted in-place change: an attempt may have updated `.meta` before it failed.
-    pub(in crate::apply) fn project_given_up(&mut self, turn: &mut Turn, txn: &Txn, refusal: &Refusal) {
+    pub(in crate::apply) fn project_after_abort(&mut self, turn: &mut ApplyContext, txn: &Txn, refusal: &Refusal) {
         // There is no `.meta` to rewrite, so the order would fail forever.
         if refusal.is_any(&TARGET_MISSING) {
             return;
@@ -128,7 +128,7 @@ impl State {
     }
 
     /// Handles a finished metadata write.
-    pub(in crate::apply) fn projected(&mut self, turn: &mut Turn, id: PlacementId, attempt: &Attempt) {
+    pub(in crate::apply) fn projected(&mut self, turn: &mut ApplyContext, id: PlacementId, attempt: &Attempt) {
         let Some(wanted_index) = self.projections.get(&id).map(|row| row.wanted_index) else { return };
         let (owner, domain) = (Owner::Projection(id), self.domain_of_placement(id));
         if self.finish_metadata_write(owner, attempt, wanted_index) {
@@ -141,7 +141,7 @@ impl State {
         self.assign_next_projection(turn, domain);
     }
 
-    fn assign_next_projection(&mut self, turn: &mut Turn, domain: Option<DomainId>) {
+    fn assign_next_projection(&mut self, turn: &mut ApplyContext, domain: Option<DomainId>) {
         let Some(domain) = domain else { return };
         let next = self.waiting_projections(domain).next();
         if let Some(next) = next {
@@ -158,7 +158,7 @@ impl State {
     }
 
     /// Assigns at most `most` projections. Each finished projection assigns the next one of its domain.
-    pub(crate) fn assign_projections(&mut self, turn: &mut Turn, most: usize) {
+    pub(crate) fn assign_projections(&mut self, turn: &mut ApplyContext, most: usize) {
         let mut left = most;
         if self.index.waiting_projections.is_empty() {
             return;

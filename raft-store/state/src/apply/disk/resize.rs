@@ -1,7 +1,7 @@
 //! Grows a disk in place, to avoid copying guest data. Growing is idempotent. If an attempt's outcome is unknown, the
 //! size is read before an abort, and a disk that has already grown is committed instead.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::plan::work_kind::Shape;
 use crate::state::State;
 use crate::tables::catalog::Format;
@@ -44,7 +44,7 @@ impl State {
     }
 
     /// Starts a read-only attempt that reports the disk's size, which decides between abort and commit.
-    pub(in crate::apply) fn measure_first(&mut self, turn: &mut Turn, id: TxnId, refusal: Refusal) {
+    pub(in crate::apply) fn measure_first(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: Refusal) {
         let owner = Owner::Step(id);
         self.close_attempt(turn, owner, &refusal.message.to_string(), false);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
@@ -61,14 +61,19 @@ impl State {
     }
 
     /// The deferred refusal, if the measured disk has not reached the requested size.
-    pub(in crate::apply) fn ends_ungrown(&self, txn: &Txn, volumes: &[VolumeResult]) -> Option<Refusal> {
+    pub(in crate::apply) fn refusal_if_not_grown(&self, txn: &Txn, volumes: &[VolumeResult]) -> Option<Refusal> {
         let Spec::ResizeDisk { size, .. } = txn.spec else { return None };
         txn.ending.clone().filter(|_| txn.measures && volumes.iter().any(|volume| volume.virtual_size < size))
     }
 
     /// Records partial growth: some file systems extend a file as far as space allows. The next snapshot takes its size
     /// from the catalog, so the catalog must match.
-    pub(in crate::apply) fn follow_partly_grown(&mut self, turn: &mut Turn, txn: &Txn, volumes: &[VolumeResult]) {
+    pub(in crate::apply) fn follow_partly_grown(
+        &mut self,
+        turn: &mut ApplyContext,
+        txn: &Txn,
+        volumes: &[VolumeResult],
+    ) {
         let Spec::ResizeDisk { disk, .. } = txn.spec else { return };
         let is_larger = |result: &VolumeResult| {
             let row = self.volumes.get(&result.volume);
@@ -150,7 +155,7 @@ impl State {
     /// `wanted`: the size that was asked for, where the worker was told another one.
     pub(in crate::apply) fn commit_resize(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         id: DiskId,
         wanted: Option<u64>,
         volumes: &[VolumeResult],

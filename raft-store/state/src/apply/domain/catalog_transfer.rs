@@ -1,7 +1,7 @@
 //! Transfers a domain's catalog. A detach writes it to storage before releasing the domain; an attach reads it after
 //! claiming the domain. A large catalog moves in pieces, one per step and entry. Users see all disks or none.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
@@ -41,7 +41,7 @@ impl State {
     /// Handles a finished step: starts the next piece, or completes the detach or attach.
     pub(in crate::apply) fn handed_over(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         mut txn: Txn,
         attempt: &Attempt,
         change: &DomainChange,
@@ -87,7 +87,7 @@ impl State {
         }
     }
 
-    fn next_piece(&mut self, turn: &mut Turn, mut txn: Txn, in_place: bool) {
+    fn next_piece(&mut self, turn: &mut ApplyContext, mut txn: Txn, in_place: bool) {
         let owner = Owner::Step(txn.id);
         txn.step = Some(Work { unassigned_since_ms: self.meta.clock_ms, in_place, ..Work::default() });
         self.put_txn(txn);
@@ -103,7 +103,7 @@ impl State {
     }
 
     /// Makes the domain visible after its last disk was imported.
-    fn arrived(&mut self, turn: &mut Turn, mut txn: Txn, id: DomainId) {
+    fn arrived(&mut self, turn: &mut ApplyContext, mut txn: Txn, id: DomainId) {
         if let Some(domain) = self.domains.get(&id).cloned() {
             self.put_domain(Domain { state: DomainState::Active, ..domain });
         }
@@ -122,7 +122,13 @@ impl State {
 
     /// Rolls back an attach. The ownership marker is released before the rows are removed; otherwise no other cluster
     /// could attach the domain. If the release is impossible or fails, the refusal says so.
-    pub(in crate::apply) fn return_domain(&mut self, turn: &mut Turn, mut txn: Txn, domain: Domain, refusal: Refusal) {
+    pub(in crate::apply) fn return_domain(
+        &mut self,
+        turn: &mut ApplyContext,
+        mut txn: Txn,
+        domain: Domain,
+        refusal: Refusal,
+    ) {
         if txn.gives_back() || self.index.contents.reaching(domain.id).next().is_none() {
             let refusal = txn.ending.take().unwrap_or(refusal);
             txn.ending = Some(still_taken(refusal, &domain));
@@ -135,7 +141,7 @@ impl State {
     }
 
     /// Adds recovery advice if an aborted attach may already have written the ownership marker.
-    pub(in crate::apply) fn with_what_is_taken(&self, txn: &Txn, mut refusal: Refusal) -> Refusal {
+    pub(in crate::apply) fn with_ownership_hint(&self, txn: &Txn, mut refusal: Refusal) -> Refusal {
         let Spec::Domain(DomainChange::Attach(attach)) = &txn.spec else { return refusal };
         let tried = txn.step.as_ref().filter(|step| step.attempts > 0);
         let may_be_taken = tried.is_some_and(|step| !step.failed_at.is_empty() || may_follow_claim(&refusal));
@@ -150,15 +156,21 @@ impl State {
     }
 
     /// Removes the domain after its ownership marker was released.
-    pub(in crate::apply) fn given_back(&mut self, turn: &mut Turn, mut txn: Txn, attempt: &Attempt, domain: Domain) {
+    pub(in crate::apply) fn domain_released(
+        &mut self,
+        turn: &mut ApplyContext,
+        mut txn: Txn,
+        attempt: &Attempt,
+        domain: Domain,
+    ) {
         self.note(&mut txn, format!("attempt {} ({}) released the domain again", attempt.number, attempt.token));
         self.begin_leaving(turn, txn, domain);
     }
 
     /// Imports a catalog piece that a worker read. Its contents are untrusted and are validated first.
-    pub(in crate::apply) fn take_piece(
+    pub(in crate::apply) fn import_catalog_piece(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         owner: Owner,
         says: (u64, u32),
         contents: &DomainContents,

@@ -1,6 +1,6 @@
 //! Applies domain changes. Most commit in a single entry; detach and attach first need a worker to update storage.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
@@ -16,14 +16,19 @@ use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
-use crate::tables::workers::DomainSight;
+use crate::tables::workers::DomainProbe;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
 
 impl State {
     /// Commits a locked and validated change, or assigns it to a worker.
-    pub(in crate::apply) fn start_domain_change(&mut self, turn: &mut Turn, mut txn: Txn, change: &DomainChange) {
+    pub(in crate::apply) fn start_domain_change(
+        &mut self,
+        turn: &mut ApplyContext,
+        mut txn: Txn,
+        change: &DomainChange,
+    ) {
         if change.has_step() {
             let owner = Owner::Step(txn.id);
             let unassigned_since_ms = self.meta.clock_ms;
@@ -60,7 +65,7 @@ impl State {
     }
 
     /// Renames the domain in the catalog. Storage is updated in the background.
-    fn rename_domain(&mut self, turn: &mut Turn, mut domain: Domain, name: &Name) {
+    fn rename_domain(&mut self, turn: &mut ApplyContext, mut domain: Domain, name: &Name) {
         if domain.name == *name {
             return;
         }
@@ -76,7 +81,7 @@ impl State {
     }
 
     /// A worker wrote the domain's name.
-    pub(in crate::apply) fn described(&mut self, turn: &mut Turn, id: DomainId, attempt: &Attempt) {
+    pub(in crate::apply) fn described(&mut self, turn: &mut ApplyContext, id: DomainId, attempt: &Attempt) {
         let owner = Owner::Describe(id);
         if !self.finish_metadata_write(owner, attempt, 0) {
             if self.work_of(owner).is_some_and(|work| work.retry_at_ms <= self.meta.clock_ms) {
@@ -92,7 +97,7 @@ impl State {
 
     /// Removes the domain and records its empty directory as garbage. The id is never reused, so a late deletion is
     /// harmless.
-    fn delete_domain(&mut self, turn: &mut Turn, txn: &Txn, domain: &Domain) {
+    fn delete_domain(&mut self, turn: &mut ApplyContext, txn: &Txn, domain: &Domain) {
         self.remove_domain(domain.id);
         let (path, local) = (domain.path.clone(), domain.local);
         let id = turn.next_token(self);
@@ -151,7 +156,7 @@ impl State {
     /// Records that the worker reaches a domain that it created or claimed. The first probe supplies the space.
     pub(in crate::apply) fn see_new_domain(&mut self, worker: WorkerId, domain: DomainId) {
         if let Some(mut worker) = self.workers.get(&worker).cloned() {
-            let sight = DomainSight {
+            let sight = DomainProbe {
                 error: None,
                 total_bytes: 0,
                 free_bytes: 0,

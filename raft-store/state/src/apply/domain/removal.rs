@@ -1,7 +1,7 @@
 //! Removes a domain from the catalog. One entry hides it from users, and its rows are then removed in batches. Its
 //! tokens and ids are never reused, and its attempts end.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
@@ -37,7 +37,7 @@ impl State {
     }
 
     /// Forgets a domain whose storage is permanently lost.
-    pub(in crate::apply) fn forget_domain(&mut self, turn: &mut Turn, mut txn: Txn, id: DomainId) {
+    pub(in crate::apply) fn forget_domain(&mut self, turn: &mut ApplyContext, mut txn: Txn, id: DomainId) {
         let Some(domain) = self.domains.get(&id).cloned() else {
             // Only the directory of a deleted or never created domain remains.
             let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
@@ -58,7 +58,7 @@ impl State {
     }
 
     /// Hides the domain and starts removing its rows.
-    pub(in crate::apply) fn begin_leaving(&mut self, turn: &mut Turn, mut txn: Txn, domain: Domain) {
+    pub(in crate::apply) fn begin_leaving(&mut self, turn: &mut ApplyContext, mut txn: Txn, domain: Domain) {
         let (id, since_ms) = (domain.id, self.meta.clock_ms);
         let state = DomainState::Leaving(Leaving { since_ms, txn: txn.id, disks: 0, garbage: 0 });
         self.put_domain(Domain { state, describing: None, ..domain });
@@ -69,7 +69,7 @@ impl State {
     }
 
     /// Removes one batch of rows, and the domain with the last batch.
-    pub(in crate::apply) fn leave(&mut self, turn: &mut Turn, id: DomainId) {
+    pub(in crate::apply) fn leave(&mut self, turn: &mut ApplyContext, id: DomainId) {
         let Some(mut domain) = self.domains.get(&id).cloned() else { return };
         let DomainState::Leaving(leaving) = &mut domain.state else { return };
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX).max(1);
@@ -87,7 +87,7 @@ impl State {
         self.remove_domain(id);
         self.remove_domain_reports(id);
         let text = format!("removed from the catalog; disks removed: {}", leaving.disks);
-        self.tell(Kind::DomainGone, format!("domain/{name}"), Some(leaving.txn), text);
+        self.emit_event(Kind::DomainGone, format!("domain/{name}"), Some(leaving.txn), text);
         let Some(mut txn) = self.txns.get(&leaving.txn).filter(|txn| !txn.phase.is_final()).cloned() else { return };
         let garbage = match leaving.garbage {
             0 => String::new(),
@@ -110,7 +110,7 @@ impl State {
         let rows: Vec<Token> = self.garbage_in(domain).map(|row| row.id).take(most).collect();
         for id in &rows {
             let text = "abandoned with its domain; the files will not be deleted";
-            self.tell(Kind::GarbageChanged, format!("garbage/{id}"), Some(txn), text);
+            self.emit_event(Kind::GarbageChanged, format!("garbage/{id}"), Some(txn), text);
             self.remove_garbage(*id);
         }
         rows.len()
@@ -139,7 +139,7 @@ impl State {
     }
 
     /// Describes the effects of forgetting a domain, for a dry run.
-    pub(crate) fn forgetting_words(&self, domain: DomainId) -> Vec<String> {
+    pub(crate) fn describe_forget(&self, domain: DomainId) -> Vec<String> {
         let mut words = Vec::new();
         let count = self.disks_in(domain);
         if count > 0 {
@@ -165,7 +165,7 @@ impl State {
         }
         for attachment in self.attachments_in(domain).take(NAMES_SHOWN) {
             let disk = self.disks.get(&attachment.disk).map_or("?", |disk| disk.name.as_str());
-            words.push(format!("remove the attachment of {disk}: {}", self.attachment_words(attachment)));
+            words.push(format!("remove the attachment of {disk}: {}", self.describe_attachment(attachment)));
         }
         words.push("storage is not modified".to_owned());
         words

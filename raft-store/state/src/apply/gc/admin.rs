@@ -1,6 +1,6 @@
 //! Applies operator requests about garbage. Each transaction commits in the entry that begins it.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::state::State;
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Hold;
@@ -27,7 +27,12 @@ struct PlannedRows<'s> {
 
 impl State {
     /// Commits a request that was validated in this same entry.
-    pub(in crate::apply) fn commit_garbage_order(&mut self, turn: &mut Turn, mut txn: Txn, order: GarbageOrder) {
+    pub(in crate::apply) fn commit_garbage_order(
+        &mut self,
+        turn: &mut ApplyContext,
+        mut txn: Txn,
+        order: GarbageOrder,
+    ) {
         let outcome = match order {
             GarbageOrder::RestoreDisk { garbage, name } => self.restore_trash(garbage, name),
             GarbageOrder::PurgeTrash { garbage } => self.purge_trash(turn, &mut txn, &garbage),
@@ -116,7 +121,7 @@ impl State {
         PlannedRows { rows: found, left_out, cut: rows.next().is_some() }
     }
 
-    fn apply_gc_plan(&mut self, turn: &mut Turn, txn: &mut Txn, id: u64) -> Outcome {
+    fn apply_gc_plan(&mut self, turn: &mut ApplyContext, txn: &mut Txn, id: u64) -> Outcome {
         let Some(mut plan) = self.gc_plans.get(&id).cloned() else { return Outcome::default() };
         let changed: Vec<Token> = self.changed_since(&plan).map(|(id, _)| id).collect();
         let ids: Vec<Token> = plan.items.iter().map(|item| item.garbage).filter(|id| !changed.contains(id)).collect();
@@ -139,7 +144,7 @@ impl State {
 
     /// Makes rows due and assigns their deletion, as many as one entry may. Answers how many were assigned
     /// and how many are left to the collectors.
-    pub(in crate::apply) fn make_due(&mut self, turn: &mut Turn, ids: &[Token]) -> (usize, usize) {
+    pub(in crate::apply) fn make_due(&mut self, turn: &mut ApplyContext, ids: &[Token]) -> (usize, usize) {
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         let (mut assigned, mut left) = (0, 0);
         for id in ids {
@@ -161,7 +166,7 @@ impl State {
 
     /// Whether a retry must wait because space is short and earlier attempts of this job left garbage. Starts the
     /// deletion of that garbage.
-    pub(crate) fn frees_own_space(&mut self, turn: &mut Turn, owner: Owner) -> bool {
+    pub(crate) fn frees_own_space(&mut self, turn: &mut ApplyContext, owner: Owner) -> bool {
         let Owner::Job(id) = owner else { return false };
         let Some((txn, Some(target))) = self.jobs.get(&id).map(|job| (job.txn, job.target)) else { return false };
         if self.check_space(target, 1).is_ok() {

@@ -1,10 +1,10 @@
 //! Assigns deletions. Members propose the garbage that they see as due, and it is checked again here. An item cannot be
 //! restored once its deletion is assigned.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::reply::Reply;
 use crate::state::State;
-use crate::tables::garbage::Doomed;
+use crate::tables::garbage::DeletionStart;
 use crate::tables::garbage::Garbage;
 use crate::tables::locks::Resource;
 use crate::tables::work::Owner;
@@ -31,7 +31,7 @@ impl State {
         self.index.lock_queues.is_held_exclusively(&Resource::Domain(domain))
     }
 
-    pub(in crate::apply) fn collect(&mut self, turn: &mut Turn, garbage: &[Token]) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn collect(&mut self, turn: &mut ApplyContext, garbage: &[Token]) -> Result<Reply, Refusal> {
         if self.is_suspended() {
             return Ok(Reply::Collected(Vec::new()));
         }
@@ -47,7 +47,7 @@ impl State {
     }
 
     /// Assigns the deletion if it is allowed and a worker is available.
-    pub(in crate::apply) fn collect_one(&mut self, turn: &mut Turn, id: Token) -> bool {
+    pub(in crate::apply) fn collect_one(&mut self, turn: &mut ApplyContext, id: Token) -> bool {
         let collectable = self.garbage.get(&id).is_some_and(|row| self.is_collectable(row));
         if !collectable || !self.assign(turn, Owner::Deletion(id)) {
             return false;
@@ -58,7 +58,7 @@ impl State {
 
     /// A deleted domain's directory is removed in two attempts, so that storage always holds proof of its existence
     /// between the last file's deletion and the report. Returns true after the first attempt.
-    pub(in crate::apply) fn was_emptied(&mut self, turn: &mut Turn, id: Token) -> bool {
+    pub(in crate::apply) fn was_emptied(&mut self, turn: &mut ApplyContext, id: Token) -> bool {
         let emptied = |row: &&Garbage| row.is_deleted_domain() && !row.emptied;
         let Some(mut row) = self.garbage.get(&id).filter(emptied).cloned() else { return false };
         row.emptied = true;
@@ -72,7 +72,7 @@ impl State {
     fn mark_doomed(&mut self, id: Token) {
         let Some(row) = self.garbage.get(&id).filter(|row| row.doomed.is_none() && row.trash.is_some()) else { return };
         let Some(worker) = row.work.attempt.as_ref().map(|attempt| attempt.worker) else { return };
-        let doomed = Some(Doomed { at_ms: self.meta.clock_ms, worker });
+        let doomed = Some(DeletionStart { at_ms: self.meta.clock_ms, worker });
         let row = Garbage { doomed, ..row.clone() };
         self.put_garbage(row);
     }

@@ -1,7 +1,7 @@
 //! Turns orphans that an audit found into garbage, after checking them against the state again. Tokens are never reused
 //! and closed attempts never resume, so an orphan stays an orphan however old the audit is.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::apply::cluster::level7;
 use crate::apply::cluster::level7::ADOPTED;
 use crate::state::State;
@@ -91,7 +91,7 @@ impl State {
 
     pub(in crate::apply) fn adopt_orphans(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         txn: &mut Txn,
         id: DomainId,
         orphans: &[Orphan],

@@ -1,6 +1,6 @@
 //! Keeps deleted disks restorable. On storage only the legality in `.meta` changes; the directory stays in place.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::garbage::Garbage;
@@ -58,7 +58,7 @@ impl State {
     }
 
     /// Makes trash due; what a worker can delete now is assigned in this entry, the collectors take the rest.
-    pub(in crate::apply) fn purge_trash(&mut self, turn: &mut Turn, txn: &mut Txn, ids: &[Token]) -> Outcome {
+    pub(in crate::apply) fn purge_trash(&mut self, turn: &mut ApplyContext, txn: &mut Txn, ids: &[Token]) -> Outcome {
         let bytes = ids.iter().filter_map(|id| self.garbage.get(id)).map(|row| row.bytes).fold(0, u64::saturating_add);
         let (assigned, _) = self.make_due(turn, ids);
         self.note(

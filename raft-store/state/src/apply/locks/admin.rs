@@ -1,7 +1,7 @@
 //! Operator commands that release or break a lock. Breaking a `user/` lock needs only a reason. Any other lock may
 //! protect storage from a second writer, so it is broken only with proof that the holder has stopped writing.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::command::BreakLock;
 use crate::command::SessionRef;
 use crate::reply::Reply;
@@ -38,7 +38,7 @@ impl State {
         let lock = self.known_lock(id)?;
         let break_it = format!("sdm lock break {id} --reason WHY; first see what it protects: sdm lock explain {id}");
         let long = self.since(lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms));
-        let who = self.owner_words(lock);
+        let who = self.describe_lock_owner(lock);
         let holds = if lock.granted.is_some() { "holds it" } else { "waits for it" };
         match (lock.owner, session) {
             (LockOwner::Txn(txn), _) => {
@@ -65,7 +65,7 @@ impl State {
 
     pub(in crate::apply) fn release_lock_of(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         session: SessionRef,
         lock: u64,
     ) -> Result<Reply, Refusal> {
@@ -102,14 +102,14 @@ impl State {
         if lock.granted.is_none() || users_own {
             return Ok(());
         }
-        let who = self.owner_words(lock);
+        let who = self.describe_lock_owner(lock);
         let promised_ms = self.sessions.get(&session).map_or(0, |row| row.ttl_ms);
         let seconds = sdm_proto::limits::lease_kept_ms(promised_ms).div_ceil(1000);
         let held = self.since(lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms));
         let message = format!(
             "refusing to break lock {id} on {}: {who} holds it{held} and renewed its lease within the last \
                  {seconds} s, so its command may still write",
-            self.resources_in_words(lock)
+            self.describe_lock_resources(lock)
         );
         Err(precondition(Reason::FenceRequired, message)
             .hint(format!(
@@ -126,7 +126,7 @@ impl State {
             let message = format!("lock {id} is not held yet: transaction {} is waiting for it", txn.id);
             return Err(precondition(Reason::LockNotHeld, message).hint(format!("to cancel the wait: {abort}")));
         }
-        self.refuse_way_back(txn)?;
+        self.check_abortable(txn)?;
         // An interrupted in-place write may not have reached the storage yet, so its locks must outlast it.
         let pinned = || {
             let worker = self.abort_awaits(txn)?;
@@ -136,7 +136,7 @@ impl State {
         if self.fenced(worker, session) {
             return Ok(());
         }
-        let (name, live) = (self.worker_word(worker), self.workers.get(&worker).is_some_and(|row| row.is_live()));
+        let (name, live) = (self.worker_label(worker), self.workers.get(&worker).is_some_and(|row| row.is_live()));
         let (state, why) =
             if live { ("live", "is running the transaction") } else { ("lost, not fenced", "may still write") };
         let long = self.workers.get(&worker).map(|row| self.since(row.since_ms)).unwrap_or_default();
@@ -173,17 +173,21 @@ impl State {
         Some((worker, session))
     }
 
-    pub(in crate::apply) fn break_lock(&mut self, turn: &mut Turn, order: &BreakLock) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn break_lock(
+        &mut self,
+        turn: &mut ApplyContext,
+        order: &BreakLock,
+    ) -> Result<Reply, Refusal> {
         if order.reason.trim().is_empty() {
             return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, "breaking a lock requires a reason")
                 .hint("pass --reason TEXT; it is recorded in the event log"));
         }
         self.check_break(order.lock)?;
         let lock = self.known_lock(order.lock)?.clone();
-        let (resources, owner) = (self.resources_in_words(&lock), self.owner_words(&lock));
+        let (resources, owner) = (self.describe_lock_resources(&lock), self.describe_lock_owner(&lock));
         let by = if order.by.is_empty() { "an operator" } else { &order.by };
         let text = format!("{resources} taken from {owner}, by {by}: {}", order.reason);
-        self.tell(Kind::LockBroken, format!("lock/{}", lock.id), None, text);
+        self.emit_event(Kind::LockBroken, format!("lock/{}", lock.id), None, text);
         match lock.owner {
             LockOwner::Session(id) => {
                 if let Some(mut session) = self.sessions.get(&id).cloned() {
@@ -203,8 +207,8 @@ impl State {
                 let message = format!("its lock {} was broken by {by}: {}", lock.id, order.reason);
                 let refusal = Refusal::new(Class::Aborted, Reason::LockBroken, message)
                     .hint("repeat it under a new request id (sdm request-id)");
-                if self.txns.get(&id).is_some_and(Txn::goes_only_forward) {
-                    self.end_whatever_is_written(turn, id, refusal);
+                if self.txns.get(&id).is_some_and(Txn::is_irreversible) {
+                    self.abort_without_fencing(turn, id, refusal);
                 } else {
                     self.abort(turn, id, refusal, true);
                 }
@@ -214,7 +218,7 @@ impl State {
     }
 
     /// Releases a session's lock set. If a transaction runs under it, that transaction inherits it instead.
-    pub(in crate::apply) fn release_or_transfer(&mut self, turn: &mut Turn, id: u64) {
+    pub(in crate::apply) fn release_or_transfer(&mut self, turn: &mut ApplyContext, id: u64) {
         let Some(lock) = self.locks.get(&id) else { return };
         let Some(txn) = lock.txn.and_then(|txn| self.txns.get(&txn)).cloned() else {
             return self.release(turn, id);
@@ -225,7 +229,7 @@ impl State {
     }
 
     /// Releases a finished transaction's own lock set. A session's lock set stays held.
-    pub(crate) fn give_back(&mut self, turn: &mut Turn, lock: u64) {
+    pub(crate) fn give_back(&mut self, turn: &mut ApplyContext, lock: u64) {
         match self.locks.get(&lock).cloned() {
             Some(held) if matches!(held.owner, LockOwner::Session(_)) => self.put_lock(LockSet { txn: None, ..held }),
             _ => self.release(turn, lock),

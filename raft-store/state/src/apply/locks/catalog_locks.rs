@@ -2,7 +2,7 @@
 //! intent lock on its domain. A transaction under such a lock takes no locks of its own: it is refused unless the
 //! session's set covers it, so it never holds one lock while waiting for another.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::command::Under;
 use crate::reply::Reply;
 use crate::state::State;
@@ -58,7 +58,7 @@ impl State {
                     let message = format!("a disk can be locked in mode X or S, not {mode}: it has no child resources");
                     let refusal = Refusal::new(Class::Invalid, Reason::BadMode, message);
                     let way = format!("sdm lock acquire {}:X -- COMMAND, or use :S to prevent changes", {
-                        self.resource_word(resource)
+                        self.resource_name(resource)
                     });
                     return Err(refusal.hint(way));
                 }
@@ -86,7 +86,7 @@ impl State {
     }
 
     /// Completes a session's wait. The request is refused if its resources changed in the meantime.
-    pub(in crate::apply) fn granted_to_session(&mut self, turn: &mut Turn, lock: u64, session: u64) {
+    pub(in crate::apply) fn granted_to_session(&mut self, turn: &mut ApplyContext, lock: u64, session: u64) {
         let Some(held) = self.locks.get(&lock) else { return };
         let Err(cause) = self.check_session_set(held) else { return };
         let message = format!("the state changed during the wait for locks: {}", cause.message);
@@ -132,7 +132,7 @@ impl State {
             return Ok(None);
         }
         let words: Vec<String> =
-            missing.iter().map(|(resource, mode)| format!("{}:{mode}", self.resource_word(resource))).collect();
+            missing.iter().map(|(resource, mode)| format!("{}:{mode}", self.resource_name(resource))).collect();
         let message = format!(
             "lock {} (token {}) does not cover this operation: it lacks {}",
             lock.id,
@@ -189,7 +189,7 @@ impl State {
 
     /// A resource as users name it.
     #[must_use]
-    pub fn resource_word(&self, resource: &Resource) -> String {
+    pub fn resource_name(&self, resource: &Resource) -> String {
         match resource {
             Resource::Domain(id) => {
                 self.domains.get(id).map_or_else(|| resource.to_string(), |domain| format!("domain/{}", domain.name))
@@ -203,10 +203,10 @@ impl State {
 
     /// The first few resources of a lock set, as users name them.
     #[must_use]
-    pub fn resources_in_words(&self, lock: &LockSet) -> String {
+    pub fn describe_lock_resources(&self, lock: &LockSet) -> String {
         const SHOWN: usize = 3;
         let mut words: Vec<String> =
-            lock.resources.keys().take(SHOWN).map(|resource| self.resource_word(resource)).collect();
+            lock.resources.keys().take(SHOWN).map(|resource| self.resource_name(resource)).collect();
         if lock.resources.len() > SHOWN {
             words.push(format!("{} more", lock.resources.len() - SHOWN));
         }
@@ -215,7 +215,7 @@ impl State {
 
     /// All resources with their modes, in the syntax of `sdm lock acquire`.
     fn format_lock_set(&self, lock: &LockSet) -> String {
-        let words = lock.resources.iter().map(|(resource, mode)| format!("{}:{mode}", self.resource_word(resource)));
+        let words = lock.resources.iter().map(|(resource, mode)| format!("{}:{mode}", self.resource_name(resource)));
         words.collect::<Vec<_>>().join(" ")
     }
 

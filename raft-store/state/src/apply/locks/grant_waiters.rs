@@ -2,7 +2,7 @@
 //! the next entry resumes there (a Tick is due at once). So releasing a lock with thousands of waiters does not delay
 //! other commands.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::index::lock_queues::LockQueues;
 use crate::index::lock_queues::Modes;
 use crate::state::State;
@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 impl State {
     /// Grants locks in request order. A grant can release locks again (a refused or instant transaction), so this loops
     /// until no waiter is left or the entry's budget is used.
-    pub(in crate::apply) fn settle_locks(&mut self, turn: &mut Turn) {
+    pub(in crate::apply) fn settle_locks(&mut self, turn: &mut ApplyContext) {
         let mut left = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX).max(1);
         let mut passes = Passes::resume(std::mem::take(&mut self.meta.unsettled));
         loop {
@@ -71,7 +71,7 @@ impl Passes {
     /// The next waiters to check, by ascending id, at most `most`.
     fn next(&mut self, queues: &LockQueues, most: usize) -> BTreeSet<u64> {
         let look = |(resource, pass): (&Resource, &Pass)| {
-            (resource.clone(), queues.let_through(resource, pass.freed, pass.from, most.saturating_add(1)))
+            (resource.clone(), queues.unblocked_waiters(resource, pass.freed, pass.from, most.saturating_add(1)))
         };
         let found: Vec<(Resource, BTreeSet<u64>)> = self.0.iter().take(most).map(look).collect();
         let mut ids: BTreeSet<u64> = found.iter().flat_map(|(_, ids)| ids).copied().collect();

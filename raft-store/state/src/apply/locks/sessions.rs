@@ -1,7 +1,7 @@
 //! Sessions and their locks. Ending a session releases its locks and cancels its waits. Ending a worker's session also
 //! closes its attempts, so that the work is reassigned.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::command::AcquireLocks;
 use crate::command::OpenSession;
 use crate::command::SessionOwner;
@@ -38,7 +38,11 @@ impl State {
         found.ok_or_else(|| expired(session))
     }
 
-    pub(in crate::apply) fn open_session(&mut self, turn: &mut Turn, open: &OpenSession) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn open_session(
+        &mut self,
+        turn: &mut ApplyContext,
+        open: &OpenSession,
+    ) -> Result<Reply, Refusal> {
         let known = self.index.nonces.get(open.nonce.as_str()).and_then(|id| self.sessions.get(id));
         if let Some(known) = known {
             return Ok(Reply::Session { session: known.reference(), ttl_ms: known.ttl_ms });
@@ -76,7 +80,7 @@ impl State {
 
     /// Marks the worker live. An earlier session from the same data directory ends, because the directory's lock proves
     /// that its process has exited.
-    fn admit_worker(&mut self, turn: &mut Turn, identity: &WorkerIdentity) -> Result<(), Refusal> {
+    fn admit_worker(&mut self, turn: &mut ApplyContext, identity: &WorkerIdentity) -> Result<(), Refusal> {
         let clash = self.workers.values().filter(|other| other.is_live()).find(|other| {
             let same_name = other.identity.name == identity.name && other.identity.id != identity.id;
             let copied_folder = other.identity.id == identity.id && other.identity.machine_id != identity.machine_id;
@@ -124,7 +128,11 @@ impl State {
         Ok(())
     }
 
-    pub(in crate::apply) fn close_session(&mut self, turn: &mut Turn, session: SessionRef) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn close_session(
+        &mut self,
+        turn: &mut ApplyContext,
+        session: SessionRef,
+    ) -> Result<Reply, Refusal> {
         // Closing is idempotent.
         if self.live_session(session).is_ok() {
             self.end_session(turn, session.id, CLOSED);
@@ -134,7 +142,7 @@ impl State {
 
     pub(in crate::apply) fn expire_sessions(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         sessions: &[SessionRef],
     ) -> Result<Reply, Refusal> {
         for session in sessions {
@@ -145,7 +153,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    pub(in crate::apply) fn end_session(&mut self, turn: &mut Turn, id: u64, why: &str) {
+    pub(in crate::apply) fn end_session(&mut self, turn: &mut ApplyContext, id: u64, why: &str) {
         let Some(session) = self.sessions.get(&id).cloned() else { return };
         self.remove_session(id);
         let owned = self.index.session_locks.get(&id).cloned().unwrap_or_default();
@@ -169,15 +177,15 @@ impl State {
             .iter()
             .filter(|lock| lock.granted.is_some())
             .take(BLOCKERS_SHOWN)
-            .map(|lock| format!("{} (lock {})", self.resources_in_words(lock), lock.id))
+            .map(|lock| format!("{} (lock {})", self.describe_lock_resources(lock), lock.id))
             .collect();
         if !held.is_empty() {
             let text = format!("{label}: {why}; it held {}", held.join(", "));
-            self.tell(Kind::SessionLost, format!("session/{id}"), None, text);
+            self.emit_event(Kind::SessionLost, format!("session/{id}"), None, text);
         }
     }
 
-    fn lose_worker(&mut self, turn: &mut Turn, id: WorkerId, why: &str) {
+    fn lose_worker(&mut self, turn: &mut ApplyContext, id: WorkerId, why: &str) {
         let Some(mut worker) = self.workers.get(&id).cloned() else { return };
         let name = worker.identity.name.clone();
         let session = worker.session.unwrap_or_default();
@@ -200,7 +208,7 @@ impl State {
 
     pub(in crate::apply) fn acquire_locks(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         acquire: &AcquireLocks,
     ) -> Result<Reply, Refusal> {
         if let Some(reply) = self.repeated(acquire.session, acquire.sequence)? {
@@ -212,7 +220,7 @@ impl State {
         Ok(reply)
     }
 
-    fn acquire_new(&mut self, turn: &mut Turn, acquire: &AcquireLocks) -> Result<Reply, Refusal> {
+    fn acquire_new(&mut self, turn: &mut ApplyContext, acquire: &AcquireLocks) -> Result<Reply, Refusal> {
         // The token's epoch is not final until the storage has been reconciled.
         self.refuse_suspended()?;
         let settings = &self.meta.settings;
@@ -262,14 +270,14 @@ impl State {
 
     fn no_wait_refusal(&self, asked: &LockSet, blockers: &[u64]) -> Refusal {
         let first = blockers.first().copied().unwrap_or_default();
-        self.locked_refusal(&format!("lock {}", self.resources_in_words(asked)), blockers).hint(format!(
+        self.locked_refusal(&format!("lock {}", self.describe_lock_resources(asked)), blockers).hint(format!(
             "wait for the lock (--wait 5m), or see its holder and the safe options: sdm lock explain {first}"
         ))
     }
 
     pub(in crate::apply) fn release_locks(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         session: SessionRef,
         sequence: u64,
         lock: u64,

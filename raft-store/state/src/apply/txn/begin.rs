@@ -1,7 +1,7 @@
 //! Begins transactions: checks the request id, plans, takes the locks and starts the work. Also resumes a transaction
 //! whose locks were granted after a wait.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::apply::work::preparation::first_preparation;
 use crate::command::Begin;
 use crate::plan::Plan;
@@ -30,7 +30,7 @@ use sdm_proto::request_id::issued_at_ms;
 const NEW_ID: &str = "repeat it under a new request id (sdm request-id)";
 
 impl State {
-    pub(in crate::apply) fn begin(&mut self, turn: &mut Turn, begin: &Begin) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn begin(&mut self, turn: &mut ApplyContext, begin: &Begin) -> Result<Reply, Refusal> {
         if let Some(known) = self.txns.get(&begin.id) {
             return if known.request_hash == begin.request_hash {
                 Ok(Reply::Txn(begin.id))
@@ -124,7 +124,7 @@ impl State {
         }
     }
 
-    fn ask_for_locks(&mut self, turn: &mut Turn, mut txn: Txn, plan: Plan, begin: &Begin) {
+    fn ask_for_locks(&mut self, turn: &mut ApplyContext, mut txn: Txn, plan: Plan, begin: &Begin) {
         txn.summary = plan.summary.into();
         txn.objects = plan.objects;
         match begin.under.map(|under| (under.token, self.lock_under(&under, &plan.locks))) {
@@ -158,7 +158,7 @@ impl State {
         };
         let mut blockers = self.lock_blockers(&asked);
         if let Spec::Domain(DomainChange::Forget { domain }) = txn.spec {
-            blockers = self.lock_blockers_but(&asked, &self.ending_with_domain(domain));
+            blockers = self.lock_blockers_except(&asked, &self.ending_with_domain(domain));
             if blockers.is_empty() {
                 self.end_with_domain(turn, domain);
             }
@@ -186,7 +186,7 @@ impl State {
     pub(crate) fn describe_locks(&self, locks: &[u64]) -> String {
         let named = locks.iter().take(3).filter_map(|id| self.locks.get(id));
         let mut words: Vec<String> =
-            named.map(|lock| format!("{} (lock {})", self.owner_words(lock), lock.id)).collect();
+            named.map(|lock| format!("{} (lock {})", self.describe_lock_owner(lock), lock.id)).collect();
         if locks.len() > words.len() {
             words.push(format!("{} more", locks.len() - words.len()));
         }
@@ -195,7 +195,7 @@ impl State {
 
     /// The owner of a lock set in words.
     #[must_use]
-    pub fn owner_words(&self, lock: &LockSet) -> String {
+    pub fn describe_lock_owner(&self, lock: &LockSet) -> String {
         match lock.owner {
             LockOwner::Txn(id) => format!("transaction {id}, {}", lock.why),
             LockOwner::Session(id) => match self.sessions.get(&id).map(|session| &session.holder) {
@@ -209,7 +209,7 @@ impl State {
     }
 
     /// Whether a lock set is held or asked for, and for how many seconds.
-    pub(crate) fn lock_standing(&self, lock: &LockSet) -> (&'static str, u64) {
+    pub(crate) fn lock_state_and_age(&self, lock: &LockSet) -> (&'static str, u64) {
         let (state, since) = lock.granted.map_or(("asked for", lock.asked_ms), |granted| ("held", granted.at_ms));
         (state, self.meta.clock_ms.saturating_sub(since) / 1000)
     }
@@ -229,12 +229,12 @@ impl State {
         };
         let mut refusal = Refusal::new(Class::Precondition, Reason::Locked, message).hint(hint);
         for lock in blockers.iter().filter_map(|id| self.locks.get(id)) {
-            let (state, seconds) = self.lock_standing(lock);
-            let what = format!(", on {}", self.resources_in_words(lock));
+            let (state, seconds) = self.lock_state_and_age(lock);
+            let what = format!(", on {}", self.describe_lock_resources(lock));
             refusal = refusal.blocker(
                 "lock",
                 lock.id.to_string(),
-                format!("{state} for {seconds} s by {}{what}", self.owner_words(lock)),
+                format!("{state} for {seconds} s by {}{what}", self.describe_lock_owner(lock)),
             );
         }
         refusal
@@ -242,7 +242,7 @@ impl State {
 
     /// Creates the marker, the reservation and the work once the locks are held. The checks run again, because the
     /// state may have changed during the wait.
-    fn start(&mut self, turn: &mut Turn, mut txn: Txn) {
+    fn start(&mut self, turn: &mut ApplyContext, mut txn: Txn) {
         txn.phase = Phase::Running;
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage);
         if let Err(refusal) = self.check_start(&txn) {
@@ -260,7 +260,7 @@ impl State {
             Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }
             | Spec::SetVolumeLegality { .. }
-            | Spec::RepairProjection { .. } => self.commit_words(turn, txn),
+            | Spec::RepairProjection { .. } => self.commit_metadata_change(turn, txn),
             Spec::FlattenDisk { disk } if self.flattens_nothing(&txn) => self.commit_unchanged(turn, txn, disk),
             _ => {
                 txn.preparation = first_preparation(self, &txn);
@@ -270,7 +270,7 @@ impl State {
     }
 
     /// The work of the transaction's current stage, whose marker it has.
-    pub(in crate::apply) fn start_stage(&mut self, turn: &mut Turn, txn: Txn) {
+    pub(in crate::apply) fn start_stage(&mut self, turn: &mut ApplyContext, txn: Txn) {
         match self.shape(&txn) {
             Shape::Job(shape) => self.start_job(turn, txn, shape),
             Shape::InPlace { .. } => {
@@ -305,7 +305,7 @@ impl State {
                     self.check_common_worker(source, target)?;
                 }
                 let space = job.target.map_or(Ok(()), |target| self.check_space(target, job.reserved_bytes));
-                space.map_err(|refusal| self.name_in_place(&txn.spec, refusal))
+                space.map_err(|refusal| self.suggest_in_place(&txn.spec, refusal))
             }
         }
     }
@@ -335,14 +335,14 @@ impl State {
         Err(refusal)
     }
 
-    pub(in crate::apply) fn start_step(&mut self, turn: &mut Turn, mut txn: Txn) {
+    pub(in crate::apply) fn start_step(&mut self, turn: &mut ApplyContext, mut txn: Txn) {
         let owner = Owner::Step(txn.id);
         txn.step = Some(Work { unassigned_since_ms: self.meta.clock_ms, ..Work::default() });
         self.put_txn(txn);
         self.assign(turn, owner);
     }
 
-    fn start_job(&mut self, turn: &mut Turn, mut txn: Txn, shape: JobShape) {
+    fn start_job(&mut self, turn: &mut ApplyContext, mut txn: Txn, shape: JobShape) {
         let work = Work { unassigned_since_ms: self.meta.clock_ms, ..Work::default() };
         // The lock set's id is the index of the entry that asked: one transaction, one job, one id.
         // Under a client's lock set one may follow the other: there it is the index of the entry that began it.
@@ -356,14 +356,14 @@ impl State {
     }
 
     /// Removes a lock set. Its waiters are checked before the entry ends.
-    pub(crate) fn release(&mut self, turn: &mut Turn, lock: u64) {
+    pub(crate) fn release(&mut self, turn: &mut ApplyContext, lock: u64) {
         if let Some(lock) = self.remove_lock(lock) {
             turn.released.push(lock);
         }
     }
 
     /// Grants a waiting lock set that is no longer blocked.
-    pub(in crate::apply) fn grant_waiting(&mut self, turn: &mut Turn, asked: LockSet) {
+    pub(in crate::apply) fn grant_waiting(&mut self, turn: &mut ApplyContext, asked: LockSet) {
         let granted = Some(Granted { token: turn.next_token(self), at_ms: self.meta.clock_ms });
         let (owner, lock) = (asked.owner, asked.id);
         let locks = asked.resources.clone();

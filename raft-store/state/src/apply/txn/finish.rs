@@ -1,7 +1,7 @@
 //! Ends transactions. A commit turns the marker into catalog rows, and an abort turns it into garbage. Both release the
 //! locks in the same entry.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::apply::disk::acceptance::check_not_shrunk;
 use crate::feature_level::GUEST_DATA_LEVEL;
 use crate::plan::work_kind::Shape;
@@ -52,7 +52,7 @@ impl State {
     }
 
     /// Ends a transaction, removes its job and releases its locks.
-    pub(crate) fn end(&mut self, turn: &mut Turn, mut txn: Txn, phase: Phase) {
+    pub(crate) fn end(&mut self, turn: &mut ApplyContext, mut txn: Txn, phase: Phase) {
         if let Some(work) = self.work_of(Self::work_owner(&txn)) {
             txn.attempts = work.attempts;
             txn.last_error = work.last_error.clone();
@@ -72,21 +72,21 @@ impl State {
 
     /// Aborts a running or waiting transaction; the source of a move or an export was never
     /// touched. `leaves_names` is false when the refusal proves that nothing was made.
-    pub(crate) fn abort(&mut self, turn: &mut Turn, id: TxnId, refusal: Refusal, leaves_names: bool) {
+    pub(crate) fn abort(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: Refusal, leaves_names: bool) {
         let Some(txn) = self.txns.get(&id).filter(|txn| !txn.phase.is_final()) else { return };
         if self.is_leaving_for(txn) {
             return;
         }
         let owner = Self::work_owner(txn);
-        if txn.goes_only_forward() {
-            return self.go_on(turn, id, owner, &refusal);
+        if txn.is_irreversible() {
+            return self.retry_irreversible(turn, id, owner, &refusal);
         }
         if self.writes_in_place(owner) {
-            return self.end_later(id, refusal);
+            return self.defer_abort(id, refusal);
         }
         if self.work_of(owner).is_some_and(|work| work.pinned.is_some()) {
             self.close_attempt(turn, owner, &refusal.message.to_string(), leaves_names);
-            return self.end_later(id, refusal);
+            return self.defer_abort(id, refusal);
         }
         if self.is_to_be_measured(txn) && !refusal.is_any(&IMMEDIATE_ABORTS) {
             return self.measure_first(turn, id, refusal);
@@ -98,16 +98,21 @@ impl State {
         if let Some(domain) = self.arriving_for(&txn) {
             return self.return_domain(turn, txn, domain, refusal);
         }
-        let refusal = self.with_what_is_taken(&txn, refusal);
+        let refusal = self.with_ownership_hint(&txn, refusal);
         let waiting = matches!(txn.phase, Phase::Waiting { .. });
         self.note(&mut txn, format!("{}: {refusal}", if waiting { "refused" } else { "aborted" }));
         self.discard_built(turn, &mut txn, &format!("transaction {id} was aborted: {}", refusal.message));
-        self.project_given_up(turn, &txn, &refusal);
+        self.project_after_abort(turn, &txn, &refusal);
         let phase = if waiting { Phase::Refused(refusal) } else { Phase::Aborted(refusal) };
         self.end(turn, txn, phase);
     }
 
-    pub(in crate::apply) fn abort_asked(&mut self, turn: &mut Turn, id: TxnId, reason: &str) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn request_abort(
+        &mut self,
+        turn: &mut ApplyContext,
+        id: TxnId,
+        reason: &str,
+    ) -> Result<Reply, Refusal> {
         let unknown = || {
             Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("transaction {id} does not exist"))
                 .hint("sdm txn list")
@@ -118,7 +123,7 @@ impl State {
             return Err(Refusal::new(Class::Precondition, Reason::TxnCommitted, message)
                 .hint("to undo it, run the opposite command"));
         }
-        self.refuse_way_back(txn)?;
+        self.check_abortable(txn)?;
         if self.is_leaving_for(txn) {
             let message =
                 format!("transaction {id} cannot be aborted, because only catalog cleanup remains: {}", txn.summary);
@@ -131,8 +136,8 @@ impl State {
             return Ok(Reply::Txn(id));
         }
         let refusal = Refusal::new(Class::Aborted, Reason::Aborted, format!("aborted on request: {reason}"));
-        if txn.goes_only_forward() {
-            self.end_whatever_is_written(turn, id, refusal);
+        if txn.is_irreversible() {
+            self.abort_without_fencing(turn, id, refusal);
         } else {
             self.abort(turn, id, refusal, true);
         }
@@ -142,7 +147,7 @@ impl State {
     /// Commits a successful attempt after checking its preconditions again.
     pub(in crate::apply) fn commit(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         id: TxnId,
         attempt: &Attempt,
         volumes: &[VolumeResult],
@@ -150,9 +155,9 @@ impl State {
     ) {
         let Some(txn) = self.txns.get(&id).cloned() else { return };
         if let Some(domain) = self.arriving_for(&txn).filter(|_| txn.gives_back()) {
-            return self.given_back(turn, txn, attempt, domain);
+            return self.domain_released(turn, txn, attempt, domain);
         }
-        if let Some(refusal) = self.ends_ungrown(&txn, volumes) {
+        if let Some(refusal) = self.refusal_if_not_grown(&txn, volumes) {
             self.follow_partly_grown(turn, &txn, volumes);
             return self.abort(turn, id, refusal, false);
         }
@@ -220,7 +225,7 @@ impl State {
         }
         // Only a bug can change the catalog under our locks; detect that before anything becomes visible. An
         // irreversible transaction is not checked again, because a shared base may have become illegal meanwhile.
-        if !txn.goes_only_forward() && !matches!(txn.spec, Spec::ResizeDisk { .. }) {
+        if !txn.is_irreversible() && !matches!(txn.spec, Spec::ResizeDisk { .. }) {
             self.plan(&txn.spec)?;
         }
         let Some(marker) = &txn.marker else { return Ok(()) };
@@ -351,7 +356,7 @@ impl State {
 
     fn commit_move(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         txn: TxnId,
         attempt: &Attempt,
         id: DiskId,
@@ -383,7 +388,7 @@ impl State {
 
     /// A delete needs no worker to be decided: the disk is gone with this entry, its placement is
     /// garbage, and the collector has it deleted when its retention is over.
-    pub(in crate::apply) fn commit_delete(&mut self, turn: &mut Turn, mut txn: Txn, id: DiskId) {
+    pub(in crate::apply) fn commit_delete(&mut self, turn: &mut ApplyContext, mut txn: Txn, id: DiskId) {
         let Some(disk) = self.disks.get(&id).cloned() else { return };
         let domain = self.domain_of(&disk).map(|domain| domain.id);
         let retention = domain.map_or(0, |domain| self.retention_ms(domain));
@@ -435,7 +440,7 @@ impl State {
     /// Takes a placement out of the catalog and makes garbage of it.
     pub(in crate::apply) fn discard(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         placement: &Placement,
         txn: TxnId,
         kind: Kind,

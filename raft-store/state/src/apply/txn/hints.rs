@@ -62,7 +62,7 @@ fn with_volume_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {
 
 impl State {
     /// Adds a hint that needs catalog data to a worker's refusal.
-    pub(in crate::apply) fn leading_on(&self, txn: TxnId, refusal: Refusal) -> Refusal {
+    pub(in crate::apply) fn with_catalog_hint(&self, txn: TxnId, refusal: Refusal) -> Refusal {
         let Some(txn) = self.txns.get(&txn) else { return refusal };
         match refusal.reason.parse() {
             Ok(Reason::VolumeMissing) => match self.missing_volume_hint(txn) {

@@ -1,6 +1,6 @@
 //! Retries a transaction immediately on an operator's request, skipping the backoff.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::txn::Phase;
@@ -56,7 +56,7 @@ impl State {
         let id = txn.id;
         let owner = txn.job.map_or(Owner::Step(id), Owner::Job);
         if let Some((worker, session)) = self.writer_of(txn) {
-            let name = self.worker_word(worker);
+            let name = self.worker_label(worker);
             if self.workers.get(&worker).is_none_or(|row| !row.is_live()) {
                 let lost = self.workers.get(&worker).map(|row| self.since(row.since_ms)).unwrap_or_default();
                 let message = format!(
@@ -77,7 +77,12 @@ impl State {
         Ok(owner)
     }
 
-    pub(in crate::apply) fn request_retry(&mut self, turn: &mut Turn, id: TxnId, by: &str) -> Result<Reply, Refusal> {
+    pub(in crate::apply) fn request_retry(
+        &mut self,
+        turn: &mut ApplyContext,
+        id: TxnId,
+        by: &str,
+    ) -> Result<Reply, Refusal> {
         let owner = self.check_retry(id)?;
         if let Some(mut work) = self.work_of(owner).cloned() {
             work.retry_at_ms = 0;

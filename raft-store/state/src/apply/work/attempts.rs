@@ -1,7 +1,7 @@
 //! Assigns and closes attempts. The entry that closes an attempt also records every path that the attempt could have
 //! created as garbage.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
 use crate::state::State;
@@ -72,7 +72,7 @@ impl State {
 
     /// The worker's name, or its id if the worker is unknown.
     #[must_use]
-    pub fn worker_word(&self, id: WorkerId) -> String {
+    pub fn worker_label(&self, id: WorkerId) -> String {
         self.workers.get(&id).map_or_else(|| id.to_string(), |worker| worker.identity.name.to_string())
     }
 
@@ -94,7 +94,7 @@ impl State {
     }
 
     /// Assigns the work to a suitable worker. Returns false if it stays pending.
-    pub(crate) fn assign(&mut self, turn: &mut Turn, owner: Owner) -> bool {
+    pub(crate) fn assign(&mut self, turn: &mut ApplyContext, owner: Owner) -> bool {
         if self.is_suspended() {
             return false;
         }
@@ -144,8 +144,8 @@ impl State {
             peer_deadline_ms: if streams { self.meta.clock_ms + self.meta.settings.peer_absence_max_ms } else { 0 },
         });
         let number = work.attempts;
-        let worker = self.worker_word(choice.worker);
-        let source = choice.source_worker.map(|id| format!(", which pulls from worker {}", self.worker_word(id)));
+        let worker = self.worker_label(choice.worker);
+        let source = choice.source_worker.map(|id| format!(", which pulls from worker {}", self.worker_label(id)));
         let text = format!("attempt {number} ({token}) assigned to worker {worker}{}", source.unwrap_or_default());
         let attempt = work.attempt.clone();
         self.put_work_and_note(owner, work, text);
@@ -209,7 +209,7 @@ impl State {
     }
 
     /// Closes the current attempt: from now on its reports are refused and its names are garbage.
-    pub(crate) fn close_attempt(&mut self, turn: &mut Turn, owner: Owner, evidence: &str, leaves_names: bool) {
+    pub(crate) fn close_attempt(&mut self, turn: &mut ApplyContext, owner: Owner, evidence: &str, leaves_names: bool) {
         let place = self.place_of(owner).filter(|_| leaves_names);
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         let Some(attempt) = work.attempt.take() else { return };
@@ -222,7 +222,14 @@ impl State {
     }
 
     /// Every name that the attempt could have made is garbage.
-    fn record_attempt_garbage(&mut self, turn: &mut Turn, place: Place, txn: TxnId, attempt: &Attempt, evidence: &str) {
+    fn record_attempt_garbage(
+        &mut self,
+        turn: &mut ApplyContext,
+        place: Place,
+        txn: TxnId,
+        attempt: &Attempt,
+        evidence: &str,
+    ) {
         let placement = Some(attempt.token.placement(self.cluster_id())).filter(|_| !place.whole_domain);
         self.put_garbage(Garbage {
             id: turn.next_token(self),
@@ -246,7 +253,7 @@ impl State {
     }
 
     /// Gives pending work to workers, as far as one entry may.
-    pub(crate) fn assign_pending(&mut self, turn: &mut Turn) {
+    pub(crate) fn assign_pending(&mut self, turn: &mut ApplyContext) {
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         let now = self.meta.clock_ms;
         let mut assigned = 0;

@@ -9,7 +9,7 @@
 //!  done, or the next attempt   the next attempt elsewhere, or the abort that was asked for
 //! ```
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::state::State;
 use crate::tables::txn::Fencing;
 use crate::tables::txn::Preparation;
@@ -65,7 +65,7 @@ impl State {
     /// Keeps the attempt of a lost worker open: a lost session does not prove that writes have stopped.
     pub(crate) fn leave_in_place(&mut self, owner: Owner, worker: WorkerId, session: u64, why: &str) {
         let Some(mut txn) = self.txn_of(owner).and_then(|id| self.txns.get(&id)).cloned() else { return };
-        let name = self.worker_word(worker);
+        let name = self.worker_label(worker);
         let since_ms = self.meta.clock_ms;
         txn.fencing = Some(Fencing { worker, session, since_ms, why: why.into() });
         self.note(
@@ -80,7 +80,7 @@ impl State {
 
     /// Defers an abort until in-place writes have stopped. Work that completes first is still committed, because an
     /// in-place change cannot be rolled back.
-    pub(crate) fn end_later(&mut self, id: TxnId, refusal: Refusal) {
+    pub(crate) fn defer_abort(&mut self, id: TxnId, refusal: Refusal) {
         let Some(mut txn) = self.txns.get(&id).filter(|txn| txn.ending.is_none()).cloned() else { return };
         self.note(&mut txn, format!("abort deferred until the worker reports or is fenced: {refusal}"));
         txn.ending = Some(refusal);
@@ -96,7 +96,7 @@ impl State {
     }
 
     /// A hint on how to end a running transaction that holds a lock.
-    pub(crate) fn way_to_end(&self, id: TxnId) -> String {
+    pub(crate) fn release_hint(&self, id: TxnId) -> String {
         let worker = self.txns.get(&id).and_then(|txn| self.abort_awaits(txn)).and_then(|id| self.workers.get(&id));
         match worker.filter(|worker| !worker.is_live()) {
             Some(lost) => format!(
@@ -184,7 +184,7 @@ impl State {
     /// Returns in-place work to a worker that reconnected on the same boot. The work is pinned, because a leftover
     /// process may write until the worker has checked the storage and reported.
     pub(crate) fn rejoin_in_place(&mut self, worker: WorkerId) {
-        let name = self.worker_word(worker);
+        let name = self.worker_label(worker);
         let session = self.workers.get(&worker).and_then(|row| row.session).unwrap_or_default();
         for owner in self.in_place_at(worker) {
             self.end_fencing(owner);
@@ -196,7 +196,7 @@ impl State {
     }
 
     /// Fences a worker: reassigns or ends its in-place work and releases its unfenced attachments.
-    pub(crate) fn fence(&mut self, turn: &mut Turn, worker: WorkerId, evidence: &str) {
+    pub(crate) fn fence(&mut self, turn: &mut ApplyContext, worker: WorkerId, evidence: &str) {
         for owner in self.in_place_at(worker) {
             self.settle_in_place(owner);
             self.unpin(owner);
@@ -208,7 +208,7 @@ impl State {
     }
 
     /// Reassigns the work pinned to this host, or completes its deferred abort.
-    fn release_pinned(&mut self, turn: &mut Turn, worker: WorkerId, evidence: &str) {
+    fn release_pinned(&mut self, turn: &mut ApplyContext, worker: WorkerId, evidence: &str) {
         let is_pinned = |owner: &&Owner| {
             let pin = self.work_of(**owner).and_then(|work| work.pinned.as_ref());
             pin.is_some_and(|pin| pin.worker == worker)

@@ -1,7 +1,7 @@
 //! Starts and ends the [`Preparation`] of a transaction: the hash check before a merge in place, and the refcount
 //! repair before a dirty leaf is frozen.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::feature_level::GUEST_DATA_LEVEL;
 use crate::state::State;
 use crate::tables::catalog::Volume;
@@ -48,7 +48,7 @@ pub(crate) fn repaired_volume<'s>(state: &'s State, txn: &Txn) -> Option<&'s Vol
 
 impl State {
     /// Repeats the step as work in place if the worker refused to freeze a dirty leaf. Returns whether it did.
-    pub(in crate::apply) fn start_repair(&mut self, turn: &mut Turn, id: TxnId, refusal: &Refusal) -> bool {
+    pub(in crate::apply) fn start_repair(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: &Refusal) -> bool {
         if refusal.reason != Reason::Qcow2Dirty || self.meta.feature_level < GUEST_DATA_LEVEL {
             return false;
         }
@@ -65,7 +65,7 @@ impl State {
     }
 
     /// The hash is verified: the merge itself starts.
-    pub(in crate::apply) fn finish_verification(&mut self, turn: &mut Turn, mut txn: Txn) {
+    pub(in crate::apply) fn finish_verification(&mut self, turn: &mut ApplyContext, mut txn: Txn) {
         if let Some(job) = txn.job.take() {
             self.remove_job(job);
         }

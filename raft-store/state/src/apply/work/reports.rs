@@ -1,6 +1,6 @@
 //! Applies worker reports about domains and attempts. Only the current attempt of a work item may report.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::command::SessionRef;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
@@ -14,8 +14,8 @@ use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Report;
 use crate::tables::work::VolumeResult;
+use crate::tables::workers::DomainProbe;
 use crate::tables::workers::DomainReport;
-use crate::tables::workers::DomainSight;
 use sdm_proto::failpoint;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
@@ -76,7 +76,7 @@ impl State {
 
     pub(in crate::apply) fn report_domains(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         session: SessionRef,
         items: &[DomainReport],
     ) -> Result<Reply, Refusal> {
@@ -86,7 +86,7 @@ impl State {
         for item in items {
             let newest = worker.domains.get(&item.domain).map_or(0, |sight| sight.sequence);
             if self.domains.contains(&item.domain) && item.sight.sequence >= newest {
-                worker.domains.insert(item.domain, DomainSight { seen_ms, ..item.sight.clone() });
+                worker.domains.insert(item.domain, DomainProbe { seen_ms, ..item.sight.clone() });
             }
         }
         self.put_worker(worker);
@@ -139,7 +139,7 @@ impl State {
 
     pub(in crate::apply) fn report_attempt(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         session: SessionRef,
         token: Token,
         report: &Report,
@@ -179,12 +179,12 @@ impl State {
                     return Ok(Reply::Done);
                 }
                 let text = format!("{message} [{reason}]{}{hint}", if hint.is_empty() { "" } else { "; " });
-                let who = self.worker_word(worker);
+                let who = self.worker_label(worker);
                 let error = format!("attempt {token} failed at worker {who}: {text}");
                 self.attempt_failed_with(turn, owner, reason.parse().ok(), &error, true);
             }
             Report::Stopped => {
-                let who = self.worker_word(worker);
+                let who = self.worker_label(worker);
                 self.attempt_failed(turn, owner, &format!("attempt {token} was stopped at worker {who}"), true);
             }
             Report::Refused(refusal) => self.attempt_refused(turn, owner, worker, refusal),
@@ -194,7 +194,7 @@ impl State {
             Report::Peer { connected } => self.peer_changed(owner, attempt, *connected),
             Report::Done { volumes, bytes } => self.attempt_done(turn, owner, &attempt, volumes, *bytes),
             Report::Catalog { detached_at, piece, contents } => {
-                self.take_piece(turn, owner, (*detached_at, *piece), contents);
+                self.import_catalog_piece(turn, owner, (*detached_at, *piece), contents);
             }
         }
         Ok(Reply::Done)
@@ -250,7 +250,14 @@ impl State {
         }
     }
 
-    fn attempt_done(&mut self, turn: &mut Turn, owner: Owner, attempt: &Attempt, volumes: &[VolumeResult], bytes: u64) {
+    fn attempt_done(
+        &mut self,
+        turn: &mut ApplyContext,
+        owner: Owner,
+        attempt: &Attempt,
+        volumes: &[VolumeResult],
+        bytes: u64,
+    ) {
         match self.txn_of(owner) {
             Some(txn) => self.commit(turn, txn, attempt, volumes, bytes),
             None => {
@@ -265,7 +272,7 @@ impl State {
                         return;
                     }
                     let gone = self.garbage.get(&id).map(|garbage| garbage.txn);
-                    self.tell(Kind::GarbageCollected, format!("garbage/{id}"), gone, "deleted from storage");
+                    self.emit_event(Kind::GarbageCollected, format!("garbage/{id}"), gone, "deleted from storage");
                     let row = self.garbage.get(&id).filter(|row| row.kind == GarbageKind::ClosedAttempt);
                     let txn = row.and_then(|row| self.txns.get(&row.txn));
                     // Its transaction may wait for the space.
@@ -276,9 +283,9 @@ impl State {
         }
     }
 
-    fn attempt_refused(&mut self, turn: &mut Turn, owner: Owner, worker: WorkerId, refusal: &Refusal) {
+    fn attempt_refused(&mut self, turn: &mut ApplyContext, owner: Owner, worker: WorkerId, refusal: &Refusal) {
         let Some(txn) = self.txn_of(owner) else {
-            let who = self.worker_word(worker);
+            let who = self.worker_label(worker);
             let error = format!("refused at worker {who}: {refusal}");
             return self.attempt_failed_with(turn, owner, refusal.reason.parse().ok(), &error, false);
         };
@@ -287,12 +294,12 @@ impl State {
         let is_in_use = refusal.reason == Reason::VolumeInUse;
         let measures = self.txns.get(&txn).is_some_and(|txn| txn.measures);
         if is_pinned || refusal.reason == Reason::VolumeShared || (is_in_use && measures) {
-            let who = self.worker_word(worker);
+            let who = self.worker_label(worker);
             let error = format!("refused at worker {who}: {refusal}");
             return self.attempt_failed_with(turn, owner, refusal.reason.parse().ok(), &error, false);
         }
         if refusal.reason == Reason::NotRebased {
-            return self.end_whatever_is_written(turn, txn, refusal.clone());
+            return self.abort_without_fencing(turn, txn, refusal.clone());
         }
         if self.start_repair(turn, txn, refusal) {
             return;
@@ -305,11 +312,17 @@ impl State {
         {
             return;
         }
-        self.abort(turn, txn, self.leading_on(txn, refusal.clone()), leaves_names);
+        self.abort(turn, txn, self.with_catalog_hint(txn, refusal.clone()), leaves_names);
     }
 
     /// A local path may exist on another worker's host: each that owns it is asked once.
-    fn try_another_worker(&mut self, turn: &mut Turn, owner: Owner, worker: WorkerId, refusal: &Refusal) -> bool {
+    fn try_another_worker(
+        &mut self,
+        turn: &mut ApplyContext,
+        owner: Owner,
+        worker: WorkerId,
+        refusal: &Refusal,
+    ) -> bool {
         self.close_attempt(turn, owner, &refusal.message.to_string(), false);
         let Some(mut work) = self.work_of(owner).cloned() else { return false };
         work.excluded.push(worker);
@@ -319,14 +332,14 @@ impl State {
     }
 
     /// Closes a failed attempt and schedules a retry with capped exponential backoff.
-    pub(crate) fn attempt_failed(&mut self, turn: &mut Turn, owner: Owner, error: &str, leaves_names: bool) {
+    pub(crate) fn attempt_failed(&mut self, turn: &mut ApplyContext, owner: Owner, error: &str, leaves_names: bool) {
         self.attempt_failed_with(turn, owner, None, error, leaves_names);
     }
 
     /// [`Self::attempt_failed`] for a failure that has a reason code.
     pub(crate) fn attempt_failed_with(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut ApplyContext,
         owner: Owner,
         reason: Option<Reason>,
         error: &str,

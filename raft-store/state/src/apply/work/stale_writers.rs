@@ -13,7 +13,7 @@
 //!                       final
 //! ```
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::state::State;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
@@ -109,7 +109,7 @@ impl State {
     }
 
     /// Schedules one more rewrite after the host stopped writing: its last write may have replaced a newer one.
-    pub(crate) fn settle_late_writer(&mut self, turn: &mut Turn, worker: WorkerId) {
+    pub(crate) fn settle_late_writer(&mut self, turn: &mut ApplyContext, worker: WorkerId) {
         for owner in self.late_at(worker) {
             let Some(mut work) = self.work_of(owner).cloned() else { continue };
             work.late.retain(|late| late.worker != worker);
@@ -131,9 +131,9 @@ impl State {
 
     /// Describes the first stale writer and how to clear it.
     #[must_use]
-    pub fn late_words(&self, owner: Owner) -> Option<String> {
+    pub fn describe_stale_writer(&self, owner: Owner) -> Option<String> {
         let late = self.work_of(owner)?.late.first()?;
-        let name = self.worker_word(late.worker);
+        let name = self.worker_label(late.worker);
         let session = self.workers.get(&late.worker).and_then(crate::tables::workers::Worker::last_session);
         let session = session.unwrap_or(late.session);
         Some(format!(

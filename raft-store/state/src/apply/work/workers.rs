@@ -1,6 +1,6 @@
 //! Applies worker registration and operator changes: drain, undrain, remove and confirm-down.
 
-use crate::apply::Turn;
+use crate::apply::ApplyContext;
 use crate::state::State;
 use crate::tables::events::Kind;
 use crate::tables::txn::Outcome;
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 impl State {
     /// Commits in this entry; no worker is involved.
-    pub(in crate::apply) fn commit_worker_change(&mut self, turn: &mut Turn, txn: Txn, change: &WorkerChange) {
+    pub(in crate::apply) fn commit_worker_change(&mut self, turn: &mut ApplyContext, txn: Txn, change: &WorkerChange) {
         let id = change.worker();
         if let Some(row) = self.workers.get(&id).cloned() {
             match change {
@@ -26,8 +26,8 @@ impl State {
                 WorkerChange::ConfirmDown { session, .. } => self.confirm_down(turn, &txn, row, *session),
             }
         }
-        let object = format!("worker/{}", self.worker_word(id));
-        self.tell(Kind::WorkerChanged, object, Some(txn.id), txn.summary.clone());
+        let object = format!("worker/{}", self.worker_label(id));
+        self.emit_event(Kind::WorkerChanged, object, Some(txn.id), txn.summary.clone());
         let outcome = Outcome { worker: Some(id), ..Outcome::default() };
         self.end(turn, txn, Phase::Committed(outcome));
     }
@@ -43,14 +43,14 @@ impl State {
         self.put_worker(worker);
     }
 
-    fn undrain(&mut self, turn: &mut Turn, mut worker: Worker) {
+    fn undrain(&mut self, turn: &mut ApplyContext, mut worker: Worker) {
         if worker.draining.take().is_some() {
             self.put_worker(worker);
             turn.workers_changed = true;
         }
     }
 
-    fn remove_worker(&mut self, turn: &mut Turn, worker: &Worker) {
+    fn remove_worker(&mut self, turn: &mut ApplyContext, worker: &Worker) {
         if let Some(session) = worker.session {
             self.end_session(turn, session, "the worker was removed");
         }
@@ -63,7 +63,7 @@ impl State {
         self.workers.remove(&id);
     }
 
-    fn confirm_down(&mut self, turn: &mut Turn, txn: &Txn, mut worker: Worker, session: u64) {
+    fn confirm_down(&mut self, turn: &mut ApplyContext, txn: &Txn, mut worker: Worker, session: u64) {
         let (id, name) = (worker.identity.id, worker.identity.name.clone());
         let (by, reason) = (txn.initiator.clone(), txn.reason.clone());
         let evidence = format!("worker {name} (session {session}) was confirmed down by {by}: {reason}");
@@ -74,7 +74,12 @@ impl State {
     }
 
     /// Registers a worker. A new boot id on the same machine fences its earlier processes.
-    pub(in crate::apply) fn welcome(&mut self, turn: &mut Turn, identity: &WorkerIdentity, known: Option<&Worker>) {
+    pub(in crate::apply) fn welcome(
+        &mut self,
+        turn: &mut ApplyContext,
+        identity: &WorkerIdentity,
+        known: Option<&Worker>,
+    ) {
         let old = known.map(|worker| &worker.identity);
         let same_machine = old.filter(|old| old.machine_id == identity.machine_id);
         // The new process probes the domains itself, so earlier reports are dropped.

@@ -92,7 +92,7 @@ impl DomainContents {
     }
 
     /// Drops the details of illegal volumes: they use another cluster's clock, and older builds would not store them.
-    pub fn forget_who_barred(&mut self) {
+    pub fn clear_illegal_marks(&mut self) {
         self.volumes.iter_mut().for_each(|volume| volume.barred = None);
     }
 }

@@ -530,7 +530,7 @@ fn is_first_stage(stage: &u32) -> bool {
 impl Txn {
     /// The phase as users read it.
     #[must_use]
-    pub fn phase_word(&self) -> &'static str {
+    pub fn phase_name(&self) -> &'static str {
         if self.fencing.is_some() && !self.phase.is_final() { "fencing" } else { self.phase.word() }
     }
 }

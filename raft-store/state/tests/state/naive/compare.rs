@@ -147,8 +147,8 @@ fn shown_work(state: &State, id: TxnId) -> Option<&work::Work> {
 fn take(attempt: &mut Attempt, shown: Option<&work::Attempt>, state: &State) -> Result<(), String> {
     let shown = shown.ok_or("nobody was told to do what somebody could")?;
     attempt.token = shown.token;
-    attempt.worker = state.worker_word(shown.worker);
-    attempt.source = shown.source_worker.map(|worker| state.worker_word(worker));
+    attempt.worker = state.worker_label(shown.worker);
+    attempt.source = shown.source_worker.map(|worker| state.worker_label(worker));
     Ok(())
 }
 
@@ -156,8 +156,8 @@ fn same_work(what: &str, mine: Option<&Work>, shown: Option<&work::Work>, state:
     let shown = shown.map(|work| Work {
         attempt: work.attempt.as_ref().map(|attempt| Attempt {
             token: attempt.token,
-            worker: state.worker_word(attempt.worker),
-            source: attempt.source_worker.map(|worker| state.worker_word(worker)),
+            worker: state.worker_label(attempt.worker),
+            source: attempt.source_worker.map(|worker| state.worker_label(worker)),
             since: attempt.assigned_ms,
             unreachable_since: attempt.unreachable_since_ms,
         }),

@@ -145,7 +145,7 @@ impl Book {
                 gone.push(*id);
                 continue;
             };
-            if row.is_doomed() && !trash.doomed {
+            if row.is_deletion_assigned() && !trash.doomed {
                 if now < trash.until_ms && !self.purged.contains(id) {
                     return Err(format!("disk {name} is deleted before its time"));
                 }

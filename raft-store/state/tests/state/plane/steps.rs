@@ -18,6 +18,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -36,8 +37,8 @@ use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::gc_spec::Orphan;
 use sdm_state::tables::work::Report;
+use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
-use sdm_state::tables::workers::DomainSight;
 use sdm_state::tables::workers::WorkerChange;
 
 /// Hanging orders that are remembered.
@@ -130,7 +131,7 @@ impl History {
     pub(super) fn look_around(&mut self, _at: usize, session: SessionRef) -> Told {
         let beyond = self.dice.below(8);
         let domains: Vec<DomainId> = self.state.domains.values().map(|domain| domain.id).collect();
-        let sight = |domain: &DomainId| DomainSight {
+        let sight = |domain: &DomainId| DomainProbe {
             error: None,
             total_bytes: 1 << 40,
             free_bytes: 1 << 39,
@@ -383,7 +384,7 @@ impl History {
                 return Ok(());
             }
             2 => Some(Report::Stopped),
-            3 if !in_place => Some(Report::Refused(Refusal::new(Class::Invalid, "NO", "no"))),
+            3 if !in_place => Some(Report::Refused(Refusal::new(Class::Invalid, Reason::InvalidOrder, "no"))),
             4 => {
                 let report = Report::Checkpoint { durable_bytes: 4096 };
                 return self.apply(Command::ReportAttempt { session, token, report }).map(drop);

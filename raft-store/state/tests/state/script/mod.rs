@@ -247,7 +247,7 @@ impl Script {
                 let locks: Vec<String> = plan
                     .locks
                     .iter()
-                    .map(|(resource, mode)| format!("{}:{mode}", self.world.state.resource_word(resource)))
+                    .map(|(resource, mode)| format!("{}:{mode}", self.world.state.resource_name(resource)))
                     .collect();
                 let mut out = format!("  would {}\n  locks {}\n", plan.summary, locks.join(" "));
                 for step in &plan.steps {
@@ -326,7 +326,7 @@ impl Script {
             Phase::Committed(_) => format!("committed: {}", txn.summary),
             Phase::Aborted(refusal) => format!("aborted {}", refusal_words(refusal)),
             Phase::Refused(refusal) => format!("refused {}", refusal_words(refusal)),
-            _ => format!("{}: {}", txn.phase_word(), txn.summary),
+            _ => format!("{}: {}", txn.phase_name(), txn.summary),
         };
         self.label_all();
         let words = self.labelled(self.plain(words));

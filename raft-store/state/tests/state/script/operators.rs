@@ -355,13 +355,13 @@ impl Script {
         for lock in state.locks.values() {
             let standing = if lock.granted.is_some() { "held by" } else { "waited for by" };
             let owner = match lock.owner {
-                Owner::Session(_) => state.owner_words(lock),
+                Owner::Session(_) => state.describe_lock_owner(lock),
                 Owner::Txn(id) => format!("{id}, {}", lock.why),
             };
             let set: Vec<String> = lock
                 .resources
                 .iter()
-                .map(|(resource, mode)| format!("{}:{mode}", state.resource_word(resource)))
+                .map(|(resource, mode)| format!("{}:{mode}", state.resource_name(resource)))
                 .collect();
             lines.push(format!("lock {} {standing} {owner}: {}", lock.id, set.join(" ")));
         }
@@ -399,7 +399,7 @@ impl Script {
         for row in state.garbage.values().filter(|row| row.trash.is_some() || row.held.is_some()) {
             let kept = row.trash.as_ref().map(|trash| format!("trash of {}", trash.disk.name)).unwrap_or_default();
             let held = row.held.as_ref().map(|hold| format!(" held: {}", hold.reason)).unwrap_or_default();
-            let doomed = if row.is_doomed() { " being deleted" } else { "" };
+            let doomed = if row.is_deletion_assigned() { " being deleted" } else { "" };
             let id = self.labelled(row.id.to_string());
             lines.insert(format!("garbage {id}"), format!("{kept}{held}{doomed}"));
         }

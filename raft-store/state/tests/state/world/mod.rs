@@ -32,8 +32,8 @@ use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
+use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
-use sdm_state::tables::workers::DomainSight;
 use sdm_state::tables::workers::WorkerIdentity;
 
 pub struct World {
@@ -153,7 +153,7 @@ impl World {
     }
 
     pub fn reach(&mut self, session: SessionRef, domain: DomainId, free_bytes: u64) {
-        let sight = DomainSight {
+        let sight = DomainProbe {
             error: None,
             total_bytes: 1 << 40,
             free_bytes,
@@ -165,7 +165,7 @@ impl World {
     }
 
     pub fn unreach(&mut self, session: SessionRef, domain: DomainId) {
-        let sight = DomainSight {
+        let sight = DomainProbe {
             error: Some("the domain's I/O hangs".into()),
             total_bytes: 0,
             free_bytes: 0,
