@@ -99,8 +99,11 @@ fn what_a_lost_storage_held_goes_with_it_and_what_works_there_is_over() {
     world.unreach(session, domain);
     let shown = world.state.dry_run(&Spec::Domain(DomainChange::Forget { domain }), None).expect("allowed");
     let steps = shown.steps.join("; ");
-    assert!(steps.contains("1 disks out of the catalog: c") && steps.contains("with the trash b"), "{steps}");
-    assert!(steps.contains("attached to host w2") && steps.contains("nothing is done on the storage"), "{steps}");
+    assert!(
+        steps.contains("remove disks from the catalog (1): c") && steps.contains("including the trashed disks b"),
+        "{steps}"
+    );
+    assert!(steps.contains("attached to host w2") && steps.contains("storage is not modified"), "{steps}");
     committed(&mut world, Spec::Domain(DomainChange::Forget { domain }));
     let state = &world.state;
     assert!(state.disks.is_empty() && state.volumes.is_empty() && state.placements.is_empty());
@@ -250,13 +253,13 @@ fn a_path_at_which_a_forgotten_domain_lies_says_how_it_gets_free() {
     let token = order.token;
     world.report(session, token, said(format!("the path `/srv/d1` already holds the domain {domain} of this pool")));
     let refusal = world.refusal_of(id);
-    assert!(refusal.hint.as_str().contains("was forgotten") && refusal.hint.as_str().contains("by hand"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("was forgotten") && refusal.hint.as_str().contains("manually"), "{refusal}");
     assert_eq!(refusal.blockers.len(), 1, "{refusal}");
     // Of another domain there nothing of the kind is known.
     let id = world.begin(create(name("once-more")));
     let token = world.assignments("w1")[0].token;
     world.report(session, token, said("the path `/srv/d1` already holds the domain of somebody".into()));
-    assert_eq!(world.refusal_of(id).hint, "give each domain a path of its own".into());
+    assert_eq!(world.refusal_of(id).hint.to_string(), "give each domain a path of its own");
 }
 
 #[test]
@@ -293,7 +296,7 @@ fn what_a_domain_in_maintenance_refuses_names_the_way_out_where_its_storage_is_l
         let id = world.begin(create("a", domain));
         world.refusal_of(id).hint.clone()
     };
-    assert_eq!(hint(&mut world), "sdm domain activate d1".into());
+    assert_eq!(hint(&mut world).to_string(), "sdm domain activate d1");
     world.unreach(session, domain);
     let lost = hint(&mut world);
     assert!(

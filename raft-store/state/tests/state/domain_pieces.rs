@@ -258,7 +258,7 @@ fn an_attach_that_is_aborted_between_two_pieces_gives_the_domain_back_and_takes_
 fn an_attach_that_ends_where_nobody_can_give_the_domain_back_says_so() {
     let says = |world: &World, id: TxnId| {
         let refusal = world.refusal_of(id);
-        assert!(refusal.message.as_str().contains("may name this cluster"), "{refusal}");
+        assert!(refusal.message.as_str().contains("may still name this cluster"), "{refusal}");
         assert!(refusal.hint.as_str().contains("sdm domain attach /srv/d1/"), "{refusal}");
         assert_eq!((refusal.reason.as_str(), world.state.disks.len()), ("ABORTED", 0));
     };
@@ -433,9 +433,9 @@ fn base(contents: &mut DomainContents) -> &mut sdm_state::tables::catalog::Volum
 #[test]
 fn a_catalog_that_somebody_wrote_by_hand_keeps_the_rules_of_chains_or_is_refused() {
     hostile("is broken", |contents| leaf(contents).parent = None);
-    hostile("only qcow2 can be", |contents| leaf(contents).format = Format::Raw);
-    hostile("smaller than the one beneath", |contents| leaf(contents).virtual_size = 4096);
-    hostile("lacks its volume", |contents| {
+    hostile("only qcow2 supports that", |contents| leaf(contents).format = Format::Raw);
+    hostile("smaller than its backing volume", |contents| leaf(contents).virtual_size = 4096);
+    hostile("is missing volume", |contents| {
         let base = contents.disks[0].volumes[0];
         contents.disks[0].volumes[0] = VolumeId::derive("nowhere", &[]);
         contents.volumes.retain(|row| row.id != base);
@@ -448,7 +448,7 @@ fn a_catalog_that_somebody_wrote_by_hand_keeps_the_rules_of_chains_or_is_refused
         let id = contents.disks[1].volumes[0];
         contents.disks[1].volumes = vec![id; 40];
     });
-    hostile("others use", |contents| {
+    hostile("other disks use", |contents| {
         let own = contents.disks[1].volumes[0];
         contents.disks[1].volumes = contents.disks[0].volumes.clone();
         contents.volumes.retain(|row| row.id != own);
@@ -458,13 +458,13 @@ fn a_catalog_that_somebody_wrote_by_hand_keeps_the_rules_of_chains_or_is_refused
 #[test]
 fn a_catalog_that_somebody_wrote_by_hand_keeps_the_limits_or_is_refused() {
     hostile("has 0 bytes", |contents| base(contents).virtual_size = 0);
-    hostile("are possible", |contents| leaf(contents).virtual_size = u64::MAX);
+    hostile("the allowed range is", |contents| leaf(contents).virtual_size = u64::MAX);
     hostile("allocated", |contents| leaf(contents).allocated_bytes = u64::MAX);
-    hostile("at most", |contents| contents.disks[0].description = "x".repeat(100_000));
+    hostile("bytes; the limit is", |contents| contents.disks[0].description = "x".repeat(100_000));
     hostile("one line", |contents| contents.disks[0].description = "a\nb".to_owned());
     hostile("retention", |contents| contents.retention_ms = Some(u64::MAX));
-    hostile("have one id or name", |contents| contents.disks[1].name = contents.disks[0].name.clone());
-    hostile("have one id or name", |contents| {
+    hostile("have the same id or name", |contents| contents.disks[1].name = contents.disks[0].name.clone());
+    hostile("have the same id or name", |contents| {
         let twice = contents.volumes[0].clone();
         contents.volumes.push(twice);
     });
@@ -472,8 +472,8 @@ fn a_catalog_that_somebody_wrote_by_hand_keeps_the_limits_or_is_refused() {
 
 #[test]
 fn a_catalog_that_somebody_wrote_by_hand_names_nothing_that_is_here_or_will_be() {
-    hostile("does not have the name", |contents| contents.placements[0].token.index += 1);
-    hostile_to("in the trash already", |contents, trashed| {
+    hostile("does not match the name", |contents| contents.placements[0].token.index += 1);
+    hostile_to("already in the catalog or in the trash", |contents, trashed| {
         let placement = contents.disks[1].placement;
         contents.disks[1].id = trashed;
         contents.placements.iter_mut().filter(|row| row.id == placement).for_each(|row| row.disk = trashed);

@@ -63,7 +63,7 @@ fn in_maintenance_new_work_is_refused_at_once_and_what_runs_finishes() {
     let refusal = world.refusal_of(late).clone();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "DOMAIN_IN_MAINTENANCE"));
     assert!(refusal.message.as_str().contains("by test"), "who: {}", refusal.message);
-    assert_eq!(refusal.hint, "sdm domain activate d1".into());
+    assert_eq!(refusal.hint.to_string(), "sdm domain activate d1");
     world.work("w1", session);
     assert!(matches!(world.phase(running), Phase::Committed(_)), "{:?}", world.phase(running));
     committed(&mut world, DomainChange::Activate { domain });
@@ -87,9 +87,9 @@ fn who_waits_when_maintenance_comes_is_refused_when_it_would_be_granted() {
     let refusal = world.refusal_of(waiting);
     assert_eq!(refusal.reason, "CHANGED_WHILE_WAITING");
     assert!(
-        refusal.message.as_str().contains("needs other locks")
+        refusal.message.as_str().contains("needs different locks")
             || refusal.message.as_str().contains("maintenance")
-            || refusal.message.as_str().contains("other locks"),
+            || refusal.message.as_str().contains("different locks"),
         "{}",
         refusal.message
     );
@@ -309,7 +309,7 @@ fn an_attach_that_broke_off_and_is_given_up_says_that_the_mark_may_name_this_clu
     world.begin(Spec::Worker(down));
     let refusal = world.refusal_of(id);
     assert_eq!(refusal.reason, "ABORTED");
-    assert!(refusal.message.as_str().contains("may name this cluster"), "{refusal}");
+    assert!(refusal.message.as_str().contains("may still name this cluster"), "{refusal}");
     let again = format!("sdm domain attach /srv/d1/{domain} --local");
     assert!(refusal.hint.as_str().contains(&again), "{refusal}");
 }
@@ -326,7 +326,7 @@ fn an_attach_without_room_says_so_too_and_one_of_anothers_domain_does_not() {
         let refused = Refusal::new(class, reason.parse().unwrap(), "it cannot be").hint("look there first");
         world.report(session, token, Report::Refused(refused));
         let refusal = world.refusal_of(id);
-        assert_eq!(refusal.message.as_str().contains("may name this cluster"), says, "{refusal}");
+        assert_eq!(refusal.message.as_str().contains("may still name this cluster"), says, "{refusal}");
         assert!(refusal.hint.as_str().starts_with("look there first"), "{refusal}");
     }
 }

@@ -386,7 +386,7 @@ fn a_published_folder_is_an_orphan_only_while_its_transaction_says_that_it_lost(
     assert_eq!(kept.world.state.is_orphan(other, Some(won.txn)), Ok(()), "another attempt of it");
     let forgotten = TxnId::derive("forgotten", &[]);
     let why = kept.world.state.is_orphan(other, Some(forgotten)).unwrap_err();
-    assert!(why.contains("forgotten"), "{why}");
+    assert!(why.contains("has expired"), "{why}");
     assert_eq!(kept.world.state.is_orphan(other, None), Ok(()), "a dot name is read by nobody");
     let lost = kept.abandoned_attempt();
     let txn = kept.only().txn;

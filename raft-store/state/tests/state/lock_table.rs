@@ -185,7 +185,7 @@ fn what_the_set_does_not_cover_is_refused_by_name() {
     let id = scene.begin_under(50, Spec::MoveDisk { disk: scene.disk, to: scene.to }, token);
     let refusal = scene.world.refusal_of(id);
     assert_eq!(refusal.reason, "TOKEN_DOES_NOT_COVER");
-    assert!(refusal.message.as_str().contains("domain/d2:IX is missing"), "{refusal}");
+    assert!(refusal.message.as_str().contains("it lacks domain/d2:IX"), "{refusal}");
     assert!(refusal.hint.as_str().contains("sdm lock acquire domain/d1:IX disk/a:X domain/d2:IX --"), "{refusal}");
 }
 
@@ -337,7 +337,7 @@ fn a_sessions_lock_on_the_catalog_is_not_broken_it_ends_with_its_lease() {
     let order = scene.broken(lock);
     let refusal = scene.world.refused(order);
     assert_eq!(refusal.reason, "FENCE_REQUIRED");
-    assert!(refusal.hint.as_str().contains(" s of its last renewal"), "{refusal}");
+    assert!(refusal.hint.as_str().contains(" s of the last renewal"), "{refusal}");
     scene.world.apply(Command::ExpireSessions { sessions: vec![scene.client] });
     assert!(scene.world.state.locks.is_empty());
     let late = scene.begin_under(50, Spec::DeleteDisk { disk: scene.disk }, token);

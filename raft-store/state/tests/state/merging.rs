@@ -355,7 +355,7 @@ fn storage_that_is_lost_for_good_ends_either_stage_with_its_domain() {
         }
         let spec = Spec::Domain(DomainChange::Forget { domain: at.domain });
         let shown = at.world.state.dry_run(&spec, None).expect("allowed");
-        assert!(shown.steps.iter().any(|step| step.contains(&format!("end transaction {}", at.id))), "{shown:?}");
+        assert!(shown.steps.iter().any(|step| step.contains(&format!("abort transaction {}", at.id))), "{shown:?}");
         assert!(shown.waits_for.is_empty());
         let forgotten = forget(&mut at);
         assert!(matches!(at.world.phase(forgotten), Phase::Committed(_)), "{:?}", at.world.phase(forgotten));

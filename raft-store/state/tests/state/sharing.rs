@@ -188,7 +188,7 @@ fn the_second_of_two_who_want_a_name_is_told_the_same_whether_it_waited_or_not()
         let refusal = scene.world.refusal_of(id);
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Conflict, "DISK_EXISTS"));
     }
-    assert!(scene.world.refusal_of(waited).message.as_str().contains("while it waited"));
+    assert!(scene.world.refusal_of(waited).message.as_str().contains("during the wait for locks"));
 }
 
 /// Clones stay in their source's domain; a state of an earlier build may hold others, which were moved before that was so.
@@ -210,5 +210,5 @@ fn a_domain_whose_volumes_are_shared_elsewhere_is_not_detached() {
     let placement = state.placements.get(&clone.placement).expect("its placement").clone();
     let moved = with_rows(state, &[Row::Placement(Placement { domain: other, ..placement })]);
     let [blocker] = &disks_in_the_way(&moved)[..] else { panic!("{:?}", disks_in_the_way(&moved)) };
-    assert!(blocker.starts_with("b ") && blocker.contains("lies in domain d2"), "{blocker}");
+    assert!(blocker.starts_with("b ") && blocker.contains("is in domain d2"), "{blocker}");
 }

@@ -192,6 +192,7 @@ fn a_definite_refusal_aborts_at_once_and_what_was_made_is_garbage() {
     let refusal = Refusal::new(Class::Invalid, Reason::Qcow2BackingFile, "the image names a backing file");
     world.report(session, token, Report::Refused(refusal.clone()));
     assert_eq!(world.refusal_of(id), &refusal);
+    assert_eq!(world.refusal_of(id).to_string(), refusal.to_string());
     assert_eq!(world.state.garbage.len(), 1);
     assert!(world.state.disks.is_empty() && world.state.jobs.is_empty() && world.state.locks.is_empty());
 }

@@ -288,7 +288,7 @@ impl History {
             && let Some(away) = self.book.away.get_mut(&attach.domain)
         {
             let taken = self.storage.domains.get(&attach.domain).is_some_and(|place| place.given_up.is_none());
-            away.told_of_mark |= refusal.message.as_str().contains("may name this cluster");
+            away.told_of_mark |= refusal.message.as_str().contains("may still name this cluster");
             if taken && !away.told_of_mark {
                 return Err(format!("domain {} was taken, and nobody is told: {refusal}", attach.name));
             }
