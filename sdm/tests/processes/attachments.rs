@@ -123,7 +123,7 @@ fn what_a_lost_client_may_have_written_stays_unfenced_until_somebody_looked() {
     let refused = sdm.refused(&["disk", "delete", "web-01"]);
     refused.says(5, "ATTACHED", &["unfenced"]);
     assert!(refused.hint().contains("--stopped"), "{}", refused.hint());
-    sdm.refused(&["disk", "detach", "web-01"]).says(5, "FENCE_REQUIRED", &["nothing proves"]);
+    sdm.refused(&["disk", "detach", "web-01"]).says(5, "FENCE_REQUIRED", &["the host may still be writing"]);
     sdm.refused(&["disk", "detach", "web-01", "--stopped"]).says(2, "REASON_NEEDED", &[]);
     sdm.done(&["disk", "detach", "web-01", "--stopped", "--reason", "looked: no qemu there"]);
     assert!(!codes(&sdm).contains(&"ATTACHMENT_UNFENCED".to_owned()));

@@ -234,7 +234,7 @@ fn an_import_whose_command_is_killed_is_taken_over_under_its_request_id() {
     let sdm = cluster.sdm();
     until("the worker misses the sender", || {
         let (txn, told) = story(&sdm, &id);
-        let missed = told.iter().any(|line| line.contains("broke off"));
+        let missed = told.iter().any(|line| line.contains("stream was disconnected"));
         if missed && txn["phase"] == "running" { Ok(()) } else { Err(txn.to_string()) }
     });
     assert!(!names(&list(&sdm, "disk")).contains(&"taken-over".to_owned()), "half of a disk is visible");
@@ -359,6 +359,6 @@ fn a_name_is_taken_from_the_moment_that_somebody_begins_to_use_it() {
         waiting.first().map(|_| ()).ok_or_else(|| "no lock waits".to_owned())
     });
     held.go_on().finish().result();
-    second.finish().refusal().says(4, "DISK_EXISTS", &["one-name", "while it waited"]);
+    second.finish().refusal().says(4, "DISK_EXISTS", &["one-name", "during the wait for locks"]);
     holds(&sdm, "one-name", &file, &work);
 }

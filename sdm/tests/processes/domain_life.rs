@@ -282,7 +282,10 @@ fn a_domain_whose_storage_is_lost_is_forgotten_with_its_disks_and_is_nobodys_whe
     sdm.refused(&["domain", "forget", "shelf-1", "--confirm", "shelf-2"]).says(2, "CONFIRMATION_NEEDED", &["shelf-2"]);
     sdm.refused(&["domain", "forget", "shelf-1", "--confirm", "shelf-1"]).says(2, "REASON_MISSING", &[]);
     let plan = sdm.done(&["domain", "forget", "shelf-1", "--reason", "fire", "--dry-run"]).to_string();
-    assert!(plan.contains("1 disks out of the catalog: lost") && plan.contains("with the trash trashed"), "{plan}");
+    assert!(
+        plan.contains("disks from the catalog (1): lost") && plan.contains("including the trashed disks trashed"),
+        "{plan}"
+    );
     sdm.done(&["disk", "show", "lost"]);
     let id = request_id(&sdm);
     let line = [&forget[..], &["--request-id", &id]].concat();

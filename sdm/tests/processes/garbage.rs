@@ -109,7 +109,7 @@ fn trash_is_named_by_its_disk_where_only_one_had_that_name() {
     let sdm = cluster.sdm();
     create(&sdm, "twice", "shelf");
     let plan = sdm.done(&["disk", "delete", "twice", "--dry-run"]).to_string();
-    assert!(plan.contains("gone for good at once") && plan.contains("--retention"), "{plan}");
+    assert!(plan.contains("deleted permanently and immediately") && plan.contains("--retention"), "{plan}");
     sdm.done(&["domain", "set", "shelf", "--retention", "1h"]);
     let plan = sdm.done(&["disk", "delete", "twice", "--dry-run"]).to_string();
     assert!(plan.contains("3600 s") && plan.contains("sdm gc trash restore twice"), "{plan}");

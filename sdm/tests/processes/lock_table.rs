@@ -201,7 +201,7 @@ fn a_disks_lock_is_not_broken_while_its_session_lives() {
     let lock = lock_on(&sdm, "disk/a");
     let refused = sdm.refused(&["lock", "break", &lock, "--reason", "impatient"]);
     refused.says(5, "FENCE_REQUIRED", &["disk/a"]);
-    assert!(refused.hint().contains("the lease ends within"), "{}", refused.hint());
+    assert!(refused.hint().contains("the lease and the lock expire within"), "{}", refused.hint());
     let explained = sdm.done(&["lock", "explain", &lock]);
     assert!(!commands(&explained).iter().any(|command| command.contains("lock break")), "{session}: {explained}");
     let_go(&files, "a");
