@@ -138,8 +138,12 @@ async fn child_carries_out_orders_until_its_failpoint() {
     }
 }
 
+/// Held by each test that starts children. A child inherits the other tests' image locks until it executes.
+static STARTS_CHILDREN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 #[tokio::test]
 async fn orders_end_alike_at_whichever_call_of_the_storage_a_process_died() {
+    let _alone = STARTS_CHILDREN.lock().await;
     let (_folder, undisturbed) = stage().await;
     carry_out(life(&undisturbed)).await;
     let whole = contents(&undisturbed);
@@ -177,6 +181,7 @@ fn child_joins_until_its_failpoint() {
 
 #[test]
 fn a_worker_stays_who_it_said_it_is_wherever_the_writing_of_its_identity_ended() {
+    let _alone = STARTS_CHILDREN.blocking_lock();
     for point in ["write", "rename"] {
         for (call, has_said) in [(1, false), (2, true)] {
             let plan = format!("worker.folder.{point}=abort@{call}");

@@ -6,6 +6,7 @@ use super::Format;
 use super::human::humanize_sizes;
 use super::one_line;
 use sdm_client::ErrorKind;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Blocker;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

@@ -3,6 +3,7 @@
 use crate::cluster::Cluster;
 use crate::cluster::Sdm;
 use crate::cluster::Shape;
+use crate::cluster::Started;
 use crate::cluster::list;
 use crate::host;
 use crate::host::send;
@@ -41,6 +42,11 @@ impl Load {
         }
     }
 
+    fn assert_none_failed(&self) {
+        let failed = self.failed.lock().expect("no thread panicked");
+        assert!(failed.is_empty(), "{} failed: {}", failed.len(), failed.join("\n"));
+    }
+
     /// Waits until so many more were done: the members that run serve.
     fn go_on(&self, count: usize) {
         let begin = self.done.load(Ordering::Relaxed);
@@ -61,8 +67,15 @@ impl Drop for Ends<'_> {
     }
 }
 
-/// A binary of an earlier build whose log this one reads (one that keeps its log in segments):
-/// `SDM_OLDER_BINARY=… cargo test -p sdm --test processes rolling_restart`.
+/// Interrupts `sdm bench locks` and checks that none of its requests failed.
+fn finish_bench(mut locks: Started) {
+    send(locks.pid(), rustix::process::Signal::INT);
+    host::until("the lock clients have ended", || if locks.is_running() { Err("not yet".to_owned()) } else { Ok(()) });
+    let locked: serde_json::Value = serde_json::from_str(&locks.finish().stdout).expect("figures");
+    assert!(locked["ops"].as_u64() > Some(0) && locked["errors"] == 0, "{locked}");
+}
+
+/// Names a binary of the release ad40abb. `.ci/long` builds one.
 const OLDER_BINARY: &str = "SDM_OLDER_BINARY";
 
 /// The feature level that the cluster is at.
@@ -76,8 +89,33 @@ fn supported(sdm: &Sdm) -> u64 {
     known.map(|member| member["feature_level_max"].as_u64().expect("a level")).min().expect("a member")
 }
 
+/// Waits until the log has grown by this many intervals between state hashes.
+fn pass_hash_points(sdm: &Sdm, count: usize) {
+    let index = || sdm.done(&["status"])["revision"].as_u64().expect("an index");
+    for _ in 0..count {
+        let target = index() + sdm_state::tables::settings::Settings::default().state_hash_every;
+        host::until("the log passes a hash point", || match index() {
+            now if now >= target => Ok(()),
+            now => Err(format!("it is at {now} of {target}")),
+        });
+    }
+}
+
+fn stop(cluster: &mut Cluster, name: &str) {
+    send(cluster.pid(name), rustix::process::Signal::TERM);
+    let status = cluster.process(name).expect("it runs").ended(Duration::from_secs(30));
+    assert_eq!(status.code(), Some(0), "{name}: {}", cluster.said(name));
+    cluster.kill(name);
+}
+
+fn start(cluster: &mut Cluster, name: &str, binary: Option<&PathBuf>) {
+    cluster.use_binary(binary.cloned());
+    cluster.start_node(name);
+    cluster.await_members(3);
+}
+
 #[test]
-fn a_cluster_of_an_earlier_build_is_upgraded_member_by_member_and_no_command_fails() {
+fn a_released_cluster_is_upgraded_member_by_member_and_no_command_fails() {
     let Some(older) = std::env::var_os(OLDER_BINARY).map(PathBuf::from) else {
         eprintln!("SKIPPED: {OLDER_BINARY} names no binary of an earlier build");
         return;
@@ -85,11 +123,8 @@ fn a_cluster_of_an_earlier_build_is_upgraded_member_by_member_and_no_command_fai
     let mut cluster = Cluster::start_with(&Shape::usual(), Some(older.clone()));
     cluster.make_domain("shelf-1");
     let (load, sdm) = (Load::default(), cluster.sdm());
-    let before = supported(&sdm);
-    host::until("its level is the one that it knows", || match level(&sdm) {
-        now if now == before => Ok(()),
-        now => Err(format!("it is {now} of {before}")),
-    });
+    let before = level(&sdm);
+    let locks = sdm.start(&["bench", "locks", "--clients", "16", "--seconds", "3600"]);
     std::thread::scope(|scope| {
         let _ends = Ends(&load);
         let (load, sdm) = (&load, &sdm);
@@ -99,34 +134,43 @@ fn a_cluster_of_an_earlier_build_is_upgraded_member_by_member_and_no_command_fai
                 ["disk", "create", &name, "--domain", "shelf-1", "--size", "1M"].map(str::to_owned).to_vec()
             });
         });
-        scope.spawn(move || load.run(sdm, |_| ["disk", "list"].map(str::to_owned).to_vec()));
-        load.go_on(6);
-        cluster.upgrade();
-        let leader = cluster.leader();
-        let followers = cluster.member_names().into_iter().filter(|name| *name != leader);
-        for name in followers.chain([leader.clone()]).collect::<Vec<_>>() {
-            assert_eq!(level(sdm), before, "an earlier build is there yet");
-            send(cluster.pid(&name), rustix::process::Signal::TERM);
-            cluster.process(&name).expect("it runs").ended(Duration::from_secs(30));
-            cluster.kill(&name);
-            load.go_on(3);
-            cluster.start_node(&name);
-            cluster.await_members(3);
-            load.go_on(3);
+        scope.spawn(move || load.run(sdm, |_| ["domain", "list"].map(str::to_owned).to_vec()));
+        pass_hash_points(sdm, 2);
+        stop(&mut cluster, "node-a");
+        start(&mut cluster, "node-a", None);
+        pass_hash_points(sdm, 2);
+
+        // A released member that installs a snapshot from an upgraded leader gets the new wording with it. It must
+        // not be found to differ from the other released member.
+        sdm.done(&["member", "transfer-leader", "--to", "node-a"]);
+        stop(&mut cluster, "node-b");
+        pass_hash_points(sdm, 12);
+        start(&mut cluster, "node-b", Some(&older));
+        host::until("the released member installs a snapshot", || {
+            let said = cluster.said("node-b");
+            if said.contains("snapshot installed") { Ok(()) } else { Err(said) }
+        });
+
+        for name in ["node-c", "node-b"] {
+            pass_hash_points(sdm, 2);
+            assert_eq!(level(sdm), before, "a released member still runs");
+            stop(&mut cluster, name);
+            start(&mut cluster, name, None);
         }
-        host::until("the level is the one that all know", || match (level(sdm), supported(sdm)) {
-            (now, known) if now == known => Ok(()),
+        host::until("the level rises", || match (level(sdm), supported(sdm)) {
+            (now, known) if now == known && now > before => Ok(()),
             (now, known) => Err(format!("it is {now} of {known}")),
         });
+        pass_hash_points(sdm, 3);
         load.go_on(3);
     });
-    let failed = load.failed.lock().expect("nobody panicked");
-    assert!(failed.is_empty(), "{} failed: {}", failed.len(), failed.join("\n"));
-    drop(failed);
-    if level(&sdm) == before {
-        eprintln!("SKIPPED: that there is no way back: {OLDER_BINARY} knows this build's feature level");
-        return;
-    }
+    finish_bench(locks);
+    host::until("all members have the same state hash", || {
+        let hashes: Vec<_> = list(&sdm, "member").iter().map(|member| member["state_hash"].to_string()).collect();
+        let agree = hashes.len() == 3 && hashes.iter().all(|hash| hash.len() > 64 && *hash == hashes[0]);
+        if agree { Ok(()) } else { Err(format!("{hashes:?}")) }
+    });
+    load.assert_none_failed();
     // There is no way back, and the earlier build says so.
     let name = "node-b";
     let folder = cluster.path(name);
@@ -147,7 +191,7 @@ fn no_command_fails_while_every_member_is_restarted_and_one_is_killed() {
     let load = Load::default();
     let sdm = cluster.sdm();
     // Clients that stay: their sessions and their streams go from member to member.
-    let mut locks = sdm.start(&["bench", "locks", "--clients", "4", "--seconds", "3600"]);
+    let locks = sdm.start(&["bench", "locks", "--clients", "4", "--seconds", "3600"]);
     std::thread::scope(|scope| {
         let _ends = Ends(&load);
         let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<String>>();
@@ -161,10 +205,7 @@ fn no_command_fails_while_every_member_is_restarted_and_one_is_killed() {
         scope.spawn(move || load.run(sdm, |_| words(&["disk", "list"])));
         load.go_on(6);
         for name in ["node-a", "node-b", "node-c"] {
-            send(cluster.pid(name), rustix::process::Signal::TERM);
-            let status = cluster.process(name).expect("it runs").ended(Duration::from_secs(30));
-            assert_eq!(status.code(), Some(0), "{name}: {}", cluster.said(name));
-            cluster.kill(name);
+            stop(&mut cluster, name);
             load.go_on(3);
             cluster.start_node(name);
             cluster.await_members(3);
@@ -176,12 +217,6 @@ fn no_command_fails_while_every_member_is_restarted_and_one_is_killed() {
         cluster.start_node(&leader);
         cluster.await_members(3);
     });
-    send(locks.pid(), rustix::process::Signal::INT);
-    host::until("the clients that stayed have ended", || {
-        if locks.is_running() { Err("not yet".to_owned()) } else { Ok(()) }
-    });
-    let locked: serde_json::Value = serde_json::from_str(&locks.finish().stdout).expect("figures");
-    assert!(locked["ops"].as_u64() > Some(0) && locked["errors"] == 0, "{locked}");
-    let failed = load.failed.lock().expect("nobody panicked");
-    assert!(failed.is_empty(), "{} failed: {}", failed.len(), failed.join("\n"));
+    finish_bench(locks);
+    load.assert_none_failed();
 }

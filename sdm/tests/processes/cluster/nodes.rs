@@ -166,9 +166,9 @@ impl Cluster {
         }
     }
 
-    /// Nodes that start from now on run the binary under test.
-    pub fn upgrade(&mut self) {
-        self.binary = None;
+    /// Nodes that start from now on run this binary, or the binary under test if it is `None`.
+    pub fn use_binary(&mut self, binary: Option<PathBuf>) {
+        self.binary = binary;
     }
 
     /// Nodes that are added from now on have this secret.
