@@ -71,7 +71,7 @@ impl State {
     fn set_legality(&mut self, turn: &mut ApplyContext, id: VolumeId, legal: bool, said_by: &Txn) {
         let Some(row) = self.volumes.get(&id).cloned() else { return };
         let by = if said_by.initiator.is_empty() { "an operator" } else { &said_by.initiator };
-        self.put_legality(row, legal, by, IllegalReason::Other(said_by.reason.clone().into()));
+        self.put_legality(row, legal, by, IllegalReason::from(said_by.reason.clone()));
         let users: Vec<PlacementId> =
             self.users_of(id).filter_map(|disk| self.disks.get(&disk)).map(|disk| disk.placement).collect();
         for placement in users {
