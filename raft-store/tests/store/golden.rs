@@ -104,7 +104,7 @@ async fn write_story(machine: &SimulatedDisk) -> [u8; 32] {
     opened.log_store.save_vote(&vote(4)).await.expect("durable");
     append(&mut opened.log_store, left().split_off(2)).await;
     opened.log_store.save_committed(Some(id(4, 5))).await.expect("accepted");
-    let hash = opened.view.load().state.hash();
+    let hash = opened.view.load().state.stored_hash();
     close(opened).await;
     hash
 }
@@ -142,7 +142,7 @@ async fn check(machine: &SimulatedDisk, lines: &Lines) {
     let view = opened.view.load();
     assert_eq!(view.applied, Some(id(1, 3)));
     let hash = &lines.iter().find(|(kind, ..)| kind == "state").expect("there").2;
-    assert_eq!(&view.state.hash().to_vec(), hash);
+    assert_eq!(&view.state.stored_hash().to_vec(), hash);
     append(&mut opened.log_store, vec![blank(5, 7)]).await;
     close(opened).await;
 }

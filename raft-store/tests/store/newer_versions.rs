@@ -67,7 +67,7 @@ async fn a_command_of_an_unknown_name_is_refused_when_it_is_read() {
     let refused = read.expect_err("nobody knows it");
     assert_eq!(refused.kind(), std::io::ErrorKind::Unsupported);
     let fatal = opened.fatal.get().expect("the member stops").to_string();
-    for said in ["log entry 3", "does not know Tock", "newer version of sdm"] {
+    for said in ["log entry 3", "does not support Tock", "newer version of sdm"] {
         assert!(fatal.contains(said), "{fatal}");
     }
     assert_eq!(contents(&machine), before);

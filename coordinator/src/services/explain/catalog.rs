@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn an_illegal_volume_says_who_barred_it_why_and_how_it_is_used_again() {
+    fn an_illegal_volume_shows_who_marked_it_and_the_remedy() {
         let mut sample = Sample::with_disk();
         let disk = sample.disk("web-01").id;
         let volume = sample.disk("web-01").volumes[0];
@@ -271,7 +271,7 @@ mod tests {
         for explanation in [explanation(&sample), of_volume(&sample.state, volume)] {
             assert_eq!(explanation.state, "illegal");
             let why = explanation.facts.iter().find(|fact| fact.name == "illegal").map(|fact| fact.value.as_str());
-            assert!(why.is_some_and(|why| why.contains("said by op@example")), "{explanation:?}");
+            assert!(why.is_some_and(|why| why.contains("marked by op@example")), "{explanation:?}");
             assert!(explanation.ways_out.iter().any(|out| out.command == suggestion), "{explanation:?}");
         }
     }

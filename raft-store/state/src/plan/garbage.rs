@@ -231,7 +231,7 @@ impl State {
                 let is_back = item.placement.is_some_and(|placement| self.placements.contains(&placement));
                 return is_back.then(|| (item.garbage, "it was restored".to_owned()));
             };
-            if row.content_hash() == item.hash {
+            if row.content_hash(self.is_level_7()) == item.hash {
                 return None;
             }
             let why = row.held.as_ref().map_or_else(

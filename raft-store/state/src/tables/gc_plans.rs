@@ -7,6 +7,7 @@ use crate::tables::work::Work;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::text::without_text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -49,13 +50,14 @@ pub struct PlanItem {
 }
 
 impl Garbage {
-    /// Hashes the row without the progress of its deletion.
+    /// Hashes the row without the progress of its deletion. Plans at level 7 include the row's text.
     #[must_use]
-    pub fn content_hash(&self) -> [u8; 32] {
+    pub fn content_hash(&self, with_text: bool) -> [u8; 32] {
         let content = Self { work: Work::default(), doomed: None, emptied: false, ..self.clone() };
         let mut hasher = blake3::Hasher::new_derive_key("sdm 2026 garbage row");
         // Encoding into memory; see Table for why a failure need not be told apart.
-        hasher.update(&rmp_serde::to_vec_named(&content).unwrap_or_default());
+        let encode = || rmp_serde::to_vec_named(&content).unwrap_or_default();
+        hasher.update(&if with_text { encode() } else { without_text(encode) });
         *hasher.finalize().as_bytes()
     }
 }

@@ -216,7 +216,7 @@ fn the_folder_of_a_deleted_domain_goes_in_two_attempts_the_first_of_which_leaves
     committed(&mut world, Spec::Domain(DomainChange::Maintenance { domain }));
     committed(&mut world, Spec::Domain(DomainChange::Delete { domain }));
     let id = world.state.garbage.values().next().expect("its folder").id;
-    let hash = world.state.garbage.values().next().map(sdm_state::tables::garbage::Garbage::content_hash);
+    let hash = world.state.garbage.values().next().map(|row| row.content_hash(true));
     world.apply(Command::Collect { garbage: vec![id] });
     let emptied = |world: &World| match &world.assignments("w1")[..] {
         [only] => matches!(&only.order, Order::FormatDomain { emptied: true, .. }),
@@ -225,7 +225,7 @@ fn the_folder_of_a_deleted_domain_goes_in_two_attempts_the_first_of_which_leaves
     assert!(!emptied(&world));
     world.work("w1", session);
     assert!(emptied(&world), "the rest follows in the same entry");
-    assert_eq!(world.state.garbage.values().next().map(sdm_state::tables::garbage::Garbage::content_hash), hash);
+    assert_eq!(world.state.garbage.values().next().map(|row| row.content_hash(true)), hash);
     // The worker dies before it says so: the next one knows what was there.
     world.apply(Command::ExpireSessions { sessions: vec![session] });
     let session = world.open_worker("w1", "p2");

@@ -550,37 +550,36 @@ fn apply_next(state: &mut State, command: Command) {
     state.apply(state.applied_index() + 1, &entry);
 }
 
+fn raise_level(state: &mut State) {
+    let level = FEATURE_LEVEL_MAX;
+    for id in state.members.values().map(|member| member.id).collect::<Vec<_>>() {
+        apply_next(state, Command::ReportMember { id, version: "new".into(), feature_level_max: level });
+    }
+    apply_next(state, Command::RaiseFeatureLevel { level });
+    assert_eq!(state.meta.feature_level, level);
+}
+
+/// One member has the recorded rows and their wording, and the other has replayed the log with this build. The level is
+/// raised first, because at level 7 the hash points and the collection plans contain hashes of text.
 #[test]
 fn every_recorded_log_replays_to_its_recorded_rows_apart_from_text() {
     bless();
     for level in FEATURE_LEVEL_MIN..=FEATURE_LEVEL_MAX {
         let mut states = [replay(level), recorded(level)];
-        // At level 7, the first entry that this build applies drops the released build's hash points.
-        states.iter_mut().for_each(|state| apply_next(state, Command::Tick));
+        for state in &mut states {
+            assert_eq!(state.meta.feature_level, level);
+            raise_level(state);
+            assert!(state.txns.values().any(|txn| txn.earlier_placement.is_some()), "level {level}");
+            assert!(state.txns.values().any(|txn| txn.adopted_orphans.is_some()), "level {level}");
+        }
         let [replayed, recorded] = states.each_ref().map(|state| without_text(|| state.to_rows().collect::<Vec<_>>()));
-        assert_eq!((states[0].meta.feature_level, replayed.len()), (level, recorded.len()));
-        for (replayed, recorded) in replayed.iter().zip(&recorded) {
-            let [now, then] = [replayed, recorded].map(|row| String::from_utf8_lossy(row));
-            assert!(replayed == recorded, "level {level}:\n{now}\n{then}");
+        assert_eq!(replayed.len(), recorded.len(), "level {level}");
+        for (now, then) in replayed.iter().zip(&recorded) {
+            assert!(now == then, "level {level}:\n{}\n{}", now.escape_ascii(), then.escape_ascii());
         }
+        assert_eq!(states[0].hash(), states[1].hash(), "level {level}");
+        assert!(level > 7 || !states[0].to_rows().eq(states[1].to_rows()), "the release's wording differs");
     }
-}
-
-/// One member has the released build's rows and wording, and the other has replayed the same log with this build.
-#[test]
-fn members_with_different_wording_agree_after_the_level_is_raised() {
-    let mut states = [replay(7), recorded(7)];
-    for state in &mut states {
-        for id in state.members.values().map(|member| member.id).collect::<Vec<_>>() {
-            apply_next(state, Command::ReportMember { id, version: "8".into(), feature_level_max: 8 });
-        }
-        apply_next(state, Command::RaiseFeatureLevel { level: 8 });
-        assert_eq!(state.meta.feature_level, 8);
-        assert!(state.txns.values().any(|txn| txn.earlier_placement.is_some()), "a stage's placement is migrated");
-        assert!(state.txns.values().any(|txn| txn.adopted_orphans.is_some()), "an audit's count is migrated");
-    }
-    assert_eq!(states[0].hash(), states[1].hash());
-    assert!(!states[0].to_rows().eq(states[1].to_rows()), "the wording differs");
 }
 
 #[test]

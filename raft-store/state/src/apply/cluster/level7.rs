@@ -50,6 +50,14 @@ impl State {
             // No index depends on these fields.
             self.txns.put(txn.id, txn);
         }
+        for mut plan in self.gc_plans.values().cloned().collect::<Vec<_>>() {
+            for item in &mut plan.items {
+                // A row that has changed since the plan was made gets a hash that matches nothing.
+                let unchanged = self.garbage.get(&item.garbage).filter(|row| row.content_hash(true) == item.hash);
+                item.hash = unchanged.map_or([0; 32], |row| row.content_hash(false));
+            }
+            self.put_gc_plan(plan);
+        }
     }
 }
 

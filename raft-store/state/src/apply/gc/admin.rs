@@ -78,7 +78,11 @@ impl State {
         let most = usize::try_from(items_max).unwrap_or(usize::MAX);
         let PlannedRows { rows, left_out, cut } = self.rows_for_plan(domain, kind, trash, most);
         let bytes = rows.iter().map(|row| row.bytes).fold(0, u64::saturating_add);
-        let item = |row: &&Garbage| PlanItem { garbage: row.id, placement: row.placement, hash: row.content_hash() };
+        let item = |row: &&Garbage| PlanItem {
+            garbage: row.id,
+            placement: row.placement,
+            hash: row.content_hash(self.is_level_7()),
+        };
         let items: Vec<PlanItem> = rows.iter().map(item).collect();
         let ids: Vec<u64> = self.gc_plans.values().filter(|plan| plan.expires_ms > now).map(|plan| plan.id).collect();
         let kept = usize::try_from(plans_max).unwrap_or(usize::MAX).saturating_sub(1);
