@@ -131,7 +131,7 @@ impl Fatal {
             if let Some(fatal) = first.borrow_and_update().clone() {
                 return fatal;
             }
-            // The sender lives in `self`, so this ends only with a change.
+            // The sender is in `self`, so the channel cannot close.
             if first.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }

@@ -26,7 +26,7 @@ const FORMAT: u32 = 2;
 /// Sorts after every key of the log.
 const LAST_KEY: [u8; 8] = [u8::MAX; 8];
 
-/// A larger file is not ours.
+/// Larger files are rejected.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub struct Identity {
     pub cluster_id: ClusterId,
     /// The pool that the cluster manages; it outlives a restore.
     pub pool_id: PoolId,
-    /// How often the pool was restored.
+    /// Number of times that the pool was restored.
     pub epoch: u64,
     pub node_id: NodeId,
     pub name: String,

@@ -26,14 +26,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-/// The term in which a seeded log ends: the first one, as if this member had led alone. Its first
-/// election is for the second.
+/// A seeded log ends in term 1, as if this member had been its leader. The first election is for term 2.
 const TERM: u64 = 1;
 
 /// Why a directory cannot be seeded.
 #[derive(Debug, thiserror::Error)]
 pub enum SeedError {
-    /// It holds a member, or what is left of one.
+    /// The directory contains a member's data.
     #[error("the data directory is not empty ({0}); pass a new or empty directory as --data-dir")]
     NotEmpty(&'static str),
     /// State and identity are of different clusters.
@@ -44,28 +43,28 @@ pub enum SeedError {
         /// Cluster and epoch of the identity.
         identity: String,
     },
-    /// The identity.
+    /// The identity cannot be read or written.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// What is in the log's place.
+    /// The existing log cannot be read.
     #[error(transparent)]
     Log(#[from] RecoveryError),
-    /// What is in the snapshots' place.
+    /// The existing snapshots cannot be read.
     #[error("cannot read the snapshots in the data directory: {0}; pass a new or empty directory as --data-dir")]
     Snapshots(#[from] SnapshotError),
-    /// The disk.
+    /// A disk operation failed.
     #[error("cannot write the data directory: {0}; check its disk (space, dmesg), remove the directory, and retry")]
     Io(#[from] io::Error),
 }
 
-/// Writes a member's directory: `state` as a snapshot, an empty log behind it, and the identity, as
-/// the only voter, reachable at `address`. Durable when it returns.
+/// Writes `state` as a snapshot, an empty log after it, and the identity. The member is the only voter, at `address`.
+/// The directory is durable on return.
 ///
-/// The state's own row of the member (`state.members`) is the caller's affair.
+/// The caller must add the member's row to `state.members`.
 ///
 /// # Errors
-/// The directory holds something, state and identity do not belong together, or the disk's. After an
-/// error the directory serves no member.
+/// Fails if the directory is not empty, the state does not match the identity, or I/O fails. After an error, no member
+/// can use the directory.
 pub async fn seed_data_dir(
     disk: &MemberDisk,
     identity: &Identity,
@@ -92,7 +91,6 @@ pub async fn seed_data_dir(
     Ok(SeededDataDir { snapshot_bytes: file.length() })
 }
 
-/// What was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SeededDataDir {
     /// Length of the snapshot.
@@ -112,7 +110,7 @@ fn refuse_mismatch(identity: &Identity, state: &State) -> Result<(), SeedError> 
     })
 }
 
-/// The directory for snapshots, if neither it nor the log holds anything.
+/// Opens the snapshots directory. Fails unless both it and the log are empty.
 async fn empty_parts(disk: &MemberDisk, owner: String) -> Result<SnapshotDirectory, SeedError> {
     let reading = disk.clone();
     let look = move || {

@@ -13,9 +13,9 @@ pub type NodeId = u64;
 /// What the cluster's membership says about a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberNode {
-    /// The name that the operator gave it; shown, never compared.
+    /// The name that the operator chose. For display only.
     pub name: String,
-    /// Where the other members and the clients reach it: `host:port`.
+    /// The `host:port` at which peers and clients reach the member.
     pub address: String,
 }
 
@@ -36,7 +36,6 @@ openraft::declare_raft_types!(
         LeaderId = openraft::impls::leader_id_adv::LeaderId<Self::Term, Self::NodeId>,
 );
 
-/// The Raft of this cluster.
 pub type Raft = openraft::Raft<TypeConfig, crate::raft::StateMachine>;
 /// Term and node of a leader.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
@@ -44,15 +43,12 @@ pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
 pub type LogId = openraft::LogId<LeaderId>;
 /// A vote, given or won.
 pub type Vote = openraft::impls::Vote<LeaderId>;
-/// A log entry: a log id with nothing, a membership or one of our entries.
+/// A log entry: blank, a membership change or a state machine entry.
 pub type LogEntry = openraft::alias::EntryOf<TypeConfig>;
-/// What a log entry carries.
 pub type Payload = openraft::alias::PayloadOf<TypeConfig>;
-/// Who the members are.
 pub type Membership = openraft::Membership<NodeId, MemberNode>;
-/// Who the members are, and which log entry said so.
+/// A membership and the id of the log entry that set it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
-/// What openraft knows about a snapshot.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 /// A snapshot as openraft passes it around.
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, crate::snapshot::SnapshotFile>;

@@ -20,11 +20,11 @@ use tokio::sync::Notify;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
 
-/// Entries from one whole check of the state to the next in debug builds. It reads the state back from its rows, which
-/// takes longer the more there are; the tests of the state itself do that after every entry.
+/// Entries between full state checks in debug builds. A full check rebuilds the state from its rows, which is slow for
+/// large states. The state crate's tests run it after every entry.
 const WHOLE_CHECK_INTERVAL: u64 = 32;
 
-/// Entries before which a state is small, and looked at as a whole each time.
+/// Below this index the state is small, so every entry gets a full check.
 const SMALL_STATE: u64 = 64;
 
 /// The state after one entry.
@@ -32,9 +32,8 @@ const SMALL_STATE: u64 = 64;
 pub struct StateView {
     /// The last entry that is in the state, membership changes and empty entries included.
     pub applied: Option<LogId>,
-    /// The state.
     pub state: State,
-    /// Who the members were as of that entry.
+    /// The membership as of that entry.
     pub membership: StoredMembership,
 }
 
@@ -44,7 +43,7 @@ impl StateView {
         self.applied.map(|applied| applied.index)
     }
 
-    /// Takes in the next entry of the log.
+    /// Applies the next log entry.
     pub(crate) fn apply(&mut self, entry: LogEntry) -> Reply {
         let reply = match entry.payload {
             Payload::Blank => Reply::Done,
@@ -59,8 +58,8 @@ impl StateView {
         reply
     }
 
-    /// In debug builds a state that breaks its own rules stops the test at the entry that broke them; one whose indexes
-    /// are wrong, there or soon after it.
+    /// In debug builds, panics at the entry that breaks an invariant. Wrong indexes are detected at the next full
+    /// check.
     fn check_invariants(&self) {
         if !cfg!(debug_assertions) {
             return;
@@ -81,12 +80,12 @@ struct Shared {
     waits: Mutex<Waits>,
 }
 
-/// Who waits for one thing only: a new view wakes those that it concerns, however many others wait.
+/// Waiters for a specific entry or row. A new view wakes only the affected ones.
 #[derive(Debug, Default)]
 struct Waits {
     by_index: BTreeMap<u64, Vec<oneshot::Sender<()>>>,
     by_row: HashMap<Touched, Vec<(u64, Arc<Notify>)>>,
-    /// Of the last watch of a row.
+    /// Number of the last row watch.
     number: u64,
 }
 
@@ -115,11 +114,11 @@ impl ViewHandle {
         self.0.applied.subscribe()
     }
 
-    /// The first view, from now on, that holds this entry. Waits without a limit.
+    /// Waits, without a timeout, for a view that includes this entry.
     pub async fn wait_applied(&self, index: u64) -> Arc<StateView> {
         let (wake, woken) = oneshot::channel();
         {
-            // Under the lock: a view that is published from here on finds the wait.
+            // Check under the lock, so that any later publication sees this waiter.
             let mut waits = self.waits();
             let view = self.load();
             if view.applied_index().is_some_and(|at| at >= index) {
@@ -142,7 +141,7 @@ impl ViewHandle {
         RowWatch { view: self.clone(), row, number, wake }
     }
 
-    /// Makes a view the newest one, and wakes those who wait for its entry or for what it touched.
+    /// Publishes a view and wakes the waiters for its entries and touched rows.
     pub(crate) fn publish(&self, view: StateView, touched: impl IntoIterator<Item = Touched>) {
         self.replace(view, |rows| {
             if !rows.is_empty() {
@@ -151,7 +150,7 @@ impl ViewHandle {
         });
     }
 
-    /// Makes a view the newest one that did not come by entries: every row may be another.
+    /// Publishes a view that replaces the whole state, so any row may have changed.
     pub(crate) fn publish_replacement(&self, view: StateView) {
         self.replace(view, |rows| rows.values().flatten().for_each(|(_, wake)| wake.notify_one()));
     }

@@ -20,7 +20,7 @@ use std::path::Path;
 /// Bytes that are hashed at once.
 const HASH_BYTES: usize = 1 << 20;
 
-/// Broken invariants that are named.
+/// Maximum number of broken invariants to report.
 const NAMED_MAX: usize = 8;
 
 /// Why a backup cannot be used.
@@ -59,12 +59,12 @@ impl From<EnvelopeError> for BackupError {
     }
 }
 
-/// A backup that was checked from end to end.
+/// A fully verified backup.
 #[derive(Debug)]
 pub struct Backup {
     pub header: BackupHeader,
     pub bytes: u64,
-    /// BLAKE3 of all its bytes before its last 32, which hold this.
+    /// BLAKE3 of the file, excluding the last 32 bytes, which store this hash.
     pub blake3: [u8; 32],
     pub state: State,
     /// Voters and learners at that time, by name.
@@ -127,7 +127,7 @@ fn read(file: &Section, buffer: &mut [u8], offset: u64) -> Result<(), BackupErro
     }
 }
 
-/// The header and where the snapshot begins.
+/// Returns the header and the offset of the snapshot.
 fn read_header(file: &Section) -> Result<(BackupHeader, u64), BackupError> {
     let mut front = [0; FRONT_BYTES];
     match read(file, &mut front, 0) {

@@ -13,31 +13,30 @@ use std::io;
 /// Magic, length and checksum in front of the header's JSON.
 pub(super) const FRONT_BYTES: usize = 16;
 
-/// Whose backup it is.
+/// Identifies the cluster and the state in a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHeader {
     /// Version of the file's layout.
     pub format: u32,
-    /// The cluster that made it.
+    /// The cluster that created the backup.
     pub cluster_id: ClusterId,
     pub pool_id: PoolId,
-    /// Its epoch then.
+    /// The cluster's epoch at the time of the backup.
     pub epoch: u64,
-    /// The last entry that it holds.
+    /// Index of the last entry in the backup.
     pub index: u64,
-    /// Its feature level then.
     pub feature_level: u32,
     /// Hash of the state, as hex digits.
     pub state_hash: String,
-    /// Wall clock of the member that made it, milliseconds since 1970; shown, never compared.
+    /// Creation time in Unix milliseconds. For display only.
     pub created_unix_ms: u64,
-    /// That member.
+    /// The member that created the backup.
     pub member: String,
-    /// Its version of sdm.
+    /// The sdm version of that member.
     pub sdm_version: String,
 }
 
-/// The little of a header that every later version keeps.
+/// The header fields that every later version must keep.
 #[derive(Deserialize)]
 struct AnyHeader {
     format: u32,

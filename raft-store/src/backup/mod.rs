@@ -38,5 +38,5 @@ const FORMAT: u32 = 1;
 /// Magic, length of the snapshot and hash.
 const TRAILER_BYTES: u64 = 8 + 8 + 32;
 
-/// A longer header is not ours.
+/// Longer headers are rejected.
 const HEADER_BYTES_MAX: usize = 64 << 10;

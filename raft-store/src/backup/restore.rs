@@ -19,18 +19,16 @@ use uuid::Uuid;
 /// What mkfs leaves in the root of a fresh ext4.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// What the new cluster and its member are to be.
+/// The identity of the new cluster and its first member.
 #[derive(Clone, Debug)]
 pub struct RestorePlan {
-    /// Newly drawn, at random.
+    /// Must be a new random value.
     pub cluster_id: ClusterId,
-    /// Newly drawn, at random.
+    /// Must be a new random value.
     pub incarnation: Uuid,
-    /// The member's name.
     pub name: Name,
-    /// Where others reach it.
+    /// The address at which peers reach the member.
     pub address: String,
-    /// This version of sdm.
     pub sdm_version: String,
 }
 
@@ -40,7 +38,7 @@ pub enum RestoreError {
     #[error("the directory {} is not empty (found {found})", folder.display())]
     NotEmpty {
         folder: PathBuf,
-        /// The first name in it.
+        /// The first entry found in the directory.
         found: String,
     },
     #[error("cannot list {}: {source}", folder.display())]
@@ -59,11 +57,8 @@ pub struct RestoredDataDir {
     pub index: u64,
 }
 
-/// Makes the directory of a member that is the only voter of a new, suspended cluster. Durable when it
-/// returns; after an error the directory serves no member.
-///
-/// # Errors
-/// The directory is not empty, or cannot be written.
+/// Creates the data directory of the only voter of a new, suspended cluster. The directory must be empty. It is durable
+/// on return; after an error, no member can use it.
 pub async fn restore_backup(backup: Backup, folder: &Path, plan: RestorePlan) -> Result<RestoredDataDir, RestoreError> {
     refuse_content(folder)?;
     let disk = MemberDisk::open(folder).await?;
@@ -74,10 +69,7 @@ pub async fn restore_backup(backup: Backup, folder: &Path, plan: RestorePlan) ->
     Ok(restored)
 }
 
-/// The same on an empty disk that is open.
-///
-/// # Errors
-/// It is not empty, or cannot be written.
+/// Like [`restore_backup`], but on an empty disk that is already open.
 pub async fn restore_on(backup: Backup, disk: &MemberDisk, plan: RestorePlan) -> Result<RestoredDataDir, RestoreError> {
     let index = backup.header.index;
     // Member ids are log indexes. This one is unused: it is beyond the backup, and the new cluster's entry at this

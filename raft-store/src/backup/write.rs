@@ -14,22 +14,21 @@ use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
 
-/// What a view does not know.
+/// Header fields that are not part of the view.
 #[derive(Clone, Debug)]
 pub struct BackupFacts {
-    /// The member that writes it.
+    /// The member that writes the backup.
     pub member: String,
     pub sdm_version: String,
-    /// Its wall clock, milliseconds since 1970.
+    /// Creation time in Unix milliseconds.
     pub created_unix_ms: u64,
 }
 
-/// A backup that was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WrittenBackup {
     pub header: BackupHeader,
     pub bytes: u64,
-    /// BLAKE3 of all its bytes before its last 32, which hold this.
+    /// BLAKE3 of the file, excluding the last 32 bytes, which store this hash.
     pub blake3: [u8; 32],
 }
 
@@ -40,7 +39,7 @@ struct Hashed {
     bytes: u64,
 }
 
-/// Takes bytes for the file from several writers, one after another, and hashes all of them.
+/// Hashes and forwards the bytes of several consecutive writers.
 #[derive(Clone, Debug)]
 struct Sink(Arc<Mutex<Hashed>>);
 
@@ -63,10 +62,7 @@ impl FileWriter for Sink {
     }
 }
 
-/// Writes a backup of the view. Blocks.
-///
-/// # Errors
-/// Whatever `out` meets; a view without a cluster.
+/// Writes a backup of the view. Blocks. Fails if the view has no cluster.
 pub fn write_backup(view: &StateView, facts: BackupFacts, out: Box<dyn FileWriter>) -> io::Result<WrittenBackup> {
     let meta = &view.state.meta;
     let (Some(cluster_id), Some(last)) = (meta.cluster_id, view.applied) else {

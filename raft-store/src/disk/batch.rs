@@ -12,9 +12,9 @@ pub enum Change {
     },
     /// Removes every key in `from..to`.
     DeleteRange {
-        /// The first key.
+        /// Inclusive.
         from: Vec<u8>,
-        /// The first key that stays.
+        /// Exclusive.
         to: Vec<u8>,
     },
 }
@@ -27,7 +27,6 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Sets a key to a value.
     pub fn put(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
         let (key, value) = (key.into(), value.into());
         self.bytes += key.len() + value.len();
@@ -39,7 +38,6 @@ impl Batch {
         self.changes.push(Change::DeleteRange { from: from.into(), to: to.into() });
     }
 
-    /// The changes in order.
     pub fn changes(&self) -> &[Change] {
         &self.changes
     }
@@ -49,7 +47,6 @@ impl Batch {
         self.bytes
     }
 
-    /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }

@@ -12,20 +12,14 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 
-/// Makes a file's bytes durable, and its length. When it returns without an error, they are. The file must be open for
-/// writing.
-///
-/// # Errors
-/// The disk's; the file cannot be trusted from then on.
+/// Makes a file's data and length durable. The file must be open for writing. After an error, its contents cannot be
+/// trusted.
 pub fn sync_data(file: &File) -> io::Result<()> {
     file.sync_data()?;
     still_served(file)
 }
 
-/// Makes all of a file durable, as [`sync_data`] does.
-///
-/// # Errors
-/// As there.
+/// Like [`sync_data`], but also syncs all metadata.
 pub(super) fn sync_all(file: &File) -> io::Result<()> {
     file.sync_all()?;
     still_served(file)
@@ -51,7 +45,7 @@ mod tests {
         let file = File::create(&path).expect("made");
         sync_data(&file).expect("served");
         sync_all(&file).expect("served");
-        // What cannot be written is synced without an error, and refuses the question after it.
+        // A read-only file syncs successfully, but fails the check that follows the sync.
         let refusing = File::open(&path).expect("opened");
         assert!(refusing.sync_data().is_ok());
         assert!(sync_data(&refusing).is_err());

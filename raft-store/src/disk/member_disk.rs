@@ -11,14 +11,14 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
 
-/// How much less of a busy processor work in the background gets: a third of what a thread gets that
-/// answers clients. With less, a snapshot of a large state would take longer than the log may grow.
+/// Nice value of background work, which gets a third of the CPU share of a client-serving thread. With a smaller share,
+/// a large snapshot could not keep up with log growth.
 const BACKGROUND_NICE: i32 = 5;
 
 /// Where work runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Execution {
-    /// The log writer and its witness are threads of their own, blocking work goes to tokio's blocking pool.
+    /// The log writer and the witness have dedicated threads. Blocking work runs in tokio's blocking pool.
     Threads,
     /// The log writer and its witness are tasks and blocking work runs in place: a simulation has one thread, and
     /// its disk never blocks.
@@ -36,12 +36,8 @@ pub struct MemberDisk {
 }
 
 impl MemberDisk {
-    /// Opens a member's directory and locks it. It is created if missing; `lost+found` is ignored.
-    /// The log is recovered here, which reads it once.
-    ///
-    /// # Errors
-    /// When another process has it, when it holds something else than a member, or what the file
-    /// system or the log database met.
+    /// Opens and locks a data directory, creating it if needed, and recovers the log database. Fails if the directory
+    /// is in use or contains foreign files other than `lost+found`.
     pub async fn open(folder: impl Into<PathBuf>) -> Result<MemberDisk, OpenDataDirError> {
         let folder = folder.into();
         let shown = folder.clone();
@@ -67,8 +63,8 @@ impl MemberDisk {
         self.execution.in_background(work).await
     }
 
-    /// The member's own directory, for small files beside its identity. Their names begin with
-    /// `identity.json.` or the directory of a member that died young would seem foreign.
+    /// The data directory itself, for small files. Their names must start with `identity.json.`, or a directory left by
+    /// a crash during the first start would be refused as foreign.
     pub fn root(&self) -> Arc<dyn Files> {
         self.root.clone()
     }
@@ -101,7 +97,7 @@ impl Execution {
             return work();
         }
         let (end, ended) = oneshot::channel();
-        // A thread of its own: without privileges none gets its priority back.
+        // Use a dedicated thread, because an unprivileged thread cannot restore its priority.
         std::thread::Builder::new().name("background".to_owned()).spawn(move || {
             if let Err(error) = rustix::process::nice(BACKGROUND_NICE) {
                 tracing::debug!(%error, "cannot lower the priority of a background thread");
@@ -111,7 +107,7 @@ impl Execution {
         ended.await.unwrap_or_else(|_| Err(io::Error::other("a background thread panicked")))
     }
 
-    /// Starts a part of the log that may block: its writer, or what follows behind it.
+    /// Starts a log task that may block: the writer or the witness.
     pub(crate) fn start(self, name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
         match self {
             Execution::Tasks => {
@@ -132,7 +128,7 @@ impl Execution {
 pub struct Closed(watch::Receiver<()>);
 
 impl Closed {
-    /// The handle and the guard whose end it reports.
+    /// Returns a guard, and the handle that signals when the guard is dropped.
     pub(crate) fn pair() -> (watch::Sender<()>, Closed) {
         let (sender, receiver) = watch::channel(());
         (sender, Closed(receiver))

@@ -33,7 +33,7 @@ use tokio::sync::watch;
 const LOCK_FILE: &str = "lock";
 const LOG_DIRECTORY: &str = "log";
 const SNAPSHOT_DIRECTORY: &str = "snapshots";
-/// A pid and a line end, with room to spare.
+/// Enough for a pid and a newline.
 const PID_BYTES_MAX: u64 = 32;
 /// What mkfs leaves in the root of a fresh ext4.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -56,7 +56,7 @@ pub enum OpenDataDirError {
     )]
     Foreign {
         folder: PathBuf,
-        /// The first few names in it.
+        /// The first few entries in the directory.
         found: String,
     },
     #[error("cannot {operation} {}: {source}; check the path, its owner and its mount", path.display())]
@@ -82,7 +82,7 @@ fn log_hint(error: &io::Error) -> String {
     }
 }
 
-/// The lock on a member's directory. The kernel frees it when the process ends, however it ends.
+/// The lock on a data directory. The kernel releases it when the process exits.
 #[derive(Debug)]
 pub(crate) struct DataDirLock {
     file: File,
@@ -121,13 +121,12 @@ fn lock(folder: &Path, closed: watch::Sender<()>) -> Result<DataDirLock, OpenDat
     Ok(DataDirLock { file, _closed: closed })
 }
 
-/// The lock on a directory that a test made.
 #[cfg(test)]
 pub(super) fn lock_for_test(folder: &Path, closed: watch::Sender<()>) -> DataDirLock {
     lock(folder, closed).expect("nobody else has it")
 }
 
-/// Refuses a directory that holds something, unless it is a member's or was about to become one.
+/// Refuses a non-empty directory unless it belongs to a member or to an interrupted first start.
 fn refuse_foreign(folder: &Path) -> Result<(), OpenDataDirError> {
     let ours = [LOCK_FILE, LOG_DIRECTORY, SNAPSHOT_DIRECTORY, IDENTITY_FILE, WITNESS_FILE, LOST_AND_FOUND];
     let failed = |source| OpenDataDirError::Files { operation: "list", path: folder.to_owned(), source };
@@ -137,7 +136,7 @@ fn refuse_foreign(folder: &Path) -> Result<(), OpenDataDirError> {
         if name == IDENTITY_FILE {
             return Ok(());
         }
-        // A temporary identity is a member that died while it was made.
+        // A temporary identity file is left by a crash during the first start.
         if !ours.contains(&name.as_str()) && !name.starts_with(IDENTITY_FILE) {
             found.push(name);
         }
@@ -150,7 +149,7 @@ fn refuse_foreign(folder: &Path) -> Result<(), OpenDataDirError> {
     Err(OpenDataDirError::Foreign { folder: folder.to_owned(), found: found.join(", ") })
 }
 
-/// Makes a directory and those above it that are missing, all of them durable.
+/// Durably creates a directory and its missing parents.
 fn make_folder(folder: &Path) -> Result<(), OpenDataDirError> {
     let failed = |operation, path: &Path| {
         let path = path.to_owned();

@@ -20,7 +20,7 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// A directory, which its lock outlives.
+/// A directory that keeps the data directory locked.
 #[derive(Debug)]
 pub(crate) struct RealFiles {
     folder: PathBuf,
@@ -40,10 +40,9 @@ pub(crate) fn sync_directory(folder: &Path) -> io::Result<()> {
     check_directory_file_system(&folder)
 }
 
-/// Makes what will be read from a file what its disk holds; nothing if there is none. After a failed
-/// write-back the kernel keeps the pages, marked as written: the next process reads them and syncs
-/// them with success, and a power cut takes them. So what can still be written is written, and then
-/// the kernel's copy goes (but for a page that the kernel itself looks at in that moment).
+/// Flushes a file, if it exists, and evicts it from the page cache so that later reads come from disk. After a failed
+/// write-back, the kernel keeps the pages and marks them clean. The next process could read and sync them successfully,
+/// and still lose them in a power cut. A page that the kernel is using at that moment may stay cached.
 pub(crate) fn drop_cached(path: &Path) -> io::Result<()> {
     failpoint::hit("folder.drop_cached.before")?;
     let file = match File::open(path) {
@@ -73,7 +72,7 @@ impl FileWriter for RealWriter {
 #[derive(Debug)]
 struct RealReader {
     file: File,
-    // A reader may outlive the store: the directory stays ours as long as its files are read.
+    // A reader may outlive the store, so it keeps the data directory locked.
     _lock: Arc<DataDirLock>,
 }
 
@@ -92,13 +91,13 @@ impl FileReader for RealReader {
     }
 }
 
-/// More than this is no file that is written in place.
+/// Maximum size of a file that is written in place.
 const FIXED_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug)]
 struct RealFixed {
     file: File,
-    // It is written until the last moment: until then the directory is not let go.
+    // Keeps the data directory locked for as long as the file can be written.
     _lock: Arc<DataDirLock>,
 }
 
@@ -171,7 +170,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(20);
 
-    /// Whether a file's first page can be read without its disk; None where the file system does not say.
+    /// Whether a file's first page is cached. `None` if the file system cannot report it.
     fn is_cached(path: &Path) -> Option<bool> {
         let file = File::open(path).expect("opens");
         let mut byte = [0];
@@ -186,13 +185,13 @@ mod tests {
     fn what_the_kernel_keeps_of_a_file_is_dropped_and_its_content_stays() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("file");
-        // Dirty: it must be written before it can go.
+        // A dirty page must be written before it can be evicted.
         std::fs::write(&path, vec![7; 10_000]).expect("written");
         let in_memory = rustix::fs::statfs(folder.path()).expect("known").f_type == TMPFS_MAGIC;
         let tells = is_cached(&path) == Some(true) && !in_memory;
         drop_cached(&path).expect("dropped");
         if tells {
-            // A page that the kernel itself looks at just then stays for a moment.
+            // A page that the kernel is using stays cached briefly.
             let begun = Instant::now();
             while is_cached(&path) == Some(true) {
                 assert!(begun.elapsed() < PATIENCE, "a copy stays in the kernel");

@@ -26,12 +26,12 @@ pub enum Crash {
     LoseUnsynced,
     /// All of them: the process died, the machine did not.
     KeepUnsynced,
-    /// The first N changes of the unsynced batches, which tears the batch that holds the Nth. No
-    /// honest database does this; the store still must not believe a torn batch.
+    /// The first N changes of the unsynced batches, which tears a batch. A correct database never does this, but the
+    /// store must still detect it.
     Tear(usize),
 }
 
-/// Faults that are armed, and what was seen of syncs.
+/// The injected faults.
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
     pub(crate) fail_syncs: Option<io::ErrorKind>,
@@ -39,12 +39,12 @@ pub(crate) struct Faults {
     pub(crate) fail_files: Option<io::ErrorKind>,
     pub(crate) space_left: Option<u64>,
     pub(crate) sync_time: Duration,
-    /// After so many more calls the power is cut, and this is left.
+    /// Crashes in this way after this many more calls.
     pub(crate) cut_after: Option<(u64, Crash)>,
 }
 
 impl Faults {
-    /// Takes space for a write, or fails as armed.
+    /// Reserves space for a write, or returns the injected error.
     pub(crate) fn write(&mut self, bytes: u64) -> io::Result<()> {
         if let Some(kind) = self.fail_writes {
             return Err(kind.into());
@@ -55,22 +55,22 @@ impl Faults {
         Ok(())
     }
 
-    /// Fails as armed.
+    /// Returns the injected sync error, if any.
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.fail_syncs.map_or(Ok(()), |kind| Err(kind.into()))
     }
 
-    /// Fails the sync of a new file as armed.
+    /// Returns the injected error for the sync of a new file, if any.
     pub(crate) fn sync_file(&self) -> io::Result<()> {
         self.sync()?;
         self.fail_files.map_or(Ok(()), |kind| Err(kind.into()))
     }
 }
 
-/// Everything on the platters and in the caches.
+/// All synced and unsynced data.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
-    /// Raised by each crash; handles of an earlier one are dead.
+    /// Incremented by each crash, which invalidates older handles.
     pub(crate) boot: u64,
     pub(crate) faults: Faults,
     pub(crate) log: LogImage,
@@ -79,7 +79,7 @@ pub(crate) struct Contents {
     pub(crate) commits: u64,
     /// Whether syncs are held again after the next one.
     pub(crate) hold_again: bool,
-    /// The power was cut at the call that was chosen for it.
+    /// Whether the planned crash has happened.
     pub(crate) cut_as_planned: bool,
 }
 
@@ -111,11 +111,11 @@ impl Contents {
     }
 }
 
-/// The handle of the test on a disk. Clones share it.
+/// A test's handle on a disk. Clones share the disk.
 #[derive(Clone, Debug)]
 pub struct SimulatedDisk {
     pub(crate) contents: Arc<Mutex<Contents>>,
-    /// Syncs of the log wait while this says so.
+    /// Log syncs block while this is true.
     pub(crate) held: Arc<watch::Sender<bool>>,
 }
 
@@ -126,7 +126,6 @@ impl Default for SimulatedDisk {
 }
 
 impl SimulatedDisk {
-    /// An empty disk.
     pub fn new() -> Self {
         Self::default()
     }
@@ -150,7 +149,7 @@ impl SimulatedDisk {
         }
     }
 
-    /// Cuts the power: every handle is dead, and what was not synced is treated as asked.
+    /// Simulates a power cut. Invalidates all handles and treats unsynced writes according to `crash`.
     pub fn crash(&self, crash: Crash) {
         self.lock().crash(crash);
         // Wake the tasks that are blocked in a sync, so that they fail.
@@ -162,7 +161,7 @@ impl SimulatedDisk {
         self.lock().faults.cut_after = Some((calls, crash));
     }
 
-    /// Whether that has happened since this was asked last.
+    /// Whether a planned crash has happened since the last call.
     pub fn take_planned_crash(&self) -> bool {
         std::mem::take(&mut self.lock().cut_as_planned)
     }
@@ -176,18 +175,18 @@ impl SimulatedDisk {
         self.held.send_replace(false);
     }
 
-    /// Holds every sync of the log that has not ended, until [`Self::release_syncs`].
+    /// Blocks all pending and future log syncs until [`Self::release_syncs`].
     pub fn hold_syncs(&self) {
         self.held.send_replace(true);
     }
 
-    /// Lets one held sync go on; the next one is held again.
+    /// Releases one blocked sync. The next one blocks again.
     pub fn release_one_sync(&self) {
         self.lock().hold_again = true;
         self.held.send_replace(false);
     }
 
-    /// Lets held syncs go on.
+    /// Releases all blocked syncs.
     pub fn release_syncs(&self) {
         self.held.send_replace(false);
     }
@@ -218,7 +217,7 @@ impl SimulatedDisk {
         self.lock().faults.sync_time = time;
     }
 
-    /// Takes all armed faults back; syncs take no time.
+    /// Clears all injected faults and delays.
     pub fn heal(&self) {
         self.lock().faults = Faults::default();
     }
@@ -242,7 +241,7 @@ impl SimulatedDisk {
         })
     }
 
-    /// Removes a key from the log, as damage would. False if there is no such key.
+    /// Removes a key from the log. Returns false if it does not exist.
     pub fn lose_log_key(&self, key: &[u8]) -> bool {
         self.lock().log.lose(key)
     }
@@ -252,34 +251,33 @@ impl SimulatedDisk {
         self.lock().log.value(key)
     }
 
-    /// Sets a value of the log, durably, behind the member's back.
+    /// Durably sets a log value, bypassing the member.
     pub fn put_log_value(&self, key: &[u8], value: &[u8]) {
         self.lock().log.put(key, value);
     }
 
-    /// Takes the newest batches of the log back that were durable, as the database does when it takes a damaged
-    /// end for a torn one. How many were taken back: few are remembered.
+    /// Rolls back the newest durable batches, as the database does when it mistakes corruption for a torn write.
+    /// Returns the number rolled back, which is limited to a few.
     pub fn lose_log_end(&self, batches: usize) -> usize {
         self.lock().log.lose_end(batches)
     }
 
-    /// Changes the bytes of a file in the member's own directory, as damage would. False if there is no
-    /// such name.
+    /// Corrupts a file in the data directory. Returns false if it does not exist.
     pub fn damage_file(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> bool {
         self.lock().root.change(name, change)
     }
 
-    /// The bytes of a file in the member's own directory that a crash would leave.
+    /// The durable contents of a file in the data directory.
     pub fn durable_file(&self, name: &str) -> Option<Vec<u8>> {
         self.lock().root.durable(name)
     }
 
-    /// Puts a file into the member's own directory, durably, behind its back.
+    /// Durably writes a file in the data directory, bypassing the member.
     pub fn put_file(&self, name: &str, bytes: &[u8]) {
         self.lock().root.put(name, bytes);
     }
 
-    /// Puts a snapshot file there, durably, behind the member's back.
+    /// Durably writes a snapshot file, bypassing the member.
     pub fn put_snapshot(&self, name: &str, bytes: &[u8]) {
         self.lock().snapshots.put(name, bytes);
     }
@@ -289,17 +287,17 @@ impl SimulatedDisk {
         self.lock().snapshots.durable(name)
     }
 
-    /// Removes a file of the member's own directory, as damage would. False if there is no such name.
+    /// Removes a file from the data directory. Returns false if it does not exist.
     pub fn lose_file(&self, name: &str) -> bool {
         self.lock().root.lose(name)
     }
 
-    /// Names of the snapshots' directory in order.
+    /// Sorted file names in the snapshots directory.
     pub fn snapshot_names(&self) -> Vec<String> {
         self.lock().snapshots.names()
     }
 
-    /// Changes the bytes of a snapshot file, as damage would. False if there is no such name.
+    /// Corrupts a snapshot file. Returns false if it does not exist.
     pub fn damage_snapshot(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> bool {
         self.lock().snapshots.change(name, change)
     }

@@ -165,7 +165,7 @@ impl FixedFile for SimulatedFixed {
     fn write_at(&self, new: &[u8], offset: u64) -> io::Result<()> {
         let mut contents = self.disk.lock();
         contents.alive(self.boot)?;
-        // In place: it takes no space.
+        // An in-place write needs no additional space.
         contents.faults.write(0)?;
         let mut bytes = bytes(&self.file);
         let start = usize::try_from(offset).unwrap_or(usize::MAX);

@@ -22,17 +22,17 @@ pub(crate) struct LogImage {
     synced: Pairs,
     unsynced: Vec<Change>,
     current: Pairs,
-    /// What each of the last batches changed, as it was before, so that they can be lost again.
+    /// Undo records of the last batches, for simulating their loss.
     before: VecDeque<Before>,
 }
 
-/// Keys, and what stood under each before a change.
+/// Keys and their previous values.
 type Before = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// Batches that can be lost after they were synced.
 const REMEMBERED: usize = 4;
 
-/// Keys that a change concerns, as far as they are there or will be.
+/// The keys that a change affects.
 fn concerned(pairs: &Pairs, change: &Change) -> Vec<Vec<u8>> {
     match change {
         Change::Put { key, .. } => vec![key.clone()],
@@ -43,7 +43,7 @@ fn concerned(pairs: &Pairs, change: &Change) -> Vec<Vec<u8>> {
     }
 }
 
-/// Makes the change; answers with what was there before.
+/// Applies a change and returns the previous values.
 fn apply(pairs: &mut Pairs, change: &Change) -> Before {
     let keys = concerned(pairs, change);
     let replaced = keys.into_iter().map(|key| {

@@ -11,7 +11,7 @@ use crate::types::Vote;
 pub(crate) fn empty_log_after(owner: &str, last: &LogId, vote: &Vote) -> Batch {
     let mut batch = Batch::default();
     batch.put(keys::OWNER, record::seal(keys::OWNER, owner.as_bytes()));
-    // Batch 0: the log's witness is made when a member starts on it.
+    // Batch 0 has no witness yet. The member creates it at its first start.
     let metadata = LogMetadata { vote: Some(*vote), purged: Some(*last), last: Some(*last), ..LogMetadata::default() };
     batch.put(keys::METADATA, metadata.value(keys::METADATA));
     batch

@@ -1,15 +1,15 @@
 //! Keys of the log database. Entry keys sort by index, then by piece. All other keys start with `m`.
 
-/// All that is known besides the entries, see [`super::metadata`].
+/// The log's metadata; see [`super::metadata`].
 pub(crate) const METADATA: &[u8] = b"mm";
-/// Whose log this is.
+/// The member that owns the log.
 pub(crate) const OWNER: &[u8] = b"mo";
 
 const ENTRY: u8 = b'l';
 
-/// Where the entry keys begin.
+/// Start of the entry keys, inclusive.
 pub(crate) const ENTRIES_FROM: &[u8] = b"l";
-/// Where the entry keys have ended.
+/// End of the entry keys, exclusive.
 pub(crate) const ENTRIES_TO: &[u8] = b"m";
 
 /// The key of one piece of an entry.

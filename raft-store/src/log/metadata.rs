@@ -25,12 +25,11 @@ const HAS_COMMITTED: u8 = 1 << 1;
 const HAS_PURGED: u8 = 1 << 2;
 const HAS_LAST: u8 = 1 << 3;
 
-/// The log besides its entries, as of one batch.
+/// The log's metadata as of one batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogMetadata {
-    /// Counts the batches of this log, from 1. A batch is begun only once all before are durable.
+    /// Batch number, starting at 1. A batch starts only after all earlier ones are durable.
     pub(crate) batch: u64,
-    /// The last vote.
     pub(crate) vote: Option<Vote>,
     /// The last known committed log id. It may lag.
     pub(crate) committed: Option<LogId>,
@@ -41,7 +40,6 @@ pub(crate) struct LogMetadata {
 }
 
 impl LogMetadata {
-    /// The bytes of the record's body.
     fn body(&self) -> Vec<u8> {
         let ids = [(HAS_COMMITTED, &self.committed), (HAS_PURGED, &self.purged), (HAS_LAST, &self.last)];
         let mut present = if self.vote.is_some() { HAS_VOTE } else { 0 };
@@ -62,12 +60,12 @@ impl LogMetadata {
         body
     }
 
-    /// The value under a key: in the database, or in a slot of the witness.
+    /// Encodes the value for a database key or a witness slot.
     pub(crate) fn value(&self, key: &[u8]) -> Vec<u8> {
         seal(key, &self.body())
     }
 
-    /// The metadata that a key's value holds.
+    /// Decodes the value of a key.
     pub(crate) fn read(key: &[u8], value: &[u8]) -> Result<Self, RecordError> {
         let malformed = || RecordError::Malformed(named(key));
         let (version, mut body) = unseal(key, value)?.split_first().ok_or_else(malformed)?;

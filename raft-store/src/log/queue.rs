@@ -7,7 +7,7 @@ use std::io;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::oneshot;
 
-/// Writes that may wait. Each append of openraft is one; it merges them itself before.
+/// Maximum number of queued writes. Each openraft append is one write, and is already batched.
 pub(crate) const QUEUE_WRITES_MAX: usize = 1024;
 
 /// KiB of entries that may be queued. Beyond this, appends wait, so that a stalled disk cannot exhaust memory.
@@ -23,7 +23,6 @@ pub(crate) struct Frame {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// One write.
 pub(crate) enum Write {
     /// Entries after the last one.
     Append { frames: Vec<Frame>, done: IoFlushed },
@@ -51,9 +50,9 @@ impl Write {
 
 /// A write in the queue.
 pub(crate) struct Queued {
-    /// Counts writes; entries of the tail know which write brings them to the disk.
+    /// Sequence number, by which tail entries refer to the write that makes them durable.
     pub(crate) number: u64,
     pub(crate) write: Write,
-    /// Gives its share of the queue's bytes back once written.
+    /// Releases the write's share of the queue's byte limit when dropped.
     pub(crate) _bytes: Option<OwnedSemaphorePermit>,
 }

@@ -39,11 +39,11 @@ pub struct LogReader {
     fatal: Fatal,
 }
 
-/// How the entries in front of the cached ones were read.
+/// Entries older than the cached ones, read from the database.
 struct OlderEntries {
     entries: Vec<LogEntry>,
     bytes: usize,
-    /// False when the byte limit ended it.
+    /// False if the read stopped at the byte limit.
     complete: bool,
 }
 
@@ -56,7 +56,7 @@ impl LogReader {
         self.tail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The part of a range that the log has, from its start and up to `bytes_max`, at least one.
+    /// Reads the available entries from the start of a range, up to `bytes_max` but at least one.
     async fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<LogEntry>> {
         loop {
             let (wanted, older, truncations, newer) = {
@@ -77,8 +77,7 @@ impl LogReader {
                 let tail = self.tail();
                 (tail.truncations() == truncations, tail.bounds().start)
             };
-            // What was truncated may have been written again meanwhile, and what was purged may have
-            // been deleted in the middle of the read: look again.
+            // Retry: truncated entries may have been rewritten, and purged ones deleted, during the read.
             if !same || first > older.start {
                 continue;
             }
@@ -148,7 +147,7 @@ fn read_older(database: &dyn LogDatabase, range: Range<u64>, bytes_max: usize) -
     Ok(older)
 }
 
-/// The range of indexes that a bound pair means.
+/// Converts range bounds to a half-open range.
 fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,

@@ -60,13 +60,13 @@ pub enum RecordError {
     Older { record: String, version: u8 },
     #[error("the command in log entry {index} cannot be read: {source}")]
     Command { index: u64, source: EnvelopeError },
-    /// The entry before this one is not the one that it was written after.
+    /// The entry's predecessor differs from the one that it was written after.
     #[error("log entry {index} must follow an entry of leader {expected}, but follows one of leader {found}")]
     Chain {
         index: u64,
-        /// The leader of the entry that was before it.
+        /// The leader of the recorded predecessor.
         expected: String,
-        /// The leader of the one that is.
+        /// The leader of the actual predecessor.
         found: String,
     },
     #[error("log entry {0} is missing or incomplete")]
@@ -74,7 +74,7 @@ pub enum RecordError {
 }
 
 impl RecordError {
-    /// Whether a newer version of sdm wrote it, and nothing is damaged.
+    /// Whether the record is intact but from a newer version of sdm.
     pub(crate) fn is_newer(&self) -> bool {
         match self {
             RecordError::Version { .. } => true,
@@ -102,12 +102,12 @@ fn checksum(key: &[u8], body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), body)
 }
 
-/// The value that holds a body under a key.
+/// Prefixes a body with its checksum, which also covers the key.
 pub(crate) fn seal(key: &[u8], body: &[u8]) -> Vec<u8> {
     seal_parts(key, [body, &[]])
 }
 
-/// The same for a body in two parts.
+/// Like `seal`, for a body in two parts.
 fn seal_parts(key: &[u8], parts: [&[u8]; 2]) -> Vec<u8> {
     let mut value = Vec::with_capacity(4 + parts.iter().map(|part| part.len()).sum::<usize>());
     value.extend_from_slice(&[0; 4]);
@@ -118,7 +118,7 @@ fn seal_parts(key: &[u8], parts: [&[u8]; 2]) -> Vec<u8> {
     value
 }
 
-/// The body of a value, once its checksum is right.
+/// Verifies the checksum of a value and returns its body.
 pub(crate) fn unseal<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], RecordError> {
     let (sum, body) = value.split_first_chunk::<4>().ok_or_else(|| RecordError::Malformed(named(key)))?;
     if u32::from_le_bytes(*sum) != checksum(key, body) {
@@ -134,7 +134,7 @@ pub(crate) fn put_log_id(to: &mut Vec<u8>, id: &LogId) {
     to.extend_from_slice(&id.index.to_le_bytes());
 }
 
-/// Takes a log id off the front.
+/// Consumes a log id.
 pub(crate) fn get_log_id(from: &mut &[u8]) -> Option<LogId> {
     let leader_id = LeaderId { term: get_u64(from)?, node_id: get_u64(from)? };
     Some(LogId { leader_id, index: get_u64(from)? })
@@ -146,14 +146,13 @@ pub(super) fn get_u64(from: &mut &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes))
 }
 
-/// A membership in our own form.
+/// The stored form of a membership.
 #[derive(Serialize, Deserialize)]
 struct Members {
     configs: Vec<BTreeSet<NodeId>>,
     nodes: BTreeMap<NodeId, MemberNode>,
 }
 
-/// Bytes of a membership.
 pub(crate) fn encode_membership(membership: &Membership) -> io::Result<Vec<u8>> {
     let members = Members {
         configs: membership.get_joint_config().clone(),
@@ -162,7 +161,6 @@ pub(crate) fn encode_membership(membership: &Membership) -> io::Result<Vec<u8>> 
     rmp_serde::to_vec_named(&members).map_err(io::Error::other)
 }
 
-/// The membership of these bytes.
 pub(crate) fn decode_membership(bytes: &[u8]) -> Option<Membership> {
     let members: Members = rmp_serde::from_slice(bytes).ok()?;
     if members.configs.is_empty() && members.nodes.is_empty() {
@@ -171,10 +169,7 @@ pub(crate) fn decode_membership(bytes: &[u8]) -> Option<Membership> {
     Membership::new(members.configs, members.nodes).ok()
 }
 
-/// The frame of an entry that is written after `before`.
-///
-/// # Errors
-/// `InvalidInput` if it is larger than `ENTRY_BYTES_MAX`.
+/// Encodes the frame of an entry that follows `before`. Fails with `InvalidInput` above `ENTRY_BYTES_MAX`.
 pub(crate) fn encode_entry(entry: &LogEntry, before: Option<&LogId>) -> io::Result<Vec<u8>> {
     let (kind, payload): (u8, Cow<'_, [u8]>) = match &entry.payload {
         Payload::Blank => (BLANK, Cow::default()),
@@ -216,18 +211,17 @@ fn frame_checksum(index: u64, kind: u8, rest: &[u8]) -> u32 {
     crc32c::crc32c_append(front, rest)
 }
 
-/// A frame taken apart.
+/// A parsed frame.
 pub(crate) struct Frame<'a> {
     kind: u8,
-    /// The entry's log id.
     pub(crate) id: LogId,
-    /// The leader of the entry before.
+    /// The leader of the previous entry.
     before: LeaderId,
     payload: &'a [u8],
 }
 
 impl<'a> Frame<'a> {
-    /// The frame at an index, once its checksum is right.
+    /// Verifies and parses the frame at an index.
     pub(crate) fn read(index: u64, frame: &'a [u8]) -> Result<Self, RecordError> {
         let malformed = || RecordError::Malformed(index.to_string());
         let ([version, kind], rest) = frame.split_first_chunk::<2>().ok_or_else(malformed)?;
@@ -256,7 +250,7 @@ impl<'a> Frame<'a> {
         Err(RecordError::Chain { index: self.id.index, expected, found })
     }
 
-    /// Refuses an entry that only a newer sdm can read, by the first bytes of its command.
+    /// Refuses an entry whose envelope version needs a newer sdm.
     pub(crate) fn check_version(&self) -> Result<(), RecordError> {
         if self.kind != NORMAL {
             return Ok(());
@@ -265,7 +259,7 @@ impl<'a> Frame<'a> {
         envelope::check_entry_version(self.payload).map_err(|source| RecordError::Command { index, source })
     }
 
-    /// The entry in it.
+    /// Decodes the entry.
     pub(crate) fn entry(&self) -> Result<LogEntry, RecordError> {
         let index = self.id.index;
         let malformed = || RecordError::Malformed(index.to_string());
@@ -281,8 +275,7 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// For tests: the frame with another command in it, and its checksum made right again. None if it
-/// holds no command.
+/// For tests: changes the frame's command and fixes its checksum. Returns `None` if it has no command.
 pub(super) fn forged(index: u64, frame: &[u8], change: impl FnOnce(&mut [u8])) -> Option<Vec<u8>> {
     let mut frame = frame.to_vec();
     if !frame.starts_with(&[VERSION, NORMAL]) {
@@ -294,7 +287,7 @@ pub(super) fn forged(index: u64, frame: &[u8], change: impl FnOnce(&mut [u8])) -
     Some(frame)
 }
 
-/// The records of a frame at an index.
+/// Splits a frame into database records.
 pub(crate) fn pieces(index: u64, frame: &[u8]) -> Vec<([u8; 11], Vec<u8>)> {
     let total = u16::try_from(frame.len().div_ceil(PIECE_BYTES)).unwrap_or(u16::MAX);
     let numbered = (0u16..).zip(frame.chunks(PIECE_BYTES));
@@ -337,7 +330,7 @@ impl Assembly {
         Ok(Some((self.index, std::mem::take(&mut self.frame))))
     }
 
-    /// Refuses to stop in the middle of an entry.
+    /// Fails if the last entry is incomplete.
     pub(crate) fn finish(&self) -> Result<(), RecordError> {
         if self.next == self.total { Ok(()) } else { Err(RecordError::Missing(self.index)) }
     }

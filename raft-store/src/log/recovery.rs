@@ -25,13 +25,13 @@ pub enum RecoveryError {
     /// A record is damaged, or of a newer version.
     #[error("{0}; {hint}", hint = record_hint(.0))]
     Record(#[from] RecordError),
-    /// Acknowledged entries are not there.
+    /// Acknowledged entries are missing.
     #[error("the log is damaged: it must hold entries {from} to {to}, but ends at {found}; {REPLACE_MEMBER}")]
     Lost {
-        /// The first index that must be there.
+        /// The first missing index.
         from: u64,
         to: u64,
-        /// What was found last.
+        /// The last entry that was found.
         found: String,
     },
     /// The database lost batches that the witness records as durable.
@@ -43,11 +43,11 @@ pub enum RecoveryError {
     RolledBack {
         /// The batch that the database ends with.
         found: u64,
-        /// The last entry in it.
+        /// The last entry as of `found`.
         found_last: String,
         /// The batch that was durable.
         durable: u64,
-        /// The last entry as of then.
+        /// The last entry as of `durable`.
         durable_last: String,
     },
     #[error(
@@ -85,26 +85,26 @@ fn record_hint(error: &RecordError) -> &'static str {
     }
 }
 
-/// Where the keys of metadata have ended.
+/// End of the metadata keys, exclusive.
 const METADATA_TO: &[u8] = b"n";
 
 /// The result of recovery.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
     pub(crate) metadata: LogMetadata,
-    /// There are no metadata: the log is new.
+    /// The log is new and has no metadata.
     new: bool,
     /// The first index found in the database, purged or not.
     lowest: Option<u64>,
     torn_from: Option<u64>,
-    /// Whose the log becomes, if it is new.
+    /// The owner to record if the log is new.
     owner: Option<String>,
     /// (index, bytes) of every entry, to know how far the log grew since a snapshot.
     pub(crate) sizes: Vec<(u64, usize)>,
 }
 
 impl Recovered {
-    /// Whether there was no log: not even metadata.
+    /// Whether the log is new and has no metadata.
     pub(crate) fn is_new(&self) -> bool {
         self.new
     }
@@ -121,7 +121,7 @@ impl Recovered {
         tail
     }
 
-    /// What the writer starts from.
+    /// The writer's initial state.
     pub(crate) fn start(&self) -> Start {
         let purge_to = self.metadata.purged.map_or(0, |purged| purged.index + 1);
         let purge_from = self.lowest.unwrap_or(purge_to).min(purge_to);
@@ -136,7 +136,7 @@ impl Recovered {
     /// Opens the witness, or creates one for a new log. Fails if the log is older than its witness. Blocks.
     pub(crate) fn witness(&self, files: &dyn Files) -> Result<Witness, RecoveryError> {
         let Some(witness) = Witness::open(files)? else {
-            // Made before the first batch is written.
+            // The witness is created before the first batch is written.
             return match self.metadata.batch {
                 0 => Ok(Witness::create(files, &self.metadata)?),
                 _ => Err(RecoveryError::WitnessMissing),
@@ -183,7 +183,7 @@ pub(crate) fn recover(database: &dyn LogDatabase, owner: &str) -> Result<Recover
     found.metadata = metadata.unwrap_or_default();
     let newest = read_entries(database, &mut found)?;
     if found.new {
-        // The first batch of all writes owner and metadata, and nothing is ever written without them.
+        // The first batch writes the owner and the metadata, so no other record can exist without them.
         if found.lowest.is_some() || found.owner.is_none() {
             return Err(RecordError::Malformed("mm (it is missing)".to_owned()).into());
         }
@@ -213,7 +213,7 @@ fn read_entries(database: &dyn LogDatabase, found: &mut Recovered) -> Result<Opt
         }
         let Some((index, bytes)) = assembly.take(key, value)? else { return Ok(()) };
         let frame = Frame::read(index, &bytes)?;
-        // Now, while nothing has been changed.
+        // Check the version before anything is modified.
         frame.check_version()?;
         match newest {
             None if index != from => return Err(RecordError::Missing(from)),
@@ -234,7 +234,7 @@ fn read_entries(database: &dyn LogDatabase, found: &mut Recovered) -> Result<Opt
     Ok(newest)
 }
 
-/// The entries must end at the last.
+/// Verifies that the entries end at the last index in the metadata.
 fn check_end(found: &Recovered, newest: Option<LogId>) -> Result<(), RecoveryError> {
     let LogMetadata { purged, last, .. } = found.metadata;
     let Some(last) = last else { return Ok(()) };
@@ -249,7 +249,7 @@ fn check_end(found: &Recovered, newest: Option<LogId>) -> Result<(), RecoveryErr
     Err(RecoveryError::Lost { from, to: last.index, found })
 }
 
-/// Shows every pair of a range to a check that may refuse.
+/// Runs a fallible check on every pair in a range.
 fn each(
     database: &dyn LogDatabase,
     from: &[u8],

@@ -36,14 +36,14 @@ use tokio::sync::oneshot;
 /// Which index the first entry of an empty log may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FirstEntry {
-    /// 0, as every log of openraft begins. Anything else is a gap.
+    /// Index 0, where every openraft log starts. Any other index is a gap.
     Zero,
-    /// Any: openraft's test suite begins where it likes, and never opens such a log again.
+    /// Any index. Only for openraft's test suite, which never reopens such a log.
     #[cfg(test)]
     Anywhere,
 }
 
-/// The member's log. One openraft owns it; its readers are clones of a handle.
+/// The member's log, owned by one Raft instance.
 #[derive(Debug)]
 pub struct LogStore {
     tail: Arc<Mutex<Tail>>,
@@ -89,7 +89,7 @@ impl LogStore {
         self.tail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the tail and queues the write in one step that cannot be interrupted half-way.
+    /// Updates the tail and queues the write in one cancellation-safe step.
     async fn queue(
         &mut self,
         bytes: Option<OwnedSemaphorePermit>,
@@ -107,8 +107,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Refuses entries that would leave a gap, or that an older leader wrote after a newer one:
-    /// no sound Raft appends such, and a log that holds them does not open again.
+    /// Refuses entries that would leave a gap, or whose leader is older than their predecessor's. A correct Raft never
+    /// appends these, and the log could not be reopened with them.
     fn refuse_disorder(&self, entries: &[LogEntry]) -> io::Result<()> {
         let refused = |text: String| Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         let mut last = self.tail().last();
@@ -205,8 +205,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         self.fatal.check()?;
-        // Waits until it is durable: a snapshot that replaces the removed entries may be published
-        // next, and the two must not be found together after a crash. It is rare enough.
+        // Wait until the truncation is durable. A snapshot that replaces the removed entries may be published next, and
+        // a crash must not leave both. Truncations are rare, so waiting is cheap.
         let (done, finished) = oneshot::channel();
         self.queue(None, |tail, _| {
             tail.truncate(last_log_id);

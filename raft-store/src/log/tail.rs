@@ -12,14 +12,14 @@ use std::sync::Arc;
 /// are served from here; a member has 60 MiB in all.
 const TAIL_BYTES: usize = 2 << 20;
 
-/// Entries that stay at most, however small.
+/// Maximum number of durable entries in memory, regardless of size.
 const TAIL_ENTRIES: usize = 2048;
 
 #[derive(Debug)]
 struct Cached {
     entry: Arc<LogEntry>,
     bytes: usize,
-    /// The write that brings it to the disk.
+    /// Number of the write that makes the entry durable.
     write: u64,
 }
 
@@ -29,7 +29,7 @@ pub(crate) type SizedEntry = (Arc<LogEntry>, usize);
 /// The log's bounds and its newest entries.
 #[derive(Debug, Default)]
 pub(crate) struct Tail {
-    /// First index that may be there.
+    /// Lowest index that the log may contain.
     first: u64,
     purged: Option<LogId>,
     last: Option<LogId>,
@@ -38,7 +38,7 @@ pub(crate) struct Tail {
     bytes: usize,
     /// Every write up to this one is durable.
     durable: u64,
-    /// Counts truncations, so that a reader notices one that ran beside it.
+    /// Counts truncations, so that a reader can detect a concurrent one.
     truncations: u64,
     pub(crate) vote: Option<Vote>,
     /// The last committed log id, and the number of the last write that was queued when it was set.
@@ -46,7 +46,7 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
-    /// A log as it was found on the disk.
+    /// Creates the tail of a recovered log.
     pub(crate) fn recovered(first: u64, purged: Option<LogId>, last: Option<LogId>) -> Self {
         Tail { first, purged, last, ..Tail::default() }
     }
@@ -69,7 +69,7 @@ impl Tail {
         self.committed.filter(|(_, after)| *after <= write).map(|(id, _)| id)
     }
 
-    /// This log id is committed.
+    /// Records a committed log id.
     pub(crate) fn hint(&mut self, id: LogId, after: u64) {
         self.committed = Some((id, after));
     }
@@ -83,12 +83,12 @@ impl Tail {
         self.last.map(|last| last.index + 1)
     }
 
-    /// The indexes that are in the log, on disk or here.
+    /// The indexes in the log, on disk or in memory.
     pub(crate) fn bounds(&self) -> Range<u64> {
         self.first..self.next().unwrap_or(self.first).max(self.first)
     }
 
-    /// The first index that is here.
+    /// The first index in memory.
     pub(crate) fn cached_from(&self) -> u64 {
         self.bounds().end - self.entries.len() as u64
     }
@@ -104,7 +104,7 @@ impl Tail {
         self.evict();
     }
 
-    /// Entries from `from` that are here, as many as fit into `bytes_max` but at least one.
+    /// Returns cached entries of the range, up to `bytes_max` but at least one.
     pub(crate) fn cached(&self, range: Range<u64>, bytes_max: usize) -> Vec<SizedEntry> {
         let base = self.cached_from();
         let skip = usize::try_from(range.start.saturating_sub(base)).unwrap_or(usize::MAX);
@@ -121,7 +121,7 @@ impl Tail {
         found
     }
 
-    /// The entries after this one are gone.
+    /// Removes the entries after `after`.
     pub(crate) fn truncate(&mut self, after: Option<LogId>) {
         let keep = after.map_or(0, |after| after.index + 1);
         if keep >= self.bounds().end {
@@ -135,7 +135,7 @@ impl Tail {
         self.last = after.filter(|after| after.index >= self.first).or(self.purged);
     }
 
-    /// The entries up to this one are gone; the log may end before it.
+    /// Removes the entries up to `upto`, which may be beyond the end of the log.
     pub(crate) fn purge(&mut self, upto: LogId) {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return;
@@ -152,7 +152,7 @@ impl Tail {
         }
     }
 
-    /// Every write up to this one is durable.
+    /// Marks all writes up to `write` as durable.
     pub(crate) fn durable(&mut self, write: u64) {
         self.durable = self.durable.max(write);
         self.evict();
@@ -160,7 +160,7 @@ impl Tail {
 
     fn evict(&mut self) {
         while self.bytes > TAIL_BYTES || self.entries.len() > TAIL_ENTRIES {
-            // What is not durable exists nowhere else.
+            // Never evict an entry that is not durable, because this is its only copy.
             match self.entries.front() {
                 Some(oldest) if oldest.write <= self.durable => {
                     self.bytes -= oldest.bytes;

@@ -6,8 +6,8 @@ use super::record;
 use crate::disk::SimulatedDisk;
 
 impl SimulatedDisk {
-    /// Changes the command of an entry, its envelope included. False if there is none at this index,
-    /// or one that is too large for a single record.
+    /// Changes the command of an entry, including its envelope. Returns false if there is no command at this index, or
+    /// if it spans several records.
     pub fn forge_log_entry(&self, index: u64, change: impl FnOnce(&mut [u8])) -> bool {
         let key = keys::entry(index);
         let Some(value) = self.log_value(&key) else { return false };

@@ -22,10 +22,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// While it is made.
+/// File name while the witness is being created.
 const TEMPORARY: &str = "witness.tmp";
 
-/// How far it may lag behind the log.
+/// Maximum time by which the witness lags behind the log.
 pub(crate) const WRITTEN_EVERY: Duration = Duration::from_millis(100);
 
 /// One slot. A page each, so that a torn write of one cannot touch the other.
@@ -55,7 +55,7 @@ fn read_slot(slot: &[u8]) -> Result<LogMetadata, RecordError> {
 #[derive(Debug)]
 pub(crate) struct Witness {
     file: Box<dyn FixedFile>,
-    /// What it says.
+    /// The last metadata written.
     metadata: LogMetadata,
     /// The slot that the next write goes to: never the one that holds `metadata`.
     next: usize,
@@ -102,12 +102,11 @@ impl Witness {
         Ok(Witness { file: files.open_fixed(WITNESS_FILE)?, metadata: *metadata, next: 0 })
     }
 
-    /// What it says.
     pub(crate) fn metadata(&self) -> &LogMetadata {
         &self.metadata
     }
 
-    /// Makes it say that these marks were durable. Durable itself when it returns. Blocks.
+    /// Durably records that `metadata` is durable in the log. Blocks.
     fn write(&mut self, metadata: &LogMetadata) -> io::Result<()> {
         if metadata.batch <= self.metadata.batch {
             return Ok(());
@@ -124,18 +123,18 @@ impl Witness {
     }
 }
 
-/// The writer's end of the witness: says at once, or lets it follow.
+/// The writer's handle on the witness, for immediate or deferred updates.
 #[derive(Clone, Debug)]
 pub(crate) struct WitnessHandle {
     witness: Arc<Mutex<Witness>>,
     newest: watch::Sender<LogMetadata>,
     vote_waits: Arc<AtomicBool>,
-    /// Ends with the last handle.
+    /// Closes when the last handle is dropped.
     _open: watch::Sender<()>,
 }
 
 impl WitnessHandle {
-    /// The handle, and what must run for as long as the handle lives.
+    /// Returns the handle and a background task that must run while the handle exists.
     pub(crate) fn start(witness: Witness, fatal: Fatal) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (newest, follow) = watch::channel(witness.metadata);
         let (open, ended) = watch::channel(());
@@ -145,18 +144,17 @@ impl WitnessHandle {
         (WitnessHandle { witness, newest, vote_waits, _open: open }, following)
     }
 
-    /// These metadata is durable; the witness will say so soon.
+    /// Schedules a witness update for metadata that is durable.
     pub(crate) fn durable(&self, metadata: &LogMetadata) {
         self.newest.send_replace(*metadata);
     }
 
-    /// A vote is about to be written, and its witness will be with `write_now`: what follows behind
-    /// makes no sync meanwhile that the vote would have to wait for.
+    /// Announces a vote, which will call `write_now`. Background updates pause, so that their syncs do not delay it.
     pub(crate) fn vote_comes(&self) {
         self.vote_waits.store(true, Ordering::Relaxed);
     }
 
-    /// These metadata is durable, and so is their witness when it returns. Blocks.
+    /// Writes durable metadata to the witness and syncs it. Blocks.
     pub(crate) fn write_now(&self, metadata: &LogMetadata) -> io::Result<()> {
         let written = self.witness.lock().unwrap_or_else(PoisonError::into_inner).write(metadata);
         self.vote_waits.store(false, Ordering::Relaxed);
@@ -164,7 +162,7 @@ impl WitnessHandle {
     }
 }
 
-/// Leaves it to a vote that waits: its own witness will say more.
+/// Skips the update if a vote is pending, because the vote writes newer metadata.
 fn write_behind(witness: &Mutex<Witness>, vote_waits: &AtomicBool, metadata: &LogMetadata) -> io::Result<()> {
     match vote_waits.load(Ordering::Relaxed) {
         true => Ok(()),
@@ -172,7 +170,7 @@ fn write_behind(witness: &Mutex<Witness>, vote_waits: &AtomicBool, metadata: &Lo
     }
 }
 
-/// Writes the newest marks, until the writer has ended and its last ones are written.
+/// Writes the newest metadata periodically, and once more after the writer exits.
 async fn follow_behind(
     witness: Arc<Mutex<Witness>>,
     mut newest: watch::Receiver<LogMetadata>,

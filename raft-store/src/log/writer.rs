@@ -24,7 +24,7 @@ use std::sync::PoisonError;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
-/// Bytes of one batch. Past this a batch gains nothing by growing and only makes others wait.
+/// Maximum batch size. A larger batch would add latency without adding throughput.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// Entries deleted per batch, in addition to twice the number appended. A snapshot frees tens of thousands at once, and
@@ -38,7 +38,7 @@ pub(crate) struct Writer {
     tail: Arc<Mutex<Tail>>,
     fatal: Fatal,
     witness: WitnessHandle,
-    /// The metadata as of the batch that is being made.
+    /// The metadata as of the current batch.
     metadata: LogMetadata,
     /// Purged entries that may still be in the database.
     purge: std::ops::Range<u64>,
@@ -46,15 +46,15 @@ pub(crate) struct Writer {
     taken: u64,
 }
 
-/// What the writer starts from.
+/// The writer's initial state.
 pub(crate) struct Start {
-    /// The metadata as found.
+    /// The recovered metadata.
     pub(crate) metadata: LogMetadata,
     /// Purged entries that may still be in the database.
     pub(crate) purge: std::ops::Range<u64>,
-    /// Entries from here on lie beyond the metadata and are removed first.
+    /// Entries from this index on are beyond the metadata and are removed first.
     pub(crate) torn_from: Option<u64>,
-    /// Whose log this becomes, if it is new.
+    /// The owner to record if the log is new.
     pub(crate) owner: Option<String>,
 }
 
@@ -71,9 +71,9 @@ impl Writer {
         Writer { database, queue, tail, fatal, witness, metadata: start.metadata, purge, taken: 0 }
     }
 
-    /// Works until the log store is gone and everything it queued is written.
+    /// Runs until the log store is dropped and all queued writes are done.
     pub(crate) async fn run(mut self, start: Start) {
-        // A panic of the database must not leave callers waiting: it fails the log as an error does.
+        // A database panic must fail the log like an error, so that callers do not wait forever.
         let guard = FailOnPanic(self.fatal.clone());
         if let Err(error) = self.prepare(start).await {
             self.fatal.fail("preparing the log", error);
@@ -81,7 +81,7 @@ impl Writer {
         while let Some(writes) = self.next().await {
             self.write(writes).await;
         }
-        // The hint alone is never worth a sync, except when it is the last thing known.
+        // The committed hint gets a sync of its own only at shutdown.
         if self.hint() > self.metadata.committed && self.fatal.check().is_ok() {
             self.write(Vec::new()).await;
         }
@@ -109,13 +109,13 @@ impl Writer {
         Ok(())
     }
 
-    /// After the entries that they count, and before the deletion of those that they count no more.
+    /// Adds the metadata. It must follow the entries that it includes, and precede the deletion of those it excludes.
     fn put_marks(&mut self, batch: &mut Batch) {
         self.metadata.batch += 1;
         batch.put(keys::METADATA, self.metadata.value(keys::METADATA));
     }
 
-    /// What waits, up to the size of a batch; empty when there is only purging to do.
+    /// Returns the queued writes, up to the batch size. The result is empty if only purging remains.
     async fn next(&mut self) -> Option<Vec<Queued>> {
         let first = if self.purge.is_empty() || self.fatal.check().is_err() {
             Some(self.queue.recv().await?)
@@ -128,7 +128,7 @@ impl Writer {
         };
         let mut writes = Vec::from_iter(first);
         let mut bytes: usize = writes.iter().map(Queued::bytes).sum();
-        // A truncation ends its batch: it deletes behind the metadata, and would take later entries with it.
+        // A truncation ends its batch, because its deletion follows the metadata and would remove later entries too.
         let goes_on = |last: &Queued| !matches!(last.write, Write::Truncate { .. });
         while writes.last().is_some_and(goes_on) && bytes < BATCH_BYTES_MAX {
             let Ok(write) = self.queue.try_recv() else { break };
@@ -178,8 +178,7 @@ impl Writer {
         self.database.commit(batch).await?;
         failpoint::hit("log.append.after")?;
         if votes {
-            // A member that forgot its vote could give a second one in the same term: a vote is
-            // never without its witness.
+            // Always witness a vote immediately. A member that lost its vote could vote twice in one term.
             self.witness.write_now(&self.metadata)?;
             failpoint::hit("log.vote.after")?;
         }
@@ -234,7 +233,7 @@ impl Writer {
         batch
     }
 
-    /// Faster than entries come, so that a purge comes to its end under any load.
+    /// Deletes purged entries faster than new ones are appended, so that a purge finishes under any load.
     fn purge_some(&mut self, brought: u64, batch: &mut Batch) {
         if self.purge.is_empty() {
             return;

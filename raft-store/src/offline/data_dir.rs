@@ -23,10 +23,10 @@ const LOCK: &str = "lock";
 const SNAPSHOTS: &str = "snapshots";
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// A pid and a line end, with room to spare.
+/// Enough for a pid and a newline.
 const PID_BYTES_MAX: u64 = 32;
 
-/// Directories in a member's directory are one deep; a database may add a few.
+/// Maximum copy depth. A data directory has one level of subdirectories; a database may add a few.
 const DEPTH_MAX: usize = 8;
 
 /// Why a data directory cannot be inspected.
@@ -35,7 +35,7 @@ pub enum StoppedError {
     #[error("{} holds no member ({missing} is missing)", folder.display())]
     NoMember {
         folder: PathBuf,
-        /// What a member's directory has.
+        /// The required entry that is missing.
         missing: &'static str,
     },
     #[error("the member of {} is running{holder}", folder.display())]
@@ -44,14 +44,14 @@ pub enum StoppedError {
         /// ` (pid N)` when the lock file says so.
         holder: String,
     },
-    /// It cannot be read, or the copy cannot be written.
+    /// The directory cannot be read, or the copy cannot be written.
     #[error("cannot {operation} {}: {source}", path.display())]
     Files { operation: &'static str, path: PathBuf, source: io::Error },
     /// The copy cannot be opened.
     #[error("{}: {}", folder.display(), with_original_path(folder, scratch, source))]
     Folder {
         folder: PathBuf,
-        /// Where the copy was.
+        /// Path of the copy.
         scratch: PathBuf,
         source: OpenDataDirError,
     },
@@ -59,7 +59,7 @@ pub enum StoppedError {
     #[error("{}: {}", folder.display(), with_original_path(folder, scratch, source))]
     Content {
         folder: PathBuf,
-        /// Where the copy was.
+        /// Path of the copy.
         scratch: PathBuf,
         source: OpenError,
     },
@@ -74,7 +74,7 @@ fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Sto
     move |source| StoppedError::Files { operation, path: path.to_owned(), source }
 }
 
-/// A directory that goes with its last user.
+/// A temporary directory that is removed on drop.
 #[derive(Debug)]
 struct Scratch(PathBuf);
 
@@ -86,10 +86,10 @@ impl Drop for Scratch {
     }
 }
 
-/// A locked directory and the copy of it that is looked at.
+/// A locked data directory and the copy that is inspected.
 #[derive(Debug)]
 pub struct StoppedDataDir {
-    // The fields end in this order: the copy is closed before it is removed.
+    // Field order matters: the copy is closed before it is removed.
     pub(super) disk: MemberDisk,
     scratch: Scratch,
     path: PathBuf,
@@ -97,11 +97,8 @@ pub struct StoppedDataDir {
 }
 
 impl StoppedDataDir {
-    /// Locks a member's directory and copies it below `scratch`, which needs room for the log. Nothing
-    /// in the directory is changed, now or later.
-    ///
-    /// # Errors
-    /// A member runs on it, it holds none, or it cannot be read.
+    /// Locks a data directory and copies it below `scratch`, which needs space for the log. The original is never
+    /// modified. Fails if a member is running on it, or if it is not a readable data directory.
     pub async fn open(folder: &Path, scratch: &Path) -> Result<Self, StoppedError> {
         let (from, below) = (folder.to_owned(), scratch.to_owned());
         let copying = tokio::task::spawn_blocking(move || {
@@ -118,16 +115,12 @@ impl StoppedDataDir {
         Ok(Self { disk, scratch, path: folder.to_owned(), _lock: lock })
     }
 
-    /// The member's directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What a member would start from.
-    ///
-    /// # Errors
-    /// What would keep it from starting.
+    /// Opens the copy as a starting member would, with the same errors.
     pub async fn opened(&self) -> Result<Opened, StoppedError> {
         open(&self.disk).await.map_err(|source| StoppedError::Content {
             folder: self.path.clone(),
@@ -136,7 +129,7 @@ impl StoppedDataDir {
         })
     }
 
-    /// Lets the copy go and waits until it is gone. What was opened must be dropped before.
+    /// Closes and removes the copy. Everything opened from it must be dropped first.
     pub async fn close(self) {
         let closed: Closed = self.disk.closed();
         drop(self.disk);
@@ -145,7 +138,7 @@ impl StoppedDataDir {
     }
 }
 
-/// The lock of a running member, taken without a write to its file.
+/// Takes the data directory's lock without writing to the lock file.
 fn lock(folder: &Path) -> Result<File, StoppedError> {
     let missing = |missing| StoppedError::NoMember { folder: folder.to_owned(), missing };
     let path = folder.join(LOCK);
@@ -189,7 +182,7 @@ fn copy(folder: &Path, below: &Path) -> Result<Scratch, StoppedError> {
     Ok(scratch)
 }
 
-/// Renaming or removing one of these names touches the link alone.
+/// Symlinks the files, so that a rename or removal in the copy does not affect the originals.
 fn link_files(from: &Path, to: &Path) -> Result<(), StoppedError> {
     std::fs::create_dir(to).map_err(failed("create", to))?;
     let from = std::fs::canonicalize(from).map_err(failed("open", from))?;

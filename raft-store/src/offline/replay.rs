@@ -15,41 +15,37 @@ use std::io;
 pub enum ReplayError {
     #[error(transparent)]
     Stopped(#[from] StoppedError),
-    /// Neither snapshot nor log reach there.
+    /// The index is outside the range that the snapshots and the log cover.
     #[error("cannot replay to entry {wanted}: the data directory holds states from {from} to {to}")]
     OutOfReach {
-        /// The entry asked for.
+        /// The requested index.
         wanted: u64,
-        /// The earliest.
+        /// The earliest available index.
         from: u64,
-        /// The latest.
+        /// The latest available index.
         to: u64,
     },
-    /// A snapshot does not read.
+    /// A snapshot cannot be read.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
 }
 
-/// A state that was built.
+/// A rebuilt state.
 #[derive(Clone, Debug)]
 pub struct Replayed {
-    /// The last entry in it.
+    /// Index of the last applied entry.
     pub index: u64,
-    /// The state.
     pub state: State,
-    /// The snapshot it was built on, by its last entry.
+    /// Last index of the snapshot that the replay started from.
     pub from_snapshot: Option<u64>,
-    /// Entries applied after that.
+    /// Number of entries applied after the snapshot.
     pub entries: u64,
     /// The highest index that the member knew to be committed. Later entries may never have been acknowledged.
     pub committed: Option<u64>,
 }
 
 impl StoppedDataDir {
-    /// Builds the state after entry `to`; without it, after the last entry known to be committed.
-    ///
-    /// # Errors
-    /// The directory does not open, or its snapshots and log do not reach that entry.
+    /// Builds the state after entry `to`, or by default after the last entry known to be committed.
     pub async fn replay(&self, to: Option<u64>) -> Result<Replayed, ReplayError> {
         let mut opened = self.opened().await?;
         let range = log_range(&mut opened.log_store).await.map_err(|source| self.log_read_error(source))?;

@@ -18,7 +18,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::io;
 
-/// Entries that are asked for at once; the log cuts by bytes.
+/// Entries requested per read. The log also applies a byte limit.
 const ENTRIES_AT_ONCE: u64 = 256;
 
 /// Which entries the log holds.
@@ -36,7 +36,6 @@ pub struct LogRange {
     pub last_term: Option<u64>,
 }
 
-/// A snapshot.
 #[derive(Clone, Debug, Serialize)]
 pub struct SnapshotSurvey {
     /// Index of the last entry in it.
@@ -49,16 +48,14 @@ pub struct SnapshotSurvey {
     pub blake3: String,
 }
 
-/// What a directory holds.
+/// A summary of a data directory.
 #[derive(Clone, Debug, Serialize)]
 pub struct Survey {
-    /// Who the member is.
     pub identity: Identity,
     /// Term of its last vote.
     pub vote_term: Option<u64>,
-    /// Whom it voted for.
+    /// The node that the member voted for.
     pub vote_node: Option<u64>,
-    /// Its log.
     pub log: LogRange,
     /// Its newest snapshot.
     pub snapshot: Option<SnapshotSurvey>,
@@ -75,10 +72,7 @@ pub struct Survey {
 }
 
 impl StoppedDataDir {
-    /// Looks at what a member would start from.
-    ///
-    /// # Errors
-    /// What would keep it from starting.
+    /// Summarizes the directory. Fails if a member could not start from it.
     pub async fn survey(&self) -> Result<Survey, StoppedError> {
         let mut opened = self.opened().await?;
         let log = log_range(&mut opened.log_store).await.map_err(|source| self.log_read_error(source))?;
@@ -105,10 +99,7 @@ impl StoppedDataDir {
         })
     }
 
-    /// Shows the entries `from..=to` of the log as JSON, in order, until `show` has enough.
-    ///
-    /// # Errors
-    /// What would keep the member from starting; an entry that does not read.
+    /// Passes the entries `from..=to` to `show` as JSON, in order, until it returns false.
     pub async fn entries(&self, from: u64, to: u64, mut show: impl FnMut(Value) -> bool) -> Result<(), StoppedError> {
         let mut opened = self.opened().await?;
         each_entry(&mut opened, from, to, |entry| show(entry_json(entry)))
@@ -140,7 +131,7 @@ pub(super) async fn log_range(log: &mut LogStore) -> io::Result<LogRange> {
     })
 }
 
-/// Shows entries in order until there are no more or `visit` has enough.
+/// Visits entries in order until the log ends or `visit` stops.
 pub(super) async fn each_entry(
     opened: &mut Opened,
     from: u64,

@@ -48,7 +48,7 @@ pub fn table_counts(state: &State) -> BTreeMap<&'static str, u64> {
     counts.into_iter().map(|(name, rows)| (name, rows as u64)).collect()
 }
 
-/// The rows of a table in the order of their keys; None for a table that there is not.
+/// The rows of a table in key order. Returns `None` for an unknown table.
 pub fn rows_of<'a>(state: &'a State, table: &str) -> Option<Box<dyn Iterator<Item = Value> + 'a>> {
     Some(match table {
         "meta" => Box::new(std::iter::once(value(&state.meta))),
@@ -76,7 +76,7 @@ fn values<K: Ord + Clone + Serialize, V: Serialize + std::fmt::Debug>(
     Box::new(table.values().map(value))
 }
 
-/// A row as JSON. What JSON has no form for (a map whose keys are not texts) is shown as text.
+/// Converts a row to JSON. Falls back to debug text if JSON cannot represent it, as with non-string map keys.
 pub(super) fn value<V: Serialize + std::fmt::Debug>(row: &V) -> Value {
     serde_json::to_value(row).unwrap_or_else(|_| json!({ "text": format!("{row:?}") }))
 }

@@ -9,27 +9,22 @@ use crate::snapshot::read_contents;
 use crate::types::Payload;
 use std::io;
 
-/// Broken invariants that are named.
+/// Maximum number of broken invariants to report.
 const NAMED_MAX: usize = 8;
 
-/// What was found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifyReport {
-    /// Snapshots that are whole, by their last entry.
+    /// Last index of each valid snapshot.
     pub snapshots: Vec<u64>,
     /// Entries that were read and decoded.
     pub entries: u64,
-    /// The last of them, or the last that was purged.
+    /// The last decoded index, or else the last purged index.
     pub last: Option<u64>,
-    /// What is wrong; empty when nothing is.
     pub problems: Vec<String>,
 }
 
 impl StoppedDataDir {
-    /// Checks everything. What it finds wrong is an answer, not an error.
-    ///
-    /// # Errors
-    /// The snapshots cannot even be listed.
+    /// Verifies the directory and reports the problems found. Fails only if the snapshots cannot be listed.
     pub async fn verify(&self) -> Result<VerifyReport, StoppedError> {
         let mut verdict = VerifyReport::default();
         let files = self.disk.snapshots.clone();

@@ -10,11 +10,11 @@ use std::sync::Arc;
 /// Timers of Raft, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// Between two heartbeats of the leader.
+    /// Interval between the leader's heartbeats.
     pub heartbeat_ms: u64,
-    /// After at least this long without a leader, a member stands for election.
+    /// Minimum election timeout.
     pub election_min_ms: u64,
-    /// After at most this long; also the leader's lease.
+    /// Maximum election timeout, which is also the leader's lease.
     pub election_max_ms: u64,
 }
 
@@ -30,7 +30,7 @@ impl Default for RaftTiming {
     }
 }
 
-/// When the log is cut, and how short.
+/// Snapshot and log retention settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogCut {
     /// Minimum log growth, in bytes, before a snapshot is taken.
@@ -48,7 +48,7 @@ impl Default for LogCut {
 }
 
 impl LogCut {
-    /// Raft's configuration with these figures.
+    /// Applies these settings to a Raft configuration.
     #[must_use]
     pub fn applied_to(self, config: Config) -> Config {
         Config { max_in_snapshot_log_to_keep: self.entries_kept, purge_batch_size: self.purge_entries, ..config }
@@ -64,20 +64,17 @@ const PURGE_ENTRIES_MIN: u64 = 1_000;
 /// How far a follower may lag before a new learner counts as caught up.
 const LAG_ENTRIES_MAX: u64 = 1_000;
 
-/// Entries in one replication request; the byte limit of the log's reader usually ends it before.
+/// Maximum entries per replication request. The log reader's byte limit is usually reached first.
 const REPLICATION_ENTRIES_MAX: u64 = 4_096;
 
-/// How long a whole snapshot may take to arrive and be installed. openraft's 200 ms is meant for
-/// memory; this only ends what has hung, a stalled piece is noticed by the transport. Enough for 1 GiB at 300 KiB/s.
+/// Timeout for sending and installing a snapshot, enough for 1 GiB at 300 KiB/s. openraft's default of 200 ms suits
+/// only in-memory stores. The transport detects stalled chunks separately.
 const SNAPSHOT_TIMEOUT_MS: u64 = 60 * 60 * 1_000;
 
 /// How long a removed leader keeps leading, so that the others learn of the removal from it.
 const REMOVED_LEADER_MS: u64 = 150;
 
-/// The configuration for a member of this cluster.
-///
-/// # Errors
-/// When the timing is impossible.
+/// Builds a member's Raft configuration. Fails if the timing is invalid.
 pub fn raft_config(cluster: &str, timing: RaftTiming) -> Result<Arc<Config>, ConfigError> {
     let config = Config {
         cluster_name: cluster.to_owned(),
@@ -91,8 +88,7 @@ pub fn raft_config(cluster: &str, timing: RaftTiming) -> Result<Arc<Config>, Con
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: LOG_ENTRIES_KEPT,
         purge_batch_size: PURGE_ENTRIES_MIN,
-        // Followers write while the leader does, instead of after the leader's turn: latency counts
-        // here, batches form in the log's writer anyway.
+        // Followers write in parallel with the leader, which reduces latency. The log's writer still forms batches.
         broadcast_submitted_on_append: Some(true),
         // A member that was cut off must not depose the leader when it comes back.
         enable_pre_vote: Some(true),
@@ -100,7 +96,7 @@ pub fn raft_config(cluster: &str, timing: RaftTiming) -> Result<Arc<Config>, Con
         // be elected again before it answers.
         enable_leader_restore: Some(false),
         removed_leader_step_down: StepDownPolicy::After(REMOVED_LEADER_MS),
-        // Without it a leader that only some members hear can keep the others from electing one.
+        // Otherwise a leader that reaches only some members can prevent the others from electing a new one.
         quorum_loss_probe_interval: Some(2 * timing.election_max_ms),
         ..Config::default()
     };

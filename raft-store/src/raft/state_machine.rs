@@ -51,7 +51,7 @@ impl StateMachine {
         StateMachine { view, snapshots, trigger, fatal, running: watch::Sender::new(()) }
     }
 
-    /// The state with a loaded snapshot in its place.
+    /// Creates a view from a loaded snapshot.
     pub(crate) fn view_of(loaded: Loaded) -> StateView {
         StateView {
             applied: loaded.file.meta().last_log_id,
@@ -69,7 +69,7 @@ impl StateMachine {
     }
 }
 
-/// What was applied and is not published yet.
+/// Entries that are applied but not yet published.
 #[derive(Default)]
 struct Applied {
     entries: usize,
@@ -134,7 +134,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         );
         let old = self.view.load();
         self.view.publish_replacement(Self::view_of(loaded));
-        // A large state takes long to let go of; nothing else of this thread should wait for it.
+        // Dropping a large state is slow, so do it on another thread.
         let dropped = self.snapshots.disk().blocking(move || {
             drop(old);
             Ok(())

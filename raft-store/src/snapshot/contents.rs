@@ -125,7 +125,7 @@ mod tests {
     use sdm_state::tables::settings::Settings;
     use uuid::Uuid;
 
-    /// Volumes of 260 bytes each: more than are on their way at once.
+    /// At 260 bytes per volume, this exceeds the batches in flight.
     const VOLUMES: u64 = 10_000;
 
     fn view() -> StateView {

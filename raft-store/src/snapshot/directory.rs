@@ -33,7 +33,7 @@ const DAMAGED: &str = "damaged";
 /// Bytes copied at once from another directory.
 const COPY_BYTES: usize = 1 << 20;
 
-/// The order of snapshots, and what their names say: term, node, index.
+/// Term, node and index, which order snapshots and form their file names.
 type Position = (u64, u64, u64);
 
 fn position(id: Option<&LogId>) -> Position {
@@ -51,7 +51,7 @@ fn parse(name: &str) -> Option<Position> {
     (name_of(position) == name).then_some(position)
 }
 
-/// A temporary name; the file under it goes with the last holder unless it was published.
+/// A temporary file that is removed on drop unless it was published.
 #[derive(Debug)]
 pub(crate) struct Temporary {
     files: Arc<dyn Files>,
@@ -66,7 +66,7 @@ impl Temporary {
 
 impl Drop for Temporary {
     fn drop(&mut self) {
-        // Gone when it was published. If it cannot be removed, the next start does it.
+        // The name no longer exists if it was published. If removal fails, the next start removes the file.
         let _ = self.files.remove(&self.name);
     }
 }
@@ -82,7 +82,7 @@ impl NotPublished {
         io::Error::new(error.kind(), NotPublished(error))
     }
 
-    /// Whether an error is this one.
+    /// Whether an I/O error wraps `NotPublished`.
     pub(crate) fn is(error: &io::Error) -> bool {
         error.get_ref().is_some_and(|inner| inner.is::<NotPublished>())
     }
@@ -104,7 +104,7 @@ struct Published {
 #[derive(Debug)]
 struct Shared {
     disk: MemberDisk,
-    /// Which snapshot was found damaged, in words, if one was.
+    /// Description of the corrupt snapshot, if any.
     damaged: String,
     transfers: Transfers,
     published: Mutex<Published>,
@@ -181,7 +181,7 @@ impl SnapshotDirectory {
         self.published().current.clone()
     }
 
-    /// A new file under a name of its own. Blocks.
+    /// Creates a file with a unique temporary name. Blocks.
     pub(super) fn create_temporary(&self) -> io::Result<(Arc<Temporary>, Box<dyn FileWriter>)> {
         let number = self.0.temporaries.fetch_add(1, Ordering::Relaxed);
         let name = format!("snap-{number}{TEMPORARY_SUFFIX}");
@@ -190,10 +190,10 @@ impl SnapshotDirectory {
         Ok((Arc::new(Temporary { files, name }), file))
     }
 
-    /// Writes a snapshot of a view and publishes it. `apply` may go on meanwhile.
+    /// Writes and publishes a snapshot of a view, without blocking `apply`.
     ///
     /// # Errors
-    /// The file system's. Unless it is [`NotPublished`], nothing has changed, and it may be tried again.
+    /// Any error other than [`NotPublished`] changes nothing and can be retried.
     pub(crate) async fn build(&self, view: Arc<StateView>) -> io::Result<SnapshotFile> {
         let folder = self.clone();
         self.0.disk.in_background(move || folder.write(&view)).await
@@ -275,7 +275,7 @@ impl SnapshotDirectory {
         }
         while published.positions.len() > KEPT {
             let oldest = published.positions.remove(0);
-            // A file too many does no harm: the next start or the next snapshot looks again.
+            // An extra file is harmless. The next start or snapshot retries the removal.
             if let Err(error) = self.0.disk.snapshots.remove(&name_of(oldest)) {
                 tracing::warn!(name = name_of(oldest), %error, "cannot remove an old snapshot");
             }

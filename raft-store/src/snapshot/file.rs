@@ -34,12 +34,12 @@ pub struct SnapshotFile {
     /// Set until it is published under its final name.
     pub(super) temporary: Option<Arc<Temporary>>,
     pub(super) transfers: Transfers,
-    /// The state in it, from when it arrived until it is installed.
+    /// The decoded state of a received snapshot, kept until it is installed.
     pub(super) arrived: Option<Arc<State>>,
 }
 
 impl SnapshotFile {
-    /// Opens a file, checks all of it and loads the state in it, in one pass. Blocks.
+    /// Verifies a file and loads its state in one pass. Blocks.
     pub(super) fn open(
         disk: &MemberDisk,
         name: &str,
@@ -131,7 +131,7 @@ impl SnapshotFile {
         transfer.found_damage();
     }
 
-    /// The state in it. Checks the whole file again, unless it just arrived. Blocks.
+    /// Returns the state. Verifies the file again unless it was just received. Blocks.
     pub(super) fn load(&mut self) -> Result<State, SnapshotError> {
         if let Some(arrived) = self.arrived.take() {
             return Ok(State::clone(&arrived));

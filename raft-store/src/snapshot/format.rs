@@ -77,7 +77,7 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Whether a newer version of sdm wrote it, and nothing is damaged.
+    /// Whether the file is intact but from a newer version of sdm.
     pub fn is_newer(&self) -> bool {
         match self {
             SnapshotError::Newer(_) => true,
@@ -176,7 +176,7 @@ fn decode_header(bytes: &[u8]) -> Result<Header, SnapshotError> {
     })
 }
 
-/// Writes a snapshot file from its start to its end.
+/// Writes a snapshot file sequentially.
 #[derive(Debug)]
 pub(crate) struct SnapshotWriter {
     file: Box<dyn FileWriter>,
@@ -184,7 +184,7 @@ pub(crate) struct SnapshotWriter {
     block: Vec<u8>,
     rows: u64,
     bytes: u64,
-    /// How many of them are durable.
+    /// Number of bytes that are durable.
     synced: u64,
 }
 
@@ -252,7 +252,7 @@ impl SnapshotWriter {
     }
 }
 
-/// Reads a snapshot file from its start to its end and checks all of it.
+/// Reads and verifies a snapshot file sequentially.
 pub(crate) struct SnapshotReader<'a> {
     file: &'a dyn FileReader,
     length: u64,

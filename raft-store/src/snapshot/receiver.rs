@@ -15,7 +15,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct SnapshotReceiver {
     folder: SnapshotDirectory,
-    /// Away only while a piece is written.
+    /// `None` only while a chunk is being written.
     file: Option<Box<dyn FileWriter>>,
     temporary: Arc<Temporary>,
     announced: u64,
@@ -30,10 +30,7 @@ impl SnapshotReceiver {
         Ok(SnapshotReceiver { folder: folder.clone(), file: Some(file), temporary, announced: length, received: 0 })
     }
 
-    /// Writes the next piece.
-    ///
-    /// # Errors
-    /// When more arrives than was announced, or the file system's. The transfer is then over.
+    /// Writes the next chunk. Fails if the announced length is exceeded. Any error ends the transfer.
     pub async fn append(&mut self, piece: Bytes) -> Result<(), SnapshotError> {
         self.received += piece.len() as u64;
         let Some(mut file) = self.file.take().filter(|_| self.received <= self.announced) else {
@@ -51,12 +48,8 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// Syncs the file, checks all of it and loads the state in it: what cannot be installed is
-    /// refused here, before Raft gives up any of its log for it.
-    ///
-    /// # Errors
-    /// When it is not the snapshot of this length and hash, when it is damaged or of a newer version,
-    /// or the file system's.
+    /// Syncs and verifies the file, and loads its state. A wrong length or hash, corruption or a newer version is
+    /// refused here, before Raft discards any of its log.
     pub async fn finish(mut self, hash: [u8; 32]) -> Result<SnapshotFile, SnapshotError> {
         let Some(mut file) = self.file.take().filter(|_| self.received == self.announced) else {
             return Err(SnapshotError::Other);

@@ -10,18 +10,18 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// How long after its last piece a snapshot still counts as on its way: the peer checks it, installs
-/// it and asks for the log behind it, which then stays for as long as it is being sent.
+/// How long a transfer still counts as active after its last chunk. The peer needs this time to verify and install the
+/// snapshot and to request the following entries, which are then kept while they are being sent.
 const INSTALL_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 struct State {
     under_way: usize,
-    /// When the last one ended.
+    /// When the last transfer ended.
     ended: Option<Instant>,
     /// Snapshots taken so far.
     taken: u64,
-    /// The newest one is not what was written.
+    /// Whether the newest snapshot is corrupt.
     damaged: bool,
 }
 
@@ -35,7 +35,7 @@ struct Shared {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Transfers(Arc<Shared>);
 
-/// One transfer; it ends with this.
+/// An active transfer, which ends on drop.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     transfers: Transfers,
@@ -48,7 +48,7 @@ impl Transfers {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A snapshot begins its way.
+    /// Registers the start of a transfer.
     pub(crate) fn begin(&self) -> Transfer {
         let mut state = self.state();
         state.under_way += 1;
@@ -60,19 +60,19 @@ impl Transfers {
         self.state().damaged
     }
 
-    /// Completes when one turned out damaged.
+    /// Waits until a snapshot is found to be corrupt.
     pub(crate) async fn damage(&self) {
         self.0.damage.notified().await;
     }
 
-    /// A snapshot was taken.
+    /// Records that a new snapshot was taken.
     pub(crate) fn renewed(&self) {
         let mut state = self.state();
         state.taken += 1;
         state.damaged = false;
     }
 
-    /// Whether a peer has use for the log behind an older snapshot.
+    /// Whether a peer still needs the log entries after an older snapshot.
     pub(crate) fn need_the_log(&self, now: Instant) -> bool {
         let state = self.state();
         state.under_way > 0 || state.ended.is_some_and(|ended| now.saturating_duration_since(ended) < INSTALL_TIME)
@@ -80,7 +80,7 @@ impl Transfers {
 }
 
 impl Transfer {
-    /// The snapshot cannot be read, or is not what was written: a new one is needed, unless there is one by now.
+    /// Reports an unreadable or corrupt snapshot. Requests a new one unless it has already been replaced.
     pub(super) fn found_damage(&self) {
         let mut state = self.transfers.state();
         if state.taken == self.taken {

@@ -13,13 +13,13 @@ pub(crate) const GROWTH_BYTES_MIN: u64 = 4 << 20;
 /// Log growth that always triggers a snapshot. It limits replay at startup to a few seconds.
 const GROWTH_BYTES_MAX: u64 = 64 << 20;
 
-/// Growth up to which a snapshot on its way to a peer holds up the next one. Past it the disk counts
-/// more than a peer that takes so long.
+/// Maximum log growth while a transfer postpones the next snapshot. Beyond it, disk space matters more than a slow
+/// peer.
 const HELD_BYTES_MAX: u64 = 1 << 30;
 
 #[derive(Debug, Default)]
 struct Growth {
-    /// In place of the constant.
+    /// Overrides `GROWTH_BYTES_MIN`.
     set_min_growth: Option<u64>,
     /// Bytes of entries appended since the start, and in the log before it.
     appended: u64,
@@ -45,7 +45,7 @@ impl Growth {
     }
 }
 
-/// Knows how far the log grew since the last snapshot. Clones share it.
+/// Tracks log growth since the last snapshot. Clones share it.
 #[derive(Clone, Debug)]
 pub struct SnapshotTrigger(Arc<watch::Sender<Growth>>);
 
@@ -63,7 +63,7 @@ pub(crate) struct BuildGuard {
 }
 
 impl BuildGuard {
-    /// It is published and has this many bytes.
+    /// Records that the snapshot was published, and its size.
     pub(crate) fn published(self, bytes: u64) {
         self.trigger.taken(self.covers, bytes);
     }
@@ -113,7 +113,7 @@ impl SnapshotTrigger {
         BuildGuard { trigger: self.clone(), covers }
     }
 
-    /// A snapshot of all that was appended is there.
+    /// Records an installed snapshot, which covers all appended entries.
     pub(crate) fn installed(&self, bytes: u64) {
         let covers = self.0.borrow().appended;
         self.taken(covers, bytes);
@@ -137,7 +137,7 @@ pub async fn drive_snapshots(raft: Raft, trigger: SnapshotTrigger) {
         if growth.borrow_and_update().due() && raft.trigger().snapshot().await.is_err() {
             return;
         }
-        // The next append or the end of a build looks again: Raft may have had nothing to cover.
+        // Check again after the next append or build, because Raft may have had nothing to snapshot.
         tokio::select! {
             changed = growth.changed() => if changed.is_err() {
                 return;

@@ -30,36 +30,35 @@ use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
 
-/// A segment that is larger is followed by another one. Purged entries give their space back a segment
-/// at a time; a new one costs three syncs.
+/// Size at which a new segment starts. Space is reclaimed one segment at a time; a new segment costs three syncs.
 const SEGMENT_BYTES: u64 = 4 << 20;
 
-/// Pairs that are written again so that the segments they lie in can go: the log's own few records,
-/// and entries that were almost all purged. Each is a few KiB at most.
+/// Maximum number of pairs that are copied forward so that old segments can be removed. They are the log's own records
+/// and the last entries of mostly purged segments, each at most a few KiB.
 const CARRIED_PAIRS: usize = 64;
 
 /// Pairs that a scan looks up at once, and bytes that it reads at once.
 const SCAN_PAIRS: usize = 512;
 const SCAN_BYTES: usize = 128 << 10;
 
-/// Buffer that is kept between commits; a larger batch gets a larger one for once.
+/// Size of the buffer that is reused between commits. A larger batch grows it temporarily.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// Segments in a directory, with one writer.
 #[derive(Debug)]
 pub(in crate::disk) struct SegmentDatabase {
     folder: PathBuf,
-    /// Past it a segment is full.
+    /// Size at which a segment is full.
     segment_bytes: u64,
-    /// Pairs that may be written again for a new segment.
+    /// Maximum number of pairs that are copied into a new segment.
     carried_pairs: usize,
     shared: Mutex<Shared>,
     writer: Mutex<Writer>,
-    // After the files: it lets the directory go.
+    // Declared after the files, so that they are closed before the directory is unlocked.
     _lock: Arc<DataDirLock>,
 }
 
-/// What readers need.
+/// State shared with readers.
 #[derive(Debug)]
 struct Shared {
     index: Index,
@@ -74,7 +73,7 @@ struct Writer {
     end: u64,
     /// The file's length, including the zeros after `end`.
     room: u64,
-    /// Of the next record.
+    /// Number of the next record.
     record: u64,
     buffer: Vec<u8>,
     /// Set after a failed commit, which leaves the end of the file unknown.
@@ -90,7 +89,7 @@ impl Writer {
 }
 
 impl SegmentDatabase {
-    /// Opens or makes the database. Blocks.
+    /// Opens or creates the database. Blocks.
     pub(in crate::disk) fn open(folder: &Path, lock: Arc<DataDirLock>) -> io::Result<Self> {
         refuse_sled(folder)?;
         let numbers = segment::list(folder)?;
@@ -188,7 +187,7 @@ impl SegmentDatabase {
         Ok(())
     }
 
-    /// Begins a new segment, and removes those that nothing lives in any more.
+    /// Starts a new segment and removes the segments without live pairs.
     fn begin_segment(&self, writer: &mut Writer) -> io::Result<()> {
         let (oldest, pairs) = self.shared().index.carried(self.carried_pairs);
         let mut carried = Batch::default();
@@ -211,7 +210,7 @@ impl SegmentDatabase {
         }
         let at = writer.end - record.len() as u64 + RECORD_FRONT as u64;
         let removed = {
-            // At once: who reads meanwhile finds each pair in a file that is there, the old one or the new.
+            // Update under one lock, so that a concurrent reader finds every pair in an existing file.
             let shared = &mut *self.shared();
             shared.files.insert(number, file);
             if let Some(changes) = record.get(RECORD_FRONT..) {
@@ -343,7 +342,7 @@ mod tests {
         pairs
     }
 
-    /// A log as it goes: entries come, the metadata change, old entries are purged in pieces.
+    /// Simulates log activity: appends, metadata updates and incremental purges.
     fn grow(database: &SegmentDatabase, from: u64, to: u64, expected: &mut Pairs) {
         for index in from..to {
             let mut batch = Batch::default();
@@ -407,7 +406,7 @@ mod tests {
         grow(&open(folder.path()).expect("opens"), 0, 30, &mut expected);
         let newest = segment::path(&folder.path().join("log"), *segments(folder.path()).last().expect("one"));
         let mut whole = std::fs::read(&newest).expect("readable");
-        // Without the room behind its last record, which ends in what the batch put last.
+        // Strip the preallocated zeros. The last record ends in a non-zero byte.
         whole.truncate(whole.iter().rposition(|byte| *byte != 0).expect("a record") + 1);
         for torn in [vec![0; 5_000], vec![3; 9], whole[HEAD_TO..HEAD_TO + 20].to_vec()] {
             std::fs::write(&newest, [whole.clone(), torn].concat()).expect("written");
@@ -453,12 +452,12 @@ mod tests {
                     let refused = error.to_string();
                     assert!(refused.contains(&format!("{number:010} is damaged at byte {HEAD_TO}")), "{refused}");
                 }
-                // The last record of all may be torn, and the first one of the newest may be the last.
+                // Only the last record may be torn, and the newest segment may have just one.
                 Ok(()) => assert_eq!(at + 1, numbers.len()),
             }
             std::fs::remove_file(&path).expect("removed");
             let opened = open(folder.path());
-            // Without the newest the log is an older one, which its witness knows.
+            // Losing the newest segment only rolls the log back, which the witness detects.
             assert!(at + 1 == numbers.len() || opened.is_err(), "{number}");
             std::fs::write(&path, whole).expect("written");
         }

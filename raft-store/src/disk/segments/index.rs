@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::ops::Range;
 
-/// Longest key. Short enough to lie in the index itself: a log may have a million pairs.
+/// Maximum key length. Keys are stored inline, because a log may have a million pairs.
 const KEY_BYTES_MAX: usize = 15;
 
-/// A key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     // Zero-padded and compared first. The length breaks ties.
@@ -19,7 +18,7 @@ pub(super) struct Key {
 }
 
 impl Key {
-    /// None: it is too long.
+    /// Returns `None` if the key is too long.
     pub(super) fn new(key: &[u8]) -> Option<Self> {
         let mut bytes = [0; KEY_BYTES_MAX];
         bytes.get_mut(..key.len())?.copy_from_slice(key);
@@ -36,18 +35,15 @@ impl Key {
 pub(super) struct Place {
     /// Counted from the first segment that was ever indexed.
     segment: u32,
-    /// In its file.
     pub(super) offset: u32,
-    /// Its bytes.
     pub(super) length: u32,
 }
 
-/// All pairs.
 #[derive(Default)]
 pub(super) struct Index {
     places: BTreeMap<Key, Place>,
     base: u64,
-    /// Pairs in each segment that has any.
+    /// Number of live pairs in each non-empty segment.
     live: BTreeMap<u64, usize>,
 }
 
@@ -58,7 +54,7 @@ impl std::fmt::Debug for Index {
 }
 
 impl Index {
-    /// For segments from this one on.
+    /// Creates an index for segment `base` and later ones.
     pub(super) fn new(base: u64) -> Self {
         Index { base, ..Index::default() }
     }
@@ -67,10 +63,7 @@ impl Index {
         self.base + u64::from(place.segment)
     }
 
-    /// Takes the changes of a record that lie at this offset of a segment.
-    ///
-    /// # Errors
-    /// They do not read as changes, or lie where no value may.
+    /// Indexes the changes of a record at `offset` in `segment`. Fails if they are malformed or out of range.
     pub(super) fn take(&mut self, segment: u64, offset: u64, changes: &[u8]) -> Result<(), Unreadable> {
         let mut fits = true;
         each_change(changes, |change| match change {
@@ -124,7 +117,7 @@ impl Index {
         true
     }
 
-    /// The first pairs of a range, in order, at most so many.
+    /// Returns the first `most` pairs of a range, in order.
     pub(super) fn range(&self, from: Bound<Key>, to: Key, most: usize) -> Vec<(Key, u64, Place)> {
         if matches!(from, Bound::Included(from) | Bound::Excluded(from) if from >= to) {
             return Vec::new();
@@ -133,8 +126,7 @@ impl Index {
         pairs.map(|(key, place)| (*key, self.segment(place), *place)).collect()
     }
 
-    /// The first segment that must stay if at most `most` pairs of those before it are written again, and
-    /// those pairs.
+    /// Returns the oldest segment that must be kept if at most `most` pairs are copied forward, and those pairs.
     pub(super) fn carried(&self, most: usize) -> (Option<u64>, Vec<(Key, u64, Place)>) {
         let (mut pairs, mut oldest) = (0, None);
         for (segment, live) in &self.live {

@@ -14,7 +14,6 @@ use crate::disk::Change;
 use std::io;
 use std::ops::Range;
 
-/// Bytes of a head.
 pub(super) const HEAD_BYTES: usize = 44;
 
 /// Bytes of a record before its changes.
@@ -28,25 +27,24 @@ pub(super) const VERSION: u16 = 2;
 const PUT: u8 = 1;
 const DELETE_RANGE: u8 = 2;
 
-/// What a segment's head says.
+/// The header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
-    /// Its own number, which its name has, too.
+    /// The segment number, as in the file name.
     pub(super) number: u64,
-    /// The first segment that was needed when this one was made.
+    /// The oldest segment that was needed when this one was created.
     pub(super) oldest: u64,
     /// The number of its first record.
     pub(super) first_record: u64,
-    /// Up to where it was written when it got its name: that was durable, and is never taken for torn.
+    /// Bytes that were durable when the segment was renamed. They are never treated as torn.
     pub(super) made_bytes: u64,
-    /// Its format.
     pub(super) version: u16,
 }
 
-/// Why bytes are no head or no record.
+/// Why a header or record cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Unreadable {
-    /// They are not what was written.
+    /// The bytes are corrupt.
     Damaged,
     /// The version is not supported.
     Version(u16),
@@ -87,7 +85,7 @@ impl Head {
     }
 }
 
-/// Takes a number of so many bytes off the front.
+/// Consumes an `N`-byte number.
 fn number<const N: usize>(from: &mut &[u8]) -> Option<u64> {
     let (bytes, rest) = from.split_first_chunk::<N>()?;
     *from = rest;
@@ -101,10 +99,7 @@ fn checksum(segment: u64, record: u64, changes: &[u8]) -> u32 {
     crc32c::crc32c_append(sum, changes)
 }
 
-/// Appends the record of a batch to `to`.
-///
-/// # Errors
-/// A key or a value is too long.
+/// Appends the record of a batch to `to`. Fails if a key or a value is too long.
 pub(super) fn put_record(to: &mut Vec<u8>, segment: u64, record: u64, batch: &Batch) -> io::Result<()> {
     let too_long = || io::Error::new(io::ErrorKind::InvalidInput, "a key or a value is too long for the log");
     let short = |length: usize| u8::try_from(length).map_err(|_| too_long());
@@ -136,8 +131,7 @@ pub(super) fn put_record(to: &mut Vec<u8>, segment: u64, record: u64, batch: &Ba
     Ok(())
 }
 
-/// The record of this number at the front of some bytes: where its changes lie in them. None when
-/// there is no whole one.
+/// Returns the range of the changes if `bytes` starts with a valid record with this number.
 pub(super) fn read_record(bytes: &[u8], segment: u64, record: u64) -> Option<Range<usize>> {
     let mut front = bytes;
     let length = usize::try_from(number::<4>(&mut front)?).ok()?;
@@ -146,16 +140,16 @@ pub(super) fn read_record(bytes: &[u8], segment: u64, record: u64) -> Option<Ran
         return None;
     }
     let changes = front.get(..length)?;
-    // A record has at least one change; nothing but zeros is none.
+    // A record has at least one change, so zeros are never a valid record.
     let whole = length > 0 && u64::from(checksum(segment, record, changes)) == sum;
     whole.then_some(RECORD_FRONT..RECORD_FRONT + length)
 }
 
-/// Whether a whole record of a number after `record` begins anywhere in these bytes.
+/// Whether a valid record with a higher number than `record` starts anywhere in `bytes`.
 pub(super) fn has_later_record(bytes: &[u8], segment: u64, record: u64) -> bool {
     let later = |at: &[u8]| {
         let number = at.get(8..).and_then(|mut from| number::<8>(&mut from));
-        // A segment holds fewer records than bytes; a number far off is none of its own.
+        // A segment has fewer records than bytes, so more distant numbers can be skipped.
         number.filter(|number| *number > record && number - record <= bytes.len() as u64)
     };
     (0..bytes.len()).filter_map(|at| bytes.get(at..)).any(|at| match later(at) {
@@ -171,10 +165,7 @@ pub(super) enum Written<'a> {
     DeleteRange { from: &'a [u8], to: &'a [u8] },
 }
 
-/// Shows the changes of a record in order; ranges of values count from the start of `changes`.
-///
-/// # Errors
-/// They do not read as changes.
+/// Visits the changes of a record in order. Value ranges are relative to `changes`. Fails on malformed input.
 pub(super) fn each_change(changes: &[u8], mut visit: impl FnMut(Written<'_>)) -> Result<(), Unreadable> {
     let mut rest = changes;
     while !rest.is_empty() {

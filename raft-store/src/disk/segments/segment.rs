@@ -20,23 +20,21 @@ use std::io::Write;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// How a segment's name begins; its number follows.
+/// File name prefix, followed by the segment number.
 const PREFIX: &str = "segment-";
 
-/// A segment that is being made.
+/// File name of a segment while it is being created.
 const TEMPORARY: &str = "segment.tmp";
 
 fn name(number: u64) -> String {
     format!("{PREFIX}{number:010}")
 }
 
-/// The path of a segment.
 pub(super) fn path(folder: &Path, number: u64) -> PathBuf {
     folder.join(name(number))
 }
 
-/// The numbers of all segments in a directory, in order. One that was being made is removed: it held
-/// nothing that the others do not.
+/// Returns all segment numbers in order. Removes an unfinished segment, which contains only copies.
 pub(super) fn list(folder: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in std::fs::read_dir(folder)? {
@@ -75,7 +73,7 @@ pub(super) fn missing(number: u64) -> io::Error {
 /// so this is done once for many records.
 const ROOM_BYTES: usize = 256 << 10;
 
-/// Appends room to what is about to be written.
+/// Appends the preallocated zeros to a write buffer.
 pub(super) fn add_room(bytes: &mut Vec<u8>) {
     bytes.resize(bytes.len() + ROOM_BYTES, 0);
 }
@@ -101,7 +99,6 @@ pub(super) fn create(folder: &Path, head: Head, carried: &Batch) -> io::Result<O
     Ok(OpenSegment { file, end, room: bytes.len() as u64, next_record })
 }
 
-/// The head of a segment.
 pub(super) fn read_head(folder: &Path, number: u64) -> io::Result<Head> {
     let mut bytes = Vec::with_capacity(HEAD_BYTES);
     File::open(path(folder, number))?.take(HEAD_BYTES as u64).read_to_end(&mut bytes)?;
@@ -112,16 +109,15 @@ pub(super) fn read_head(folder: &Path, number: u64) -> io::Result<Head> {
 /// A segment that is open for writing.
 pub(super) struct OpenSegment {
     pub(super) file: File,
-    /// Where the next record goes.
+    /// Offset of the next record.
     pub(super) end: u64,
-    /// How long its file is.
+    /// File length.
     pub(super) room: u64,
-    /// The number of that record.
     pub(super) next_record: u64,
 }
 
-/// Reads a segment into the index. `follows` is the number that its first record must have, where that
-/// is known. Only the newest may end in a record that is not whole: that one is cut off.
+/// Reads a segment into the index. `follows` is the expected number of its first record, if known. Only the newest
+/// segment may end in a torn record, which is truncated.
 pub(super) fn read(
     folder: &Path,
     number: u64,
@@ -131,7 +127,7 @@ pub(super) fn read(
 ) -> io::Result<OpenSegment> {
     let head = read_head(folder, number)?;
     if follows.is_some_and(|follows| follows != head.first_record) {
-        // The one before ended early, or this one is of another time.
+        // The previous segment is truncated, or this one is stale.
         return Err(damaged(number, 0));
     }
     let mut file = OpenOptions::new().read(true).write(true).open(path(folder, number))?;
@@ -145,7 +141,7 @@ pub(super) fn read(
     while let Some(rest) = bytes.get(at..).filter(|rest| !rest.is_empty()) {
         let Some(changes) = read_record(rest, number, record) else {
             let durable = (at as u64) < head.made_bytes;
-            // A record that is missing here is missed by the next segment's first, or by the log's witness.
+            // A lost record is detected by the next segment's first record number, or by the witness.
             if !durable && rest.iter().all(|byte| *byte == 0) {
                 break;
             }
