@@ -31,7 +31,7 @@ pub enum MemberError {
     /// The data directory belongs to a member with another name.
     #[error("the data directory belongs to member {found}, not {asked}")]
     AnotherName {
-        /// The name in the folder.
+        /// The name in the data directory.
         found: String,
         /// The name that was given.
         asked: String,
@@ -48,18 +48,18 @@ pub enum MemberError {
     /// The port cannot be opened.
     #[error("cannot listen on {address}: {source}")]
     Listen { address: String, source: io::Error },
-    /// The server ended by itself.
+    /// The server stopped unexpectedly.
     #[error("the member's gRPC server stopped: {0}")]
     Serve(String),
     /// The cluster refused this member permanently.
     #[error("{0}")]
     Refused(Refusal),
-    /// Raft's settings do not fit together.
+    /// The Raft settings are inconsistent.
     #[error("invalid Raft settings: {0}")]
     Settings(String),
     #[error(transparent)]
     Disk(#[from] FatalError),
-    /// Raft ended, and the disk is not the reason.
+    /// Raft stopped for a reason other than the disk.
     #[error("Raft stopped on this member: {0}")]
     Raft(String),
 }

@@ -42,7 +42,6 @@ fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
 
-/// The identity of a worker of this name.
 pub(crate) fn identity(label: &str) -> WorkerIdentity {
     WorkerIdentity {
         id: WorkerId::derive("sample", &[label.as_bytes()]),
@@ -57,7 +56,6 @@ pub(crate) fn identity(label: &str) -> WorkerIdentity {
 }
 
 impl Sample {
-    /// Cluster, worker, two domains.
     pub(crate) fn new() -> Self {
         Self::at_level(sdm_state::tables::members::FEATURE_LEVEL_MAX)
     }
@@ -108,13 +106,13 @@ impl Sample {
         }]);
     }
 
-    /// The member supports a feature level, and the cluster takes it.
+    /// Reports a feature level and raises the cluster to it.
     pub(crate) fn raise_feature_level(&mut self, level: u32) {
         self.apply(Command::ReportMember { id: 1, version: String::new(), feature_level_max: level });
         self.apply(Command::RaiseFeatureLevel { level });
     }
 
-    /// Applies a command and answers with what it said.
+    /// Applies a command and returns its reply.
     pub(crate) fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
         self.clock_ms += 1;
@@ -124,7 +122,7 @@ impl Sample {
         reply
     }
 
-    /// Lets so much time pass on the cluster's clock.
+    /// Advances the cluster clock.
     pub(crate) fn pass(&mut self, ms: u64) {
         self.clock_ms += ms;
         self.apply(Command::Tick);
@@ -152,7 +150,7 @@ impl Sample {
         }
     }
 
-    /// A session ends of its own will.
+    /// Closes a session.
     pub(crate) fn close(&mut self, session: SessionRef) {
         self.apply(Command::CloseSession(session));
     }
@@ -200,7 +198,6 @@ impl Sample {
         id
     }
 
-    /// Begins the move of a disk.
     pub(crate) fn begin_move(&mut self, disk: &str, to: &str) -> TxnId {
         let spec = Spec::MoveDisk { disk: self.disk(disk).id, to: self.domain(to).id };
         self.begin(spec)
@@ -213,18 +210,17 @@ impl Sample {
         self.begin(Spec::ImportDisk { name: name(disk), domain, format: Format::Raw, file_size, allocated_bytes })
     }
 
-    /// Begins the export of a disk.
     pub(crate) fn begin_export(&mut self, disk: &str) -> TxnId {
         let disk = self.disk(disk).id;
         self.begin(Spec::ExportDisk { disk })
     }
 
-    /// Begins the making of a domain.
+    /// Begins creating a domain.
     pub(crate) fn begin_domain(&mut self, domain: &str) -> TxnId {
         self.begin(Spec::CreateDomain { name: name(domain), path: format!("/srv/{domain}"), local: false })
     }
 
-    /// Begins the making of a raw disk of 1 MiB in nfs1.
+    /// Begins creating a 1 MiB raw disk in nfs1.
     pub(crate) fn begin_disk(&mut self, disk: &str) -> TxnId {
         let domain = self.domain("nfs1").id;
         self.begin(Spec::CreateDisk {
@@ -243,12 +239,12 @@ impl Sample {
         self.begin(Spec::DeleteDisk { disk })
     }
 
-    /// Deletes a disk that nobody uses.
+    /// Deletes an unused disk.
     pub(crate) fn delete(&mut self, disk: &str) {
         self.begin_delete(disk);
     }
 
-    /// Deletes a disk of nfs1 that nobody uses and that can be restored for a minute; its trash.
+    /// Moves an unused disk of nfs1 to the trash for one minute, and returns the trash id.
     pub(crate) fn delete_to_trash(&mut self, disk: &str) -> Token {
         let domain = self.domain("nfs1").id;
         self.begin(Spec::Garbage(GarbageOrder::SetRetention { domain, retention_ms: Some(60_000) }));
@@ -256,7 +252,7 @@ impl Sample {
         self.only_garbage().id
     }
 
-    /// Plans a collection of all garbage, the trash too; the plan's id.
+    /// Plans a collection of all garbage, including the trash, and returns the plan's id.
     pub(crate) fn plan_collection(&mut self) -> u64 {
         self.begin(Spec::Garbage(GarbageOrder::PlanCollection { domain: None, kind: None, trash: true }));
         self.state.gc_plans.values().last().unwrap().id
@@ -269,7 +265,7 @@ impl Sample {
         self.apply(Command::ReportAttempt { session: self.session("a"), token, report });
     }
 
-    /// So much of the latest attempt is durable.
+    /// Reports a checkpoint of the latest attempt.
     pub(crate) fn checkpoint(&mut self, durable_bytes: u64) {
         self.report(Report::Checkpoint { durable_bytes });
     }
@@ -284,34 +280,29 @@ impl Sample {
         self.report(Report::Done { volumes, bytes: 1 << 20 });
     }
 
-    /// Has everything collected that is due.
+    /// Collects all garbage that is due.
     pub(crate) fn collect(&mut self) -> Reply {
         let garbage: Vec<Token> = self.state.garbage.iter().map(|(id, _)| *id).collect();
         self.apply(Command::Collect { garbage })
     }
 
-    /// A domain by name.
     pub(crate) fn domain(&self, text: &str) -> &Domain {
         self.state.domain_named(&name(text)).unwrap()
     }
 
-    /// A disk by name.
     pub(crate) fn disk(&self, text: &str) -> &Disk {
         self.state.disk_named(&name(text)).unwrap()
     }
 
-    /// A worker by name.
     pub(crate) fn worker(&self, label: &str) -> &Worker {
         self.state.workers.get(&identity(label).id).unwrap()
     }
 
-    /// The one job there is.
     pub(crate) fn only_job(&self) -> &Job {
         assert_eq!(self.state.jobs.len(), 1);
         self.state.jobs.values().next().unwrap()
     }
 
-    /// The one piece of garbage there is.
     pub(crate) fn only_garbage(&self) -> &Garbage {
         assert_eq!(self.state.garbage.len(), 1);
         self.state.garbage.values().next().unwrap()

@@ -11,11 +11,10 @@ use sdm_state::command::SessionRef;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A Tick at least this often: the cluster's clock is never staler than this.
+/// The longest interval between ticks, which bounds the staleness of the cluster clock.
 const TICK_EVERY_MS: u64 = 60_000;
 
-/// Pause after a write that failed while the leadership lasts (a quorum that is away), and after a
-/// Tick that left what was due as it was.
+/// The pause after a failed write (no quorum), and after a tick that did not clear what was due.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Runs until the member closes.
@@ -48,7 +47,7 @@ pub(crate) async fn run(core: Core) {
     }
 }
 
-/// What the leader does about time. Dropped when the leadership ends.
+/// The leader's loop. Dropped when the leadership ends.
 async fn lead(core: &Core, leader: LeaderId) {
     let mut applied = core.watch();
     let begun = loop {
@@ -111,8 +110,8 @@ fn tick_due_ms(view: &StateView) -> Option<u64> {
 
 async fn tick(core: &Core, leader: LeaderId, before: &Arc<StateView>) {
     match write_here(core, leader, Command::Tick.into(), rand::random()).await {
-        // What was due is still due: either more of it than one entry does, or nothing can be done
-        // about it. Not to be told apart here, so it goes on at a walk.
+        // The deadline is still due: either one entry was not enough, or it cannot be cleared. The cases look the same
+        // here, so continue slowly.
         Ok(_) if tick_due_ms(&core.view()) == tick_due_ms(before) => tokio::time::sleep(PAUSE).await,
         Ok(_) => {}
         Err(error) => {

@@ -9,7 +9,6 @@ use sdm_state::State;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Pause between two tries.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Runs until there is nothing left to report and to raise, or the member closes.
@@ -38,14 +37,14 @@ async fn report(core: &Core) -> bool {
     core.propose(command, deadline).await.is_ok()
 }
 
-/// The level that every member supports, if the cluster is below it and this one knows it.
+/// The level that every member supports, if it is above the cluster's level and this build supports it.
 fn next_level(state: &State, own_max: u32) -> Option<u32> {
     let supported = state.members.values().map(|member| member.feature_level_max).min()?;
     Some(supported.min(own_max)).filter(|level| *level > state.meta.feature_level)
 }
 
-/// Raises the level whenever this member leads and may. Ends with the highest that this member knows:
-/// a level never sinks.
+/// Raises the level whenever this member is the leader and can. Ends at this build's highest level, because the level
+/// never decreases.
 async fn raise(core: &Core) {
     let own_max = core.inner.feature_level_max;
     let mut applied = core.watch();

@@ -22,7 +22,7 @@ pub(crate) struct Coalescer<Q, A> {
     queue: mpsc::Sender<Waiter<Q, A>>,
 }
 
-/// The other end, for `drive`.
+/// The receiving end of the queue, for `drive`.
 pub(crate) type Waiters<Q, A> = mpsc::Receiver<Waiter<Q, A>>;
 
 impl<Q, A> Coalescer<Q, A> {
@@ -42,8 +42,7 @@ impl<Q, A> Coalescer<Q, A> {
     }
 }
 
-/// Runs rounds until the member closes. A round gets all questions that wait, and the latest of
-/// their deadlines.
+/// Runs rounds until the member shuts down. A round gets all waiting requests and their latest deadline.
 pub(crate) async fn drive<Q, A, F, R>(mut waiters: Waiters<Q, A>, closing: CancellationToken, round: R)
 where
     A: Clone,

@@ -40,9 +40,7 @@ use tokio_util::sync::CancellationToken;
 /// The result of a proposal.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposed {
-    /// Log index of its entry.
     pub index: u64,
-    /// What `apply` answered.
     pub reply: Reply,
 }
 
@@ -81,11 +79,10 @@ impl Deref for Handle {
     }
 }
 
-/// What the handle is made of.
 pub(crate) struct Inner {
     pub name: Name,
     pub node_id: NodeId,
-    /// What this member says that it supports.
+    /// The highest feature level that this member reports.
     pub feature_level_max: u32,
     pub raft: Raft,
     pub view: ViewHandle,
@@ -206,7 +203,6 @@ impl Core {
         &self.inner.clock
     }
 
-    /// How connections are made.
     #[must_use]
     pub fn transport(&self) -> &Arc<dyn Transport> {
         self.inner.peers.transport()

@@ -8,7 +8,7 @@ use std::sync::PoisonError;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Anchor {
-    /// The newest reading of the cluster's clock, and when this member came to know it.
+    /// The latest reading of the cluster clock, and the local time at which it was seen.
     clock_ms: u64,
     seen_at_ms: u64,
 }

@@ -22,7 +22,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// How long a write waits for the hash of a voter that could break a tie. A live voter reports within a round trip.
 const UNDECIDED: Duration = Duration::from_secs(2);
 
-/// Characters of a hash that tell it from others, for people.
+/// The number of hash characters shown in messages.
 const HASH_SHOWN: usize = 16;
 
 /// Runs until the member closes.
@@ -134,7 +134,7 @@ pub(crate) async fn check(core: &Core, command: &Command) -> Result<(), WriteErr
     }
 }
 
-/// For status: the refusal that writes get now, if they do.
+/// The refusal that writes currently get, if any. Used for status.
 pub(crate) fn disagreement(view: &StateView) -> Option<Refusal> {
     match verdict(view) {
         Verdict::Split(split) => Some(no_majority(view, &split)),

@@ -20,10 +20,10 @@ use crate::consensus::peers::unreachable;
 
 #[derive(Debug)]
 struct Follower {
-    /// Under another leadership its log may have been cut.
+    /// The leadership that this record applies to. Another leader may have truncated the follower's log.
     vote: Vote,
     acknowledged: Option<LogId>,
-    /// The entry that it had and lacks now.
+    /// An entry that the follower acknowledged and now lacks.
     lost: Option<LogId>,
 }
 
@@ -42,7 +42,7 @@ impl Acknowledgements {
         if vote > follower.vote {
             *follower = Follower { vote, acknowledged: None, lost: None };
         }
-        // What is said to an earlier leadership is of no use to this one.
+        // Acknowledgements to an earlier leadership do not count.
         (vote == follower.vote).then(|| look(follower))
     }
 
@@ -57,7 +57,7 @@ impl Acknowledgements {
         });
     }
 
-    /// A follower lacks this entry. The index that it should have, if it had acknowledged it.
+    /// Records that a follower lacks the entry `at`. Returns the acknowledged entry if the follower has lost it.
     fn lacks(&self, id: NodeId, vote: Vote, at: LogId) -> Option<LogId> {
         self.with(id, vote, |follower| {
             let had = follower.acknowledged.filter(|acknowledged| at.index <= acknowledged.index)?;
@@ -76,7 +76,7 @@ impl Acknowledgements {
         .flatten()
     }
 
-    /// The entry that this follower had and has no more.
+    /// The index of an entry that the follower acknowledged and then lost.
     pub fn reverted(&self, id: NodeId) -> Option<u64> {
         self.followers().get(&id)?.lost.map(|lost| lost.index)
     }
@@ -91,7 +91,7 @@ impl Acknowledgements {
         }
     }
 
-    /// Looks at what a stream answered.
+    /// Checks a response on a replication stream.
     pub fn on_stream(
         &self,
         id: NodeId,
@@ -107,7 +107,7 @@ impl Acknowledgements {
         answer
     }
 
-    /// Looks at what one call answered that went up to this entry, or only asked for the one before.
+    /// Checks the response to a single append call or heartbeat.
     pub fn on_answer(
         &self,
         id: NodeId,
@@ -143,7 +143,7 @@ mod tests {
         let known = Acknowledgements::default();
         let conflict =
             |term, index| known.on_stream(2, Some(vote(term)), Ok(Err(StreamAppendError::Conflict(at(term, index)))));
-        // A new leader looks for where the logs part: nothing is wrong with that.
+        // A new leader searches for the point where the logs diverge, so conflicts are normal.
         assert!(conflict(5, 90).is_ok());
         known.on_stream(2, Some(vote(5)), Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
         assert!(conflict(5, 81).is_ok(), "it never said that it has it");
@@ -165,7 +165,7 @@ mod tests {
         let conflict =
             |term, index| known.on_stream(2, Some(vote(term)), Ok(Err(StreamAppendError::Conflict(at(5, index)))));
         assert!(conflict(7, 80).is_ok());
-        // What an earlier stream says late is not held against the later leadership.
+        // A late response on an earlier stream does not affect the later leadership.
         known.on_stream(2, Some(vote(5)), Ok(Ok(Some(at(5, 99))))).unwrap().unwrap();
         assert!(conflict(7, 99).is_ok());
         assert_eq!(known.reverted(2), None);

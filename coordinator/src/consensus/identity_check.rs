@@ -34,31 +34,30 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long one member may take to answer: it does little more than look at itself.
+/// The timeout of a check-in, which needs little work from the peer.
 const ASK_TIME: Duration = Duration::from_secs(1);
-/// The time is doubled with each round in vain, up to this: hosts that start all at once may be slower than that.
+/// The timeout doubles after each failed round up to this, because hosts that boot together may be slow.
 const ASK_TIME_MAX: Duration = Duration::from_secs(4);
 
-/// How long a leader that answers may take to hear that a majority follows it.
+/// How long the answering leader may take to confirm its quorum.
 const CONFIRM_TIME: Duration = Duration::from_millis(500);
 
-/// How long those that did not answer yet are waited for when enough have: the more are heard the better.
+/// How long to wait for further responses once there are enough.
 const LATE_TIME: Duration = Duration::from_millis(200);
 
-/// Pause before all are asked again, doubled each time ...
+/// The first pause between rounds. It doubles each time.
 const RETRY_FIRST: Duration = Duration::from_millis(100);
-/// ... up to this: members that are started together shall not wait for each other's pauses.
+/// The longest pause. It is short so that members that start together do not delay each other.
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// A wait that lasts is told again after this long.
+/// The interval at which a continuing wait is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Between two looks of a member that runs ...
+/// The interval between check-ins of a running member.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// ... and of one that has no seat any more.
+/// The interval when the member is no longer in the Raft membership.
 const CHECK_INTERVAL_SHORT: Duration = Duration::from_millis(300);
 
-/// How long a report may take.
 const REPORT_TIME: Duration = Duration::from_secs(4);
 
 /// Whether this refusal means that the process must stop.
@@ -69,22 +68,21 @@ fn is_fatal(refusal: &Refusal) -> bool {
 /// What a member reports about itself at a check-in.
 #[derive(Debug, Default)]
 pub(crate) struct LocalIdentity {
-    /// Drawn when its folder became a member.
+    /// A random value, chosen when the data directory became a member.
     pub incarnation: String,
-    /// Where the others reach it.
+    /// The address that peers connect to.
     pub address: String,
-    /// This start's number; until it takes part, that of the start before.
+    /// The number of this start, or of the previous one until the member takes part in Raft.
     pub starts: AtomicU64,
-    /// What its folder held when it started.
     pub begin: LogAtStart,
 }
 
 /// The contents of the data directory when the process started.
 #[derive(Debug, Default)]
 pub(crate) struct LogAtStart {
-    /// Index of the last entry; None: there was none, and no snapshot.
+    /// The index of the last entry. `None` if there was no entry and no snapshot.
     pub log_end: Option<u64>,
-    /// Whom it had voted for, and in which term.
+    /// The last vote and its term.
     pub vote: Option<LeaderId>,
     /// Starts of members in entries that were not applied yet.
     pub unapplied_starts: BTreeMap<NodeId, u64>,
@@ -94,7 +92,7 @@ pub(crate) struct LogAtStart {
 #[derive(Debug, Default)]
 struct Responses {
     answered: BTreeSet<NodeId>,
-    /// One of them leads, and knew all that was committed before it was asked.
+    /// A leader answered, and it knew everything that was committed before the request.
     confirmed: bool,
 }
 
@@ -106,7 +104,7 @@ fn request(core: &Core, is_start: bool) -> CheckInRequest {
         incarnation: local.incarnation.clone(),
         starts: local.starts.load(Ordering::Acquire),
         address: local.address.clone(),
-        // Of a log that grows meanwhile it says nothing.
+        // A running member's log is still growing, so its length is not reported.
         last_index: if is_start { local.begin.log_end.unwrap_or_default() } else { u64::MAX },
         term: vote.map_or(0, |vote| vote.term),
         vote_node_id: vote.map_or(0, |vote| vote.node_id),
@@ -117,13 +115,13 @@ fn request(core: &Core, is_start: bool) -> CheckInRequest {
 /// Waits until enough members have no objection to this process. `via` is an extra address to ask.
 ///
 /// # Errors
-/// `REMOVED_MEMBER`, `OLD_COPY`: it must not go on.
+/// `REMOVED_MEMBER` or `OLD_COPY`: the process must stop.
 pub(crate) async fn verify_before_voting(core: &Core, via: Option<&str>) -> Result<(), Refusal> {
     let mut pause = RETRY_FIRST;
     let mut time = ASK_TIME;
     let mut said: Option<Instant> = None;
     if core.inner.local.begin.log_end.is_some() {
-        // Raft tells of the membership in its log a moment after it began.
+        // Raft publishes the membership from its log shortly after it starts.
         _ = core.inner.leadership.clone().wait_for(|now| !now.raft_members.is_empty()).await;
     }
     let mut request = request(core, true);
@@ -133,7 +131,7 @@ pub(crate) async fn verify_before_voting(core: &Core, via: Option<&str>) -> Resu
         if are_enough(core.node_id(), &voters, &responses) {
             return Ok(());
         }
-        // Not at once: where all members are started, nobody could confirm anything yet.
+        // The first round asks for no confirmation: when all members are starting, there is no leader yet.
         request.confirm = true;
         if said.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             tracing::warn!(
@@ -150,8 +148,8 @@ pub(crate) async fn verify_before_voting(core: &Core, via: Option<&str>) -> Resu
     }
 }
 
-/// Whether a voter and those that answered it are a majority of each set of voters. Asked for more than
-/// Raft needs, members that could elect would wait for one that is gone. A learner hears one voter.
+/// Whether this voter and the responders form a majority of each voter set. Requiring more than Raft does would block
+/// members that could elect a leader. A learner needs one voter.
 fn are_enough(own: NodeId, voters: &[BTreeSet<NodeId>], responses: &Responses) -> bool {
     let answered = &responses.answered;
     if responses.confirmed {
@@ -173,8 +171,8 @@ async fn ask_all(
     time: Duration,
 ) -> Result<Responses, Refusal> {
     let others = reachability::others(core);
-    // A member of its own cluster is asked as that one. Should another cluster answer there, that member lost its folder and
-    // founded one by mistake: no reason for the others to stay away.
+    // A known member's address is asked as that member. If another cluster answers there, that member lost its data
+    // directory and bootstrapped by mistake, which must not stop the other members.
     let via = via.filter(|via| !others.values().any(|node| node.address == *via));
     let others = others.into_iter().map(|(id, node)| (Some(id), node.address));
     let all: Vec<_> = others.chain(via.map(|via| (None, via.to_owned()))).collect();
@@ -191,7 +189,7 @@ async fn ask_all(
     let mut asked: FuturesUnordered<_> =
         all.into_iter().map(|(id, address)| asking(id, address, Duration::ZERO)).collect();
     let mut responses = Responses::default();
-    // What the operator named may belong to somebody else: that is waited for.
+    // Wait for the address that the operator gave, because it may belong to another cluster.
     let mut via_is_open = via.is_some();
     let enough = !via_is_open && are_enough(core.node_id(), voters, &responses);
     let mut until = Instant::now() + if enough { LATE_TIME } else { time };
@@ -203,7 +201,7 @@ async fn ask_all(
                 responses.answered.insert(answer.node_id);
                 responses.confirmed |= answer.confirmed;
                 known.insert((answer.node_id, address));
-                // It may be one that this member never heard of, or be somewhere else now.
+                // The leader may be unknown to this member, or have a new address.
                 let leader = (answer.leader_id, answer.leader_address);
                 if ![0, core.node_id()].contains(&leader.0) && known.insert(leader.clone()) {
                     silent.insert(Some(leader.0));
@@ -216,7 +214,7 @@ async fn ask_all(
             }
             Err(refusal) => {
                 tracing::debug!(%refusal, "no answer to the check-in");
-                // It may be about to start, while others are silent for as long as this round takes.
+                // This member may be about to start, while others stay silent for the rest of the round.
                 asked.push(asking(asked_id, address, LATE_TIME));
             }
         }
@@ -230,7 +228,7 @@ async fn ask_all(
     Ok(responses)
 }
 
-/// The folder is a member's, and `--join` names a member of another cluster: one of them is a mistake.
+/// The refusal for a data directory whose cluster differs from the one that `--join` names.
 fn of_another_cluster(via: &str, theirs: &Refusal) -> Refusal {
     let message =
         format!("the data directory belongs to a different cluster than the --join address {via}: {}", theirs.message);
@@ -270,7 +268,7 @@ fn old_copy(core: &Core, id: NodeId, why: &str) -> Refusal {
     ))
 }
 
-/// This member's answer to another one.
+/// Answers a peer's check-in.
 pub(crate) async fn answer(core: &Core, request: &CheckInRequest) -> Result<CheckInResponse, Refusal> {
     // Verify before the slow quorum check, because a caller with enough responses waits only briefly for objections.
     verify_peer(core, request)?;
@@ -327,13 +325,13 @@ fn note_address(core: &Core, request: &CheckInRequest) {
     });
 }
 
-/// Whether this member leads, and its view has all that was committed before now.
+/// Whether this member is the leader and its view contains everything committed so far.
 async fn is_followed(core: &Core) -> bool {
     let leads = core.inner.leadership.borrow().own.is_some();
     leads && core.read(Instant::now() + CONFIRM_TIME).await.is_ok() && core.inner.leadership.borrow().own.is_some()
 }
 
-/// A leader knows how far another log was durable.
+/// Refuses a peer whose log is shorter than it acknowledged to this leader.
 fn refuse_short_log(core: &Core, request: &CheckInRequest) -> Result<(), Refusal> {
     let id = request.node_id;
     if let Some(lost) = core.inner.peers.acknowledgements().reverted(id) {
@@ -350,8 +348,8 @@ fn refuse_short_log(core: &Core, request: &CheckInRequest) -> Result<(), Refusal
     }
 }
 
-/// Whether a log lacks what it acknowledged to this leadership. Only a later leadership may have cut it
-/// since, and there may be several in one term.
+/// Whether a log lacks entries that it acknowledged to this leadership. Only a later leadership may have truncated it,
+/// and one term can have several.
 fn is_short(own: LeaderId, acknowledged: u64, request: &CheckInRequest) -> bool {
     let voted = LeaderId { term: request.term, node_id: request.vote_node_id };
     acknowledged > request.last_index && voted <= own
@@ -377,7 +375,7 @@ pub(crate) async fn monitor(core: &Core) -> Refusal {
         let own = core.node_id();
         if leadership.borrow().raft_members.contains_key(&own) {
             let unseated = leadership.wait_for(|now| !now.raft_members.contains_key(&own));
-            // Whether the time is over or the seat is gone: it looks again.
+            // Check again after the interval, or as soon as this member leaves the Raft membership.
             _ = tokio::time::timeout(CHECK_INTERVAL, unseated).await;
         } else {
             tokio::time::sleep(CHECK_INTERVAL_SHORT).await;
@@ -452,7 +450,7 @@ mod tests {
         assert!(!enough(1, replacing, &[]));
         assert!(!enough(1, replacing, &[3]), "a majority of the old ones alone");
         assert!(enough(1, replacing, &[3, 4]));
-        // Who leaves counts among the old ones only.
+        // The leaving member counts only in the old configuration.
         assert!(!enough(3, replacing, &[1]));
         assert!(enough(3, replacing, &[1, 2]));
         assert!(!enough(1, &[&[1], &[1, 2, 3]], &[]), "alone no more");

@@ -37,7 +37,7 @@ use std::sync::PoisonError;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// What a round renewed.
+/// The result of a keepalive round.
 #[derive(Clone, Debug)]
 pub(crate) struct Renewal {
     sessions: Arc<BTreeSet<SessionRef>>,
@@ -45,14 +45,14 @@ pub(crate) struct Renewal {
     index: u64,
 }
 
-/// How long the leader tries for one request of another member: it asks again by itself.
+/// How long the leader works on a peer's request. The peer retries.
 const TRY_TIME: Duration = Duration::from_secs(3);
 
 /// Sessions that expire in one entry; the rest follow in the next.
 const EXPIRED_PER_ENTRY: usize = 64;
 
-/// Leases of sessions that ended are kept until they run out or are as many as those that live, and so
-/// many more: then all of them are looked at.
+/// Leases of ended sessions are swept when they outnumber the live ones by this many. Otherwise they are kept until
+/// they expire.
 const ENDED_MAX: usize = 1_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -74,10 +74,10 @@ impl Lease {
 #[derive(Debug)]
 struct Watched {
     leader: LeaderId,
-    /// Highest id of a session that was taken in: those that open later have higher ones.
+    /// The highest session id seen. Later sessions have higher ids.
     newest: u64,
     leases: BTreeMap<SessionRef, Lease>,
-    /// The same by deadline, those that expire left out.
+    /// The leases by deadline, without those that are expiring.
     by_deadline: BTreeSet<(u64, SessionRef)>,
 }
 
@@ -97,12 +97,12 @@ impl Watched {
         }
     }
 
-    /// Takes in what has opened since the last time. Called after every entry, so it looks at nothing
-    /// else; sessions that ended are dropped when their lease runs out, or when they become many.
+    /// Adds newly opened sessions. It runs after every entry, so it scans nothing else. Leases of ended sessions are
+    /// dropped when they expire or become too many.
     fn sync(&mut self, state: &State, now_ms: u64) {
         while let Some((id, session)) = state.sessions.from_key(&self.newest.saturating_add(1)).next() {
             self.newest = *id;
-            // A session that is resumed under its id would pass unseen by here: there is no such thing.
+            // This scan would miss a session that is resumed under the same id, but that never happens.
             debug_assert_eq!(session.epoch, *id, "a session keeps the epoch that it was opened with");
             self.set(session.reference(), Lease::given(now_ms, session.ttl_ms));
         }
@@ -125,14 +125,14 @@ impl Watched {
     }
 }
 
-/// Whether this opening of the session is the current one, as far as this state reaches: who renews may
-/// have seen a later one than the timekeeper.
+/// Whether this epoch of the session is current, as far as `state` can tell. The caller of a renewal may have seen a
+/// later state than the timekeeper.
 fn lives(state: &State, session: SessionRef) -> bool {
     session.epoch > state.applied_index()
         || state.sessions.get(&session.id).is_some_and(|live| live.epoch == session.epoch)
 }
 
-/// The leases that this member watches while it leads. Times are the boot-time clock's.
+/// The leases that this member tracks as the leader. Times are on the boot-time clock.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     watched: Mutex<Option<Watched>>,
@@ -143,7 +143,7 @@ impl Leases {
         self.watched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A leadership begins: everyone gets the full lease.
+    /// Starts a leadership by giving every session a full lease.
     pub fn begin(&self, leader: LeaderId, state: &State, now_ms: u64) {
         let mut watched = Watched { leader, newest: 0, leases: BTreeMap::new(), by_deadline: BTreeSet::new() };
         let given_ms = if failpoint::skips("plant.lease-not-renewed") { 0 } else { now_ms };
@@ -151,23 +151,21 @@ impl Leases {
         *self.lock() = Some(watched);
     }
 
-    /// The leadership is over.
     pub fn end(&self) {
         *self.lock() = None;
     }
 
-    /// Takes in sessions that opened.
+    /// Adds newly opened sessions.
     pub fn sync(&self, state: &State, now_ms: u64) {
         if let Some(watched) = self.lock().as_mut() {
             watched.sync(state, now_ms);
         }
     }
 
-    /// Renews those of the sessions that live and do not expire. None: this is not the leadership
-    /// that the caller confirmed.
+    /// Renews the sessions that are open and not expiring. Returns `None` if `leader` is not the current leadership.
     ///
-    /// `view` loads the newest view. That happens in here: in one from before, a session could still
-    /// live that has expired and whose lease was forgotten since.
+    /// `view` loads the latest view inside this call. An older view could still show a session that has expired and
+    /// whose lease was dropped.
     pub fn renew(
         &self,
         leader: LeaderId,
@@ -184,8 +182,7 @@ impl Leases {
         for session in sessions {
             let ttl_ms =
                 state.sessions.get(&session.id).filter(|live| live.epoch == session.epoch).map(|live| live.ttl_ms);
-            // One that is not known was resumed under a new epoch: whoever expired the earlier one did
-            // not mean this one.
+            // An unknown session was resumed under a new epoch. An expiry of the earlier epoch does not apply.
             let expiring = watched.leases.get(session).is_some_and(|lease| lease.expiring)
                 && !failpoint::skips("plant.keepalive-expiring");
             if let Some(ttl_ms) = ttl_ms.filter(|_| !expiring) {
@@ -201,7 +198,7 @@ impl Leases {
         self.lock().as_mut()?.first_deadline_ms(state)
     }
 
-    /// Leases that ran out. From now on none of them is renewed.
+    /// Returns the expired leases, which can no longer be renewed.
     pub fn take_expired(&self, now_ms: u64) -> Vec<SessionRef> {
         let mut watched = self.lock();
         let Some(watched) = watched.as_mut() else { return Vec::new() };
@@ -213,7 +210,7 @@ impl Leases {
         due.into_iter().map(|(_, session)| session).collect()
     }
 
-    /// Their expiry was certainly not appended: they may be renewed again.
+    /// Allows renewals again, because the expiry was certainly not appended.
     pub fn not_expired(&self, sessions: &[SessionRef]) {
         let mut watched = self.lock();
         let Some(watched) = watched.as_mut() else { return };
@@ -291,7 +288,7 @@ async fn renew_here(core: &Core, leader: LeaderId, sessions: &[SessionRef]) -> R
     core.inner.leases.renew(leader, sessions, || core.view(), now_ms).ok_or_else(|| not_leader(core))
 }
 
-/// The leader's side of a round that another member asked for.
+/// Handles a peer's keepalive round on the leader.
 pub(crate) async fn renew_for_peer(core: &Core, keys: &[SessionKey]) -> Result<KeepAliveResponse, Refusal> {
     let Some(own) = core.inner.leadership.borrow().own else { return Err(not_leader(core)) };
     let sessions: Vec<SessionRef> = keys.iter().filter_map(from_key).collect();
@@ -321,7 +318,7 @@ mod tests {
 
     const LEADER: LeaderId = LeaderId { term: 1, node_id: 1 };
     const TTL_MS: u64 = 10_000;
-    /// How long it is kept: a holder whose clock runs slower believes in it for longer.
+    /// How long the leader keeps the lease, with the margin for a holder whose clock runs slower.
     const KEPT_MS: u64 = 12_000;
 
     /// A state with a worker's session of ten seconds, watched since 0 ms.

@@ -21,9 +21,9 @@ use tokio::time::Instant;
 use tonic::Response;
 use tonic::Status;
 
-/// Pause before the same leader is tried again, doubled each time ...
+/// The first pause before the same leader is retried. It doubles each time.
 const RETRY_FIRST: Duration = Duration::from_millis(50);
-/// ... up to this. An election ends the pause early.
+/// The longest pause. An election ends the pause early.
 const RETRY_MAX: Duration = Duration::from_millis(500);
 
 /// Where the leader is.
@@ -37,9 +37,9 @@ pub(crate) enum Leader {
 #[derive(Debug)]
 pub(crate) enum Attempt<T> {
     Done(T),
-    /// It is refused for good.
+    /// A permanent refusal.
     Refused(Refusal),
-    /// It may work later, or elsewhere.
+    /// A retry may succeed, later or on another member.
     Again(Refusal),
 }
 
@@ -65,7 +65,6 @@ impl<T> Attempt<T> {
         }
     }
 
-    /// The same with another value.
     pub fn map<U>(self, change: impl FnOnce(T) -> U) -> Attempt<U> {
         match self {
             Self::Done(value) => Attempt::Done(change(value)),
@@ -75,7 +74,7 @@ impl<T> Attempt<T> {
     }
 }
 
-/// This member does not lead (any more): the caller looks for who does.
+/// The refusal that makes the caller look for the current leader.
 pub(crate) fn not_leader(core: &Core) -> Refusal {
     let message = format!("member {} is not the leader", core.member_name());
     Refusal::new(Class::Unavailable, Reason::NotLeader, message)
@@ -95,7 +94,7 @@ fn refuse_outsider(core: &Core) -> Result<(), Refusal> {
 fn leader_of(core: &Core, leadership: &Leadership) -> Option<Leader> {
     match (leadership.own, leadership.remote_leader()) {
         (Some(own), _) => Some(Leader::Here(own)),
-        // A leader that is this member, but leads no more, is none.
+        // This member is still recorded as the leader, but no longer leads.
         (None, Some((id, node))) if id != core.node_id() => Some(Leader::There(id, node.clone())),
         _ => None,
     }
@@ -106,7 +105,7 @@ pub(crate) fn report_time(deadline: Instant) -> Duration {
     PING_TIME.min(deadline.saturating_duration_since(Instant::now()) / 4)
 }
 
-/// Tries at the leader until it is done or refused, or the deadline passed.
+/// Retries `attempt` on the leader until it succeeds, is refused, or the deadline passes.
 ///
 /// # Errors
 /// The attempt's refusal; NOT_A_MEMBER_YET; MEMBER_STOPPING; NO_QUORUM at the deadline.
@@ -123,7 +122,7 @@ where
     let report_time = report_time(deadline);
     let mut last = None;
     let outcome = {
-        // Pinned here: a future that is moved into others takes its room again in each of them.
+        // Pinned here, because a future that is moved into other futures adds its size to each of them.
         let trying = pin!(try_until_done(core, attempt, &mut last));
         unless_stopping(core, tokio::time::timeout_at(deadline - report_time, trying)).await?
     };
@@ -142,7 +141,7 @@ where
 /// The kind of blocker whose id is another address to try.
 pub(crate) const REDIRECT_BLOCKER: &str = "ask";
 
-/// Waits for this, unless this member must not go on.
+/// Awaits `waiting`, unless this member must stop first.
 ///
 /// # Errors
 /// MEMBER_STOPPING.

@@ -16,24 +16,21 @@ use tokio::sync::watch;
 /// One member in Raft's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RaftMember {
-    /// Its name and address.
     pub node: MemberNode,
-    /// Whether it votes; else it is a learner.
     pub voter: bool,
 }
 
 /// The leader and the membership as this member knows them. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leadership {
-    /// The term that this member has seen last.
+    /// The latest term that this member has seen.
     pub term: u64,
-    /// The leader that this member knows.
     pub leader: Option<NodeId>,
     /// This member's own leadership, if it leads.
     pub own: Option<LeaderId>,
-    /// Everyone in the membership, this member included once it is one.
+    /// All members, including this one once it is admitted.
     pub raft_members: Arc<BTreeMap<NodeId, RaftMember>>,
-    /// The sets of voters, of each of which a majority is needed: two while the voters change.
+    /// The voter sets that each need a majority. There are two during a membership change.
     pub voters: Arc<Vec<BTreeSet<NodeId>>>,
 }
 
@@ -60,19 +57,18 @@ impl Leadership {
         self.raft_members.get(&id).map(|seat| (id, &seat.node))
     }
 
-    /// Whether the same member leads here, at the same place. A member that joins hears of its leader before
-    /// it knows from the log where that one is.
+    /// Whether both have the same leader at the same address. A joining member learns the leader's id before its
+    /// address.
     pub fn has_same_leader(&self, other: &Self) -> bool {
         (self.leader, self.own) == (other.leader, other.own) && self.remote_leader() == other.remote_leader()
     }
 
-    /// The leader's name, for people.
     pub fn leader_name(&self) -> Option<&str> {
         self.raft_members.get(&self.leader?).map(|seat| seat.node.name.as_str())
     }
 }
 
-/// Starts to watch. The task ends with Raft, which drops the channel's sender.
+/// Starts the watch task. It ends when Raft stops and drops the channel's sender.
 pub(crate) fn watch_leadership(
     raft: &Raft,
 ) -> (watch::Receiver<Leadership>, impl Future<Output = ()> + Send + 'static) {

@@ -43,7 +43,7 @@ pub(crate) enum Purpose {
     Member,
 }
 
-/// Calls that fail in a row before it is worth a line in the log: one may be slow.
+/// The consecutive failures before a peer is logged as unreachable. A single call may just be slow.
 const MISSED_MIN: u32 = 3;
 
 type Key = (NodeId, String, Purpose);
@@ -56,7 +56,7 @@ struct Shared {
     channels: Mutex<BTreeMap<Key, Channel>>,
     /// Calls of Raft that failed since the last one that was answered.
     missed: Mutex<BTreeMap<NodeId, u32>>,
-    /// Where members said that they are, since this process started.
+    /// The addresses that members have reported since this process started.
     moved: Mutex<BTreeMap<NodeId, String>>,
     acknowledgements: Acknowledgements,
 }
@@ -90,23 +90,23 @@ impl Peers {
         &self.0.identity
     }
 
-    /// How far the others acknowledged this member's log while it led.
+    /// What the followers acknowledged while this member was the leader.
     pub fn acknowledgements(&self) -> &Acknowledgements {
         &self.0.acknowledgements
     }
 
-    /// A member says that it is reached here now.
+    /// Records an address that a member reported.
     pub fn set_address(&self, id: NodeId, address: &str) {
         let mut moved = self.0.moved.lock().unwrap_or_else(PoisonError::into_inner);
         moved.insert(id, address.to_owned());
     }
 
-    /// Where a member said last that it is.
+    /// The address that the member last reported.
     pub fn moved_to(&self, id: NodeId) -> Option<String> {
         self.0.moved.lock().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
     }
 
-    /// A member answered. Said once when it had been away.
+    /// Records a response, and logs once if the member was unreachable.
     pub fn reached(&self, id: NodeId, address: &str) {
         let mut missed = self.0.missed.lock().unwrap_or_else(PoisonError::into_inner);
         if missed.remove(&id).is_some_and(|times| times >= MISSED_MIN) {
@@ -114,7 +114,7 @@ impl Peers {
         }
     }
 
-    /// A member did not answer. Said once, until it answers again.
+    /// Records a failed call, and logs once per outage.
     pub fn missed(&self, id: NodeId, reason: &str) {
         let mut missed = self.0.missed.lock().unwrap_or_else(PoisonError::into_inner);
         let times = missed.entry(id).or_default();
@@ -124,8 +124,7 @@ impl Peers {
         }
     }
 
-    /// Cached for each member, address and purpose. An address that a member left stays cached,
-    /// unconnected: there are few.
+    /// Channels are cached by member, address and purpose. Old addresses are few, so they are never evicted.
     fn channel(&self, id: NodeId, address: &str, purpose: Purpose) -> io::Result<PeerChannel> {
         let mut channels = self.0.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (id, address.to_owned(), purpose);
@@ -142,7 +141,7 @@ impl Peers {
         Ok(InterceptedService::new(channel, credentials))
     }
 
-    /// Raft's calls to a member.
+    /// A client for Raft calls.
     pub fn raft(&self, id: NodeId, address: &str, purpose: Purpose) -> io::Result<RaftServiceClient<PeerChannel>> {
         let client = RaftServiceClient::new(self.channel(id, address, purpose)?);
         Ok(client
@@ -150,7 +149,7 @@ impl Peers {
             .max_encoding_message_size(limits::MESSAGE_BYTES_MAX))
     }
 
-    /// The other calls to a member.
+    /// A client for all other calls between members.
     pub fn member(&self, id: NodeId, address: &str) -> Result<MemberServiceClient<PeerChannel>, Refusal> {
         let channel = self.channel(id, address, Purpose::Member).map_err(|error| bad_address(&error))?;
         Ok(limited(MemberServiceClient::new(channel)))

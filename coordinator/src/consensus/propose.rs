@@ -44,7 +44,7 @@ const EARLY: Duration = Duration::from_millis(200);
 pub(crate) enum WriteError {
     /// The entry was not appended anywhere.
     NotAppended(Refusal),
-    /// The same, and trying again would not help.
+    /// The entry was not appended, and a retry would not help.
     Refused(Refusal),
     /// It may be in the log, now or later.
     Unknown(Refusal),
@@ -78,13 +78,13 @@ pub(crate) fn propose_answer(
     command: Command,
     deadline: Instant,
 ) -> impl Future<Output = Result<Proposed, Refusal>> + Send {
-    // On the heap before anything waits with it: each future that holds another one would copy both.
+    // Box the command first, because each enclosing future would otherwise hold a copy of it.
     propose_boxed(core, Box::new(command), deadline)
 }
 
 async fn propose_boxed(core: &Core, command: Box<Command>, deadline: Instant) -> Result<Proposed, Refusal> {
     let entropy: [u8; 16] = rand::random();
-    // Only what leaves this member is encoded for itself.
+    // The command is encoded separately only if it is forwarded.
     let bytes = OnceLock::new();
     at_leader(core, deadline, |leader| {
         let (command, bytes) = (&command, &bytes);
@@ -141,14 +141,14 @@ pub(crate) async fn write_here(
     inner.stopwatch.started(leader).await;
     divergence::check(core, &command).await?;
     let view = core.view();
-    // Some member could not read an entry of a newer level: it must not even be appended.
+    // An entry of a newer level must not be appended, because some member could not read it.
     if let Err(refusal) = view.state.check_feature_level(&command) {
         return Ok(Proposed { index: view.applied_index().unwrap_or_default(), reply: Reply::Refused(refusal) });
     }
     let meta = &view.state.meta;
     let stamp_ms = match divergence::agrees(&view) {
         true => inner.stopwatch.stamp(leader, meta.clock_ms, meta.settings.clock_step_max_ms),
-        // Entries that may end the split; nothing falls due by them.
+        // These entries may resolve the divergence. They must not make anything due.
         false => inner.stopwatch.paused_stamp(leader, meta.clock_ms),
     };
     let Some(stamp_ms) = stamp_ms else {
@@ -156,7 +156,7 @@ pub(crate) async fn write_here(
     };
     let (responder, outcome) = ProgressResponder::complete_only();
     let entry = EncodedEntry::new(Entry { stamp_ms, entropy, command: *command });
-    // An entry is longer than its command, which is what has a limit.
+    // The limit applies to the command, which is shorter than its entry.
     if entry.bytes().len() > limits::COMMAND_BYTES_MAX {
         refuse_large(envelope::encode_command(&entry.command).len()).map_err(WriteError::Refused)?;
     }
@@ -166,7 +166,7 @@ pub(crate) async fn write_here(
     }
     let outcome = match early {
         None => outcome.await,
-        // A bug that tests plant: what the leader alone has is acknowledged.
+        // A bug that tests plant: acknowledge an entry that only the leader has.
         Some(early) => match tokio::time::timeout(EARLY, outcome).await {
             Ok(outcome) => outcome,
             Err(_) => {
@@ -247,7 +247,7 @@ pub(crate) async fn propose_forwarded(
     Ok(write_here(core, own, Box::new(command), entropy).await?)
 }
 
-/// The same for a call of its own.
+/// Like `propose_forwarded`, for a unary call.
 pub(crate) async fn propose_called(core: &Core, request: &ForwardRequest) -> Result<Proposed, Refusal> {
     let Some(own) = core.inner.leadership.borrow().own else { return Err(not_leader(core)) };
     let mut leadership = core.inner.leadership.clone();

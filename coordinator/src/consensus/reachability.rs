@@ -19,13 +19,12 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long a member may take to answer: it does nothing but look at itself.
+/// The timeout of a ping, which needs little work from the peer.
 pub(crate) const PING_TIME: Duration = Duration::from_secs(1);
 
-/// Many requests fail at the same moment when the quorum is lost: they share what one of them saw.
+/// How long a ping result is reused, because many requests fail at once when the quorum is lost.
 const RECENT: Duration = Duration::from_secs(1);
 
-/// What another member answered.
 #[derive(Clone, Debug)]
 pub(crate) struct Ping {
     pub id: NodeId,
@@ -47,23 +46,22 @@ fn is_lately(at: Instant, now: Instant) -> bool {
     now.saturating_duration_since(at) < LOST_LATELY
 }
 
-/// What was seen last.
+/// The latest ping results and quorum findings.
 #[derive(Debug, Default)]
 pub(crate) struct Reachability {
     last: Mutex<Option<(Instant, Arc<Vec<Ping>>)>>,
-    /// When somebody found out, after a long wait, that no majority can be reached.
+    /// When a request last found, after a long wait, that no majority is reachable.
     lost: std::sync::Mutex<Option<Instant>>,
-    /// How often connections to the leader were refused here while the others still had it.
+    /// How often the leader refused this member's connections while the other members still reached it.
     refused_alone: AtomicU64,
 }
 
 impl Reachability {
-    /// Connections to the leader are refused here, and no majority has lost it.
+    /// Records that the leader refuses this member's connections, but a majority has not lost it.
     pub fn count_refused_alone(&self) {
         self.refused_alone.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How often that was found out.
     pub fn refused_alone(&self) -> u64 {
         self.refused_alone.load(Ordering::Relaxed)
     }
@@ -76,7 +74,7 @@ impl Reachability {
         }
     }
 
-    /// Until when a request with this deadline is held while nobody leads.
+    /// How long a request with this deadline waits while there is no leader.
     pub fn held_until(&self, deadline: Instant, now: Instant) -> Instant {
         let lost = *self.lost.lock().unwrap_or_else(PoisonError::into_inner);
         match lost.filter(|at| is_lately(*at, now)) {
@@ -85,7 +83,7 @@ impl Reachability {
         }
     }
 
-    /// Asks everyone, unless that was done a moment ago.
+    /// Pings all members, unless a recent result exists.
     pub async fn recent(&self, core: &Core, time: Duration) -> Arc<Vec<Ping>> {
         let mut last = self.last.lock().await;
         if let Some((at, pings)) = last.as_ref().filter(|(at, _)| at.elapsed() < RECENT) {
@@ -98,8 +96,7 @@ impl Reachability {
     }
 }
 
-/// Everyone who belongs to the cluster, this member left out: Raft's membership, and those that
-/// were given an id and are not in it yet.
+/// All other members: those in the Raft membership, and those that have an id but are not admitted yet.
 pub(crate) fn others(core: &Core) -> BTreeMap<NodeId, MemberNode> {
     let view = core.view();
     let joined = view
@@ -111,13 +108,13 @@ pub(crate) fn others(core: &Core) -> BTreeMap<NodeId, MemberNode> {
     let leadership = core.inner.leadership.borrow();
     let mut all: BTreeMap<NodeId, MemberNode> =
         leadership.raft_members.iter().map(|(id, seat)| (*id, seat.node.clone())).collect();
-    // A member that moved says so in its row first.
+    // A new address appears in the member's row first.
     all.extend(joined);
     all.remove(&core.node_id());
     all
 }
 
-/// Asks everyone at once.
+/// Pings all other members in parallel.
 pub(crate) async fn ping_all(core: &Core, time: Duration) -> Vec<Ping> {
     let asked = others(core).into_iter().map(|(id, node)| async move {
         let answer = ping(core, id, &node.address, 0, time).await;
@@ -126,12 +123,12 @@ pub(crate) async fn ping_all(core: &Core, time: Duration) -> Vec<Ping> {
     futures_util::future::join_all(asked).await
 }
 
-/// Whether another member has lost that leader too. One that does not answer in time has not.
+/// Whether a peer has lost the leader too. A timeout counts as no.
 pub(crate) async fn has_lost(core: &Core, id: NodeId, node: &MemberNode, leader: NodeId, time: Duration) -> bool {
     ping(core, id, &node.address, leader, time).await.is_ok_and(|answer| answer.leader_lost)
 }
 
-/// `leader`: whom to ask about besides, or 0.
+/// `leader` is the member that the peer should probe, or 0 for none.
 async fn ping(core: &Core, id: NodeId, address: &str, leader: NodeId, time: Duration) -> Result<PingResponse, Refusal> {
     let mut client = core.inner.peers.member(id, address)?;
     match tokio::time::timeout(time, client.ping(within(PingRequest { leader }, time))).await {
@@ -144,7 +141,7 @@ async fn ping(core: &Core, id: NodeId, address: &str, leader: NodeId, time: Dura
     }
 }
 
-/// A member by its name, and by the id that other messages call it by.
+/// Formats a member's name with the id that other messages use.
 fn named(name: &str, id: NodeId) -> String {
     format!("{name} (id {id})")
 }

@@ -110,7 +110,7 @@ async fn confirm_here(core: &Core) -> Attempt<LogId> {
     }
 }
 
-/// This member leads, and too few voters follow.
+/// The refusal of a leader without a quorum.
 fn not_followed(core: &Core, followed_by: &BTreeSet<NodeId>) -> Refusal {
     let leadership = core.inner.leadership.borrow();
     let voters: Vec<_> = leadership.raft_members.iter().filter(|(_, seat)| seat.voter).collect();
@@ -126,8 +126,7 @@ fn not_followed(core: &Core, followed_by: &BTreeSet<NodeId>) -> Refusal {
     Refusal::new(Class::Unavailable, Reason::NoQuorum, message)
 }
 
-/// The leader's side of a round that another member asked for. Rounds of its own readers and of
-/// other members share heartbeats inside Raft.
+/// Handles a peer's read round on the leader. Raft shares heartbeats between local and remote rounds.
 pub(crate) async fn confirm_for_peer(core: &Core) -> Result<ReadIndexResponse, Refusal> {
     match tokio::time::timeout(TRY_TIME, confirm_here(core)).await {
         Ok(Attempt::Done(at)) => {

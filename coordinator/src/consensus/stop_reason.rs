@@ -15,7 +15,6 @@ impl Default for StopReason {
 }
 
 impl StopReason {
-    /// This member must not go on.
     pub fn set(&self, reason: Refusal) {
         self.0.send_if_modified(|first| {
             let is_first = first.is_none();
@@ -27,12 +26,11 @@ impl StopReason {
         });
     }
 
-    /// The reason, if there is one.
     pub fn get(&self) -> Option<Refusal> {
         self.0.borrow().clone()
     }
 
-    /// Waits for a reason, perhaps for ever.
+    /// Waits until a reason is set, which may never happen.
     pub async fn wait(&self) -> Refusal {
         let mut first = self.0.subscribe();
         loop {

@@ -13,7 +13,7 @@ struct Anchor {
     leader: LeaderId,
     base_ms: u64,
     started_at_ms: u64,
-    /// No time passes until the next stamp that moves it, which starts from the cluster's clock.
+    /// No time passes until the next `stamp`, which restarts from the cluster clock.
     paused: bool,
 }
 
@@ -25,7 +25,7 @@ pub(crate) struct Stopwatch {
 }
 
 impl Stopwatch {
-    /// One that stands still.
+    /// Creates a stopped stopwatch.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self { clock, running: watch::Sender::new(None) }
     }
@@ -46,14 +46,13 @@ impl Stopwatch {
         });
     }
 
-    /// The stamp for an entry of this leadership that is written while the stopwatch stands.
+    /// The timestamp for an entry that is written while the stopwatch is paused.
     pub fn paused_stamp(&self, leader: LeaderId, applied_ms: u64) -> Option<u64> {
         self.pause();
         let runs = self.running.borrow().is_some_and(|running| running.leader == leader);
         runs.then_some(applied_ms)
     }
 
-    /// Stops it: no more stamps.
     pub fn stop(&self) {
         self.running.send_replace(None);
     }
@@ -87,7 +86,7 @@ impl Stopwatch {
         stamp
     }
 
-    /// When the boot-time clock will show this moment of the cluster's clock.
+    /// Converts a time on the cluster clock to the boot-time clock.
     pub fn when(&self, leader: LeaderId, cluster_ms: u64) -> Option<u64> {
         let running = (*self.running.borrow()).filter(|running| running.leader == leader)?;
         Some(running.started_at_ms.saturating_add(cluster_ms.saturating_sub(running.base_ms)))

@@ -17,16 +17,13 @@ use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 
-/// A worker that was let in.
 #[derive(Debug)]
 pub(super) struct Admitted {
     pub worker: WorkerId,
     pub session: SessionRef,
-    /// What it is told first.
     pub welcome: Welcome,
 }
 
-/// Lets a worker in.
 pub(super) async fn admit(core: &Core, hello: CheckedHello) -> Result<Admitted, Refusal> {
     let call = Call::begin(core);
     let view = call.read().await?;
@@ -38,7 +35,7 @@ pub(super) async fn admit(core: &Core, hello: CheckedHello) -> Result<Admitted, 
         return Ok(admitted(core, &view.state, worker, session));
     }
     let open = OpenSession {
-        // One process has one session: a repeated hello of the same process finds it again.
+        // The nonce gives each process one session, which a repeated hello finds again.
         nonce: hello.identity.process_nonce.clone(),
         owner: SessionOwner::Worker(hello.identity),
         ttl_ms: u64::try_from(limits::SESSION_TTL.as_millis()).unwrap_or(u64::MAX),
@@ -54,7 +51,7 @@ pub(super) async fn admit(core: &Core, hello: CheckedHello) -> Result<Admitted, 
             Refusal::new(Class::Unavailable, Reason::SessionLost, message).hint("reconnect to open a new session")
         );
     }
-    // One that an earlier hello opened has used up a part of its lease already.
+    // A session that an earlier hello opened has already used part of its lease.
     let opened_now = session.epoch == answered.index;
     if !opened_now {
         renew(&call, session).await?;
@@ -85,7 +82,7 @@ fn check_cluster(state: &State, remembered: &str, member: &str) -> Result<(), Re
     )))
 }
 
-/// Whether this very process holds this very session.
+/// Whether the process that sent the hello holds this session.
 fn is_live(state: &State, hello: &CheckedHello, session: SessionRef) -> bool {
     let same_process = state
         .workers
@@ -94,7 +91,7 @@ fn is_live(state: &State, hello: &CheckedHello, session: SessionRef) -> bool {
     same_process && owns(state, hello.identity.id, session)
 }
 
-/// Whether the session is open, and the worker's.
+/// Whether the session is open and belongs to the worker.
 pub(super) fn owns(state: &State, worker: WorkerId, session: SessionRef) -> bool {
     let open = state.sessions.get(&session.id).is_some_and(|row| row.epoch == session.epoch);
     open && state.workers.get(&worker).is_some_and(|row| row.session == Some(session.id))
@@ -105,7 +102,7 @@ fn admitted(core: &Core, state: &State, worker: WorkerId, session: SessionRef) -
     let welcome = Welcome {
         cluster_id: state.cluster_id().to_string(),
         pool_id: state.meta.pool_id.to_string(),
-        // Calls between members and workers carry the epoch that the cluster was made with, for ever.
+        // Calls between members and workers always carry the epoch that the cluster was created with.
         epoch: core.identity().get().map_or(state.meta.epoch, |own| own.epoch),
         storage_epoch: state.meta.epoch,
         session_id: session.id.to_string(),

@@ -47,38 +47,35 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::Streaming;
 
-/// Pings of one worker that wait for the leader: it sends six within its lease, and later ones say
-/// more than earlier ones.
+/// The most pings of one worker that wait for the leader. A worker sends six per lease, and later pings supersede
+/// earlier ones.
 const PINGS_MAX: usize = 8;
 
-/// Messages to the worker that wait for it to read: sets are made when there is room, so that it
-/// always gets the newest.
+/// Messages buffered for the worker. A set is built only when there is room, so it is always the latest.
 const OUTGOING_MAX: usize = 4;
 
-/// Domains whose state waits to be proposed: far more than one pool has.
+/// The most domain reports that wait to be proposed. Far more than a pool has.
 const DOMAINS_MAX: usize = 4096;
 
-/// Domains in one entry: with the longest reasons why not, it stays far below the largest command.
+/// Domain reports per entry. Even with the longest error texts, this stays far below the command size limit.
 const DOMAINS_PER_ENTRY: usize = 128;
 
-/// How long a worker may read nothing before it is left to another connection.
+/// The connection is closed if the worker reads nothing for this long.
 const SEND_WITHIN: Duration = limits::SESSION_TTL;
 
-/// How long the last reports of a worker that said goodbye, and the end of its session, are tried:
-/// then its lease runs out by itself.
+/// How long to retry the last reports and the session close after a goodbye. After that, the lease expires.
 const GOODBYE_WITHIN: Duration = limits::SESSION_TTL;
 
 type Outgoing = Result<GatewayMessage, Status>;
 
-/// What a worker reads.
+/// The stream to the worker.
 pub(super) type Stream = ReceiverStream<Outgoing>;
 
 /// The assignments and domains that a worker is sent.
 #[derive(Clone, Debug, PartialEq)]
 struct FullSet {
     assignments: Vec<Assignment>,
-    /// Sum of the table that the domains come from: they are looked at only when that has changed, not
-    /// after every entry.
+    /// The checksum of the domain table. Domains are scanned only when it changes, not after every entry.
     domains: [u64; 4],
 }
 
@@ -109,29 +106,28 @@ pub(super) struct Connection {
     underway: FuturesUnordered<BoxFuture<'static, Finished>>,
     reports: ReportQueue,
     pings: usize,
-    /// Domains whose newest sight is still to be proposed, and whether one proposal is on its way.
+    /// The latest domain probes that are not proposed yet, and whether a proposal is in flight.
     domains: BTreeMap<DomainId, DomainProbe>,
     reporting_domains: bool,
-    /// To be sent, in this order: what is answered, then the set if it changed.
+    /// Replies to send. They precede a changed set.
     answers: VecDeque<Out>,
     look_at_set: bool,
-    /// Where the members were when the worker was told last.
+    /// The member addresses that were last sent to the worker.
     sent_members: Vec<String>,
     sent: Option<FullSet>,
-    /// Entry from which on the set is sent again although nothing in it changed: a worker that
-    /// repeats a report learns from it that nobody asks any more.
+    /// The entry from which the set is resent even if unchanged, so that a worker stops repeating an obsolete report.
     repeat_from: Option<u64>,
-    /// When the worker has read nothing for too long; set while something waits to be sent.
+    /// The deadline for the worker to read. Set while a message is waiting.
     unread_until: Option<Instant>,
-    /// Set when the worker said goodbye: until when its session's end is tried.
+    /// Set when the worker said goodbye.
     goodbye: Option<Goodbye>,
 }
 
-/// A worker's orderly end.
+/// A worker's graceful shutdown.
 #[derive(Clone, Copy)]
 struct Goodbye {
     until: Instant,
-    /// Its session's end is on its way.
+    /// The command that closes the session is in flight.
     closing: bool,
 }
 
@@ -139,11 +135,11 @@ struct Goodbye {
 struct Closed(Option<Box<Outgoing>>);
 
 impl Connection {
-    /// Runs a connection until it ends; answers with what the worker reads.
+    /// Starts the connection's task and returns the stream to the worker.
     pub(super) fn start(core: Core, admitted: Admitted, inbound: Streaming<WorkerMessage>) -> Stream {
         let (outgoing, stream) = mpsc::channel(OUTGOING_MAX);
         let mut applied = core.watch();
-        // What was applied since the admission looked counts as new.
+        // Entries applied since the admission count as changes.
         applied.mark_changed();
         let connection = Self {
             applied,
@@ -174,7 +170,7 @@ impl Connection {
             let event = self.next_event().await;
             if let Err(Closed(last_word)) = self.on_event(event) {
                 if let Some(last_word) = last_word {
-                    // A worker that does not read it finds out by its lease.
+                    // If the worker does not read the message, its lease expires.
                     let _ = self.outgoing.send_timeout(*last_word, SEND_WITHIN).await;
                 }
                 return;
@@ -217,7 +213,7 @@ impl Connection {
         }
     }
 
-    /// The worker says nothing more, and need not listen.
+    /// After a goodbye the worker sends nothing and may stop reading.
     async fn next_event_after_goodbye(&mut self, until: Instant) -> Event {
         tokio::select! {
             () = self.core.closing().cancelled() => Event::Close("the member is shutting down"),
@@ -284,7 +280,7 @@ impl Connection {
                 tracing::info!(worker = %self.worker, session = self.session.id, "a worker is shutting down");
                 self.goodbye = Some(Goodbye { until: Instant::now() + GOODBYE_WITHIN, closing: false });
             }
-            // A newer worker may say more than this member understands.
+            // A newer worker may send messages that this member does not know.
             None => {}
         }
         Ok(())
@@ -309,8 +305,8 @@ impl Connection {
         }));
     }
 
-    /// What the state shows already makes no entry: a worker repeats every few seconds how far an
-    /// attempt is and whether a command is connected, until a set no longer names the attempt.
+    /// Proposes queued reports, except those that the state already shows. A worker repeats an attempt's progress and
+    /// connection status every few seconds until the attempt leaves its set.
     fn begin_reports(&mut self) {
         while let Some((token, report)) = self.reports.next() {
             if is_recorded(&self.core.view().state, self.worker, token, &report) {
@@ -323,15 +319,15 @@ impl Connection {
         }
     }
 
-    /// One proposal at a time, with the newest sight of each domain; what the state shows already
-    /// (a worker tells all again after each change of member) makes no entry.
+    /// Proposes the latest probe of each domain, one proposal at a time. Probes that the state already shows are
+    /// skipped, because a worker repeats all of them when it changes members.
     fn begin_domains(&mut self) {
         if self.reporting_domains || self.domains.is_empty() {
             return;
         }
         let view = self.core.view();
         let known = view.state.workers.get(&self.worker).map(|worker| &worker.domains);
-        // When it was seen, the state writes down itself.
+        // The state sets `seen_ms` itself.
         let is_known = |known: &DomainProbe, sight: &DomainProbe| {
             *known == DomainProbe { seen_ms: known.seen_ms, ..sight.clone() }
         };
@@ -404,7 +400,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends what is first in line. The set is made now, from the newest view.
+    /// Sends the next message. The set is built now, from the latest view.
     fn send(&mut self, permit: OwnedPermit<Outgoing>) {
         if let Some(answer) = self.answers.pop_front() {
             permit.send(Ok(GatewayMessage { message: Some(answer) }));
@@ -412,7 +408,7 @@ impl Connection {
         }
         let view = self.core.view();
         let state = &view.state;
-        // Rows change with each start of a member; the addresses hardly ever.
+        // Member rows change at each start, but addresses rarely do.
         if !state.members.values().map(|member| &member.address).eq(&self.sent_members) {
             self.sent_members = state.members.values().map(|member| member.address.clone()).collect();
             let message = Out::Members(Members { addresses: self.sent_members.clone() });

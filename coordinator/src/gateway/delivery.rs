@@ -13,7 +13,7 @@ use tokio::time::Instant;
 /// Pause after a proposal that found no leader in time.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Proposes until there is an answer.
+/// Retries the proposal until it is answered.
 pub(super) async fn deliver(core: Core, command: Command) -> Result<Proposed, Refusal> {
     loop {
         let deadline = Instant::now() + limits::CALL_TIMEOUT;

@@ -11,23 +11,23 @@ use sdm_state::tables::workers::WorkerIdentity;
 use std::time::Duration;
 use tonic::Streaming;
 
-/// How long a worker may take for its hello: it sends it with the call.
+/// The timeout for the hello, which a worker sends with the call.
 const HELLO_WITHIN: Duration = Duration::from_secs(5);
 
 /// Longest label, id or version in a hello, in bytes.
 const FIELD_BYTES_MAX: usize = 256;
 
-/// Prefixes at most, and the bytes of each: every member keeps them in memory.
+/// Limits on the number and length of prefixes, because every member keeps them in memory.
 const PREFIXES_MAX: usize = 64;
 const PREFIX_BYTES_MAX: usize = 1024;
 
-/// A hello that was found to be well-formed.
+/// A validated hello.
 #[derive(Debug)]
 pub(super) struct CheckedHello {
     pub identity: WorkerIdentity,
-    /// The cluster it remembers; empty at its first start.
+    /// The cluster id that the worker has stored. Empty at its first start.
     pub cluster_id: String,
-    /// The session with which it goes on.
+    /// The session to resume.
     pub session: Option<SessionRef>,
 }
 
@@ -122,7 +122,7 @@ fn check_reach(reach: &[String]) -> Result<(), Refusal> {
     }
 }
 
-/// Both or neither: an id without its epoch names nothing.
+/// Parses an optional session. The id and the epoch must be given together.
 fn session_of(id: &str, epoch: u64) -> Result<Option<SessionRef>, Refusal> {
     if id.is_empty() {
         return Ok(None);

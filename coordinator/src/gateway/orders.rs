@@ -24,7 +24,7 @@ pub(super) fn assignment(assignment: &Assignment) -> v1::Assignment {
     }
 }
 
-/// A domain to work in or to look at.
+/// A domain that a worker works in or probes.
 pub(super) fn domain(target: &Target) -> v1::DomainTarget {
     v1::DomainTarget { domain_id: target.domain.to_string(), path: target.path.clone(), local: target.local }
 }
@@ -161,7 +161,7 @@ fn order(order: &Order) -> WireOrder {
         }
         Order::DetachDomain { target, catalog } => WireOrder::DetachDomain(v1::DetachDomainOrder {
             domain: Some(domain(target)),
-            // Rows of plain values: that they encode is shown by every detach in every test.
+            // The rows hold plain values, so encoding cannot fail. Every detach test covers this.
             catalog: serde_json::to_string(catalog).unwrap_or_default(),
         }),
         Order::WriteCatalog { target, catalog } => WireOrder::WriteCatalog(v1::WriteCatalogOrder {
@@ -211,7 +211,7 @@ fn place(template: bool, chain: usize, at: usize, row: &Volume, shared: &[Volume
     v1::Layer { volume: Some(volume(row)), role: role.into(), sequence, from: None }
 }
 
-/// A disk's chain, root first, as workers are told of what is there; those that are shared stand in several folders.
+/// Converts a disk's existing chain, root first. `shared` volumes are linked into several directories.
 pub(crate) fn placed_chain(template: bool, volumes: &[Volume], shared: &[VolumeId]) -> Vec<v1::Layer> {
     volumes.iter().enumerate().map(|(at, row)| place(template, volumes.len(), at, row, shared)).collect()
 }

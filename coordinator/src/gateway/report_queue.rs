@@ -6,22 +6,18 @@ use sdm_state::tables::work::Report;
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
 
-/// Reports that wait at most: twice what a worker can have assigned, since one attempt can have a
-/// checkpoint, a change of its other end and a last word on the way.
+/// The most queued reports. One attempt can have a checkpoint, a peer change and a final report pending.
 const WAITING_MAX: usize = 4 * sdm_proto::limits::ASSIGNMENTS_MAX;
 
-/// Reports of one worker that are proposed at the same time, one for each attempt that it can have: the
-/// log merges them into few writes.
+/// The most concurrent proposals: one for each attempt that a worker can have. The log batches them.
 const RUNNING_MAX: usize = sdm_proto::limits::ASSIGNMENTS_MAX;
 
-/// What became of a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PushResult {
-    /// It will be proposed.
     New,
-    /// It is on its way already.
+    /// The report is already queued or in flight.
     Known,
-    /// There is no room; the worker will say it again.
+    /// The queue is full. The worker will repeat the report.
     Full,
 }
 
@@ -49,7 +45,6 @@ pub(super) struct ReportQueue {
 }
 
 impl ReportQueue {
-    /// Takes a report in.
     pub(super) fn push(&mut self, token: Token, sequence: u64, report: Report) -> PushResult {
         let full = self.waiting >= WAITING_MAX;
         let known = self.attempts.get(&token).is_some_and(|queue| {
@@ -63,7 +58,7 @@ impl ReportQueue {
         }
         let queue = self.attempts.entry(token).or_default();
         let newer = Waiting { sequence, report };
-        // A later checkpoint says all that the one before said.
+        // A later checkpoint supersedes the previous one.
         match queue.waiting.back_mut() {
             Some(last) if is_checkpoint(&last.report) && is_checkpoint(&newer.report) => *last = newer,
             _ => {
@@ -77,7 +72,7 @@ impl ReportQueue {
         PushResult::New
     }
 
-    /// The next report that may be proposed; it counts as being proposed from now on.
+    /// Returns the next report to propose, and marks it as in flight.
     pub(super) fn next(&mut self) -> Option<(Token, Report)> {
         if self.running >= RUNNING_MAX {
             return None;

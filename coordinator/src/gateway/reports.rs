@@ -21,16 +21,16 @@ use sdm_state::tables::workers::DomainReport;
 /// Longest text that is kept of a report, in bytes: it is written to every member's log.
 const TEXT_BYTES_MAX: usize = 2048;
 
-/// The same where there can be many in one report.
+/// The limit for texts that a report can contain many of.
 const ITEM_BYTES_MAX: usize = 512;
 
 /// Volumes in one report: more than a chain may ever have.
 const VOLUMES_MAX: usize = 256;
 
-/// Things in the way that are kept of one refusal.
+/// The most blockers that are kept for one refusal.
 const BLOCKERS_MAX: usize = 32;
 
-/// A message that makes no sense.
+/// A malformed report.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum BadReport {
     #[error("invalid attempt token in a report: {0}")]
@@ -45,11 +45,10 @@ pub(super) enum BadReport {
     TooManyVolumes(usize),
 }
 
-/// A report that was understood.
 #[derive(Debug, PartialEq)]
 pub(super) struct ParsedReport {
     pub token: Token,
-    /// Its number, the same in a repetition.
+    /// The sequence number, which a repeated report keeps.
     pub sequence: u64,
     pub report: Report,
 }
@@ -98,8 +97,8 @@ fn catalog_report(done: &v1::Done, clock_ms: u64) -> Report {
     }
 }
 
-/// Whether the state shows already what this worker reports on an open attempt. Only for reports
-/// that say how something is; one that ends an attempt is always news.
+/// Whether the state already shows this status report on an open attempt. A report that ends an attempt never counts as
+/// recorded.
 pub(super) fn is_recorded(state: &State, worker: WorkerId, token: Token, report: &Report) -> bool {
     let work = state.attempts_of(worker).find(|(of, _)| *of == token).and_then(|(_, owner)| state.work_of(owner));
     let Some(attempt) = work.and_then(|work| work.attempt.as_ref()) else { return false };
@@ -112,7 +111,7 @@ pub(super) fn is_recorded(state: &State, worker: WorkerId, token: Token, report:
     }
 }
 
-/// What a worker sees of a domain.
+/// Parses a worker's probe of a domain.
 pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadReport> {
     let domain =
         message.domain_id.parse().map_err(|source| BadReport::Id { what: "invalid domain id in a report", source })?;
@@ -186,7 +185,7 @@ mod tests {
         super::report(message, 0)
     }
 
-    /// The worker's side of the same: what it would send to say this.
+    /// Builds the message that a worker would send for this report.
     fn said(report: &Report) -> Outcome {
         match report.clone() {
             Report::Checkpoint { durable_bytes } => Outcome::Checkpoint(v1::Checkpoint { durable_bytes }),

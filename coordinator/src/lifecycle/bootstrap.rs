@@ -27,10 +27,9 @@ const FIRST_MEMBER: u64 = 1;
 /// The first epoch; a restore raises it.
 const FIRST_EPOCH: u64 = 1;
 
-/// Pause between two tries.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Who a founder is.
+/// Creates the identity of a cluster's first member.
 pub(crate) fn new_identity(name: &Name) -> Identity {
     Identity {
         cluster_id: sdm_proto::ids::Id::from_uuid(random_uuid()),
@@ -46,11 +45,11 @@ pub(crate) fn random_uuid() -> Uuid {
     uuid::Builder::from_random_bytes(rand::random()).into_uuid()
 }
 
-/// Makes this member, alone, the whole membership, unless there is one.
+/// Initializes the Raft membership with only this member, unless a membership exists.
 pub(crate) async fn initialize(raft: &Raft, identity: &Identity, address: &str) -> Result<(), MemberError> {
     let node = MemberNode { name: identity.name.clone(), address: address.to_owned() };
     match raft.initialize(BTreeMap::from([(identity.node_id, node)])).await {
-        // An earlier start did it.
+        // An earlier start already initialized Raft.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
         Err(error) => Err(MemberError::Raft(error.to_string())),
     }

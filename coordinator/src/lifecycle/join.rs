@@ -29,22 +29,21 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use uuid::Uuid;
 
-/// Pause before the next try, doubled each time ...
+/// The first pause between retries. It doubles each time.
 const RETRY_FIRST: Duration = Duration::from_millis(200);
-/// ... up to this: an operator who just started the other member does not want to wait.
+/// The longest pause. It is short so that the join continues soon after the other member starts.
 const RETRY_MAX: Duration = Duration::from_secs(3);
 
-/// A wait that lasts tells its cause again after this long.
+/// The interval at which the cause of a continuing wait is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long an id may take: an election and a proposal.
+/// The timeout for getting an id, which covers an election and a proposal.
 const JOIN_TIME: Duration = Duration::from_secs(20);
 
-/// How long one try of an admission may take. It waits until this member has caught up, which may
-/// take longer: then it is asked again, and nothing is lost.
+/// The timeout of one admission request. Catching up may take longer, and a retry loses no progress.
 const ADMIT_TIME: Duration = Duration::from_secs(60);
 
-/// How long somebody who answered already may take to say what it is.
+/// The timeout for identifying a process that has already answered.
 const ASK_TIME: Duration = Duration::from_secs(2);
 
 /// Asks for an id until it gets one.
@@ -56,7 +55,7 @@ pub(crate) async fn ask_for_id(
     incarnation: Uuid,
     feature_level_max: u32,
 ) -> Result<Identity, MemberError> {
-    // Refused at once where it is no address.
+    // Fail immediately if the address is invalid.
     peers.unknown_member(via).map_err(MemberError::Refused)?;
     if via == address {
         let message = format!("--join: {via} is this member's own address");
@@ -122,12 +121,12 @@ pub(crate) async fn ask_for_admission(core: &Core, via: &str, stay_learner: bool
     let leads = async { leadership.wait_for(|now| now.own.is_some()).await.is_ok() };
     tokio::select! {
         response = asking => response.map(|response| response.role),
-        // It had its seat before it died, and whoever leads has nobody to ask: the member it joined at may be gone.
+        // This member was admitted before it restarted. A leader needs no admission, and `via` may be gone.
         true = leads => Ok("voter".to_owned()),
     }
 }
 
-/// The leader, once this member knows it; before that the member it joined at.
+/// The leader if it is known, or else the member that this one joined through.
 fn admission_endpoint(core: &Core, via: &str) -> Result<(String, MemberServiceClient<PeerChannel>), Refusal> {
     let leader = core.inner.leadership.borrow().remote_leader().map(|(id, node)| (id, node.address.clone()));
     match leader {
@@ -158,7 +157,7 @@ async fn answer<T>(
     }
 }
 
-/// Something answers that knows no joins.
+/// The refusal for an address that answers but does not serve joins.
 async fn no_member(peers: &Peers, address: &str) -> Refusal {
     let what = if is_worker(peers, address).await { "a worker" } else { "a service that is not a cluster member" };
     Refusal::new(
@@ -169,7 +168,7 @@ async fn no_member(peers: &Peers, address: &str) -> Refusal {
     .hint("pass the address of a member, not of a worker; `sdm member list` shows the addresses")
 }
 
-/// Whether a worker's services are there.
+/// Whether the address serves the worker API.
 async fn is_worker(peers: &Peers, address: &str) -> bool {
     let Ok(channel) = channel(peers.transport(), address) else { return false };
     let service = transfer_service_server::SERVICE_NAME.to_owned();
@@ -177,7 +176,6 @@ async fn is_worker(peers: &Peers, address: &str) -> bool {
     matches!(tokio::time::timeout(ASK_TIME, asked).await, Ok(Ok(_)))
 }
 
-/// Whether the same question may be answered later.
 fn is_retryable(refusal: &Refusal) -> bool {
     matches!(refusal.class, Class::Unavailable | Class::Timeout | Class::Aborted | Class::Internal)
 }

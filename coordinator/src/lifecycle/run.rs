@@ -36,7 +36,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic_health::server::HealthReporter;
 
-/// How long the leadership's hand-over and the calls that are open may go on when the member closes.
+/// The timeout for the leadership transfer and for open calls at shutdown.
 const CLOSE_TIME: Duration = Duration::from_secs(4);
 
 /// Runs a member until `shutdown` completes or the member fails. On return, the data directory can be opened again.
@@ -62,7 +62,7 @@ pub async fn run_with(
     outcome
 }
 
-/// Waits until nothing holds the folder any more.
+/// Waits until the data directory is released.
 async fn wait_released(closed: Closed) {
     if tokio::time::timeout(CLOSE_TIME, closed.wait()).await.is_err() {
         tracing::warn!("the data directory is still in use and will be released when the process exits");
@@ -105,7 +105,7 @@ async fn run_on(
         }
         closing.cancel();
     };
-    // The port serves on until the last call has ended.
+    // The port keeps serving until the last call has ended.
     let (served, ()) = tokio::join!(tokio::time::timeout(CLOSE_TIME, serving), close);
     if served.is_err() {
         tracing::warn!("timed out waiting for open calls to finish");
@@ -129,7 +129,7 @@ async fn next_step(
             return Err(MemberError::AnotherName { found: identity.name.clone(), asked });
         }
         if let (Start::Join(via), Some(SetupStep::Joining { incarnation, .. })) = (&config.start, &pending) {
-            // It has an id and no seat yet. The member it asked first may be lost for good.
+            // This member has an id but is not admitted yet. The member that it asked first may be gone.
             let via = via.clone();
             tracing::info!(via, "this member is not admitted yet, requesting admission");
             let next = SetupStep::Joining { via, stay_learner: config.stay_learner, incarnation: *incarnation };
@@ -154,7 +154,7 @@ async fn next_step(
         (Start::Resume, None) => return Err(MemberError::NothingThere(config.data_dir.clone())),
         (Start::Resume, Some(pending)) => pending,
         (Start::Bootstrap, _) => SetupStep::Founding,
-        // The same incarnation: an id that was given to an earlier try is this one's.
+        // Keep the incarnation, so that an id from an earlier try is reused.
         (Start::Join(via), Some(SetupStep::Joining { incarnation, .. })) => {
             SetupStep::Joining { via: via.clone(), stay_learner: config.stay_learner, incarnation }
         }
@@ -185,7 +185,7 @@ async fn listen(config: &MemberConfig) -> Result<(String, Incoming), MemberError
     listening.map_err(|source| MemberError::Listen { address: config.listen.clone(), source })
 }
 
-/// Where others reach this member.
+/// The address that peers connect to.
 fn reachable_at(config: &MemberConfig, bound: &str) -> Result<String, MemberError> {
     let address = config.advertise.clone().unwrap_or_else(|| bound.to_owned());
     let anywhere = host_of(&address).parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
@@ -211,7 +211,7 @@ struct Member {
 }
 
 impl Member {
-    /// From an identity, or the way to one, to the end.
+    /// Obtains an identity if there is none, then runs the member until it stops.
     async fn live(
         &mut self,
         known: Option<Identity>,
@@ -256,7 +256,7 @@ impl Member {
         let mut activation = std::pin::pin!(activation.begin(via));
         let mut is_active = false;
         {
-            // One that returns and waits for the others shows what it knows meanwhile.
+            // A restarted member shows its local state while it waits for the others.
             let becoming = become_member(core.clone(), &identity, &self.address, pending, &self.setup_marker);
             let mut becoming = std::pin::pin!(becoming);
             // A removal may commit after the first check-in. Without further check-ins, the member would wait forever.
@@ -305,18 +305,18 @@ impl Member {
         Ok(identity)
     }
 
-    /// Ends what runs and lets the folder go.
+    /// Stops the tasks and releases the data directory.
     async fn end(self) {
         if let Some(tasks) = self.tasks {
             tasks.end().await;
             tracing::debug!("stopped Raft and the background tasks");
         }
-        // Routes hold the core, and the core the folder.
+        // The routes hold the core, which holds the data directory.
         self.gate.open(Stage::Starting, tonic::service::Routes::default());
     }
 }
 
-/// Finishes what is pending and waits until this member has its seat.
+/// Finishes the pending setup and waits until this member is in the Raft membership.
 async fn become_member(
     core: Core,
     identity: &Identity,
@@ -336,7 +336,8 @@ async fn become_member(
     if leadership.wait_for(|now| now.raft_members.contains_key(&identity.node_id)).await.is_err() {
         return Err(MemberError::Raft("unexpected exit".to_owned()));
     }
-    // An earlier start may have founded it, and others may have removed this member since: it would ask them in vain.
+    // Skip this if an earlier start founded the cluster. This member may have been removed since, and would wait in
+    // vain.
     if pending == Some(SetupStep::Founding) && core.view().state.meta.cluster_id != Some(identity.cluster_id) {
         bootstrap::found(&core, identity, address).await?;
     }
@@ -351,7 +352,6 @@ struct Activation {
     core: Core,
     gate: ReadinessGate,
     start_counter: StartCounter,
-    /// It was started before.
     is_restart: bool,
 }
 
@@ -360,7 +360,7 @@ impl Activation {
         if self.is_restart {
             identity_check::verify_before_voting(&self.core, via.as_deref()).await.map_err(MemberError::Refused)?;
         }
-        // Counted before anything is acknowledged: a copy of the folder from before counts fewer.
+        // Count the start before acknowledging anything, so that an older copy of the directory has a lower count.
         let starts = &self.core.inner.local.starts;
         let number = starts.load(Ordering::Acquire) + 1;
         self.start_counter.write(number).await?;
@@ -399,7 +399,7 @@ mod tests {
         let next = next_step(&elsewhere, &disk, Some(&identity), &file).await.unwrap();
         assert_eq!(next, Some(joining("b:7400", true)));
         assert_eq!(file.read().await.unwrap(), next, "the next start knows it, too");
-        // Once it has its seat, it is a member, whatever it is told.
+        // An admitted member ignores the start flags.
         file.clear().await.unwrap();
         assert_eq!(next_step(&elsewhere, &disk, Some(&identity), &file).await.unwrap(), None);
     }

@@ -11,11 +11,11 @@ use std::io;
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// Beside the identity; the name tells the folder's check that it belongs to it.
+/// Stored next to the identity file. The shared prefix makes the data directory check accept it.
 const PENDING_FILE: &str = "identity.json.pending";
 const TEMPORARY: &str = "identity.json.pending.tmp";
 
-/// A larger file is not ours.
+/// A larger file is invalid.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The setup that is still unfinished.
@@ -24,16 +24,15 @@ pub(crate) enum SetupStep {
     /// This member founds its cluster.
     Founding,
     Joining {
-        /// A member of it.
+        /// The address of a member of the cluster to join.
         via: String,
-        /// It shall never vote.
         stay_learner: bool,
         /// Distinguishes a repeated join from another process with the same name.
         incarnation: Uuid,
     },
 }
 
-/// Where that is kept: in the member's folder.
+/// The marker file in the data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct SetupMarker {
     disk: MemberDisk,
@@ -54,12 +53,11 @@ impl SetupMarker {
         done.map_err(|source| MemberError::SetupFile { operation, file: PENDING_FILE, source })
     }
 
-    /// What is still to be done.
     pub async fn read(&self) -> Result<Option<SetupStep>, MemberError> {
         self.on_disk("read", read).await
     }
 
-    /// Keeps it: durable when this returns.
+    /// Writes the marker durably.
     pub async fn write(&self, pending: SetupStep) -> Result<(), MemberError> {
         self.on_disk("write", move |files| write(files, Some(&pending))).await
     }
@@ -70,7 +68,7 @@ impl SetupMarker {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
             Ok(_) => {
-                // A name that is removed may be there again after a crash.
+                // A removed file may reappear after a crash, so clear its contents first.
                 write(files, None)?;
                 files.remove(PENDING_FILE)
             }

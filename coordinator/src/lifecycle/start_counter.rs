@@ -11,11 +11,11 @@ use serde::Serialize;
 use std::io;
 use std::sync::Arc;
 
-/// Beside the identity; the name tells the folder's check that it belongs to it.
+/// Stored next to the identity file. The shared prefix makes the data directory check accept it.
 const STARTS_FILE: &str = "identity.json.starts";
 const TEMPORARY: &str = "identity.json.starts.tmp";
 
-/// A larger file is not ours.
+/// A larger file is invalid.
 const FILE_BYTES_MAX: u64 = 4 << 10;
 
 #[derive(Serialize, Deserialize)]
@@ -25,7 +25,7 @@ struct Stored {
     crc32c: u32,
 }
 
-/// Where the count is kept: in the member's folder.
+/// The counter file in the data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct StartCounter {
     disk: MemberDisk,
@@ -51,7 +51,7 @@ impl StartCounter {
         self.on_disk("read", read).await
     }
 
-    /// Keeps it: durable when this returns.
+    /// Writes the count durably.
     pub async fn write(&self, starts: u64) -> Result<(), MemberError> {
         self.on_disk("write", move |files| {
             let stored = Stored { starts, crc32c: crc32c::crc32c(&starts.to_le_bytes()) };

@@ -46,7 +46,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic_health::server::HealthReporter;
 
-/// Raft and the loops around it.
+/// Raft and the background tasks.
 pub(crate) struct Tasks {
     pub core: Core,
     raft: Raft,
@@ -75,7 +75,7 @@ impl Tasks {
         opened.replay().await.map_err(|error| not_started(&opened.fatal, &error))?;
         let begin = read_log_at_start(&mut opened).await.map_err(|error| not_started(&opened.fatal, &error))?;
         let local = LocalIdentity { begin, ..local };
-        // openraft's members keep to a leader for as long as an election may take.
+        // openraft's leader lease equals the longest election timeout.
         let network = PeerNetwork::new(peers.clone(), Duration::from_millis(settings.election_timeout_max));
         let node_id = opened.identity.node_id;
         let starting = Raft::new(node_id, settings, network, opened.log_store, opened.state_machine).await;
@@ -123,7 +123,7 @@ impl Tasks {
         Ok(Self { core, raft, fatal: opened.fatal, loops })
     }
 
-    /// Starts what a member does once it is one.
+    /// Starts the tasks of an admitted member.
     pub fn serve(&mut self, health: HealthReporter) {
         self.loops.spawn(server::health::run(self.core.clone(), health));
         self.loops.spawn(version_report::run(self.core.clone()));
@@ -138,7 +138,7 @@ impl Tasks {
         });
     }
 
-    /// Waits until the member cannot go on.
+    /// Waits until the member must stop.
     pub async fn failed(&mut self) -> MemberError {
         let mut leadership = self.core.inner.leadership.clone();
         let raft_ended = async { while leadership.changed().await.is_ok() {} };
@@ -152,32 +152,32 @@ impl Tasks {
         }
     }
 
-    /// It may stand for election from now on.
+    /// Allows this member to start elections.
     pub fn enable_elections(&mut self) {
         self.raft.runtime_config().elect(true);
-        // It asks for elections of its own.
+        // The probe starts elections too.
         self.loops.spawn(leader_probe::run(self.core.clone()));
     }
 
-    /// A leader that goes away names its successor, so that nobody waits for an election timeout.
-    /// Without a fit one the others elect as after a crash.
+    /// Transfers leadership before shutdown, to avoid an election timeout. Without a suitable successor, the other
+    /// members hold an election as after a crash.
     pub async fn hand_over(&self) {
         if let Some(successor) = membership::successor(&self.core) {
             membership::transfer(&self.core, successor).await;
         }
     }
 
-    /// Ends everything. The closing token is cancelled already.
+    /// Stops Raft and all tasks. The closing token must already be cancelled.
     pub async fn end(mut self) {
         if self.raft.shutdown().await.is_err() {
             tracing::warn!("Raft did not shut down cleanly");
         }
-        // None of them leaves anything half done.
+        // All tasks are safe to abort.
         self.loops.shutdown().await;
     }
 }
 
-/// Why Raft did not start: the disk, where it is to blame.
+/// Converts a Raft startup failure, preferring a disk error as the cause.
 fn not_started(fatal: &Fatal, error: &dyn std::error::Error) -> MemberError {
     match fatal.get() {
         Some(fatal) => MemberError::Disk(fatal),
@@ -185,7 +185,6 @@ fn not_started(fatal: &Fatal, error: &dyn std::error::Error) -> MemberError {
     }
 }
 
-/// Entries that are looked through at once.
 const SCAN_BATCH_ENTRIES: u64 = 1_000;
 
 /// Reads the log before Raft starts, because Raft's metrics lag. Includes start reports in unapplied entries: after a

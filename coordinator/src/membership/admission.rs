@@ -25,17 +25,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long one request may take at the leader: less than its asker waits.
+/// The timeout of one request on the leader. It is shorter than the caller's timeout.
 const ADMIT_TIME: Duration = Duration::from_secs(50);
 
 /// How long one request waits for the newcomer to catch up.
 const CATCH_UP_TIME: Duration = Duration::from_secs(40);
 
-/// How far a learner may lag behind the leader and count as caught up: what the cluster replicates
-/// within a moment. A voter that lags more would hold up every commit that needs it.
+/// The largest lag that counts as caught up. A voter that lags more would delay every commit that needs it.
 pub(crate) const LAG_ENTRIES_MAX: u64 = 100;
 
-/// Admits a member. `forwarded`: another member sent this here, so here or nowhere.
+/// Admits a member. A `forwarded` request is not forwarded again.
 ///
 /// # Errors
 /// MEMBER_NOT_FOUND; NOT_LEADER or NO_QUORUM, to be tried again.
@@ -50,7 +49,7 @@ pub(crate) async fn admit(
         match leader {
             Leader::Here(own) => match admit_here(core, own, id, stay_learner).await {
                 Ok(role) => Attempt::Done(role),
-                // The asker shall hear why it waits, and asks again.
+                // Return the cause of the wait to the caller, which retries.
                 Err(refusal) if refusal.reason == Reason::NotCaughtUp => Attempt::Refused(refusal),
                 Err(refusal) => Attempt::of_refusal(refusal),
             },
@@ -92,10 +91,10 @@ async fn admit_here(core: &Core, leader: LeaderId, id: NodeId, stay_learner: boo
     caught_up(core, id, LAG_ENTRIES_MAX, CATCH_UP_TIME).await?;
     let _alone = core.inner.membership.lock().await;
     refuse_lost_leadership(core, leader)?;
-    // It may have been removed meanwhile: a seat that nobody's row belongs to would vote for ever.
+    // The member may have been removed meanwhile. A voter without a row would vote forever.
     joined(&core.view().state, id)?;
     let membership = CurrentMembership::now(core);
-    // Of a voter this only finishes a change that an earlier leader left half done.
+    // For a voter, this only finishes a change that an earlier leader left incomplete.
     if !membership.voters.contains(&id) || membership.joint {
         tracing::info!(member = id, "promoting a learner that has caught up");
         membership.change(core, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await?;
@@ -108,8 +107,8 @@ fn refuse_lost_leadership(core: &Core, leader: LeaderId) -> Result<(), Refusal> 
     if core.inner.leadership.borrow().own == Some(leader) { Ok(()) } else { Err(not_leader(core)) }
 }
 
-/// The row that a member got when it joined. A removal takes it away, so it holds only as long as no
-/// change of the membership can come between.
+/// The row that a member got when it joined. A removal deletes it, so the result is valid only while no membership
+/// change can intervene.
 fn joined(state: &State, id: NodeId) -> Result<&Member, Refusal> {
     state.members.get(&id).ok_or_else(|| {
         Refusal::new(Class::NotFound, Reason::MemberNotFound, format!("there is no member {id}")).hint(
@@ -118,7 +117,7 @@ fn joined(state: &State, id: NodeId) -> Result<&Member, Refusal> {
     })
 }
 
-/// Waits until the member has the leader's log but for so many entries.
+/// Waits until the member lags the leader's log by at most `lag_max` entries.
 ///
 /// # Errors
 /// NOT_CAUGHT_UP after this time; NOT_LEADER.

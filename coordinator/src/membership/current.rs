@@ -24,11 +24,11 @@ use std::collections::BTreeSet;
 /// The Raft membership at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CurrentMembership {
-    /// The entry that said so.
+    /// The entry that set this membership.
     log_id: Option<LogId>,
-    /// The voters. Of a joint configuration: those that it leads to.
+    /// The voters. In a joint configuration, the new voters.
     pub voters: BTreeSet<NodeId>,
-    /// It is on its way from one set of voters to another.
+    /// Whether this is a joint configuration.
     pub joint: bool,
     pub nodes: BTreeMap<NodeId, MemberNode>,
 }
@@ -54,12 +54,10 @@ impl CurrentMembership {
         Self::from(metrics.membership_config.as_ref())
     }
 
-    /// The name of a member.
     pub fn name(&self, id: NodeId) -> String {
         self.nodes.get(&id).map_or_else(|| format!("member {id}"), |node| node.name.clone())
     }
 
-    /// The names of these members.
     pub fn names<'a>(&self, ids: impl IntoIterator<Item = &'a NodeId>) -> String {
         let names: Vec<String> = ids.into_iter().map(|id| self.name(*id)).collect();
         names.join(", ")
@@ -68,7 +66,7 @@ impl CurrentMembership {
     /// Applies a change if the membership is still this one. A removed voter does not remain as a learner.
     ///
     /// # Errors
-    /// MEMBERSHIP_CHANGING when it is not this any more, NOT_LEADER: to be tried again.
+    /// MEMBERSHIP_CHANGING if the membership has changed, or NOT_LEADER. Both are retryable.
     pub async fn change(&self, core: &Core, change: ChangeMembers<NodeId, MemberNode>) -> Result<(), Refusal> {
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: self.log_id };
         let changed = core.inner.raft.change_membership_if(change, false, [unchanged]).await;
@@ -85,7 +83,7 @@ impl CurrentMembership {
     }
 }
 
-/// What openraft's refusal means here.
+/// Converts an openraft write error to a refusal.
 pub(crate) fn refusal_of(core: &Core, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Refusal {
     let changing = |error: String| {
         Refusal::new(Class::Unavailable, Reason::MembershipChanging, error)

@@ -34,10 +34,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a learner, or a successor, may take to have the last of the log before it is told that it lags.
+/// How long a learner or a successor may take to catch up before the change is refused.
 const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 
-/// How long a new voter may take to be known as one that could lead.
+/// How long a new voter may take to qualify as a successor.
 const SUCCESSOR_TIME: Duration = Duration::from_secs(2);
 
 /// Executes a change as the leader `own`. An `Unavailable` refusal can be retried.
@@ -47,7 +47,7 @@ pub(crate) async fn change_here(
     change: &Change,
 ) -> Result<ChangeMembershipResponse, Refusal> {
     let _alone = core.inner.membership.lock().await;
-    // What is answered without an entry must be as of now.
+    // Read linearizably, because some replies are given without a log entry.
     let view = core.read(Instant::now() + limits::LEADER_WAIT / 2).await?;
     let membership = CurrentMembership::now(core);
     if membership.settle(core).await? {
@@ -83,12 +83,12 @@ fn not_found(who: &str) -> Refusal {
 impl ChangeContext<'_> {
     fn member(&self, who: &str) -> Result<&Member, Refusal> {
         let find = |is: &dyn Fn(&Member) -> bool| self.view.state.members.values().find(|member| is(member));
-        // A name first: one may look like the id of another.
+        // Match names first, because a name may look like another member's id.
         let named = find(&|member| member.name.as_str() == who);
         named.or_else(|| find(&|member| who.parse() == Ok(member.id))).ok_or_else(|| not_found(who))
     }
 
-    /// One that is in Raft's membership.
+    /// Finds a member that is in the Raft membership.
     fn admitted(&self, who: &str) -> Result<&Member, Refusal> {
         let announced = |known: &AnnouncedMember| known.name.as_str() == who;
         if self.view.state.meta.announced_members.iter().any(announced) {
@@ -145,7 +145,7 @@ impl ChangeContext<'_> {
             .map_err(|error| Refusal::new(Class::Invalid, Reason::BadName, format!("{name:?}: {error}")))?;
         let announced = AnnouncedMember { name, address: address.to_owned(), learner };
         if let Ok(known) = self.member(announced.name.as_str()) {
-            // It came: a repetition of the announcement finds it, also while it catches up or when it was promoted since.
+            // The member has joined. A repeated announcement matches it, even while it catches up or after a promotion.
             let as_said = (announced.address.is_empty() || announced.address == known.address)
                 && (learner == known.learner || learner != self.membership.voters.contains(&known.id));
             if as_said {
@@ -268,7 +268,7 @@ impl ChangeContext<'_> {
         keep_majority(&format!("replacing {} with {name}", leaving.name), &voters, &reach)?;
         if leaving.id == self.core.node_id() {
             if self.membership.voters.len() == 1 {
-                // The only voter: somebody must be there to lead.
+                // The only voter is leaving, so add the new voter first.
                 self.membership.change(self.core, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await?;
             }
             return Err(self.transfer_before_removal().await);
@@ -330,7 +330,7 @@ impl ChangeContext<'_> {
                 transfer_leader::transfer(self.core, successor).await;
                 return not_leader(self.core);
             }
-            // Heartbeats are not watched; the log moves when a new voter is.
+            // Heartbeats do not trigger the watch, but adding a voter advances the log.
             let waited = tokio::time::timeout(SUCCESSOR_TIME / 20, changes.changed()).await;
             if Instant::now() > until || matches!(waited, Ok(Err(_))) {
                 let message = "no other voter can become the leader: none is both reachable and up to date";
@@ -341,7 +341,7 @@ impl ChangeContext<'_> {
 
     async fn transfer(&self, transfer: &TransferLeader) -> Result<ChangeMembershipResponse, Refusal> {
         let own = self.membership.name(self.core.node_id());
-        // An earlier try of this request may have handed over, and not heard of it: `from` led at its begin.
+        // An earlier try may have transferred leadership and lost the reply. `from` was the leader at its start.
         let leads = |name: &str| {
             let changed = !transfer.from.is_empty() && transfer.from != name;
             self.answer(changed, format!("{name} is {}the leader", if changed { "now " } else { "" }))
@@ -373,7 +373,7 @@ impl ChangeContext<'_> {
                 Refusal::new(Class::Precondition, Reason::MemberUnreachable, message).hint("choose another member")
             );
         }
-        // Writes stop until it has the whole log, and a transfer cannot be taken back.
+        // Writes stop until the successor has the entire log, and a transfer cannot be cancelled.
         self.caught_up(to, transfer_leader::LAG_ENTRIES_MAX).await?;
         if transfer_leader::transfer(self.core, to).await {
             return Ok(self.answer(true, format!("{name} is now the leader")));

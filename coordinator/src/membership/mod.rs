@@ -42,7 +42,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::change_membership_request::Change;
 use tokio::time::Instant;
 
-/// Whether nobody else votes, as this member sees it now. `who`: a name or an id.
+/// Whether `who` (a name or an id) is the only voter in this member's view.
 pub(crate) fn is_only_voter(core: &Core, who: &str) -> bool {
     let membership = CurrentMembership::now(core);
     let mut voters = membership.voters.iter();
@@ -50,16 +50,16 @@ pub(crate) fn is_only_voter(core: &Core, who: &str) -> bool {
     only.is_some_and(|id| membership.name(*id) == who || who.parse() == Ok(*id))
 }
 
-/// Whether this member is called so and has a row, as it knows.
+/// Whether `who` names this member, and its row exists in the local view.
 fn is_own(core: &Core, who: &str) -> bool {
     let own = core.node_id();
     (core.member_name().as_str() == who || who.parse() == Ok(own)) && core.view().state.members.contains(&own)
 }
 
-/// Does it at the leader.
+/// Executes a change on the leader.
 ///
 /// # Errors
-/// Why it cannot be; NO_QUORUM, to be repeated: it goes on where it was.
+/// The reason why the change is refused, or NO_QUORUM. A retry continues where the last try stopped.
 pub(crate) async fn change(core: &Core, change: Change) -> Result<wire::ChangeMembershipResponse, Refusal> {
     let deadline = Instant::now() + limits::LEADER_WAIT;
     let goes = match &change {
@@ -88,7 +88,7 @@ pub(crate) async fn change(core: &Core, change: Change) -> Result<wire::ChangeMe
         }
     })
     .await?;
-    // Its own removal may reach a member before the answer does: then it asked once more, and heard that it is so already.
+    // A member may apply its own removal before the reply arrives. Its retry then reports no change.
     done.changed |= goes;
     if !goes {
         // Let the caller read its own change. A removed member receives no more entries.
@@ -97,7 +97,7 @@ pub(crate) async fn change(core: &Core, change: Change) -> Result<wire::ChangeMe
     Ok(done)
 }
 
-/// The leader's side of one hop: here or nowhere.
+/// Executes a forwarded change, without forwarding it again.
 pub(crate) async fn change_forwarded(core: &Core, change: &Change) -> Result<wire::ChangeMembershipResponse, Refusal> {
     let Some(own) = core.inner.leadership.borrow().own else { return Err(not_leader(core)) };
     change_here(core, own, change).await

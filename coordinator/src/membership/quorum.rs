@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reach {
     pub names: BTreeMap<NodeId, String>,
-    /// Why a member does not answer. Who is not in it answers.
+    /// The unreachable members, each with its error.
     pub silent: BTreeMap<NodeId, String>,
 }
 

@@ -17,21 +17,20 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Between two looks. Nothing here is urgent: the cluster works meanwhile.
+/// The interval between passes. Repairs are not urgent, because the cluster works meanwhile.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// One thing to finish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Repair {
     /// End a joint configuration.
     Settle,
-    /// Remove the row of a member that is out of Raft's membership. It had a seat, else it would not
-    /// have reported a start: it is not one that is about to join.
+    /// Remove the row of a member that has left the Raft membership. It has reported a start, so it was admitted once
+    /// and is not still joining.
     DropRow(NodeId),
-    /// Take the seat of a member that was removed: its admission and its removal crossed. Nobody takes
-    /// calls of it any more, so as a voter it would only count against the majority.
+    /// Remove a member whose admission raced with its removal. Its calls are refused, so as a voter it would only count
+    /// against the majority.
     RemoveFromRaft(NodeId),
-    /// Its row has another address than its seat.
+    /// Update the address in the Raft membership from the member's row.
     Move(NodeId, MemberNode),
 }
 
@@ -44,7 +43,7 @@ fn plan(membership: &CurrentMembership, applied: &CurrentMembership, state: &Sta
     if let Some(row) = gone {
         return Some(Repair::DropRow(row.id));
     }
-    // An id that the state does not know yet is none that was removed.
+    // An id that the state does not know yet was not removed.
     if let Some(id) = membership.nodes.keys().find(|id| state.was_removed(**id)) {
         return Some(Repair::RemoveFromRaft(*id));
     }
@@ -98,7 +97,7 @@ async fn reconcile(core: &Core) {
     let Ok(_alone) = core.inner.membership.try_lock() else { return };
     let Some(own) = core.inner.leadership.borrow().own else { return };
     let view = core.view();
-    // Rows are those of this leadership at least.
+    // Wait until the view has an entry of this leadership.
     if view.applied.is_none_or(|at| at.leader_id != own) {
         return;
     }
@@ -134,7 +133,7 @@ mod tests {
         membership.joint = true;
         assert_eq!(plan(&membership, &at_rest, &sample.state), Some(Repair::Settle));
 
-        // No start was reported: it may be about to get its seat.
+        // No start was reported, so the member may be about to be admitted.
         let empty = CurrentMembership::default();
         assert_eq!(plan(&empty, &empty, &sample.state), None);
         sample.apply(Command::ReportStart { id: 1, starts: 1, address: founder.address.clone() });

@@ -13,13 +13,11 @@ const HAND_OVER_TIME: Duration = Duration::from_secs(2);
 /// A successor must have answered a heartbeat within this time.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
 
-/// How many entries a successor may lack when it is named: a busy cluster has so many on their way at
-/// any moment, and they arrive within a fraction of an election timeout. Nothing is written until the
-/// successor has them.
+/// The largest lag of a successor. A busy cluster always has this many entries in flight, and they arrive within a
+/// fraction of an election timeout. Writes stop until the successor has them.
 pub(super) const LAG_ENTRIES_MAX: u64 = 1_000;
 
-/// The other voter that answered a moment ago and has the most of the log, if this member leads. None
-/// when all of them are far behind.
+/// The recently heard voter with the longest log, if this member is the leader. `None` if all are far behind.
 pub(crate) fn successor(core: &Core) -> Option<NodeId> {
     core.inner.leadership.borrow().own?;
     let metrics = core.inner.raft.metrics();
@@ -36,9 +34,9 @@ pub(crate) fn successor(core: &Core) -> Option<NodeId> {
     fit.max_by_key(|(_, matched)| matched.map(|at| at.index)).map(|(id, _)| *id)
 }
 
-/// Has this member lead from now on; true when it does. It must not be far behind: a transfer is never
-/// taken back. From here on this leader takes no more writes and sends no heartbeats, so when the
-/// successor does not stand in time, the cluster waits until the others elect.
+/// Transfers leadership to `to`, and returns whether it succeeded. `to` must not be far behind, because a transfer
+/// cannot be cancelled: this leader stops writes and heartbeats, so if the successor does not start an election in
+/// time, the cluster waits for an election timeout.
 pub(crate) async fn transfer(core: &Core, to: NodeId) -> bool {
     tracing::info!(successor = to, "transferring leadership");
     let mut leadership = core.inner.leadership.clone();

@@ -29,7 +29,7 @@ use std::collections::BTreeSet;
 /// Why a message between members cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WireError {
-    /// A part that is always there is missing.
+    /// A required field is missing.
     #[error("a message from another member has no {0}")]
     Missing(&'static str),
     /// The command in an entry cannot be read.
@@ -44,7 +44,7 @@ pub(crate) enum WireError {
 }
 
 impl WireError {
-    /// Whether a newer sdm wrote it, and it is no defect.
+    /// Whether the message comes from a newer version instead of being corrupt.
     pub fn is_newer(&self) -> bool {
         match self {
             Self::Command { source, .. } => source.is_newer(),
@@ -184,7 +184,7 @@ pub(crate) fn read_append_response(
     })
 }
 
-/// What a stream answers to one request: exactly how far the follower's log is durable.
+/// Builds the response to one request, which states exactly how much of the follower's log is durable.
 pub(crate) fn stream_response(result: &StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
     appended(match result {
         Ok(matching) => AppendResult::PartialSuccess(wire::PartialSuccess { matching: matching.as_ref().map(log_id) }),

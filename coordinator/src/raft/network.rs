@@ -47,8 +47,7 @@ use std::time::Duration;
 use tonic::Response;
 use tonic::Status;
 
-/// Longest pause before a peer that was not reached is tried again: one that comes back follows
-/// within this time.
+/// The longest backoff for an unreachable peer. A peer that returns is contacted within this time.
 const RETRY_MAX: Duration = Duration::from_millis(800);
 
 /// Makes this member's connections for openraft.
@@ -59,7 +58,7 @@ pub(crate) struct PeerNetwork {
 }
 
 impl PeerNetwork {
-    /// `leader_lease`: how long a peer that heard from its leader votes for nobody else.
+    /// `leader_lease` is how long a peer refuses other candidates after it heard from its leader.
     pub fn new(peers: Peers, leader_lease: Duration) -> Self {
         Self { peers, leader_lease }
     }
@@ -95,7 +94,7 @@ pub(crate) struct PeerClient {
     target: NodeId,
     address: String,
     purpose: Purpose,
-    /// Or why its address cannot be used.
+    /// The client, or the reason why the address is invalid.
     client: Result<RaftServiceClient<PeerChannel>, String>,
 }
 
@@ -114,7 +113,7 @@ impl PeerClient {
         }
     }
 
-    /// Waits for an answer until the deadline. Connecting counts.
+    /// Waits for a response until the deadline, which includes the time to connect.
     async fn answer<T>(
         &self,
         time: Duration,

@@ -23,7 +23,7 @@ use tonic::Response;
 use tonic::Status;
 use tonic::Streaming;
 
-/// Snapshots taken at once: a second one would only be thrown away.
+/// The most snapshots received at once. A second one would be discarded.
 const SNAPSHOTS_AT_ONCE: usize = 1;
 
 /// The server side of Raft.
@@ -39,15 +39,15 @@ impl RaftServer {
     }
 }
 
-/// What the leader sends was written by a newer sdm: this member can never take it, and would hold
-/// up the cluster as a voter that lags for ever.
+/// Stops this member if the leader's message needs a newer version. It could never catch up, and would delay the
+/// cluster as a lagging voter.
 fn end_for_newer(core: &Core, error: &WireError) {
     if error.is_newer() {
         core.inner.stop_reason.set(newer(error.to_string()));
     }
 }
 
-/// The refusal of what only a newer sdm can read.
+/// The refusal for data that only a newer version can read.
 pub(super) fn newer(message: String) -> Refusal {
     Refusal::new(Class::Unsupported, Reason::NewerVersion, message)
         .hint("restart this member on the same data directory with the version that the other members run")
@@ -74,7 +74,7 @@ impl InFlight {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push_back(is_news);
     }
 
-    /// Of the oldest one, which is answered now.
+    /// Removes the oldest request and returns its flag.
     fn end(&self) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).pop_front().unwrap_or_default()
     }
@@ -94,8 +94,7 @@ impl RaftService for RaftServer {
         &self,
         request: Request<Streaming<wire::AppendRequest>>,
     ) -> Result<Response<Self::StreamAppendStream>, Status> {
-        // The first request that is broken or cannot be read ends the input: what follows it would
-        // leave a gap.
+        // The first invalid request ends the input, because later requests would leave a gap.
         let core = self.core.clone();
         let news = InFlight::default();
         let coming = news.clone();
@@ -113,7 +112,7 @@ impl RaftService for RaftServer {
             });
             std::future::ready(read)
         });
-        // A leader keeps its stream open for good: without this no member could close in order.
+        // A leader never closes its stream, so end it here to allow a graceful shutdown.
         let input = input.take_until(self.core.closing().clone().cancelled_owned());
         let output = self.core.inner.raft.stream_append(input).filter_map(move |answer| {
             let is_news = news.end();

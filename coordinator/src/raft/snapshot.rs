@@ -28,10 +28,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::Streaming;
 
-/// How long one piece may be under way.
+/// The timeout for one chunk.
 const STALL_TIME: Duration = Duration::from_secs(10);
 
-/// Pieces that wait to be sent.
 const PIECES_WAITING: usize = 4;
 
 fn piece(message: Message) -> wire::InstallSnapshotRequest {
@@ -42,7 +41,7 @@ fn piece(message: Message) -> wire::InstallSnapshotRequest {
     wire::InstallSnapshotRequest { message: Some(message), chunk_crc32c }
 }
 
-/// Gives the connection a piece, once there is room for it.
+/// Sends a chunk once the connection has room.
 async fn send_chunk(pieces: &mpsc::Sender<wire::InstallSnapshotRequest>, message: Message) -> Result<(), String> {
     match tokio::time::timeout(STALL_TIME, pieces.send(piece(message))).await {
         Ok(Ok(())) => Ok(()),
@@ -51,7 +50,7 @@ async fn send_chunk(pieces: &mpsc::Sender<wire::InstallSnapshotRequest>, message
     }
 }
 
-/// Reads the file and hands it on; ends early when the other end is gone or stands still.
+/// Sends the file in chunks. Ends early if the peer disconnects or stalls.
 async fn feed(
     file: &SnapshotFile,
     header: wire::SnapshotHeader,
@@ -85,14 +84,14 @@ pub(crate) async fn send(
     let (pieces, receiver) = mpsc::channel(PIECES_WAITING);
     let transfer = async {
         let mut call = std::pin::pin!(client.install_snapshot(ReceiverStream::new(receiver)));
-        // The call ends only when the peer has everything: both must run at once.
+        // The call ends only when the peer has all chunks, so both must run concurrently.
         let fed = tokio::select! {
             fed = feed(file, header, pieces) => fed,
             answer = &mut call => return answer.map_err(|status| status.message().to_owned()),
         };
         let answer = match &fed {
             Ok(()) => call.await,
-            // The feeder has dropped its end: the peer answers about a stream cut short, or never.
+            // The feeder has dropped its sender. The peer reports a truncated stream, or never answers.
             Err(reason) => match tokio::time::timeout(STALL_TIME, call).await {
                 Ok(answer) => answer,
                 Err(_) => return Err(reason.clone()),
@@ -116,7 +115,7 @@ fn broken(reason: impl Into<String>) -> Refusal {
     Refusal::new(Class::Aborted, Reason::SnapshotBroken, reason).hint("the sender retries automatically")
 }
 
-/// The message of a request, its piece checked.
+/// Returns the request's message after verifying its chunk.
 fn checked(request: wire::InstallSnapshotRequest) -> Result<Message, Refusal> {
     let message = request.message.ok_or_else(|| broken("received an empty snapshot message"))?;
     match (&message, request.chunk_crc32c) {
@@ -154,7 +153,7 @@ fn receive_error(error: SnapshotError) -> Refusal {
     }
 }
 
-/// Takes a snapshot from a peer into a temporary file, checked from end to end.
+/// Receives a snapshot into a temporary file and verifies it end to end.
 pub(crate) async fn receive(
     folder: &SnapshotDirectory,
     mut stream: Streaming<wire::InstallSnapshotRequest>,

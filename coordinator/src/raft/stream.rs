@@ -39,7 +39,7 @@ type Answer = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 /// A commit notification that waits for entries to be sent with.
 struct HeldCommit {
     news: wire::AppendRequest,
-    /// Over when all that was ready had its turn, and the connections were looked at.
+    /// Completes after all ready tasks have run and the connections were polled.
     turn: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
@@ -61,22 +61,22 @@ struct Session<S> {
     /// None before the first request is there.
     responses: Option<Streaming<wire::AppendResponse>>,
     in_flight: VecDeque<SentRequest>,
-    /// How long a peer follows nobody else once it heard from its leader.
+    /// How long a peer refuses other candidates after it heard from its leader.
     leader_lease: Duration,
-    /// How far the peer said last that it has the log.
+    /// The last log id that the peer acknowledged.
     matching: Option<LogId>,
     /// Whether the peer has answered on this stream. Until then an empty request is a probe, which needs an answer.
     has_answered: bool,
-    /// News that waits for entries to travel with, and how long.
     held: Option<HeldCommit>,
     deadline: Instant,
     over: bool,
 }
 
-/// The output of a session over this input. `leader_lease`: how long a peer that heard from its leader votes for nobody else.
+/// Returns the responses of a session for this input. `leader_lease` is how long a peer refuses other candidates after
+/// it heard from its leader.
 ///
-/// It connects only once there is something to send: openraft waits out its backoff where the input
-/// is pulled, so connecting first would try a dead peer again at once, without end.
+/// The session connects only when there is something to send. openraft applies its backoff when the input is polled, so
+/// connecting first would retry a dead peer in a tight loop.
 pub(crate) fn session<'s, S>(
     client: RaftServiceClient<PeerChannel>,
     peer: String,
@@ -166,7 +166,7 @@ where
 
     fn on_request(&mut self, request: Option<AppendEntriesRequest<TypeConfig>>) -> Result<(), String> {
         let Some(request) = request else {
-            // News that is held goes with the next session, or a heartbeat.
+            // A held commit index is sent with the next session or a heartbeat.
             self.held = None;
             self.more = false;
             self.requests = None;
@@ -174,8 +174,8 @@ where
         };
         let asked = SentRequest { range: convert::range(&request), sent: Instant::now() };
         let mut message = convert::append(&request).map_err(|error| error.to_string())?;
-        // That an entry is committed is half of what members say to each other under little load. An answer
-        // would tell nothing: what the peer has, it said or will say of the entries themselves.
+        // Commit notifications are half of the traffic under light load. They need no response, because the peer
+        // acknowledges the entries themselves.
         message.news = self.has_answered && request.entries.is_empty();
         if message.news {
             // Yield first, so that waiters run and new entries can carry the commit index.
@@ -194,7 +194,7 @@ where
     }
 
     fn send(&mut self, message: wire::AppendRequest) -> Result<(), String> {
-        // There is room: no request is taken before there is.
+        // The channel has room, because a request is taken only then.
         match &self.requests {
             Some(requests) if requests.try_send(message).is_ok() => Ok(()),
             _ => Err("the connection is closed".to_owned()),
@@ -209,13 +209,13 @@ where
         };
         self.has_answered = true;
         self.deadline = Instant::now() + ANSWER_TIME;
-        // Of news alone only a refusal is told. What lacks the entry before the news lacks those after it.
+        // A commit notification is answered only if refused. The peer then also lacks all later entries.
         let asked = self.in_flight.pop_front().map(|asked| asked.range);
         match convert::read_stream_response(asked.unwrap_or((self.matching, None)), &response) {
             Ok(Ok(_)) if asked.is_none() => self.fail("received an answer without a request".to_owned()),
             Ok(result) => {
                 self.matching = result.as_ref().ok().copied().flatten().max(self.matching);
-                // After a refusal the peer reads no further, and neither do we.
+                // Both ends stop reading after a refusal.
                 self.over = result.is_err();
                 Ok(result)
             }
@@ -238,7 +238,7 @@ where
     }
 }
 
-/// Waits until what is held back is to go.
+/// Waits until the held commit notification must be sent.
 async fn turn(held: Option<&mut HeldCommit>) {
     match held {
         Some(held) => held.turn.as_mut().await,
@@ -246,14 +246,14 @@ async fn turn(held: Option<&mut HeldCommit>) {
     }
 }
 
-/// The next request, once there is room for it, and none after this instant: whoever waits has a timer for that.
+/// Takes the next request once there is room, but not after the given instant. The caller has a timer for that.
 async fn next_request<S: Stream + Unpin>(
     input: &mut S,
     requests: Option<&mpsc::Sender<wire::AppendRequest>>,
     until: Option<Instant>,
 ) -> Option<S::Item> {
     if let Some(requests) = requests {
-        // Nobody else sends, so the room stays. That the connection is closed shows when it is used.
+        // This is the only sender, so the slot stays free. A closed connection is detected on use.
         _ = requests.reserve().await;
     }
     std::future::poll_fn(|context| match until {
@@ -283,7 +283,7 @@ mod tests {
 
     const LEADER_LEASE: Duration = Duration::from_secs(2);
 
-    /// Nobody is there, and it counts who asks.
+    /// A transport without peers that counts connection attempts.
     #[derive(Debug, Default)]
     struct Nowhere(AtomicUsize);
 

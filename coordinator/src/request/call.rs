@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tonic::Response;
 use tonic::Status;
 
-/// What a service answers, in the form of the transport.
+/// Converts a handler's result to a gRPC response.
 pub(crate) fn answer<T>(outcome: Result<T, Refusal>) -> Result<Response<T>, Status> {
     outcome.map(Response::new).map_err(|refusal| to_status(&refusal))
 }
@@ -28,9 +28,8 @@ pub(crate) struct Call<'a> {
     deadline: Instant,
 }
 
-/// What a proposal led to.
 pub(crate) struct Answered {
-    /// Of `apply`, never a refusal.
+    /// The reply of `apply`. Never a refusal.
     pub reply: Reply,
     /// Log index of the entry that was answered.
     pub index: u64,
@@ -39,7 +38,6 @@ pub(crate) struct Answered {
 }
 
 impl<'a> Call<'a> {
-    /// A call that begins now.
     pub(crate) fn begin(core: &'a Core) -> Self {
         Self { core, deadline: Instant::now() + ANSWER_WITHIN }
     }
@@ -77,12 +75,12 @@ impl<'a> Call<'a> {
         self.core.applied_here(index, self.deadline).await
     }
 
-    /// Has the leader renew a session; whether it did.
+    /// Renews a session on the leader, and returns whether it was renewed.
     pub(crate) async fn keep_alive(&self, session: SessionRef) -> Result<bool, Refusal> {
         Ok(self.keep_all_alive(vec![session]).await?.contains(&session))
     }
 
-    /// Has the leader renew sessions; those that it did.
+    /// Renews sessions on the leader, and returns the renewed ones.
     pub(crate) async fn keep_all_alive(&self, sessions: Vec<SessionRef>) -> Result<Vec<SessionRef>, Refusal> {
         self.core.keep_alive(sessions, self.deadline).await
     }

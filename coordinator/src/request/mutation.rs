@@ -19,15 +19,15 @@ use sdm_state::command::Under;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 
-/// How long a mutation waits for locks when it does not say.
+/// The default lock wait.
 const LOCK_WAIT_DEFAULT_MS: u64 = 5 * 60_000;
 
 /// The longest lock wait. The cluster does not remember a request id for longer.
 const LOCK_WAIT_MAX_MS: u64 = 24 * 3_600_000;
 
-/// A copy of a request that reaches the log later than this is refused as too old. Long enough for an
-/// idle cluster, whose clock was last moved up to a minute ago and jumps by two with the next entry;
-/// short enough that no copy outlives the memory of the first one's result.
+/// A copy of a request that reaches the log later than this is refused as too old. It is long enough for an idle
+/// cluster, whose clock is up to a minute stale and can jump by two minutes with the next entry. It is short enough
+/// that no copy outlives the first copy's recorded result.
 const LATE_COPY_MAX_MS: u64 = 10 * 60_000;
 
 /// Longest initiator and reason, in bytes: every member keeps them in memory as long as the
@@ -40,7 +40,6 @@ const REASON_BYTES_MAX: usize = 1024;
 pub(crate) struct RequestHash(blake3::Hasher);
 
 impl RequestHash {
-    /// Of a request of this kind.
     pub(crate) fn of(kind: &str) -> Self {
         let hash = Self(blake3::Hasher::new_derive_key("sdm 2026 request hash"));
         hash.text("kind", kind)
@@ -63,9 +62,9 @@ impl RequestHash {
     }
 }
 
-/// A mutation whose request was found to be well-formed.
+/// A validated mutation request.
 pub(crate) struct Mutation {
-    /// None lets the member draw one.
+    /// If `None`, the member generates an id.
     id: Option<TxnId>,
     request_hash: [u8; 32],
     initiator: String,
@@ -73,7 +72,7 @@ pub(crate) struct Mutation {
     lock_wait_ms: u64,
     dry_run: bool,
     under: Option<Under>,
-    /// The cluster that granted the lock of `under`, where the caller says it.
+    /// The cluster that granted the `under` lock, if the caller named it.
     granted_by: String,
 }
 
@@ -81,12 +80,12 @@ pub(crate) struct Mutation {
 #[derive(Debug, Default)]
 pub(crate) struct MutationResult {
     pub transaction: Option<v1::Transaction>,
-    /// Of a dry run.
+    /// Set for a dry run.
     pub plan: Option<v1::DryRun>,
 }
 
 impl Mutation {
-    /// From its header and the hash of all else in it.
+    /// Validates the header. `hash` covers the rest of the request.
     pub(crate) fn parse(header: Option<v1::MutationHeader>, hash: RequestHash) -> Result<Self, Refusal> {
         let header = header.unwrap_or_default();
         let id = if header.request_id.is_empty() { None } else { Some(request_id_of(&header.request_id)?) };
@@ -107,8 +106,8 @@ impl Mutation {
         Ok(Self { id, request_hash: hash.finish(), initiator, reason, lock_wait_ms, dry_run, under, granted_by })
     }
 
-    /// Begins the transaction, or finds the one that is known under the request's id, and answers
-    /// with it as it is then. A dry run answers with the plan, from the same view and the same code.
+    /// Begins the transaction, or finds the one with the request's id, and returns its current state. A dry run returns
+    /// the plan, computed by the same code from the same view.
     pub(crate) async fn begin(
         self,
         core: &Core,
@@ -138,7 +137,7 @@ impl Mutation {
         }
     }
 
-    /// The answer to a repetition; of a dry run, that there is nothing to do any more.
+    /// The result of a retried request. A dry run reports that nothing is left to do.
     fn of_known(&self, state: &State, transaction: v1::Transaction) -> MutationResult {
         if !self.dry_run {
             return MutationResult { transaction: Some(transaction), plan: None };
@@ -158,18 +157,17 @@ impl Mutation {
         self.id
     }
 
-    /// Whether the state has a transaction under its id, so that it is a repetition.
+    /// Whether a transaction with this id exists, which makes the request a retry.
     pub(crate) fn is_known(&self, state: &State) -> bool {
         self.id.is_some_and(|id| state.txns.contains(&id))
     }
 
-    /// Whether nothing is to be done.
     pub(crate) fn is_dry_run(&self) -> bool {
         self.dry_run
     }
 
-    /// Begins a transaction that resolves no names and may be forgotten and done again: nothing is
-    /// read before it is proposed. Answers with its id, new or known.
+    /// Begins a transaction without a read, and returns its id. The transaction must resolve no names and be safe to
+    /// repeat after its result is forgotten.
     pub(crate) async fn begin_unread(self, core: &Core, spec: Spec) -> Result<TxnId, Refusal> {
         let view = core.view();
         let id = self.id.unwrap_or_else(|| request_id::issue(view.state.meta.clock_ms, rand::random()));
@@ -199,7 +197,7 @@ impl Mutation {
         }
     }
 
-    /// What is known under this id; None when it is new.
+    /// The recorded result for this id, or `None` if the id is new.
     fn recorded(&self, state: &State, id: TxnId) -> Option<Result<v1::Transaction, Refusal>> {
         let known = state.txns.get(&id)?;
         if known.request_hash != self.request_hash {
@@ -213,7 +211,7 @@ impl Mutation {
     }
 }
 
-/// The client's lock under which it is to run.
+/// Parses the client lock that the transaction runs under.
 fn under_of(under: v1::UnderToken) -> Result<Under, Refusal> {
     let token = under.token.parse().map_err(|_| {
         let shown: String = under.token.chars().take(64).collect();
@@ -251,14 +249,14 @@ fn as_recorded(refusal: &Refusal) -> Refusal {
     refusal.clone().hint(hint)
 }
 
-/// The last moment at which this copy may enter the log: within the time for which results are
-/// remembered, counted from a read that did not know the id.
+/// The latest time at which this copy may enter the log: within the retention time of results, counted from a read that
+/// did not find the id.
 fn not_after_ms(state: &State) -> u64 {
     let window = state.meta.settings.request_window_ms;
     state.meta.clock_ms.saturating_add(LATE_COPY_MAX_MS.min(window / 2))
 }
 
-/// For people only; a clock before 1970 shows as none.
+/// Wall-clock time, for display only. A time before 1970 is shown as absent.
 fn unix_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(0)

@@ -9,7 +9,6 @@ use sdm_proto::wire::v1;
 use std::fmt::Display;
 use std::str::FromStr;
 
-/// One page that is asked for.
 #[derive(Debug)]
 pub(crate) struct Page<K> {
     list: &'static str,
@@ -18,7 +17,6 @@ pub(crate) struct Page<K> {
 }
 
 impl<K: Display + FromStr + Ord + Clone + Default> Page<K> {
-    /// The page of this list that the request wants.
     pub(crate) fn parse(list: &'static str, request: Option<&v1::PageRequest>) -> Result<Self, Refusal> {
         let size = request.map_or(0, |page| usize::try_from(page.page_size).unwrap_or(usize::MAX));
         let size = if size == 0 { limits::PAGE_SIZE_DEFAULT } else { size.min(limits::PAGE_SIZE_MAX) };
@@ -32,8 +30,8 @@ impl<K: Display + FromStr + Ord + Clone + Default> Page<K> {
         Ok(Self { list, size, after })
     }
 
-    /// Where to begin reading rows; a row of this very key was shown already when there is a token.
-    /// The lowest key of all without one.
+    /// The key at which to start reading. With a token, the row with this key was already returned. Without one, it is
+    /// the lowest key.
     pub(crate) fn first_key(&self) -> K {
         self.after.clone().unwrap_or_default()
     }

@@ -20,11 +20,10 @@ use std::sync::PoisonError;
 use std::time::Duration;
 use tonic::transport::Channel;
 
-/// How long a worker may take: an answer that comes later is about the past, and a list must not hang
-/// on a dead host.
+/// The timeout for a worker. Later progress would be stale, and a list must not hang on a dead host.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
-/// Channels that are kept. More workers than this are rare, and a dropped channel is made again.
+/// The most cached channels. More workers are rare, and a dropped channel is recreated.
 const CHANNELS_MAX: usize = 256;
 
 /// Asks workers. Clones share their channels.
@@ -43,7 +42,7 @@ pub(crate) struct ProgressQuery {
 }
 
 impl ProgressQuery {
-    /// About these attempts, one question a worker.
+    /// Groups the attempts into one query per worker.
     pub(crate) fn about<'a>(state: &State, attempts: impl Iterator<Item = &'a Attempt>) -> Vec<Self> {
         let mut questions: BTreeMap<WorkerId, Self> = BTreeMap::new();
         for attempt in attempts {

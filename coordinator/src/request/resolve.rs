@@ -18,10 +18,10 @@ use uuid::Uuid;
 /// Names that a refusal lists at most.
 const SUGGESTIONS_MAX: usize = 5;
 
-/// Rows that are looked at for names like the one that was meant: bounds a refusal's cost.
+/// The most rows that are scanned for similar names, to bound the cost of a refusal.
 const ROWS_SCANNED_MAX: usize = 2_000;
 
-/// A new name, checked.
+/// Validates a new name.
 pub(crate) fn new_name(text: &str) -> Result<Name, Refusal> {
     text.parse::<Name>().map_err(|error| {
         Refusal::new(Class::Invalid, Reason::BadName, error.to_string())
@@ -45,7 +45,6 @@ pub(crate) fn check_kind_prefix(of: &str, text: &str, known: &[&str]) -> Result<
     Err(Refusal::new(Class::Invalid, Reason::BadKind, message).hint(format!("known kinds: {}", known.join(", "))))
 }
 
-/// The domain that this text names.
 pub(crate) fn domain<'a>(state: &'a State, text: &str) -> Result<&'a Domain, Refusal> {
     let found = match Reference::parse(text)? {
         Reference::Id(uuid) => state.domains.get(&sdm_proto::ids::Id::from_uuid(uuid)),
@@ -57,7 +56,6 @@ pub(crate) fn domain<'a>(state: &'a State, text: &str) -> Result<&'a Domain, Ref
     })
 }
 
-/// The disk that this text names.
 pub(crate) fn disk<'a>(state: &'a State, text: &str) -> Result<&'a Disk, Refusal> {
     let found = match Reference::parse(text)? {
         Reference::Id(uuid) => state.disks.get(&sdm_proto::ids::Id::from_uuid(uuid)),
@@ -74,7 +72,7 @@ pub(crate) fn disk<'a>(state: &'a State, text: &str) -> Result<&'a Disk, Refusal
     })
 }
 
-/// Whether a deleted disk of this name or id can be put back, and is not just about to be deleted for good.
+/// Whether a deleted disk with this name or id can be restored and is not about to be purged.
 fn is_in_trash(state: &State, text: &str) -> bool {
     let is_it = |disk: &Disk| disk.name.as_str() == text || disk.id.to_string() == text;
     let mut waiting = state.garbage.values().filter(|row| waits(state, row));
@@ -86,8 +84,7 @@ pub(crate) fn waits(state: &State, row: &Garbage) -> bool {
     row.held.is_some() || row.due_ms > state.meta.clock_ms
 }
 
-/// The worker that this text names. Names are labels: of several that had one, the live one is meant, or the one that
-/// was lost last.
+/// Resolves a worker. Names are not unique, so it prefers the live worker, then the one that was lost last.
 pub(crate) fn worker<'a>(state: &'a State, text: &str) -> Result<&'a Worker, Refusal> {
     worker_where(state, text, Worker::is_live)
 }
@@ -112,7 +109,6 @@ pub(crate) fn worker_where<'a>(
     })
 }
 
-/// The domain where a disk lies.
 pub(crate) fn domain_of<'a>(state: &'a State, disk: &Disk) -> Result<&'a Domain, Refusal> {
     state.domain_of(disk).ok_or_else(|| {
         Refusal::new(Class::Internal, Reason::DiskNowhere, format!("disk {} is not in any domain", disk.name))
@@ -150,12 +146,11 @@ pub(crate) fn snapshot<'a>(state: &'a State, disk: &Disk, text: &str) -> Result<
     Err(Refusal::new(Class::NotFound, Reason::SnapshotNotFound, message).hint(hint))
 }
 
-/// The same where none may be named.
+/// Like `snapshot`, but an empty name gives `None`.
 pub(crate) fn snapshot_if_any(state: &State, disk: &Disk, text: &str) -> Result<Option<VolumeId>, Refusal> {
     if text.is_empty() { Ok(None) } else { snapshot(state, disk, text).map(|volume| Some(volume.id)) }
 }
 
-/// The volume of this id.
 pub(crate) fn volume<'a>(state: &'a State, text: &str) -> Result<&'a Volume, Refusal> {
     let Ok(uuid) = Uuid::try_parse(text) else {
         let message = format!("{:?} is not a volume id", short(text));
@@ -168,7 +163,7 @@ pub(crate) fn volume<'a>(state: &'a State, text: &str) -> Result<&'a Volume, Ref
     })
 }
 
-/// A transaction that is not there, or not any more.
+/// The refusal for an unknown or forgotten transaction.
 pub(crate) fn unknown_txn(state: &State, id: TxnId) -> Refusal {
     let settings = &state.meta.settings;
     Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("there is no transaction {id}")).hint(format!(

@@ -27,16 +27,15 @@ const WORKERS_ASKED_MAX: usize = 4;
 /// How long a worker may take for one answer: longer than it waits for its storage.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(130);
 
-/// The same where it reads all bytes of a disk: the worker looks that it gets on, and the connection that the worker lives.
+/// The timeout for a call that reads an entire disk. The worker detects stalls, and the connection detects a dead
+/// worker.
 pub(crate) const READ_WITHIN: Duration = Duration::from_secs(48 * 3600);
 
-/// Speaks to one worker.
 pub(crate) type WorkerClient = WorkerDataServiceClient<InterceptedService<Channel, CallCredentials>>;
 
-/// A worker and where it is.
 pub(crate) type WorkerAddress = (WorkerId, String);
 
-/// The domain as workers are told of it.
+/// Converts a domain to its wire form for workers.
 pub(crate) fn target(domain: &Domain) -> wire::DomainTarget {
     wire::DomainTarget { domain_id: domain.id.to_string(), path: domain.path.clone(), local: domain.local }
 }
@@ -65,7 +64,7 @@ where
     ask_for(ANSWER_WITHIN, core, worker, address, call).await
 }
 
-/// The same with a time of its own.
+/// Like `ask`, with a custom timeout.
 pub(crate) async fn ask_for<T, F>(
     within: Duration,
     core: &Core,

@@ -7,13 +7,12 @@ use tokio::time::Instant;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-/// Between two probes. One costs a round of heartbeats.
+/// The interval between probes. Each costs a round of heartbeats.
 const PROBE_EVERY: Duration = Duration::from_secs(5);
 
-/// How long a probe may take.
 const PROBE_TIME: Duration = Duration::from_secs(3);
 
-/// The whole member, and what each public service answers for.
+/// The health check names: the member itself and each public service.
 const SERVICES: &[&str] = &[
     "",
     "sdm.v1.ClusterService",
@@ -36,7 +35,7 @@ async fn report(reporter: &HealthReporter, status: ServingStatus) {
     }
 }
 
-/// Keeps the status true until the member closes.
+/// Updates the status until the member shuts down.
 pub(crate) async fn run(core: Core, reporter: HealthReporter) {
     let mut leadership = core.inner.leadership.clone();
     let mut served = false;

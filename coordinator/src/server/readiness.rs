@@ -24,7 +24,7 @@ use tower::Service;
 pub(crate) enum Stage {
     /// The process has no id in a cluster yet.
     Starting,
-    /// It has one, and waits to be admitted: other members may call.
+    /// The process has an id and waits for admission. Other members may call it.
     Joining,
     /// It is a member.
     Open,
@@ -48,17 +48,17 @@ impl Stage {
 #[derive(Clone, Debug)]
 pub(crate) struct ReadinessGate {
     inside: Arc<RwLock<(Stage, Routes)>>,
-    /// Raft's calls are let in.
+    /// Whether Raft calls are accepted.
     raft: Arc<AtomicBool>,
 }
 
 impl ReadinessGate {
-    /// Closed to all but these.
+    /// Creates a gate that serves only `standard`.
     pub fn new(standard: Routes) -> Self {
         Self { inside: Arc::new(RwLock::new((Stage::Starting, standard))), raft: Arc::new(AtomicBool::new(true)) }
     }
 
-    /// Puts these behind it.
+    /// Replaces the stage and its routes.
     pub fn open(&self, stage: Stage, routes: Routes) {
         *self.inside.write().unwrap_or_else(PoisonError::into_inner) = (stage, routes.prepare());
     }

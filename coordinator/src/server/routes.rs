@@ -48,7 +48,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic_health::server::HealthReporter;
 use tonic_health::server::HealthService;
 
-/// Puts a service behind the routes, with a guard in front and limits on its messages.
+/// Adds a service to the routes, with a guard and message size limits.
 macro_rules! guarded {
     ($server:ident, $service:expr, $guard:expr) => {{
         let server = $server::new($service)
@@ -58,15 +58,15 @@ macro_rules! guarded {
     }};
 }
 
-/// What a process could answer. Read once, for it is the same for all members in it: to read the descriptors, comments and
-/// all, at each start was a tenth of what a simulated cluster cost.
+/// The reflection service, built once per process. Parsing the descriptors at each start took a tenth of a simulated
+/// cluster's run time.
 static REFLECTION: LazyLock<Routes> = LazyLock::new(|| {
     let builder = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    // Both are compiled in: that they read is shown by every start in every test.
+    // Both descriptor sets are compiled in, and every test start parses them.
     match (builder().build_v1(), builder().build_v1alpha()) {
         (Ok(v1), Ok(v1alpha)) => Routes::new(v1).add_service(v1alpha),
         (Err(error), _) | (_, Err(error)) => {
@@ -76,7 +76,7 @@ static REFLECTION: LazyLock<Routes> = LazyLock::new(|| {
     }
 });
 
-/// What any process answers: whether it serves, and what it could.
+/// The health and reflection services, which are available at every stage.
 pub(crate) fn standard(health: &HealthReporter) -> Routes {
     let health =
         tonic_health::pb::health_server::HealthServer::new(HealthService::from_health_reporter(health.clone()));

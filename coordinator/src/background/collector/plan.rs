@@ -11,8 +11,7 @@ use sdm_state::tables::workers::Worker;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Deletions in one command at most; the rest come with the next. `apply` takes no more at once
-/// either, and one entry stays small.
+/// The most deletions in one command. This is the limit of `apply`, and it keeps the entry small.
 const BATCH_MAX: usize = 256;
 
 /// Limits the scan of one domain: one batch, plus as many again to count as postponed.
@@ -20,13 +19,13 @@ const SCAN_MAX: usize = 2 * BATCH_MAX;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// To be deleted now, by rising id.
+    /// The garbage to delete now, in ascending id order.
     pub collect: Vec<Token>,
-    /// Due as well, for a later command; of a heap at least so many.
+    /// Due garbage left for a later command. A lower bound if the scan was cut short.
     pub postponed: usize,
-    /// Due, but no live worker reaches it: only a change of the state helps. Of a heap at least so many.
+    /// Due garbage that no live worker reaches, until the state changes. Also a lower bound.
     pub unreached: usize,
-    /// When the next of the others falls due, on the cluster's clock.
+    /// When more garbage becomes due, on the cluster clock.
     pub next_due_ms: Option<u64>,
 }
 
@@ -60,8 +59,8 @@ impl DeletionSlots {
     }
 }
 
-/// The plan for this moment of the cluster's clock. The clock is given, because the state's own moves
-/// only with entries; what is due by it, `apply` finds due by the stamp of the entry that asks.
+/// Plans for the time `clock_ms`. The caller passes the time, because the state's clock advances only with entries.
+/// `apply` checks the due times against the timestamp of the proposed entry.
 #[must_use]
 pub fn plan(state: &State, clock_ms: u64) -> Plan {
     let most = usize::try_from(state.meta.settings.work_per_entry).unwrap_or(usize::MAX).clamp(1, BATCH_MAX);
@@ -71,7 +70,7 @@ pub fn plan(state: &State, clock_ms: u64) -> Plan {
     }
     let (waiting, mut slots) = (state.waiting_garbage(), None);
     for place in waiting.places() {
-        // All of a domain's garbage has the same deleters; each folder of no domain has its own.
+        // All garbage of a domain has the same deleters. Each directory outside a domain has its own.
         let reached = place
             .map(|domain| !state.is_domain_locked(domain) && state.workers_reaching(domain).any(Worker::takes_work));
         let most_looked_at = place.map_or(usize::MAX, |_| SCAN_MAX);
@@ -95,12 +94,12 @@ pub fn plan(state: &State, clock_ms: u64) -> Plan {
     plan
 }
 
-/// Whether a worker reaches this place; a folder of no domain has a path alone, which is looked at when it is given.
+/// Whether the worker reaches the domain. A directory outside a domain is checked by its path at assignment.
 fn reaches(state: &State, place: Option<DomainId>, worker: WorkerId) -> bool {
     place.is_none_or(|domain| state.workers.get(&worker).is_some_and(|worker| worker.reaches(domain)))
 }
 
-/// Whether some live worker could delete it.
+/// Whether a live worker could delete the garbage.
 pub(crate) fn deleter_exists(state: &State, garbage: &Garbage) -> bool {
     let place = &garbage.place;
     state.workers.values().any(|worker| {

@@ -12,20 +12,18 @@ use std::ops::RangeInclusive;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Each member waits so long, drawn anew each time, before it proposes: the first one that wakes
-/// usually does it for all.
+/// A random wait before each proposal. The first member that wakes usually proposes for all.
 const JITTER_MS: RangeInclusive<u64> = 50..=1_000;
 
-/// After a change of the state: a busy cluster changes all the time, and nothing here is in a hurry.
+/// The wait after a state change. A busy cluster changes constantly, and collection is not urgent.
 const SETTLE_MS: u64 = 250;
 
-/// Waits after proposals that led to nothing, because others were faster or there is no quorum. Doubled
-/// each time up to the longest.
+/// The first backoff after a proposal without effect (another member was faster, or there is no quorum).
 const BACKOFF_FIRST_MS: u64 = 1_000;
 const BACKOFF_MAX_MS: u64 = 30_000;
 
-/// The cluster's clock as it probably is now: the state's, and what passed here since it moved. Only a
-/// guess of when to propose; the entry's own stamp decides.
+/// The state's clock plus the local time since it last advanced. It only schedules proposals; the entry's timestamp
+/// decides what is due.
 #[derive(Clone, Copy, Debug, Default)]
 struct ClockEstimate {
     clock_ms: u64,
@@ -43,7 +41,7 @@ impl ClockEstimate {
         self.clock_ms.saturating_add(now_ms.saturating_sub(self.seen_ms))
     }
 
-    /// When, here, the cluster's clock probably shows this.
+    /// Estimates the local time at which the cluster clock reaches `clock_ms`.
     fn when(self, clock_ms: u64) -> u64 {
         self.seen_ms.saturating_add(clock_ms.saturating_sub(self.clock_ms))
     }
@@ -70,7 +68,7 @@ impl Collector {
         closing.run_until_cancelled(async move { while self.run_once().await {} }).await;
     }
 
-    /// One look; false when the member is gone.
+    /// Runs one iteration. Returns false when the member has shut down.
     async fn run_once(&mut self) -> bool {
         let seen = self.current_plan();
         if seen.collect.is_empty() {
@@ -85,7 +83,7 @@ impl Collector {
         true
     }
 
-    /// The plan for the newest view; later changes will wake.
+    /// Plans from the latest view. Later changes wake the loop.
     fn current_plan(&mut self) -> Plan {
         self.changes.borrow_and_update();
         let view = self.core.view();
@@ -94,7 +92,7 @@ impl Collector {
         plan(&view.state, self.estimate.at(now_ms))
     }
 
-    /// Until something changes, or the next garbage falls due.
+    /// Waits until the state changes or more garbage is due.
     async fn wait_for_work(&mut self, next_due_ms: Option<u64>) -> bool {
         let due = async {
             match next_due_ms {

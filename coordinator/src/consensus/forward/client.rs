@@ -32,24 +32,22 @@ use tonic::Status;
 /// The queue length. Further callers wait for a free slot.
 const QUEUE_MAX: usize = 1024;
 
-/// Commands that the leader works on at once for one line. Past it they wait here.
+/// The most commands in flight on one stream. Further commands wait in the queue.
 pub(crate) const IN_FLIGHT_MAX: usize = 4096;
 
-/// Bytes of the commands that wait for the line or for their answers. A command may be large: without
-/// this, four thousand of them would be a gigabyte, here and at the leader.
+/// The byte budget for queued and unanswered commands. Without it, 4096 large commands could use a gigabyte, here and
+/// on the leader.
 pub(crate) const STREAM_BYTES_MAX: usize = 16 << 20;
 const _: () = assert!(STREAM_BYTES_MAX >= limits::COMMAND_BYTES_MAX);
 
-/// Commands in one message, and their bytes: far below what a message may hold.
+/// The most commands and bytes in one batch, far below the message size limit.
 const BATCH_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 const _: () = assert!(BATCH_BYTES_MAX + limits::COMMAND_BYTES_MAX < limits::MESSAGE_BYTES_MAX);
 
-/// Messages that wait for the connection: two, so that one is ready when the other was sent, and
-/// what comes meanwhile travels together.
+/// Messages buffered for the connection. With two, one is always ready and later commands are batched.
 const MESSAGES_MAX: usize = 2;
 
-/// How long opening a line may take.
 const OPEN_TIME: Duration = Duration::from_secs(2);
 
 struct Waiting {
@@ -72,17 +70,17 @@ pub(crate) struct ForwardStream {
     queue: mpsc::Sender<Waiting>,
     room: Arc<Semaphore>,
     opened: Arc<AtomicBool>,
-    /// Whether this line, or one before it to the same leader, was open.
+    /// Whether this stream or an earlier one to the same leader was ever open.
     reached: Arc<AtomicBool>,
 }
 
 impl ForwardStream {
-    /// Completes when the line has ended.
+    /// Completes when the stream has ended.
     pub async fn ended(&self) {
         self.queue.closed().await;
     }
 
-    /// Whether its leader ever answered.
+    /// Whether the leader ever answered on this stream.
     pub fn was_open(&self) -> bool {
         self.opened.load(Ordering::Relaxed)
     }
@@ -93,7 +91,7 @@ impl ForwardStream {
         self.reached.load(Ordering::Relaxed)
     }
 
-    /// Sends a command and waits for its answer, for as long as the line holds.
+    /// Sends a command and waits for its reply or the end of the stream.
     pub async fn forward(&self, command: Bytes, entropy: [u8; 16]) -> Attempt<wire::ForwardResponse> {
         match self.answer(command, entropy).await {
             Some(Ok(response)) => Attempt::Done(response),
@@ -105,9 +103,9 @@ impl ForwardStream {
         }
     }
 
-    /// None: the line has ended.
+    /// Returns `None` if the stream has ended.
     async fn answer(&self, command: Bytes, entropy: [u8; 16]) -> Option<Result<wire::ForwardResponse, Refusal>> {
-        // The room comes back when the line ends, and then the queue takes nothing.
+        // The budget is released when the stream ends, and the queue then refuses the command.
         let bytes = u32::try_from(command.len().min(STREAM_BYTES_MAX)).ok()?;
         let room = self.room.clone().acquire_many_owned(bytes).await.ok()?;
         let (sender, answered) = oneshot::channel();
@@ -124,7 +122,7 @@ pub(crate) struct Forwarder {
 }
 
 impl Forwarder {
-    /// The line to this leader; opened if there is none, or the one there has ended.
+    /// Returns the stream to this leader, and opens one if none is alive.
     pub fn stream_to(&self, peers: &Peers, id: NodeId, address: &str) -> Result<ForwardStream, Refusal> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let same = |stream: &&ForwardStream| stream.id == id && stream.address == address;
@@ -150,10 +148,10 @@ impl Forwarder {
             if let Err(status) = run(client, &mut waiting, [&opened, &reached]).await {
                 tracing::debug!(member = id, reason = %from_status(&status).message, "the forwarding stream to the leader ended");
             }
-            // Whoever waits learns of the end from here on.
+            // Dropping the queue notifies the waiting callers.
             drop(waiting);
         });
-        // The line before, if there was one, ends when its last user lets it go.
+        // The previous stream ends when its last user drops it.
         *current = Some(stream.clone());
         Ok(stream)
     }
@@ -210,7 +208,7 @@ impl InFlight {
         self.answers.len() < IN_FLIGHT_MAX
     }
 
-    /// The next message: as much as fits.
+    /// Builds the next message from as many commands as fit.
     fn batch(&mut self, unsent: &mut VecDeque<Waiting>) -> wire::ForwardBatch {
         let mut items = Vec::with_capacity(unsent.len());
         let mut bytes = 0;
@@ -296,7 +294,7 @@ mod tests {
         let items = vec![
             wire::ForwardAnswer { number: 4, outcome: Some(Outcome::Done(done.clone())) },
             wire::ForwardAnswer { number: 1, outcome: Some(Outcome::Refused((&refused).into())) },
-            // Nobody asked, or gave up.
+            // No caller waits for this reply.
             wire::ForwardAnswer { number: 77, outcome: Some(Outcome::Done(done.clone())) },
         ];
         table.answer(wire::ForwardAnswers { items }).unwrap();

@@ -26,16 +26,15 @@ use std::io::ErrorKind;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A process that dies closes its connections one after the other, and its port among them: it is
-/// tried so often, with this pause.
+/// The number of probes and the pause between them. An exiting process closes its sockets one by one, so its port may
+/// still be open at first.
 const PROBES: u32 = 10;
 const PROBE_PAUSE: Duration = Duration::from_millis(15);
 
-/// How long one probe may take: a port that is closed refuses within a round trip.
+/// The timeout of one probe. A closed port refuses within a round trip.
 const PROBE_TIME: Duration = Duration::from_millis(300);
 
-/// How long another member may take to say whether it has lost the leader, and for its own probe: when
-/// asked about a leader that is gone it is answered within a round trip.
+/// The timeouts for a peer's answer and for that peer's own probe. A dead leader's port refuses within a round trip.
 const ANSWER_TIME: Duration = Duration::from_millis(200);
 const ANSWER_PROBE_TIME: Duration = Duration::from_millis(100);
 
@@ -44,24 +43,24 @@ const ANSWER_PROBE_TIME: Duration = Duration::from_millis(100);
 const ASKING_TIME: Duration = Duration::from_secs(1);
 const ASKING_PAUSE: Duration = Duration::from_millis(25);
 
-/// The members stand for election one after the other, in the order of their ids, so that their votes
-/// are not split. The first has the majority by then, unless its log is behind.
+/// Members start elections this far apart, in id order, to avoid split votes. The first has won by then, unless its log
+/// is behind.
 const TURN: Duration = Duration::from_millis(80);
 
-/// Pause before this member asks again: those that had not yet seen the leader's end have by then.
+/// The pause before asking again, so that the other members can notice the leader's exit.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 
-/// How often it asks. After that it looks again.
+/// The most requests before this member probes again.
 const ASKED_MAX: u32 = 5;
 
-/// What a vote takes, some syncs of a disk and a round trip: before, it is not called split. Doubled each
-/// time, and drawn up to twice as long, so that members that stood together do not stand together again.
+/// The time for a vote (a few disk syncs and a round trip) before it counts as split. It doubles on each retry and is
+/// randomized up to twice as long, so that candidates do not collide again.
 const VOTE_TIME: Duration = Duration::from_millis(250);
 
-/// For how long after it stood a member stands again by itself. After that Raft's own timers go on.
+/// How long a member retries its election before it leaves that to Raft's timers.
 const CANDIDACY: Duration = Duration::from_secs(10);
 
-/// Pause before a line that broke is opened again, and its leader looked at.
+/// The pause before a broken stream is reopened and the leader is probed.
 const REOPEN_PAUSE: Duration = Duration::from_millis(250);
 
 /// Runs until the member closes.
@@ -141,7 +140,7 @@ async fn is_gone(core: &Core, address: &str) -> bool {
     for _ in 0..PROBES {
         match tokio::time::timeout(PROBE_TIME, core.transport().connect(address.to_owned())).await {
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return true,
-            // Still there, or about to go.
+            // The leader is alive, or still exiting.
             Ok(Ok(_)) => tokio::time::sleep(PROBE_PAUSE).await,
             _ => return false,
         }
@@ -149,7 +148,7 @@ async fn is_gone(core: &Core, address: &str) -> bool {
     false
 }
 
-/// Whether nothing listens there, by one try.
+/// Whether a single connection attempt is refused.
 async fn is_refused(core: &Core, address: &str, time: Duration) -> bool {
     let tried = tokio::time::timeout(time, core.transport().connect(address.to_owned())).await;
     matches!(tried, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
@@ -162,7 +161,7 @@ pub(crate) async fn has_lost(core: &Core, leader: NodeId) -> bool {
         if leadership.leader != Some(leader) {
             return true;
         }
-        // None: this member leads itself, or cannot know.
+        // This member is the leader, or does not know the leader.
         let Some((_, node)) = leadership.remote_leader() else { return false };
         node.address.clone()
     };
@@ -171,8 +170,8 @@ pub(crate) async fn has_lost(core: &Core, leader: NodeId) -> bool {
     !holds && is_refused(core, &address, ANSWER_PROBE_TIME).await
 }
 
-/// Whether a majority of the voters has lost this leader, this member included, which has. They are asked
-/// once, and again within this time.
+/// Whether a majority of the voters, including this member, has lost the leader. Asks at least once, and retries for
+/// `time`.
 async fn is_lost_by_majority(core: &Core, gone: NodeId, time: Duration) -> bool {
     let until = Instant::now() + time;
     loop {
@@ -186,7 +185,7 @@ async fn is_lost_by_majority(core: &Core, gone: NodeId, time: Duration) -> bool 
     }
 }
 
-/// Asks the other voters once. Ends with the answer that makes the majority.
+/// Asks the other voters once, and returns as soon as a majority agrees.
 async fn ask_whether_lost(core: &Core, gone: NodeId) -> bool {
     let (configs, nodes) = {
         let metrics = core.inner.raft.server_metrics();
@@ -211,12 +210,12 @@ async fn ask_whether_lost(core: &Core, gone: NodeId) -> bool {
     true
 }
 
-/// Whether these are a majority of each configuration: while the membership changes there are two.
+/// Whether `of` is a majority of each configuration. There are two during a membership change.
 fn is_majority(configs: &[BTreeSet<NodeId>], of: &BTreeSet<NodeId>) -> bool {
     !configs.is_empty() && configs.iter().all(|voters| voters.intersection(of).count() > voters.len() / 2)
 }
 
-/// Gives up the lease of a leader that is gone, and stands for election in turn.
+/// Drops the dead leader's lease and starts an election in this member's turn.
 async fn start_election(core: &Core, gone: NodeId) {
     let raft = &core.inner.raft;
     let vote = raft.server_metrics().borrow_watched().vote;

@@ -20,17 +20,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::Streaming;
 
-/// Messages of answers that wait for the connection. Past it, answers wait and travel together.
+/// Messages buffered for the connection. Further replies wait and are batched.
 const MESSAGES_MAX: usize = 2;
 
-/// Answers in one message, and their bytes. One answer is far below a megabyte.
+/// The most replies and bytes in one message. One reply is far below a megabyte.
 const BATCH_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// What the other member gets.
 pub(crate) type Answers = ReceiverStream<Result<wire::ForwardAnswers, Status>>;
 
-/// Serves a line for as long as this member leads.
+/// Serves a forwarding stream while this member is the leader.
 pub(crate) fn serve(core: &Core, input: Streaming<wire::ForwardBatch>) -> Result<Answers, Refusal> {
     let Some(own) = core.inner.leadership.borrow().own else { return Err(not_leader(core)) };
     let (output, answers) = mpsc::channel(MESSAGES_MAX);
@@ -39,18 +38,18 @@ pub(crate) fn serve(core: &Core, input: Streaming<wire::ForwardBatch>) -> Result
         let ended = tokio::select! {
             ended = work(&core, own, input, &output) => ended,
             () = core.closing().cancelled() => Some(crate::consensus::leader_routing::stopping(&core)),
-            // The other end is gone.
+            // The follower disconnected.
             () = output.closed() => None,
         };
         if let Some(refusal) = ended {
-            // It may be gone as well.
+            // The follower may have disconnected.
             _ = output.send(Err(to_status(&refusal))).await;
         }
     });
     Ok(ReceiverStream::new(answers))
 }
 
-/// None: the other end has nothing more to say.
+/// Returns `None` when the follower closes the stream.
 async fn work(
     core: &Core,
     own: LeaderId,
@@ -59,12 +58,12 @@ async fn work(
 ) -> Option<Refusal> {
     let mut leadership = core.inner.leadership.clone();
     let over = async move {
-        // An error means that Raft has ended, which is an end, too.
+        // An error means that Raft has stopped, which also ends the leadership.
         _ = leadership.wait_for(|now| now.own != Some(own)).await;
     };
     let mut over = std::pin::pin!(over);
     let mut writing = FuturesUnordered::new();
-    // Of the commands that are being written. The other end keeps to the same limit, or should.
+    // The size of the commands in flight. The follower should observe the same limit.
     let mut bytes = 0;
     loop {
         tokio::select! {
@@ -85,10 +84,10 @@ async fn work(
     }
 }
 
-/// An answer, and how long its command was.
+/// A reply and the size of its command.
 type Written = (wire::ForwardAnswer, usize);
 
-/// This answer and whatever else is ready, and the bytes of their commands.
+/// Batches a reply with all others that are ready. Also returns the size of their commands.
 fn batch_answers<F: Future<Output = Written>>(
     (first, mut done): Written,
     writing: &mut FuturesUnordered<F>,

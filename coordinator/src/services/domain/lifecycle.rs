@@ -152,7 +152,8 @@ pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Res
 struct FoundCatalog {
     /// Disks that differ from the storage are illegal in it.
     catalog: DomainCatalog,
-    /// The hash of the text as it was read. The worker that takes the domain verifies that the mark still names it.
+    /// The hash of the text as it was read. The worker that takes the domain verifies that the mark still has this
+    /// hash.
     blake3: String,
     /// One for each disk that differs.
     warnings: Vec<String>,
