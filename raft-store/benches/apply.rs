@@ -40,16 +40,16 @@ use std::time::Duration;
 use std::time::Instant;
 use uuid::Uuid;
 
-/// Volumes of a disk.
+/// Volumes per disk.
 const CHAIN: u64 = 10;
 
 /// The small state that the large one is compared with.
 const SMALL_VOLUMES: u64 = 1_000;
 
-/// Requests that wait in the states with waiting ones.
+/// Number of waiting lock requests in the states that have them.
 const WAITING: u64 = 9_000;
 
-/// Time for which the pauses of `apply` are watched without a snapshot.
+/// How long `apply` latency is measured without a snapshot.
 const WATCHED: Duration = Duration::from_secs(3);
 
 fn identity() -> Identity {
@@ -93,7 +93,7 @@ fn costs(volumes: u64, caches: Caches) {
     }
 }
 
-/// Between two entries: a thread that never sleeps is one that the kernel makes wait.
+/// Pause between entries, because the kernel preempts a thread that never sleeps.
 const BETWEEN: Duration = Duration::from_micros(50);
 
 fn between() -> Duration {
@@ -101,16 +101,16 @@ fn between() -> Duration {
     asked.map_or(BETWEEN, Duration::from_micros)
 }
 
-/// Applies session entries one at a time, as a member that keeps up does, and times each.
+/// Applies and times session entries one at a time, like an up-to-date member.
 struct Pauses {
     machine: StateMachine,
     index: u64,
     between: Duration,
-    /// How long each took, and how much of that this thread waited for a processor.
+    /// The duration of each entry, and the part of it spent waiting for a CPU.
     times: Vec<(Duration, Duration)>,
 }
 
-/// How long this thread was ready to run and did not, since it began.
+/// Total time that this thread has spent waiting for a CPU.
 fn waited_for_processor() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanoseconds = text.split_whitespace().nth(1).and_then(|field| field.parse().ok());
@@ -122,7 +122,7 @@ impl Pauses {
         self.index += 1;
         let owner = SessionOwner::Client("pauses".to_owned());
         let command = Command::OpenSession(OpenSession { owner, ttl_ms: 3_000, nonce: self.index.to_string() });
-        // Sessions come and go, so that the state keeps its size.
+        // Close the previous session, so that the state keeps its size.
         let last = sdm_state::command::SessionRef { id: self.index - 1, epoch: self.index - 1 };
         let command = if self.index.is_multiple_of(2) { command } else { Command::CloseSession(last) };
         let entry = Entry { stamp_ms: self.index, entropy: [1; 16], command };
@@ -178,7 +178,7 @@ async fn pauses(volumes: u64, folder: &Path) {
         }
         (&mut building).await.expect("no panic").expect("built");
         let took = begun.elapsed();
-        // The old version of the maps is let go about now.
+        // The old version of the maps is dropped at about this time.
         let until = Instant::now() + WATCHED / 3;
         while Instant::now() < until {
             pauses.step().await;

@@ -28,26 +28,26 @@ use std::time::Duration;
 use std::time::Instant;
 use uuid::Uuid;
 
-/// Entries of one append, as a leader under load makes them.
+/// Entries per append, typical of a leader under load.
 const APPEND_ENTRIES: u64 = 64;
 
-/// Appends that wait for their callback: enough that batches form.
+/// Appends in flight, enough to form batches.
 const APPENDS_WAITING: usize = 8;
 
-/// Entries that stay behind a snapshot, as the member's Raft is configured.
+/// Entries kept after a snapshot, as in a member's Raft configuration.
 const ENTRIES_KEPT: u64 = 10_000;
 
-/// One line of the report for so many entries.
+/// Entries per report line.
 const REPORT_ENTRIES: u64 = 100_000;
 
-/// One entry of so many is large.
+/// One in this many entries is large.
 const LARGE_ONE_OF: u64 = 200;
 
 fn id(index: u64) -> LogId {
     LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index }
 }
 
-/// Bytes that an entry's text has: about 300 in all, some from 3 to 100 KiB.
+/// Text size of an entry. Most entries total about 300 bytes; some have 3 to 100 KiB.
 fn text_bytes(index: u64) -> usize {
     let spread = index.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
     let bytes = if index.is_multiple_of(LARGE_ONE_OF) { 3 * 1024 + spread % (97 * 1024) } else { 150 + spread % 140 };
@@ -64,7 +64,7 @@ fn entry(index: u64) -> LogEntry {
     }
 }
 
-/// What is on the disk: the log's segments; the rest of the directory.
+/// Disk usage of the log's segments and of the rest of the directory.
 #[derive(Default)]
 struct Space {
     database: u64,
@@ -76,7 +76,7 @@ fn space(folder: &Path, into: &mut Space) -> std::io::Result<()> {
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
         let path = entry.path();
-        // A file may be replaced while it is looked at.
+        // A file may be replaced during the scan.
         let Ok(metadata) = entry.metadata() else { continue };
         let bytes = metadata.blocks() * 512;
         if metadata.is_dir() {

@@ -49,7 +49,7 @@ const POINTS: [&str; 16] = [
 /// A snapshot that takes longer has failed; its first retry is within this time.
 const SNAPSHOT_TIME: Duration = Duration::from_secs(1);
 
-/// What the process does until its failpoint ends it: vote, two entries, now and then a snapshot.
+/// The child process writes votes, entries and occasional snapshots until its failpoint ends it.
 #[tokio::test]
 async fn child_writes_until_its_failpoint() {
     let Some(folder) = std::env::var_os(CHILD) else { return };
@@ -71,12 +71,12 @@ async fn child_writes_until_its_failpoint() {
             let mut builder = opened.state_machine.get_snapshot_builder().await;
             match tokio::time::timeout(SNAPSHOT_TIME, builder.build_snapshot()).await {
                 Ok(Ok(_)) => {}
-                // One that was written and whose name may not be durable ends the member.
+                // A failure to publish a written snapshot stops the member.
                 Ok(Err(_)) => {
                     assert!(opened.fatal.get().is_some());
                     return;
                 }
-                // One that could not be written is tried again, and the log goes on meanwhile.
+                // A failed snapshot write is retried while the log continues.
                 Err(_) => {
                     let after = vec![blank(next + 1, next + 2)];
                     opened.log_store.blocking_append(after).await.expect("the log goes on");
@@ -92,7 +92,7 @@ async fn child_writes_until_its_failpoint() {
     panic!("the failpoint did not end it");
 }
 
-/// The newest number that a process said after a word.
+/// The last number that the process printed after `word`.
 fn said(output: &str, word: &str) -> Option<u64> {
     let numbers = output.lines().filter_map(|line| line.split_once(word)?.1.trim().parse().ok());
     numbers.max()
@@ -168,7 +168,7 @@ fn log_files(folder: &Path) -> Vec<(String, u64)> {
     found
 }
 
-/// What the process says whose directory cannot be read again.
+/// The child process prints why its data directory cannot be reopened.
 #[tokio::test]
 async fn child_says_why_its_folder_does_not_open() {
     let Some(folder) = std::env::var_os(CHILD) else { return };

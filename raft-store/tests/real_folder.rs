@@ -114,7 +114,7 @@ async fn a_start_that_was_cut_off_does_not_keep_the_next_one_from_opening() {
         opened.closed.clone()
     };
     closed.wait().await;
-    // A segment that was being made, and a record of which only a part was written.
+    // Leave an unfinished segment and a partly written record.
     for torn in ["", "0123456789abcdef"] {
         std::fs::write(folder.path().join("log/segment.tmp"), torn).expect("written");
         let newest = newest_segment(folder.path());
@@ -182,7 +182,7 @@ async fn a_lost_identity_is_refused() {
 /// Set in the process that is killed: the directory it writes to.
 const CHILD: &str = "SDM_TEST_CHILD_FOLDER";
 
-/// What the killed process does: it appends for ever and says what is durable.
+/// The child process appends until it is killed, and prints what is durable.
 #[tokio::test]
 async fn child_appends_until_it_is_killed() {
     let Some(folder) = std::env::var_os(CHILD) else { return };

@@ -25,13 +25,13 @@ fn numbers(name: &str, default: &str) -> Vec<u64> {
 /// User and system time of a process and of those children that it has reaped, in seconds.
 fn cpu_seconds(pid: u32) -> f64 {
     let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return 0.0 };
-    // The name in parentheses may hold anything; what follows it does not.
+    // The process name in parentheses may contain any character.
     let fields: Vec<&str> = stat.rsplit_once(')').expect("a stat line").1.split_whitespace().collect();
     let ticks = |at: usize| fields[at].parse::<f64>().expect("ticks");
     (ticks(11) + ticks(12) + ticks(13) + ticks(14)) / TICKS_PER_SECOND
 }
 
-/// A process and all that it started.
+/// A process and its descendants.
 fn family(pid: u32) -> Vec<u32> {
     let children = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().flat_map(|thread| {
         let listed = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
@@ -40,8 +40,8 @@ fn family(pid: u32) -> Vec<u32> {
     std::iter::once(pid).chain(children.flat_map(family)).collect()
 }
 
-/// From the entry that begins a disk to the one that commits it, both counted. Others may come in between
-/// (a member's or a worker's sign of life), so the fewest of some tries.
+/// Number of log entries from the begin of a disk creation to its commit, inclusive. Takes the minimum of several runs,
+/// because heartbeats may come in between.
 fn entries_of_one(cluster: &Cluster) -> u64 {
     let entries = |number: u32| {
         let name = format!("one-{number}");

@@ -20,13 +20,13 @@ use std::time::Instant;
 use tonic::transport::Channel;
 use tonic::transport::Endpoint;
 
-/// Pause between two requests after one that was refused.
+/// Pause before retrying a refused request.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// How long the cluster is left alone before a kill: connections are open, leases are fresh.
+/// Idle time before a kill, so that connections are open and leases are fresh.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// No grant takes this long, unless nothing works.
+/// Timeout for a grant.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn number(name: &str, default: u64) -> u64 {
@@ -50,7 +50,7 @@ impl Asking {
         Self { client, session: opened.session.expect("its key"), sequence: 0 }
     }
 
-    /// Takes a free name, or learns why not.
+    /// Requests a lock on a free name.
     async fn grant(&mut self, round: u64) -> Result<(), tonic::Status> {
         self.sequence += 1;
         let resource = format!("user/failover/{round}/{}", self.sequence);
@@ -65,7 +65,7 @@ impl Asking {
     }
 }
 
-/// Kills the leader; how long until another member's next grant.
+/// Kills the leader and returns the time until another member's next grant.
 fn round(cluster: &mut Cluster, runtime: &tokio::runtime::Runtime, round: u64) -> Duration {
     let leader = cluster.leader();
     let names = cluster.member_names();

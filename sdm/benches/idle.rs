@@ -22,7 +22,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// User and system time of a process, in seconds.
 fn cpu_seconds(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process");
-    // The name in parentheses may hold anything; what follows it does not.
+    // The process name in parentheses may contain any character.
     let fields: Vec<&str> = stat.rsplit_once(')').expect("a stat line").1.split_whitespace().collect();
     let ticks = |at: usize| fields[at].parse::<f64>().expect("ticks");
     (ticks(11) + ticks(12)) / TICKS_PER_SECOND

@@ -26,7 +26,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 fn cpu_seconds(pids: &[u32]) -> f64 {
     let of = |pid: &u32| {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process");
-        // The name in parentheses may hold anything; what follows it does not.
+        // The process name in parentheses may contain any character.
         let fields: Vec<&str> = stat.rsplit_once(')').expect("a stat line").1.split_whitespace().collect();
         let ticks = |at: usize| fields[at].parse::<f64>().expect("ticks");
         (ticks(11) + ticks(12)) / TICKS_PER_SECOND
@@ -34,7 +34,7 @@ fn cpu_seconds(pids: &[u32]) -> f64 {
     pids.iter().map(of).sum()
 }
 
-/// What one side did in one round.
+/// One system's results in one round.
 #[derive(Clone, Copy, Debug)]
 struct Figures {
     per_second: f64,
@@ -123,7 +123,7 @@ fn main() {
     }
 }
 
-/// Both sides, and how they are measured.
+/// Both systems and the measurement settings.
 struct Measured {
     cluster: Cluster,
     etcd: Option<Etcd>,

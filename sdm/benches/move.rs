@@ -27,7 +27,7 @@ fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// An image of incompressible data and holes, in turns.
+/// Creates an image of alternating incompressible data and holes.
 fn make_image(path: &Path, bytes: u64) -> std::io::Result<()> {
     let file = File::create(path)?;
     file.set_len(bytes)?;
@@ -40,7 +40,7 @@ fn make_image(path: &Path, bytes: u64) -> std::io::Result<()> {
 }
 
 fn drop_caches() {
-    // Without root the caches stay warm for both, which the two anchors share.
+    // Without root, the caches stay warm for both measurements.
     let _ = Command::new("sync").status();
     let _ = std::fs::write("/proc/sys/vm/drop_caches", "3");
 }

@@ -26,22 +26,22 @@ use tonic::transport::Channel;
 /// Calls of each kind that are timed, one after another.
 const CALLS: u64 = 2_000;
 
-/// Lock requests that wait in one more member.
+/// Number of waiting lock requests in the run that has them.
 const WAITING: u64 = 9_000;
 
-/// Time after which nothing of the start is left, and for which the idle member is watched.
+/// Time to settle after startup, and duration of the idle measurement.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// Longest time in which so much log is written that a snapshot is due.
+/// Timeout for writing enough log to trigger a snapshot.
 const LOG_TIME: Duration = Duration::from_secs(1_800);
 
-/// Between two looks at what is waited for.
+/// Poll interval.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Time of load before the snapshot begins, at least.
 const BEFORE: Duration = Duration::from_secs(2);
 
-/// A disk's number, spread over all.
+/// Spreads calls evenly over the disks.
 fn number(call: u64, disks: u64) -> u64 {
     call.wrapping_mul(0x9e37_79b9_7f4a_7c15) % disks
 }
@@ -84,7 +84,7 @@ async fn page(channel: &Channel) -> Times {
     times
 }
 
-/// A lock that nobody else wants, taken and given back.
+/// Times acquiring and releasing an uncontended lock.
 async fn locks(channel: &Channel) -> Times {
     let mut session = load::Session::open(channel.clone(), "probe").await;
     let mut times = Times::default();
@@ -97,7 +97,7 @@ async fn locks(channel: &Channel) -> Times {
     times
 }
 
-/// Everything that needs no load, told in one line each.
+/// Prints the measurements that need no load.
 async fn quiet_figures(shape: &str, volumes: u64, waiting: u64) -> Filled {
     let disks = (volumes / 10).max(1);
     let filled = Filled::make(volumes, disks, waiting);
@@ -119,8 +119,7 @@ async fn quiet_figures(shape: &str, volumes: u64, waiting: u64) -> Filled {
     filled
 }
 
-/// What the clients of a member notice while it writes a snapshot: short requests beside the load
-/// that makes the snapshot due.
+/// Measures the latency of short requests while a load makes the member write a snapshot.
 async fn snapshot_figures(filled: &Filled) {
     let member = filled.start().await;
     let loading = Load::large(&member.channel);
@@ -138,8 +137,8 @@ async fn snapshot_figures(filled: &Filled) {
     println!("  resident {:.0} MiB, at most so far {:.0} MiB", member.resident_mib(), member.peak_mib());
 }
 
-/// The longest start: the member dies while it writes the snapshot that was due, and all that is not in the one before is
-/// applied anew.
+/// Measures the slowest restart: the member is killed while writing a snapshot, and replays all entries since the
+/// previous one.
 async fn restart_figures(filled: &Filled) {
     let member = filled.start().await;
     let loading = Load::small(&member.channel);
@@ -150,7 +149,7 @@ async fn restart_figures(filled: &Filled) {
     }
     loading.end().await;
     let applied = revision(&member.channel).await;
-    // Killed: nothing is put in order before.
+    // Kill the member without a clean shutdown.
     drop(member);
     assert!(filled.writes_snapshot(), "the snapshot was written before the member died");
     let log_mib = filled.log_bytes() >> 20;
@@ -167,7 +166,7 @@ async fn revision(channel: &Channel) -> u64 {
     client.get_status(v1::GetStatusRequest::default()).await.expect("a status").into_inner().revision
 }
 
-/// Two members join the full one, which goes on serving; then each figure through one of them.
+/// Joins two members to the populated one while it serves, then measures through one of them.
 async fn cluster_figures(filled: &Filled, disks: u64) {
     let first = filled.start().await;
     let begun = Instant::now();

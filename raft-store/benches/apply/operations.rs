@@ -30,22 +30,22 @@ use std::time::Instant;
 /// Operations of each kind: few enough that the small state still has disks for them.
 const ROUNDS: u64 = 30;
 
-/// More than a processor keeps of memory: what was in its caches is not after this much was written.
+/// Larger than the CPU caches, so writing this much evicts them.
 const BEYOND_CACHES: usize = 96 << 20;
 
 /// What the processor's caches hold when an entry is applied.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Caches {
-    /// The entries before: they come one after another without anything between.
+    /// Entries are applied back to back, so the caches hold the state.
     Warm,
-    /// Nothing of the state, as after the syncs, messages and clients between two entries of a member.
+    /// The caches hold none of the state, as in a real member that does other work between entries.
     Cold,
 }
 
-/// A filled state, a worker that reaches its domains, and the times so far.
+/// A populated state, a worker that reaches its domains, and the measured times.
 pub struct Operations {
     state: State,
-    /// Written before each entry where caches are to be cold.
+    /// Written before each entry to evict the caches.
     beyond: Vec<u8>,
     index: u64,
     worker: SessionRef,
@@ -54,7 +54,7 @@ pub struct Operations {
 }
 
 impl Operations {
-    /// Does all of them.
+    /// Runs all operations.
     pub fn of(state: State, caches: Caches) -> Self {
         let domains = state.domains.iter().map(|(id, _)| *id).collect();
         let index = state.applied_index();
@@ -159,7 +159,7 @@ impl Operations {
         id
     }
 
-    /// The worker reports the one attempt that it has as done.
+    /// Reports the worker's only attempt as done.
     fn done(&mut self, name: &'static str, txn: TxnId) {
         let volumes = self.state.txns.get(&txn).and_then(|txn| txn.marker.as_ref()).map(|marker| &marker.volumes);
         let result = |volume: &_| VolumeResult {
@@ -195,13 +195,13 @@ impl Operations {
         let to = *self.domains.iter().find(|domain| **domain != from).expect("another domain");
         let txn = self.begin("disk move (10 volumes): begin", Spec::MoveDisk { disk: disk.id, to });
         self.done("disk move (10 volumes): commit", txn);
-        // All that it touches was touched a moment ago: how much of the first one was reading memory.
+        // Repeats the move with warm caches, to show how much of the first one was memory access.
         let txn = self.begin("disk move back at once: begin", Spec::MoveDisk { disk: disk.id, to: from });
         self.done("disk move back at once: commit", txn);
         self.begin("disk delete", Spec::DeleteDisk { disk: disk.id });
     }
 
-    /// The lock that many wait for goes from one to the next. Without waiting ones there is none.
+    /// Passes the contended lock to the next waiter, if there are waiters.
     fn hand_over(&mut self) {
         for _ in 0..ROUNDS {
             let client = self.state.sessions.values().find(|row| matches!(row.holder, Holder::Client(_)));

@@ -211,7 +211,7 @@ async fn a_restored_folder_is_a_member_alone_and_looking_into_it_changes_nothing
     let replayed = stopped.replay(Some(7)).await.expect("replayed");
     assert!(replayed.state.is_suspended() && replayed.state.sessions.is_empty());
     assert!(matches!(stopped.replay(Some(8)).await, Err(ReplayError::OutOfReach { wanted: 8, .. })));
-    // While it is looked at, no member starts on it, and a second look is refused, too.
+    // During an inspection, a member start and a second inspection are both refused.
     let running = StoppedDataDir::open(&folder, &scratch).await;
     assert!(matches!(running, Err(StoppedError::Running { .. })), "{running:?}");
     assert!(sdm_raft_store::MemberDisk::open(&folder).await.is_err());

@@ -19,14 +19,14 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Longest that opening may take, damaged or not.
+/// Timeout for opening a directory.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Places in each file that are changed, unless the environment says how many.
+/// Default number of positions to corrupt in each file.
 const PLACES: u64 = 60;
 const PLACES_VARIABLE: &str = "SDM_TEST_PLACES";
 
-/// What a member knows from its directory.
+/// The data that a member reads from its directory.
 #[derive(Debug, PartialEq)]
 struct Knows {
     vote: Option<Vote>,
@@ -36,7 +36,7 @@ struct Knows {
     state: [u8; 32],
 }
 
-/// Opens a directory and reads all that is in it, or says why it does not open.
+/// Opens a directory and reads all its data, or returns the error.
 async fn knows(folder: &Path) -> Result<Knows, String> {
     let disk = MemberDisk::open(folder).await.map_err(|error| error.to_string())?;
     let mut opened = sdm_raft_store::open(&disk).await.map_err(|error| error.to_string())?;
@@ -55,7 +55,7 @@ async fn knows(folder: &Path) -> Result<Knows, String> {
     Ok(knows)
 }
 
-/// A member with a past: votes, a truncation, snapshots, a purge, large entries.
+/// Creates a member with votes, a truncation, snapshots, a purge and large entries.
 async fn member(folder: &Path) -> Knows {
     let disk = MemberDisk::open(folder).await.expect("a new folder opens");
     let mut opened = open(&disk, 1).await.expect("opens");
@@ -92,7 +92,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The files of a directory that hold something, relative to it.
+/// Collects the relative paths of all non-empty files.
 fn files(folder: &Path, beneath: &Path, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(folder.join(beneath)).expect("listed") {
         let entry = entry.expect("listed");
@@ -106,7 +106,7 @@ fn files(folder: &Path, beneath: &Path, found: &mut Vec<PathBuf>) {
     found.sort();
 }
 
-/// Opens a copy of the directory with one change, and checks what comes of it. Whether it was refused.
+/// Opens a changed copy of the directory and checks the outcome. Returns whether it was refused.
 async fn refused(folder: &Path, before: &Knows, what: &str, change: impl FnOnce(&Path)) -> bool {
     let scratch = tempfile::tempdir().expect("a temporary folder");
     let damaged = scratch.path().join("member");
@@ -123,7 +123,7 @@ async fn refused(folder: &Path, before: &Knows, what: &str, change: impl FnOnce(
                 ["sdm member replace", "newer version of sdm", "restore identity.json", "development build"];
             assert!(says_what_next.iter().any(|next| reason.contains(next)), "{what}: {reason}");
             assert!(!reason.contains("panicked"), "{what}: {reason}");
-            // A second start must not find it mended.
+            // A second start must be refused too.
             let again = tokio::time::timeout(PATIENCE, knows(&damaged)).await.expect("it does not hang");
             assert!(again.is_err(), "{what}: refused ({reason}), and then opened");
             true
@@ -179,7 +179,7 @@ async fn a_file_that_is_cut_short_or_gone_is_refused_or_does_no_harm() {
             })
             .await;
         }
-        // Without its identity a directory is nobody's, which is another error.
+        // A missing identity causes a different error.
         if name != Path::new("identity.json") {
             let what = format!("{} gone", name.display());
             refused(&folder, &before, &what, |damaged| {

@@ -25,15 +25,15 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-/// Longest that anything may take.
+/// Timeout for every wait.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const MIB: usize = 1 << 20;
 
-/// Size of the file systems. The smallest that mkfs.ext4 gives a journal is not far below.
+/// Size of the file systems, close to the minimum for an ext4 journal.
 const SYSTEM_MIB: usize = 32;
 
-/// A file system of its own, gone with this.
+/// A dedicated file system that is unmounted on drop.
 struct Mounted {
     _parent: tempfile::TempDir,
     folder: PathBuf,
@@ -74,7 +74,7 @@ impl Mounted {
         made.then_some(Mounted { _parent: parent, folder })
     }
 
-    /// Both kinds, as far as this machine lets the test have them.
+    /// Mounts both kinds of file system, where this machine allows it.
     fn all() -> Vec<(&'static str, Mounted)> {
         let kinds = [("tmpfs", Mounted::tmpfs()), ("ext4", Mounted::ext4())];
         kinds

@@ -1,7 +1,6 @@
-//! Committed bytes of a member's folder: what an earlier build wrote is read as it was meant, and what
-//! this build writes is what later ones will have to read. After a change of the format that is meant,
-//! `SDM_BLESS=1 cargo test -p sdm-raft-store --test store golden` writes the present format anew; that of an
-//! earlier one is never written again.
+//! Golden files of a data directory. They check that this build reads what earlier builds wrote, and that its own
+//! format does not change by accident. After an intended format change, `SDM_BLESS=1 cargo test -p sdm-raft-store
+//! --test store golden` rewrites the file of the current format. Files of earlier formats are never rewritten.
 
 use crate::common::append;
 use crate::common::blank;
@@ -27,7 +26,7 @@ use sdm_state::tables::settings::Settings;
 use std::fmt::Write;
 use std::path::PathBuf;
 
-/// Logs with one record of marks, entries that name the one before, and a witness.
+/// The current format: one metadata record, chained entries and a witness.
 const PRESENT: &str = "folder-2.hex";
 
 fn path(name: &str) -> PathBuf {
@@ -93,7 +92,7 @@ fn left() -> Vec<LogEntry> {
     vec![tick(1, 2), blank(1, 3), large(4, 4, 4000), tick(4, 5), blank(4, 6)]
 }
 
-/// Writes a folder with one of everything.
+/// Writes a data directory with every kind of record.
 async fn write_story(machine: &SimulatedDisk) -> [u8; 32] {
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     let entries = vec![large(1, 0, 5), found(), tick(1, 2), blank(1, 3)];
@@ -131,7 +130,7 @@ fn lines_of(machine: &SimulatedDisk, state: [u8; 32]) -> Lines {
     lines
 }
 
-/// Opens a disk with committed bytes and checks that they mean what the story says.
+/// Opens a disk with the golden bytes and checks that it holds what `write_story` wrote.
 async fn check(machine: &SimulatedDisk, lines: &Lines) {
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     let log = &mut opened.log_store;
@@ -158,8 +157,7 @@ async fn the_present_format_is_the_committed_one() {
     }
     let committed = committed(PRESENT);
     check(&disk_of(&committed), &committed).await;
-    // How many batches there were is in the marks and the witness; the bytes of both are checked
-    // where they are made.
+    // The metadata and the witness include the batch count, so their bytes are checked in their own unit tests.
     let counted = |(_, name, _): &&(String, String, Vec<u8>)| name != "witness" && *name != hex(b"mm");
     for (now, then) in lines.iter().filter(counted).zip(committed.iter().filter(counted)) {
         assert!(now == then, "{} {} is written otherwise than it was", now.0, now.1);

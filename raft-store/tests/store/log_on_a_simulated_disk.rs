@@ -104,7 +104,7 @@ async fn what_was_acknowledged_survives_a_crash_and_the_rest_may_go() {
 
 #[tokio::test]
 async fn a_vote_returns_only_once_it_is_durable() {
-    // openraft writes entries of the vote's term only after it returned.
+    // openraft writes entries of a vote's term only after the vote is saved.
     for kept in 0..3 {
         let machine = SimulatedDisk::new();
         let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
@@ -164,7 +164,7 @@ async fn a_torn_batch_is_cut_off_at_what_was_acknowledged() {
         machine.crash(Crash::Tear(kept));
         assert!(torn.await.expect("told").is_err());
         let mut log = open(&machine.start(), 1).await.expect("opens again").log_store;
-        // Five entries, then the mark that makes them count.
+        // The batch has five entries, then the metadata that includes them.
         let whole = if kept >= 6 { 10 } else { 5 };
         assert_eq!(indexes(&mut log).await, (0..whole).collect::<Vec<_>>());
         append(&mut log, blanks(2, whole..whole + 1)).await;
@@ -275,7 +275,7 @@ async fn the_first_failed_sync_ends_the_log_for_good() {
     let failed = submit(&mut log, blanks(1, 3..4)).await;
     assert!(failed.await.expect("told").is_err());
     assert!(fatal.wait().await.to_string().contains("check the disk"));
-    // The disk seems well again; what it did in between is not known.
+    // The disk recovers, but the outcome of the failed write is unknown.
     machine.heal();
     assert!(log.append(blanks(1, 4..5), sdm_raft_store::IoFlushed::noop()).await.is_err());
     assert!(log.save_vote(&vote(9)).await.is_err());
@@ -424,7 +424,7 @@ async fn random_writes_and_crashes_never_lose_what_was_acknowledged() {
     }
 }
 
-/// A small generator, so that a failure names its seed and nothing else is needed.
+/// A small random generator, so that a seed reproduces a failure.
 struct Random(u64);
 
 impl Random {
@@ -440,7 +440,7 @@ async fn run_history(seed: u64) {
     let mut random = Random(seed * 2_654_435_761 + 88_172_645_463_325_252);
     let machine = SimulatedDisk::new();
     let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
-    // The log as it must be at least, and the newest vote that was acknowledged.
+    // The acknowledged entries and vote, which must survive.
     let mut acknowledged: Vec<u64> = Vec::new();
     let mut term = 1;
     let mut voted = None;

@@ -40,7 +40,7 @@ async fn a_database_that_lost_its_newest_batch_is_refused_whatever_was_in_it() {
         let refused = open(&machine.start(), 1).await.expect_err("a log that went back is refused");
         assert!(matches!(refused, OpenError::Log(RecoveryError::RolledBack { .. })), "{last}: {refused}");
         assert!(refused.to_string().contains("witness") && refused.to_string().contains("replace"), "{refused}");
-        // And again: nothing was mended on the way.
+        // A second start is refused too.
         assert!(open(&machine.start(), 1).await.is_err());
     }
 }
@@ -157,7 +157,7 @@ async fn a_log_that_vanished_with_its_witness_is_not_taken_for_a_new_one_beside_
         if !whole {
             std::fs::write(folder.path().join("snapshots/snap-5-1-2"), "not a snapshot").expect("written");
         }
-        // And again: nothing was made on the way that a second start would believe.
+        // The refusal must not create anything that lets a later start succeed.
         for _ in 0..2 {
             let disk = MemberDisk::open(folder.path()).await.expect("the folder opens");
             let refused = open(&disk, 1).await.expect_err("the vote is gone");

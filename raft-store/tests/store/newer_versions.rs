@@ -92,14 +92,14 @@ fn found(feature_level_max: u32) -> LogEntry {
     LogEntry { log_id: id(1, 1), payload: Payload::Normal(Entry { stamp_ms: 0, entropy: [0; 16], command }.into()) }
 }
 
-/// Makes every checksum of a snapshot file right again.
+/// Recomputes all checksums of a snapshot file.
 fn seal_snapshot(bytes: &mut [u8]) {
     let mut at = 8;
     while at < bytes.len() {
         let length = u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four")) as usize;
         let end = at + 8 + length;
         if end == bytes.len() {
-            // The footer's hash is over all before it.
+            // The footer's hash covers all preceding bytes.
             let hash = blake3::hash(&bytes[..at]);
             bytes[end - 32..].copy_from_slice(hash.as_bytes());
         }

@@ -61,7 +61,7 @@ async fn a_start_applies_what_was_committed_after_the_snapshot_and_no_more() {
     apply(&mut opened.state_machine, entries[5..38].to_vec()).await;
     let before = opened.view.load();
     opened.log_store.save_committed(Some(id(1, 37))).await.expect("accepted");
-    // It is written down with the next entry.
+    // The committed hint is saved with the next entry.
     append(&mut opened.log_store, vec![blank(1, 40)]).await;
     machine.crash(Crash::LoseUnsynced);
     let mut opened = open(&machine.start(), 1).await.expect("opens again");
@@ -85,7 +85,7 @@ async fn two_snapshots_stay_and_no_temporary_file() {
     assert_eq!(machine.snapshot_names(), ["snap-1-1-100", "snap-1-1-11"]);
 }
 
-/// Builds a snapshot beside the test.
+/// Builds a snapshot in a background task.
 async fn building(opened: &mut Opened) -> tokio::task::JoinHandle<io::Result<u64>> {
     let mut builder = opened.state_machine.get_snapshot_builder().await;
     tokio::spawn(async move {
@@ -278,7 +278,7 @@ async fn what_cannot_be_installed_is_refused_as_it_arrives_and_nothing_is_left_o
     }
     let mut receiver = SnapshotReceiver::begin(&follower.snapshots, file.length()).await.expect("begun");
     receiver.append(Bytes::copy_from_slice(&bytes[..100])).await.expect("taken");
-    // The member dies in the middle of the transfer, and its process keeps all that was written.
+    // The member's process dies during the transfer, and unsynced data survives.
     other.crash(Crash::KeepUnsynced);
     drop(receiver);
     assert_eq!(other.snapshot_names().len(), 1);
@@ -308,7 +308,7 @@ async fn a_snapshot_that_was_damaged_since_is_found_by_whoever_sends_it_and_take
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     let file = snapshot(&mut opened.state_machine, ticks(1..5)).await;
     assert!(!opened.snapshot_trigger.should_snapshot());
-    // In a row, in the footer's hash, and in its front.
+    // Corrupt a row, the footer's hash and the start of the footer.
     for place in [100, file.length() as usize - 5, file.length() as usize - 47] {
         assert!(machine.damage_snapshot("snap-1-1-4", |bytes| bytes[place] ^= 4));
         for size in [16, 1 << 20] {

@@ -36,10 +36,10 @@ use std::sync::Arc;
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// Bytes of a snapshot sent at once: so few that even a small one has many pieces.
+/// Snapshot chunk size, small enough that every snapshot has many chunks.
 const PIECE: usize = 64;
 
-/// Longest wait for anything; a condition that takes longer has failed.
+/// Timeout for every wait.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
@@ -52,16 +52,16 @@ struct Running {
     machine: SimulatedDisk,
 }
 
-/// Who is up. A member that is not here is unreachable.
+/// The running members. All others are unreachable.
 #[derive(Clone, Default)]
 struct Network(Arc<Mutex<BTreeMap<NodeId, Running>>>, Arc<Mutex<VecDeque<Cut>>>);
 
 /// A connection that breaks while a snapshot is sent over it.
 #[derive(Clone, Copy)]
 struct Cut {
-    /// After so many pieces.
+    /// Number of chunks sent before the connection breaks.
     pieces: usize,
-    /// Whether the receiving machine goes down with it.
+    /// Whether the receiving machine crashes too.
     crash: bool,
 }
 
@@ -184,7 +184,7 @@ impl Cluster {
     async fn crash(&self, node: NodeId) {
         let running = self.network.0.lock().expect("no panic").remove(&node).expect("it runs");
         self.machines[&node].crash(Crash::LoseUnsynced);
-        // The dead disk ends it at its next write; the tasks are gone before it runs again.
+        // The crashed disk fails the member's next write. Wait for its tasks to end before a restart.
         let _ = running.raft.shutdown().await;
     }
 
@@ -285,7 +285,7 @@ async fn a_member_that_missed_the_log_gets_a_snapshot_and_goes_on() {
     assert_eq!(hashes.len(), 3);
     assert!(hashes.iter().all(|hash| *hash == hashes[0]));
     assert!(cluster.member(3).snapshots.current().is_some(), "it came as a snapshot");
-    // And it starts from that snapshot.
+    // The member also restarts from that snapshot.
     cluster.crash(3).await;
     cluster.run(3).await;
     let index = cluster.tick(1).await;
@@ -293,7 +293,7 @@ async fn a_member_that_missed_the_log_gets_a_snapshot_and_goes_on() {
 }
 
 impl Network {
-    /// The next transfers of snapshots break like this.
+    /// Makes the next snapshot transfers fail in these ways.
     fn cut(&self, cuts: impl IntoIterator<Item = Cut>) {
         self.1.lock().expect("no panic").extend(cuts);
     }
@@ -318,7 +318,7 @@ async fn a_member_that_was_away_catches_up_under_load_over_connections_that_brea
     while cluster.network.cuts_left() > 0 {
         index = cluster.tick(1).await;
         let names = cluster.machines[&3].snapshot_names();
-        // Once no cut is left, a whole one may have come.
+        // After the last interrupted transfer, a complete snapshot may have arrived.
         let half = names.iter().any(|name| !name.ends_with(".tmp")) && cluster.network.cuts_left() > 0;
         assert!(!half, "half a snapshot was installed: {names:?}");
     }
@@ -383,7 +383,7 @@ async fn a_member_whose_disk_fails_stops_and_the_others_go_on() {
     cluster.machines[&failed.node].fail_syncs(std::io::ErrorKind::Other);
     let command = sdm_state::Command::Tick;
     let entry = sdm_state::Entry { stamp_ms: 1, entropy: [0; 16], command };
-    // It may still be committed: the other two are a majority. The member stops all the same.
+    // The other two members may still commit the entry, but this member must stop.
     let _ = failed.raft.client_write(entry.into()).await;
     failed.fatal.wait().await;
     let wait = failed.raft.wait(Some(PATIENCE));

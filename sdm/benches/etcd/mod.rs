@@ -15,10 +15,10 @@ use tonic::transport::Channel;
 use tonic::transport::Endpoint;
 use tonic_prost::ProstCodec;
 
-/// Lease of a client, in seconds: longer than any run, so that nobody renews.
+/// Client lease in seconds. It outlasts any run, so no renewal is needed.
 const LEASE_SECONDS: i64 = 600;
 
-/// Names of each client, as many as ours have.
+/// Lock names per client, as in `sdm bench`.
 const NAMES: u64 = 64;
 
 /// `etcdserverpb.LeaseGrantRequest`.
@@ -28,7 +28,7 @@ struct LeaseGrantRequest {
     ttl: i64,
 }
 
-/// `etcdserverpb.LeaseGrantResponse`, what is used of it.
+/// The used fields of `etcdserverpb.LeaseGrantResponse`.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct LeaseGrantResponse {
     #[prost(int64, tag = "2")]
@@ -51,7 +51,7 @@ struct LockRequest {
     lease: i64,
 }
 
-/// `v3lockpb.LockResponse`, what is used of it.
+/// The used fields of `v3lockpb.LockResponse`.
 #[derive(Clone, PartialEq, prost::Message)]
 struct LockResponse {
     #[prost(bytes = "vec", tag = "2")]
@@ -65,7 +65,7 @@ struct UnlockRequest {
     key: Vec<u8>,
 }
 
-/// An answer of which nothing is used.
+/// A response whose fields are ignored.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Nothing {}
 
@@ -73,18 +73,18 @@ struct Nothing {}
 pub struct Etcd {
     members: Vec<Process>,
     endpoints: Vec<String>,
-    // After the processes, which write into it.
+    // Declared after the processes, so that they exit before it is removed.
     _scratch: Scratch,
 }
 
 fn free_port() -> u16 {
-    // Free a moment ago; a benchmark has the machine for itself.
+    // The port stays free, because nothing else runs during a benchmark.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
     listener.local_addr().expect("it has an address").port()
 }
 
 impl Etcd {
-    /// Starts them with etcd's defaults and waits until they serve.
+    /// Starts the members with etcd's defaults and waits until they serve.
     pub fn start() -> Self {
         let scratch = Scratch::new("etcd");
         let ports: Vec<(u16, u16)> = (0..3).map(|_| (free_port(), free_port())).collect();
@@ -109,7 +109,6 @@ impl Etcd {
         etcd
     }
 
-    /// Their process ids.
     pub fn pids(&self) -> Vec<u32> {
         self.members.iter().map(Process::pid).collect()
     }
@@ -120,9 +119,8 @@ impl Etcd {
         Client::new(channel, number).await
     }
 
-    /// One lock and one unlock after the other by so many clients, each with a lease of its own, spread
-    /// over all members with so many connections to each. Answers with the latencies in microseconds,
-    /// sorted.
+    /// Runs lock and unlock loops in `clients` clients, each with its own lease, over `connections` connections per
+    /// member. Returns the sorted latencies in microseconds.
     pub fn measure(&self, clients: u32, connections: u32, time: Duration) -> Vec<u64> {
         // One thread, as `sdm bench` has.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");

@@ -15,8 +15,8 @@ use std::time::Instant;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-/// Sessions of the load, and what each asks for: as many names as a lock set may have, as long as
-/// they may be. Paced, so that it fills neither the disk's queue nor the processors.
+/// Number of sessions with large lock sets, which have the maximum number and length of names. The load is paced, so
+/// that it saturates neither the disk nor the CPUs.
 const SESSIONS: u64 = 4;
 const NAMES: u64 = 64;
 const NAME_BYTES: usize = 190;
@@ -25,18 +25,17 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// Sessions of the load with small lock sets, one name each, without a pause.
 const SMALL_SESSIONS: u64 = 64;
 
-/// Lease of the sessions: the whole measurement fits into it.
+/// Session lease, long enough for the whole measurement.
 const TTL_MS: u64 = 600_000;
 
 static WRITTEN: AtomicU64 = AtomicU64::new(0);
 static PROBED: Mutex<Vec<(Instant, Duration)>> = Mutex::new(Vec::new());
 
-/// A resource, exclusively.
+/// An exclusive lock request for a resource.
 pub fn resource(resource: String) -> v1::LockedResource {
     v1::LockedResource { resource, mode: "X".to_owned() }
 }
 
-/// A client's session.
 pub struct Session {
     client: LockServiceClient<Channel>,
     key: Option<v1::SessionKey>,
@@ -44,7 +43,6 @@ pub struct Session {
 }
 
 impl Session {
-    /// Opens one.
     pub async fn open(channel: Channel, label: &str) -> Self {
         let mut client = LockServiceClient::new(channel);
         let nonce = format!("{label}-{:?}", std::time::SystemTime::now());
@@ -53,7 +51,7 @@ impl Session {
         Self { client, key: opened.session, sequence: 0 }
     }
 
-    /// Takes a lock set and gives it back.
+    /// Acquires and releases a lock set.
     pub async fn pair(&mut self, resources: Vec<v1::LockedResource>) {
         self.sequence += 1;
         let (session, sequence) = (self.key, self.sequence);
@@ -64,20 +62,18 @@ impl Session {
         self.client.release(release).await.expect("released");
     }
 
-    /// Ends it.
     pub async fn close(mut self) {
         self.client.close_session(v1::CloseSessionRequest { session: self.key }).await.expect("closed");
     }
 }
 
-/// The load while it runs.
 pub struct Load {
     over: Arc<AtomicBool>,
     sessions: Vec<JoinHandle<()>>,
 }
 
 impl Load {
-    /// Starts one with small lock sets; each pair is timed.
+    /// Starts a load with small lock sets, and times each pair.
     pub fn small(channel: &Channel) -> Self {
         PROBED.lock().unwrap_or_else(PoisonError::into_inner).clear();
         let over = Arc::new(AtomicBool::new(false));
@@ -96,7 +92,7 @@ impl Load {
         Self { sessions: (0..SMALL_SESSIONS).map(one).collect(), over: over.clone() }
     }
 
-    /// Starts one with large lock sets.
+    /// Starts a load with large lock sets.
     pub fn large(channel: &Channel) -> Self {
         let over = Arc::new(AtomicBool::new(false));
         let one = |number: u64| {
@@ -115,7 +111,6 @@ impl Load {
         Self { sessions: (0..SESSIONS).map(one).collect(), over: over.clone() }
     }
 
-    /// Ends it.
     pub async fn end(self) {
         self.over.store(true, Ordering::Relaxed);
         for session in self.sessions {
@@ -129,7 +124,7 @@ pub fn written_bytes() -> u64 {
     WRITTEN.load(Ordering::Relaxed)
 }
 
-/// Takes and gives back one small lock after another, until it is aborted.
+/// Acquires and releases small locks until the task is aborted.
 pub async fn probe(channel: Channel) {
     let mut session = Session::open(channel, "probe").await;
     loop {

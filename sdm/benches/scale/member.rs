@@ -12,28 +12,27 @@ use std::time::Instant;
 use tonic::transport::Channel;
 use tonic::transport::Endpoint;
 
-/// Between two looks at the member or its folder.
+/// Poll interval.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// Longest wait for anything here.
+/// Timeout for every wait.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 /// Clock ticks a second in /proc/PID/stat; fixed at 100 on every Linux that Rust's std supports.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The folder.
+/// A populated data directory.
 pub struct Filled {
     scratch: Scratch,
     address: String,
 }
 
-/// A snapshot, as its file's names told.
+/// A snapshot, observed through its file names.
 pub struct Snapshot {
-    /// When its temporary file was there.
+    /// When its temporary file appeared.
     pub begun: Instant,
-    /// When it had its final name.
+    /// When it was renamed.
     pub ended: Instant,
-    /// Its length.
     pub bytes: u64,
 }
 
@@ -43,7 +42,6 @@ fn free_address() -> String {
 }
 
 impl Filled {
-    /// Makes one.
     pub fn make(volumes: u64, disks: u64, waiting: u64) -> Self {
         let scratch = Scratch::new("scale");
         let address = free_address();
@@ -132,7 +130,7 @@ impl Filled {
 /// A member that serves. Dropping it kills it.
 pub struct Member {
     process: Process,
-    /// To it.
+    /// A connection to the member.
     pub channel: Channel,
     /// Seconds from its start to its first answer.
     pub serving_after: f64,
@@ -145,12 +143,11 @@ impl Member {
         line.split_whitespace().nth(1).and_then(|kib| kib.parse::<f64>().ok()).expect("KiB") / 1024.0
     }
 
-    /// Memory that it has now.
     pub fn resident_mib(&self) -> f64 {
         self.status_mib("VmRSS:")
     }
 
-    /// The most that it had.
+    /// Peak resident memory.
     pub fn peak_mib(&self) -> f64 {
         self.status_mib("VmHWM:")
     }
@@ -158,7 +155,7 @@ impl Member {
     /// User and system time so far.
     pub fn cpu_seconds(&self) -> f64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process.pid())).expect("the process");
-        // The name in parentheses may hold anything; what follows it does not.
+        // The process name in parentheses may contain any character.
         let fields: Vec<&str> = stat.rsplit_once(')').expect("a stat line").1.split_whitespace().collect();
         let ticks = |at: usize| fields[at].parse::<f64>().expect("ticks");
         (ticks(11) + ticks(12)) / TICKS_PER_SECOND

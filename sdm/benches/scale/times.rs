@@ -3,12 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
-/// Some calls.
 #[derive(Clone, Debug, Default)]
 pub struct Times(Vec<Duration>);
 
 impl Times {
-    /// One more.
     pub fn add(&mut self, took: Duration) {
         self.0.push(took);
     }

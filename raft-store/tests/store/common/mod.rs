@@ -51,7 +51,7 @@ pub fn blanks(term: u64, indexes: Range<u64>) -> Vec<LogEntry> {
     indexes.map(|index| blank(term, index)).collect()
 }
 
-/// An entry of about so many bytes.
+/// An entry of about `bytes` bytes.
 pub fn large(term: u64, index: u64, bytes: usize) -> LogEntry {
     let address: String = ('a'..='z').cycle().skip(index as usize % 26).take(bytes).collect();
     let nodes = BTreeMap::from([(1, MemberNode { name: "n".to_owned(), address })]);
@@ -70,7 +70,7 @@ pub fn identity(node_id: u64) -> Identity {
     }
 }
 
-/// Opens the disk of a member, which it becomes if it was nobody's.
+/// Opens a member's disk, and first writes an identity if it has none.
 pub async fn open(disk: &MemberDisk, node_id: u64) -> Result<Opened, OpenError> {
     let file = IdentityFile::of(disk);
     if file.read().await?.is_none() {
@@ -79,7 +79,7 @@ pub async fn open(disk: &MemberDisk, node_id: u64) -> Result<Opened, OpenError> 
     sdm_raft_store::open(disk).await
 }
 
-/// Appends and returns what tells when it is durable.
+/// Appends entries and returns a receiver for the durability result.
 pub async fn submit(log: &mut LogStore, entries: Vec<LogEntry>) -> oneshot::Receiver<io::Result<()>> {
     let (done, told) = TypeConfig::oneshot();
     let (bridge, finished) = oneshot::channel();
@@ -101,7 +101,7 @@ pub async fn indexes(log: &mut LogStore) -> Vec<u64> {
     read(log, 0..u64::MAX).await.iter().map(|entry| entry.log_id.index).collect()
 }
 
-/// Applies entries that nobody waits for.
+/// Applies entries that have no waiting client.
 pub async fn apply(state_machine: &mut StateMachine, entries: Vec<LogEntry>) {
     let entries = entries.into_iter().map(|entry| Ok((entry, None)));
     state_machine.apply(futures_util::stream::iter(entries)).await.expect("applied");
@@ -144,7 +144,7 @@ pub async fn until<F: Future<Output = bool>>(mut condition: impl FnMut() -> F) {
     }
 }
 
-/// Ends a member in order, so that all it wrote is durable and witnessed.
+/// Stops a member cleanly, so that all its writes are durable and witnessed.
 pub async fn close(opened: Opened) {
     let closed = opened.closed.clone();
     drop(opened);
