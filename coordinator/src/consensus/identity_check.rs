@@ -214,7 +214,7 @@ async fn ask_all(
             }
             Err(refusal) => {
                 tracing::debug!(%refusal, "no answer to the check-in");
-                // This member may be about to start, while others stay silent for the rest of the round.
+                // Retry this peer now. It may be about to start, while others stay silent for the entire round.
                 asked.push(asking(asked_id, address, LATE_TIME));
             }
         }

@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Nobody is elected by these within the patience of a test.
+/// Timers that never start an election during a test.
 const ENDLESS: RaftTiming = RaftTiming { heartbeat_ms: 100, election_min_ms: 600_000, election_max_ms: 700_000 };
 
-/// Members of which `a` leads, and nobody is elected by a timer.
+/// A cluster with leader `a` whose timers never start an election.
 async fn of_timers_that_never_end(failure: Option<ErrorKind>) -> Cluster {
     let mut cluster = Cluster::of(&["a"]).await;
     (cluster.timing, cluster.failure) = (ENDLESS, failure);
@@ -31,7 +31,7 @@ async fn of_timers_that_never_end(failure: Option<ErrorKind>) -> Cluster {
     cluster
 }
 
-/// Has these members, one after the other, order something through the leader.
+/// Proposes a command through each of these members in turn.
 async fn propose(cluster: &Cluster, names: &[&str], what: &str) {
     for name in names {
         let core = cluster.core(name).await;
@@ -42,7 +42,7 @@ async fn propose(cluster: &Cluster, names: &[&str], what: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_process_ended_is_replaced_before_any_timer_runs_out() {
     let mut cluster = of_timers_that_never_end(None).await;
-    // Both have a line to the leader after this: only a line that was open tells something by its end.
+    // This opens both streams to the leader. Only the end of an open stream is evidence of a failure.
     propose(&cluster, &["b", "c"], "before").await;
     cluster.kill("a");
     propose(&cluster, &["b", "c"], "after").await;
@@ -50,7 +50,7 @@ async fn a_leader_whose_process_ended_is_replaced_before_any_timer_runs_out() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_is_missed_also_by_a_member_whose_line_was_opened_by_a_command() {
-    // What a member meets that is cut off is a refusal then.
+    // A partitioned member gets "connection refused".
     let mut cluster = of_timers_that_never_end(Some(ErrorKind::ConnectionRefused)).await;
     propose(&cluster, &["b", "c"], "before").await;
     cluster.network.cut("a", "c");
@@ -59,7 +59,7 @@ async fn a_leader_is_missed_also_by_a_member_whose_line_was_opened_by_a_command(
         assert!(Instant::now() < deadline, "c does not find out that the others have the leader");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    // c pauses now before it opens its line again by itself.
+    // c now pauses before it reopens its stream.
     cluster.network.heal();
     propose(&cluster, &["c"], "meanwhile").await;
     cluster.kill("a");
@@ -74,7 +74,7 @@ async fn a_member_that_loses_only_its_way_to_the_leader_does_not_depose_it() {
     let term = cluster.status(&leader).await.term;
     for _ in 0..3 {
         cluster.network.cut(&leader, other);
-        // What comes by way of the third member shows that the leader leads on.
+        // A request through the third member shows that the leader is unchanged.
         let third = ["a", "b", "c"].into_iter().find(|name| *name != leader && *name != other).unwrap();
         let core = cluster.core(third).await;
         core.propose(open_session(&format!("{term}")), Instant::now() + PATIENCE).await.unwrap();
@@ -100,12 +100,12 @@ async fn a_member_that_is_refused_in_the_name_of_a_living_leader_still_counts_on
     cluster.timing = ENDLESS;
     cluster.start("b", Start::Join("a:7400".to_owned()));
     cluster.core("b").await;
-    // What a firewall does that rejects.
+    // Simulate a firewall that rejects connections.
     cluster.failure = Some(ErrorKind::ConnectionRefused);
     cluster.start("c", Start::Join("a:7400".to_owned()));
     let c = cluster.core("c").await;
     assert_eq!(cluster.leader("b").await, "a");
-    // Both have their line to the leader after this.
+    // This opens both streams to the leader.
     for name in ["b", "c"] {
         let core = cluster.core(name).await;
         core.propose(open_session(name), Instant::now() + PATIENCE).await.unwrap();
@@ -120,12 +120,12 @@ async fn a_member_that_is_refused_in_the_name_of_a_living_leader_still_counts_on
     }
     assert!(!has_lost(&cluster, "b", "a").await);
 
-    // It asks b, for a second, and comes to the verdict that it is alone with its trouble.
+    // c asks b for a second, and concludes that only c has lost the leader.
     while c.refused_alone() == 0 {
         assert!(Instant::now() < deadline, "c does not find out that the others have the leader");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // Had it given up the lease of the leader, it would grant this.
+    // If c had dropped the leader's lease, it would grant this vote.
     let transport: Arc<dyn Transport> = Arc::new(cluster.network.host("test"));
     let credentials = cluster.core("b").await.credentials_internal(format!("member/{}", c.node_id()));
     let mut client = RaftServiceClient::with_interceptor(channel(&transport, "c:7400").unwrap(), credentials);

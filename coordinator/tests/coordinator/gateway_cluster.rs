@@ -138,7 +138,7 @@ async fn a_member_that_is_cut_off_acknowledges_nothing_and_ends_its_watches() {
     });
     let refusal = from_status(&status.await.expect("the watch ends"));
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Unavailable, "NO_QUORUM"));
-    // All this time nobody acknowledged the ping.
+    // The ping was never acknowledged during this time.
     let answered = |said: Option<Out>| matches!(said, Some(Out::KeepAlive(pong)) if pong.sequence == 9_000);
     let pong =
         tokio::time::timeout(Duration::from_millis(100), async { while !answered(worker.next().await.unwrap()) {} });

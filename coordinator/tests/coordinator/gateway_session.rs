@@ -48,7 +48,7 @@ async fn a_worker_goes_on_with_its_session_over_a_new_stream() {
     };
     let second = Scripted::connect(&stage, resuming).await.unwrap().welcome;
     assert_eq!((&second.session_id, second.session_epoch), (&first.session_id, first.session_epoch));
-    // The same process without its memory of the session finds it by its nonce.
+    // A process that does not send its session id finds the session by its nonce.
     let third = Scripted::connect(&stage, hello("a")).await.unwrap().welcome;
     assert_eq!(third.session_id, first.session_id);
 }
@@ -70,7 +70,7 @@ async fn a_hello_that_finds_its_session_again_has_the_leader_count_the_lease_ane
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_says_goodbye_is_gone_at_once_and_what_it_said_before_counts() {
-    // Nothing but its word can end the session: time stands still.
+    // The clock is stopped, so only the worker's goodbye can end the session.
     let stage = Stage::open_on(Some(SimulatedClock::default())).await;
     let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
     worker.send(In::Goodbye(Goodbye {})).await;

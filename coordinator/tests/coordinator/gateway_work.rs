@@ -18,7 +18,7 @@ async fn ask_for_domain(stage: &Stage, name: &str) -> String {
     stage.domains().create_domain(request).await.unwrap().into_inner().transaction.unwrap().id
 }
 
-/// Has two domains and a disk made by this worker.
+/// Creates two domains and a disk through this worker.
 async fn furnish(stage: &Stage, worker: &mut Scripted) {
     for domain in ["nfs1", "nfs2"] {
         ask_for_domain(stage, domain).await;
@@ -58,7 +58,7 @@ async fn a_report_that_comes_too_late_is_answered_with_the_set_again() {
     let assignment = worker.only_assignment().await;
     worker.report(&assignment.token, success(&assignment)).await;
     let first = worker.set_where(|set| set.items.is_empty()).await;
-    // It said so before and did not hear that it was heard.
+    // The worker repeats a report whose acknowledgement it missed.
     worker.report(&assignment.token, success(&assignment)).await;
     let again = worker.set_where(|set| set.items.is_empty()).await;
     assert_eq!((&again.items, &again.domains), (&first.items, &first.domains));

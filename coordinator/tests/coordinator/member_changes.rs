@@ -25,7 +25,7 @@ fn join_a() -> Start {
 
 type Answer = Result<v1::ChangeMembershipResponse, Refusal>;
 
-/// Asks again while it says that it may be done in a moment, as the command does.
+/// Retries while the refusal is temporary, as the CLI does.
 async fn settled(mut ask: impl AsyncFnMut() -> Result<Response<v1::ChangeMembershipResponse>, Status>) -> Answer {
     let deadline = soon();
     loop {
@@ -76,7 +76,7 @@ fn start_learner(cluster: &mut Cluster, name: &str) {
     cluster.start_as(name, config);
 }
 
-/// Waits until these vote, as this member sees it, and nobody else is a member.
+/// Waits until `seen_by` sees exactly these members, all as voters.
 async fn voters_are(cluster: &mut Cluster, seen_by: &str, voters: &[&str]) {
     let wanted: Vec<String> = voters.iter().map(|name| (*name).to_owned()).collect();
     cluster
@@ -105,7 +105,7 @@ async fn a_removed_follower_stops_and_its_name_joins_anew_under_another_id() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     assert!(transfer(&mut cluster, "b", "a").await.is_ok());
     let id = cluster.core("c").await.node_id();
-    // Asked at the very member that goes, which may hear of its removal before the answer, and at a follower.
+    // Ask the leaving member itself, which may learn of its removal before the reply, and then a follower.
     let asked = cluster.client("c").remove_member(v1::RemoveMemberRequest { member: "c".to_owned() }).await;
     match asked {
         Ok(done) => assert!(done.get_ref().changed, "{done:?}"),
@@ -119,7 +119,7 @@ async fn a_removed_follower_stops_and_its_name_joins_anew_under_another_id() {
     let refusal = ended_as(&mut cluster, "c", "REMOVED_MEMBER").await;
     assert!(refusal.message.as_str().contains('c') && refusal.hint.as_str().contains("--join"), "{refusal}");
 
-    // Whatever it is told, its folder is a removed member's.
+    // With any start flags, the data directory belongs to a removed member.
     for start in [Start::Resume, join_a()] {
         cluster.start("c", start);
         ended_as(&mut cluster, "c", "REMOVED_MEMBER").await;
@@ -142,7 +142,7 @@ async fn the_leader_can_be_removed_by_name_or_id() {
     let others: Vec<&str> = others.iter().map(String::as_str).collect();
     voters_are(&mut cluster, others[0], &others).await;
     cluster.core(others[1]).await.propose(open_session("after"), soon()).await.unwrap();
-    // Of two, the leader again; and the last one stays.
+    // Remove the leader again, from two members. The last member cannot be removed.
     let leader = cluster.leader(others[0]).await;
     let last = others.iter().find(|name| **name != leader).unwrap();
     assert!(remove(&mut cluster, last, &leader).await.is_ok());
@@ -178,7 +178,7 @@ async fn what_would_leave_no_majority_is_refused_with_names_and_numbers() {
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "QUORUM_WOULD_BE_LOST"));
     assert!(refusal.message.as_str().contains("it needs 2 of 2 voters (reachable: a; unreachable: c)"), "{refusal}");
     assert!(refusal.hint.as_str().contains("start c first"), "{refusal}");
-    // The dead one may go, and then the other, too.
+    // The dead member can be removed, and then the other one.
     assert!(remove(&mut cluster, "b", "c").await.unwrap().changed);
     voters_are(&mut cluster, "a", &["a", "b"]).await;
     assert!(remove(&mut cluster, "a", "b").await.unwrap().changed);
@@ -216,7 +216,7 @@ async fn a_dead_member_is_replaced_in_one_step_and_stops_when_it_comes_back() {
     let again = replace(&mut cluster, "a", "c", "d").await.unwrap();
     assert!(!again.changed && again.message.contains("d is a voter"), "{again:?}");
     voters_are(&mut cluster, "a", &["a", "b", "d"]).await;
-    // Only now the others can do without one of them.
+    // Only now can the cluster survive the loss of a member.
     cluster.kill("a");
     cluster.core("d").await.propose(open_session("without a"), soon()).await.unwrap();
     let term = cluster.status("b").await.term;
@@ -248,7 +248,7 @@ async fn a_replacement_by_one_that_votes_already_is_refused_and_removes_nobody()
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "ALREADY_VOTES"));
         assert!(refusal.hint.as_str().contains(&format!("sdm member remove {old}")), "{refusal}");
     }
-    // The names of a replacement the wrong way round: the learner was to come, not to go.
+    // The arguments are swapped: the learner should join, not leave.
     start_learner(&mut cluster, "d");
     cluster.core("d").await;
     cluster.kill("c");
@@ -263,7 +263,7 @@ async fn a_replacement_by_one_that_votes_already_is_refused_and_removes_nobody()
 async fn a_voter_of_two_is_replaced_by_a_learner_and_never_by_the_other_one() {
     let mut cluster = Cluster::of(&["a", "b"]).await;
     transfer(&mut cluster, "a", "a").await.unwrap();
-    // Of the leader and of the other one, asked at either.
+    // Replace the leader and the follower, through either member.
     for (at, old, new) in [("a", "a", "b"), ("b", "b", "a"), ("b", "a", "b")] {
         let refusal = replace(&mut cluster, at, old, new).await.unwrap_err();
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "ALREADY_VOTES"), "{refusal}");
@@ -273,7 +273,7 @@ async fn a_voter_of_two_is_replaced_by_a_learner_and_never_by_the_other_one() {
         );
     }
     voters_are(&mut cluster, "a", &["a", "b"]).await;
-    // What the hint says.
+    // Follow the hint.
     start_learner(&mut cluster, "c");
     cluster.core("c").await;
     assert!(replace(&mut cluster, "b", "a", "c").await.unwrap().changed);
@@ -286,7 +286,7 @@ async fn a_replacement_of_the_only_voter_that_was_cut_in_the_middle_is_finished_
     let mut cluster = Cluster::of(&["a"]).await;
     start_learner(&mut cluster, "b");
     cluster.core("b").await;
-    // The first half.
+    // Do the first half of the replacement.
     promote(&mut cluster, "a", "b").await.unwrap();
     assert_eq!(replace(&mut cluster, "a", "a", "b").await.unwrap_err().reason, "ALREADY_VOTES");
     let mut client = cluster.client("b");
@@ -398,7 +398,7 @@ async fn whenever_the_leader_dies_in_a_change_it_is_finished_by_a_repetition() {
         let mut client = cluster.client("a");
         let request = v1::ReplaceMemberRequest { old: "c".to_owned(), new: "d".to_owned(), only_voter: false };
         let asked = tokio::spawn(async move { client.replace_member(request).await });
-        // A moment of the change: any is as good as any other.
+        // Kill the leader at an arbitrary point of the change.
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         cluster.kill("a");
         _ = asked.await.unwrap();
@@ -429,7 +429,7 @@ async fn a_member_that_moved_to_another_address_is_found_there() {
                 member.is_some_and(|m| m.address == address && m.reachable && m.lag == 0) && status.has_quorum
             })
             .await;
-        // Raft's own membership, too: a leader that comes later finds it.
+        // The Raft membership has the new address too, so a later leader finds the member.
         let core = cluster.core("b").await;
         let deadline = soon();
         loop {
@@ -442,7 +442,7 @@ async fn a_member_that_moved_to_another_address_is_found_there() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
-    // It takes part from there: without one of the others a majority needs it.
+    // The member takes part from its new address: with c down, the majority needs it.
     cluster.kill("c");
     cluster.core("b").await.propose(open_session("with a"), soon()).await.unwrap();
 }

@@ -210,7 +210,7 @@ async fn a_member_joins_although_the_leaders_snapshot_was_damaged_on_its_disk() 
     }
     cluster.start("b", Start::Join("a:7400".to_owned()));
     let entries = async {
-        // As any cluster has them, at least one a minute.
+        // Add entries, as any cluster does at least once a minute.
         for turn in 0.. {
             leader.propose(open_session(&format!("turn-{turn}")), soon()).await.unwrap();
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -253,8 +253,8 @@ async fn nothing_that_was_answered_is_lost_when_all_members_lose_their_power_at_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_stopped_in_order_hands_over_before_it_goes() {
     let mut cluster = Cluster::of(&["a"]).await;
-    // Nobody but a named successor is elected within the patience of this test: no timer runs out, and
-    // nobody learns that the leader's process has ended.
+    // Only a named successor can be elected in this test: no timer expires, and no member detects the exit of the
+    // leader's process.
     cluster.timing = RaftTiming { heartbeat_ms: 100, election_min_ms: 600_000, election_max_ms: 700_000 };
     cluster.failure = Some(ErrorKind::HostUnreachable);
     for name in ["b", "c"] {
@@ -326,7 +326,7 @@ async fn when_all_start_again_and_the_founder_lost_its_folder_the_others_go_on_w
     for name in ["a", "b", "c"] {
         cluster.kill(name);
     }
-    // The commands that founded the cluster, once more.
+    // Repeat the commands that founded the cluster.
     let mut emptied = cluster.config("emptied", Start::Bootstrap);
     emptied.listen = "a:7400".to_owned();
     let emptied = run(emptied);

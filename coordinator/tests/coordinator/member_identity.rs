@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Of a session that is to be there at the end of a test, however slow the machine is.
+/// The lease of a session that must outlive the test, even on a slow machine.
 const OUTLIVES_MS: u64 = 300_000;
 
 fn soon() -> Instant {
@@ -44,7 +44,7 @@ async fn ended_as(cluster: &mut Cluster, name: &str, reason: &str) -> Refusal {
     refusal
 }
 
-/// Waits until the cluster knows of so many starts of a member.
+/// Waits until the cluster has recorded `starts` starts of a member.
 async fn started(cluster: &Cluster, seen_by: &str, name: &str, starts: u64) {
     let core = cluster.core(seen_by).await;
     let deadline = soon();
@@ -81,14 +81,14 @@ async fn an_old_copy_of_a_folder_is_told_to_stop_before_it_votes() {
     assert!(refusal.hint.as_str().contains("sdm member remove c"), "{refusal}");
     cluster.core("a").await.propose(open_session_for("the others go on", OUTLIVES_MS), soon()).await.unwrap();
 
-    // No leader: a alone, and what it has applied.
+    // There is no leader, so a answers alone from its applied state.
     cluster.stop("b");
     cluster.stop("a");
     cluster.start("a", Start::Resume);
     cluster.start("c", Start::Resume);
     ended_as(&mut cluster, "c", "OLD_COPY").await;
 
-    // The folder that it used last is welcome.
+    // The latest data directory is accepted.
     put_back(&saved.path().join("newest"), &folder);
     cluster.start("c", Start::Resume);
     let view = cluster.core("c").await.read(soon()).await.unwrap();
@@ -113,7 +113,7 @@ async fn a_leader_knows_a_log_that_lost_what_it_had_acknowledged() {
         })
         .await;
     cluster.stop(&follower);
-    // As if the machine went back within one run of the member: the count is that of the last start.
+    // Simulate a rollback within one run of the member: the count is that of the last start.
     let count = std::fs::read(folder.join("identity.json.starts")).unwrap();
     put_back(&saved.path().join("old"), &folder);
     std::fs::write(folder.join("identity.json.starts"), count).unwrap();
@@ -134,7 +134,7 @@ async fn a_folder_whose_log_is_gone_does_not_vote_again() {
     let refusal = ended.expect("it ends by itself").unwrap_err().refusal();
     assert!(["LOG_GONE", "LOG_UNUSABLE"].contains(&refusal.reason.as_str()), "{refusal}");
     assert!(refusal.to_string().contains("--join"), "{refusal}");
-    // An empty folder under the same name is somebody else.
+    // An empty data directory with the same name is a different member.
     std::fs::remove_dir_all(cluster.data_dir("c")).unwrap();
     cluster.start("c", Start::Join("a:7400".to_owned()));
     let refusal = ended_as(&mut cluster, "c", "MEMBER_EXISTS").await;
@@ -151,7 +151,7 @@ async fn whatever_is_left_of_a_member_without_its_identity_is_neither_founded_no
     let folder = cluster.data_dir("b");
     std::fs::remove_file(folder.join("identity.json")).unwrap();
     let snapshots = folder.join("snapshots");
-    // Each time there is less of it.
+    // Each round deletes more of the data directory.
     for (lose, left) in [
         (folder.join("nothing yet"), "witness"),
         (folder.join("witness"), "a log but no"),
@@ -203,7 +203,7 @@ async fn a_member_that_was_cut_off_deposes_nobody_when_it_is_back() {
     let away = cluster.members.keys().find(|name| **name != leader).cloned().unwrap();
     let term = cluster.status(&leader).await.term;
     cluster.isolate(&away);
-    // It misses the leader, and asks the others several times whether it may be elected.
+    // The member loses the leader and sends several pre-vote requests.
     cluster.status_until(&away, |status| !status.has_quorum).await;
     let tried = cluster.network.tried_over_cuts(&away);
     until_tried(&cluster, &away, tried + 8).await;
@@ -220,7 +220,7 @@ async fn a_call_that_reaches_another_member_is_refused_at_its_first_message() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     cluster.stop("b");
     cluster.stop("c");
-    // c is where b was, and says that it is where it always was.
+    // c listens at b's address but advertises its own old address.
     let mut config = cluster.config("c", Start::Resume);
     config.listen = "b:7400".to_owned();
     config.advertise = Some("c:7400".to_owned());

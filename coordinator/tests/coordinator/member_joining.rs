@@ -29,7 +29,7 @@ async fn wait_for_file(path: std::path::PathBuf) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_founder_that_is_killed_at_any_step_finishes_at_its_next_start() {
-    // Before anything is pending, only the same command can go on.
+    // Before the setup marker exists, only the same command can continue.
     for (file, again) in [
         ("log/segment-0000000001", Start::Bootstrap),
         ("identity.json.pending", Start::Resume),
@@ -68,7 +68,7 @@ async fn a_joiner_that_is_killed_at_any_step_is_admitted_after_its_next_start() 
     }
 }
 
-/// A power cut right after an admission may bring back the file that says that it is still to come.
+/// A power cut right after the admission may bring back the setup marker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_asks_nobody_for_its_admission_when_whom_it_joined_at_is_gone() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
@@ -177,7 +177,7 @@ async fn a_folder_of_another_cluster_than_the_one_to_join_is_refused_with_both_t
         assert!(refusal.message.as_str().contains(part), "no {part}: {refusal}");
     }
     assert!(refusal.hint.as_str().contains("--join") && refusal.hint.as_str().contains("empty"), "{refusal}");
-    // As the hint says.
+    // Follow the hint.
     cluster.start("b", Start::Resume);
     cluster.core("b").await;
 }
@@ -205,7 +205,7 @@ async fn a_process_that_waits_to_join_says_that_it_is_no_member_yet() {
     let refusal = loop {
         let status = client.get_status(sdm_proto::wire::v1::GetStatusRequest {}).await.unwrap_err();
         let refusal = sdm_proto::status::from_status(&status);
-        // Until it listens, nobody is there.
+        // The member is unreachable until it listens.
         if refusal.reason != "UNREACHABLE" {
             break refusal;
         }

@@ -58,7 +58,7 @@ fn position(bytes: &[u8], of: &[u8]) -> Option<usize> {
     bytes.windows(of.len()).position(|part| part == of)
 }
 
-/// The founder's version reads otherwise afterwards, in this member's state alone.
+/// Changes the founder's version in this member's state only.
 fn plant_divergence(cluster: &mut Cluster, name: &str, digit: u8) {
     cluster.kill(name);
     forge_first_entry(&cluster.disks[name], |entry| {
@@ -114,7 +114,7 @@ async fn a_member_whose_state_is_not_that_of_the_majority_stops_and_the_others_g
     for name in ["a", "b"] {
         cluster.core(name).await.propose(open_session(name), soon()).await.unwrap();
     }
-    // What it has on its disk is still wrong.
+    // The log on its disk is still wrong.
     cluster.start("c", Start::Resume);
     let ended = cluster.members.remove("c").unwrap().ended();
     let again = tokio::time::timeout(PATIENCE, ended).await.expect("it stops again").unwrap_err().refusal();

@@ -50,7 +50,7 @@ async fn session(core: &Core, nonce: &str) -> SessionRef {
     }
 }
 
-/// Waits until the member has applied a state that is as wanted.
+/// Waits until the member's applied state matches `wanted`.
 async fn applied(core: &Core, wanted: impl Fn(&sdm_state::State) -> bool) {
     let mut changes = core.watch();
     let waiting = async {
@@ -138,8 +138,7 @@ async fn a_leader_that_is_cut_off_renews_nothing() {
     assert_eq!(renewed.unwrap_err().reason, "NO_QUORUM");
 }
 
-/// A way into the network on which little that comes in gets through, while it is so: what connections send beyond that
-/// is lost, as large packets are behind a link of a smaller size.
+/// A transport that can limit incoming data. The excess is lost, like large packets on a link with a smaller MTU.
 #[derive(Clone, Debug)]
 struct Narrow {
     network: SimulatedNetwork,
@@ -176,7 +175,7 @@ impl AsyncRead for NarrowConnection {
             let came = buffer.filled().len() - before;
             let Some(left) = self.left.checked_sub(came) else {
                 buffer.set_filled(before);
-                // Nobody is woken for it again.
+                // The task is never woken again.
                 return Poll::Pending;
             };
             self.left = left;
@@ -199,11 +198,11 @@ impl AsyncWrite for NarrowConnection {
     }
 }
 
-/// Whoever is kept by such a member would hear of no work, and of no lock that was broken.
+/// A session that such a member kept alive would never learn of new work or of broken locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_knows_the_leader_but_gets_no_entries_keeps_nobody_alive() {
     let mut cluster = Cluster::of(&["a", "b"]).await;
-    // It goes on believing in its leader.
+    // Long election timeouts keep it following its leader.
     cluster.timing = RaftTiming { election_min_ms: 60_000, election_max_ms: 120_000, ..TIMING };
     let mut config = cluster.config("c", join_a());
     let is_so = Arc::new(AtomicBool::new(false));
@@ -222,7 +221,7 @@ async fn a_member_that_knows_the_leader_but_gets_no_entries_keeps_nobody_alive()
         if refusal.reason == "MEMBER_BEHIND" {
             break;
         }
-        // On a busy machine the leader's answer itself may be what is late.
+        // On a busy machine, the leader's answer itself may be late.
         assert!(Instant::now() < deadline, "{refusal}");
     }
     assert_eq!(b.keep_alive(vec![held], soon()).await.unwrap(), vec![held]);

@@ -117,7 +117,7 @@ async fn a_domain_is_taken_only_with_the_catalog_that_was_read() {
     let order = worker.only_assignment().await;
     let read = blake3::hash(catalog(domain, 7).as_bytes()).to_hex().to_string();
     assert_eq!(named_hash(&order), read, "the order names what was read");
-    // Somebody attached and detached it meanwhile: the worker finds another mark.
+    // The domain was attached and detached meanwhile, so the worker finds a different mark.
     *text.lock().unwrap() = catalog(domain, 9);
     let changed = v1::Refusal {
         class: "precondition".into(),

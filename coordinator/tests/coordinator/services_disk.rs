@@ -16,12 +16,12 @@ use tokio::sync::watch;
 const REQUEST: &str = "6b1e0000-1111-4222-8333-444444444444";
 const OTHER_REQUEST: &str = "6b1e0000-1111-4222-8333-555555555555";
 
-/// A member, an obedient worker, two domains. While the gate is closed, jobs go on and on.
+/// Sets up a member, a fake worker and two domains. Jobs do not finish while the gate is closed.
 async fn furnished() -> (Stage, watch::Sender<bool>) {
     furnished_on(None).await
 }
 
-/// The same on a clock that the test moves.
+/// Like `furnished`, with a clock that the test controls.
 async fn furnished_on(clock: Option<SimulatedClock>) -> (Stage, watch::Sender<bool>) {
     let stage = Stage::open_on(clock).await;
     let (gate, jobs_end) = watch::channel(true);
@@ -39,22 +39,22 @@ async fn a_repetition_gets_the_recorded_answer_whatever_happened_to_the_names() 
     let disk = stage.make_disk("web-01").await;
     let deleted = stage.delete_disk("web-01", under(REQUEST)).await.unwrap();
     assert_eq!((deleted.id.as_str(), deleted.phase.as_str()), (REQUEST, "committed"));
-    // The name is gone, and even means another disk now.
+    // The disk is gone, and its name now belongs to another disk.
     let another = stage.make_disk("web-01").await;
     assert_ne!(another.id, disk.id);
     let again = stage.delete_disk("web-01", under(REQUEST)).await.unwrap();
     assert_eq!((again.phase.as_str(), &again.outcome), ("committed", &deleted.outcome));
     assert_eq!(stage.disk("web-01").await.unwrap().id, another.id);
-    // Another request under the same id is not taken for the same.
+    // A different request with the same id is not treated as a retry.
     let refusal = stage.delete_disk(&another.id, under(REQUEST)).await.unwrap_err();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Conflict, "REQUEST_ID_REUSED"));
 }
 
-/// Most that one entry moves the cluster's clock.
+/// The most that one entry advances the cluster clock.
 const CLOCK_STEP_MS: u64 = 120_000;
 const DAY_MS: u64 = 86_400_000;
 
-/// The same when nobody remembers the first time any more.
+/// A retry after the result of the first request was forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repetition_whose_result_was_forgotten_is_too_old_and_spares_the_disk_that_has_the_name_now() {
     let clock = SimulatedClock::default();
@@ -63,7 +63,7 @@ async fn a_repetition_whose_result_was_forgotten_is_too_old_and_spares_the_disk_
     let deleted = stage.delete_disk("web-01", None).await.unwrap();
     assert_eq!(deleted.phase, "committed");
     let another = stage.make_disk("web-01").await;
-    // Entries, each of which moves the clock as far as one may, for two days where one is enough.
+    // Advance the clock by the largest step per entry, for up to two days. One day should be enough.
     let mut forgotten = false;
     for entry in 1..=2 * DAY_MS / CLOCK_STEP_MS {
         clock.advance(CLOCK_STEP_MS);
@@ -252,7 +252,7 @@ async fn an_import_names_the_worker_and_the_ticket_for_its_bytes() {
     let transfer = import().await.transfer.unwrap();
     assert_eq!(transfer.address, "a:7401");
     assert!(!transfer.ticket.is_empty() && !transfer.token.is_empty() && !transfer.volume_id.is_empty());
-    // The same command from elsewhere takes it over.
+    // The same request from another client takes over the import.
     assert_eq!(import().await.transfer, Some(transfer));
     let jobs = stage.jobs().list_jobs(v1::ListJobsRequest::default()).await.unwrap().into_inner().items;
     assert_eq!((jobs.len(), jobs[0].state.as_str()), (1, "waiting for sender"));

@@ -103,7 +103,7 @@ impl Session {
     }
 }
 
-/// The last entry, once nothing follows it: what members tell each other after their start is over.
+/// The last log index, once the members' startup reports have finished.
 async fn quiet(core: &Core) -> Option<u64> {
     let mut changes = core.watch();
     loop {
@@ -151,7 +151,7 @@ async fn a_wait_that_is_over_names_the_holder_and_one_whose_session_ends_says_so
     let refusal = waiting.await.unwrap().unwrap_err();
     assert_eq!(refusal.reason, "SESSION_EXPIRED");
     assert_eq!(first.count().await, (1, 0));
-    // Closed already is closed.
+    // Closing a session twice succeeds.
     second.close().await;
 }
 
@@ -172,7 +172,7 @@ async fn a_repetition_changes_nothing_twice_and_a_release_without_a_lock_gives_u
     assert_eq!(waiting.await.unwrap().unwrap_err().reason, "LOCK_GIVEN_UP");
     first.release("").await.unwrap();
     assert_eq!(first.count().await, (0, 0));
-    // Nothing is there to be given up, and that is fine.
+    // Releasing nothing succeeds.
     first.release("").await.unwrap();
 }
 
@@ -206,7 +206,7 @@ async fn a_wait_goes_on_at_another_member_without_an_entry_and_is_pushed_from_th
     let (mut client, asked) = (second.client.clone(), request.clone());
     let given_up = tokio::spawn(async move { client.acquire(asked).await });
     first.until_counted((1, 1)).await;
-    // The caller leaves this member, and repeats its request at the one where the holder is.
+    // The caller disconnects and retries on the holder's member.
     given_up.abort();
     let core = cluster.core(&leader).await;
     let before = quiet(&core).await;
@@ -215,7 +215,7 @@ async fn a_wait_goes_on_at_another_member_without_an_entry_and_is_pushed_from_th
     let mut answers = stream.into_inner();
     let items = [(1, Some(Call::Acquire(request))), (2, None)].map(|(number, call)| v1::LockCall { number, call });
     calls.send(v1::LockCalls { items: items.into() }).await.unwrap();
-    // What was sent behind it is answered, so that member has it.
+    // The later call is answered, so the member has received the first one.
     assert!(matches!(answers_of(&mut answers, 1).await[&2], Outcome::Refused(_)), "the first one waits");
     assert_eq!(first.count().await, (1, 1));
     first.release(&held.lock_id).await.unwrap();
@@ -239,7 +239,7 @@ async fn a_wait_survives_the_leader_at_a_member_that_lives() {
     assert!(token(&waiting.await.unwrap().unwrap()) > token(&held));
 }
 
-/// The next answers of a stream, by the numbers of their calls, until there are so many.
+/// Collects `count` answers from the stream, by call number.
 async fn answers_of(stream: &mut tonic::Streaming<v1::LockAnswers>, count: usize) -> BTreeMap<u64, Outcome> {
     let mut answers = BTreeMap::new();
     while answers.len() < count {
@@ -266,7 +266,7 @@ async fn calls_over_one_stream_are_answered_each_when_it_is_done() {
     let (Outcome::Acquired(held), Outcome::Acquired(_)) = (&got[&7], &got[&9]) else { panic!("{got:?}") };
     assert!(matches!(&got[&11], Outcome::Refused(refusal) if refusal.reason == "UNKNOWN_CALL"));
 
-    // One that waits holds up nobody behind it, not even the release that it waits for.
+    // A waiting call does not block later calls, including the release that it waits for.
     let waiting = second.request("r", "X", 60_000);
     calls.send(v1::LockCalls { items: vec![call(12, Call::Acquire(waiting))] }).await.unwrap();
     first.until_counted((2, 1)).await;

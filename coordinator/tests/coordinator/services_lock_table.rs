@@ -67,7 +67,7 @@ async fn a_disk_is_locked_by_its_name_and_shown_with_it() {
     assert_eq!(shown.names, ["domain/nfs1", "disk/web-01"]);
     assert_eq!((shown.state.as_str(), shown.session_epoch), ("held", session.epoch));
     assert!(shown.holder.contains("ann@host:7"), "{}", shown.holder);
-    // A repetition of a request that was done answers as it did, whatever the disk is called by now.
+    // A retry gets the recorded reply, whatever the disk is named now.
     let again = acquire(&stage, session, 1, &[("disk/nobody", "X")], 0).await.unwrap();
     assert_eq!((&again.lock_id, &again.token), (&held.lock_id, &held.token));
     let refusal = acquire(&stage, session, 2, &[("disk/nobody", "X")], 0).await.unwrap_err();
@@ -128,7 +128,7 @@ async fn a_mutation_runs_under_the_token_in_its_header_and_a_stale_one_is_refuse
     let header = |token: &str, dry_run| {
         Some(v1::MutationHeader { under: Some(under(token)), dry_run, no_wait_lock: true, ..Default::default() })
     };
-    // Without it the very same session's lock is in the way.
+    // Without the token, the session's own lock blocks the request.
     let without = Some(v1::MutationHeader { no_wait_lock: true, ..Default::default() });
     let refusal = stage.delete_disk("web-01", without).await.unwrap_err();
     assert_eq!(refusal.reason, "LOCKED");

@@ -29,7 +29,7 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 
-/// Says of every attempt that it is half done.
+/// Reports every attempt as half done.
 struct HalfDone;
 
 #[tonic::async_trait]
@@ -78,7 +78,7 @@ impl WorkerDataService for HalfDone {
     }
 }
 
-/// A running move at an obedient worker, whose address answers or does not.
+/// Starts a move on a fake worker. `serves` says whether the worker answers progress requests.
 async fn moving(serves: bool) -> (Stage, v1::Transaction) {
     let stage = Stage::open().await;
     let (gate, jobs_end) = watch::channel(true);

@@ -38,7 +38,7 @@ use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
-/// Nothing here takes this long unless it is broken.
+/// The timeout for anything that must happen.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Raft's timers in tests: shorter than real ones, far longer than an fsync.
@@ -48,18 +48,18 @@ pub fn secret(text: &str) -> ClusterSecret {
     ClusterSecret::from_bytes(text.as_bytes()).unwrap()
 }
 
-/// A command that leaves something to count: a client's session of ten seconds.
+/// A command with a countable effect: it opens a client session of ten seconds.
 pub fn open_session(nonce: &str) -> Command {
     open_session_for(nonce, 10_000)
 }
 
-/// The same, of so many milliseconds.
+/// Like `open_session`, with a custom lease.
 pub fn open_session_for(nonce: &str, ttl_ms: u64) -> Command {
     let owner = SessionOwner::Client("a test".to_owned());
     Command::OpenSession(OpenSession { owner, ttl_ms, nonce: nonce.to_owned() })
 }
 
-/// A host's way into the network that gives one reason for whatever fails.
+/// A transport that reports every failure with the same error kind.
 #[derive(Debug)]
 struct FailingAs {
     network: SimulatedNetwork,
@@ -98,14 +98,14 @@ impl Running {
     }
 
     fn stop(&mut self, end: End) -> Option<Result<(), MemberError>> {
-        // Gone already when it ended by itself.
+        // The receiver is gone if the member has already stopped.
         let _ = self.end.take()?.send(end);
-        // The test's own handles must not keep the folder.
+        // The test's own handles must not keep the data directory locked.
         self.core = watch::channel(None).1;
         self.thread.take()?.join().expect("the member's thread does not panic")
     }
 
-    /// Waits for an end that the test does not cause.
+    /// Waits until the member stops by itself.
     pub async fn ended(mut self) -> Result<(), MemberError> {
         let thread = self.thread.take().expect("it runs");
         let keep = self.end.take();
@@ -124,16 +124,15 @@ impl Drop for Running {
 /// Members by name, `a` at `a:7400` and so on.
 pub struct Cluster {
     pub network: SimulatedNetwork,
-    /// Before their folder: it goes after them.
+    /// Declared before the directory, so that the members are dropped first.
     pub members: BTreeMap<String, Running>,
     folder: tempfile::TempDir,
     channels: BTreeMap<String, Channel>,
     /// Raft's timers of members that start from now on.
     pub timing: RaftTiming,
-    /// Disks that take the place of folders, by member.
+    /// Simulated disks that replace data directories, by member.
     pub disks: BTreeMap<String, SimulatedDisk>,
-    /// As what every connection fails that members make who start from now on, if it fails; the
-    /// network's own reason when not set.
+    /// The error kind of failed connections, for members that start from now on. Defaults to the network's own error.
     pub failure: Option<io::ErrorKind>,
     /// The clock of members that start from now on; the kernel's when not set.
     pub clock: Option<Arc<dyn Clock>>,
@@ -171,7 +170,7 @@ impl Cluster {
         self.folder.path().join(name)
     }
 
-    /// Names of the snapshots in a member's folder.
+    /// The names of the snapshots in a member's data directory.
     pub fn snapshots(&self, name: &str) -> Vec<String> {
         let entries = std::fs::read_dir(self.data_dir(name).join("snapshots")).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned());
@@ -198,13 +197,13 @@ impl Cluster {
         self.start_as(name, self.config(name, start));
     }
 
-    /// Starts a member as this says, once the one before has let go of its folder: a killed one does so in a moment.
+    /// Starts a member with this configuration, once its previous run has released the data directory.
     pub fn start_as(&mut self, name: &str, config: MemberConfig) {
         wait_unlocked(&self.data_dir(name));
         self.members.insert(name.to_owned(), run(config));
     }
 
-    /// Ends a member in order.
+    /// Stops a member gracefully.
     pub fn stop(&mut self, name: &str) {
         let outcome = self.members.remove(name).expect("it runs").stop(End::InOrder);
         outcome.expect("it was not killed").expect("it ends in order");
@@ -225,7 +224,7 @@ impl Cluster {
         self.members[name].core().await
     }
 
-    /// Proposes until the log behind a snapshot no longer reaches back to where it was.
+    /// Proposes until a snapshot is taken and the start of the log is purged.
     pub async fn outgrow_the_log(&mut self) {
         let core = self.core("a").await;
         let deadline = Instant::now() + PATIENCE;
@@ -236,19 +235,19 @@ impl Cluster {
                 proposed.unwrap();
             }
         }
-        // A snapshot pays once the log grew by some megabytes; it must cover what the log keeps and
-        // a thousand entries more, for those to be purged.
+        // A snapshot is taken after the log grows by some megabytes. It must cover the retained entries and a thousand
+        // more, so that those are purged.
         let filler = "x".repeat(200 << 10);
         while !self.snapshots("a").iter().any(|name| snapshot_index(name) > 11_500) {
             core.propose(abort(filler.clone()), deadline).await.unwrap();
         }
-        // Raft purges when it hears of the snapshot, and takes up to a turn to hear.
+        // Raft may need another turn of its loop to notice the snapshot and purge.
         for _ in 0..10 {
             core.propose(abort(String::new()), deadline).await.unwrap();
         }
     }
 
-    /// Cuts a member off from all others, the test's own clients left out.
+    /// Partitions a member from all other members, but not from the test's clients.
     pub fn isolate(&self, name: &str) {
         for other in self.members.keys().filter(|other| *other != name) {
             self.network.cut(name, other);
@@ -272,7 +271,7 @@ impl Cluster {
         status.expect("status answers in time").expect("status answers").into_inner()
     }
 
-    /// Waits until a member's status is as wanted.
+    /// Waits until a member's status matches `wanted`.
     pub async fn status_until(&mut self, name: &str, wanted: impl Fn(&GetStatusResponse) -> bool) -> GetStatusResponse {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -295,8 +294,8 @@ fn snapshot_index(name: &str) -> u64 {
     name.rsplit('-').next().and_then(|index| index.parse().ok()).unwrap_or_default()
 }
 
-/// A killed process's folder is free at once; of a killed runtime, the log's writer has a thread of
-/// its own, which ends when it sees that nobody is left.
+/// Waits until the data directory is unlocked. Killing a runtime leaves the log writer's thread running until it
+/// notices that all handles are gone.
 fn wait_unlocked(folder: &Path) {
     let Ok(lock) = File::open(folder.join("lock")) else { return };
     lock.lock().unwrap();
@@ -319,7 +318,7 @@ pub fn run(config: MemberConfig) -> Running {
             let stopped = async move {
                 // Never sent: only dropped.
                 let _ = stopped.await;
-                // The folder is free only once nobody has the core.
+                // The data directory is released only when all clones of the core are dropped.
                 found.send_replace(None);
             };
             let mut member = Box::pin(sdm_coordinator::run_with(config, stopped, ready));
@@ -334,7 +333,7 @@ pub fn run(config: MemberConfig) -> Running {
                 },
             }
         });
-        // Whatever still runs is dropped where it stands.
+        // Drop all remaining tasks.
         runtime.shutdown_timeout(PATIENCE);
         if let Some(Err(error)) = &outcome {
             eprintln!("a member ended: {error}");

@@ -31,20 +31,18 @@ use tonic::Status;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
-/// Where the member listens.
 pub const MEMBER: &str = "m1:7400";
 
-/// Longest wait for anything that must happen: only a test that fails waits so long.
+/// The timeout for anything that must happen. Only a failing test waits this long.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 pub type Link = InterceptedService<Channel, CallCredentials>;
 
-/// The secret of every cluster on a stage.
 pub fn secret() -> ClusterSecret {
     ClusterSecret::from_bytes(b"a secret for tests only").unwrap()
 }
 
-/// One member, and the way to it.
+/// One member and the connection to it.
 pub struct Stage {
     pub network: SimulatedNetwork,
     pub link: Link,
@@ -54,12 +52,12 @@ pub struct Stage {
 }
 
 impl Stage {
-    /// A founded cluster of one member that answers.
+    /// Starts a one-member cluster and waits until it serves.
     pub async fn open() -> Self {
         Self::open_on(None).await
     }
 
-    /// The same on a clock that the test moves.
+    /// Like `open`, with a clock that the test controls.
     pub async fn open_on(clock: Option<SimulatedClock>) -> Self {
         let network = SimulatedNetwork::default();
         let disk = SimulatedDisk::new();
@@ -72,11 +70,11 @@ impl Stage {
         }
         let (stop, mut stopped) = watch::channel(false);
         let (ended, member) = oneshot::channel();
-        // A runtime of its own: when it ends, nothing of the member is left.
+        // The member has its own runtime, so that none of its tasks outlives it.
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let outcome = runtime.block_on(sdm_coordinator::run(config, async move {
-                // A stage that was dropped is over too.
+                // Dropping the stage also stops the member.
                 let _ = stopped.wait_for(|stop| *stop).await;
             }));
             let _ = ended.send(outcome);
@@ -126,7 +124,7 @@ impl Stage {
         GcServiceClient::new(self.link.clone())
     }
 
-    /// Makes a domain, with whatever worker there is, and waits until it is there and reachable.
+    /// Creates a domain through any worker, and waits until it is reachable.
     pub async fn make_domain(&self, name: &str) {
         let request =
             v1::CreateDomainRequest { header: None, name: name.into(), path: format!("/srv/{name}"), local: true };
@@ -156,7 +154,7 @@ impl Stage {
         begun(self.disks().create_disk(request).await, |response| response.transaction)
     }
 
-    /// Makes it and waits until it is there.
+    /// Creates a disk and waits until it exists.
     pub async fn make_disk(&self, name: &str) -> v1::Disk {
         let begun = self.create_disk(name, None).await.unwrap();
         assert_eq!(self.outcome(&begun.id).await.phase, "committed");
@@ -192,7 +190,7 @@ impl Stage {
         begun(response, |response| response.transaction)
     }
 
-    /// The transaction as it ended.
+    /// Waits for the transaction's outcome.
     pub async fn outcome(&self, id: &str) -> v1::Transaction {
         until("the transaction ends", async || {
             let txn = self.transaction(id).await.unwrap();
@@ -212,7 +210,7 @@ impl Stage {
     }
 }
 
-/// What a mutation or a read answered, or its refusal.
+/// Extracts the result of a call, or its refusal.
 pub fn begun<R, T>(response: Result<Response<R>, Status>, take: impl FnOnce(R) -> Option<T>) -> Result<T, Refusal> {
     match response {
         Ok(response) => Ok(take(response.into_inner()).expect("a response without its content")),
@@ -225,7 +223,7 @@ pub fn under(request_id: &str) -> Option<v1::MutationHeader> {
     Some(v1::MutationHeader { request_id: request_id.into(), ..Default::default() })
 }
 
-/// Looks until the condition holds; fails with its name after `PATIENCE`.
+/// Polls until the condition holds, and panics with `what` after `PATIENCE`.
 pub async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = tokio::time::Instant::now() + PATIENCE;
     loop {

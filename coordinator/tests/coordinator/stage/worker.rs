@@ -42,7 +42,7 @@ use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-/// What a worker of this name says first.
+/// The hello of a worker with this name.
 pub fn hello(label: &str) -> Hello {
     Hello {
         worker_id: WorkerId::derive("stage", &[label.as_bytes()]).to_string(),
@@ -57,7 +57,7 @@ pub fn hello(label: &str) -> Hello {
     }
 }
 
-/// A worker that was welcomed.
+/// An admitted fake worker.
 pub struct Scripted {
     pub welcome: Welcome,
     outgoing: mpsc::Sender<WorkerMessage>,
@@ -66,12 +66,12 @@ pub struct Scripted {
 }
 
 impl Scripted {
-    /// Says hello to the stage's member; answers with the refusal if there is one.
+    /// Connects to the stage's member, and returns its refusal if there is one.
     pub async fn connect(stage: &Stage, hello: Hello) -> Result<Self, Refusal> {
         Self::connect_to(&stage.network, MEMBER, secret(), hello).await
     }
 
-    /// Says hello to any member.
+    /// Connects to any member.
     pub async fn connect_to(
         network: &SimulatedNetwork,
         address: &str,
@@ -95,13 +95,13 @@ impl Scripted {
         Ok(worker)
     }
 
-    /// What the member says next; None when it ended the stream.
+    /// The member's next message, or `None` if it ended the stream.
     pub async fn next(&mut self) -> Result<Option<Out>, Refusal> {
         let message = tokio::time::timeout(PATIENCE, self.incoming.message()).await.expect("a message in time");
         Ok(message.map_err(|status| from_status(&status))?.and_then(|message| message.message))
     }
 
-    /// The next set for which this holds.
+    /// Waits for an assignment set that matches `wanted`.
     pub async fn set_where(&mut self, wanted: impl Fn(&Assignments) -> bool) -> Assignments {
         loop {
             match self.next().await {
@@ -136,13 +136,13 @@ impl Scripted {
         self.send(In::KeepAlive(KeepAlivePing { sequence })).await;
     }
 
-    /// Says that it reaches all that it is to look at.
+    /// Reports all domains of the set as reachable.
     pub async fn reach_all(&mut self, set: &Assignments) {
         let items = set.domains.iter().map(|target| seen(&target.domain_id)).collect();
         self.send(In::Domains(DomainReports { items })).await;
     }
 
-    /// Obeys for ever: claims success of everything, of jobs only while the gate is open.
+    /// Reports success for every assignment, forever. Jobs succeed only while the gate is open.
     pub async fn obey(mut self, mut gate: watch::Receiver<bool>) {
         let mut set = Assignments::default();
         let mut told = BTreeSet::new();
@@ -185,7 +185,7 @@ fn moves_data(layer: &Layer) -> bool {
     matches!(layer.from, Some(From::Bytes(_) | From::Flatten(_)))
 }
 
-/// The leaf as it is once it has grown.
+/// The leaf volume after the resize.
 fn grown(order: &ResizeOrder) -> Option<VolumeSpec> {
     let leaf = order.volume.clone()?;
     Some(VolumeSpec { virtual_size: order.new_size, ..leaf })
@@ -202,7 +202,7 @@ fn seen(domain_id: &str) -> DomainReport {
     }
 }
 
-/// What a worker says that did all it was told.
+/// The outcome that reports success for this assignment.
 pub fn success(assignment: &Assignment) -> Outcome {
     let volumes = match assignment.order.as_ref().unwrap() {
         Order::CreateDisk(order) => order.volumes.clone(),
