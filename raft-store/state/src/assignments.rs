@@ -32,7 +32,7 @@ pub struct Assignment {
     pub order: Order,
 }
 
-/// A domain as a worker needs to know it.
+/// The location of a domain, for a worker.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Target {
     /// Also the name of the domain's directory.
@@ -73,7 +73,7 @@ pub enum Order {
     CreateDisk { new: NewPlacement, volumes: Vec<Volume> },
     /// Copy a placement.
     Copy { new: NewPlacement, volumes: Vec<Volume>, source_placement: PlacementId, source: CopySource },
-    /// Take a volume's bytes from a command.
+    /// Receive a volume's data from a client.
     Receive {
         new: NewPlacement,
         /// The volume, with the file's length.
@@ -81,7 +81,7 @@ pub enum Order {
         /// Secret of the stream.
         ticket: Vec<u8>,
     },
-    /// Send a volume's bytes to a command.
+    /// Send a volume's data to a client.
     Send {
         source: Target,
         placement: PlacementId,
@@ -102,13 +102,13 @@ pub enum Order {
     /// Delete garbage.
     Delete {
         target: Target,
-        /// Name while it was built; looked for first.
+        /// The temporary name from the build; checked first.
         dot_name: String,
-        /// Published name; looked for second.
+        /// The published name; checked second.
         placement: Option<PlacementId>,
         /// The token that the placement's mark must carry.
         made_by: Token,
-        /// Name it gets before its files are unlinked.
+        /// The directory is renamed to this before its files are unlinked.
         deletion_dot_name: String,
         /// The names refer to the domain's own directory.
         whole_domain: bool,
@@ -128,11 +128,11 @@ pub enum Order {
     /// Build a placement with a separate source for each layer.
     Build {
         new: NewPlacement,
-        /// What it is built from; None when every layer is new.
+        /// The source placement; `None` if every layer is new.
         source: Option<BuildSource>,
-        /// The chain as it shall be, root first.
+        /// The target chain, root first.
         layers: Vec<Layer>,
-        /// Volumes of it that other disks use in this domain.
+        /// The volumes that other disks in this domain also use.
         shared: Vec<VolumeId>,
         /// A linked volume whose parent changes. Its header is rewritten first, in place.
         rebase: Option<VolumeId>,
@@ -176,7 +176,7 @@ pub enum Order {
         template: bool,
         /// The chain, root first.
         volumes: Vec<Volume>,
-        /// Volumes of it that other disks use in this domain.
+        /// The volumes that other disks in this domain also use.
         shared: Vec<VolumeId>,
     },
     /// Write a domain's name into its metadata.
@@ -190,15 +190,15 @@ pub enum Order {
     /// Take over a domain that no cluster has.
     AttachDomain {
         target: Target,
-        /// Its name here.
+        /// The domain's name in this cluster.
         name: String,
-        /// BLAKE3 of the catalog that its mark must name, in hexadecimal digits.
+        /// The hex BLAKE3 of the catalog that the domain's mark must name.
         catalog: String,
     },
     /// Delete the directory of an empty domain.
     FormatDomain {
         target: Target,
-        /// Name it gets before its files are unlinked.
+        /// The directory is renamed to this before its files are unlinked.
         dot_name: String,
         /// An earlier attempt emptied the directory, so only the empty directory remains to be removed.
         emptied: bool,
@@ -229,11 +229,11 @@ pub struct Layer {
 pub enum From {
     /// A hard link of the same volume in the source placement.
     Link,
-    /// New and empty, over the layer beneath.
+    /// A new, empty layer on top of the previous one.
     Fresh,
     /// The bytes of this volume's file in the source placement.
     Bytes(VolumeId),
-    /// What a guest sees through these volumes of the source placement, base first, over the layer beneath.
+    /// The merged guest data of these source volumes, base first, on top of the previous layer.
     Flatten(Vec<VolumeId>),
 }
 
@@ -257,7 +257,7 @@ impl State {
         self.attempts_of(worker).filter_map(|(_, owner)| self.assignment(worker, owner)).take(most).collect()
     }
 
-    /// The domains that the worker is to look at: those whose path it owns.
+    /// The domains whose path the worker owns, which it must probe.
     #[must_use]
     pub fn domains_to_probe(&self, worker: WorkerId) -> Vec<Target> {
         let Some(worker) = self.workers.get(&worker) else { return Vec::new() };

@@ -46,11 +46,11 @@ pub enum Command {
     },
     /// A member reports its current address and how often its data directory was started.
     ReportStart {
-        /// Its id.
+        /// The member's id.
         id: u64,
         /// This start's number.
         starts: u64,
-        /// Where the others reach it.
+        /// The address at which other members reach it.
         address: String,
     },
     /// Announces that a member will join under this name.
@@ -75,7 +75,7 @@ pub enum Command {
     ReleaseLocks {
         session: SessionRef,
         sequence: u64,
-        /// Index of the entry that asked for it.
+        /// The lock set's id.
         lock: u64,
     },
     /// A worker's domains changed.
@@ -85,7 +85,7 @@ pub enum Command {
     /// An operator releases a session's lock set, without using a sequence number.
     ReleaseLockOf {
         session: SessionRef,
-        /// Index of the entry that asked for it.
+        /// The lock set's id.
         lock: u64,
     },
     /// An operator takes a lock set away from its owner.
@@ -98,29 +98,28 @@ pub enum Command {
     RetryTxn { txn: TxnId, by: String },
     /// Assigns the deletion of garbage that is due.
     Collect { garbage: Vec<Token> },
-    /// A restored cluster takes its storage over.
+    /// A step in reconciling a restored cluster with its storage.
     Reconcile(Reconcile),
 }
 
-/// What a cluster is founded with.
+/// The bootstrap parameters of a cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Found {
     /// New at every bootstrap and restore.
     pub cluster_id: ClusterId,
-    /// Outlives a restore.
+    /// Unchanged by a restore.
     pub pool_id: PoolId,
     /// 1 at a bootstrap.
     pub epoch: u64,
     pub member: AddMember,
-    /// Limits and policies: in the entry, so that a member of a later build with other defaults replays to the
-    /// same state.
+    /// Stored in the entry so that a later build with different defaults replays to the same state.
     pub settings: Settings,
 }
 
-/// A process that wants to be a member.
+/// A request to join the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct AddMember {
-    /// Its name, unique.
+    /// Unique among members.
     pub name: Name,
     pub address: String,
     /// A random value that is generated once and kept in the data directory.
@@ -167,9 +166,9 @@ pub struct AcquireLocks {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct BreakLock {
-    /// Index of the entry that asked for it.
+    /// The lock set's id.
     pub lock: u64,
-    /// Why, in words; never empty.
+    /// Never empty.
     pub reason: String,
     pub by: String,
 }
@@ -177,15 +176,14 @@ pub struct BreakLock {
 /// A client's lock under which a transaction is to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Under {
-    /// The session that holds it.
     pub session: SessionRef,
-    /// Its fencing token.
+    /// The lock's fencing token.
     pub token: Token,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Begin {
-    /// The request's id, which is the transaction's.
+    /// The request id, which is also the transaction id.
     pub id: TxnId,
     /// Hash of the request as the user gave it.
     pub request_hash: [u8; 32],
@@ -198,7 +196,7 @@ pub struct Begin {
     #[serde(default)]
     pub unix_ms: u64,
     pub initiator: String,
-    /// Why, for the audit log.
+    /// For the audit log.
     pub reason: String,
     /// How long to wait for locks; 0 tries once.
     pub lock_wait_ms: u64,

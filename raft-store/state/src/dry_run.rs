@@ -18,24 +18,22 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::refusal::Refusal;
 use std::collections::BTreeMap;
 
-/// What would be done.
+/// The result of a dry run.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PlanShown {
-    /// The request in words.
     pub summary: String,
-    /// What it works on, in words.
+    /// The affected objects, for display.
     pub objects: Vec<String>,
-    /// Its whole lock set.
+    /// The complete lock set.
     pub locks: BTreeMap<Resource, Mode>,
-    /// What would be done on the storage, in order, in words.
+    /// Descriptions of the storage operations, in order.
     pub steps: Vec<String>,
     /// Directories that would be created.
     pub placements: Vec<PlacementShown>,
-    /// Entries that it costs when nothing goes wrong; checkpoints come on top.
+    /// Log entries needed if nothing fails, excluding checkpoints.
     pub log_entries: u32,
     /// Lock sets that it would wait for now.
     pub waits_for: Vec<u64>,
-    /// What is allowed and may surprise.
     pub warnings: Vec<String>,
 }
 
@@ -43,22 +41,20 @@ pub struct PlanShown {
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlacementShown {
     pub domain: DomainId,
-    /// Its volumes, root of the chain first, in words.
+    /// Descriptions of the volumes, root first.
     pub layers: Vec<String>,
     /// Bytes that would be reserved for it.
     pub reserved_bytes: u64,
 }
 
 impl State {
-    /// What this operation would do if it began now, run under `under` if the asker holds that; or
-    /// why it would be refused.
+    /// Describes what the operation would do if it began now, optionally under the client's lock `under`.
     ///
     /// # Errors
-    /// What `Begin` would be refused with, except that a lock that others hold is no refusal here:
-    /// it is shown.
+    /// Returns the refusal that `Begin` would get, except that lock conflicts are reported in the result.
     pub fn dry_run(&self, spec: &Spec, under: Option<Under>) -> Result<PlanShown, Refusal> {
         self.refuse_suspended()?;
-        // What it would run under is no obstacle to it.
+        // The lock that the operation would run under does not block it.
         let own_lock = under.and_then(|under| self.lock_of_token(&under).ok()).map(|lock| lock.id);
         let plan = self.plan_admitted(spec, own_lock)?;
         let drafts: Vec<Txn> = (0..self.stages(spec)).map(|stage| self.draft(spec, stage)).collect();
@@ -76,7 +72,7 @@ impl State {
             granted: None,
             txn: None,
         };
-        // Under a client's lock nothing is waited for: what that does not cover is refused.
+        // An operation under a client's lock never waits; it is refused if that lock does not cover it.
         let covered = under.map(|under| self.lock_under(&under, &asked.resources)).transpose()?.flatten().is_some();
         let mut waits_for = if covered { Vec::new() } else { self.lock_blockers(&asked) };
         if let Spec::Domain(DomainChange::Forget { domain }) = spec {
@@ -167,7 +163,7 @@ impl State {
         }
     }
 
-    /// A stage of an operation as it would be begun now. Its new ids are not those that it would get.
+    /// A draft transaction for one stage. Its new ids differ from those of a real run.
     fn draft(&self, spec: &Spec, stage: u32) -> Txn {
         let begin = Begin {
             id: TxnId::default(),
@@ -218,7 +214,7 @@ fn placement_shown(blueprint: &Blueprint) -> PlacementShown {
     PlacementShown { domain: blueprint.target, layers, reserved_bytes: blueprint.reserved_bytes() }
 }
 
-/// New volumes get their ids when it is begun, so none is shown of those.
+/// Describes a layer. New volumes have no id until the transaction begins.
 fn layer_words(layer: &Layer) -> String {
     let row = &layer.volume;
     let (format, size) = (row.format.word(), row.virtual_size);
@@ -234,7 +230,7 @@ fn layer_words(layer: &Layer) -> String {
     }
 }
 
-/// What a change of a domain does on the storage, in words.
+/// Describes the storage operations of a domain change.
 fn domain_steps(change: &DomainChange) -> Vec<String> {
     let step = match change {
         DomainChange::Maintenance { .. } | DomainChange::Activate { .. } => return Vec::new(),

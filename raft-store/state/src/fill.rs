@@ -63,7 +63,7 @@ pub fn disk_name(number: u64) -> String {
     format!("fill-{number:07}")
 }
 
-/// What all waiting lock requests wait for.
+/// The resource that all waiting lock requests ask for.
 pub const BUSY: &str = "fill/busy";
 
 impl Fill {
@@ -97,7 +97,7 @@ impl Fill {
         let bounds = [
             ("disks", disks, settings.disks_max),
             ("domains", domains, settings.domains_max),
-            // One more session holds what the others wait for.
+            // One extra session holds the contended lock.
             ("waiting lock requests", waiting, settings.sessions_max.min(settings.locks_max).saturating_sub(1)),
         ];
         match bounds.into_iter().find(|(_, asked, most)| asked > most) {

@@ -11,7 +11,7 @@ use std::fmt;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
     Done,
-    /// The transaction under the request's id, new or known: read its row for its phase.
+    /// The new or existing transaction with the request's id. Its row holds the phase.
     Txn(TxnId),
     Session {
         session: SessionRef,
@@ -21,7 +21,7 @@ pub enum Reply {
     /// The member's id.
     Member(u64),
     Lock {
-        /// Index of the entry that asked.
+        /// The lock set's id.
         id: u64,
         /// Fencing token; None while it waits.
         token: Option<Token>,

@@ -47,7 +47,7 @@ use std::collections::BTreeSet;
 pub struct Meta {
     /// None before the first entry.
     pub cluster_id: Option<ClusterId>,
-    /// Outlives a restore.
+    /// Unchanged by a restore.
     pub pool_id: PoolId,
     /// Increases with every restore.
     pub epoch: u64,
@@ -145,7 +145,7 @@ impl State {
 
     fn hash_tables(&self, meta: &Meta, with_text: bool) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("sdm 2026 state hash");
-        // Encoding into memory; see Table for why a failure need not be told apart.
+        // Encoding into memory cannot fail for these types; see `Table`.
         hasher.update(&rmp_serde::to_vec_named(meta).unwrap_or_default());
         let sums = [
             self.members.sum(with_text),

@@ -141,7 +141,7 @@ impl State {
         }
     }
 
-    /// Finished transactions stay while their request ids are remembered: by age and by number.
+    /// Prunes finished transactions by age and by count, which also forgets their request ids.
     fn forget_finished(&mut self, most: usize) {
         self.forget_finished_noops(most);
         let settings = &self.meta.settings;

@@ -20,9 +20,9 @@ use serde::Serialize;
 pub(crate) enum Due {
     /// A wait for locks ends.
     LockWait(u64),
-    /// Work is to be looked at: a retry, a missing worker, a missing other end.
+    /// Work needs a check: a retry, a missing worker or a missing client.
     Work(Owner),
-    /// More of a domain's rows are to leave the catalog.
+    /// The next batch of a domain's rows must be removed.
     Leaving(DomainId),
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn of_lock(lock: &LockSet) -> Vec<(u64, Due)> {
     if lock.granted.is_some() { Vec::new() } else { vec![(lock.deadline_ms, Due::LockWait(lock.id))] }
 }
 
-/// When work is due. Deletions without an attempt are not: collectors look for those themselves.
+/// The deadlines of the work. Unassigned deletions have none, because collectors find them.
 pub(crate) fn of_work(owner: Owner, work: &Work, settings: &Settings) -> Vec<(u64, Due)> {
     let mut times = Vec::new();
     match &work.attempt {
@@ -111,7 +111,7 @@ impl WaitingGarbage {
         self.by_kind.remove(&(garbage.kind, place, from_ms, id));
     }
 
-    /// The places at which there is some.
+    /// The locations that have waiting garbage.
     pub fn places(&self) -> impl Iterator<Item = GarbagePlace> + '_ {
         let last = Token { epoch: u64::MAX, index: u64::MAX, ordinal: u32::MAX };
         let first = self.all.get_min().map(|(place, _, _)| *place);

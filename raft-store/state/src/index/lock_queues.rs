@@ -55,7 +55,7 @@ impl Ids {
         self.iter().next()
     }
 
-    /// Those that are not less than this, rising.
+    /// Ids from `from` on, ascending.
     fn from(&self, from: u64) -> impl Iterator<Item = u64> + '_ {
         let (one, many) = match self {
             Self::Empty => (None, None),
@@ -65,7 +65,7 @@ impl Ids {
         one.into_iter().chain(many.into_iter().flatten().copied())
     }
 
-    /// All of them, rising.
+    /// All ids, ascending.
     pub(crate) fn iter(&self) -> impl Iterator<Item = u64> + '_ {
         let (one, many) = match self {
             Self::Empty => (None, None),
@@ -76,7 +76,7 @@ impl Ids {
     }
 }
 
-/// Some of the four modes.
+/// A set of lock modes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Modes(u8);
 
@@ -85,7 +85,6 @@ impl Modes {
         self.0 |= 1 << mode as u8;
     }
 
-    /// All of them.
     pub const ALL: Self = Self(0b1111);
 
     /// Whether one of them conflicts with this mode.
@@ -111,7 +110,7 @@ impl Queue {
         self.held.iter().chain(&self.waiting).all(Ids::is_empty)
     }
 
-    /// Those of one side whose mode conflicts with this one.
+    /// The holders or waiters in `side` whose mode conflicts with `mode`.
     fn in_conflict(side: &[Ids; 4], mode: Mode) -> impl Iterator<Item = &Ids> {
         MODES.into_iter().zip(side).filter(move |(other, _)| !other.agrees_with(mode)).map(|(_, ids)| ids)
     }
@@ -122,7 +121,7 @@ impl Queue {
             || Self::in_conflict(&self.waiting, mode).any(|ids| ids.first().is_some_and(|first| first < id))
     }
 
-    /// The first ones, rising, that such a request waits for here; at most this many.
+    /// The first `most` lock sets that block such a request, in id order.
     fn blockers(&self, id: u64, mode: Mode, most: usize) -> Vec<u64> {
         let mut found = Vec::new();
         for ids in Self::in_conflict(&self.held, mode) {

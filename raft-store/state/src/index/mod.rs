@@ -31,7 +31,6 @@ use sdm_proto::names::Name;
 use sdm_proto::token::Token;
 use std::sync::Arc;
 
-/// What is derived from the tables; never stored.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Index {
     pub lock_queues: LockQueues,
@@ -43,7 +42,7 @@ pub(crate) struct Index {
     pub volume_users: VolumeUsers,
     /// Placements of disks in the trash.
     pub trashed: imbl::OrdMap<PlacementId, Token>,
-    /// The disks themselves.
+    /// Disks in the trash.
     pub trashed_disks: imbl::OrdMap<DiskId, Token>,
     pub domain_names: imbl::OrdMap<Name, DomainId>,
     pub due: imbl::OrdSet<(u64, Due)>,
@@ -51,10 +50,10 @@ pub(crate) struct Index {
     pub pending: imbl::OrdSet<Owner>,
     /// Placements whose projection has no worker, by domain.
     pub waiting_projections: imbl::OrdSet<(DomainId, PlacementId)>,
-    /// Hosts whose attempts were abandoned and that may still write.
+    /// Workers with an abandoned attempt that may still write.
     pub late_writers: imbl::OrdSet<(WorkerId, Owner)>,
     pub attempts: imbl::OrdMap<Token, Owner>,
-    /// A worker's attempts, those whose source it serves included.
+    /// Each worker's attempts, including those whose source it serves.
     pub by_worker: imbl::OrdMap<WorkerId, imbl::OrdSet<(Token, Owner)>>,
     /// Usage and reachability of domains.
     pub contents: UsageIndex,
@@ -62,7 +61,7 @@ pub(crate) struct Index {
     pub attempt_garbage: imbl::OrdSet<(TxnId, Token)>,
     /// Garbage by domain.
     pub garbage_in: imbl::OrdSet<(DomainId, Token)>,
-    /// Garbage by the attempt that made its names.
+    /// Garbage by the attempt that created its files.
     pub garbage_by_maker: imbl::OrdSet<(Token, Token)>,
     /// Placements with a projection, assigned or not, by domain.
     pub projecting: imbl::OrdSet<(DomainId, PlacementId)>,
@@ -71,11 +70,11 @@ pub(crate) struct Index {
     /// Lock sets that are held.
     pub locks_held: usize,
     pub illegal_volumes: imbl::OrdSet<VolumeId>,
-    /// What the entry that is being applied, or was last, changed.
+    /// Rows changed by the current or last entry.
     pub touched: Vec<Touched>,
     pub txns_by_age: imbl::OrdMap<u64, TxnId>,
     pub open_txns: imbl::OrdSet<TxnId>,
-    /// The same by the entry in which they began.
+    /// Open transactions by the entry in which they began.
     pub open_by_age: imbl::OrdSet<(u64, TxnId)>,
     /// Finished transactions by the entry that finished them.
     pub finished_txns: imbl::OrdMap<u64, imbl::OrdSet<TxnId>>,

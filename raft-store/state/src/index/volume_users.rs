@@ -13,7 +13,7 @@ use sdm_proto::token::Token;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VolumeUser {
     Disk(DiskId),
-    /// Garbage out of which a disk could be restored.
+    /// A disk in the trash.
     Trash(Token),
 }
 
@@ -42,9 +42,9 @@ impl VolumeUsers {
 }
 
 impl State {
-    /// Who uses a volume: disks by rising id, then garbage.
+    /// The users of a volume: disks by id, then trash.
     pub fn volume_users(&self, volume: VolumeId) -> impl Iterator<Item = VolumeUser> + '_ {
-        // Before every other user.
+        // This sorts before every other user.
         let first = VolumeUser::Disk(DiskId::default());
         let from = self.index.volume_users.0.range((volume, first)..);
         from.take_while(move |(of, _)| *of == volume).map(|(_, user)| *user)
@@ -64,7 +64,7 @@ impl State {
         others.filter(move |disk| self.domain_of(disk).is_some_and(|found| found.id == domain))
     }
 
-    /// Which of a disk's volumes other disks in the domain use, too: oVirt wants those marked in every folder.
+    /// The disk's volumes that other disks in the domain also use. oVirt needs them marked in every directory.
     pub fn shared_in(&self, domain: DomainId, disk: DiskId, volumes: impl Iterator<Item = VolumeId>) -> Vec<VolumeId> {
         volumes.filter(|volume| self.sharers_in(*volume, domain, disk).next().is_some()).collect()
     }
@@ -110,7 +110,7 @@ impl State {
         self.garbage.get(self.index.trashed.get(&placement)?)?.trash.as_deref()
     }
 
-    /// Forgets those of the volumes that nobody uses any more.
+    /// Removes the rows of those `volumes` that have no users left.
     pub(crate) fn forget_unused(&mut self, volumes: &[VolumeId]) {
         for volume in volumes {
             if self.volume_users(*volume).next().is_none() {

@@ -22,14 +22,14 @@ use sdm_proto::refusal::Refusal;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// A file is at most so much larger than the largest disk: snapshots inside an image that was imported, tables, rounding.
+/// Bounds a file's size relative to the largest disk, allowing for internal snapshots, tables and rounding.
 const FILE_SHARE: u64 = 4;
 
-/// Rows that arrive, by id.
+/// The incoming rows, by id.
 struct Arriving<'a> {
     volumes: BTreeMap<VolumeId, &'a Volume>,
     placements: BTreeMap<PlacementId, &'a Placement>,
-    /// How many of the disks that arrive use each volume.
+    /// The number of incoming disks that use each volume.
     users: BTreeMap<VolumeId, u64>,
 }
 
@@ -216,7 +216,7 @@ impl State {
     }
 }
 
-/// The rules of chains: the same as for disks that are made here.
+/// Applies the same chain rules as for disks created in this cluster.
 fn check_layer(volume: &Volume, parent: Option<&Volume>) -> Result<(), String> {
     let id = volume.id;
     if volume.parent != parent.map(|parent| parent.id) {

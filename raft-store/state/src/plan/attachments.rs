@@ -66,7 +66,7 @@ impl State {
         })
     }
 
-    /// The session, if it is a client's and this opening of it is the current one.
+    /// The session, if it belongs to a client and the reference has its current epoch.
     pub(crate) fn client_session(&self, session: SessionRef) -> Result<&Session, Refusal> {
         let live = self.live_session(session)?;
         match live.holder {

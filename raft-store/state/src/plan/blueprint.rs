@@ -58,12 +58,12 @@ impl Source {
 }
 
 impl Blueprint {
-    /// Bytes that building it takes of the target's file system, as far as can be known before.
+    /// The estimated space that the build needs on the target file system.
     pub(crate) fn reserved_bytes(&self) -> u64 {
         self.layers.iter().map(|layer| self.layer_bytes(layer, true)).fold(0, u64::saturating_add)
     }
 
-    /// Bytes that building it moves.
+    /// The bytes that the build copies.
     pub(crate) fn total_bytes(&self) -> u64 {
         self.layers.iter().map(|layer| self.layer_bytes(layer, false)).fold(0, u64::saturating_add)
     }
@@ -92,7 +92,7 @@ impl Blueprint {
     }
 }
 
-/// A size that a volume of this format can have.
+/// Rounds `bytes` to a valid size for the format.
 pub(crate) fn size_for(format: Format, bytes: u64) -> u64 {
     match format {
         Format::Raw => bytes,
@@ -130,7 +130,7 @@ fn leaf_over(chain: &[Volume], id: VolumeId, disk: DiskId) -> Option<Layer> {
     Some(Layer { volume: Volume { parent: Some(parent.id), ..row }, from: From::Fresh })
 }
 
-/// The chain up to and with this volume; all of it when none is named.
+/// The chain up to and including `volume`, or the full chain if `volume` is `None`.
 fn up_to(mut chain: Vec<Volume>, volume: Option<VolumeId>) -> Option<Vec<Volume>> {
     if let Some(volume) = volume {
         let at = chain.iter().position(|row| row.id == volume)?;
@@ -155,7 +155,7 @@ impl State {
         chain
     }
 
-    /// Length of the file that an export makes of it.
+    /// The length of the exported file.
     pub(crate) fn exported_bytes(&self, disk: DiskId, snapshot: Option<VolumeId>) -> u64 {
         match &self.seen_chain(disk, snapshot)[..] {
             [one] => one.file_size,
@@ -186,8 +186,7 @@ impl State {
         }
     }
 
-    /// What a stage of an operation makes, with new ids. The entry's index makes them new even when a
-    /// request id is used again after it was forgotten.
+    /// The marker of a stage, with new ids. The entry's index keeps them unique even if a pruned request id is reused.
     pub(crate) fn marker(&self, id: TxnId, spec: &Spec, stage: u32) -> Option<Marker> {
         let index = self.meta.applied_index.to_be_bytes();
         let parts: [&[u8]; 3] = [self.meta.cluster_id.as_ref().map_or(&[], |id| id.bytes()), id.bytes(), &index];
@@ -206,7 +205,7 @@ impl State {
             Spec::ExportDisk { disk } | Spec::MoveDisk { disk, .. } | Spec::ConvertDisk { disk, .. } => {
                 (*disk, chain(disk))
             }
-            // The one that a file is made of, or that lies uppermost of what it shows.
+            // The exported volume, or the top of the exported chain.
             Spec::ExportChain { disk, snapshot, .. } => {
                 (*disk, self.seen_chain(*disk, *snapshot).last().map(|row| row.id).into_iter().collect())
             }
@@ -228,7 +227,7 @@ impl State {
         Some(Marker { disk: Some(disk), volumes })
     }
 
-    /// The placement that the transaction's current stage builds; None where it builds none, or not by layers.
+    /// The placement that the current stage builds layer by layer, if any.
     pub(crate) fn blueprint(&self, txn: &Txn) -> Option<Blueprint> {
         let marker = txn.marker.as_ref()?;
         let new_volume = *marker.volumes.last()?;
@@ -273,7 +272,7 @@ impl State {
                 let layers = vec![Layer { volume, from: From::Flatten(vec![old.id]) }];
                 Some(of_disk(disk, source, layers))
             }
-            // Nothing is built where nothing is to be done.
+            // A disk that is already flat needs no build.
             Spec::FlattenDisk { disk } if !self.flattens_nothing(txn) => {
                 let disk = self.disks.get(disk)?;
                 let source = self.source_of(disk)?;
@@ -310,7 +309,7 @@ impl State {
         }
     }
 
-    /// The disk with all it holds frozen, and a new leaf.
+    /// Freezes the disk's chain and adds a new leaf.
     fn with_new_leaf(&self, disk: &Disk, snapshot: Option<Snapshot>, leaf: VolumeId) -> Option<Blueprint> {
         let mut blueprint = self.built_over(disk, self.source_of(disk)?, None, leaf)?;
         if snapshot.is_some() {
@@ -320,7 +319,7 @@ impl State {
         Some(blueprint)
     }
 
-    /// A disk that shares a chain, up to a volume of it, and has a new leaf over that.
+    /// A disk that shares the source chain up to `last` and has a new leaf on top.
     fn built_over(&self, disk: &Disk, source: Source, last: Option<VolumeId>, leaf: VolumeId) -> Option<Blueprint> {
         let chain = up_to(source.volumes.clone(), last)?;
         let mut layers: Vec<Layer> = chain.iter().map(linked).collect();
@@ -337,7 +336,7 @@ impl State {
         let chain = up_to(source.volumes.clone(), *snapshot)?;
         let seen = chain.last()?;
         let format = format.unwrap_or(seen.format);
-        // A lone volume in the wanted form is copied as it is: what only its format knows survives.
+        // A single volume in the requested form is copied byte for byte, which preserves format-specific data.
         let as_it_is = chain.len() == 1 && seen.format == format && (seen.preallocated || !*preallocated);
         let from =
             if as_it_is { From::Bytes(seen.id) } else { From::Flatten(chain.iter().map(|row| row.id).collect()) };

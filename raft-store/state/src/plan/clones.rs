@@ -21,7 +21,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// Only raw files are preallocated: in qcow2 the guest's first writes need new tables all the same.
+/// Only raw files can be preallocated: qcow2 would still allocate tables on the guest's first writes.
 pub(super) fn check_preallocated(format: Format, preallocated: bool) -> Result<(), Refusal> {
     if preallocated && format != Format::Raw {
         let message = format!("a {} volume cannot be preallocated", format.word());
@@ -40,7 +40,7 @@ impl State {
         owners.into_iter().map(|id| (Resource::Disk(id), Mode::Shared)).collect()
     }
 
-    /// A disk as it is now, or at a snapshot of it, in words.
+    /// Describes a disk or one of its snapshots.
     pub(super) fn source_label(&self, disk: &Disk, snapshot: Option<VolumeId>) -> String {
         snapshot.map_or_else(
             || disk.name.to_string(),

@@ -99,7 +99,6 @@ impl State {
         Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
     }
 
-    /// Refuses a name that a disk has.
     pub(super) fn refuse_taken_name(&self, name: &Name) -> Result<(), Refusal> {
         if self.disk_named(name).is_some() {
             return Err(Refusal::new(Class::Conflict, Reason::DiskExists, format!("disk {name} already exists"))
@@ -108,7 +107,7 @@ impl State {
         Ok(())
     }
 
-    /// Refuses a new disk of this name, and one too many.
+    /// Refuses a new disk if its name is taken or the disk limit is reached.
     pub(crate) fn check_new_disk(&self, name: &Name) -> Result<(), Refusal> {
         self.refuse_taken_name(name)?;
         if self.disks.len() as u64 >= self.meta.settings.disks_max {
@@ -131,7 +130,7 @@ impl State {
         warnings
     }
 
-    /// Whether a deleted disk can be put back, and for how long.
+    /// Describes whether, and for how long, a deleted disk can be restored.
     fn retention_words(&self, disk: &Disk) -> String {
         let Some(domain) = self.domain_of(disk) else { return String::new() };
         match self.retention_ms(domain.id) {

@@ -37,7 +37,7 @@ use std::collections::BTreeSet;
 /// Most disks in a detached domain. The catalog is written and read in pieces, one log entry each.
 const DETACHED_DISKS_MAX: u64 = 100_000;
 
-/// Pieces of a catalog: enough for that many disks whose chains are the longest.
+/// Maximum number of catalog pieces: enough for `DETACHED_DISKS_MAX` disks with the longest chains.
 const PIECES_MAX: u32 = 100_000;
 
 /// Disks checked for users in other domains before a detach begins. The rest are checked piece by piece.
@@ -75,7 +75,7 @@ impl State {
     /// Refuses new work in a domain that is in maintenance.
     ///
     /// # Errors
-    /// `DOMAIN_IN_MAINTENANCE`, with since when, by whom and why.
+    /// `DOMAIN_IN_MAINTENANCE`, with the start time, operator and reason.
     pub fn refuse_maintenance(&self, domain: &Domain) -> Result<(), Refusal> {
         let DomainState::Maintenance(maintenance) = &domain.state else { return Ok(()) };
         let seconds = self.meta.clock_ms.saturating_sub(maintenance.since_ms) / 1000;
@@ -192,7 +192,7 @@ impl State {
         Err(found.into_iter().fold(refusal, |refusal, at| refusal.blocker(&at.kind, at.id, at.description)))
     }
 
-    /// Another domain has the name.
+    /// Refuses a name that another domain has.
     fn refuse_domain_name(&self, name: &Name, own: Option<DomainId>) -> Result<(), Refusal> {
         if self.domain_named(name).is_none_or(|other| Some(other.id) == own) {
             return Ok(());
@@ -349,7 +349,7 @@ impl State {
         found
     }
 
-    /// Lock sets that hold the domain, as far as they keep others from it.
+    /// Lock sets that hold the domain and block its exclusive use.
     pub fn domain_holders(&self, id: DomainId) -> impl Iterator<Item = &LockSet> + '_ {
         let locks = self.lock_blockers(&exclusive_lock_on(id)).into_iter();
         locks.filter_map(|lock| self.locks.get(&lock)).filter(|lock| lock.granted.is_some())

@@ -25,7 +25,7 @@ use sdm_proto::ids::VolumeId;
 /// A volume that a flattened disk keeps.
 pub(crate) struct Kept<'a> {
     pub volume: &'a Volume,
-    /// Whether others use it, too: then a copy takes its place.
+    /// Whether other disks also use it, in which case a copy replaces it.
     pub shared: bool,
 }
 
@@ -50,7 +50,7 @@ impl State {
         self.kept_volumes(disk).filter(|kept| !kept.shared).count() == disk.volumes.len()
     }
 
-    /// The ids of a flattened disk's volumes, root first; new ones are made of these parts.
+    /// The volume ids of a flattened disk, root first. New ids derive from `parts`.
     pub(crate) fn flattened_ids(&self, disk: DiskId, parts: &[&[u8]; 3]) -> Vec<VolumeId> {
         let Some(disk) = self.disks.get(&disk) else { return Vec::new() };
         let id = |(at, kept): (u32, Kept<'_>)| {
@@ -69,10 +69,10 @@ impl State {
     }
 }
 
-/// The layers of a flattened disk, whose ids stand in the marker, from its chain as it is now.
+/// Computes the flattened layers from the current chain and the ids in the marker.
 pub(crate) fn flattened(disk: &Disk, chain: &[Volume], marker: &Marker) -> Option<Vec<Layer>> {
     let mut layers: Vec<Layer> = Vec::new();
-    // Those that go into the next layer that is kept.
+    // Volumes to merge into the next kept layer.
     let mut group: Vec<&Volume> = Vec::new();
     for row in chain {
         group.push(row);
@@ -87,7 +87,7 @@ pub(crate) fn flattened(disk: &Disk, chain: &[Volume], marker: &Marker) -> Optio
     (group.is_empty() && layers.len() == marker.volumes.len()).then_some(layers)
 }
 
-/// The layer that takes the place of a volume and of those beneath it that are not kept.
+/// The layer that replaces `top` and the dropped volumes below it.
 fn kept_layer(group: &[&Volume], top: &Volume, id: VolumeId, parent: Option<VolumeId>) -> Layer {
     // A qcow2 header names its backing volume by id, so the file can be reused while that id is unchanged.
     let as_it_is = group.len() == 1 && top.parent == parent;

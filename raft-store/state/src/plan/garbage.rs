@@ -26,7 +26,6 @@ fn unlocked(summary: String, objects: Vec<String>) -> Plan {
 }
 
 impl State {
-    /// The plan, or why it is not allowed.
     pub(crate) fn plan_garbage(&self, order: &GarbageOrder) -> Result<Plan, Refusal> {
         match order {
             GarbageOrder::RestoreDisk { garbage, name } => self.plan_restore(*garbage, name.as_ref()),
@@ -41,7 +40,7 @@ impl State {
             GarbageOrder::AdoptOrphans { domain, orphans } => {
                 check_named(orphans.len())?;
                 let domain = self.known_domain(*domain)?;
-                // A domain in maintenance is cleaned as well: it has to be empty before it goes.
+                // Garbage is also collected during maintenance, because a domain must be empty before it is removed.
                 let locks = joined(vec![(Resource::Domain(domain.id), Mode::IntentShared)]);
                 let summary = format!("delete {} orphans in {}", orphans.len(), domain.name);
                 Ok(Plan { locks, summary, objects: vec![format!("domain/{}", domain.name)] })
@@ -80,10 +79,10 @@ impl State {
         Ok(Plan { locks, summary, objects: vec![format!("disk/{name}"), garbage_word(row)] })
     }
 
-    /// What a restore of this row would put back, or why nothing restores it.
+    /// The rows that restoring this garbage would put back.
     ///
     /// # Errors
-    /// It is no deleted disk, its deletion was assigned, or a volume of its chain is another one now.
+    /// The row is not a deleted disk, its deletion was assigned, or a volume of its chain has changed.
     pub fn restorable<'a>(&self, row: &'a Garbage) -> Result<&'a Trashed, Refusal> {
         let Some(trashed) = &row.trash else {
             let message = format!("garbage {} ({}) does not contain a restorable disk", row.id, row.kind.word());
@@ -183,7 +182,7 @@ impl State {
         Ok(unlocked(format!("plan garbage collection{place}"), objects))
     }
 
-    /// The plan of this id while it may be carried out.
+    /// The plan with this id, if it can still be applied.
     ///
     /// # Errors
     /// `PLAN_NOT_FOUND`, `PLAN_EXPIRED`, `PLAN_APPLIED`.
@@ -223,8 +222,7 @@ impl State {
         Ok(unlocked(format!("apply garbage collection plan {id}"), vec![format!("gc-plan/{id}")]))
     }
 
-    /// The rows of a plan that are not what they were, with what happened. What is deleted already, or is
-    /// being deleted, is as the plan wants it.
+    /// The plan's rows that have changed, each with a description. Rows that are deleted or being deleted do not count.
     pub fn changed_since<'a>(&'a self, plan: &'a GcPlan) -> impl Iterator<Item = (Token, String)> + 'a {
         plan.items.iter().filter_map(|item| {
             let Some(row) = self.garbage.get(&item.garbage) else {

@@ -43,9 +43,8 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Plan {
     pub locks: BTreeMap<Resource, Mode>,
-    /// What it does, in words.
     pub summary: String,
-    /// What it works on, in words.
+    /// The affected objects, for display.
     pub objects: Vec<String>,
 }
 
@@ -89,7 +88,6 @@ impl State {
         format!(" for {} s", self.meta.clock_ms.saturating_sub(since_ms) / 1000)
     }
 
-    /// The plan, or why it is not allowed.
     pub(crate) fn plan(&self, spec: &Spec) -> Result<Plan, Refusal> {
         match spec {
             Spec::CreateDomain { name, path, local } => self.plan_create_domain(name, path, *local),

@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Choice {
     pub worker: WorkerId,
-    /// Set when the worker pulls: who serves the source.
+    /// The worker that serves the source of a pull.
     pub source_worker: Option<WorkerId>,
 }
 
@@ -29,7 +29,7 @@ impl State {
         self.index.by_worker.get(&worker).map_or(0, imbl::OrdSet::len)
     }
 
-    /// Of those that suit, one at which fewest attempts of this work failed; then the least busy one; then by id.
+    /// Picks the candidate with the fewest failures of this work, then the lowest load, then the lowest id.
     fn least_busy(&self, work: &Work, fitting: impl Iterator<Item = WorkerId>) -> Option<WorkerId> {
         let failures = |id: &WorkerId| work.failed_at.iter().filter(|failed| *failed == id).count();
         fitting.min_by_key(|id| (failures(id), self.load_of(*id), *id))
@@ -93,12 +93,12 @@ impl State {
         }
     }
 
-    /// Whether what a job reads may be read by another worker than the one that writes.
+    /// Whether the job's source and target may be on different workers.
     fn may_pull(&self, txn: TxnId) -> bool {
         self.txns.get(&txn).is_some_and(|txn| matches!(self.shape(txn), Shape::Job(JobShape { pull: true, .. })))
     }
 
-    /// Refuses when no live worker reaches both domains: what a guest sees through a chain is read and written by one.
+    /// Refuses if no live worker reaches both domains: one worker must both read and write a collapsed chain.
     pub(crate) fn check_common_worker(&self, source: DomainId, target: DomainId) -> Result<(), Refusal> {
         let reaches = |id: &WorkerId| self.workers.get(id).is_some_and(|worker| worker.reaches(target));
         if self.index.contents.reaching(source).any(|id| reaches(&id) && self.takes_work(id)) {
@@ -129,13 +129,13 @@ impl State {
         self.workers.get(&id).is_some_and(Worker::takes_work)
     }
 
-    /// One that could do it and is drained.
+    /// A drained worker that reaches the domain.
     fn drained_reaching(&self, id: DomainId) -> Option<&Worker> {
         let mut reaching = self.index.contents.reaching(id).filter_map(|worker| self.workers.get(&worker));
         reaching.find(|worker| worker.is_live() && worker.draining.is_some())
     }
 
-    /// Who drained a worker, when and why, and the way back.
+    /// Describes who drained the worker, when and why, and how to undrain it.
     fn drained_words(&self, worker: &Worker) -> String {
         let name = &worker.identity.name;
         match worker.draining.as_ref() {
@@ -148,7 +148,7 @@ impl State {
         }
     }
 
-    /// Some of the jobs for which room is kept in these domains.
+    /// Adds some of the jobs that reserve space in these domains as blockers.
     fn add_reservation_blockers(&self, refusal: Refusal, domains: &BTreeSet<DomainId>) -> Refusal {
         let holds = |job: &&Job| job.reserved_bytes > 0 && job.target.is_some_and(|target| domains.contains(&target));
         self.jobs.values().filter(holds).take(BLOCKERS_SHOWN).fold(refusal, |refusal, job| {
@@ -183,7 +183,7 @@ impl State {
                 )
             }
         });
-        // Live ones first, and only so many: a refusal is kept with the transaction and has to fit an answer.
+        // List live workers first, and only a few: the refusal is stored with the transaction and must fit in a reply.
         let live = self.workers.values().filter(|worker| worker.is_live());
         let lost = self.workers.values().filter(|worker| !worker.is_live());
         for worker in live.chain(lost).take(BLOCKERS_SHOWN) {
@@ -204,7 +204,7 @@ impl State {
     pub(crate) fn check_space(&self, id: DomainId, need: u64) -> Result<(), Refusal> {
         let seen = self.workers_reaching(id).find_map(|w| Some((w, w.domains.get(&id)?)));
         let Some((worker, sight)) = seen.filter(|(_, sight)| sight.total_bytes > 0) else { return Ok(()) };
-        // All domains on its file system, itself among them.
+        // All domains on the same file system, including this one.
         let sharing = worker.domains.iter().filter(|(_, other)| other.file_system == sight.file_system);
         let sharing: BTreeSet<DomainId> = sharing.map(|(other, _)| *other).collect();
         let promised = sharing.iter().map(|other| self.promised_bytes(*other)).fold(0, u64::wrapping_add);

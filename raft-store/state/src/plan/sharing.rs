@@ -54,12 +54,12 @@ impl State {
         Err(others.iter().fold(refusal, |refusal, user| self.add_user_blocker(refusal, user)))
     }
 
-    /// Some of those who use this volume besides the disk: disks, then what is in the trash.
+    /// Some of the volume's other users: disks first, then trash.
     fn others_at(&self, disk: &Disk, volume: VolumeId) -> Vec<VolumeUser> {
         self.volume_users(volume).filter(|user| *user != VolumeUser::Disk(disk.id)).take(BLOCKERS_SHOWN).collect()
     }
 
-    /// Some of those who use any of its volumes besides the disk, each once.
+    /// Some of the other users of the disk's volumes, without duplicates.
     fn others_of(&self, disk: &Disk) -> Vec<VolumeUser> {
         let others: BTreeSet<_> = disk.volumes.iter().flat_map(|volume| self.others_at(disk, *volume)).collect();
         others.into_iter().take(BLOCKERS_SHOWN).collect()
@@ -122,7 +122,7 @@ impl State {
         warnings
     }
 
-    /// Who uses a volume, in words.
+    /// Describes a volume user.
     pub(super) fn user_word(&self, user: &VolumeUser) -> String {
         match user {
             VolumeUser::Disk(id) => {
@@ -156,7 +156,7 @@ impl State {
         }
     }
 
-    /// Refuses to delete a template while clones use what it holds.
+    /// Refuses to delete a template while clones use its volumes.
     pub(super) fn refuse_cloned(&self, disk: &Disk) -> Result<(), Refusal> {
         if !disk.template {
             return Ok(());

@@ -19,10 +19,10 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// Longest text about a disk or a snapshot, in bytes: with the disk's name it stands in `.meta`, which holds 210.
+/// Maximum description length in bytes. It is stored with the disk's name in a `.meta` field of 210 bytes.
 const DESCRIPTION_BYTES_MAX: usize = 200;
 
-/// Snapshots that a summary names: it stands in lists, and a chain may have many.
+/// Maximum number of snapshots named in a summary, to keep lists short.
 const SNAPSHOTS_NAMED: usize = 4;
 
 /// Locks of an operation that changes one disk.
@@ -30,7 +30,6 @@ pub(super) fn own_locks(disk: &Disk, domain: &Domain) -> Vec<(Resource, Mode)> {
     vec![(Resource::Domain(domain.id), Mode::IntentExclusive), (Resource::Disk(disk.id), Mode::Exclusive)]
 }
 
-/// A description that can be kept.
 pub(super) fn check_description(text: &str) -> Result<(), Refusal> {
     if text.len() > DESCRIPTION_BYTES_MAX {
         let message = format!("the description has {} bytes; the limit is {DESCRIPTION_BYTES_MAX} bytes", text.len());
@@ -45,7 +44,7 @@ pub(super) fn check_description(text: &str) -> Result<(), Refusal> {
 }
 
 impl State {
-    /// A disk whose data may be changed: known, legal where that matters, no template, with no host.
+    /// A disk whose data may be changed: it exists, is legal if required, is not a template and is not attached.
     pub(super) fn changeable_disk(&self, id: DiskId, verb: &str) -> Result<(&Disk, &Domain), Refusal> {
         let (disk, domain) = self.known_disk(id)?;
         if disk.template {
@@ -57,7 +56,7 @@ impl State {
         Ok((disk, domain))
     }
 
-    /// Where a volume stands in a disk's chain, from the root.
+    /// A volume's position in the disk's chain, counted from the root.
     pub(super) fn place_in_chain(&self, disk: &Disk, volume: VolumeId) -> Result<usize, Refusal> {
         disk.volumes.iter().position(|id| *id == volume).ok_or_else(|| {
             let message = format!("disk {} has no volume {volume}", disk.name);
@@ -66,20 +65,20 @@ impl State {
         })
     }
 
-    /// A snapshot of a disk in words: its name, or the volume where it has none, or is another disk's.
+    /// Describes a snapshot by name, or by volume if it has no name or belongs to another disk.
     pub(crate) fn snapshot_word(&self, disk: &Disk, volume: VolumeId) -> String {
         let row = self.volumes.get(&volume).filter(|row| row.disk == disk.id);
         let named = row.and_then(|row| row.snapshot.as_ref());
         named.map_or_else(|| format!("volume {volume}"), |snapshot| format!("snapshot {}", snapshot.name))
     }
 
-    /// A snapshot as commands take it.
+    /// The snapshot's name or id, as a command argument.
     pub(super) fn snapshot_named_or_id(&self, disk: &Disk, volume: VolumeId) -> String {
         let row = self.volumes.get(&volume).filter(|row| row.disk == disk.id);
         row.and_then(|row| row.snapshot.as_ref()).map_or_else(|| volume.to_string(), |at| at.name.to_string())
     }
 
-    /// Refuses where the volume is the leaf, which is no snapshot.
+    /// The position of a frozen volume. Refuses the leaf, which is not a snapshot.
     fn frozen_at(&self, disk: &Disk, volume: VolumeId) -> Result<usize, Refusal> {
         let at = self.place_in_chain(disk, volume)?;
         if at + 1 == disk.volumes.len() {
@@ -98,7 +97,7 @@ impl State {
         }
         let message = format!("the chain of disk {} would have {length} volumes; the limit is {most}", disk.name);
         let delete = format!("delete unused snapshots: sdm snapshot delete {} SNAPSHOT", disk.name);
-        // Layers that are no snapshots of it are taken into those above.
+        // Flattening merges layers that are not the disk's snapshots into the layers above.
         let hint = match self.kept_volumes(disk).count() < disk.volumes.len() {
             true => format!("sdm disk flatten {}; or {delete}", disk.name),
             false => delete,
@@ -111,7 +110,7 @@ impl State {
         Err(refusal)
     }
 
-    /// Refuses what would need more layers than a chain may have.
+    /// Refuses a new leaf if the chain is at its length limit.
     pub(super) fn check_room_for_leaf(&self, disk: &Disk) -> Result<(), Refusal> {
         self.refuse_long_chain(disk, 1)
     }
@@ -187,13 +186,13 @@ impl State {
         if raw { vec!["the disk becomes qcow2, backed by the frozen raw volume".to_owned()] } else { Vec::new() }
     }
 
-    /// Snapshots of the disk that lie over a place in its chain.
+    /// The disk's snapshots above position `at` in its chain.
     fn newer_snapshots<'a>(&'a self, disk: &'a Disk, at: usize) -> impl Iterator<Item = &'a Volume> + 'a {
         let over = self.chain(disk.id).skip(at + 1);
         over.filter(move |row| row.snapshot.is_some() && row.disk == disk.id)
     }
 
-    /// Snapshots in words: the first of them by name.
+    /// Lists the names of the first few snapshots.
     fn snapshot_names<'a>(&self, disk: &Disk, rows: impl Iterator<Item = &'a Volume>) -> String {
         let mut names: Vec<String> = rows.map(|row| self.snapshot_word(disk, row.id)).collect();
         if names.len() > SNAPSHOTS_NAMED {
@@ -215,7 +214,6 @@ impl State {
         warnings
     }
 
-    /// The snapshot of this name among those of a disk.
     #[must_use]
     pub fn snapshot_named<'a>(&'a self, disk: &'a Disk, name: &Name) -> Option<&'a Volume> {
         self.snapshots_of(disk).find(|row| row.snapshot.as_ref().is_some_and(|snapshot| snapshot.name == *name))

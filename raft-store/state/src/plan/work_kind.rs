@@ -15,14 +15,14 @@ use sdm_proto::ids::DomainId;
 /// The kind of work that one stage is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
-    /// None: done in the entry that begins it.
+    /// No work: the stage finishes in the entry that begins it.
     Instant,
     /// A step that any live worker may do.
     Anywhere,
     /// A step on a domain's directory, run by a worker that owns the path.
     AtPath {
         path: String,
-        /// Whether it need not be a mount point.
+        /// Whether the path need not be a mount point.
         local: bool,
         /// Whether the directory is new. It becomes garbage if the attempt does not commit.
         makes: bool,
@@ -30,15 +30,15 @@ pub(crate) enum Shape {
     /// A step in a domain.
     Step {
         domain: DomainId,
-        /// Whether it makes a placement: then its names are garbage where it does not win.
+        /// Whether the step builds a placement, which becomes garbage unless the attempt commits.
         builds: bool,
     },
     /// A step that writes into published files of a domain.
     InPlace {
         domain: DomainId,
-        /// Bytes that it takes there.
+        /// Additional space needed in the domain.
         more_bytes: u64,
-        /// Whether it makes a placement, too: then its names are garbage where it does not win.
+        /// Whether the step also builds a placement, which becomes garbage unless the attempt commits.
         builds: bool,
     },
     /// A job.
@@ -52,13 +52,13 @@ pub(crate) struct JobShape {
     pub source: Option<DomainId>,
     /// The domain in which a placement is made.
     pub target: Option<DomainId>,
-    /// Whether a command sends or reads the bytes.
+    /// Whether a client sends or receives the data.
     pub peer: bool,
-    /// Whether one worker may read what another one writes.
+    /// Whether the source and the target may be on different workers.
     pub pull: bool,
-    /// What it is to move, as far as known.
+    /// The estimated bytes to copy.
     pub total_bytes: u64,
-    /// What it takes of the target's file system.
+    /// The space needed on the target file system.
     pub reserved_bytes: u64,
 }
 
@@ -67,7 +67,7 @@ fn total(bytes: impl Iterator<Item = u64>) -> u64 {
 }
 
 impl Blueprint {
-    /// Links and empty files are made in a moment; bytes, and blocks for all of a file, take as long as they take.
+    /// Whether the build copies or preallocates data. Links and empty files are fast enough for a step.
     pub(crate) fn is_job(&self) -> bool {
         self.layers.iter().any(|layer| match layer.from {
             From::Link => false,
@@ -125,7 +125,7 @@ impl State {
                 ..JobShape::default()
             }),
             Spec::MoveDisk { disk, to } => {
-                // One walk over the chain: this is asked several times for one entry.
+                // Walk the chain only once, because this runs several times per entry.
                 let both = |(all, allocated): (u64, u64), volume: &Volume| {
                     (all.saturating_add(volume.file_size), allocated.saturating_add(volume.allocated_bytes))
                 };
@@ -162,7 +162,7 @@ impl State {
             | Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }
             | Spec::SetVolumeLegality { .. }
-            // Only when its volume is gone: otherwise it is the job above.
+            // Reached only if the volume no longer exists; otherwise the job above applies.
             | Spec::AcceptVolume { .. }
             | Spec::RepairProjection { .. } => Shape::Instant,
             Spec::CreateDisk { .. }

@@ -28,9 +28,9 @@ use serde::Serialize;
 /// How a disk is used: by a host, or by an operation on its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Access {
-    /// Its bytes are read.
+    /// The data is only read.
     Read,
-    /// They change.
+    /// The data may be modified.
     Write,
 }
 
@@ -50,14 +50,13 @@ pub enum AttachmentOwner {
     /// A client session. A new session with the same nonce resumes the attachment.
     Session {
         id: u64,
-        /// What its opener drew.
+        /// The client's nonce.
         nonce: String,
     },
     /// No lease: the attachment lasts until it is detached.
     Durable,
 }
 
-/// Where an attachment stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttachmentState {
     /// The host may use the disk.
@@ -85,24 +84,23 @@ pub struct Attachment {
     /// Its id, and the fencing token of its grant.
     pub token: Token,
     pub disk: DiskId,
-    /// At which host, named by its worker.
+    /// The host's worker.
     pub worker: WorkerId,
     pub access: Access,
     pub owner: AttachmentOwner,
-    /// Where it stands.
     pub state: AttachmentState,
-    /// When it was given, on the cluster's clock.
+    /// When it was granted, on the cluster's clock.
     pub since_ms: u64,
-    /// What for, in words.
+    /// The purpose, for display.
     pub why: String,
     /// Who asked, for display.
     pub by: String,
-    /// The transaction that gave it.
+    /// The transaction that granted it.
     pub txn: TxnId,
 }
 
 impl Attachment {
-    /// The client's session that it is for.
+    /// The client session that owns the attachment, if any.
     #[must_use]
     pub fn session(&self) -> Option<u64> {
         match self.owner {
@@ -124,16 +122,16 @@ pub enum AttachmentChange {
     /// Gives a host the right to use a disk.
     Attach {
         disk: DiskId,
-        /// At which host.
+        /// The host's worker.
         worker: WorkerId,
         access: Access,
-        /// For as long as this client's session; None: until it is detached.
+        /// The owning client session; `None` for a persistent attachment.
         session: Option<SessionRef>,
     },
-    /// Takes the right back.
+    /// Removes an attachment.
     Detach {
         disk: DiskId,
-        /// At which host; None where there is one attachment only.
+        /// The host's worker; may be `None` if the disk has only one attachment.
         worker: Option<WorkerId>,
         /// An operator verified that the host no longer uses the disk. Required for an unfenced attachment.
         stopped: bool,
@@ -141,7 +139,7 @@ pub enum AttachmentChange {
 }
 
 impl AttachmentChange {
-    /// The kind of its transaction as users read it.
+    /// The user-visible transaction kind.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -254,7 +252,7 @@ impl State {
         Err(refusal)
     }
 
-    /// An attachment in words: where, how, since when, whose, why.
+    /// Describes an attachment's host, access, age, owner and purpose.
     #[must_use]
     pub fn describe_attachment(&self, attachment: &Attachment) -> String {
         let seconds = self.meta.clock_ms.saturating_sub(attachment.since_ms) / 1000;

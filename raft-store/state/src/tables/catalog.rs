@@ -20,7 +20,7 @@ pub const RAW_BLOCK_BYTES: u64 = 4096;
 /// A storage domain of type `file`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Domain {
-    /// For life; its directory's name.
+    /// Permanent; also the directory name.
     pub id: DomainId,
     /// Unique among domains.
     pub name: Name,
@@ -55,7 +55,7 @@ pub enum DomainState {
     Maintenance(Maintenance),
     /// Hidden from users while its rows are removed from the catalog in batches.
     Leaving(Leaving),
-    /// It is being attached: users see nothing of it before the last of its disks is there.
+    /// Being attached, and hidden from users until its last disk is imported.
     Arriving { txn: TxnId },
 }
 
@@ -66,24 +66,24 @@ impl DomainState {
         *self == Self::Active
     }
 
-    /// Whether it is gone for users already, or not there yet.
+    /// Whether the domain is being removed or is not fully attached yet.
     #[must_use]
     pub fn is_hidden(&self) -> bool {
         matches!(self, Self::Leaving(_) | Self::Arriving { .. })
     }
 }
 
-/// How far a domain has left the catalog.
+/// Progress of removing a domain from the catalog.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Leaving {
     /// Since when, on the cluster's clock.
     pub since_ms: u64,
-    /// The transaction that waits for the end of it.
+    /// The transaction that waits for the removal.
     pub txn: TxnId,
-    /// Disks that have left.
+    /// Disks removed so far.
     #[serde(default)]
     pub disks: u64,
-    /// Rows of garbage that were given up.
+    /// Garbage rows dropped so far.
     #[serde(default)]
     pub garbage: u64,
 }
@@ -93,7 +93,7 @@ pub struct Leaving {
 pub struct Maintenance {
     /// Since when, on the cluster's clock.
     pub since_ms: u64,
-    /// Who wanted it.
+    /// The requester, for display.
     pub by: String,
     pub reason: String,
     pub txn: TxnId,
@@ -101,11 +101,11 @@ pub struct Maintenance {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Disk {
-    /// For life.
+    /// Permanent.
     pub id: DiskId,
     /// Unique among disks.
     pub name: Name,
-    /// Where its chain lies.
+    /// The directory that holds the chain.
     pub placement: PlacementId,
     /// The chain, root first; never empty.
     pub volumes: Vec<VolumeId>,
@@ -113,7 +113,6 @@ pub struct Disk {
     pub created_by: TxnId,
     /// When, on the cluster's clock.
     pub created_ms: u64,
-    /// What users wrote about it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
     /// Permanently read-only, including the leaf: a base for linked clones.
@@ -143,13 +142,12 @@ impl Format {
 /// One layer of a disk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Volume {
-    /// For life; its file's name.
+    /// Permanent; also the file name.
     pub id: VolumeId,
-    /// The disk that made it, for life; clones of that disk may use it, too.
+    /// The disk that created the volume. It never changes, and clones of that disk may also use the volume.
     pub disk: DiskId,
-    /// The layer beneath.
+    /// The backing volume.
     pub parent: Option<VolumeId>,
-    /// Of its file.
     pub format: Format,
     /// What a guest sees, in bytes.
     pub virtual_size: u64,
@@ -161,7 +159,7 @@ pub struct Volume {
     pub legal: bool,
     /// BLAKE3 of the file's bytes; valid until the next writable attachment.
     pub blake3: Option<[u8; 32]>,
-    /// All its blocks are allocated, and stay so.
+    /// Whether all blocks are allocated and stay allocated.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preallocated: bool,
     /// Set when it is a snapshot of the disk that made it.
@@ -190,7 +188,7 @@ pub enum IllegalReason {
     Missing,
     /// A reconcile found a placement of the disk that is newer than the backup.
     Superseded,
-    /// The words of an operator or of a check.
+    /// Free text from an operator or a check.
     Other(Text),
 }
 
@@ -234,7 +232,6 @@ impl fmt::Display for IllegalReason {
 pub struct Snapshot {
     /// Unique among the snapshots of its disk.
     pub name: Name,
-    /// What users wrote about it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
     /// When, on the cluster's clock.
@@ -248,12 +245,11 @@ pub struct Snapshot {
 pub struct Placement {
     /// The directory's name; derived from the token.
     pub id: PlacementId,
-    /// In which domain.
     pub domain: DomainId,
     pub disk: DiskId,
-    /// Of the attempt that made it.
+    /// The token of the attempt that created it.
     pub token: Token,
-    /// Of that attempt.
+    /// That attempt's transaction.
     pub txn: TxnId,
     /// The cluster that created it, if it came with an attached domain from an unrelated cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]

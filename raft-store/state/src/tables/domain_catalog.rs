@@ -31,23 +31,23 @@ pub const IMPORT_CHAIN_HINT: &str = "find the disk's volume whose .meta file say
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DomainCatalog {
     pub version: u32,
-    /// The pool that gave the domain up.
+    /// The pool that detached the domain.
     pub pool: PoolId,
     pub cluster: ClusterId,
-    /// Its epoch then.
+    /// The epoch at the detach.
     pub epoch: u64,
     pub domain: DomainId,
-    /// The entry that began its detach: no two detaches write the same catalog, all attempts of one do.
+    /// The entry that began the detach. It differs between detaches and is the same for all attempts of one.
     #[serde(default)]
     pub detached_at: u64,
-    /// Its name then.
+    /// The domain's name at the detach.
     pub name: Name,
-    /// What lies in it; of a large domain, the first part of it.
+    /// The rows of this piece.
     pub contents: DomainContents,
-    /// Which part this is: 0 is the head, which is written last and whose hash the domain's mark names.
+    /// The piece number. Piece 0 is the head, which is written last and whose hash is in the domain's mark.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub piece: u32,
-    /// In the head: how many parts follow it.
+    /// In the head, the number of further pieces.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub pieces: u32,
 }
@@ -60,9 +60,9 @@ fn is_zero(value: &u32) -> bool {
 /// Progress of writing or reading a domain's catalog.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Handover {
-    /// The piece that the current step writes or reads; where it writes the head, how many were written before.
+    /// The piece that the current step writes or reads. For the head, the number of pieces written before it.
     pub piece: u32,
-    /// The first disk of the piece that is written; None: the head, or pieces that are read.
+    /// The first disk of the piece being written; `None` for the head and when reading.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<DiskId>,
     /// The attach is being rolled back.
@@ -71,13 +71,13 @@ pub struct Handover {
 }
 
 impl Txn {
-    /// Whether its steps only read pieces of a catalog any more.
+    /// Whether the remaining steps only read catalog pieces.
     #[must_use]
     pub fn reads_catalog(&self) -> bool {
         self.hands_over_to_us(false)
     }
 
-    /// Whether it ends an attach: the mark of a domain that was taken without all of its disks is released again.
+    /// Whether the transaction is rolling back a partial attach by releasing the domain's mark.
     #[must_use]
     pub fn gives_back(&self) -> bool {
         self.hands_over_to_us(true)
@@ -119,8 +119,8 @@ fn weight_of_volume(volume: &Volume) -> usize {
 }
 
 impl State {
-    /// A part of what lies in a domain: the rows that go with its disks from this one on, as many as one entry takes in.
-    /// A volume that several disks share goes with the first of them. Answers also where the next part begins.
+    /// The rows of the domain's disks from `first` on, as many as fit in one entry, and the start of the next piece. A
+    /// shared volume is included with the first disk that uses it.
     pub(crate) fn contents_from(&self, domain: DomainId, first: DiskId) -> (DomainContents, Option<DiskId>) {
         let rows_max = usize::try_from(self.meta.settings.domain_rows_max).unwrap_or(usize::MAX);
         let mut contents = DomainContents::default();

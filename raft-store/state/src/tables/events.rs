@@ -23,7 +23,6 @@ use serde::Serialize;
 /// Longer event text is truncated. The transaction keeps the full refusal.
 const TEXT_BYTES_MAX: usize = 400;
 
-/// What kind of thing happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
     /// A transaction began.
@@ -34,37 +33,37 @@ pub enum Kind {
     AttemptAssigned,
     /// An attempt failed.
     AttemptFailed,
-    /// A domain is there.
+    /// A domain was added.
     DomainMade,
-    /// A domain is another than before.
+    /// A domain changed.
     DomainChanged,
-    /// A domain is there no more.
+    /// A domain was removed.
     DomainGone,
-    /// A disk is there.
+    /// A disk was added.
     DiskMade,
-    /// A disk is another than before.
+    /// A disk changed.
     DiskChanged,
-    /// A disk is there no more.
+    /// A disk was removed.
     DiskGone,
-    /// A placement is the place of a disk.
+    /// A placement was added.
     PlacementMade,
-    /// A placement is none any more.
+    /// A placement was removed.
     PlacementGone,
     /// A host may use a disk.
     Attached,
-    /// A host may use a disk no more, or holds it unfenced.
+    /// An attachment was removed or became unfenced.
     Detached,
-    /// Something lost its place.
+    /// Garbage was recorded.
     GarbageMade,
-    /// Garbage changed hands: held, restored, purged.
+    /// Garbage was held, restored or purged.
     GarbageChanged,
     /// Garbage is gone from the storage.
     GarbageCollected,
     /// A worker has a session.
     WorkerLive,
-    /// A worker has none any more.
+    /// A worker lost its session.
     WorkerLost,
-    /// A worker is being emptied, confirmed down, removed.
+    /// A worker was drained, confirmed down or removed.
     WorkerChanged,
     /// A client's session ended before its client closed it.
     SessionLost,
@@ -107,7 +106,7 @@ impl Kind {
         Self::FeatureLevel,
     ];
 
-    /// As users read it: the noun, a dash, what happened to it.
+    /// The user-visible name, in the form `noun-verb`.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -148,17 +147,16 @@ pub struct Event {
     pub ordinal: u32,
     /// On the cluster's clock.
     pub at_ms: u64,
-    /// What kind of thing.
     pub kind: Kind,
-    /// To what, in words that `sdm explain` takes ("disk/web-01", "garbage/1-812-0").
+    /// The affected object, in the syntax of `sdm explain` ("disk/web-01", "garbage/1-812-0").
     pub object: String,
-    /// Of which transaction, where it is one's doing.
+    /// The transaction that caused the event, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub txn: Option<TxnId>,
     pub text: Text,
 }
 
-/// Its place in the order of events.
+/// An event's sort key: entry index and ordinal.
 pub type EventKey = (u64, u32);
 
 fn cut(mut text: String) -> String {
@@ -226,7 +224,7 @@ impl State {
         self.meta.events_floor
     }
 
-    /// How a disk is called now: its id where it is gone.
+    /// The disk's name, or its id if the disk no longer exists.
     #[must_use]
     pub fn disk_label(&self, id: sdm_proto::ids::DiskId) -> String {
         self.disks.get(&id).map_or_else(|| named("disk", id), |disk| named("disk", &disk.name))

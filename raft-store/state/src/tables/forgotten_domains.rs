@@ -14,17 +14,16 @@ use serde::Serialize;
 /// Row limit, ten times the domain limit. Rows are never evicted, because they never become obsolete.
 pub(crate) const FORGOTTEN_MAX: usize = 10_000;
 
-/// A domain that was given up.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Forgotten {
     pub domain: DomainId,
-    /// Its name then.
+    /// The domain's last name.
     pub name: Name,
-    /// Its path then.
+    /// The domain's last path.
     pub path: String,
     /// When, on the cluster's clock.
     pub at_ms: u64,
-    /// Who said so, for display.
+    /// The operator, for display.
     pub by: String,
     pub reason: String,
     pub txn: TxnId,

@@ -42,20 +42,19 @@ impl Kind {
         }
     }
 
-    /// All of them, as users write them.
     pub const ALL: [Self; 4] = [Self::ClosedAttempt, Self::Superseded, Self::Deleted, Self::Orphan];
 }
 
-/// Where the names are.
+/// The location of garbage.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Place {
-    /// The domain. When `whole_domain` is set, one that never came to be.
+    /// With `whole_domain`, a domain that is not in the catalog.
     pub domain: DomainId,
     /// The domain's path.
     pub path: String,
     /// Whether the path need not be a mount point.
     pub local: bool,
-    /// The names are of the domain's own directory, beneath `path`.
+    /// Whether the garbage is the domain's own directory under `path`.
     pub whole_domain: bool,
 }
 
@@ -66,13 +65,12 @@ pub struct Garbage {
     pub place: Place,
     /// Published name, if it can have one.
     pub placement: Option<PlacementId>,
-    /// The attempt that made the names: the dot name derives from it, and the published directory
-    /// must carry it.
+    /// The attempt that created the files. The temporary name derives from this token, and the published directory must
+    /// carry it.
     pub made_by: Token,
-    /// The cluster whose names these are; None: this one. Set when the cluster is restored from a backup.
+    /// The cluster that created the files; `None` for this cluster. Set by a restore from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,
-    /// Of which transaction.
     pub txn: TxnId,
     pub evidence: Text,
     /// Bytes it frees, as far as known.
@@ -81,15 +79,15 @@ pub struct Garbage {
     pub since_ms: u64,
     /// From when it may be deleted.
     pub due_ms: u64,
-    /// Its deletions; doomed once one was assigned.
+    /// The deletion attempts. Once one is assigned, the garbage cannot be restored.
     pub work: Work,
-    /// What a restore puts back, where there is one.
+    /// The rows that a restore puts back, if the garbage is restorable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trash: Option<Box<Trashed>>,
     /// Nothing deletes it while this is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<Hold>,
-    /// The first deletion that was assigned: from then on nothing restores it.
+    /// The first assigned deletion, after which a restore is impossible.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub doomed: Option<DeletionStart>,
     /// Set once a deleted domain's directory has been verified and emptied. An empty directory named after the deletion
@@ -106,20 +104,19 @@ pub struct Garbage {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Trashed {
     pub disk: Disk,
-    /// Of its whole chain, root first; some may be other disks' as well.
+    /// The full chain, root first. Other disks may share some volumes.
     pub volumes: Vec<Volume>,
-    /// Where it lay, and lies.
+    /// The disk's directory, which stays in place.
     pub placement: Placement,
 }
 
 /// A hold, which prevents deletion.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Hold {
-    /// Why, in words.
     pub reason: String,
-    /// Who said so, for display.
+    /// The operator, for display.
     pub by: String,
-    /// The transaction in which it was said.
+    /// The transaction that set the hold.
     pub txn: TxnId,
     /// When, on the cluster's clock.
     pub since_ms: u64,
@@ -141,7 +138,7 @@ impl State {
         own.filter_map(|(_, id)| self.garbage.get(id))
     }
 
-    /// Whether there is garbage of what an attempt made.
+    /// Whether a garbage row exists for this attempt's files.
     pub(crate) fn has_garbage_of(&self, maker: Token) -> bool {
         let mut own = self.index.garbage_by_maker.range((maker, Token::default())..);
         own.next().is_some_and(|(of, _)| *of == maker)
@@ -149,13 +146,13 @@ impl State {
 }
 
 impl Garbage {
-    /// Whether it is the directory of a domain that was deleted: it goes in two attempts.
+    /// Whether this is a deleted domain's directory, which is removed in two attempts.
     #[must_use]
     pub fn is_deleted_domain(&self) -> bool {
         self.place.whole_domain && self.kind == Kind::Deleted
     }
 
-    /// From when a deletion may be assigned, on the cluster's clock: it is due, and the pause after a failure is over.
+    /// The earliest time to assign a deletion, on the cluster's clock: after the due time and any retry backoff.
     pub(crate) fn collectable_from_ms(&self) -> u64 {
         let due_ms = if failpoint::skips("plant.trash-early") { self.since_ms } else { self.due_ms };
         due_ms.max(self.work.retry_at_ms)

@@ -20,22 +20,22 @@ pub struct GcPlan {
     pub txn: TxnId,
     /// When, on the cluster's clock.
     pub made_ms: u64,
-    /// From when on it is not carried out any more.
+    /// When the plan can no longer be applied.
     pub expires_ms: u64,
-    /// Only this domain was looked at.
+    /// The domain filter.
     pub domain: Option<DomainId>,
-    /// Only this kind was.
+    /// The kind filter.
     pub kind: Option<Kind>,
-    /// Trash within its retention was taken in.
+    /// Whether trash within its retention period is included.
     pub trash: bool,
-    /// What it deletes, by rising id.
+    /// The rows to delete, by id.
     pub items: Vec<PlanItem>,
     /// Matching rows that did not fit into the plan.
     pub left_out: u64,
     /// The scan stopped early, so `left_out` is a lower bound.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cut: bool,
-    /// The transaction that carried it out.
+    /// The transaction that applied the plan.
     pub applied: Option<TxnId>,
 }
 
@@ -43,9 +43,9 @@ pub struct GcPlan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanItem {
     pub garbage: Token,
-    /// What it names: live again if it was restored since.
+    /// The row's placement, which is live again if the disk was restored.
     pub placement: Option<PlacementId>,
-    /// Hash of what it said when the plan was made.
+    /// The row's hash when the plan was made.
     pub hash: [u8; 32],
 }
 
@@ -55,7 +55,7 @@ impl Garbage {
     pub fn content_hash(&self, with_text: bool) -> [u8; 32] {
         let content = Self { work: Work::default(), doomed: None, emptied: false, ..self.clone() };
         let mut hasher = blake3::Hasher::new_derive_key("sdm 2026 garbage row");
-        // Encoding into memory; see Table for why a failure need not be told apart.
+        // Encoding into memory cannot fail for these types; see `Table`.
         let encode = || rmp_serde::to_vec_named(&content).unwrap_or_default();
         hasher.update(&if with_text { encode() } else { without_text(encode) });
         *hasher.finalize().as_bytes()

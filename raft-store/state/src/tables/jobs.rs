@@ -10,15 +10,14 @@ use serde::Serialize;
 pub struct Job {
     /// Index of the entry that made it.
     pub id: u64,
-    /// Of which transaction.
     pub txn: TxnId,
     /// The domain that is written; None for an export.
     pub target: Option<DomainId>,
     /// The domain that is read; None for an import.
     pub source: Option<DomainId>,
-    /// What it is to move, as far as known.
+    /// The estimated bytes to copy.
     pub total_bytes: u64,
-    /// Promised on the target's file system.
+    /// The space reserved on the target file system.
     pub reserved_bytes: u64,
     pub work: Work,
 }

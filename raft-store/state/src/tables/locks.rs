@@ -14,9 +14,9 @@ use std::fmt;
 /// How a resource is locked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Mode {
-    /// Means to read something beneath.
+    /// The owner will read a child resource.
     IntentShared,
-    /// Means to change something beneath.
+    /// The owner will modify a child resource.
     IntentExclusive,
     /// Reads.
     Shared,
@@ -66,9 +66,9 @@ impl fmt::Display for Mode {
 pub enum Resource {
     Domain(DomainId),
     Disk(DiskId),
-    /// A name that is being given ("disk/web-01", "domain/nfs2", "path//srv/a").
+    /// A name that is being assigned ("disk/web-01", "domain/nfs2", "path//srv/a").
     Name(String),
-    /// Whatever users choose.
+    /// A user-defined resource.
     User(String),
 }
 
@@ -93,34 +93,33 @@ pub enum Owner {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LockSet {
-    /// Index of the entry that asked: also its place in every queue.
+    /// The index of the requesting entry, which is also the position in every queue.
     pub id: u64,
     pub owner: Owner,
-    /// The whole set, joined per resource.
+    /// One combined mode per resource.
     pub resources: BTreeMap<Resource, Mode>,
-    /// What for, in words.
+    /// The purpose, for display.
     pub why: Text,
     /// When it was asked for, on the cluster's clock.
     pub asked_ms: u64,
-    /// Until when it waits.
+    /// When the wait times out.
     pub deadline_ms: u64,
     /// Set once it is held.
     pub granted: Option<Granted>,
-    /// The transaction that runs under it, where it is a session's.
+    /// For a session's lock set, the transaction that runs under it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub txn: Option<TxnId>,
 }
 
-/// That a lock set is held.
+/// The grant of a lock set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Granted {
     /// Fencing token.
     pub token: Token,
-    /// Since when.
     pub at_ms: u64,
 }
 
-/// Joins what is asked for per resource.
+/// Combines the requested modes of each resource.
 pub fn joined(resources: impl IntoIterator<Item = (Resource, Mode)>) -> BTreeMap<Resource, Mode> {
     let mut set: BTreeMap<Resource, Mode> = BTreeMap::new();
     for (resource, mode) in resources {
@@ -132,18 +131,18 @@ pub fn joined(resources: impl IntoIterator<Item = (Resource, Mode)>) -> BTreeMap
 /// Limit of blockers in a refusal, which is stored with the transaction and must fit into response headers.
 pub const BLOCKERS_SHOWN: usize = 8;
 
-/// Resources of a lock set that a sentence names.
+/// Maximum number of resources named in a message.
 const RESOURCES_SHOWN: usize = 3;
 
 impl LockSet {
-    /// The resources in words: never more than a few.
+    /// Lists the first few resources.
     #[must_use]
     pub fn describe_resources(&self) -> String {
         describe_resources(self.resources.keys())
     }
 }
 
-/// Resources in words: never more than a few.
+/// Lists the first few resources.
 pub fn describe_resources<'a>(resources: impl ExactSizeIterator<Item = &'a Resource>) -> String {
     let more = resources.len().saturating_sub(RESOURCES_SHOWN);
     let mut words: Vec<String> = resources.take(RESOURCES_SHOWN).map(Resource::to_string).collect();
@@ -157,7 +156,7 @@ pub fn describe_resources<'a>(resources: impl ExactSizeIterator<Item = &'a Resou
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unsettled {
     pub resource: Resource,
-    /// Id of the first lock set that was not looked at.
+    /// The first lock set that has not been checked.
     pub from: u64,
     /// Another lock was released during the scan, so the scan must be repeated.
     pub again: bool,

@@ -13,7 +13,7 @@ pub struct Member {
     pub id: u64,
     /// Unique.
     pub name: Name,
-    /// Where the others reach it.
+    /// The address at which other members reach it.
     pub address: String,
     /// A random value in the data directory. It distinguishes a repeated join from a new member with the same name.
     pub incarnation: String,
@@ -24,7 +24,7 @@ pub struct Member {
     /// The last reported start count; 0 before the first report. A data directory with a lower count is a stale copy.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub starts: u64,
-    /// It was announced as one that does not vote.
+    /// Whether it was announced as a non-voting member.
     #[serde(default, skip_serializing_if = "is_false")]
     pub learner: bool,
 }
@@ -33,24 +33,24 @@ pub struct Member {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct AnnouncedMember {
     pub name: Name,
-    /// Where it will be reached; empty: anywhere.
+    /// The expected address; empty allows any.
     pub address: String,
-    /// It shall not vote when it has joined.
+    /// Whether it joins as a non-voting member.
     pub learner: bool,
 }
 
 /// A removed member, for display only. The missing `Member` row is authoritative.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RemovedMember {
-    /// Its id, never given again.
+    /// Never reused.
     pub id: u64,
-    /// Its name, free again.
+    /// May be reused.
     pub name: Name,
     /// Index of the entry that removed it.
     pub index: u64,
 }
 
-/// Removed members that are remembered by name: a repeated removal within so many is no error.
+/// How many removed members are remembered by name, so that repeating a removal is not an error.
 pub const REMOVED_MEMBERS_KEPT: usize = 64;
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]

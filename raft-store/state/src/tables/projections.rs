@@ -10,8 +10,7 @@ use serde::Serialize;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Projection {
     pub placement: PlacementId,
-    /// The last entry that changed what it is to say: only an attempt that was assigned in this entry or
-    /// later confirms it.
+    /// The last entry that changed the metadata. Only an attempt assigned in that entry or later completes the rewrite.
     pub wanted_index: u64,
     /// Since when, on the cluster's clock.
     pub since_ms: u64,

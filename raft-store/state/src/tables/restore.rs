@@ -31,18 +31,18 @@ const NAMED_MAX: usize = 16;
 /// Where a restored cluster comes from.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Restored {
-    /// The clusters before this one, oldest first; the last one made the backup. Their domains may be
-    /// adopted without a further word, and names on storage may derive from any of them.
+    /// Earlier clusters, oldest first; the last made the backup. Their domains may be adopted without confirmation, and
+    /// names on storage may derive from any of them.
     pub ancestors: Vec<ClusterId>,
     /// The epoch of the backup.
     pub epoch: u64,
-    /// Up to which entry the backup goes.
+    /// The last entry in the backup.
     pub index: u64,
-    /// Until the operator releases it nothing touches storage but reading and adopting domains.
+    /// Until the operator releases the cluster, it only reads and adopts domains.
     pub suspended: bool,
 }
 
-/// A volume as the storage has it.
+/// A volume's sizes as measured on storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrownVolume {
     pub volume: VolumeId,
@@ -50,28 +50,26 @@ pub struct GrownVolume {
     pub virtual_size: u64,
     /// Length of the file.
     pub file_size: u64,
-    /// What it takes on the storage.
     pub allocated_bytes: u64,
 }
 
 /// What a reconcile found for a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumePresence {
-    /// Its file is there, in the directory of some disk.
+    /// The file exists in some disk's directory.
     There,
-    /// It is not.
+    /// The file was not found.
     Missing,
-    /// A directory of its disk lies there that was made after the backup.
+    /// The disk has a directory that was created after the backup.
     Superseded,
 }
 
-/// A volume of a disk, as a reading found it.
+/// The scan result for one volume of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadVolume {
-    /// The disk's directory when that was read. Where it has another one by now, this says nothing.
+    /// The disk's placement during the scan. The result is ignored if the placement has changed.
     pub placement: PlacementId,
     pub volume: VolumeId,
-    /// How it was found.
     pub sight: VolumePresence,
 }
 
@@ -105,29 +103,30 @@ pub enum Reconcile {
         /// The epoch that was written.
         epoch: u64,
     },
-    /// What the reading of a domain says about disks in it, at most `MARKED_DISKS_MAX` together.
+    /// Records scan results for at most `MARKED_DISKS_MAX` disks in total.
     MarkDisks {
-        /// Their placement, or a volume in it, is not there: they become illegal.
+        /// Disks with a missing placement or volume, which become illegal.
         missing: Vec<DiskId>,
-        /// It is there after all: they become legal again.
+        /// Disks that were found, which become legal again.
         found: Vec<DiskId>,
     },
-    /// The same by volume, at most `MARKED_DISKS_MAX`: disks may share some, and one of them may be gone.
+    /// Records scan results for at most `MARKED_DISKS_MAX` volumes. Disks can share volumes, and one of the disks may
+    /// be missing.
     MarkVolumes {
-        /// With how they were found.
+        /// The scan results.
         volumes: Vec<ReadVolume>,
     },
-    /// Leaves that the reading found larger than the catalog knows them, at most `MARKED_DISKS_MAX`: they were grown after
-    /// the backup, and a guest may have used it. Only leaves grow.
+    /// Records at most `MARKED_DISKS_MAX` leaves that were grown after the backup; a guest may have used the new space.
+    /// Only leaves grow.
     GrownVolumes {
-        /// With their sizes on the storage.
+        /// The measured sizes.
         volumes: Vec<GrownVolume>,
     },
     /// Puts a disk into the catalog as the storage has it.
     AdoptDisk(Box<DiskAdoption>),
     /// Ends the suspension.
     Release {
-        /// Domains that are given up for now: they stay unreachable until they are adopted.
+        /// Domains to skip. They stay unreachable until they are adopted.
         without: Vec<DomainId>,
     },
 }
@@ -160,7 +159,7 @@ impl State {
         self.domains.get(&domain).is_some_and(|domain| domain.adopted_epoch == Some(self.meta.epoch))
     }
 
-    /// The earlier cluster whose log made a placement; None where this one did.
+    /// The earlier cluster that created a placement; `None` if this cluster did.
     pub(crate) fn maker_of(&self, placement: &Placement) -> Option<ClusterId> {
         if let Some(cluster) = placement.cluster {
             return (cluster != self.cluster_id()).then_some(cluster);
@@ -176,7 +175,7 @@ impl State {
         disk.volumes.iter().all(|id| self.volumes.get(id).is_some_and(|volume| volume.legal))
     }
 
-    /// Who said that a volume may not be used, when and why, as far as that is known.
+    /// Describes who marked the volume illegal, when and why, if known.
     #[must_use]
     pub fn why_illegal(&self, volume: &Volume) -> Option<String> {
         let barred = volume.barred.as_deref()?;
@@ -185,7 +184,7 @@ impl State {
         Some(format!("{who} {seconds} s ago: {}", barred.reason))
     }
 
-    /// Refuses to read the bytes of a disk that are known to be gone.
+    /// Refuses to read a disk that has an illegal volume.
     pub(crate) fn refuse_illegal(&self, disk: &Disk) -> Result<(), Refusal> {
         let Some(row) = self.chain(disk.id).find(|row| !row.legal) else { return Ok(()) };
         let why = self.why_illegal(row).unwrap_or_else(|| "no reason is recorded".to_owned());

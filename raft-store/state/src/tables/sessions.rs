@@ -18,18 +18,18 @@ pub struct Session {
     pub ttl_ms: u64,
     /// When it was opened, on the cluster's clock.
     pub opened_ms: u64,
-    /// Drawn by the opener.
+    /// Chosen by the client or worker that opened the session.
     pub nonce: String,
     /// Sequence number of the last applied request.
     pub last_sequence: u64,
     /// The reply to that request, returned on a retry.
     pub last_reply: Option<Reply>,
-    /// Locks that operators took away from it, the last few: its holder learns of them when it renews its lease.
+    /// The last few locks that operators broke. The holder learns of them when it renews its lease.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub broken: Vec<BrokenLock>,
 }
 
-/// Broken locks that a session's row names: a holder of many learns that some are gone, and stops.
+/// Broken locks kept per session. A few are enough to tell the holder to stop.
 pub const BROKEN_KEPT: usize = 8;
 
 /// A lock that was taken away from a session.
@@ -38,22 +38,20 @@ pub struct BrokenLock {
     pub lock: u64,
     /// When, on the cluster's clock.
     pub at_ms: u64,
-    /// By whom, for display.
+    /// The operator, for display.
     pub by: String,
-    /// Why, in words.
     pub reason: String,
 }
 
-/// Whose session.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Holder {
-    /// A client, with a label for people.
+    /// A client, with a display label.
     Client(String),
     Worker(WorkerId),
 }
 
 impl Session {
-    /// Names this opening of it.
+    /// A reference to the session's current epoch.
     #[must_use]
     pub fn reference(&self) -> SessionRef {
         SessionRef { id: self.id, epoch: self.epoch }

@@ -23,8 +23,8 @@ pub struct Settings {
     pub finished_txns_max: u64,
     /// How long a request id is remembered at most.
     pub request_window_ms: u64,
-    /// Finished transactions that did nothing (kind noop) and are kept beside those: so a measurement does not push the
-    /// results of others out, and a late repetition does nothing once more.
+    /// Finished no-op transactions that are kept. They count separately so that a benchmark does not evict other
+    /// results; repeating a pruned no-op is harmless.
     #[serde(skip_serializing_if = "is_finished_noops_default")]
     pub finished_noops_max: u64,
     /// Lock sets of all sessions.
@@ -39,21 +39,21 @@ pub struct Settings {
     pub retry_max_ms: u64,
     /// How long a transaction may be without a worker before it aborts.
     pub unassigned_max_ms: u64,
-    /// How long an import or export waits for its command.
+    /// How long an import or export waits for its client.
     pub peer_absence_max_ms: u64,
     /// How long an attempt may stay with a worker that reports its storage unreachable: a mount that hangs
     /// for good must not keep the transaction's locks.
     pub unreachable_max_ms: u64,
-    /// How long a step or a deletion may take: it makes or unlinks a few files, so longer means a hang that
-    /// no probe sees (a path that is no domain yet).
+    /// Timeout for a step or a deletion. These touch only a few files, so a longer run is a hang that no probe detects
+    /// (for example, on a path that is not a domain yet).
     pub step_max_ms: u64,
-    /// Domains: all that one worker probes fits one message.
+    /// Domains: one worker's probe results must fit in one message.
     pub domains_max: u64,
     /// Disks: bounds memory and snapshots.
     pub disks_max: u64,
-    /// Workers, lost ones included; the one lost longest gives way.
+    /// Workers, including lost ones. The worker lost longest is evicted first.
     pub workers_max: u64,
-    /// Members, those without a vote included.
+    /// Members, including non-voting ones.
     pub members_max: u64,
     /// Share of a file system that stays free, in thousandths.
     pub space_floor_permille: u64,
@@ -74,22 +74,20 @@ pub struct Settings {
     /// How long a plan can be applied.
     #[serde(skip_serializing_if = "is_gc_plan_kept_default")]
     pub gc_plan_kept_ms: u64,
-    /// Members compare the hashes of their states after so many entries; 0: never. Seldom enough that
-    /// the entries with the hashes are a thousandth of all.
+    /// Entries between state hash comparisons; 0 disables them. The default keeps hash reports at about a thousandth of
+    /// all entries.
     #[serde(skip_serializing_if = "is_first_state_hash_every")]
     pub state_hash_every: u64,
     /// Attachments of disks to hosts: bounds memory and snapshots.
     #[serde(skip_serializing_if = "is_attachments_max_default")]
     pub attachments_max: u64,
-    /// Disks, volumes and placements that leave or come with a domain: they travel in one command and are put or removed
-    /// by one entry.
+    /// Disks, volumes and placements that are attached or detached at once. They must fit in one command and one entry.
     #[serde(skip_serializing_if = "is_domain_rows_max_default")]
     pub domain_rows_max: u64,
-    /// Events that are kept: a watcher that was away for some minutes of a busy cluster misses none, and they take a few
-    /// megabytes.
+    /// Events that are kept: enough for a watcher to miss several minutes of a busy cluster, in a few megabytes.
     #[serde(skip_serializing_if = "is_events_max_default")]
     pub events_max: u64,
-    /// Volumes in a disk's chain: each one more costs the guest a lookup, and QEMU a file that is open.
+    /// Volumes in a disk's chain. Each costs the guest a lookup and QEMU an open file.
     #[serde(skip_serializing_if = "is_chain_max_default")]
     pub chain_max: u64,
     /// Interval for rechecking metadata that an abandoned attempt on a lost host may still overwrite.
@@ -121,7 +119,7 @@ fn is_first_state_hash_every(every: &u64) -> bool {
 
 const ATTACHMENTS_MAX_DEFAULT: u64 = 100_000;
 
-/// Of the first level as well: with its default the setting must encode to the same bytes.
+/// The default is omitted, so that older states encode to the same bytes.
 fn is_attachments_max_default(value: &u64) -> bool {
     *value == ATTACHMENTS_MAX_DEFAULT
 }
@@ -134,7 +132,7 @@ fn is_domain_rows_max_default(value: &u64) -> bool {
 
 const EVENTS_MAX_DEFAULT: u64 = 8_192;
 
-/// The first level knew no events: with its default the setting must encode to the same bytes.
+/// The default is omitted, so that older states encode to the same bytes.
 fn is_events_max_default(value: &u64) -> bool {
     *value == EVENTS_MAX_DEFAULT
 }
@@ -143,7 +141,7 @@ const GC_PLANS_MAX_DEFAULT: u64 = 16;
 const GC_PLAN_ITEMS_MAX_DEFAULT: u64 = 1_000;
 const GC_PLAN_KEPT_MS_DEFAULT: u64 = 30 * 60_000;
 
-// The first level knew no plans: with their defaults the settings must encode to the same bytes.
+// The plan defaults are omitted, so that older states encode to the same bytes.
 fn is_gc_plans_max_default(value: &u64) -> bool {
     *value == GC_PLANS_MAX_DEFAULT
 }

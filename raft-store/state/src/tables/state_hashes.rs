@@ -10,27 +10,26 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// How many of the last hashes are kept. A member that lags further behind than this many intervals
-/// enters the next ones.
+/// How many recent hashes are kept. A member that lags by more intervals reports later hashes instead.
 pub const HASHES_KEPT: usize = 8;
 
 /// A state's hash.
 pub type Hash = [u8; 32];
 
-/// The state's hash after one entry, and what members entered about it.
+/// The state hash after one entry, and the members' reports for that entry.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HashPoint {
     pub index: u64,
-    /// As this very state computed it.
+    /// The locally computed hash.
     pub own: Hash,
-    /// As members entered it, by their ids.
+    /// The reported hashes, by member id.
     pub reports: BTreeMap<u64, Hash>,
 }
 
-/// What the entered hashes say.
+/// The result of comparing the reported hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// No difference is known, or only of a minority to which this state does not belong.
+    /// No difference is known, or only a minority of other members differs.
     Agrees,
     /// A majority of the voters has a different hash: this state cannot be trusted.
     Parted(Parted),
@@ -41,22 +40,21 @@ pub enum Verdict {
 /// This state differs from that of the majority.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parted {
-    /// After which entry.
+    /// The entry after which the hashes were taken.
     pub index: u64,
     /// This state's hash.
     pub own: Hash,
-    /// That of the majority.
     pub majority: Hash,
-    /// Who has it.
+    /// The members that have the majority hash.
     pub with: Vec<u64>,
 }
 
 /// The voters do not agree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Split {
-    /// After which entry.
+    /// The entry after which the hashes were taken.
     pub index: u64,
-    /// Who has which hash.
+    /// The members that reported each hash.
     pub hashes: BTreeMap<Hash, Vec<u64>>,
 }
 
@@ -76,13 +74,13 @@ impl HashPoint {
         }
     }
 
-    /// Whether a majority of these voters entered what this state has.
+    /// Whether a majority of `voters` reported the local hash.
     fn has_majority(&self, voters: &BTreeSet<u64>) -> bool {
         let same = self.reports.iter().filter(|(member, hash)| voters.contains(member) && **hash == self.own);
         same.count() > voters.len() / 2
     }
 
-    /// Whether all that was entered is what this state has.
+    /// Whether every report matches the local hash.
     fn is_unanimous(&self) -> bool {
         self.reports.values().all(|hash| *hash == self.own)
     }
@@ -130,7 +128,7 @@ impl State {
     }
 }
 
-/// The hash as people see it.
+/// Formats a hash for display.
 #[must_use]
 pub fn hex(hash: &Hash) -> String {
     blake3::Hash::from_bytes(*hash).to_hex().to_string()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 /// A sum of row hashes: the same whatever the order in which rows came.
 pub type Sum = [u64; 4];
 
-/// Both behind one pointer: the map's nodes are copied and searched, and are small that way.
+/// A value and its hash behind one pointer, which keeps map nodes cheap to copy and search.
 struct Row<V>(Arc<Hashed<V>>);
 
 struct Hashed<V> {
@@ -46,7 +46,7 @@ impl<K: Ord + Clone, V> Default for Table<K, V> {
     }
 }
 
-/// Most rows are encoded without growing: a buffer that grows from nothing takes half as long again.
+/// The initial buffer size, enough for most rows. Growing from empty takes 50% longer.
 const ROW_BYTES: usize = 512;
 
 /// The hash of a row without its display text.

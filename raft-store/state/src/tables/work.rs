@@ -13,7 +13,7 @@ use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// Whose work an attempt is.
+/// The work that an attempt belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Owner {
     /// The step of a transaction.
@@ -30,25 +30,24 @@ pub enum Owner {
 /// The attempts of one piece of work.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Work {
-    /// The current one.
     pub attempt: Option<Attempt>,
-    /// How many there were.
+    /// The number of attempts so far.
     pub attempts: u32,
-    /// Not before this, on the cluster's clock.
+    /// The earliest time for the next attempt, on the cluster's clock.
     pub retry_at_ms: u64,
     /// Since when it has no worker; 0 while it has one.
     pub unassigned_since_ms: u64,
-    /// Of the last attempt that failed.
+    /// The error of the last failed attempt.
     pub last_error: Option<Text>,
     /// Whether the last failure was a missing volume or placement. Recorded from level 8 on, for merges in place.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub volumes_missing: bool,
-    /// Workers that said they cannot.
+    /// Workers that refused the work.
     pub excluded: Vec<WorkerId>,
-    /// Workers at which attempts failed, the last few: others come first.
+    /// The last few workers whose attempts failed. Other workers are preferred.
     #[serde(default)]
     pub failed_at: Vec<WorkerId>,
-    /// It writes into published files: an attempt of it is over only when its worker says so, or is fenced.
+    /// Whether the work writes to published files. Such an attempt ends only when its worker reports or is fenced.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_place: bool,
     /// An interrupted write in place may exist only in one host's page cache, so the next attempt must run there.
@@ -57,8 +56,8 @@ pub struct Work {
     /// Hosts on which an abandoned attempt may still write metadata.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub late: Vec<Pin>,
-    /// Only an attempt that was assigned in this entry or later ends it: until then a host that was given up may have
-    /// written.
+    /// Only an attempt assigned in this entry or later completes the work, because an abandoned attempt may have
+    /// written until then.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub again_from: u64,
 }
@@ -70,11 +69,10 @@ fn is_zero(index: &u64) -> bool {
 /// The only host, and boot, that may continue work in place.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Pin {
-    /// Named by its worker.
     pub worker: WorkerId,
-    /// The session in which that reported the attempt's end.
+    /// The session in which the worker reported the attempt's end.
     pub session: u64,
-    /// Of that host: another boot has lost what was not written out.
+    /// The host's boot id. A reboot discards unsynced writes.
     pub boot_id: String,
 }
 
@@ -85,9 +83,8 @@ pub struct Attempt {
     pub token: Token,
     /// From 1.
     pub number: u32,
-    /// Who does it.
     pub worker: WorkerId,
-    /// Who serves the source of a pull.
+    /// The worker that serves the source of a pull.
     pub source_worker: Option<WorkerId>,
     /// When, on the cluster's clock.
     pub assigned_ms: u64,
@@ -95,12 +92,12 @@ pub struct Attempt {
     pub ticket: Vec<u8>,
     /// How much is durable.
     pub checkpoint_bytes: u64,
-    /// When the missing other end of its byte stream ends it; 0 while connected or not needed.
+    /// When the attempt times out waiting for its client; 0 if the client is connected or not needed.
     pub peer_deadline_ms: u64,
-    /// Since when a worker reports storage that the attempt needs unreachable; 0 while none does.
+    /// Since when a worker has reported the required storage unreachable; 0 while it is reachable.
     #[serde(default)]
     pub unreachable_since_ms: u64,
-    /// Of a merge in place that is to be aborted: it only makes durable what was written before.
+    /// Set for an in-place merge that is being aborted: the attempt only syncs earlier writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub settles: bool,
 }
@@ -108,27 +105,27 @@ pub struct Attempt {
 /// What happened to an attempt.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Report {
-    /// So much is durable.
+    /// Reports how many bytes are durable.
     Checkpoint { durable_bytes: u64 },
-    /// The command at the other end of the byte stream came or went.
+    /// The client of the data stream connected or disconnected.
     Peer {
-        /// Whether it is there.
+        /// The new connection state.
         connected: bool,
     },
     /// All is done, durable and published.
     Done {
-        /// The volumes as they lie there; empty for a deletion or a domain.
+        /// The resulting volumes; empty for a deletion or a domain.
         volumes: Vec<VolumeResult>,
         /// Bytes moved or freed.
         bytes: u64,
     },
     /// A piece of a domain's catalog was read.
     Catalog {
-        /// The detach that wrote it, as it says.
+        /// The detach that the piece names.
         detached_at: u64,
-        /// Which, as it says.
+        /// The number recorded in the piece.
         piece: u32,
-        /// What it holds.
+        /// The piece's rows.
         contents: Box<DomainContents>,
     },
     /// It cannot be done, and repeating it would not help.
@@ -138,7 +135,7 @@ pub enum Report {
         /// Stable code.
         reason: String,
         message: String,
-        /// What to do.
+        /// A suggested fix.
         hint: String,
     },
     /// Its process was reaped before it was done.
@@ -155,6 +152,6 @@ pub struct VolumeResult {
     pub file_size: u64,
     /// Bytes allocated.
     pub allocated_bytes: u64,
-    /// BLAKE3 of the file's bytes, where it was read whole.
+    /// BLAKE3 of the file, if all of it was read.
     pub blake3: Option<[u8; 32]>,
 }

@@ -7,10 +7,10 @@ use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Who a worker is, as it says at hello.
+/// The identity that a worker reports when it registers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WorkerIdentity {
-    /// Random, kept in its directory under a lock.
+    /// Random, and kept in the worker's locked data directory.
     pub id: WorkerId,
     /// A label; unique among live workers.
     pub name: Name,
@@ -18,11 +18,10 @@ pub struct WorkerIdentity {
     pub address: String,
     /// Paths beneath which it owns the storage work; empty means all.
     pub reach: Vec<String>,
-    /// Names the machine.
     pub machine_id: String,
-    /// Names the machine's boot.
+    /// Changes with every reboot.
     pub boot_id: String,
-    /// Drawn at every start.
+    /// Chosen randomly at every start.
     pub process_nonce: String,
     /// Program version, for display.
     pub version: String,
@@ -30,57 +29,57 @@ pub struct WorkerIdentity {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Worker {
-    /// As it said at its last hello.
+    /// From the last registration.
     pub identity: WorkerIdentity,
     /// Its session while it is live.
     pub session: Option<u64>,
     /// Since when it is live or lost, on the cluster's clock.
     pub since_ms: u64,
-    /// What it saw of each domain.
+    /// The latest probe result for each domain.
     pub domains: BTreeMap<DomainId, DomainProbe>,
     /// Set while it gets no new work.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<Draining>,
-    /// The session that it has, or had last: what an operator quotes who confirms it down.
+    /// The current or last session, which an operator quotes to confirm the host down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_session: Option<u64>,
-    /// That an operator confirmed its host down, as of a session: what it began under that one and earlier ones is over.
+    /// An operator's confirmation that the host is down. Work begun in that session or earlier has stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirmed_down: Option<ConfirmedDown>,
 }
 
-/// That a worker gets no new work.
+/// Records that a worker gets no new work.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Draining {
     /// Since when, on the cluster's clock.
     pub since_ms: u64,
-    /// Who wanted it.
+    /// The requester, for display.
     pub by: String,
     pub reason: String,
 }
 
-/// That an operator said a worker's host is down.
+/// An operator's confirmation that a worker's host is down.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ConfirmedDown {
     /// The session that was quoted.
     pub session: u64,
     /// When, on the cluster's clock.
     pub at_ms: u64,
-    /// Who said it.
+    /// The operator, for display.
     pub by: String,
     pub reason: String,
 }
 
-/// A change of a worker's standing.
+/// A change of a worker's status.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum WorkerChange {
     /// Assigns no new work; running work continues.
     Drain { worker: WorkerId },
-    /// New work again.
+    /// Allows new work again.
     Undrain { worker: WorkerId },
-    /// Forgets a worker that is lost or drained and has nothing any more.
+    /// Removes a lost or drained worker that has nothing left assigned.
     Remove { worker: WorkerId },
-    /// Its host is down, says an operator: nothing there writes any more.
+    /// An operator confirms that the host is down and can no longer write.
     ConfirmDown {
         worker: WorkerId,
         /// The session that the operator was shown.
@@ -89,7 +88,7 @@ pub enum WorkerChange {
 }
 
 impl WorkerChange {
-    /// The kind of its transaction as users read it.
+    /// The user-visible transaction kind.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -100,7 +99,6 @@ impl WorkerChange {
         }
     }
 
-    /// Which worker it is about.
     #[must_use]
     pub fn worker(&self) -> WorkerId {
         match self {
@@ -115,18 +113,17 @@ impl WorkerChange {
 /// A worker's latest probe result for a domain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DomainProbe {
-    /// None when it reaches it, else why not.
+    /// Why the domain is unreachable; `None` if it is reachable.
     pub error: Option<String>,
-    /// Bytes of the file system.
+    /// The size of the file system.
     pub total_bytes: u64,
-    /// Free ones of them.
     pub free_bytes: u64,
     /// Equal for domains that share a file system on this host.
     pub file_system: String,
-    /// Rises with each report of one process; an older one that comes late changes nothing.
+    /// Increases with each report of one process, so that late reports are ignored.
     #[serde(default)]
     pub sequence: u64,
-    /// When the cluster heard it, on its clock; 0: not noted, or not yet.
+    /// When the report arrived, on the cluster's clock; 0 if not recorded.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub seen_ms: u64,
 }
@@ -140,7 +137,6 @@ fn is_zero(number: &u64) -> bool {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DomainReport {
     pub domain: DomainId,
-    /// What it sees now.
     pub sight: DomainProbe,
 }
 
@@ -169,7 +165,7 @@ impl Worker {
         self.is_live() && self.domains.get(&domain).is_some_and(|sight| sight.error.is_none())
     }
 
-    /// Whether the path lies beneath one of its prefixes, by whole components.
+    /// Whether the path is under one of the worker's prefixes, compared by path component.
     #[must_use]
     pub fn owns_path(&self, path: &str) -> bool {
         let beneath = |prefix: &String| {

@@ -1,4 +1,4 @@
-//! A restored cluster adopts disks as the cluster before it left them after the backup.
+//! Tests that a restored cluster adopts disks that the original cluster changed after the backup.
 
 use crate::world;
 use proptest::prelude::*;
@@ -46,7 +46,7 @@ impl Original {
         self.run(Spec::CloneLinked { disk, snapshot: None, name: name(clone), description: String::new() });
     }
 
-    /// The cluster that the backup becomes, with its domains taken over.
+    /// Restores the backup into a new cluster that takes over the domains.
     fn restore(&self) -> World {
         let (index, cluster_id) = (self.backup.applied_index(), ClusterId::derive("restored", &[]));
         let mut world = World::empty();
@@ -63,7 +63,6 @@ impl Original {
         Placement { cluster: Some(self.backup.cluster_id()), ..row.clone() }
     }
 
-    /// The disk as it is now.
     fn adoption(&self, restored: &World, disk: DiskId) -> DiskAdoption {
         let state = &self.world.state;
         let row = state.disks.get(&disk).unwrap().clone();

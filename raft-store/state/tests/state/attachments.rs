@@ -1,4 +1,4 @@
-//! Attachments: who may use a disk, what they keep off, and what becomes of them.
+//! Tests for attachments: which hosts may use a disk, which operations are blocked, and how attachments end.
 
 use crate::world;
 use sdm_proto::ids::DiskId;
@@ -206,7 +206,7 @@ fn a_host_that_started_anew_or_is_confirmed_down_writes_no_more() {
         world.apply(Command::ExpireSessions { sessions: vec![client, s1] });
         assert_eq!(world.state.unfenced_attachments().len(), 1);
         if reboots {
-            // First another process on the same boot: that proves nothing about what else runs there.
+            // A new process on the same boot does not prove that other processes on the host have stopped.
             world.open_worker("w1", "p2");
             assert_eq!(world.state.unfenced_attachments().len(), 1);
             let mut identity = identity("w1", "p3");

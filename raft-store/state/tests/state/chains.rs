@@ -1,5 +1,5 @@
-//! Chains when things go wrong: workers that are lost in the middle, copies that nobody can make, what
-//! shares volumes with the trash, words that storage does not have yet.
+//! Tests for volume chains under failure: lost workers, copies that no worker can make, volumes shared with the trash,
+//! and metadata that is not yet written to storage.
 
 use crate::world;
 use sdm_proto::ids::DiskId;
@@ -74,7 +74,7 @@ fn copy_of(disk: DiskId, to: DomainId, format: Option<Format>) -> Spec {
     }
 }
 
-/// The worker's machine started anew.
+/// Simulates a reboot of the worker's host.
 fn reboot(world: &mut World, worker: &str, boot: &str) -> SessionRef {
     let identity = WorkerIdentity { boot_id: boot.into(), ..identity(worker, boot) };
     let open = OpenSession { owner: SessionOwner::Worker(identity), ttl_ms: 10_000, nonce: boot.into() };
@@ -122,7 +122,7 @@ fn both_stages_of_a_clone_become_visible_together_whoever_is_lost_on_the_way() {
     while !world.assignments("w1").is_empty() {
         world.work("w1", s1);
     }
-    // A worker that was given up may publish what it made all the same, whichever stage that was of.
+    // An abandoned attempt may still publish its output, whichever stage it belonged to.
     for late in [&first, &second] {
         assert_eq!(world.state.is_orphan(late.token, Some(id)), Ok(()));
     }
@@ -162,9 +162,9 @@ fn a_resize_waits_for_the_fence_of_a_lost_worker_and_an_abort_does_not_release_i
     assert_eq!(world.state.txns.get(&first).unwrap().phase_name(), "fencing");
     let second = world.begin(Spec::ResizeDisk { disk, size: 40 << 20 });
     assert!(matches!(world.phase(second), Phase::Waiting { .. }));
-    // The machine was started anew: what it was doing has ended.
+    // The host rebooted, so its earlier work has stopped.
     let s1 = reboot(&mut world, "w1", "boot 2");
-    // Whether the disk has grown is looked at first.
+    // The disk's size is measured first.
     let look = world.assignments("w2").remove(0);
     world.report(s2, look.token, done(&look.order).unwrap());
     assert_eq!(world.refusal_of(first).reason, "ABORTED");
@@ -211,7 +211,7 @@ fn what_storage_says_is_written_until_a_worker_confirmed_the_last_word() {
     world.reach(s1, domain, 1 << 39);
     let told = world.assignments("w1").remove(0);
     world.begin(Spec::DescribeDisk { disk, description: "words".into() });
-    // It says what it was told; the words came later.
+    // The report covers the original order; the metadata changed later.
     world.report(s1, told.token, done(&told.order).unwrap());
     let again = world.assignments("w1").remove(0);
     assert!(again.token > told.token);
@@ -302,7 +302,7 @@ fn a_disk_in_the_trash_keeps_its_volumes_as_they_are_and_comes_back() {
     committed(&mut world, s1, clone);
     let clone = row(&world, "b").id;
     committed(&mut world, s1, Spec::DeleteDisk { disk: clone });
-    // The storage was told that nobody is to use it.
+    // The metadata on storage marks the volume as illegal.
     let merge = world.begin(Spec::DeleteSnapshot { disk, volume: first, in_place: false });
     let refusal = world.refusal_of(merge).clone();
     assert_eq!(refusal.reason, "SHARED_VOLUME");
@@ -335,7 +335,7 @@ fn what_is_in_the_trash_is_illegal_on_the_storage_until_it_is_back() {
     assert!(world.state.projections.is_empty());
 }
 
-/// A file holds one image: a chain becomes one only when that is said, and its hash is that of no volume.
+/// A file holds one image. A chain is collapsed only on request, and the result's hash matches no volume.
 #[test]
 fn a_chain_is_exported_as_one_image_and_a_lone_volume_as_it_is() {
     let mut world = World::founded();

@@ -1,12 +1,12 @@
-//! The whole metadata plane against a naive model: users, guests, hosts, workers, collectors, audits, late
-//! copies and time do anything in any order, the orders of the state are carried out on a naive storage, and
-//! after each entry every disk, snapshot and deleted disk holds what its users last knew it to hold, nobody
-//! else writes it, and every refusal is true. In the end all is healed, and the storage is what the catalog
-//! says and nothing else.
+//! Model test of the metadata plane. Users, guests, hosts, workers, collectors, audits, delayed requests and time act
+//! in random order, and work orders run on a simulated storage.
 //!
-//! The quick form runs with all tests. The long form:
-//! `SDM_HISTORIES=100000 cargo test --release -p sdm-state --test state contents_model`. A failure names the seed of its
-//! history and the fewest of its steps that still fail; `SDM_SEED=… SDM_HISTORIES=1` runs it again.
+//! After each entry, every disk, snapshot and deleted disk must hold the data that its users expect, have no unexpected
+//! writer, and every refusal must be justified. After the final recovery, the storage must match the catalog exactly.
+//!
+//! The quick form runs with all tests. The long form is
+//! `SDM_HISTORIES=100000 cargo test --release -p sdm-state --test state contents_model`.
+//! A failure prints the seed and a minimal failing history; `SDM_SEED=… SDM_HISTORIES=1` reproduces it.
 
 use crate::plane;
 use plane::Coverage;
@@ -18,7 +18,7 @@ use plane::steps_of;
 /// Histories of the quick form.
 const HISTORIES: u64 = 25;
 
-/// So many histories come by everything that is to be covered.
+/// The number of histories needed to reach every case in `COVERED`.
 const COVERING: u64 = 1000;
 
 /// Steps of a history, before it is healed.
@@ -27,7 +27,7 @@ const STEPS: usize = 60;
 /// Longest line of a failed history's story.
 const STORY_LINE_MAX: usize = 600;
 
-/// What must have happened somewhere, or the histories prove nothing.
+/// Cases that the histories must reach for the test to be meaningful.
 const COVERED: &[&str] = &[
     "disk-create committed",
     "disk-import committed",

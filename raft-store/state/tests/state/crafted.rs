@@ -1,4 +1,4 @@
-//! States that no history of this build leads to, made of rows as a snapshot has them.
+//! Builds states from snapshot rows, for cases that no log of this build can produce.
 
 use sdm_state::State;
 use sdm_state::encoding::envelope::encode_row;
@@ -17,7 +17,7 @@ pub enum Row {
     Forgotten(Forgotten),
 }
 
-/// A state with these rows beside its own, or in their place where they have the same key.
+/// Returns `state` with `rows` added. A row replaces an existing row with the same key.
 pub fn with_rows(state: &State, rows: &[Row]) -> State {
     let crafted = rows.iter().map(|row| encode_row(1, row));
     State::from_rows(state.to_rows().chain(crafted)).expect("rows of this build")

@@ -1,6 +1,8 @@
-//! What an entry costs that detaches, attaches or forgets a domain, or that is about its garbage, does not grow with how
-//! many disks there are. Each story is timed entry by entry beside few and beside many; a scan of the many would take
-//! hundreds of times as long. Only how many disks leave with a domain has a limit.
+//! Checks that the cost of an entry that detaches, attaches or forgets a domain, or handles its garbage, does not grow
+//! with the number of disks.
+//!
+//! Each scenario is timed per entry in a small and a large catalog; a full scan would take hundreds of times as long.
+//! Only the number of disks detached with a domain is limited.
 
 use crate::world;
 use sdm_proto::ids::ClusterId;
@@ -41,7 +43,7 @@ use world::worker_id;
 const SMALL: u64 = 300;
 const LARGE: u64 = 10_000;
 
-/// How many times the small world's dearest entry the large one's may take.
+/// The maximum ratio between the slowest entries of the large and the small world.
 const TIMES: u32 = 20;
 
 struct Filled {
@@ -49,7 +51,7 @@ struct Filled {
     session: SessionRef,
     domain: DomainId,
     requests: u32,
-    /// The dearest entry since this was last set, and how many there were.
+    /// The slowest entry since the last reset, and the number of entries.
     dearest: Duration,
     entries: u32,
 }
@@ -61,7 +63,7 @@ impl Filled {
             pool_id: PoolId::derive("cost test", &[]),
             epoch: 1,
             member: member("m1"),
-            // What is forgotten is not the matter here.
+            // Pruning of finished transactions is not measured here.
             settings: Settings { finished_txns_max: u64::MAX, ..Settings::default() },
         };
         let fill = Fill { volumes: disks, disks, domains: 1, waiting: 0 };
@@ -130,7 +132,7 @@ impl Filled {
         &self.state.txns.get(&id).expect("the transaction").phase
     }
 
-    /// Does what the worker is told, and Ticks while it is told nothing, until the transaction is committed.
+    /// Completes the worker's orders, and ticks while there are none, until the transaction commits.
     fn finish(&mut self, id: TxnId, mut report: impl FnMut(&Order) -> Report) {
         while self.phase(id) == &Phase::Running {
             match self.state.assignments(worker_id("w1"), 1).pop() {
@@ -144,7 +146,7 @@ impl Filled {
         assert!(matches!(self.phase(id), Phase::Committed(_)), "{:?}", self.phase(id));
     }
 
-    /// The dearest entry of what this does.
+    /// Returns the time of the slowest entry that `what` applies.
     fn timed(&mut self, what: impl FnOnce(&mut Self)) -> Duration {
         (self.dearest, self.entries) = (Duration::ZERO, 0);
         what(self);
@@ -275,7 +277,7 @@ fn orders_about_garbage_do_not_look_at_all_of_it() {
     }
 }
 
-/// A plan looks at a few times what it holds.
+/// Planning examines at most a small multiple of the rows that a plan can hold.
 #[test]
 fn a_plan_looks_at_no_more_of_a_heap_than_it_can_hold_a_few_times() {
     let cost = |disks| {

@@ -1,5 +1,5 @@
-//! Domains whose storage is lost for good are given up: what is refused, what goes, and that nothing of it is ever
-//! believed again.
+//! Tests for forgetting a domain whose storage is permanently lost: what is refused, what is removed, and that the
+//! domain is never trusted again.
 
 use crate::crafted::Row;
 use crate::crafted::with_rows;
@@ -94,7 +94,7 @@ fn what_a_lost_storage_held_goes_with_it_and_what_works_there_is_over() {
         world.assignments("w1").into_iter().chain(world.assignments("w2")).map(|at| at.token).collect::<Vec<_>>();
     let attach = AttachmentChange::Attach { disk, worker: worker_id("w2"), access: Access::Write, session: None };
     committed(&mut world, Spec::Attachment(attach));
-    // Its host and its storage go down together; nobody can confirm anything about the host.
+    // The host and its storage fail together, so the host cannot be confirmed down.
     world.apply(Command::ExpireSessions { sessions: vec![other] });
     world.unreach(session, domain);
     let shown = world.state.dry_run(&Spec::Domain(DomainChange::Forget { domain }), None).expect("allowed");
@@ -114,7 +114,7 @@ fn what_a_lost_storage_held_goes_with_it_and_what_works_there_is_over() {
         let said = world.report(session, token, Report::Done { volumes: Vec::new(), bytes: 0 });
         assert!(matches!(&said, Reply::Refused(_)), "{said}");
     }
-    // Should it come back, it is nobody's: what its catalog says may be older than what happened there.
+    // The domain cannot be attached again: its stored catalog may be out of date.
     let refusal = refused(&mut world, attach_again(domain));
     assert_eq!(refusal.reason, "DOMAIN_FORGOTTEN");
     assert!(refusal.hint.as_str().contains("sdm disk import"), "{refusal}");
@@ -124,7 +124,7 @@ fn what_a_lost_storage_held_goes_with_it_and_what_works_there_is_over() {
     world.add_disk("w1", session, "c", again);
 }
 
-/// Those that end with the domain are more than a refusal would list: whoever holds it behind them is seen all the same.
+/// A real blocker is found even behind more lock holders that end with the domain than a refusal can list.
 #[test]
 fn a_domain_is_not_forgotten_under_what_works_in_it_behind_many_that_would_end_with_it() {
     let mut world = World::founded();
@@ -226,7 +226,7 @@ fn the_folder_of_a_deleted_domain_goes_in_two_attempts_the_first_of_which_leaves
     world.work("w1", session);
     assert!(emptied(&world), "the rest follows in the same entry");
     assert_eq!(world.state.garbage.values().next().map(|row| row.content_hash(true)), hash);
-    // The worker dies before it says so: the next one knows what was there.
+    // The worker dies before it reports; the next worker knows what was there.
     world.apply(Command::ExpireSessions { sessions: vec![session] });
     let session = world.open_worker("w1", "p2");
     world.pass(120_000);
@@ -236,7 +236,7 @@ fn the_folder_of_a_deleted_domain_goes_in_two_attempts_the_first_of_which_leaves
     assert!(world.state.garbage.is_empty());
 }
 
-/// Whoever makes a domain where a forgotten one lies learns why it cannot be used, and what to do.
+/// Creating a domain at a forgotten domain's path is refused with the cause and a hint.
 #[test]
 fn a_path_at_which_a_forgotten_domain_lies_says_how_it_gets_free() {
     let mut world = World::founded();
@@ -255,7 +255,7 @@ fn a_path_at_which_a_forgotten_domain_lies_says_how_it_gets_free() {
     let refusal = world.refusal_of(id);
     assert!(refusal.hint.as_str().contains("was forgotten") && refusal.hint.as_str().contains("manually"), "{refusal}");
     assert_eq!(refusal.blockers.len(), 1, "{refusal}");
-    // Of another domain there nothing of the kind is known.
+    // This does not apply to a different domain at that path.
     let id = world.begin(create(name("once-more")));
     let token = world.assignments("w1")[0].token;
     world.report(session, token, said("the path `/srv/d1` already holds the domain of somebody".into()));

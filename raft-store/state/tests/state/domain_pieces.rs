@@ -1,5 +1,5 @@
-//! Domains whose catalog does not fit into one entry: detached and attached piece by piece, seen whole or not at all;
-//! and catalogs that somebody wrote by hand.
+//! Tests for domains whose catalog does not fit in one entry. They are detached and attached in pieces, but become
+//! visible atomically. Also covers hand-written catalogs.
 
 use crate::world;
 use sdm_proto::ids::DiskId;
@@ -51,7 +51,7 @@ fn begin_detach(world: &mut World, domain: DomainId) -> TxnId {
     world.begin(Spec::Domain(DomainChange::Detach { domain }))
 }
 
-/// Does what the worker is told until the transaction has its end, and keeps what it wrote: the head first.
+/// Completes the worker's orders until the transaction ends. Returns the written catalogs, head first.
 fn detach(world: &mut World, session: SessionRef, id: TxnId) -> Vec<DomainCatalog> {
     let mut written: Vec<DomainCatalog> = Vec::new();
     while world.phase(id) == &Phase::Running {
@@ -171,7 +171,7 @@ fn a_detach_that_is_aborted_while_a_piece_is_written_leaves_the_domain_where_it_
     assert_eq!(world.refusal_of(id).reason, "ABORTED");
     assert!(world.assignments("w1").is_empty() && world.state.locks.is_empty());
     assert_eq!(visible(&world), DISKS);
-    // Whoever wants it later begins at the first piece.
+    // A later attach starts at the first piece.
     let id = world.begin(Spec::Domain(DomainChange::Detach { domain }));
     assert_eq!(detach(&mut world, session, id).len(), 4);
 }
@@ -209,7 +209,7 @@ fn half_attached(prefix: &str) -> (World, SessionRef, TxnId, Vec<DomainCatalog>)
     (world, session, id, written)
 }
 
-/// The order to give a domain back that is not attached after all.
+/// Returns the order that releases a domain whose attach did not complete.
 fn giving_back(world: &World) -> (Token, DomainCatalog) {
     let found = world.assignments("w1").into_iter().find_map(|at| match at.order {
         Order::DetachDomain { catalog, .. } => Some((at.token, *catalog)),
@@ -227,7 +227,7 @@ fn an_attach_that_is_aborted_between_two_pieces_gives_the_domain_back_and_takes_
     assert_eq!((&head.contents, head.detached_at), (&written[0].contents, written[0].detached_at));
     assert_eq!((head.piece, head.pieces), (0, written[0].pieces));
     assert!(world.state.domains.contains(&domain) && visible(&world) == 0, "it is this cluster's until then");
-    // One call that fails is no reason to keep it.
+    // One failed call does not cancel the release.
     let failed = Report::Failed { reason: "BUSY".into(), message: "not now".into(), hint: String::new() };
     world.report(session, token, failed);
     assert_eq!(world.phase(id), &Phase::Running);
@@ -262,7 +262,7 @@ fn an_attach_that_ends_where_nobody_can_give_the_domain_back_says_so() {
         assert!(refusal.hint.as_str().contains("sdm domain attach /srv/d1/"), "{refusal}");
         assert_eq!((refusal.reason.as_str(), world.state.disks.len()), ("ABORTED", 0));
     };
-    // A worker says that it will never do.
+    // A worker reports a permanent failure.
     let (mut world, session, id, written) = half_attached("");
     abort(&mut world, id);
     let (token, _) = giving_back(&world);
@@ -272,7 +272,7 @@ fn an_attach_that_ends_where_nobody_can_give_the_domain_back_says_so() {
         world.apply(Command::Tick);
     }
     says(&world, id);
-    // Nobody reaches it: nobody is waited for.
+    // No worker reaches the domain, so there is nothing to wait for.
     let (mut world, session, id, written) = half_attached("");
     world.unreach(session, written[0].domain);
     abort(&mut world, id);
@@ -330,7 +330,7 @@ fn disks_of_all_pieces_get_the_prefix_and_their_words_are_written_anew() {
     assert_eq!(world.state.projections.len(), DISKS);
 }
 
-/// A volume that several disks share goes with the first of them, and the others find it there.
+/// A shared volume is stored with the first disk that uses it; later disks refer to it.
 #[test]
 fn linked_clones_may_come_in_other_pieces_than_what_they_share() {
     let mut world = World::founded_with(two_disks_a_piece());
@@ -404,7 +404,7 @@ fn hostile_to(wanted: &str, spoil: impl FnOnce(&mut DomainContents, DiskId)) {
     let garbage = world.state.garbage.values().map(|row| row.id).collect();
     world.apply(Command::Collect { garbage });
     world.work("w1", session);
-    // What is in the trash and what is garbage here is nobody else's either.
+    // Trash and garbage also reserve their ids.
     world.begin(Spec::Garbage(GarbageOrder::SetRetention { domain: kept, retention_ms: Some(86_400_000) }));
     let trashed = world.add_disk("w1", session, "t", kept);
     world.begin(Spec::DeleteDisk { disk: trashed });

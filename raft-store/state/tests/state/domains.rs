@@ -1,4 +1,4 @@
-//! The life of domains: maintenance, activation, names, detach, attach and delete, with every refusal.
+//! Tests for the domain lifecycle: maintenance, activation, rename, detach, attach and delete, with every refusal.
 
 use crate::world;
 use sdm_proto::ids::ClusterId;
@@ -227,7 +227,7 @@ fn a_delete_is_refused_while_anything_names_the_domain_and_each_blocker_says_wha
     assert!(world.state.garbage.is_empty());
 }
 
-/// Story 3: a format of the target wanted while a move into it runs; a detach of the source likewise.
+/// A move is running: its target cannot be deleted and its source cannot be detached.
 #[test]
 fn neither_end_of_a_running_move_is_deleted_or_detached() {
     let mut world = World::founded();
@@ -287,7 +287,7 @@ fn a_detached_domain_comes_back_with_its_disks() {
     assert_eq!(world.state.domain_of(&before).map(|row| row.id), Some(domain));
 }
 
-/// An attach that one worker was told to carry out.
+/// Sets up an attach that is assigned to a worker.
 fn attaching() -> (World, sdm_state::command::SessionRef, DomainId, sdm_proto::ids::TxnId) {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");

@@ -1,4 +1,4 @@
-//! What is written into the log says its version and its kind, and damage, a newer build's words and strangers are told apart.
+//! Tests that log entries carry a version and a kind, and that decoding distinguishes corrupt, newer and foreign data.
 
 use sdm_state::Command;
 use sdm_state::Entry;

@@ -1,5 +1,5 @@
-//! Workers that are drained, removed or lost, and work in place that outlives them: what is proved to
-//! write no more goes on elsewhere, and nothing else does.
+//! Tests for in-place work whose worker is drained, removed or lost. The work moves to another worker only when the old
+//! writer is proven to have stopped.
 
 use crate::measuring::measured;
 use crate::world;
@@ -28,7 +28,7 @@ use world::identity;
 use world::name;
 use world::worker_id;
 
-/// Workers w1 and w2 reach d1, in which disk a lies, and w1 grows it.
+/// Workers w1 and w2 reach d1, which holds disk a. w1 is growing the disk.
 pub(crate) fn growing() -> (World, SessionRef, SessionRef, DiskId, TxnId) {
     growing_in(World::founded())
 }
@@ -95,7 +95,7 @@ fn an_abort_takes_effect_only_when_nobody_writes_in_place_any_more() {
     assert!(world.state.locks.is_empty());
 }
 
-/// An attempt that broke off may have come as far as `.meta`, which would then tell a size that the disk never got.
+/// An interrupted attempt may have updated `.meta`, which would then show a size that the disk never reached.
 #[test]
 fn what_the_storage_tells_is_written_anew_after_an_abort_of_work_in_place_that_began() {
     let (mut world, s1, _, disk, id) = growing();
@@ -230,7 +230,7 @@ fn a_worker_comes_from_another_machine_only_when_the_old_one_is_fenced() {
             "{refusal}"
         );
         if lost_first {
-            // Where it was, it goes on.
+            // The work resumes on the same worker.
             let back = world.open_worker("w1", "p3");
             assert_eq!(word(&world, id), "running");
             world.apply(Command::ExpireSessions { sessions: vec![back] });
@@ -286,7 +286,7 @@ fn confirming_a_worker_down_needs_its_last_session_and_that_it_is_lost() {
     assert_eq!(refusal.reason, "WRONG_SESSION");
     assert!(refusal.hint.as_str().contains("sdm worker show w1"), "{refusal}");
     assert_eq!(word(&world, id), "fencing");
-    // It came back for a moment and was lost again: whoever read the session before has not seen that.
+    // The worker returned briefly and was lost again, so a confirmation of the earlier session is stale.
     let back = world.open_worker("w1", "p2");
     world.apply(Command::ExpireSessions { sessions: vec![back] });
     assert_eq!(confirm(&mut world, "w1", s1.id).unwrap_err().reason, "WRONG_SESSION");
@@ -329,7 +329,7 @@ fn a_second_live_process_under_a_hung_workers_name_is_refused() {
     assert_eq!(word(&world, id), "running");
 }
 
-/// Story 8, where the hung worker's lease is over: its name is free, its work is not.
+/// When a hung worker's lease expires, its name is released but its work is not.
 #[test]
 fn a_second_worker_under_a_hung_ones_name_neither_gets_nor_answers_its_work_in_place() {
     let (mut world, s1, _, _, id) = growing();
@@ -417,7 +417,7 @@ fn a_worker_is_removed_only_when_nothing_names_it() {
     let refusal = worker_change(&mut world, remove.clone()).unwrap_err();
     assert!(refusal.blockers[0].description.as_str().contains("sdm disk detach a --host w1"), "{refusal}");
     world.begin(Spec::Attachment(AttachmentChange::Detach { disk, worker: None, stopped: false }));
-    // It would be back in a moment, and take work.
+    // A live worker would register again at once and take work.
     assert_eq!(worker_change(&mut world, remove.clone()).unwrap_err().reason, "WORKER_LIVE");
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
     worker_change(&mut world, remove.clone()).unwrap();
@@ -425,7 +425,7 @@ fn a_worker_is_removed_only_when_nothing_names_it() {
     assert_eq!(worker_change(&mut world, remove).unwrap_err().reason, "WORKER_NOT_FOUND");
 }
 
-/// What w1 wrote in place broke off: the locks are its host's until that is fenced or says its word.
+/// Interrupts w1's in-place write. Its host keeps the locks until it is fenced or reports.
 fn broken_off() -> (World, SessionRef, SessionRef, TxnId) {
     let (mut world, s1, s2, _, id) = growing();
     let token = world.assignments("w1")[0].token;

@@ -1,4 +1,4 @@
-//! The generator of large catalogs for measuring: what it makes is a state like any other.
+//! Tests that the generator of large benchmark catalogs produces a valid state.
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PoolId;

@@ -1,5 +1,5 @@
-//! Garbage that never surprises: trash comes back until its deletion is assigned, what is held stays,
-//! a plan is carried out exactly or not at all, and only what nobody owns is an orphan.
+//! Tests for garbage collection: trash is restorable until its deletion is assigned, held items are kept, a plan runs
+//! exactly or not at all, and only unowned directories are orphans.
 
 use crate::crafted::Row;
 use crate::crafted::with_rows;
@@ -361,7 +361,7 @@ fn only_what_nobody_owns_becomes_garbage() {
     kept.done(GarbageOrder::AdoptOrphans { domain: kept.domain, orphans });
     assert_eq!(kept.world.state.garbage.values().cloned().collect::<Vec<_>>(), before);
 
-    // What a worker that was given up made late, after its garbage was deleted already.
+    // An abandoned attempt created this after its garbage had already been deleted.
     let session = kept.session;
     kept.world.work("w1", session);
     kept.collect();
@@ -376,7 +376,7 @@ fn only_what_nobody_owns_becomes_garbage() {
     assert_eq!(kept.collect(), [row.id]);
 }
 
-/// The catalog lost the row of a placement that won (its domain went and came back without it, say).
+/// The catalog lost the row of a committed placement, for example through a detach and attach.
 #[test]
 fn a_published_folder_is_an_orphan_only_while_its_transaction_says_that_it_lost() {
     let mut kept = Kept::new();
@@ -472,7 +472,7 @@ fn trash_of_a_restored_cluster_is_held_because_somebody_may_use_the_disk_by_now(
     assert!(volumes.iter().all(|id| !state.volumes.get(id).unwrap().legal), "whether it is there nobody knows");
     assert_eq!(sdm_state::invariants::check(&state), Ok(()));
 
-    // What was being deleted at the backup is nobody's in any history.
+    // An item that was being deleted at backup time is unreferenced in every history.
     kept.world.pass(KEPT_MS);
     assert_eq!(kept.collect(), [trash.id]);
     let restore = RestoreAs {
@@ -487,7 +487,7 @@ fn trash_of_a_restored_cluster_is_held_because_somebody_may_use_the_disk_by_now(
     assert_eq!(sdm_state::invariants::check(&state), Ok(()));
 }
 
-/// Plans of two rows at most, which look at sixteen; so many disks are deleted, and an attempt is given up after that.
+/// Limits plans to two rows (sixteen examined), deletes `disks` disks, and then abandons an attempt.
 fn heap(disks: usize, retention_ms: u64) -> Kept {
     let mut kept = Kept::new();
     kept.world.state.meta.settings.gc_plan_items_max = 2;
@@ -527,7 +527,7 @@ fn a_plan_says_when_it_did_not_look_at_all_of_a_heap() {
     assert_eq!((plan.items.len(), plan.left_out, plan.cut), (2, 9, false));
 }
 
-/// What will be due in a moment is looked at behind all that is: it never hides that, also in another domain.
+/// Items that are due are planned before items that are almost due, across all domains.
 #[test]
 fn what_is_due_is_planned_before_what_will_be() {
     let mut kept = heap(20, 30_000);

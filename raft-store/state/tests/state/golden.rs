@@ -1,9 +1,8 @@
-//! Recorded logs, one of each feature level, as the first build of that level wrote it: the bytes must
-//! decode for ever and replay to the recorded state hash, or members of two builds would part.
+//! Replays one recorded log per feature level, as written by the first build of that level. The bytes must always
+//! decode and replay to the recorded state hash, or members running different builds would diverge.
 //!
-//! `SDM_BLESS=1 cargo test -p sdm-state --test state golden` writes the recording of the highest level anew,
-//! which is right only until a release has that level. Those of lower levels are never written again:
-//! their hashes stand in this file.
+//! `SDM_BLESS=1 cargo test -p sdm-state --test state golden` rewrites the recording of the highest level. Do this only
+//! while that level is unreleased. Recordings of lower levels are never rewritten; their hashes are in this file.
 
 use crate::world;
 use sdm_proto::ids::DomainId;
@@ -56,7 +55,7 @@ use world::World;
 use world::name;
 use world::request;
 
-/// Recordings that stand for good: level, BLAKE3 of the log's text, hash of the state it replays to.
+/// Frozen recordings: level, BLAKE3 of the log's text, and hash of the replayed state.
 const SETTLED: [(u32, &str, &str); 1] = [(
     7,
     "2fc8535c2f11a710d658277c400dfae5382dc1bf221708575d401a71318a7001",
@@ -165,12 +164,12 @@ fn story() -> World {
     care(&mut world, s1, d1);
     garbage_orders(&mut world, s1, d1);
     rivals(&mut world, d1);
-    // The last: it leaves every kind of unfinished work, and the worker lost.
+    // This comes last because it leaves every kind of unfinished work and a lost worker.
     unfinished(&mut world, s1, d1);
     world
 }
 
-/// A disk that a session locks, a transaction under its token, locks given back and broken, a retry at once.
+/// Covers a session's disk lock, a transaction under its token, released and broken locks, and a manual retry.
 fn locks_and_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
     world.pass(2_000);
     world.work("w1", worker);
@@ -215,7 +214,7 @@ fn words() -> String {
     "some words".to_owned()
 }
 
-/// Begins it and has the worker do all that comes of it.
+/// Begins the transaction and lets w1 complete all resulting work.
 fn done_by_w1(world: &mut World, worker: SessionRef, spec: Spec) {
     let id = world.begin(spec);
     while !world.assignments("w1").is_empty() {
@@ -224,7 +223,7 @@ fn done_by_w1(world: &mut World, worker: SessionRef, spec: Spec) {
     assert!(matches!(world.phase(id), Phase::Committed(_)), "{:?}", world.phase(id));
 }
 
-/// Everything that is done to chains, each once.
+/// Runs every chain operation once.
 fn chains(world: &mut World, worker: SessionRef, domain: DomainId) {
     let disk_of = |world: &World, disk: &str| world.state.disk_named(&name(disk)).expect("the disk").clone();
     let create = Spec::CreateDisk {
@@ -271,7 +270,7 @@ fn chains(world: &mut World, worker: SessionRef, domain: DomainId) {
     done_by_w1(world, worker, clone(disk, Some(third), "cousin"));
     done_by_w1(world, worker, clone(disk, None, "twin"));
     let twin = disk_of(world, "twin");
-    // Over its root lies a snapshot that is not its own.
+    // A shared snapshot sits above the disk's root volume.
     let back = Spec::RevertSnapshot { disk: twin.id, volume: twin.volumes[0], discard_newer: false };
     done_by_w1(world, worker, back);
     for flat in ["cousin", "vm"] {
@@ -340,8 +339,8 @@ fn care(world: &mut World, worker: SessionRef, domain: DomainId) {
     world.begin(Spec::Worker(WorkerChange::Remove { worker }));
 }
 
-/// Every order about garbage. A disk stays in the trash, held, one whose deletion was assigned, and a plan of each kind:
-/// looked at only, and carried out.
+/// Covers every garbage command. Leaves a held disk in the trash, a disk whose deletion is assigned, a previewed plan
+/// and an executed plan.
 fn garbage_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
     world.pass(2_000);
     world.work("w1", worker);
@@ -375,7 +374,7 @@ fn garbage_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
     order(world, GarbageOrder::PlanCollection { domain: None, kind: None, trash: false });
 }
 
-/// An attach whose first piece was read, and which is aborted: the domain is to be given back.
+/// Aborts an attach after its first piece was read, so the domain must be released.
 fn arriving(world: &mut World, worker: SessionRef) {
     let domain = DomainId::derive("large domain", &[]);
     let id = world.begin(Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
@@ -398,8 +397,8 @@ fn arriving(world: &mut World, worker: SessionRef) {
     assert!(world.state.txns.get(&id).is_some_and(sdm_state::tables::txn::Txn::gives_back));
 }
 
-/// Work that several workers could do. Who gets it follows from their load, their failures and their order: a build that
-/// chooses otherwise parts from the others here.
+/// Covers work that several workers could do. The choice depends on their load, failures and order, so a build that
+/// chooses differently diverges here.
 fn rivals(world: &mut World, domain: DomainId) {
     let rivals = ["r1", "r2", "r3"].map(|rival| (rival, world.open_worker(rival, "p1")));
     for (_, session) in rivals {
@@ -427,8 +426,8 @@ fn rivals(world: &mut World, domain: DomainId) {
     world.apply(Command::ExpireSessions { sessions: rivals.map(|(_, session)| session).into() });
 }
 
-/// A clone whose first stage is done, a domain on its way back out, a projection that nobody wrote, a resize whose worker is lost and that is to be
-/// aborted.
+/// Leaves a clone after its first stage, a domain being released, an unwritten projection, and an aborting resize whose
+/// worker is lost.
 fn unfinished(world: &mut World, worker: SessionRef, domain: DomainId) {
     let first = world.add_disk("w1", worker, "first", domain);
     let second = world.add_disk("w1", worker, "second", domain);
@@ -451,7 +450,7 @@ fn unfinished(world: &mut World, worker: SessionRef, domain: DomainId) {
     assert_eq!(world.state.txns.get(&resize).expect("the resize").phase_name(), "fencing");
 }
 
-/// Names of an enum's variants, as serde knows them: what may stand in an entry.
+/// Returns the serde names of an enum's variants, which may appear in an entry.
 fn variants<'de, T: serde::Deserialize<'de>>() -> &'static [&'static str] {
     #[derive(Default)]
     struct Listing<'a>(Option<&'a mut &'static [&'static str]>);
@@ -534,7 +533,7 @@ fn replay(level: u32) -> State {
         let recorded = unhex(line);
         let entry = decode_entry(&recorded).expect("a recorded entry decodes");
         let written = encode_entry(&entry);
-        // The first three bytes say who can read it: a later build may know that better.
+        // Skip the first three bytes: they say which builds can read the entry, and a later build may change them.
         assert_eq!(hex(&written[3..]), hex(&recorded[3..]), "entry {} is written differently now", at + 1);
         state.apply(at as u64 + 1, &entry);
     }
@@ -635,7 +634,7 @@ fn a_state_comes_back_whole_from_its_rows_and_each_row_counts_for_its_hash() {
     let entries = story().entries;
     let mut state = State::default();
     let mut seen = BTreeSet::new();
-    // A row that counted once counts with other rows beside it, too.
+    // Check each row only once: its effect on the hash does not depend on other rows.
     let mut counted = BTreeSet::new();
     for (at, entry) in entries.iter().enumerate() {
         state.apply(at as u64 + 1, entry);

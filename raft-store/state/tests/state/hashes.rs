@@ -1,4 +1,4 @@
-//! What members derive from the hashes that they entered: who has parted, and when nobody can tell.
+//! Tests for comparing the state hashes of members: which member diverged, and when that cannot be determined.
 
 use crate::crafted::Row;
 use crate::crafted::with_rows;

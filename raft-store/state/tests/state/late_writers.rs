@@ -1,5 +1,5 @@
-//! Words on the storage that an attempt which was given up may still bring back: they are written elsewhere at once, and
-//! once more when that attempt can write no more.
+//! Tests for metadata that an abandoned attempt may still overwrite with old values. Another worker writes it at once,
+//! and it is written again when the abandoned attempt can no longer write.
 
 use crate::world;
 use sdm_proto::ids::DomainId;
@@ -44,7 +44,7 @@ fn done() -> Report {
 }
 
 impl Scene {
-    /// The attempt that this worker has to write words.
+    /// Returns the token of the worker's metadata write, if it has one.
     fn told(&self, worker: &str) -> Option<Token> {
         let words = |order: &Order| matches!(order, Order::Project { .. } | Order::RenameDomain { .. });
         self.world.assignments(worker).iter().find(|item| words(&item.order)).map(|item| item.token)
@@ -148,7 +148,7 @@ fn a_step_that_hung_at_a_live_worker_is_settled_by_another_one_there() {
     scene.w2_writes();
     let again = scene.told("w1").expect("attempts on one host take turns, so its word is the last");
     assert_ne!(again, hung);
-    // It may fail, and others are asked meanwhile.
+    // The write may fail and be assigned to other workers.
     let failed = Report::Failed { reason: "IO".into(), message: "eio".into(), hint: String::new() };
     scene.world.report(scene.s1, again, failed);
     scene.world.pass(60_000);
@@ -170,7 +170,7 @@ fn a_domains_name_is_written_like_a_disks() {
     rename(&mut scene, "d2");
     let first = if scene.told("w1").is_some() { "w1" } else { "w2" };
     let (other, session) = if first == "w1" { ("w2", scene.s2) } else { ("w1", scene.s1) };
-    // Renamed once more while the first name is being written: that one is given up.
+    // A second rename abandons the attempt that writes the first name.
     rename(&mut scene, "d3");
     for _ in 0..4 {
         if let Some(token) = scene.told(other) {

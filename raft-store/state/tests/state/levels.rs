@@ -1,5 +1,5 @@
-//! Feature levels and hashes of the state: what a cluster of an older build takes, when it rises, and
-//! when members compare.
+//! Tests for feature levels and state hashes: what a cluster at an older level accepts, when the level rises, and when
+//! members compare hashes.
 
 use crate::world;
 use sdm_state::Command;
@@ -122,7 +122,7 @@ fn what_parted_once_differs_in_every_later_hash() {
         a.apply(Command::Tick);
         b.apply(Command::Tick);
     }
-    // The difference itself goes; the hash that saw it stays.
+    // The difference is removed, but the hash that recorded it remains.
     for world in [&mut a, &mut b] {
         world.apply(Command::RemoveMember { id: 2 });
         for _ in 0..40 {

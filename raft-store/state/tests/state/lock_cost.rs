@@ -1,6 +1,7 @@
-//! What an entry costs does not grow with how many sessions, locks and waiting requests there are.
-//! Each story is timed in a small and in a large world; a scan of the large one would take hundreds
-//! of times as long, and a deeper tree takes less than twice.
+//! Checks that the cost of an entry does not grow with the number of sessions, locks and waiting requests.
+//!
+//! Each scenario is timed in a small and a large world. A full scan would take hundreds of times as long, while a
+//! deeper tree takes less than twice as long.
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PoolId;
@@ -24,12 +25,11 @@ use std::time::Instant;
 const SMALL: usize = 10;
 const LARGE: usize = 5_000;
 
-/// Entries of one measurement, and how many times the small world's best time the large one's best
-/// may take.
+/// Entries per measurement, and the maximum ratio between the best times of the large and the small world.
 const ENTRIES: usize = 300;
 const TIMES: u32 = 20;
 
-/// How often a lock is handed on: few times, so that the short queue is short.
+/// The number of lock handovers. It is small to keep the short queue short.
 const HANDED_ON: usize = 40;
 
 struct Bare {
@@ -86,7 +86,7 @@ impl Bare {
     }
 }
 
-/// The best of some runs, each in a world made anew: what the machine does beside it only adds.
+/// Returns the fastest of several runs, each in a new world, because background load only adds time.
 fn best(size: usize, prepare: fn(&mut Bare, usize), run: fn(&mut Bare)) -> Duration {
     let runs = (0..3).map(|_| {
         let mut bare = Bare::new();
@@ -104,7 +104,7 @@ fn same_cost(what: &str, prepare: fn(&mut Bare, usize), run: fn(&mut Bare)) {
     assert!(large < small * TIMES, "{what}: {small:?} beside {SMALL}, {large:?} beside {LARGE}");
 }
 
-/// Pairs of one more session on a name of its own.
+/// Acquires and releases a lock repeatedly from one extra session, on an uncontended name.
 fn pairs(bare: &mut Bare) {
     let session = bare.open();
     for n in 0..ENTRIES as u64 / 2 {
@@ -172,7 +172,7 @@ fn sharing_with_many_costs_the_same_as_sharing_with_few() {
         for _ in 0..size {
             let session = bare.open();
             bare.ask(session, 1, &[("domain", Mode::IntentExclusive)], 0);
-            // Who waits elsewhere shares the domain with those that work there.
+            // Requests that wait for the disk share the domain lock with its holders.
             bare.ask(session, 2, &[("domain", Mode::IntentExclusive), ("disk", Mode::Exclusive)], 60_000);
         }
     };

@@ -1,8 +1,8 @@
-//! The lock table against a small naive model: sessions and transactions ask, wait, give back, end, are broken and
-//! time out in any order, and after every entry both hold the same locks for the same owners. The model looks at
-//! every pair of locks each time; it has no queues, no indexes and no cleverness.
+//! Model test of the lock table. Sessions and transactions acquire, wait, release, end and time out, and locks are
+//! broken, in random order. After every entry, the table and the model must have the same locks and owners. The model
+//! compares every pair of locks and has no queues or indexes.
 //!
-//! `SDM_HISTORIES=100000 cargo test -p sdm-state --test state lock_model` is the long form.
+//! The long form is `SDM_HISTORIES=100000 cargo test -p sdm-state --test state lock_model`.
 
 use crate::world;
 use proptest::prelude::*;
@@ -98,8 +98,8 @@ struct Known {
 #[derive(Default)]
 struct Model {
     locks: Vec<Known>,
-    /// Transactions that took locks of their own under a session's lock, which must be held still when theirs is
-    /// granted: by the session, or by a transaction that it passed to. Either way nobody else has taken it since.
+    /// Transactions that requested their own locks under a session's lock. That lock must still be held when theirs is
+    /// granted, by the session or by a transaction that inherited it, so no other owner has held it in between.
     vouched: BTreeMap<TxnId, u64>,
 }
 
@@ -117,7 +117,7 @@ impl Model {
         }
     }
 
-    /// Holds it from now on; or it is refused, because the lock that it was asked under is lost.
+    /// Grants the lock, or refuses it if the lock that it was requested under is lost.
     fn grant(&mut self, id: u64) {
         let Some(at) = self.locks.iter().position(|lock| lock.id == id) else { return };
         let vouched = match self.locks[at].owner {
@@ -142,7 +142,7 @@ impl Model {
         Some(held)
     }
 
-    /// Waits end one after the other, by their deadlines; one whose turn has come by then is granted.
+    /// Expires waits in deadline order, granting any request that is unblocked by then.
     fn pass(&mut self, now_ms: u64) {
         let mut due: Vec<(u64, u64)> = self
             .locks
@@ -331,7 +331,7 @@ impl Run {
                     return assert!(!refused);
                 }
                 Some(_) => return assert!(refused, "busy, or held in a weaker mode"),
-                // Nothing that the session holds: it takes its own.
+                // The session holds nothing that covers it, so the transaction takes its own locks.
                 None => drop(self.model.vouched.insert(id, lock)),
             }
         }

@@ -1,4 +1,4 @@
-//! Which modes of a lock go together, and what two of one owner make.
+//! Tests for lock mode compatibility and for combining two modes of one owner.
 
 use sdm_state::tables::locks::Mode::Exclusive as X;
 use sdm_state::tables::locks::Mode::IntentExclusive as IX;

@@ -1,4 +1,4 @@
-//! The queues of the lock table answer as a scan of all lock sets does, and look at the front of a queue only.
+//! Checks that the lock queues give the same answers as a full scan while examining only the front of each queue.
 
 use proptest::prelude::*;
 use sdm_proto::token::Token;
@@ -27,7 +27,7 @@ fn lock(id: u64, resources: &[(&str, Mode)], held: bool) -> LockSet {
     }
 }
 
-/// Of a release of all these, looked at in pieces.
+/// Returns the waiters that releasing `released` unblocks, collected in batches.
 fn unblocked_waiters(queues: &LockQueues, released: &[LockSet]) -> BTreeSet<u64> {
     let mut freed: BTreeMap<&Resource, Modes> = BTreeMap::new();
     for (resource, mode) in released.iter().flat_map(|lock| &lock.resources) {
@@ -48,7 +48,7 @@ fn unblocked_waiters(queues: &LockQueues, released: &[LockSet]) -> BTreeSet<u64>
     through
 }
 
-/// What is asked of the queues, answered by looking at every lock set.
+/// A reference implementation that answers queries by scanning every lock set.
 #[derive(Default)]
 struct Scan(BTreeMap<u64, LockSet>);
 

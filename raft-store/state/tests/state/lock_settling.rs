@@ -1,5 +1,5 @@
-//! A lock that many wait for is released: each entry lets through only so many, in their order, and the
-//! next ones go on until everyone who can has it.
+//! Tests releasing a lock with many waiters. Each entry grants a limited number of requests in order, and later entries
+//! continue until every unblocked request is granted.
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PoolId;
@@ -19,7 +19,7 @@ use sdm_state::tables::locks::Resource;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::settings::Settings;
 
-/// How many one entry lets through here.
+/// The number of requests that one entry grants in these tests.
 const SHARE: usize = 10;
 
 /// How long requests wait.
@@ -69,7 +69,7 @@ impl World {
         }
     }
 
-    /// A request of a session of its own: that session, and the lock.
+    /// Requests a lock from a new session. Returns the session and the lock id.
     #[track_caller]
     fn ask(&mut self, resources: &[(&str, Mode)], wait_ms: u64) -> (SessionRef, u64) {
         let session = self.open();
@@ -90,7 +90,7 @@ impl World {
         self.state.locks.get(&lock).is_some_and(|lock| lock.granted.is_some())
     }
 
-    /// How many of these hold their lock; the first ones do, and no other.
+    /// Counts the granted requests, which must be a prefix of `asked`.
     #[track_caller]
     fn granted(&self, asked: &[(SessionRef, u64)]) -> usize {
         let granted = asked.iter().filter(|asked| self.holds(**asked)).count();
@@ -113,7 +113,7 @@ fn each_entry_lets_so_many_through_and_a_tick_is_due_until_all_are() {
     world.release(holder);
     assert_eq!(world.granted(&sharers), SHARE);
     assert_eq!(world.state.next_due_ms(), Some(world.now_ms), "the rest is due at once");
-    // What comes meanwhile: nobody overtakes whom it excludes.
+    // A new request does not overtake a waiter that it conflicts with.
     let session = world.open();
     assert_eq!(world.granted(&sharers), 2 * SHARE, "any entry goes on");
     let resources = [(Resource::User("r".to_owned()), Mode::Exclusive)].into();
@@ -141,7 +141,7 @@ fn those_that_wait_for_something_else_too_do_not_keep_the_rest_from_its_turn() {
     world.release(holder);
     world.apply(Command::Tick);
     assert_eq!((world.granted(&in_front), world.granted(&behind)), (0, 0));
-    // Releases that come while the look is under way do not send it back to the front.
+    // Releases during the scan do not restart it from the front.
     world.release(behind[4]);
     assert_eq!((world.granted(&in_front), world.granted(&behind)), (0, 4));
     world.release(other);

@@ -1,5 +1,5 @@
-//! The lock table as operators and scripts meet it: sets on the catalog that sessions hold, transactions under
-//! their tokens, locks given back and broken, retries at once.
+//! Tests for the lock table as operators and scripts use it: catalog locks held by sessions, transactions under their
+//! tokens, released and broken locks, and manual retries.
 
 use crate::world;
 use sdm_proto::ids::DiskId;
@@ -173,7 +173,7 @@ fn a_transaction_under_a_token_takes_no_locks_of_its_own_and_leaves_the_set_to_t
     assert!(matches!(scene.world.phase(id), Phase::Committed(_)), "{:?}", scene.world.phase(id));
     let held = scene.world.state.locks.get(&lock).unwrap();
     assert_eq!((held.owner, held.txn), (Owner::Session(scene.client.id), None));
-    // The disk lies in the other domain now, which the set covers as well: one job after the other has its own id.
+    // The disk is now in the other domain, which the set also covers. Each job has its own id.
     let back = scene.begin_under(52, Spec::MoveDisk { disk: scene.disk, to: scene.from }, token);
     assert!(matches!(scene.world.phase(back), Phase::Running), "{:?}", scene.world.phase(back));
 }
@@ -201,7 +201,7 @@ fn under_a_name_of_ones_own_a_transaction_takes_its_own_locks_as_long_as_the_tok
     assert_eq!(scene.world.refusal_of(late).reason, "TOKEN_STALE");
 }
 
-/// How a session loses its lock, and who has it then.
+/// Makes the session lose its lock in one of several ways.
 fn lose(scene: &mut Scene, lock: u64, way: usize) {
     let other = open(&mut scene.world, "bob@host:8");
     match way {
@@ -368,7 +368,7 @@ fn a_transactions_lock_is_broken_only_when_nobody_may_be_writing_for_it() {
     let refusal = scene.world.refused(order.clone());
     assert_eq!(refusal.reason, "FENCE_REQUIRED");
     assert!(refusal.hint.as_str().contains(&format!("sdm txn abort {running}")), "{refusal}");
-    // Its attempt is closed with its worker's session: what that writes from now on are names that nobody wants.
+    // The attempt closes with its worker's session, so anything it writes later is unreferenced.
     scene.world.apply(Command::ExpireSessions { sessions: vec![scene.worker] });
     assert_eq!(scene.world.apply(order), Reply::Done);
     assert_eq!(scene.world.refusal_of(running).reason, "LOCK_BROKEN");

@@ -1,4 +1,4 @@
-//! The lock table as transactions and sessions meet it.
+//! Tests for the lock table as transactions and sessions use it.
 
 use crate::world;
 use sdm_proto::token::Token;
@@ -50,7 +50,7 @@ fn the_second_of_two_commands_on_one_disk_waits_and_then_runs() {
     let second = world.begin(Spec::DeleteDisk { disk });
     assert!(matches!(world.phase(second), Phase::Waiting { .. }));
     world.work("w1", session);
-    // The disk lies elsewhere now, so the locks it planned for are not the right ones any more.
+    // The disk has moved, so the planned locks no longer match.
     assert_eq!(world.refusal_of(second).reason, "CHANGED_WHILE_WAITING");
     let third = world.begin(Spec::DeleteDisk { disk });
     assert!(matches!(world.phase(third), Phase::Committed(_)));
@@ -169,7 +169,7 @@ fn a_release_without_a_lock_gives_up_what_the_request_before_it_got_or_waits_for
     assert!(world.state.locks.get(&waiting).is_none());
     assert_eq!(world.apply(Command::ReleaseLocks { session: a, sequence: 2, lock: 0 }), Reply::Done);
     assert!(world.state.locks.is_empty());
-    // Of a request that never came nothing is there to be given up, and it is refused from now on.
+    // Releasing a request that never arrived finds nothing, and that request is refused from now on.
     let nothing = world.refused(Command::ReleaseLocks { session: a, sequence: 4, lock: 0 });
     assert_eq!(nothing.reason, "LOCK_NOT_FOUND");
     assert_eq!(world.refused(ask(a, 3, &[("r", Mode::Exclusive)], 0)).reason, "REQUEST_TOO_OLD");

@@ -1,5 +1,5 @@
-//! The tests of the pure state, one program: stories by topic, golden scripts and recordings, and random histories
-//! against models. Each module says what it is about; `cargo test -p sdm-state --test state garbage` runs one.
+//! Tests of the state machine, in one binary: scenarios by topic, golden scripts and recordings, and random histories
+//! checked against models. `cargo test -p sdm-state --test state garbage` runs one module.
 
 #![expect(clippy::disallowed_methods, reason = "tests check display text")]
 

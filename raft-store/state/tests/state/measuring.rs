@@ -1,5 +1,5 @@
-//! A growth that is given up after an attempt of which nobody said how it ended: the size of the disk is read first, and what
-//! has grown is done.
+//! Tests for aborting a resize after an attempt with an unknown result. The disk is measured first, and any growth is
+//! committed.
 
 use crate::fencing::confirm;
 use crate::fencing::died;
@@ -24,7 +24,7 @@ use world::World;
 use world::done;
 use world::identity;
 
-/// Whoever is told to reads how large the disk is; then what was given up ends.
+/// Reports the disk's size from the assigned worker, which ends the aborted transaction.
 pub(crate) fn measured(world: &mut World, id: TxnId, bytes: u64) {
     assert_eq!(world.phase(id), &Phase::Running, "nobody knows whether the disk has grown");
     let workers: Vec<_> =
@@ -41,7 +41,8 @@ pub(crate) fn measured(world: &mut World, id: TxnId, bytes: u64) {
     }
 }
 
-/// Seed 232 of the simulation: its worker died after it had made the file larger, and the abort left the catalog behind.
+/// Regression test for simulation seed 232: the worker died after growing the file, and the abort left the old size in
+/// the catalog.
 #[test]
 fn a_disk_that_has_grown_is_larger_whoever_gave_that_up() {
     let (mut world, s1, _, disk, id) = growing();
@@ -82,7 +83,7 @@ fn a_growth_that_was_given_up_ends_also_where_its_size_cannot_be_read() {
     let (mut world, s1, s2, _, id) = growing();
     world.apply(Command::Abort { txn: id, reason: "no more".into() });
     world.report(s1, world.assignments("w1")[0].token, failed());
-    // As workers do: whoever breaks off while he only reads leaves nothing that others would have to wait for.
+    // Like a real worker, report no lingering writer: an interrupted read leaves nothing to wait for.
     for _ in 0..world.state.meta.settings.attempts_max + 2 {
         assert_eq!(world.phase(id), &Phase::Running);
         let (session, told) = match world.assignments("w2").pop() {
@@ -109,7 +110,7 @@ fn an_abort_that_is_recorded_twice_is_one() {
     assert!(world.state.locks.is_empty());
 }
 
-/// NFS cannot reserve room behind a file's end: without enough of it the file is longer by what there was.
+/// NFS cannot reserve space past the end of a file, so the file grows by whatever space was free.
 #[test]
 fn a_disk_that_has_grown_by_a_part_has_that_size() {
     let (mut world, s1, _, disk, id) = growing();
@@ -121,7 +122,7 @@ fn a_disk_that_has_grown_by_a_part_has_that_size() {
     assert_eq!(world.state.volumes.get(&leaf).unwrap().virtual_size, 15 << 20);
 }
 
-/// As a worker tells it: the first attempt took what room there was, and the second found none.
+/// The first attempt used all free space, and the second found none.
 fn out_of_room(world: World) -> (World, DiskId, TxnId) {
     let (mut world, s1, _, disk, id) = growing_in(world);
     let longer = Report::Failed { reason: "IO_FAILED".into(), message: "it is longer".into(), hint: String::new() };

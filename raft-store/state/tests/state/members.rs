@@ -1,4 +1,4 @@
-//! Members in the state: announced, joined, started, removed; each command repeated changes nothing.
+//! Tests for announcing, joining, starting and removing members. Each command is idempotent.
 
 use crate::world;
 use sdm_proto::refusal::Refusal;
@@ -48,7 +48,7 @@ fn an_id_is_never_given_again_and_a_name_is_free_for_a_new_folder() {
     let refusal = refused(world.apply(Command::AddMember(wiped)));
     assert_eq!(refusal.reason, "MEMBER_EXISTS");
     assert!(refusal.hint.as_str().contains("sdm member remove m2"), "{refusal}");
-    // Nobody knows yet whether an id of the future is one.
+    // An id that has not been issued yet does not count as removed.
     assert!(!world.state.was_removed(second + 100));
     assert!(!State::default().was_removed(0));
 }

@@ -1,5 +1,5 @@
-//! Merges in place: two stages, of which the first can be given up at any time and the second never; and who may go on
-//! with either.
+//! Tests for in-place merges: the first stage can be aborted at any time, the second never. Also covers which workers
+//! may resume each stage.
 
 use crate::world;
 use sdm_proto::ids::DiskId;
@@ -339,7 +339,7 @@ fn storage_that_is_lost_for_good_ends_either_stage_with_its_domain() {
         if !second {
             at.world.apply(Command::Abort { txn: at.id, reason: "no more".into() });
         }
-        // Its worker reaches the domain: its word comes soon.
+        // The worker reaches the domain, so its report is expected soon.
         at.world.begin(Spec::Domain(DomainChange::Maintenance { domain: at.domain }));
         if !pinned {
             let refused = forget(&mut at);

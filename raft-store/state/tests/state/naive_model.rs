@@ -1,10 +1,9 @@
-//! `apply` against a small naive model: clients, workers, collectors, late copies and time do anything in
-//! any order; after each entry the reply and all that is visible are what the model says, and every
-//! invariant holds.
+//! Model test of `apply`. Clients, workers, collectors, delayed requests and time act in random order. After each
+//! entry, the reply and the visible state must match the model, and every invariant must hold.
 //!
-//! The quick form runs with all tests. The long form, about 25 minutes of one core:
-//! `SDM_HISTORIES=100000 cargo test --release -p sdm-state --test state naive_model`. A failure names the seed of its
-//! history: `SDM_SEED=… SDM_HISTORIES=1` runs it again.
+//! The quick form runs with all tests. The long form takes about 25 minutes on one core:
+//! `SDM_HISTORIES=100000 cargo test --release -p sdm-state --test state naive_model`.
+//! A failure prints its seed; `SDM_SEED=… SDM_HISTORIES=1` reproduces it.
 
 use crate::naive;
 use crate::world;
@@ -85,13 +84,13 @@ struct History {
     requests: u8,
     /// Requests as they were sent: copies of them may come late.
     sent: Vec<Begin>,
-    /// What workers were told once.
+    /// Past assignments.
     told: Vec<(SessionRef, Assignment)>,
-    /// What was done, for people.
+    /// A readable log of the steps.
     story: Vec<String>,
 }
 
-/// A founded cluster with three domains and nobody there.
+/// Returns a new cluster with three domains and no live workers.
 fn founded() -> (World, Vec<DomainId>) {
     let settings = Settings {
         finished_txns_max: 12,
@@ -141,7 +140,7 @@ impl History {
         }
     }
 
-    /// One entry in both; an error says where they differ.
+    /// Applies one entry to the state and the model. An error describes the difference.
     fn apply(&mut self, command: Command) -> Result<Reply, String> {
         self.story.push(format!("{:>7} ms  {command:?}", self.world.now_ms));
         self.world.index += 1;
@@ -203,7 +202,7 @@ impl History {
         self.dice.pick(&ids).unwrap_or(Token { epoch: 9, index: 9, ordinal: 9 })
     }
 
-    /// Of trash rather than of anything.
+    /// Picks a garbage id, preferring trash.
     fn trash(&mut self) -> Token {
         let trash = self.model.garbage.iter().filter(|row| row.trash.is_some());
         let ids: Vec<Token> = trash.map(|row| row.id).collect();
@@ -266,8 +265,7 @@ impl History {
         }
     }
 
-    /// What most histories begin with: somebody to work, and disks, one of them deleted. The same entries as
-    /// later, looked at in the same way.
+    /// Sets up a worker and some disks, one of them deleted. These entries are checked like all later ones.
     fn prelude(&mut self) -> Result<(), String> {
         if self.dice.chance(10) {
             return Ok(());
@@ -291,7 +289,7 @@ impl History {
     }
 
     fn take(&mut self) -> Result<(), String> {
-        // Time passes in an entry of its own: what it assigns is seen before anything else happens.
+        // Time advances in a separate entry, so that its assignments are seen before the next command.
         if self.dice.chance(30) {
             let ms = [50, 900, 4_000, 30_000, 110_000][usize::try_from(self.dice.below(5)).unwrap_or(0)];
             self.world.now_ms += self.dice.below(ms);
@@ -402,7 +400,7 @@ fn expire(session: SessionRef) -> Command {
     Command::ExpireSessions { sessions: vec![session] }
 }
 
-/// What the model says to one entry: the answer, or the reason of its refusal.
+/// Returns the model's reply to one entry, or its refusal reason.
 fn step(model: &mut Naive, entry: &Entry, reply: &Reply, state: &sdm_state::State) -> Result<Vec<Token>, String> {
     let cluster = state.cluster_id();
     model.pass(entry.stamp_ms, cluster);
@@ -411,7 +409,7 @@ fn step(model: &mut Naive, entry: &Entry, reply: &Reply, state: &sdm_state::Stat
         Command::Begin(begin) => model.begin(begin),
         Command::Abort { txn, .. } => model.abort_asked(*txn, cluster),
         Command::Collect { garbage } => return Ok(model.collect(garbage)),
-        // What placements say to others is nothing that anybody waits for, nor anything here.
+        // Nothing waits for projections, so the model ignores them.
         Command::ReportAttempt { token, .. } if model.projections.contains(token) => match reply {
             Reply::Refused(refusal) => Err(refusal.reason.clone()),
             _ => Ok(()),

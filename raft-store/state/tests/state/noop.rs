@@ -1,4 +1,4 @@
-//! Transactions that do nothing: every part of a transaction, and the least of each.
+//! Tests for no-op transactions, which pass through every transaction phase with minimal work.
 
 use crate::world;
 use sdm_proto::refusal::Class;
@@ -156,6 +156,6 @@ fn many_noops_push_no_other_result_out_and_only_the_last_are_kept() {
     assert_eq!(known, [false, false, true, true, true]);
     assert_eq!(world.refusal_of(request(200)).reason, "DISK_NOT_FOUND");
     assert_eq!(world.state.meta.prune_floor, 0, "forgetting noops closes no request window");
-    // A repetition of one that is forgotten does nothing once more.
+    // Repeating a pruned no-op runs it again.
     assert_eq!(world.begin_as(txns[0], noop("bench/0"), 0), Reply::Txn(txns[0]));
 }

@@ -1,6 +1,7 @@
-//! No phase of a transaction can only be left by editing something: each ends by itself at its deadline, and each
-//! by an operator's word. And what comes late is never done: a repetition after its result was forgotten, a copy
-//! that a cut off member delivers when its user was long refused.
+//! Tests that every transaction phase can end both at its deadline and by an operator's command.
+//!
+//! Also tests that late requests never run: a retry after its result was pruned, or a request that a partitioned member
+//! delivers after its client was refused.
 
 use crate::world;
 use sdm_proto::ids::DiskId;
@@ -204,7 +205,7 @@ fn a_deletion_repeated_after_its_result_was_forgotten_spares_the_disk_that_has_t
     scene.world.pass(window + 60_000);
     let heir = scene.world.add_disk("w1", scene.worker, "a", scene.from);
     assert!(!scene.world.state.txns.contains(&id), "its result is forgotten");
-    // The member looks the id up, does not find it, and resolves the name to the heir.
+    // The member does not find the id, and resolves the name to the new disk.
     let now_ms = scene.world.now_ms;
     too_old(deliver(&mut scene.world, id, Spec::DeleteDisk { disk: heir }, now_ms, now_ms + 600_000));
     assert!(scene.world.state.disks.contains(&heir));
@@ -214,7 +215,7 @@ fn a_deletion_repeated_after_its_result_was_forgotten_spares_the_disk_that_has_t
 fn a_deletion_that_a_cut_off_member_delivers_late_spares_what_was_made_since() {
     let mut scene = scene();
     let id = TxnId::derive("a plain id", &[]);
-    // Taken by a member that was cut off right then: its user was refused, and went elsewhere.
+    // A member accepted the request just before it was partitioned. The client was refused and tried another member.
     let taken_ms = scene.world.now_ms;
     scene.world.pass(600_001);
     let spec = Spec::DeleteDisk { disk: scene.disk };

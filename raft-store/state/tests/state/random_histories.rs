@@ -1,7 +1,7 @@
-//! Random histories: clients, workers and time do anything in any order, and after every entry all
-//! invariants hold. Two members that apply the same entries are equal, also when one of them
-//! starts from a snapshot in the middle; and when all is healed, everything ends and nothing is
-//! left behind.
+//! Property tests in which clients, workers and time act in random order and all invariants hold after every entry.
+//!
+//! Two members that apply the same entries must be equal, even if one restarts from a snapshot. After recovery, all
+//! work must end and leave nothing behind.
 
 use crate::world;
 use proptest::prelude::*;
@@ -97,12 +97,12 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What operators do: more of what opens the way again than of what closes it, or little else would happen.
+/// Picks an operator action. Unblocking actions are more likely, so that histories make progress.
 fn care() -> impl Strategy<Value = u8> {
     prop_oneof![3 => 0u8..2, 6 => Just(2u8), 1 => Just(3u8), 3 => Just(4u8), 1 => Just(5u8), 1 => 6u8..8, 1 => Just(8u8)]
 }
 
-/// Mostly what is done to chains, and mostly done: so that they get long.
+/// Favors chain operations and completing them, so that chains grow long.
 fn chain_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => (0u8..4, 0u8..2).prop_map(|(disk, domain)| Step::Create { disk, domain, import: false }),
@@ -180,7 +180,7 @@ impl History {
         self.requests.push((n, spec));
     }
 
-    /// Something that operators do with hosts and domains, which may be nonsense.
+    /// Returns a host or domain operation, which may be invalid.
     fn care_spec(&self, what: u8, disk: u8, worker: u8, flag: bool) -> Spec {
         let (disk, domain) = (self.disk(disk), self.domains[usize::from(worker) % self.domains.len()]);
         let id = world::worker_id(WORKERS[usize::from(worker)]);
@@ -197,13 +197,13 @@ impl History {
             6 if flag => Spec::Worker(WorkerChange::Drain { worker: id }),
             6 => Spec::Worker(WorkerChange::Undrain { worker: id }),
             7 => Spec::Worker(WorkerChange::ConfirmDown { worker: id, session: last }),
-            // A domain in which nothing lies is detached; its worker may be lost on the way.
+            // Detach an empty domain; its worker may be lost meanwhile.
             _ if flag => Spec::Domain(DomainChange::Detach { domain }),
             _ => Spec::Worker(WorkerChange::Remove { worker: id }),
         }
     }
 
-    /// Something done to a chain, which may be nonsense.
+    /// Returns a chain operation, which may be invalid.
     fn chain_spec(&self, disk: u8, other: u8, what: u8, which: u8, flag: bool) -> Spec {
         let id = self.disk(disk);
         let chain = self.world.state.disks.get(&id).map(|row| row.volumes.clone()).unwrap_or_default();
@@ -520,8 +520,8 @@ proptest! {
         steps in steps(40),
         cut in 0usize..60,
     ) {
-        // The history's own entries are not recorded by the world, so two histories are taken in
-        // step, and one of them goes through its rows in the middle.
+        // The world does not record a history's entries, so run two histories in lockstep and restore one from its rows
+        // halfway.
         let (mut a, mut b) = (History::new(), History::new());
         for (at, step) in steps.into_iter().enumerate() {
             a.take(step.clone());

@@ -1,5 +1,5 @@
-//! What a request did is remembered by everybody, also by who has it from a snapshot: a repetition is answered, never
-//! done again; when the result is forgotten, that is remembered.
+//! Tests that request results survive snapshots. A repeated request gets the recorded reply and never runs again, and
+//! the state records when results were pruned.
 
 use crate::world;
 use sdm_proto::ids::DomainId;
@@ -44,7 +44,7 @@ fn again(world: &World, id: TxnId, spec: &Spec, looked_up_ms: u64) -> Entry {
     Entry { stamp_ms: world.now_ms, entropy: [1; 16], command: Command::Begin(begin) }
 }
 
-/// A member that was started anew, with nothing but the snapshot.
+/// Returns the state of a member that restarted from a snapshot.
 fn from_snapshot(state: &State) -> State {
     State::from_rows(state.to_rows()).expect("a snapshot is read")
 }
@@ -57,7 +57,7 @@ fn a_repetition_after_a_snapshot_is_answered_and_not_done_again() {
     world.begin_as(request(101), made.clone(), 0);
     world.work("w1", session);
     world.begin_as(request(102), refused.clone(), 0);
-    // The name belongs to somebody else by now.
+    // The name now belongs to another disk.
     let disk = world.state.disk_named(&name("a")).expect("it was made").id;
     world.begin(Spec::RenameDisk { disk, name: name("c") });
     world.work("w1", session);

@@ -49,7 +49,7 @@ fn restored(state: &State, n: u8) -> State {
     })
 }
 
-/// The world goes on as a cluster that was restored from it.
+/// Turns the world into a cluster restored from its own backup.
 fn restore(world: &mut World, n: u8) {
     world.state = restored(&world.state, n);
     world.index = world.state.applied_index();
@@ -182,7 +182,7 @@ fn it_is_released_only_when_every_domain_is_adopted_in_its_epoch_or_left_out() {
     let refused = world.refused(Command::Reconcile(Reconcile::Release { without: Vec::new() }));
     assert_eq!((refused.reason.as_str(), refused.blockers.len()), ("NOT_RECONCILED", 2));
     assert_eq!(step(&mut world, Reconcile::Adopted { domain: d1, epoch: 2 }), Reply::Done);
-    // A domain of a sibling in a higher epoch was found: all have to be written again.
+    // A domain has a higher epoch from another restored cluster, so all domains must be written again.
     assert_eq!(step(&mut world, Reconcile::RaiseEpoch { epoch: 7 }), Reply::Done);
     let late = world.refused(Command::Reconcile(Reconcile::Adopted { domain: d2, epoch: 2 }));
     assert_eq!(late.reason, "EPOCH_CHANGED");
@@ -299,14 +299,14 @@ fn a_reading_says_of_volumes_what_it_saw_and_no_more() {
     release(&mut world);
     let set = |legal| Spec::SetVolumeLegality { disk, volume, legal };
     world.begin(set(true));
-    // From now on it is the operator who knows.
+    // From now on the operator decides.
     step(&mut world, read(VolumePresence::Superseded));
     assert!(is_legal(&world));
     world.begin(set(false));
     step(&mut world, read(VolumePresence::There));
     assert!(!is_legal(&world), "what an operator said stands");
     world.begin(set(true));
-    // What was read of a folder that is not the disk's any more says nothing.
+    // A reading of a directory that no longer belongs to the disk is ignored.
     let old = ReadVolume { placement: PlacementId::default(), volume, sight: VolumePresence::Missing };
     step(&mut world, Reconcile::MarkVolumes { volumes: vec![old] });
     assert!(is_legal(&world));
@@ -369,7 +369,7 @@ fn written(world: &mut World, session: SessionRef, domain: DomainId) -> (TxnId, 
     (id, written)
 }
 
-/// One in which few rows leave with each entry.
+/// Returns a world with seven disks that removes only a few rows per entry.
 fn with_seven_disks() -> (World, SessionRef, DomainId) {
     let mut world = World::founded_with(Settings { domain_rows_max: 6, work_per_entry: 2, ..Settings::default() });
     let (session, domain) = world.with_domain("w1", "d1");

@@ -1,5 +1,5 @@
-//! The golden scripts in `scripts/`: a family of operations each, refusals included. `SDM_BLESS=1` writes
-//! them anew; what changed in them is then to be read.
+//! Runs the golden scripts in `scripts/`. Each covers a family of operations and their refusals. `SDM_BLESS=1` rewrites
+//! them; review the diff afterwards.
 
 use crate::script;
 use script::Script;

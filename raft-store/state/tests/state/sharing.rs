@@ -1,5 +1,5 @@
-//! What disks share, and how that ends: flattening while others come and go, moves of what is shared, reading what is
-//! frozen beside a writer, and names that several want at once.
+//! Tests for shared volumes: flattening during concurrent changes, moving shared volumes, reading snapshots while a
+//! writer is attached, and competing requests for one name.
 
 use crate::crafted::Row;
 use crate::crafted::with_rows;
@@ -136,7 +136,7 @@ fn what_is_shared_with_the_trash_is_not_moved_until_that_is_purged_or_the_disk_i
     assert!(matches!(scene.world.phase(moved), Phase::Running), "{:?}", scene.world.phase(moved));
 }
 
-/// Found by the simulation: the other folder went on saying that its volume is nobody else's.
+/// Regression test from the simulation: the other directory's metadata still marked the volume as unshared.
 #[test]
 fn a_disk_that_comes_back_has_whoever_shares_its_volumes_say_so_again() {
     let mut scene = Scene::new(Settings { retention_ms: 600_000, ..Settings::default() });
@@ -191,7 +191,7 @@ fn the_second_of_two_who_want_a_name_is_told_the_same_whether_it_waited_or_not()
     assert!(scene.world.refusal_of(waited).message.as_str().contains("during the wait for locks"));
 }
 
-/// Clones stay in their source's domain; a state of an earlier build may hold others, which were moved before that was so.
+/// Clones stay in their source's domain, but a state from an earlier build may hold clones that were moved.
 #[test]
 fn a_domain_whose_volumes_are_shared_elsewhere_is_not_detached() {
     let mut scene = Scene::new(Settings::default());
@@ -199,7 +199,7 @@ fn a_domain_whose_volumes_are_shared_elsewhere_is_not_detached() {
     scene.committed(Spec::Domain(DomainChange::Maintenance { domain: scene.domain }));
     let state = &scene.world.state;
     let detach = Spec::Domain(DomainChange::Detach { domain: scene.domain });
-    // Garbage is in the way, too: that goes by itself.
+    // Garbage also blocks the detach, but it is collected automatically.
     let disks_in_the_way = |state: &State| -> Vec<String> {
         let refusal = state.dry_run(&detach, None).expect_err("there is garbage");
         let disks = refusal.blockers.into_iter().filter(|blocker| blocker.kind == "disk");

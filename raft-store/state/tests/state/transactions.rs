@@ -82,7 +82,7 @@ fn without_a_worker_at_both_ends_the_target_pulls_from_the_source() {
     let mut world = World::founded();
     let (s1, from) = world.with_domain("w1", "d1");
     let (s2, to) = world.with_domain("w2", "d2");
-    // Created by whoever was least busy; only these two reach them from now on.
+    // The least busy worker created the domains; from now on only these two workers reach them.
     for worker in ["w1", "w2"] {
         let domains: Vec<_> =
             world.state.workers.get(&world::worker_id(worker)).unwrap().domains.keys().copied().collect();
@@ -123,7 +123,7 @@ fn a_lost_worker_loses_its_attempt_and_its_late_report_is_refused() {
     world.pass(2_000);
     let new = world.assignments("w2").remove(0);
     assert!(new.token > old.token);
-    // The lost worker comes back and finishes what it was told long ago.
+    // The lost worker returns and finishes its old order.
     let s1 = world.open_worker("w1", "p1 again");
     assert!(
         matches!(world.report(s1, old.token, done(&old.order).unwrap()), Reply::Refused(r) if r.reason == "ATTEMPT_CLOSED")
@@ -228,7 +228,7 @@ fn an_import_without_a_sender_ends_and_one_with_a_sender_does_not() {
     world.report(session, token, Report::Peer { connected: false });
     world.pass(31_000);
     assert!(matches!(world.phase(sent), Phase::Running));
-    // A worker repeats what it said; that is no new minute.
+    // A repeated report does not restart the timeout.
     world.report(session, token, Report::Peer { connected: false });
     world.pass(30_000);
     assert_eq!(world.refusal_of(sent).reason, "SOURCE_GONE");

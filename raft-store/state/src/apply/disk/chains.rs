@@ -114,7 +114,7 @@ impl State {
         Ok(())
     }
 
-    /// All that the transaction's stages built becomes visible at once.
+    /// Commits the output of all stages atomically.
     pub(in crate::apply) fn commit_built(
         &mut self,
         turn: &mut ApplyContext,

@@ -41,7 +41,6 @@ const SMALLEST_CLUSTERS_SHARE: u64 = 32;
 const LARGEST_CLUSTERS_BYTES: u64 = 16 << 20;
 
 impl Txn {
-    /// Whether it merges volumes in place.
     #[must_use]
     pub fn is_merge_in_place(&self) -> bool {
         matches!(self.spec, Spec::DeleteSnapshot { in_place: true, .. })
@@ -97,7 +96,7 @@ impl State {
         )))
     }
 
-    /// The domain in whose published files it writes, if it does.
+    /// The domain whose published files the transaction merges in place, if any.
     fn merges_in(&self, txn: &Txn) -> Option<DomainId> {
         match self.shape(txn) {
             Shape::InPlace { domain, .. } => Some(domain),
@@ -179,7 +178,7 @@ impl State {
         }
     }
 
-    /// Whether the next attempt is only to make durable what those before it wrote.
+    /// Whether the next attempt only syncs the writes of earlier attempts.
     pub(crate) fn is_to_settle(&self, owner: Owner) -> bool {
         let txn = self.txn_of(owner).and_then(|id| self.txns.get(&id));
         txn.is_some_and(|txn| txn.is_merge_in_place() && txn.stage == 0 && txn.ending.is_some())

@@ -89,7 +89,7 @@ impl State {
         let row = self.disks.get(&disk);
         let Some(domain) = row.and_then(|row| self.domain_of(row)) else { return Shape::Instant };
         let leaf = self.chain(disk).last();
-        // All that is not preallocated takes space only when a guest writes it.
+        // Only a preallocated raw file needs space now; others grow when a guest writes.
         let preallocated = leaf.filter(|leaf| leaf.preallocated && leaf.format == Format::Raw);
         let more_bytes = preallocated.map_or(0, |leaf| size.saturating_sub(leaf.virtual_size));
         Shape::InPlace { domain: domain.id, more_bytes, builds: false }
@@ -141,7 +141,7 @@ impl State {
         made || matches!(txn.spec, Spec::CloneLinked { disk: source, .. } if source == disk)
     }
 
-    /// What the worker reported must be at least what was wanted.
+    /// Checks that the reported size is at least the requested size.
     pub(in crate::apply) fn check_grown(&self, size: u64, volumes: &[VolumeResult]) -> Result<(), Refusal> {
         match volumes.iter().find(|volume| volume.virtual_size < size) {
             None => Ok(()),
@@ -152,7 +152,7 @@ impl State {
         }
     }
 
-    /// `wanted`: the size that was asked for, where the worker was told another one.
+    /// `wanted` is the requested size, if the worker's order had a different one.
     pub(in crate::apply) fn commit_resize(
         &mut self,
         turn: &mut ApplyContext,
@@ -162,7 +162,7 @@ impl State {
     ) -> Outcome {
         for result in volumes {
             let Some(mut row) = self.volumes.get(&result.volume).cloned() else { continue };
-            // A raw file is stored rounded up, which only who was told the size can tell.
+            // A raw file is padded, so record the requested size when the reported size is only that size rounded up.
             let is_rounded = |size: &u64| size.next_multiple_of(RAW_BLOCK_BYTES) == result.virtual_size;
             let exact = wanted.filter(|size| row.format == Format::Raw && is_rounded(size));
             row.virtual_size = exact.unwrap_or(result.virtual_size);

@@ -113,7 +113,7 @@ impl State {
         self.end(turn, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
     }
 
-    /// The domain that a transaction has taken without all of its disks.
+    /// The domain that the transaction has claimed but not yet fully imported.
     pub(in crate::apply) fn arriving_for(&self, txn: &Txn) -> Option<Domain> {
         let Spec::Domain(DomainChange::Attach(attach)) = &txn.spec else { return None };
         let domain = self.domains.get(&attach.domain)?;
@@ -208,7 +208,7 @@ impl State {
         }
     }
 
-    /// Puts what came with a domain into the catalog.
+    /// Inserts an attached domain's rows into the catalog.
     pub(in crate::apply) fn put_contents(&mut self, attach: &AttachDomain, contents: DomainContents) {
         for volume in contents.volumes {
             self.put_volume(volume);

@@ -146,8 +146,8 @@ impl State {
         Outcome { bytes, ..Outcome::default() }
     }
 
-    /// Makes rows due and assigns their deletion, as many as one entry may. Answers how many were assigned
-    /// and how many are left to the collectors.
+    /// Makes rows due and assigns as many deletions as one entry allows. Returns the number assigned and the number
+    /// left to the collectors.
     pub(in crate::apply) fn make_due(&mut self, turn: &mut ApplyContext, ids: &[Token]) -> (usize, usize) {
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         let (mut assigned, mut left) = (0, 0);
@@ -189,8 +189,8 @@ impl State {
     }
 }
 
-/// Rows that a plan looks at for each one that it can hold.
+/// Rows scanned per row that a plan can hold.
 const SCANNED_ROWS_PER_ITEM: usize = 8;
 
-/// Deletions of its own garbage that work waits for.
+/// How many deletion attempts of its own garbage a job waits for.
 const OWN_GARBAGE_TRIES_MAX: u32 = 2;

@@ -15,7 +15,7 @@ use sdm_proto::token::Token;
 impl State {
     /// Whether the item is due, not being deleted, not in backoff, not held, and not in an exclusively locked domain.
     ///
-    /// A domain in maintenance is no obstacle: its garbage has to go before it can be detached or deleted.
+    /// Maintenance does not prevent collection: a domain's garbage must be deleted before a detach or delete.
     #[must_use]
     pub fn is_collectable(&self, garbage: &Garbage) -> bool {
         garbage.collectable_from_ms() <= self.meta.clock_ms

@@ -63,7 +63,7 @@ impl State {
         }
     }
 
-    /// Whether an attempt of a finished transaction is known not to have won.
+    /// Checks that an attempt of a finished transaction is known not to have committed.
     fn check_not_committed(&self, id: TxnId, txn: &Txn, token: Token) -> Result<(), String> {
         let Phase::Committed(outcome) = &txn.phase else { return Ok(()) };
         let placement = token.placement(self.cluster_id());
@@ -73,7 +73,7 @@ impl State {
                 "transaction {id} created and committed this placement, but it is no longer in the catalog"
             ));
         }
-        // Its result names what its last stage made only.
+        // The outcome names only the last stage's placement.
         if matches!(txn.spec, Spec::CloneLinked { snapshot: None, .. }) && by_stage.is_none() {
             return Err(format!("transaction {id} was committed, and its first stage may have created this placement"));
         }
@@ -98,7 +98,7 @@ impl State {
     ) -> Outcome {
         let Some(domain) = self.domains.get(&id).cloned() else { return Outcome::default() };
         let (mut adopted, mut left, mut bytes) = (0, 0, 0u64);
-        // The order itself is open, and younger than all that it names.
+        // This transaction is open too, but it is newer than every token that it names.
         for orphan in orphans {
             if let Err(why) = self.is_orphan(orphan.token, orphan.txn) {
                 left += 1;

@@ -34,7 +34,7 @@ fn stale(token: Token, why: &str) -> Refusal {
         .hint("another client may hold the lock now: stop, and acquire the lock again (sdm lock acquire)")
 }
 
-/// What a lock on a disk needs on its domain.
+/// The intent mode that a disk lock needs on its domain.
 fn intent_of(mode: Mode) -> Mode {
     match mode {
         Mode::Exclusive | Mode::IntentExclusive => Mode::IntentExclusive,
@@ -152,7 +152,7 @@ impl State {
         )))
     }
 
-    /// Whether a client's own lock set may hold this.
+    /// Whether a client's lock set may include this resource.
     fn is_for_clients(&self, resource: &Resource) -> bool {
         match resource {
             Resource::Name(name) => name.starts_with("disk/") || name.starts_with("domain/"),

@@ -32,7 +32,7 @@ fn expired(session: SessionRef) -> Refusal {
 }
 
 impl State {
-    /// The session, if this opening of it is the current one.
+    /// The session, if the reference has its current epoch.
     pub(crate) fn live_session(&self, session: SessionRef) -> Result<&Session, Refusal> {
         let found = self.sessions.get(&session.id).filter(|found| found.epoch == session.epoch);
         found.ok_or_else(|| expired(session))
@@ -314,7 +314,7 @@ impl State {
         }
     }
 
-    /// Refuses a worker's session: its locks are those of the transactions it works for.
+    /// Refuses a worker's session: workers use the locks of their transactions.
     fn client_of(&self, session: SessionRef) -> Result<(), Refusal> {
         match &self.live_session(session)?.holder {
             Holder::Client(_) => Ok(()),
@@ -325,8 +325,8 @@ impl State {
         }
     }
 
-    /// The answer to a request that was done already. Requests of a session are numbered, and each
-    /// is sent only after the one before was answered.
+    /// The stored reply to a repeated request. A session numbers its requests and sends each only after the previous
+    /// reply.
     fn repeated(&self, session: SessionRef, sequence: u64) -> Result<Option<Reply>, Refusal> {
         let live = self.live_session(session)?;
         if sequence == live.last_sequence {

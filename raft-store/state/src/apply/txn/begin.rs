@@ -87,7 +87,7 @@ impl State {
         Ok(())
     }
 
-    /// A transaction as it begins, without locks or work.
+    /// A new transaction, without locks or work.
     pub(crate) fn new_txn(&self, begin: &Begin) -> Txn {
         Txn {
             id: begin.id,
@@ -193,7 +193,6 @@ impl State {
         words.join(", ")
     }
 
-    /// The owner of a lock set in words.
     #[must_use]
     pub fn describe_lock_owner(&self, lock: &LockSet) -> String {
         match lock.owner {
@@ -208,7 +207,7 @@ impl State {
         }
     }
 
-    /// Whether a lock set is held or asked for, and for how many seconds.
+    /// Whether a lock set is held or waiting, and for how many seconds.
     pub(crate) fn lock_state_and_age(&self, lock: &LockSet) -> (&'static str, u64) {
         let (state, since) = lock.granted.map_or(("asked for", lock.asked_ms), |granted| ("held", granted.at_ms));
         (state, self.meta.clock_ms.saturating_sub(since) / 1000)
@@ -269,7 +268,7 @@ impl State {
         }
     }
 
-    /// The work of the transaction's current stage, whose marker it has.
+    /// Starts the work of the transaction's current stage. The marker must already be set.
     pub(in crate::apply) fn start_stage(&mut self, turn: &mut ApplyContext, txn: Txn) {
         match self.shape(&txn) {
             Shape::Job(shape) => self.start_job(turn, txn, shape),
@@ -344,8 +343,8 @@ impl State {
 
     fn start_job(&mut self, turn: &mut ApplyContext, mut txn: Txn, shape: JobShape) {
         let work = Work { unassigned_since_ms: self.meta.clock_ms, ..Work::default() };
-        // The lock set's id is the index of the entry that asked: one transaction, one job, one id.
-        // Under a client's lock set one may follow the other: there it is the index of the entry that began it.
+        // The job id is the lock set's id, which is unique per transaction. Several transactions can run in turn under
+        // one client lock set, so those use the index of the entry that began them.
         let id = txn.lock.filter(|_| txn.under.is_none()).unwrap_or(txn.began_index);
         let JobShape { source, target, total_bytes, reserved_bytes, .. } = shape;
         txn.job = Some(id);

@@ -201,7 +201,7 @@ impl State {
         };
         let blake3 = volumes.last().and_then(|volume| volume.blake3);
         let outcome = Outcome { bytes, blake3, ..outcome };
-        // The winning attempt is over: nothing is assigned any more, and its names stay.
+        // The committed attempt is no longer assigned, and its output must not become garbage.
         self.clear_attempt(&mut txn);
         self.note(&mut txn, format!("committed attempt {} ({})", attempt.number, attempt.token));
         self.end(turn, txn, Phase::Committed(outcome));
@@ -247,7 +247,7 @@ impl State {
         if let Spec::ExportChain { disk, snapshot, .. } = txn.spec
             && self.seen_chain(disk, snapshot).len() > 1
         {
-            // What it hashed is the image that it made of the chain, which has no hash of its own.
+            // The hash is of the collapsed image, so there is no recorded hash to compare it with.
             return Ok(());
         }
         for result in volumes {
@@ -275,7 +275,7 @@ impl State {
         }
         let Spec::ImportDisk { format, file_size, .. } = spec else { return Ok(()) };
         for volume in volumes {
-            // A raw file is stored rounded up; its own length is then what a guest sees.
+            // A raw file is padded on storage, so its original length is the virtual size.
             let arrived = if *format == Format::Raw { volume.virtual_size } else { volume.file_size };
             if arrived != *file_size {
                 let message = format!("received {arrived} bytes, but expected {file_size}");
@@ -386,8 +386,8 @@ impl State {
         Outcome { domain: Some(to), disk: Some(id), placement: Some(placement), volumes: chain, ..Outcome::default() }
     }
 
-    /// A delete needs no worker to be decided: the disk is gone with this entry, its placement is
-    /// garbage, and the collector has it deleted when its retention is over.
+    /// Commits a delete without a worker. The disk is removed in this entry, and its placement becomes garbage that is
+    /// collected after the retention period.
     pub(in crate::apply) fn commit_delete(&mut self, turn: &mut ApplyContext, mut txn: Txn, id: DiskId) {
         let Some(disk) = self.disks.get(&id).cloned() else { return };
         let domain = self.domain_of(&disk).map(|domain| domain.id);
@@ -405,7 +405,8 @@ impl State {
                 row.trash = trash;
                 (outcome.trash, outcome.kept_ms) = (Some(row.id), Some(retention));
                 self.put_garbage(row.clone());
-                // Two attempts would write the same files: the next one goes out when this one answered or is given up.
+                // Two attempts would write the same files, so the next starts only after this one reports or is
+                // abandoned.
                 if let Some(told) = told {
                     self.put_projection(told);
                 }
@@ -437,7 +438,7 @@ impl State {
         disk.map(|disk| disk.volumes.clone()).unwrap_or_default()
     }
 
-    /// Takes a placement out of the catalog and makes garbage of it.
+    /// Removes a placement from the catalog and records it as garbage.
     pub(in crate::apply) fn discard(
         &mut self,
         turn: &mut ApplyContext,
@@ -459,7 +460,7 @@ impl State {
             place,
             placement: Some(placement.id),
             made_by: placement.token,
-            // The cluster that made the placement: the token alone derives its name in this one only.
+            // A directory name derives from both the token and the cluster that created it.
             cluster: self.maker_of(placement),
             txn,
             evidence: format!("{why} (transaction {txn})").into(),

@@ -63,7 +63,7 @@ impl State {
         }
     }
 
-    /// A current attempt, and whose work it is.
+    /// An open attempt and its owner.
     #[must_use]
     pub fn attempt(&self, token: sdm_proto::token::Token) -> Option<(Owner, &Attempt)> {
         let owner = *self.index.attempts.get(&token)?;
@@ -100,7 +100,7 @@ impl State {
         }
         let Some(mut work) = self.work_of(owner).cloned().filter(|work| work.attempt.is_none()) else { return false };
         if work.attempts > 0 && self.frees_own_space(turn, owner) {
-            // Looked at again when that is gone, or after a while.
+            // Check again when that garbage is deleted, or after a delay.
             work.retry_at_ms = self.meta.clock_ms.saturating_add(self.meta.settings.retry_first_ms);
             self.put_work(owner, work);
             return false;
@@ -173,14 +173,14 @@ impl State {
         }
     }
 
-    /// Whether a command sends or reads the bytes.
+    /// Whether a client sends or receives the data.
     fn needs_peer(&self, owner: Owner) -> bool {
         let Owner::Job(id) = owner else { return false };
         let txn = self.jobs.get(&id).and_then(|job| self.txns.get(&job.txn));
         txn.is_some_and(|txn| matches!(self.shape(txn), Shape::Job(JobShape { peer: true, .. })))
     }
 
-    /// Where an attempt of this owner makes names; None when it makes none that could stay.
+    /// Where this owner's attempts create files; `None` if they cannot leave any behind.
     fn place_of(&self, owner: Owner) -> Option<(Place, TxnId)> {
         let in_domain = |id: DomainId| {
             let domain = self.domains.get(&id)?;
@@ -201,14 +201,14 @@ impl State {
                 let job = self.jobs.get(&id)?;
                 Some((in_domain(job.target?)?, job.txn))
             }
-            // Deletions of one garbage share its own dot name, so a closed one leaves nothing new.
+            // All deletions of a garbage item use the same temporary name, so a closed one leaves nothing new.
             Owner::Deletion(_) => None,
             // These write into a published directory and create no new paths.
             Owner::Projection(_) | Owner::Describe(_) => None,
         }
     }
 
-    /// Closes the current attempt: from now on its reports are refused and its names are garbage.
+    /// Closes the current attempt. Its later reports are refused, and its files become garbage.
     pub(crate) fn close_attempt(&mut self, turn: &mut ApplyContext, owner: Owner, evidence: &str, leaves_names: bool) {
         let place = self.place_of(owner).filter(|_| leaves_names);
         let Some(mut work) = self.work_of(owner).cloned() else { return };
@@ -221,7 +221,7 @@ impl State {
         }
     }
 
-    /// Every name that the attempt could have made is garbage.
+    /// Records every path that the attempt could have created as garbage.
     fn record_attempt_garbage(
         &mut self,
         turn: &mut ApplyContext,
@@ -252,7 +252,7 @@ impl State {
         });
     }
 
-    /// Gives pending work to workers, as far as one entry may.
+    /// Assigns pending work, up to the limit per entry.
     pub(crate) fn assign_pending(&mut self, turn: &mut ApplyContext) {
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
         let now = self.meta.clock_ms;

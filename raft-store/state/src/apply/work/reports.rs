@@ -120,7 +120,7 @@ impl State {
         }
     }
 
-    /// The domains that a piece of work reads and writes; none for a domain that is only being made.
+    /// The domains that the work reads and writes, excluding a domain that is being created.
     fn domains_of(&self, owner: Owner) -> (Option<DomainId>, Option<DomainId>) {
         match owner {
             Owner::Step(txn) => match self.txns.get(&txn).map(|txn| self.shape(txn)) {
@@ -305,8 +305,8 @@ impl State {
             return;
         }
         let domain_path = self.txns.get(&txn).is_some_and(|txn| matches!(txn.spec, Spec::CreateDomain { .. }));
-        // A domain's path is looked at before anything is made there, so such a refusal leaves no
-        // names, unless space ran out later.
+        // A domain's path is checked before anything is created there, so such a refusal leaves no files unless space
+        // ran out later.
         let leaves_names = !domain_path || refusal.class == Class::Exhausted;
         if domain_path && refusal.reason == Reason::PathMissing && self.try_another_worker(turn, owner, worker, refusal)
         {
@@ -315,7 +315,7 @@ impl State {
         self.abort(turn, txn, self.with_catalog_hint(txn, refusal.clone()), leaves_names);
     }
 
-    /// A local path may exist on another worker's host: each that owns it is asked once.
+    /// A local path may exist on another host, so each worker that owns the path is tried once.
     fn try_another_worker(
         &mut self,
         turn: &mut ApplyContext,

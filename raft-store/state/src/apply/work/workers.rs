@@ -90,7 +90,7 @@ impl State {
             domains: BTreeMap::new(),
             draining: known.and_then(|worker| worker.draining.clone()),
             last_session: Some(self.meta.applied_index),
-            // What was confirmed about an earlier session stays true of it.
+            // A confirmation for an earlier session remains valid for that session.
             confirmed_down: known.and_then(|worker| worker.confirmed_down.clone()),
         });
         turn.workers_changed = true;

@@ -11,62 +11,60 @@ use serde::Serialize;
 /// A change of a domain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum DomainChange {
-    /// Nothing new is begun in it any more.
+    /// Puts the domain into maintenance.
     Maintenance { domain: DomainId },
-    /// It is used again.
+    /// Ends maintenance.
     Activate { domain: DomainId },
-    /// Another name.
+    /// Renames the domain.
     Rename {
         domain: DomainId,
         /// The new name.
         name: Name,
     },
-    /// Out of this cluster, with its disks, to be attached again here or elsewhere.
+    /// Removes the domain and its disks from this cluster, so that any cluster can attach it.
     Detach { domain: DomainId },
     /// Deletes the domain and its directory.
     Delete { domain: DomainId },
     /// Removes a permanently lost domain, its disks and its garbage from the catalog without accessing the storage.
     Forget {
-        /// Which; also one of which there is nothing but garbage.
+        /// May also be a domain of which only garbage remains.
         domain: DomainId,
     },
-    /// A detached domain, with its disks.
+    /// Attaches a detached domain with its disks.
     Attach(Box<AttachDomain>),
 }
 
-/// A detached domain that is taken in.
+/// The parameters for attaching a detached domain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct AttachDomain {
-    /// Its id for life.
     pub domain: DomainId,
-    /// Its name here.
+    /// The domain's name in this cluster.
     pub name: Name,
-    /// The directory beneath which its own directory lies.
+    /// The parent of the domain's directory.
     pub path: String,
     /// Whether the path need not be a mount point.
     pub local: bool,
-    /// What lies in it.
     pub contents: DomainContents,
     /// Whether disks were renamed, so that their `.meta` files must be rewritten.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renamed: bool,
-    /// BLAKE3 of the catalog that the contents were read from, in hexadecimal digits: the worker takes the domain only
-    /// while its mark names this very one. Each detach writes another.
+    /// The hex BLAKE3 of the catalog that `contents` came from. The worker claims the domain only if its mark still
+    /// names this catalog; each detach writes a different one.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub catalog: String,
-    /// Where the contents are but the first part of what lies in it: how the rest is read.
+    /// Set if `contents` is only the first piece of the catalog.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub more: Option<MorePieces>,
 }
 
-/// The rest of a catalog that did not fit into one command: read piece by piece, once the domain was taken.
+/// The remaining pieces of a large catalog, which are read one by one after the domain is claimed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MorePieces {
-    /// How many there are; they are counted from 1.
+    /// The number of pieces, which are numbered from 1.
     pub pieces: u32,
-    /// The entry that began the detach which wrote them: each piece says it.
+    /// The entry that began the detach. Every piece records it.
     pub detached_at: u64,
-    /// Put before the names of their disks.
+    /// A prefix for the disk names.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub prefix: String,
 }
@@ -79,13 +77,12 @@ pub struct DomainContents {
     pub volumes: Vec<Volume>,
     /// Their placements.
     pub placements: Vec<Placement>,
-    /// How long its deleted disks are kept, where the domain says so itself, in milliseconds.
+    /// The domain's own trash retention, if set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_ms: Option<u64>,
 }
 
 impl DomainContents {
-    /// How many rows that are.
     #[must_use]
     pub fn rows(&self) -> u64 {
         (self.disks.len() + self.volumes.len() + self.placements.len()) as u64
@@ -98,7 +95,7 @@ impl DomainContents {
 }
 
 impl DomainChange {
-    /// The kind of its transaction as users read it.
+    /// The user-visible transaction kind.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -112,7 +109,6 @@ impl DomainChange {
         }
     }
 
-    /// Which domain it is about.
     #[must_use]
     pub fn domain(&self) -> DomainId {
         match self {
@@ -126,7 +122,7 @@ impl DomainChange {
         }
     }
 
-    /// Whether a worker has something to do before it is done.
+    /// Whether the change needs a worker.
     #[must_use]
     pub fn has_step(&self) -> bool {
         matches!(self, Self::Detach { .. } | Self::Attach(_))

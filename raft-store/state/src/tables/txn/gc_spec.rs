@@ -8,53 +8,53 @@ use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// Orphans, or rows of trash, that one order names at most: it stays far below the largest command.
+/// Maximum number of orphans or trash rows in one request, to stay far below the command size limit.
 pub const NAMED_MAX: usize = 256;
 
-/// Longest retention: longer ones are meant as "for ever", for which there is `hold`.
+/// The longest retention. Use `hold` to keep a disk indefinitely.
 pub const RETENTION_MAX_MS: u64 = 3_650 * 24 * 3_600_000;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum GarbageOrder {
-    /// A deleted disk back, as it was.
+    /// Restores a deleted disk.
     RestoreDisk {
-        /// Its garbage.
+        /// The disk's trash row.
         garbage: Token,
-        /// Its new name; None: the one that it had.
+        /// A new name; `None` keeps the old one.
         name: Option<Name>,
     },
-    /// Trash away before its retention is over.
+    /// Deletes trash before its retention ends.
     PurgeTrash {
-        /// Which; at most `NAMED_MAX`.
+        /// At most `NAMED_MAX` rows.
         garbage: Vec<Token>,
     },
     /// Prevents deletion until `Unhold`.
     Hold {
         garbage: Token,
-        /// Why, in words.
+        /// The reason for the hold.
         reason: String,
     },
-    /// Gives it free.
+    /// Releases a hold.
     Unhold { garbage: Token },
-    /// Writes down what would be deleted, row by row.
+    /// Records a plan of the rows to delete.
     PlanCollection {
         /// Only in this domain.
         domain: Option<DomainId>,
         /// Only of this kind.
         kind: Option<Kind>,
-        /// Trash as well whose retention is not over.
+        /// Whether to include trash within its retention period.
         trash: bool,
     },
     /// Deletes the rows of a plan.
     ApplyPlan {
         plan: u64,
-        /// Do the rest where some rows are not what they were; else nothing is done then.
+        /// Skips rows that have changed. Without this, any changed row refuses the entire plan.
         skip_changed: bool,
     },
     /// Turns the orphans that an audit found into garbage.
     AdoptOrphans {
         domain: DomainId,
-        /// Which; at most `NAMED_MAX`.
+        /// At most `NAMED_MAX` orphans.
         orphans: Vec<Orphan>,
     },
     /// How long deleted disks of a domain can be restored.
@@ -65,21 +65,21 @@ pub enum GarbageOrder {
     },
 }
 
-/// Names on storage that an attempt made which did not win.
+/// Files left by an attempt that did not commit.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Orphan {
-    /// The attempt's: both names derive from it.
+    /// The attempt's token. The temporary and published names derive from it.
     pub token: Token,
     /// Its transaction, as the mark in the directory says; None where there is no mark yet.
     pub txn: Option<TxnId>,
-    /// Bytes that lie there, as far as known.
+    /// The estimated size.
     pub bytes: u64,
-    /// What was seen, in words.
+    /// What the audit found, for display.
     pub evidence: String,
 }
 
 impl GarbageOrder {
-    /// The kind as users read it.
+    /// The user-visible transaction kind.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {

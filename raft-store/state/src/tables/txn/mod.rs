@@ -36,129 +36,129 @@ use serde::Serialize;
 /// What a transaction is to do.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Spec {
-    /// A new, empty domain.
+    /// Creates an empty domain.
     CreateDomain {
         name: Name,
         path: String,
         /// Whether the path need not be a mount point.
         local: bool,
     },
-    /// A new, empty disk.
+    /// Creates an empty disk.
     CreateDisk {
         name: Name,
         domain: DomainId,
         /// Virtual size in bytes.
         size: u64,
-        /// Of its volume.
+        /// The volume's format.
         format: Format,
         /// Whether all blocks of its file are allocated at once.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         preallocated: bool,
-        /// What users write about it.
+        /// The user's description.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         description: String,
     },
-    /// A disk from a file's bytes.
+    /// Imports a file as a disk.
     ImportDisk {
         name: Name,
         domain: DomainId,
-        /// Of the file.
+        /// The file's format.
         format: Format,
         /// Length of the file.
         file_size: u64,
-        /// Bytes of it that are not holes.
+        /// The file's size without holes.
         allocated_bytes: u64,
     },
-    /// A disk's bytes to a file.
+    /// Exports a disk to a file.
     ExportDisk { disk: DiskId },
-    /// What a guest sees of a disk, or of a snapshot of it, to a file: a lone volume as it is, a chain as one raw image.
+    /// Exports a disk or snapshot: a single volume unchanged, or a chain as one raw image.
     ExportChain {
         disk: DiskId,
-        /// A snapshot of it; None: as it is now.
+        /// The snapshot to read; `None` for the current contents.
         snapshot: Option<VolumeId>,
-        /// A chain may become one image.
+        /// Allows collapsing a chain into one image.
         collapse: bool,
     },
-    /// A disk to another domain.
+    /// Moves a disk to another domain.
     MoveDisk {
         disk: DiskId,
-        /// Where to.
+        /// The target domain.
         to: DomainId,
     },
-    /// Away with a disk.
+    /// Deletes a disk.
     DeleteDisk { disk: DiskId },
-    /// Another name for a disk.
+    /// Renames a disk.
     RenameDisk {
         disk: DiskId,
         /// Its new name.
         name: Name,
     },
-    /// Other words about a disk.
+    /// Changes a disk's description.
     DescribeDisk {
         disk: DiskId,
-        /// The words; may be empty.
+        /// May be empty.
         description: String,
     },
-    /// A larger disk: its leaf grows in place.
+    /// Grows a disk's leaf in place.
     ResizeDisk {
         disk: DiskId,
         /// Its new virtual size in bytes.
         size: u64,
     },
-    /// A new disk, or a template, of one volume with what a guest sees in a disk or a snapshot of it.
+    /// Copies a disk or snapshot into a new single-volume disk or template.
     CopyDisk {
         disk: DiskId,
-        /// A snapshot of it; None: as it is now.
+        /// The snapshot to copy; `None` for the current contents.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         snapshot: Option<VolumeId>,
-        /// Name of the new one.
+        /// The new disk's name.
         name: Name,
-        /// What users write about it.
+        /// The user's description.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         description: String,
         to: DomainId,
-        /// Of its volume; None: that of the source's leaf.
+        /// The new volume's format; `None` uses the format of the source's leaf.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         format: Option<Format>,
         /// Whether all blocks of its file are allocated at once.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         preallocated: bool,
-        /// Whether a chain may become one volume: the copy has no snapshots.
+        /// Allows collapsing a chain into one volume. The copy has no snapshots.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         collapse: bool,
         /// Whether a template is made.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         template: bool,
     },
-    /// A new disk that shares what is frozen in another one's chain.
+    /// Creates a disk that shares the frozen volumes of another disk.
     CloneLinked {
         disk: DiskId,
-        /// A snapshot of it; None: as it is now.
+        /// The snapshot to clone; `None` for the current contents.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         snapshot: Option<VolumeId>,
-        /// Name of the new one.
+        /// The new disk's name.
         name: Name,
-        /// What users write about it.
+        /// The user's description.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         description: String,
     },
-    /// A disk's only volume in another format.
+    /// Converts a single-volume disk to another format.
     ConvertDisk {
         disk: DiskId,
-        /// Of its volume then.
+        /// The new format.
         format: Format,
         /// Whether all blocks of its file are allocated.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         preallocated: bool,
     },
-    /// A disk that shares nothing any more, and has no layer but its own snapshots and its leaf.
+    /// Ends a disk's sharing, leaving only its own snapshots and its leaf.
     FlattenDisk { disk: DiskId },
-    /// Freezes what a disk holds now under a name.
+    /// Freezes a disk's current contents as a named snapshot.
     CreateSnapshot {
         disk: DiskId,
         /// Unique among its snapshots.
         name: Name,
-        /// What users write about it.
+        /// The user's description.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         description: String,
     },
@@ -171,20 +171,20 @@ pub enum Spec {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         in_place: bool,
     },
-    /// A disk as it was at a snapshot.
+    /// Reverts a disk to a snapshot.
     RevertSnapshot {
         disk: DiskId,
         /// The snapshot's frozen volume.
         volume: VolumeId,
-        /// Whether snapshots that are newer may go.
+        /// Allows discarding newer snapshots.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         discard_newer: bool,
     },
-    /// Whether a volume may be used.
+    /// Marks a volume legal or illegal.
     SetVolumeLegality {
         disk: DiskId,
         volume: VolumeId,
-        /// Whether it may.
+        /// The new legality.
         legal: bool,
     },
     /// Records the current hash and size of a volume whose file was changed on purpose outside sdm.
@@ -200,19 +200,19 @@ pub enum Spec {
     Domain(DomainChange),
     /// A change of a disk's attachments.
     Attachment(AttachmentChange),
-    /// A change of a worker's standing.
+    /// A change of a worker's status.
     Worker(WorkerChange),
-    /// Something about garbage.
+    /// A trash or garbage collection operation.
     Garbage(GarbageOrder),
     /// Takes a lock and runs an empty step on a worker, to measure the minimum transaction latency.
     Noop {
-        /// What it locks, beneath `user/`.
+        /// The resource to lock, under `user/`.
         resource: String,
     },
 }
 
 impl Spec {
-    /// Every kind as users read it.
+    /// All user-visible transaction kinds.
     pub const KINDS: [&str; 42] = [
         "domain-create",
         "domain-maintenance",
@@ -258,7 +258,7 @@ impl Spec {
         "noop",
     ];
 
-    /// The kind as users read it.
+    /// The user-visible transaction kind.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -291,15 +291,14 @@ impl Spec {
     }
 }
 
-/// Where a transaction stands.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Phase {
-    /// For its locks: no marker, reservation, name or job yet.
+    /// Waiting for locks. It has no marker, reservation, name or job yet.
     Waiting {
         /// Until when, on the cluster's clock.
         deadline_ms: u64,
     },
-    /// Locked, marked, being done.
+    /// Holds its locks and marker, and is in progress.
     Running,
     /// Done and visible.
     Committed(Outcome),
@@ -334,7 +333,7 @@ pub struct Outcome {
     /// The domain it made or works in.
     pub domain: Option<DomainId>,
     pub disk: Option<DiskId>,
-    /// Where the disk lies now.
+    /// The disk's current placement.
     pub placement: Option<PlacementId>,
     /// Its chain.
     pub volumes: Vec<VolumeId>,
@@ -342,10 +341,10 @@ pub struct Outcome {
     pub bytes: u64,
     /// BLAKE3 of the leaf's file.
     pub blake3: Option<[u8; 32]>,
-    /// The attachment that it gave or took.
+    /// The attachment that was granted or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attachment: Option<Token>,
-    /// The worker whose standing it changed.
+    /// The worker whose status changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub worker: Option<WorkerId>,
     /// The trash entry from which the deleted disk can be restored.
@@ -364,17 +363,16 @@ pub struct Marker {
     pub volumes: Vec<VolumeId>,
 }
 
-/// A placement that an earlier stage of a transaction built: published, and in the catalog with the commit of the
-/// last stage.
+/// A placement built by an earlier stage. It is published on storage, and enters the catalog when the last stage
+/// commits.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Built {
     pub domain: DomainId,
     pub placement: PlacementId,
-    /// Of the attempt that made it.
+    /// The token of the attempt that built it.
     pub token: Token,
-    /// What was being made.
     pub marker: Marker,
-    /// Its volumes as they lie there.
+    /// The volumes as the worker reported them.
     pub volumes: Vec<VolumeResult>,
 }
 
@@ -404,7 +402,7 @@ pub enum Preparation {
 pub struct Event {
     /// On the cluster's clock.
     pub at_ms: u64,
-    /// In which entry.
+    /// The log index.
     pub index: u64,
     pub text: Text,
 }
@@ -449,13 +447,12 @@ pub struct Txn {
     pub request_hash: [u8; 32],
     /// Who asked, for display.
     pub initiator: String,
-    /// Why, for the audit log.
+    /// For the audit log.
     pub reason: String,
-    /// What it is to do.
     pub spec: Spec,
-    /// The same in words, with the names of that moment.
+    /// A description of `spec`, with the names that were current at the time.
     pub summary: Text,
-    /// What it works on, in words ("disk/web-01").
+    /// The affected objects, for display ("disk/web-01").
     pub objects: Vec<String>,
     pub began_ms: u64,
     /// In which entry it began.
@@ -467,7 +464,6 @@ pub struct Txn {
     pub finished_ms: u64,
     /// Last entry that changed it.
     pub changed_index: u64,
-    /// Where it stands.
     pub phase: Phase,
     /// Its lock set while it waits or runs: index of the entry that asked.
     pub lock: Option<u64>,
@@ -485,15 +481,15 @@ pub struct Txn {
     pub last_error: Option<Text>,
     /// What happened, oldest first.
     pub history: Vec<Event>,
-    /// The client's token under which it was begun: its locks are those of that client's session, unless they are its
-    /// own and the token vouches for them.
+    /// The token of the client lock under which the transaction began. The transaction uses that session's locks,
+    /// unless it takes its own and the token only vouches for them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub under: Option<Token>,
-    /// The client's lock set of that token, where it takes locks of its own beside: that one must still be held when
-    /// they are granted, and when it commits.
+    /// The client's lock set, if the transaction also takes its own locks. It must still be held when those are granted
+    /// and at commit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vouched_by: Option<u64>,
-    /// Which of its stages is being done, from 0: each builds one placement.
+    /// The current stage, from 0. Each stage builds one placement.
     #[serde(default, skip_serializing_if = "is_first_stage")]
     pub stage: u32,
     /// What the stages before it built.
@@ -528,7 +524,7 @@ fn is_first_stage(stage: &u32) -> bool {
 }
 
 impl Txn {
-    /// The phase as users read it.
+    /// The user-visible phase name.
     #[must_use]
     pub fn phase_name(&self) -> &'static str {
         if self.fencing.is_some() && !self.phase.is_final() { "fencing" } else { self.phase.word() }

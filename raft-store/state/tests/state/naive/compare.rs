@@ -1,4 +1,4 @@
-//! The model held against the state: first what the rules leave open is learned, then everything that is
+//! Compares the model with the state. The model first learns the choices that the rules leave open; then everything
 //! visible must be equal.
 
 use super::Attempt;
@@ -46,7 +46,7 @@ impl Naive {
             let able = all.is_live(&attempt.worker)
                 && target.is_none_or(|domain| all.reaches(&attempt.worker, domain))
                 && source.is_none_or(|domain| all.reaches(&reader, domain));
-            // One who reaches both ends copies alone.
+            // A worker that reaches both domains copies alone.
             let alone = source.is_some_and(|from| {
                 all.workers
                     .iter()
@@ -59,7 +59,7 @@ impl Naive {
         Ok(())
     }
 
-    /// Everything that is visible, side by side.
+    /// Compares everything visible in the model and the state.
     pub fn check(&self, state: &State) -> Result<(), String> {
         same("clock", &self.now, &state.meta.clock_ms)?;
         let locks: BTreeSet<_> = state

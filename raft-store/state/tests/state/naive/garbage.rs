@@ -1,4 +1,4 @@
-//! Garbage: kept, held, planned, collected, restored.
+//! Models how garbage is retained, held, planned, collected and restored.
 
 use super::Disk;
 use super::Garbage;
@@ -101,7 +101,7 @@ impl Naive {
         }
     }
 
-    /// Whether a row of a plan is not what it was. What is gone because it was deleted is fine.
+    /// Whether a planned row has changed. A row that was already deleted does not count.
     fn differs(&self, (id, placement, due): &(Token, sdm_proto::ids::PlacementId, u64)) -> bool {
         match self.garbage.iter().find(|row| row.id == *id) {
             Some(row) => row.held.is_some() || row.due != *due,
@@ -161,7 +161,7 @@ impl Naive {
         row.held = held;
     }
 
-    /// Due now, and assigned if somebody can.
+    /// Makes the items due now, and assigns them if a worker is available.
     fn hasten(&mut self, ids: &[Token]) {
         for id in ids {
             let now = self.now;

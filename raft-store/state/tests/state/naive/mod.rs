@@ -1,7 +1,8 @@
-//! A cluster as plain lists, written from the rules and not from the code: what a request meets, who
-//! waits, what becomes visible, what is garbage and what may come back. It looks through everything each
-//! time and knows no index. What the rules leave open (which of several workers, the number of a token)
-//! it learns from the state, and checks that the rules allow it.
+//! A reference model of the cluster, written from the rules and not from the implementation. It models refusals,
+//! waiting, visibility, garbage and restores with plain lists and no indexes.
+//!
+//! Where the rules leave a choice (which worker, which token), the model takes it from the state and checks that the
+//! rules allow it.
 
 pub mod compare;
 mod garbage;
@@ -23,7 +24,6 @@ use sdm_state::tables::settings::Settings;
 use sdm_state::tables::txn::Spec;
 use std::collections::BTreeSet;
 
-/// All of it.
 #[derive(Clone, Debug)]
 pub struct Naive {
     pub now: u64,
@@ -31,7 +31,7 @@ pub struct Naive {
     pub settings: Settings,
     pub workers: Vec<Worker>,
     pub domains: Vec<Domain>,
-    /// In the order in which they asked.
+    /// In request order.
     pub locks: Vec<Lock>,
     pub txns: Vec<Txn>,
     pub disks: Vec<Disk>,
@@ -39,7 +39,7 @@ pub struct Naive {
     pub plans: Vec<Plan>,
     /// When the youngest forgotten transaction had ended; None while none was forgotten.
     pub forgotten: Option<u64>,
-    /// Attempts that write words for others: not looked at here.
+    /// Attempts that write projections, which the model ignores.
     pub projections: BTreeSet<Token>,
     pub workers_changed: bool,
     pub lock_freed: bool,
@@ -50,7 +50,7 @@ pub struct Worker {
     pub name: String,
     pub session: Option<SessionRef>,
     pub reaches: Vec<DomainId>,
-    /// What it said of domains, the bad news included.
+    /// Domains that the worker reported on, including unreachable ones.
     pub told: Vec<DomainId>,
 }
 
@@ -96,7 +96,7 @@ pub struct Txn {
     pub ended: (u64, u64),
 }
 
-/// What is to be done by somebody.
+/// Work for a worker to do.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Work {
     pub attempt: Option<Attempt>,
@@ -208,7 +208,7 @@ impl Naive {
         }
     }
 
-    /// Whether these locks have to wait: for whoever holds, and for whoever asked before.
+    /// Whether these locks conflict with a holder or an earlier waiter.
     pub fn blocked(&self, id: u64, wants: &[(Resource, Mode)]) -> bool {
         let ahead = self.locks.iter().filter(|lock| lock.held || lock.id < id).filter(|lock| lock.id != id);
         let mut theirs = ahead.flat_map(|lock| &lock.wants);
@@ -217,7 +217,7 @@ impl Naive {
     }
 }
 
-/// The table of modes, as it stands in every textbook.
+/// The standard lock compatibility matrix.
 fn compatible(a: Mode, b: Mode) -> bool {
     use Mode::{Exclusive, IntentExclusive, IntentShared, Shared};
     match (a, b) {

@@ -1,4 +1,4 @@
-//! What the passing of time brings, in the order in which it falls due.
+//! Models timers, which fire in deadline order.
 
 use super::Naive;
 use super::Phase;
@@ -101,7 +101,7 @@ impl Naive {
         }
     }
 
-    /// Results are remembered by number and by age; of what did nothing, the last few.
+    /// Prunes results by count and age. Only the last few no-op results are kept.
     fn forget(&mut self) {
         let most = usize::try_from(self.settings.finished_noops_max).expect("a small number");
         let finished = |of_noops: bool, txns: &[super::Txn]| {

@@ -1,4 +1,4 @@
-//! Transactions: asked, locked, begun, ended.
+//! Models how transactions are requested, locked, started and finished.
 
 use super::Attempt;
 use super::Disk;
@@ -121,7 +121,7 @@ impl Naive {
         })
     }
 
-    /// Locked: it begins, or it turns out that it cannot.
+    /// Starts a transaction that holds its locks, or fails it if it is no longer allowed.
     pub fn start(&mut self, id: TxnId) {
         let spec = self.txn_mut(id).spec.clone();
         self.txn_mut(id).phase = Phase::Running;
@@ -171,7 +171,7 @@ impl Naive {
         }
     }
 
-    /// Whoever waits and need not any more, first come first served.
+    /// Grants unblocked waiters in FIFO order.
     pub fn settle(&mut self) {
         while let Some(next) = self.locks.iter().position(|lock| !lock.held && !self.blocked(lock.id, &lock.wants)) {
             self.grant(next);
@@ -184,7 +184,7 @@ impl Naive {
         let spec = self.txn_mut(txn).spec.clone();
         match self.plan(&spec) {
             Ok(now) if same_set(&now, &wants) => self.start(txn),
-            // What is taken or gone is that to whoever waited, too.
+            // Name conflicts and missing objects keep their reason after a wait.
             Err(reason) if reason.ends_with("_EXISTS") || reason.ends_with("_NOT_FOUND") => {
                 self.end(txn, Phase::Refused(reason));
             }
@@ -225,7 +225,7 @@ impl Naive {
         }
     }
 
-    /// The current attempt is believed no more.
+    /// Closes the current attempt, so its reports are no longer accepted.
     pub fn close(&mut self, id: TxnId, cluster: ClusterId) {
         let now = self.now;
         let spec = self.txn_mut(id).spec.clone();
@@ -310,7 +310,7 @@ impl Naive {
         let placement = of_token(attempt.token, after.cluster_id());
         match spec {
             Spec::CreateDisk { name, domain, .. } => {
-                // Its id is new; which one the rules do not say.
+                // The disk has a new id, which the rules do not determine.
                 let row = after.disk_named(&name).map(|disk| disk.id).unwrap_or_default();
                 let fresh = self.disk(row).is_none()
                     && self.garbage.iter().all(|garbage| garbage.trash.as_ref().is_none_or(|disk| disk.id != row));
@@ -408,7 +408,7 @@ impl Naive {
 }
 
 impl Work {
-    /// A worker is told to do it, or nobody can.
+    /// Assigns the work if `possible`.
     pub fn assign(&mut self, possible: bool, now: u64) {
         if !possible {
             if self.idle_since == 0 {

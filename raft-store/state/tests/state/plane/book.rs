@@ -1,6 +1,5 @@
-//! The book: what users may expect of their disks, snapshots, domains and hosts, by what they asked for and
-//! were told was done. It knows no volumes, placements, locks or attempts beyond the names by which users
-//! speak of them.
+//! The book records what users may expect of their disks, snapshots, domains and hosts, based on their requests and the
+//! replies. It knows volumes, placements, locks and attempts only by their user-visible names.
 
 use super::storage::Blocks;
 use sdm_proto::ids::DiskId;
@@ -17,13 +16,12 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shot {
     pub name: String,
-    /// By which users name it, too.
+    /// Users can also refer to the snapshot by this id.
     pub volume: VolumeId,
     pub blocks: Blocks,
     pub size: u64,
 }
 
-/// A disk.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BookDisk {
     pub name: String,
@@ -44,12 +42,11 @@ pub struct BookDisk {
 pub struct Trash {
     pub id: DiskId,
     pub disk: BookDisk,
-    /// Before this nobody deletes it unasked.
+    /// The disk is not deleted automatically before this time.
     pub until_ms: u64,
     pub doomed: bool,
 }
 
-/// A domain.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BookDomain {
     pub name: String,
@@ -65,17 +62,17 @@ pub struct Away {
     pub catalog: DomainCatalog,
     pub disks: BTreeMap<DiskId, BookDisk>,
     pub retention_ms: Option<u64>,
-    /// Whoever wanted it heard that its mark may name this cluster.
+    /// A failed attach reported that the domain's mark may name this cluster.
     pub told_of_mark: bool,
 }
 
-/// A disk at a host.
+/// A disk's attachment to a host.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Attached {
     pub disk: DiskId,
     pub host: usize,
     pub write: bool,
-    /// The client's session, and what it drew; None: durable.
+    /// The client's session and nonce; `None` for a persistent attachment.
     pub session: Option<(u64, String)>,
     pub unfenced: bool,
 }
@@ -95,13 +92,12 @@ pub struct Host {
 #[derive(Clone, Debug)]
 pub struct Asked {
     pub begin: Begin,
-    /// Its outcome's word, once it has one.
+    /// The name of the outcome, once there is one.
     pub ended: Option<&'static str>,
     /// Bytes of an import.
     pub sent: Blocks,
 }
 
-/// The book.
 #[derive(Clone, Debug, Default)]
 pub struct Book {
     pub disks: BTreeMap<DiskId, BookDisk>,
@@ -112,10 +108,10 @@ pub struct Book {
     pub stale: Vec<(DomainId, Away)>,
     pub attached: Vec<Attached>,
     pub hosts: [Host; 3],
-    /// Clients' sessions and what they drew.
+    /// The nonce of each client session.
     pub clients: BTreeMap<u64, String>,
     pub held: BTreeSet<Token>,
-    /// Trash that somebody had deleted before its time.
+    /// Trash that was purged before its retention ended.
     pub purged: BTreeSet<Token>,
     pub illegal: BTreeSet<VolumeId>,
     pub asked: BTreeMap<TxnId, Asked>,
@@ -134,7 +130,7 @@ impl Book {
         self.attached_to(disk).any(|at| at.write)
     }
 
-    /// The attachment that a detach means, where it means one.
+    /// Returns the attachment that a detach request refers to.
     pub fn meant(&self, disk: DiskId, host: Option<usize>) -> Result<&Attached, &'static str> {
         let fitting: Vec<&Attached> =
             self.attached_to(disk).filter(|at| host.is_none_or(|host| at.host == host)).collect();
@@ -151,7 +147,7 @@ impl Book {
         at.unfenced || (at.write && !host.live && host.down < host.last_session)
     }
 
-    /// A client's session is over: nobody misses who read, and whoever wrote may write on.
+    /// Ends a client's session. Read-only attachments are dropped; writers may still be writing.
     pub fn client_ended(&mut self, session: u64) {
         self.clients.remove(&session);
         let of = |at: &Attached| at.session.as_ref().is_some_and(|(id, _)| *id == session) && !at.unfenced;
@@ -161,7 +157,7 @@ impl Book {
         }
     }
 
-    /// A client is back that had drawn this.
+    /// Records that a client reconnected with this nonce.
     pub fn client_opened(&mut self, session: u64, nonce: &str) {
         self.clients.insert(session, nonce.to_owned());
         let of = |at: &Attached| at.unfenced && at.session.as_ref().is_some_and(|(_, drawn)| drawn == nonce);
@@ -171,7 +167,7 @@ impl Book {
         }
     }
 
-    /// Nothing at the host writes any more: what nobody owns there is free.
+    /// The host can no longer write, so its ownerless attachments are released.
     pub fn fenced(&mut self, host: usize) {
         self.attached.retain(|at| at.host != host || !at.unfenced);
     }

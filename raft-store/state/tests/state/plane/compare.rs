@@ -1,4 +1,4 @@
-//! The book held against the state and the storage, after each entry.
+//! Compares the book with the state and the storage after each entry.
 
 use super::WORKERS;
 use super::book::Attached;
@@ -24,8 +24,8 @@ fn same<T: PartialEq + std::fmt::Debug>(what: &str, book: &T, state: &T) -> Told
     if book == state { Ok(()) } else { Err(format!("{what}: the book has {book:?}, the state {state:?}")) }
 }
 
-/// Whether a merge in place is under way that has everything of the parent in this volume, and whose last step broke off
-/// after it had written so into the header. It goes only forward; a guest sees the same either way.
+/// Whether an in-place merge has copied all of the parent into this volume and was interrupted after updating the
+/// header. The merge can only roll forward, and the guest sees the same data either way.
 fn is_rebased_early(state: &State, disk: &Disk, volume: &Volume, backing: Option<VolumeId>) -> bool {
     let merges = |spec: &Spec| matches!(spec, Spec::DeleteSnapshot { disk: of, in_place: true, .. } if *of == disk.id);
     let parent = volume.parent.and_then(|id| state.volumes.get(&id));
@@ -34,7 +34,7 @@ fn is_rebased_early(state: &State, disk: &Disk, volume: &Volume, backing: Option
 }
 
 impl Book {
-    /// All that users see.
+    /// Checks everything that users can see.
     pub fn check(&mut self, state: &State, storage: &Storage) -> Told {
         let ids: BTreeSet<DiskId> = state.disks.values().map(|disk| disk.id).collect();
         same("disks", &self.disks.keys().copied().collect(), &ids)?;
@@ -131,8 +131,8 @@ impl Book {
         Ok(())
     }
 
-    /// Whatever was deleted can be restored as it was, until its deletion is assigned: not before its time, and
-    /// not while it is held.
+    /// Checks that trash is restorable until its deletion is assigned, and that no deletion is assigned early or during
+    /// a hold.
     fn check_trash(&mut self, state: &State, storage: &Storage) -> Told {
         let now = state.meta.clock_ms;
         let mut gone = Vec::new();

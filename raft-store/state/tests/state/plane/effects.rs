@@ -1,4 +1,4 @@
-//! What each operation means to users: how a commit changes the book.
+//! Applies the user-visible effect of each committed operation to the book.
 
 use super::WORKERS;
 use super::book::Attached;
@@ -25,7 +25,7 @@ use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::workers::WorkerChange;
 
-/// What the book needs to know besides: the ids that a commit gave, and what lay on the storage before it.
+/// Context for a commit: the ids that it assigned, and the storage contents before it.
 pub struct Moment<'a> {
     pub before: &'a State,
     pub after: &'a State,
@@ -63,7 +63,7 @@ impl Book {
         self.disks.get_mut(&id).ok_or_else(|| format!("disk {id} was worked on, and there is none"))
     }
 
-    /// An operation is done.
+    /// Records a committed operation.
     pub fn done(&mut self, spec: &Spec, outcome: &Outcome, moment: &Moment<'_>) -> Told {
         match spec {
             Spec::CreateDomain { name, path, .. } => {
@@ -91,7 +91,7 @@ impl Book {
             Spec::CopyDisk { disk, snapshot, name, description, to, template, .. } => {
                 let (blocks, size) = self.content(*disk, *snapshot, moment)?;
                 let most = self.disk_mut(*disk)?.size_most;
-                // What a file grew by for nothing comes with its bytes, and the copy's row says how large it is.
+                // Growth from a failed resize is copied too, so take the size from the copy's row.
                 let copied = moment.size_of(outcome).filter(|copied| (size..=most).contains(copied));
                 let seen = (blocks, copied.ok_or("the copy has another size than its source")?);
                 let copy = new_disk(name.as_str(), description, *to, seen);
@@ -130,7 +130,7 @@ impl Book {
             Spec::Attachment(change) => self.attachment_changed(change)?,
             Spec::Worker(change) => self.worker_changed(change),
             Spec::Garbage(order) => self.garbage_ordered(order, moment)?,
-            // What a guest sees stays as it is: exports, conversions, words written anew, and whatever else.
+            // Exports, conversions, metadata rewrites and the rest do not change guest data.
             _ => {}
         }
         Ok(())

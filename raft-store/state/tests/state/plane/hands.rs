@@ -1,5 +1,5 @@
-//! The hands: what a worker does to the naive storage when it is told an order, whole or in part, at once
-//! or much later. Written from what the orders say, not from how workers do it.
+//! Executes work orders on the simulated storage, fully or partly, at once or late. It is written from the meaning of
+//! the orders and not from the worker's implementation.
 
 use super::storage::BLOCK;
 use super::storage::Blocks;
@@ -32,11 +32,11 @@ use std::collections::BTreeMap;
 pub enum Reach {
     /// To its end.
     End,
-    /// All is built, nothing has its published name.
+    /// Everything is built, but nothing is published.
     Unpublished,
 }
 
-/// An attempt: whose work it is goes into the mark of what it makes.
+/// An attempt. Its identity is written into the mark of everything it creates.
 #[derive(Clone, Copy)]
 struct Attempt {
     token: Token,
@@ -44,12 +44,12 @@ struct Attempt {
     reach: Reach,
 }
 
-/// What a catalog's mark names it by.
+/// Returns the hash by which a mark refers to a catalog.
 pub fn hash_of(catalog: &DomainCatalog) -> String {
     format!("detached at {}", catalog.detached_at)
 }
 
-/// What is to be read beside a placement's files.
+/// Returns the metadata stored beside a placement's files.
 pub fn words_of(disk: &str, about: &str, volumes: &[Volume]) -> String {
     let rows: Vec<String> = volumes
         .iter()
@@ -58,7 +58,7 @@ pub fn words_of(disk: &str, about: &str, volumes: &[Volume]) -> String {
     format!("{disk} ({about}): {}", rows.join("; "))
 }
 
-/// Does it, and says how it ended; None for whoever only serves another one.
+/// Executes the order and returns its report, or `None` if it only serves another worker.
 pub fn do_order(storage: &mut Storage, assignment: &Assignment, reach: Reach, sent: Option<&Blocks>) -> Option<Report> {
     let own = Attempt { token: assignment.token, txn: assignment.txn, reach };
     let done = match &assignment.order {
@@ -131,7 +131,7 @@ pub fn do_order(storage: &mut Storage, assignment: &Assignment, reach: Reach, se
     })
 }
 
-/// That a call to the storage failed.
+/// Returns the report for a failed storage call.
 pub fn failed(why: &str) -> Report {
     Report::Failed { reason: "IO_FAILED".into(), message: why.into(), hint: String::new() }
 }
@@ -181,7 +181,7 @@ fn build(
         let empty = File { format: row.format, size: row.virtual_size, backing: row.parent, blocks: BTreeMap::new() };
         let file = match &layer.from {
             From::Link => {
-                // After a merge in place its header names what the merged layer lay over.
+                // After an in-place merge, the header names the backing file of the merged layer.
                 let file = number(&row.id)?;
                 storage.files[file].backing = row.parent;
                 file
@@ -203,7 +203,7 @@ fn build(
     let rows: Vec<Volume> = layers.iter().map(|layer| layer.volume.clone()).collect();
     let mut results = publish(storage, own, new, &rows, files)?;
     for (layer, result) in layers.iter().zip(&mut results) {
-        // Nobody reads what is only linked.
+        // Linked layers are not read.
         if matches!(layer.from, From::Link | From::Fresh) {
             result.blake3 = None;
         }
@@ -211,7 +211,7 @@ fn build(
     Ok(results)
 }
 
-/// The folder that is read; who serves it to whom makes no difference to its bytes.
+/// Returns the source directory. Its contents are the same whether it is read locally or served.
 fn source_of(storage: &mut Storage, placement: PlacementId, source: &CopySource) -> Result<Folder, &'static str> {
     let name = placement.to_string();
     let ours = |place: &&super::storage::Place| place.given_up.is_none() && place.folders.contains_key(&name);
@@ -249,7 +249,7 @@ fn receive(
     storage.open(new.target.domain)?;
     let blocks = sent.cloned().ok_or("nobody sends it")?;
     let file = storage.add(File { format: row.format, size: row.file_size, backing: None, blocks });
-    // How much a guest sees is known only when it is there.
+    // The virtual size is known only after the data has arrived.
     let row = Volume { virtual_size: row.file_size, ..row.clone() };
     publish(storage, own, new, std::slice::from_ref(&row), BTreeMap::from([(row.id, file)]))
 }
@@ -273,7 +273,7 @@ fn grow(
     Ok(vec![VolumeResult { blake3: None, ..result(storage, domain, &name, row)? }])
 }
 
-/// The topmost volume gets in place what it lacks of the one beneath it: what is seen through it stays the same.
+/// Copies missing blocks from the parent into the top volume in place. Guest data does not change.
 fn merge(
     storage: &mut Storage,
     domain: DomainId,

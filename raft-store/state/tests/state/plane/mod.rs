@@ -1,6 +1,5 @@
-//! The whole metadata plane against a naive storage and a naive book. Workers' orders are carried out on
-//! the storage, wholly, in part, twice, late or never; the book says what users may expect. After each
-//! entry, what the catalog and the storage show together must be what the book has.
+//! Runs the metadata plane against a simulated storage and a book of user expectations. Work orders run fully, partly,
+//! twice, late or never. After each entry, the catalog and the storage together must match the book.
 
 pub mod book;
 mod compare;
@@ -70,7 +69,7 @@ impl Dice {
     }
 }
 
-/// A host as it is, whatever anybody knows of it.
+/// The actual state of a host, regardless of what the cluster knows.
 #[derive(Clone, Debug, Default)]
 struct Machine {
     boot: u32,
@@ -78,7 +77,7 @@ struct Machine {
     session: Option<SessionRef>,
 }
 
-/// Something that a worker was told and has not reported on: it may still do it.
+/// An unreported order, which the worker may still execute.
 #[derive(Clone, Debug)]
 struct Hanging {
     host: usize,
@@ -91,7 +90,7 @@ struct Hanging {
 /// Transactions that are remembered after their end. Few, so that forgetting them is seen, too.
 const FINISHED_TXNS_MAX: usize = 30;
 
-/// A founded cluster with two domains and nobody there.
+/// A new cluster with two domains and no live workers.
 pub struct Founded {
     state: State,
     index: u64,
@@ -127,10 +126,9 @@ impl Founded {
     }
 }
 
-/// What histories came by: one in which nothing of interest happens proves nothing.
+/// Counts the cases that histories reached, to show that the test is meaningful.
 pub type Coverage = BTreeMap<String, u64>;
 
-/// One history.
 pub struct History {
     state: State,
     index: u64,
@@ -173,7 +171,7 @@ impl History {
         }
     }
 
-    /// Takes these steps, each of which decides by its own number, and then heals everything.
+    /// Runs the steps, each seeded by its own number, and then heals everything.
     pub fn take_all(&mut self, steps: &[u64]) -> Told {
         self.dice = Dice(steps.first().copied().unwrap_or_default());
         self.prelude()?;
@@ -188,7 +186,7 @@ impl History {
         *self.coverage.entry(what.into()).or_default() += 1;
     }
 
-    /// One entry; an error says what is wrong after it.
+    /// Applies one entry and checks the result.
     fn apply(&mut self, command: Command) -> Told<Reply> {
         self.story.push(format!("{:>7} ms  {command:?}", self.now_ms));
         self.index += 1;
@@ -244,7 +242,7 @@ impl History {
         }
     }
 
-    /// What got its outcome with this entry, in the order in which it was asked for.
+    /// Processes the transactions that ended with this entry, in request order.
     fn outcomes(&mut self, before: &State) -> Told {
         let after = self.state.clone();
         let mut rows: Vec<_> = after.txns.values().collect();
@@ -281,8 +279,8 @@ impl History {
         }
     }
 
-    /// A file that grew for nothing stays as large as it is: beyond what the catalog says nobody looks. Of a domain that
-    /// was taken on the storage all the same, whoever wanted it is told.
+    /// A file keeps the size that a failed resize gave it; data past the catalog's size is not read. A failed attach
+    /// must report if it marked the domain on storage.
     fn not_done(&mut self, spec: &Spec, phase: &Phase) -> Told {
         if let (Spec::Domain(DomainChange::Attach(attach)), Phase::Aborted(refusal)) = (spec, phase)
             && let Some(away) = self.book.away.get_mut(&attach.domain)
@@ -327,7 +325,8 @@ impl History {
     }
 
     fn begin(&mut self, spec: Spec) -> Told<TxnId> {
-        // Were more to end within a millisecond than are remembered, the newest might be forgotten at once: so many never do.
+        // If more transactions ended in one millisecond than are kept, the newest could be pruned at once. Prevent
+        // that.
         let ended_now = self.state.txns.values().filter(|txn| txn.finished_ms == self.now_ms).count();
         self.now_ms += u64::from(ended_now * 2 >= FINISHED_TXNS_MAX);
         self.drawn += 1;
@@ -394,15 +393,15 @@ impl History {
         self.look_around(at, session)
     }
 
-    /// Does what is assigned, and reports; what hung before hangs no more.
+    /// Executes an assignment and returns its report. The assignment no longer counts as hanging.
     fn carry_out(&mut self, at: usize, assignment: &Assignment, reach: Reach) -> Option<Report> {
         self.hanging.retain(|hanging| hanging.assignment.token != assignment.token || hanging.host != at);
         let sent = self.book.asked.get(&assignment.txn).map(|asked| asked.sent.clone());
         hands::do_order(&mut self.storage, assignment, reach, sent.as_ref())
     }
 
-    /// All hosts are started anew, all that is told is done, all collectors run: everything ends, and the storage holds
-    /// what the catalog has and nothing else.
+    /// Reboots all hosts, completes all orders and runs all collectors. Everything must end, and the storage must match
+    /// the catalog exactly.
     fn heal(&mut self) -> Told {
         for client in self.clients.clone() {
             self.apply(Command::CloseSession(client))?;
@@ -435,7 +434,7 @@ impl History {
                 if audited {
                     return self.nothing_is_left();
                 }
-                // What late hands left behind is found by audits.
+                // Audits find what late attempts left behind.
                 audited = true;
                 for domain in self.book.domains.keys().copied().collect::<Vec<_>>() {
                     self.audit_of(domain, true)?;
@@ -458,7 +457,8 @@ impl History {
         Ok(())
     }
 
-    /// Nobody knows any more whether what late hands made had won: then it is told, and never touched.
+    /// Whether it is no longer known if the attempt that made this directory committed. Such a directory is reported
+    /// but never deleted.
     fn may_have_won(&self, folder: &Folder) -> bool {
         match self.state.txns.get(&folder.txn) {
             None => true,
@@ -474,7 +474,7 @@ impl History {
         }
         for (id, place) in &self.storage.domains {
             if let Some(away) = self.book.away.get(id) {
-                // Late hands may have left something behind; whoever attaches it has it audited.
+                // Late attempts may have left files behind; the next cluster to attach the domain audits it.
                 let kept =
                     away.catalog.contents.placements.iter().all(|row| place.folders.contains_key(&row.id.to_string()));
                 if !kept || (place.given_up.is_none() && !away.told_of_mark) {
@@ -517,7 +517,7 @@ pub fn steps_of(seed: u64, steps: usize) -> Vec<u64> {
     (0..steps).map(|_| dice.next()).collect()
 }
 
-/// The fewest steps that still fail, the story of them, and how they fail.
+/// Shrinks a failing history. Returns its length, its log and the failure.
 pub fn shrunk(base: &Founded, mut steps: Vec<u64>) -> (usize, Vec<String>, String) {
     let fails = |steps: &[u64]| {
         let mut history = History::new(base);

@@ -1,6 +1,6 @@
-//! Which refusals users may meet, by the book alone. Of what must be refused, one of the true reasons is
-//! to be given; what need not be must not be refused for such a reason. Reasons that lie in the storage,
-//! in workers, locks, limits or sharing are not the book's.
+//! Derives the allowed refusals from the book alone. A request that must be refused gets one of the applicable reasons,
+//! and no request is refused for a reason that does not apply. Reasons that depend on storage, workers, locks, limits
+//! or sharing are not modelled.
 
 use super::book::Book;
 use super::book::BookDisk;
@@ -15,7 +15,7 @@ use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::workers::WorkerChange;
 use std::collections::BTreeSet;
 
-/// Reasons that the book decides: none of them is given without being true.
+/// Reasons that the book models. Each may be given only when it applies.
 pub const KNOWN: &[&str] = &[
     "DISK_EXISTS",
     "DISK_NOT_FOUND",
@@ -43,12 +43,12 @@ pub const KNOWN: &[&str] = &[
     "GARBAGE_HELD",
 ];
 
-/// The true reasons to refuse something.
+/// The reasons that apply to a request.
 #[derive(Debug, Default)]
 pub struct Reasons {
-    /// For one of these it must be.
+    /// Reasons that require a refusal.
     pub must: BTreeSet<&'static str>,
-    /// For one of these it may be.
+    /// Reasons that allow a refusal.
     pub may: BTreeSet<&'static str>,
 }
 
@@ -111,7 +111,7 @@ impl Book {
                 self.works_in(to, *target);
                 self.disk_works(to, *disk);
                 self.known(to, *disk);
-                // What is frozen does not change under a writer.
+                // A writer does not change a snapshot.
                 to.when(snapshot.is_none() && self.has_writer(*disk), "ATTACHED");
                 to.perhaps(self.has_writer(*disk), "ATTACHED");
             }
@@ -137,7 +137,7 @@ impl Book {
                 let place = |row: &BookDisk| row.shots.iter().position(|shot| shot.volume == *volume);
                 let newer = row.is_some_and(|row| place(row).is_some_and(|at| at + 1 < row.shots.len()));
                 to.when(newer && !discard_newer, "NEWER_SNAPSHOTS");
-                // A layer without a name may lie beneath the snapshots, or over them.
+                // An unnamed layer may be below or above the snapshots.
                 to.perhaps(row.is_some_and(|row| place(row).is_none() && !row.shots.is_empty()), "NEWER_SNAPSHOTS");
             }
             Spec::Domain(change) => self.domain_reasons(to, change),

@@ -1,4 +1,4 @@
-//! What happens next: anybody does anything, sensible or not, by the numbers of a step.
+//! Generates the random steps of a history, both valid and invalid, from each step's seed.
 
 use super::Hanging;
 use super::History;
@@ -48,7 +48,7 @@ const HANGING_MAX: usize = 12;
 const BLOCKS_MAX: u64 = 7;
 
 impl History {
-    /// What most histories begin with: somebody to work, and disks.
+    /// Sets up the workers and disks that most histories begin with.
     pub(super) fn prelude(&mut self) -> Told {
         self.arrive(0, false)?;
         self.arrive(1, false)?;
@@ -66,7 +66,7 @@ impl History {
     }
 
     pub(super) fn take(&mut self) -> Told {
-        // Time passes in an entry of its own: what it brings is seen before anything else happens.
+        // Time advances in a separate entry, so that its effects are seen before the next command.
         if self.dice.chance(25) {
             let most = [50, 900, 4_000, 30_000, 110_000][usize::try_from(self.dice.below(5)).unwrap_or(0)];
             self.now_ms += self.dice.below(most);
@@ -107,7 +107,7 @@ impl History {
         }
     }
 
-    /// Mostly what was begun is done at once, or nothing would ever get far.
+    /// Usually completes pending work at once, so that histories make progress.
     fn often_done(&mut self) -> Told {
         if self.dice.chance(70) {
             for at in 0..WORKERS.len() {
@@ -121,7 +121,7 @@ impl History {
         if rebooted {
             self.hanging.retain(|hanging| hanging.host != at);
         } else {
-            // The folder's lock proves the old process gone, and with it what it wrote in place.
+            // The data directory's lock proves that the old process and its in-place writes have stopped.
             self.hanging.retain(|hanging| hanging.host != at || !hanging.in_place);
         }
         self.arrive(at, rebooted)
@@ -326,7 +326,7 @@ impl History {
             _ => {
                 let session = self.book.hosts[at].last_session;
                 let session = if self.dice.chance(10) { session.saturating_sub(1) } else { session };
-                // Whoever says so has seen to it that it is true.
+                // The operator confirms a host down only when it really is.
                 if !self.book.hosts[at].live && session == self.book.hosts[at].last_session {
                     self.hanging.retain(|hanging| hanging.host != at);
                     self.machines[at].boot += 1;
@@ -363,7 +363,7 @@ impl History {
         }
     }
 
-    /// A worker does something of what it is told, or says so, or neither.
+    /// Lets a worker execute part of an order, report on it, or do neither.
     fn work(&mut self) -> Told {
         let at = self.at();
         let Some(session) = self.machines[at].session else { return Ok(()) };
@@ -396,7 +396,7 @@ impl History {
             _ => self.carry_out(at, &assignment, Reach::End),
         };
         let Some(report) = report else { return Ok(()) };
-        // Whoever reports an end has reaped the process.
+        // A worker reports an end only after reaping the I/O process.
         self.hanging.retain(|hanging| hanging.assignment.token != token);
         self.remember_report(session, token, report.clone());
         self.apply(Command::ReportAttempt { session, token, report }).map(drop)
@@ -417,7 +417,7 @@ impl History {
         }
     }
 
-    /// What hung goes on, whatever has happened since.
+    /// Resumes a hung order, regardless of what has happened since.
     fn late_hands(&mut self) -> Told {
         let Some(late) = self.dice.pick(&self.hanging.clone()) else { return Ok(()) };
         let machine = &self.machines[late.host];
@@ -425,7 +425,7 @@ impl History {
             return Ok(());
         }
         if matches!(late.assignment.order, Order::Project { .. } | Order::RenameDomain { .. }) {
-            // What stands there for others to read is no content, and is not compared.
+            // Projections are not guest data and are not compared.
             return Ok(());
         }
         self.story.push(format!("late at {}: {:?}", WORKERS[late.host], late.assignment));
@@ -439,7 +439,7 @@ impl History {
         Ok(())
     }
 
-    /// Where nobody has a disk, somebody gets one, writes, and gives it back.
+    /// Writes as a guest. If no disk is attached, attaches one, writes and detaches it.
     fn guest_writes(&mut self) -> Told {
         if self.guests.is_empty() {
             let (disk, worker) = (self.disk(), self.worker());
@@ -481,7 +481,7 @@ impl History {
         self.apply(if closed { Command::CloseSession(session) } else { Command::ExpireSessions { sessions } }).map(drop)
     }
 
-    /// A new client, or one that comes back with what it had drawn.
+    /// Opens a session for a new client, or for one that reconnects with its nonce.
     fn client_opens(&mut self) -> Told {
         let nonce = format!("client {}", self.dice.below(3));
         let open = OpenSession { owner: SessionOwner::Client("guest".into()), ttl_ms: 10_000, nonce };
@@ -508,8 +508,8 @@ impl History {
         self.apply(command).map(drop)
     }
 
-    /// Somebody says that all folders of a domain are orphans, those that are live, too: only what nobody owns may go.
-    /// Now and then he has not seen the mark.
+    /// Reports every directory of a domain as an orphan, including live ones, and sometimes omits the mark. Only
+    /// unowned directories may be deleted.
     fn audit(&mut self) -> Told {
         let (domain, marked) = (self.domain(), self.dice.chance(80));
         self.audit_of(domain, marked)

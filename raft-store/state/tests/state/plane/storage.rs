@@ -1,6 +1,5 @@
-//! Storage as naive as can be: folders of files, files of blocks, and in each block the number of the write
-//! that filled it. It knows nothing of the catalog: what a guest would see in a folder follows from the
-//! files alone.
+//! A minimal simulated storage: directories hold files, files hold blocks, and each block holds the number of the write
+//! that filled it. Guest data follows from the files alone, without the catalog.
 
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
@@ -19,30 +18,29 @@ pub type Write = u64;
 /// Blocks by number. What is not there is a hole.
 pub type Blocks = BTreeMap<u64, Write>;
 
-/// A file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct File {
     pub format: Format,
     /// What a guest sees, in bytes.
     pub size: u64,
-    /// Name of the file beneath, in the same folder.
+    /// The backing file, in the same directory.
     pub backing: Option<VolumeId>,
     pub blocks: Blocks,
 }
 
-/// A published folder, or one that is still being built.
+/// A directory that is published or still being built.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Folder {
     /// What its mark says.
     pub made_by: Token,
     pub txn: TxnId,
-    /// Numbers of files: two folders may link one.
+    /// File numbers. Two directories may link the same file.
     pub files: BTreeMap<VolumeId, usize>,
-    /// What stands beside the files for others to read.
+    /// The metadata stored beside the files.
     pub words: String,
 }
 
-/// A domain's own folder.
+/// A domain's directory.
 #[derive(Clone, Debug, Default)]
 pub struct Place {
     pub name: String,
@@ -51,7 +49,6 @@ pub struct Place {
     pub folders: BTreeMap<String, Folder>,
 }
 
-/// All of it.
 #[derive(Clone, Debug, Default)]
 pub struct Storage {
     pub files: Vec<File>,
@@ -62,7 +59,7 @@ pub struct Storage {
 pub type Broken = &'static str;
 
 impl Storage {
-    /// A domain that is ours.
+    /// Opens a domain that this cluster owns.
     pub fn open(&mut self, id: DomainId) -> Result<&mut Place, Broken> {
         self.domains.get_mut(&id).filter(|place| place.given_up.is_none()).ok_or("this is not our domain")
     }
@@ -76,7 +73,7 @@ impl Storage {
         self.files.len() - 1
     }
 
-    /// How many folders link a file.
+    /// Counts the directories that link a file.
     pub fn links(&self, file: usize) -> usize {
         let folders = self.domains.values().flat_map(|place| place.folders.values());
         folders.flat_map(|folder| folder.files.values()).filter(|number| **number == file).count()
@@ -118,14 +115,14 @@ impl Storage {
         *blake3::hash(format!("{file:?}").as_bytes()).as_bytes()
     }
 
-    /// What layers hold together, over whatever lies beneath the lowest: a hole stays one only where all have one.
+    /// Merges the blocks of `layers`. A block stays a hole only if it is a hole in every layer.
     pub fn flattened(&self, layers: &[&File]) -> Blocks {
         let last = layers.iter().map(|file| file.size / BLOCK).max().unwrap_or_default();
         let mut blocks = Blocks::new();
         for block in 0..last {
             for file in layers.iter().rev() {
                 if block >= file.size / BLOCK {
-                    // Beyond its end nothing shines through from beneath.
+                    // Backing data is not visible past the end of a layer.
                     blocks.insert(block, 0);
                     break;
                 }

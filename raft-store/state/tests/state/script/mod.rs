@@ -1,6 +1,6 @@
-//! Golden scripts: commands as an operator would word them, and what becomes of each. A line that begins
-//! with `>` is a command; what follows it is what the cluster did: the orders that its worker got, the
-//! outcome, and what changed of disks and garbage. Volumes are named v1, v2 ... as they appear.
+//! Interpreter for golden scripts. A line that begins with `>` is an operator's command. The lines after it show the
+//! work orders, the outcome, and the changes to disks and garbage. Volumes are labelled v1, v2, ... in order of
+//! appearance.
 
 mod operators;
 mod requests;
@@ -39,7 +39,7 @@ pub struct Script {
     disks: BTreeMap<String, String>,
     last: Option<TxnId>,
     operators: Operators,
-    /// What stood around after the last command; empty as long as a script does not look.
+    /// The status after the last command; empty until the script asks for it.
     stood: BTreeMap<String, String>,
 }
 
@@ -69,14 +69,14 @@ impl Script {
         Self { world, volumes: Vec::new(), disks: BTreeMap::new(), last: None, operators, stood: BTreeMap::new() }
     }
 
-    /// What becomes of the commands of a script, as the script is to say it.
+    /// Runs a script's commands and returns the script with the actual output.
     pub fn run(text: &str) -> String {
         let mut script = Self::new(Settings::default());
         let mut out = String::new();
         for line in text.lines().filter(|line| line.starts_with('>') || line.starts_with('#')) {
             out.push_str(line);
             out.push('\n');
-            // Limits are a cluster's from its first entry on: whoever wants others begins with a new one.
+            // Limits are fixed by the first entry, so changing them starts a new cluster.
             if let Some(limits) = line.strip_prefix("> cluster ") {
                 script = Self::new(settings_of(limits));
             } else if let Some(command) = line.strip_prefix("> ") {
@@ -175,7 +175,7 @@ impl Script {
         }
     }
 
-    /// Does one command, with all that workers are told because of it.
+    /// Runs one command and all work orders that it causes.
     fn take(&mut self, command: &str) -> String {
         let words: Vec<&str> = command.split_whitespace().collect();
         if let Some(out) = self.operate(&words).or_else(|| self.request(&words)) {
@@ -183,7 +183,7 @@ impl Script {
         }
         let mut out = String::new();
         match words[0] {
-            // Of what is begun next, nothing is done: it holds its locks.
+            // Begin the transaction without running its work, so that it keeps its locks.
             "begin" => {
                 let spec = self.spec(&words[1..]);
                 self.last = Some(self.world.begin(spec));
@@ -333,7 +333,7 @@ impl Script {
         _ = writeln!(out, "  {words}");
     }
 
-    /// Volumes by their labels, other ids by nothing.
+    /// Replaces volume ids with labels and hides other ids.
     fn plain(&self, mut words: String) -> String {
         for (at, id) in self.volumes.iter().enumerate() {
             words = words.replace(&id.to_string(), &format!("v{}", at + 1));

@@ -1,5 +1,5 @@
-//! The commands of a script that are about hosts, domains, attachments, garbage and locks. Ids that nobody
-//! would write stand in a script as labels: t1 transactions, g1 garbage, l1 lock sets, h1 attachments.
+//! Script commands for hosts, domains, attachments, garbage and locks. Scripts use labels in place of ids: t1 for
+//! transactions, g1 for garbage, l1 for lock sets and h1 for attachments.
 
 use super::Script;
 use super::refusal_words;
@@ -36,7 +36,7 @@ use std::fmt::Write as _;
 pub struct Operators {
     pub workers: BTreeMap<String, SessionRef>,
     clients: BTreeMap<String, (SessionRef, u64)>,
-    /// What detached domains took along, by their names then.
+    /// The catalogs of detached domains, by their names at detach time.
     pub detached: BTreeMap<String, DomainCatalog>,
     pub labels: Vec<(String, String)>,
     processes: u32,
@@ -47,7 +47,7 @@ pub fn seconds(word: &str) -> u64 {
 }
 
 impl Script {
-    /// Does what needs no transaction; None where it is something else.
+    /// Runs a command that needs no transaction. Returns `None` for other commands.
     pub(super) fn operate(&mut self, words: &[&str]) -> Option<String> {
         let mut out = String::new();
         let second = words.get(1).copied().unwrap_or_default();
@@ -66,7 +66,7 @@ impl Script {
                     other => self.say(&other, &mut out),
                 }
             }
-            // Of the latter the client does not know.
+            // With `expire`, the client does not know that its session ended.
             "gone" | "expire" => {
                 let (session, _) = self.operators.clients[second];
                 if words[0] == "gone" {
@@ -90,7 +90,7 @@ impl Script {
                 self.say(&reply, &mut out);
             }
             "release" => {
-                // By an operator, in the name of the session that he says is his.
+                // An operator acts on behalf of the named session.
                 let (lock, client) = (self.lock_of(second), words.get(3).copied().unwrap_or_default());
                 let session = self.operators.clients.get(client).map(|(session, _)| *session);
                 let reply = match (self.world.state.check_release(lock, session), session) {
@@ -114,7 +114,7 @@ impl Script {
         Some(out)
     }
 
-    /// The specification of what is a transaction.
+    /// Parses a command that is a transaction.
     pub(super) fn operator_spec(&self, words: &[&str]) -> Spec {
         let has = |word: &str| words.contains(&word);
         let after = |word: &str| words.iter().position(|w| *w == word).and_then(|at| words.get(at + 1)).copied();
@@ -188,7 +188,7 @@ impl Script {
         }
     }
 
-    /// What was detached under this name, taken in again.
+    /// Returns the spec that attaches a previously detached domain.
     fn attach_domain(&self, detached: &str, new: &str) -> Spec {
         let catalog = self.operators.detached.get(detached).expect("it was detached");
         Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
@@ -314,7 +314,7 @@ impl Script {
         }
     }
 
-    /// Labels in place of ids, in a script that looks around. Longer ids first: one may begin another.
+    /// Replaces ids with labels. Longer ids come first, because one id may be a prefix of another.
     pub(super) fn labelled(&self, mut words: String) -> String {
         if self.stood.is_empty() {
             return words;
@@ -371,7 +371,7 @@ impl Script {
         }
     }
 
-    /// What stands around: workers, attachments, domains, trash.
+    /// Prints the status of workers, attachments, domains and trash.
     pub(super) fn standing(&mut self, out: &mut String) {
         self.label_all();
         let state = &self.world.state;

@@ -1,5 +1,4 @@
-//! The commands of a script that are about requests themselves: under which id one comes, what became of it, an attempt
-//! that fails, another try. And the limits of a cluster, which all requests meet.
+//! Script commands for request ids, request status, failed attempts, retries and cluster limits.
 
 use super::Script;
 use super::operators::seconds;
@@ -21,14 +20,14 @@ pub fn settings_of(words: &str) -> Settings {
 }
 
 impl Script {
-    /// Does what is about a request; None where it is something else.
+    /// Runs a command about a request. Returns `None` for other commands.
     pub(super) fn request(&mut self, words: &[&str]) -> Option<String> {
         let mut out = String::new();
         let second = words.get(1).copied().unwrap_or_default();
         match words[0] {
-            // How one of before stands now.
+            // Show the status of an earlier transaction.
             "txn" => self.last = Some(self.txn_of(second)),
-            // Under an id that a cluster issued when its clock stood there. Its work is left to `step`.
+            // Use an id issued at the given cluster time. `step` runs the work.
             "issued" => {
                 let id = request_id::issue(seconds(second), [3; 16]);
                 let spec = self.spec(&words[2..]);
@@ -80,7 +79,7 @@ impl Script {
         self.world.report(session, assignment.token, Report::Done { volumes, bytes });
     }
 
-    /// The worker cannot do the one thing that it is told.
+    /// Makes the worker fail its current order.
     fn fail_once(&mut self, message: &str) {
         let told =
             self.operators.workers.iter().find_map(|(worker, session)| {

@@ -1,4 +1,4 @@
-//! A cluster in a test: applies entries one after another and checks every invariant after each.
+//! A test cluster that applies entries in order and checks every invariant after each one.
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
@@ -95,7 +95,7 @@ impl World {
         Self::founded_by(member("m1"), settings)
     }
 
-    /// As a build would have founded it that supports no more than this feature level.
+    /// Founds a cluster as a build that supports at most this feature level would.
     pub fn founded_at(level: u32) -> Self {
         Self::founded_by(AddMember { feature_level_max: level, ..member("m1") }, Settings::default())
     }
@@ -191,7 +191,7 @@ impl World {
         }))
     }
 
-    /// Begins under a new id and answers with it.
+    /// Begins a transaction under a new id and returns the id.
     pub fn begin(&mut self, spec: Spec) -> TxnId {
         self.requests += 1;
         let id = request(self.requests);
@@ -290,13 +290,13 @@ pub fn done(order: &Order) -> Option<Report> {
         | Order::AttachDomain { .. }
         | Order::FormatDomain { .. }
         | Order::Noop => Vec::new(),
-        // What a piece says, whoever reads one says himself.
+        // Tests that read a catalog piece build the report themselves.
         Order::ServeSource { .. } | Order::ReadCatalog { .. } => return None,
     };
     Some(Report::Done { volumes, bytes: 1 << 20 })
 }
 
-/// What a worker says of a layer: a link keeps what it was, bytes keep their hash, all else is new.
+/// Returns a worker's result for a layer. Links are unchanged, byte copies keep their hash, and the rest is new.
 fn built(layer: &Layer, source: Option<&BuildSource>) -> VolumeResult {
     let row = &layer.volume;
     let hash_of =
@@ -311,11 +311,11 @@ fn built(layer: &Layer, source: Option<&BuildSource>) -> VolumeResult {
     VolumeResult { volume: row.id, virtual_size: row.virtual_size, file_size, allocated_bytes, blake3 }
 }
 
-/// After so many entries the indexes are compared with the rows, which takes as long as reading a snapshot. Those that
-/// are wrong stay so.
+/// How often indexes are compared with the rows. The check is as slow as reading a snapshot, and a wrong index stays
+/// wrong.
 const INDEXES_CHECKED_EVERY: u64 = 8;
 
-/// What must hold after an entry of a long history: the rules after each one, everything after some.
+/// Checks the invariants after every entry of a long history, and the indexes periodically.
 pub fn check_after(index: u64, state: &State) -> Result<(), String> {
     let everything = index.is_multiple_of(INDEXES_CHECKED_EVERY);
     let checked = if everything { invariants::check(state) } else { invariants::check_rules(state) };
