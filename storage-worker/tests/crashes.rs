@@ -31,7 +31,7 @@ use std::path::Path;
 use std::process::Command;
 use uuid::Uuid;
 
-/// Set in the process that dies: the directory it works in.
+/// Set in the child that dies, to its working directory.
 const CHILD: &str = "SDM_TEST_CHILD_FOLDER";
 const SIGABRT: i32 = 6;
 const BYTES: u64 = 128 << 10;
@@ -39,10 +39,11 @@ const BYTES: u64 = 128 << 10;
 /// The process dies at each call of these.
 const CHANGING: [&str; 11] =
     ["chmod", "clone", "fallocate", "fsync", "link", "mkdir", "rename", "rmdir", "truncate", "unlink", "write"];
-/// At calls 1, 2, 4 and so on of these: they are many, and leave what the next one of the others leaves.
+/// The process dies at calls 1, 2, 4 and so on of these. They are frequent, and leave the same state as a crash at the
+/// next `CHANGING` call.
 const LOOKING: [&str; 8] = ["list", "lock", "open", "read", "readdir", "seek", "stat", "statvfs"];
 
-/// What a test of this program said before the plan ended it; None where it lived to its end.
+/// Runs a test in a child and returns its output if the plan killed it; `None` if it finished.
 fn last_words(test: &str, directory: &Path, plan: &str) -> Option<String> {
     let child = Command::new(std::env::current_exe().expect("this program"))
         .args(["--exact", test, "--nocapture"])
@@ -74,7 +75,7 @@ async fn stage() -> (tempfile::TempDir, DomainRoot) {
     (directory, domain)
 }
 
-/// That disk grows, is copied to placement 2, flattened to 3, linked to 4, and deleted.
+/// Orders that grow the disk, copy it to placement 2, flatten it to 3, link it to 4, and delete it.
 fn life(domain: &DomainRoot) -> [Order; 6] {
     let format = VolumeFormat::Raw;
     let at = LocalPlacement { domain: domain.clone(), placement: Uuid::from_u128(0xF000_0001), token: "1-1-0".into() };
@@ -108,7 +109,7 @@ fn life(domain: &DomainRoot) -> [Order; 6] {
     ]
 }
 
-/// What `of` says of each entry of a directory.
+/// Applies `of` to each entry of a directory.
 fn entries<T>(directory: &Path, of: impl Fn(&Path) -> T) -> BTreeMap<OsString, T> {
     let entries = std::fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry"));
     entries.map(|entry| (entry.file_name(), of(&entry.path()))).collect()
@@ -119,7 +120,7 @@ fn contents(domain: &DomainRoot) -> BTreeMap<OsString, BTreeMap<OsString, blake3
     entries(&fixture::images(domain), |directory| entries(directory, hash))
 }
 
-/// A mark also says how many blocks its volumes take, which is the file system's choice each time and does not count.
+/// Ignores the allocated sizes in a mark, which vary between runs.
 fn hash(file: &Path) -> blake3::Hash {
     let bytes = std::fs::read(file).expect("a file");
     let Ok(mut mark) = serde_json::from_slice::<serde_json::Value>(&bytes) else { return blake3::hash(&bytes) };

@@ -29,7 +29,7 @@ use std::path::Path;
 use std::process::Command;
 use tokio::sync::Mutex;
 
-/// Plans are the process's, so tests that make some take turns.
+/// Failpoint plans are global to the process, so tests that arm them run one at a time.
 static TURN: Mutex<()> = Mutex::const_new(());
 
 /// Where the process under test finds its domain.
@@ -70,7 +70,7 @@ async fn a_call_that_fails_ends_the_attempt_as_failed_and_publishes_nothing() {
         assert!(matches!(outcome, Outcome::Failed(_)), "{point}={action}: {outcome:?}");
         assert!(!placement_path(&domain, 1).exists(), "{point}={action}");
         assert!(names(&domain).iter().all(|name| name.starts_with(".sdm-")), "{point}={action}");
-        // The same attempt, begun again, does not believe what the failed one left.
+        // A retry of the same attempt does not trust what the failed run left.
         placed(run(create(&domain), Ports::silent()).await);
     }
 }
@@ -87,7 +87,7 @@ async fn a_full_file_system_is_refused_and_leaves_nothing() {
     assert!(names(&domain).is_empty());
 }
 
-/// What the process does until its failpoint ends it.
+/// Runs in the child until its failpoint kills it.
 #[tokio::test]
 async fn child_creates_a_disk_until_its_failpoint() {
     let Some(path) = std::env::var_os(DOMAIN) else { return };
@@ -143,7 +143,7 @@ async fn a_process_that_dies_after_its_rename_leaves_a_whole_placement() {
     assert_eq!(names(&domain).len(), 1);
 }
 
-/// Runs an order on a thread of its own, as the child that is paused in the middle of it.
+/// Runs an order on its own thread, where a failpoint can pause it.
 fn on_a_thread(order: Order) -> std::thread::JoinHandle<Outcome> {
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
@@ -180,7 +180,7 @@ async fn a_growth_that_is_paused_after_its_look_cuts_nothing_that_came_meanwhile
     assert!(failpoint::arm("storage.fallocate=pause"));
     let late = on_a_thread(Order::ResizeVolume(resize));
     until("it looked at the file and is about to grow it", || failpoint::is_paused("storage.fallocate"));
-    // Another host, on which this one's locks are not seen, makes it larger, and a guest writes to its end.
+    // Another host, which does not see this host's locks, grows the file, and a guest writes to its end.
     let path = placement_path(&domain, 1).join(fixture::VOLUME.to_string());
     let file = std::fs::File::options().write(true).open(&path).expect("the file");
     file.set_len(40 * MIB).expect("grown");
@@ -197,7 +197,7 @@ async fn a_late_growth_of_a_qcow2_image_leaves_the_larger_one_that_came_meanwhil
     const GIB: u64 = 1 << 30;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
-    // Twins, so that one can be grown as another host would grow the other.
+    // Two identical disks: growing one shows what another host would write to the other.
     for number in [1, 2] {
         placed(run(fixture::create_disk(&domain, number, VolumeFormat::Qcow2, GIB), Ports::silent()).await);
     }
@@ -215,8 +215,7 @@ async fn a_late_growth_of_a_qcow2_image_leaves_the_larger_one_that_came_meanwhil
         })
     };
     let file = |number| placement_path(&domain, number).join(fixture::VOLUME.to_string());
-    // Its new tables are written, and the header that leads to them is not: later than the first sync of what was
-    // there.
+    // Pause after the new tables are written and before the header is. The first sync only covers the old contents.
     assert!(failpoint::arm("storage.fsync=pause@3"));
     let late = on_a_thread(resize(1, 20));
     until("it is in the middle of its growth", || failpoint::is_paused("storage.fsync"));
@@ -229,8 +228,8 @@ async fn a_late_growth_of_a_qcow2_image_leaves_the_larger_one_that_came_meanwhil
     assert!(std::fs::read(file(1)).expect("read") == larger, "the larger size and its tables stay");
 }
 
-/// An attempt that was taken for dead wakes before its file has its size, or at its rename, when the next one has long
-/// been done and a guest has written.
+/// An attempt that was presumed dead resumes before it sizes its file, or at its rename. By then the next attempt has
+/// finished and a guest has written.
 #[tokio::test]
 async fn an_attempt_that_wakes_late_changes_nothing_of_the_one_that_came_after_it() {
     let _turn = TURN.lock().await;
@@ -246,7 +245,7 @@ async fn an_attempt_that_wakes_late_changes_nothing_of_the_one_that_came_after_i
         let written = fixture::noise(1 << 20, 7);
         std::fs::write(&file, &written).expect("a guest writes");
         failpoint::disarm(point);
-        // It makes its own placement, late, and what deletes that deletes nothing else.
+        // The late attempt publishes its own placement, and deleting that affects nothing else.
         placed(late.join().expect("it ends"));
         assert_eq!(names(&domain).len(), 2, "{point}");
         done(run(Order::DeletePlacement(delete_order(&domain, 1)), Ports::silent()).await);
@@ -272,7 +271,7 @@ async fn a_domain_whose_mount_goes_away_in_the_middle_is_not_made_beneath_it() {
     until("it has looked at the mount", || failpoint::is_paused("storage.mkdir"));
     let unmounted = Command::new("umount").arg("-l").arg(&path).status().expect("umount");
     failpoint::disarm("storage.mkdir");
-    // It writes where it looked, whatever the path leads to by now.
+    // The attempt writes to the directory that it opened, even if the path now leads elsewhere.
     drop(late.join().expect("it ends"));
     assert!(unmounted.success());
     assert_eq!(std::fs::read_dir(&path).expect("the folder beneath").count(), 0);
@@ -306,18 +305,18 @@ async fn a_late_projection_renames_only_what_it_wrote_itself_and_the_next_one_me
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
     placed(run(create(&domain), Ports::silent()).await);
-    // Given up before it wrote anything: it writes under its own name, and its rename comes last.
+    // The attempt is abandoned before it writes. It writes under its own staging name, and its rename comes last.
     assert!(failpoint::arm("storage.write=pause"));
     let late = on_a_thread(projection(&domain, "1-5-0", "older"));
     until("it is about to write", || failpoint::is_paused("storage.write"));
     done(run(projection(&domain, "1-6-0", "newer"), Ports::silent()).await);
     assert_eq!(written_name(&domain), "newer");
     failpoint::disarm("storage.write");
-    // What it had made aside was taken away: it finds nothing to rename, or brings back its own words, whole.
+    // Its staging file was removed, so it either finds nothing to rename or restores its own complete text.
     let outcome = late.join().expect("it ends");
     assert!(matches!(outcome, Outcome::Failed(_)), "{outcome:?}");
     assert_eq!(written_name(&domain), "newer");
-    // Given up at its rename: nothing can stop that, so the projection that comes after it is the one that counts.
+    // The attempt is abandoned at its rename. Nothing can stop that rename, so the next projection must correct it.
     assert!(failpoint::arm("storage.rename=pause"));
     let late = on_a_thread(projection(&domain, "1-7-0", "older"));
     until("it is about to rename", || failpoint::is_paused("storage.rename"));
@@ -341,7 +340,7 @@ async fn a_late_projection_does_not_write_into_a_domain_that_was_given_up_meanwh
     let domain = new_domain(directory.path()).await;
     placed(run(create(&domain), Ports::silent()).await);
     let before = written_name(&domain);
-    // The first file's sync is the last call before it asks once more whose the domain is.
+    // The first file's sync is the last call before the attempt checks the domain's owner again.
     assert!(failpoint::arm("storage.fsync=pause"));
     let late = on_a_thread(projection(&domain, "1-5-0", "older"));
     until("it has written its file aside", || failpoint::is_paused("storage.fsync"));

@@ -49,7 +49,6 @@ pub(crate) fn missing(what: &str) -> InvalidAssignment {
     InvalidAssignment(format!("{what} is missing"))
 }
 
-/// A UUID.
 pub(crate) fn id(text: &str, what: &str) -> Result<Uuid, InvalidAssignment> {
     Uuid::try_parse(text).map_err(|_| InvalidAssignment(format!("{what} {text:?} is not a UUID")))
 }
@@ -57,12 +56,11 @@ pub(crate) fn id(text: &str, what: &str) -> Result<Uuid, InvalidAssignment> {
 /// The context that is needed to convert an assignment.
 pub(crate) struct AssignmentReader<'a> {
     pub(crate) facts: &'a SessionFacts,
-    /// Seconds since 1970, for display in what is made.
+    /// Seconds since 1970, recorded in new files for display only.
     pub(crate) now_s: u64,
 }
 
 impl AssignmentReader<'_> {
-    /// The root of a domain.
     pub(crate) fn root(&self, target: &wire::DomainTarget) -> Result<DomainRoot, InvalidAssignment> {
         Ok(DomainRoot {
             path: PathBuf::from(&target.path),

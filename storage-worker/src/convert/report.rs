@@ -12,7 +12,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 
-/// A failure that a retry may not meet.
+/// A failure that may not occur on a retry.
 pub(crate) fn failed(reason: Reason, message: impl Into<String>, hint: impl Into<String>) -> Answer {
     Answer::Failed(wire::Failed { reason: reason.into(), message: message.into(), hint: hint.into() })
 }
@@ -43,7 +43,6 @@ pub(crate) fn as_refusal(answer: &Answer) -> Refusal {
     }
 }
 
-/// Converts the end of an order to an answer.
 pub(crate) fn answer(order: &Order, end: OrderEnd, stopped: Stopped) -> Answer {
     match (end, stopped) {
         (OrderEnd::Outcome(Outcome::Done(done)), _) => Answer::Done(done_of(order, done)),
@@ -93,7 +92,7 @@ fn done_of(order: &Order, done: order::Done) -> wire::Done {
     }
 }
 
-/// Whether the order names this volume as raw. What is only sent keeps the facts that it has.
+/// Whether the order declares this volume as raw. Always false for a volume that is only sent.
 fn is_raw(order: &Order, volume: uuid::Uuid) -> bool {
     let placement = match order {
         Order::CreateDisk(order) => &order.placement,

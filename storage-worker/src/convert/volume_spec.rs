@@ -14,10 +14,10 @@ use crate::order::VolumeRole;
 use sdm_proto::wire::internal::v1 as wire;
 use uuid::Uuid;
 
-/// A raw file is as long as a multiple of this; its volume remembers the size before rounding.
+/// A raw file's size is rounded up to a multiple of this. The volume records the size before rounding.
 const RAW_ROUNDING_BYTES: u64 = 4096;
 
-/// The chain's volumes; the last one is its leaf, unless all are a template's.
+/// Converts a chain's volumes. The last one is the leaf, unless the chain is a template.
 pub(crate) fn chain(volumes: &[wire::VolumeSpec], template: bool) -> Result<Vec<order::VolumeSpec>, InvalidAssignment> {
     let count = volumes.len();
     let volume = |(n, spec): (usize, &wire::VolumeSpec)| {
@@ -32,7 +32,6 @@ pub(crate) fn chain(volumes: &[wire::VolumeSpec], template: bool) -> Result<Vec<
     volumes.iter().enumerate().map(volume).collect()
 }
 
-/// A layer of a chain: its volume and its place.
 pub(crate) fn layer_spec(layer: &wire::Layer) -> Result<order::VolumeSpec, InvalidAssignment> {
     let known = wire::layer::Role::try_from(layer.role);
     let role = match known.map_err(|_| InvalidAssignment(format!("role {} of a layer is unknown", layer.role)))? {
@@ -43,7 +42,6 @@ pub(crate) fn layer_spec(layer: &wire::Layer) -> Result<order::VolumeSpec, Inval
     volume_spec(layer.volume.as_ref().ok_or_else(|| missing("a layer's volume"))?, role, layer.sequence)
 }
 
-/// Where a layer's bytes come from.
 pub(crate) fn layer_source(layer: &wire::Layer) -> Result<LayerSource, InvalidAssignment> {
     Ok(match layer.from.as_ref().ok_or_else(|| missing("the source of a layer"))? {
         wire::layer::From::Link(_) => LayerSource::Link,
@@ -65,7 +63,6 @@ pub(crate) fn expected_placement(expected: &wire::ExpectedPlacement) -> Result<E
     })
 }
 
-/// The volume beneath it.
 pub(crate) fn parent(spec: &wire::VolumeSpec) -> Result<Option<Uuid>, InvalidAssignment> {
     (!spec.parent_id.is_empty()).then(|| id(&spec.parent_id, "parent volume")).transpose()
 }
@@ -90,7 +87,6 @@ fn volume_spec(
     })
 }
 
-/// Its format, which is one of those that are known.
 pub(crate) fn format(spec: &wire::VolumeSpec) -> Result<VolumeFormat, InvalidAssignment> {
     match spec.format.as_str() {
         "raw" => Ok(VolumeFormat::Raw),
@@ -99,7 +95,6 @@ pub(crate) fn format(spec: &wire::VolumeSpec) -> Result<VolumeFormat, InvalidAss
     }
 }
 
-/// The hash that its file must have, where one is known.
 pub(crate) fn hash(spec: &wire::VolumeSpec) -> Result<Option<FileHash>, InvalidAssignment> {
     if spec.blake3.is_empty() {
         return Ok(None);
@@ -124,12 +119,10 @@ pub(crate) fn true_bytes(spec: &wire::VolumeSpec) -> Result<Option<u64>, Invalid
     Ok(rounded.then_some(spec.virtual_size))
 }
 
-/// A volume that is sent whole.
 pub(crate) fn sent_volume(spec: &wire::VolumeSpec) -> Result<SentVolume, InvalidAssignment> {
     Ok(SentVolume { volume: id(&spec.volume_id, "volume")?, true_bytes: None, expected_hash: hash(spec)? })
 }
 
-/// A volume of a chain that is read.
 pub(crate) fn source_volume(spec: &wire::VolumeSpec) -> Result<SourceVolume, InvalidAssignment> {
     Ok(SourceVolume { volume: id(&spec.volume_id, "volume")?, format: format(spec)?, expected_hash: hash(spec)? })
 }

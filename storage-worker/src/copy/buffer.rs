@@ -9,11 +9,11 @@ use crate::driver::DIRECT_ALIGNMENT;
 
 use super::UNIT_BYTES;
 
-/// Where buffers come from and go back to. A clone is the same pool.
+/// Clones share the same pool.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BufferPool(Arc<Mutex<Vec<Vec<u8>>>>);
 
-/// One unit's worth of aligned memory, returned to its pool when dropped. Its content is whatever was there before.
+/// Aligned memory for one unit, returned to its pool when dropped. It may hold stale data.
 #[derive(Debug)]
 pub(crate) struct Buffer {
     memory: Vec<u8>,
@@ -22,12 +22,12 @@ pub(crate) struct Buffer {
 }
 
 impl BufferPool {
-    /// A buffer; a new one only when all are in use. Whoever bounds the units in flight bounds the memory.
+    /// Allocates only if all buffers are in use. The caller bounds memory by limiting the units in flight.
     pub fn take(&self) -> Buffer {
         let idle = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let memory = idle.unwrap_or_else(|| {
             let mut memory = vec![0; UNIT_BYTES + DIRECT_ALIGNMENT];
-            // `vec![0; _]` maps zero pages; only a write makes them ours.
+            // `vec![0; _]` maps zero pages, so write to each page to fault it in.
             memory.iter_mut().step_by(DIRECT_ALIGNMENT).for_each(|byte| *byte = std::hint::black_box(0));
             memory
         });

@@ -21,7 +21,6 @@ pub(super) struct Checkpoints<'p> {
 }
 
 impl<'p> Checkpoints<'p> {
-    /// For a copy of which so much is durable already.
     pub fn new(ports: CopyPorts<'p>, durable_bytes: u64) -> Self {
         Self { ports, last_bytes: durable_bytes, last_ms: (ports.now_ms)() }
     }
@@ -42,7 +41,7 @@ impl<'p> Checkpoints<'p> {
             }
             (self.ports.checkpoint)(done_bytes, prefix());
             self.last_bytes = done_bytes;
-            // The sync itself may have taken its time.
+            // Read the clock again, because the sync may have been slow.
             self.last_ms = (self.ports.now_ms)();
         }
         Ok(())

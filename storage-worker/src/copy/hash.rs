@@ -24,7 +24,7 @@ pub async fn hash_file<F: DomainFile>(
     cancel: &CancelFlag,
     progress: impl Fn(u64, u64),
 ) -> Result<FileHash, CopyError> {
-    // The hole map is only right for what is on storage.
+    // The hole map is only accurate for synced data.
     file.sync().map_err(CopyError::Source)?;
     let bytes = file.stat().map_err(CopyError::Source)?.bytes;
     let mut units = Units::new(file.clone(), bytes).map_err(CopyError::Source)?;

@@ -45,12 +45,12 @@ pub async fn copy_file<S: DomainFile, T: DomainFile>(
     threads: usize,
     ports: CopyPorts<'_>,
 ) -> Result<Copied, CopyError> {
-    // The hole map is only right for what is on storage.
+    // The hole map is only accurate for synced data.
     source.sync().map_err(CopyError::Source)?;
     let bytes = source.stat().map_err(CopyError::Source)?.bytes;
     let done = done.cloned().unwrap_or_default();
     let data_total = data_bytes(source.as_ref(), || (ports.progress)(0, bytes)).map_err(CopyError::Source)?;
-    // Writes that extend a file wait for each other; so the size comes first.
+    // Writes that extend a file are serialized, so set the size first.
     target.extend_to(bytes).map_err(|error| CopyError::target(error, data_total))?;
     let mut units = Units::after(source.clone(), bytes, done.units).map_err(CopyError::Source)?;
     let mut tree = TreeHash::resume(bytes, &done.subtrees);
@@ -93,7 +93,7 @@ pub async fn copy_file<S: DomainFile, T: DomainFile>(
     }
 }
 
-/// Why a unit failed; how much was missing is known only where results come together.
+/// Why a unit failed. The caller, which collects the results, adds the number of missing bytes.
 #[derive(Debug)]
 pub(super) enum UnitFailed {
     Read(CopyError),
@@ -125,7 +125,7 @@ fn copy_unit<S: DomainFile, T: DomainFile>(
     let data = buffer.bytes().get(..unit.length).unwrap_or_default();
     for run in &unit.data {
         let run_bytes = data.get(run.clone()).unwrap_or_default();
-        // Nothing but the source's bytes was ever written to the target: the rest reads as zeros.
+        // The target has only ever received the source's bytes, so unwritten ranges read as zeros.
         if !is_zero(run_bytes) {
             target.write_at(run_bytes, unit.start + run.start as u64).map_err(UnitFailed::Write)?;
         }
@@ -134,7 +134,7 @@ fn copy_unit<S: DomainFile, T: DomainFile>(
     Ok((unit, hash))
 }
 
-/// Fills a buffer with a unit: its data read, its holes zeros.
+/// Reads a unit into a buffer and zeroes its holes.
 pub(super) fn read_unit<S: DomainFile>(source: &S, buffer: &mut [u8], unit: &Unit) -> Result<(), CopyError> {
     let mut filled = 0;
     for run in &unit.data {

@@ -63,20 +63,20 @@ pub struct CopyPorts<'p> {
     pub checkpoint: &'p (dyn Fn(u64, Option<Prefix>) + Send + Sync),
     /// Checked before each unit.
     pub cancel: &'p CancelFlag,
-    /// Milliseconds on a clock that never goes back; when a checkpoint is due depends on it.
+    /// Monotonic time in milliseconds, used to schedule checkpoints.
     pub now_ms: &'p (dyn Fn() -> u64 + Send + Sync),
 }
 
-/// Units in flight for each thread: one at work, one waiting.
+/// Units in flight per thread: one running and one queued.
 const UNITS_PER_THREAD: usize = 2;
 
-/// Is every byte zero? `memcmp` against zeros is the fastest way there is without intrinsics of our own.
+/// Compares with `memcmp`, the fastest method that needs no intrinsics.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     static ZEROS: [u8; 4096] = [0; 4096];
     bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.get(..chunk.len()) == Some(chunk))
 }
 
-/// Zeros shorter than this are written with what surrounds them: smaller holes cost more than they save.
+/// Shorter runs of zeros are written as data, because small holes cost more than they save.
 const HOLE_BYTES_MIN: usize = 64 * 1024;
 
 /// The parts of `run` that are worth writing to a new file: without longer stretches of zeros.

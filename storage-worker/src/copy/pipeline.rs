@@ -17,8 +17,7 @@ use super::UNITS_PER_THREAD;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Jobs in, results out in order. Dropping it waits for the jobs at work and forgets those that wait: after that
-/// nobody touches the files any more.
+/// Dropping the pipeline waits for running jobs and discards queued ones, so no thread touches the files afterwards.
 pub(crate) struct Pipeline<R> {
     jobs: Option<mpsc::Sender<Job>>,
     results: VecDeque<oneshot::Receiver<R>>,
@@ -54,7 +53,6 @@ impl<R: Send + 'static> Pipeline<R> {
         Self { jobs: Some(sender), results: VecDeque::new(), threads, stopped, depth }
     }
 
-    /// Should results be taken before more goes in?
     pub fn is_full(&self) -> bool {
         self.results.len() >= self.depth
     }
@@ -62,10 +60,10 @@ impl<R: Send + 'static> Pipeline<R> {
     pub fn push(&mut self, job: impl FnOnce() -> R + Send + 'static) {
         let (sender, receiver) = oneshot::channel();
         self.results.push_back(receiver);
-        // A result that nobody wants any more is dropped with its channel.
+        // Sending fails only if the result is no longer wanted.
         let job = move || drop(sender.send(job()));
         match &self.jobs {
-            // Were all threads gone, the result's channel would tell.
+            // If all threads have died, the result channel reports it.
             Some(jobs) => drop(jobs.send(Box::new(job))),
             None => job(),
         }
@@ -85,7 +83,7 @@ impl<R> Drop for Pipeline<R> {
         self.stopped.store(true, Ordering::Release);
         self.jobs = None;
         for thread in self.threads.drain(..) {
-            // A thread that panicked has lost its job's result, which was noticed there.
+            // A panic was already reported as a lost result.
             let _ = thread.join();
         }
     }

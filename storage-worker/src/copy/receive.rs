@@ -24,12 +24,12 @@ use super::pipeline::Pipeline;
 use super::tree_hash::UnitHash;
 use super::tree_hash::hash_unit;
 
-/// A look at a stream's first bytes, so that what is not wanted is refused before all of it was sent.
+/// Inspects a stream's first bytes, so that an unwanted image is refused early.
 #[derive(Clone, Copy)]
 pub struct HeadGate<'g> {
-    /// How many bytes it needs to see; fewer when the volume has fewer.
+    /// The number of bytes to inspect, or fewer if the volume is shorter.
     pub bytes: usize,
-    /// Gets these bytes and the volume's size; answers whether the rest is wanted.
+    /// Receives those bytes and the volume's size, and returns whether to continue.
     pub is_wanted: &'g (dyn Fn(&[u8], u64) -> bool + Send + Sync),
 }
 
@@ -39,11 +39,10 @@ impl std::fmt::Debug for HeadGate<'_> {
     }
 }
 
-/// The first bytes of a stream until its gate has seen them.
+/// Buffers the first bytes of a stream for the gate.
 struct Head<'g> {
     gate: HeadGate<'g>,
     bytes: Vec<u8>,
-    /// How many it takes.
     wanted: usize,
 }
 
@@ -53,7 +52,7 @@ impl<'g> Head<'g> {
         Self { gate, bytes: Vec::new(), wanted }
     }
 
-    /// Takes a part of the stream; what is between two parts is zeros.
+    /// Adds a part of the stream. Gaps between parts are zeros.
     fn add(&mut self, offset: u64, part: &[u8]) {
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(self.wanted);
         self.bytes.resize(start.max(self.bytes.len()), 0);
@@ -61,7 +60,7 @@ impl<'g> Head<'g> {
         self.bytes.extend_from_slice(part.get(..room.min(part.len())).unwrap_or_default());
     }
 
-    /// Whether the rest is wanted; `None` as long as too little was received.
+    /// Returns whether to continue, or `None` until enough bytes have arrived.
     fn judge(&mut self, received: u64, volume_bytes: u64) -> Option<bool> {
         if received < self.wanted as u64 {
             return None;
@@ -71,18 +70,16 @@ impl<'g> Head<'g> {
     }
 }
 
-/// What is expected of a stream.
 #[derive(Debug, Clone, Copy)]
 pub struct ReceiveOptions<'g> {
     /// Index of the volume in the order's list.
     pub ordinal: u32,
     /// The file's size is rounded up to a multiple of this with zeros; 1 keeps it.
     pub round_to: u64,
-    /// Largest volume that is taken.
+    /// The largest accepted volume.
     pub bytes_max: u64,
-    /// The only size that is taken, where one was agreed.
+    /// The exact size that the stream must announce, if any.
     pub bytes: Option<u64>,
-    /// Who looks at the first bytes.
     pub head: Option<HeadGate<'g>>,
     /// The hash that the whole file must have.
     pub expected: Option<FileHash>,
@@ -93,11 +90,9 @@ pub struct ReceiveOptions<'g> {
 /// A volume that was received; durable, except for its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Received {
-    /// Size as announced.
     pub bytes: u64,
     /// Size of the file, after rounding.
     pub file_bytes: u64,
-    /// Hash of the whole file.
     pub hash: FileHash,
 }
 
@@ -157,7 +152,7 @@ pub async fn receive_file<T: DomainFile>(
     writing.finish(stated, receiving.expected).await
 }
 
-/// A closed channel is a lost sender, unless it was closed to wake us for a stop.
+/// A closed channel means a lost sender, unless the order was cancelled.
 fn gone(ports: CopyPorts<'_>, at: u64, bytes: u64) -> CopyError {
     if ports.cancel.is_set() { CopyError::Cancelled } else { CopyError::SenderGone { at, bytes } }
 }
@@ -184,10 +179,9 @@ async fn open(
     }
 }
 
-/// A unit that is being filled from pieces.
 struct UnitBuffer {
     buffer: Buffer,
-    /// What of the buffer is data so far; the rest is stale until `hash_and_write` zeroes it.
+    /// The ranges of the buffer that hold data. The rest is stale until `hash_and_write` zeroes it.
     data: Vec<Range<usize>>,
 }
 
@@ -202,9 +196,9 @@ struct UnitWriter<'p, T> {
     ports: CopyPorts<'p>,
     bytes: u64,
     file_bytes: u64,
-    /// Everything below came in, as data or hole.
+    /// Everything below this offset has arrived, as data or as a hole.
     received: u64,
-    /// The unit being filled; all below were handed on.
+    /// The unit being filled. All earlier units have been submitted.
     unit: u64,
     filling: Option<UnitBuffer>,
     pipeline: Pipeline<Result<Written, UnitFailed>>,
@@ -212,12 +206,12 @@ struct UnitWriter<'p, T> {
     stream_tree: TreeHash,
     file_tree: TreeHash,
     checkpoints: Checkpoints<'p>,
-    /// Until the gate has seen it.
+    /// `None` once the gate has decided.
     head: Option<Head<'p>>,
 }
 
 impl<T: DomainFile> UnitWriter<'_, T> {
-    /// Shows the gate, if there is one, what it waits for.
+    /// Passes the stream's first bytes to the gate, if there is one.
     fn look_at_head(&mut self, offset: u64, part: &[u8]) -> Result<(), CopyError> {
         let Some(head) = &mut self.head else { return Ok(()) };
         head.add(offset, part);
@@ -231,7 +225,7 @@ impl<T: DomainFile> UnitWriter<'_, T> {
         }
     }
 
-    /// Where a piece ends, once it proved to be in order and in range.
+    /// Validates a piece's position and length, and returns its end offset.
     fn end_of(&self, offset: u64, length: u64) -> Result<u64, CopyError> {
         let end = offset.checked_add(length).filter(|end| *end <= self.bytes && length > 0);
         match end {
@@ -280,7 +274,7 @@ impl<T: DomainFile> UnitWriter<'_, T> {
         Ok(())
     }
 
-    /// Hands on all units below `index`.
+    /// Submits all units below `index`.
     async fn advance_to(&mut self, index: u64) -> Result<(), CopyError> {
         while self.unit < index {
             self.submit_unit().await?;
@@ -302,7 +296,7 @@ impl<T: DomainFile> UnitWriter<'_, T> {
         Ok(())
     }
 
-    /// `false`: there was none.
+    /// Returns `false` if no result is pending.
     async fn take_result(&mut self) -> Result<bool, CopyError> {
         let Some(result) = self.pipeline.next().await? else { return Ok(false) };
         let missing = self.bytes.saturating_sub(self.received);
@@ -362,7 +356,7 @@ fn hash_and_write<T: DomainFile>(
     Ok(hashes(unit))
 }
 
-/// Widens runs to what O_DIRECT can do and joins what then touches; around them the buffer holds zeros.
+/// Aligns runs for O_DIRECT and merges adjacent ones. The buffer holds zeros around them.
 fn aligned(data: &[Range<usize>], length: usize) -> Vec<Range<usize>> {
     let mut runs: Vec<Range<usize>> = Vec::with_capacity(data.len());
     for run in data {

@@ -24,18 +24,17 @@ use super::units::Unit;
 use super::units::Units;
 use super::units::UnitsError;
 
-/// A raw volume's size is rounded up to this; so much at most may be cut off when it is sent.
+/// A raw volume's size is rounded up to this, which limits how much may be omitted from the stream.
 const ROUNDING_BYTES: u64 = 4096;
 
 /// Longer holes are sent in parts, because hashing their zeros takes time and the receiver has a timeout.
 const HOLE_BYTES_MAX: u64 = 8 << 30;
 
-/// What to send, and how.
 #[derive(Debug, Clone, Copy)]
 pub struct SendOptions {
     /// Index into the order's list of volumes.
     pub ordinal: u32,
-    /// Send only so many bytes, if zeros follow: the size of a raw volume before it was rounded up.
+    /// A raw volume's size before rounding. Only this many bytes are sent if the rest is zeros.
     pub true_bytes: Option<u64>,
     /// The hash that the whole file must have.
     pub expected: Option<FileHash>,
@@ -43,19 +42,16 @@ pub struct SendOptions {
     pub threads: usize,
 }
 
-/// A volume that was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sent {
-    /// Size of the file.
     pub file_bytes: u64,
-    /// Hash of the whole file.
     pub hash: FileHash,
 }
 
-/// Sends a file through a bounded channel, which holds the reading back when the receiver is slow.
+/// Sends a file through a bounded channel, so that a slow receiver throttles the reads.
 ///
 /// # Errors
-/// See [`CopyError`]. A hash other than the expected one is told before `End`, so the receiver never sees a good end.
+/// See [`CopyError`]. A hash mismatch is returned before `End` is sent, so the receiver never accepts the file.
 pub async fn send_file<S: DomainFile>(
     source: Arc<S>,
     sending: SendOptions,
@@ -100,7 +96,7 @@ pub async fn send_file<S: DomainFile>(
     Ok(sent)
 }
 
-/// Whether nobody wrote into what was added to a volume's size.
+/// Whether the padding that rounding added is still all zeros.
 fn is_rounding<S: DomainFile>(source: &S, added: Range<u64>) -> Result<bool, CopyError> {
     let mut bytes = vec![0; usize::try_from(added.end - added.start).unwrap_or_default()];
     source.read_at(&mut bytes, added.start).map_err(CopyError::Source)?;
@@ -110,11 +106,10 @@ fn is_rounding<S: DomainFile>(source: &S, added: Range<u64>) -> Result<bool, Cop
 /// A unit that was read. `bytes` is empty for one that is all hole.
 pub(crate) struct ReadUnit {
     pub index: u64,
-    /// Where it begins in the file.
     pub start: u64,
     pub length: usize,
     pub bytes: Bytes,
-    /// What of it is sent, rising; the rest is hole.
+    /// The data ranges, ascending. The rest is holes.
     pub data: Vec<Range<usize>>,
     pub sent_hash: UnitHash,
     pub file_hash: UnitHash,
@@ -144,7 +139,7 @@ fn read_piece<S: DomainFile>(
     Ok(ReadUnit { index, start, length, bytes: Bytes::from_owner(buffer), data, sent_hash, file_hash })
 }
 
-/// A file's pieces on their way, in order.
+/// Sends a file's pieces in order.
 pub(crate) struct PieceStream<'s> {
     outgoing: &'s mpsc::Sender<Piece>,
     cancel: &'s CancelFlag,
@@ -156,7 +151,7 @@ pub(crate) struct PieceStream<'s> {
 }
 
 impl<'s> PieceStream<'s> {
-    /// Opens it: `bytes` are sent of a file of `file_bytes`.
+    /// Opens a stream of the first `bytes` bytes of a file of `file_bytes`.
     pub async fn open(
         outgoing: &'s mpsc::Sender<Piece>,
         cancel: &'s CancelFlag,
@@ -171,7 +166,7 @@ impl<'s> PieceStream<'s> {
     }
 
     async fn put(&self, piece: Piece) -> Result<(), CopyError> {
-        // A channel may also have been closed to wake us for a stop.
+        // Cancellation also closes the channel.
         let gone = || if self.cancel.is_set() { CopyError::Cancelled } else { CopyError::ReceiverGone };
         self.outgoing.send(piece).await.map_err(|_| gone())
     }
@@ -189,12 +184,12 @@ impl<'s> PieceStream<'s> {
         }
     }
 
-    /// Sends the next unit; each is sent, from the first on.
+    /// Must be called for every unit, in order.
     pub async fn send_unit(&mut self, read: ReadUnit) -> Result<(), CopyError> {
         self.sent_tree.add(read.index, read.sent_hash);
         self.file_tree.add(read.index, read.file_hash);
         let start = read.start;
-        // A hole begins here, unless one of the unit before continues.
+        // Start a hole, unless one continues from the previous unit.
         self.hole.get_or_insert(start..start);
         for run in read.data {
             let limit = usize::try_from(self.bytes.saturating_sub(start)).unwrap_or(usize::MAX);
@@ -215,7 +210,7 @@ impl<'s> PieceStream<'s> {
         Ok(())
     }
 
-    /// Closes it, when the file's hash is the expected one.
+    /// Verifies the file's hash and ends the stream.
     pub async fn finish(mut self, file_bytes: u64, expected: Option<FileHash>) -> Result<Sent, CopyError> {
         self.put_hole().await?;
         let take =
@@ -234,14 +229,13 @@ mod tests {
     use super::*;
     use crate::copy::UNIT_BYTES;
 
-    /// Zeros are hashed for minutes, and whoever hears nothing for so long gives up.
+    /// Hashing zeros can take minutes, and a receiver that gets nothing for that long times out.
     #[tokio::test]
     async fn a_very_long_hole_is_told_in_parts() {
         let bytes = 2 * HOLE_BYTES_MAX + UNIT_BYTES as u64;
         let (outgoing, mut incoming) = mpsc::channel(8);
         let cancel = CancelFlag::new();
         let mut stream = PieceStream::open(&outgoing, &cancel, 0, bytes, bytes).await.expect("it is open");
-        // What the hash is, this test does not look at.
         let hash = hash_unit(&[], 1, bytes);
         for index in 0..bytes / UNIT_BYTES as u64 {
             let unit = ReadUnit {

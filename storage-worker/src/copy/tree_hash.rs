@@ -17,7 +17,6 @@ use crate::order::Subtree;
 
 use super::UNIT_BYTES;
 
-/// Zeros that holes are hashed from.
 static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 
 /// The hash of one unit: a subtree's chaining value, or, for a file of one unit, the hash itself.
@@ -32,7 +31,7 @@ pub struct TreeHash {
     subtrees: BTreeMap<(u32, u64), ChainingValue>,
 }
 
-/// How many units a file of so many bytes has. An empty file has one, empty, unit.
+/// An empty file has one empty unit.
 pub fn unit_count(bytes: u64) -> u64 {
     bytes.div_ceil(UNIT_BYTES as u64).max(1)
 }
@@ -58,17 +57,16 @@ pub fn hash_unit(data: &[u8], index: u64, bytes: u64) -> UnitHash {
 }
 
 impl TreeHash {
-    /// For a file of so many bytes.
     pub fn new(bytes: u64) -> Self {
         Self { units: unit_count(bytes), subtrees: BTreeMap::new() }
     }
 
-    /// Goes on with what another one had collected of a file of so many bytes.
+    /// Restores the state that `subtrees` returned.
     pub(super) fn resume(bytes: u64, subtrees: &[Subtree]) -> Self {
         Self { units: unit_count(bytes), subtrees: subtrees.iter().copied().collect() }
     }
 
-    /// All that it has collected: about one subtree a level where units came in order.
+    /// The collected subtrees: about one per level if the units arrived in order.
     pub(super) fn subtrees(&self) -> Vec<Subtree> {
         self.subtrees.iter().map(|(place, value)| (*place, *value)).collect()
     }
@@ -95,7 +93,7 @@ impl TreeHash {
 
     /// The file's hash; `None` when a unit is missing.
     pub fn finish(self) -> Option<FileHash> {
-        // What is left are the peaks of a left-balanced tree: subtrees of falling size from left to right.
+        // The remaining subtrees are the peaks of a left-balanced tree, largest first.
         let mut peaks: Vec<(u64, u64, ChainingValue)> = Vec::new();
         for ((level, index), value) in self.subtrees {
             let span = 1_u64.checked_shl(level)?;

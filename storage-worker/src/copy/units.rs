@@ -10,15 +10,13 @@ use crate::driver::StorageError;
 use super::UNIT_BYTES;
 use super::tree_hash::unit_count;
 
-/// One unit of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Unit {
     pub index: u64,
-    /// Where it begins in the file.
     pub start: u64,
     /// Its length: a whole unit, except for the file's last.
     pub length: usize,
-    /// Runs of data, counted from `start`, rising, without overlap. None: it is all hole.
+    /// Data ranges relative to `start`, ascending and disjoint. Empty if the unit is a hole.
     pub data: Vec<Range<usize>>,
 }
 
@@ -28,11 +26,11 @@ pub(super) struct Units<F> {
     file: Arc<F>,
     bytes: u64,
     next: u64,
-    /// The run of data that the walk is in or before; `None` past the last one.
+    /// The current or next run of data; `None` after the last one.
     run: Option<Range<u64>>,
 }
 
-/// Bytes of data that a file's hole map shows. `at_each` hears of each run: there may be millions.
+/// Counts the data bytes in a file's hole map. Calls `at_each` for every run, because there may be millions.
 pub(super) fn data_bytes<F: DomainFile>(file: &F, at_each: impl Fn()) -> Result<u64, StorageError> {
     let (mut at, mut total) = (0, 0_u64);
     while let Some(run) = file.next_data(at)? {
@@ -55,7 +53,7 @@ impl<F: DomainFile> Units<F> {
         Ok(units)
     }
 
-    /// The next run of data, widened to what O_DIRECT can do: only the file's end stays unaligned.
+    /// The next run of data, aligned for O_DIRECT except at the end of the file.
     fn run_from(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {
         let alignment = DIRECT_ALIGNMENT as u64;
         let Some(run) = self.file.next_data(offset)? else { return Ok(None) };
@@ -64,7 +62,7 @@ impl<F: DomainFile> Units<F> {
         Ok(Some(start.max(offset)..end).filter(|run| !run.is_empty()))
     }
 
-    /// The next unit; `None` after the last. A run of data that begins in it is handed to `on_run` whole.
+    /// Returns the next unit. Each run of data that starts in the unit is passed to `on_run` in full.
     pub fn next(
         &mut self,
         mut on_run: impl FnMut(&Range<u64>) -> Result<(), StorageError>,
@@ -94,9 +92,7 @@ impl<F: DomainFile> Units<F> {
 
 #[derive(Debug)]
 pub(super) enum UnitsError {
-    /// The hole map could not be read.
     Map(StorageError),
-    /// `on_run` failed.
     OnRun(StorageError),
 }
 

@@ -39,11 +39,10 @@ const LOCK: &str = "worker.lock";
 const PROCESSES: &str = "processes";
 /// What mkfs leaves in a fresh file system.
 const LOST_AND_FOUND: &str = "lost+found";
-/// Sets of paths that get a lock of their own: more than one worker's domains and the copies between them.
+/// The limit for path sets with their own lock. It exceeds a worker's domains plus the copies between them.
 const LOCKS_MAX: usize = 256;
-/// Form of the identity file.
 const VERSION: u32 = 1;
-/// Nobody's identity file is longer.
+/// The size limit for the identity file.
 const IDENTITY_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +54,6 @@ struct IdentityFile {
     cluster: Option<Membership>,
 }
 
-/// A directory on this host's disk.
 #[derive(Debug)]
 pub struct DiskDataDir {
     path: PathBuf,
@@ -96,7 +94,7 @@ fn open_lock(path: &Path) -> Result<File, DataDirError> {
     File::options().read(true).write(true).create(true).truncate(false).open(path).map_err(failed("open", path))
 }
 
-/// Takes a lock without waiting; false when another process holds one in the way.
+/// Takes a lock without waiting. Returns false if another process holds a conflicting lock.
 fn try_lock(file: &File, operation: FlockOperation, path: &Path) -> Result<bool, DataDirError> {
     match rustix::fs::flock(file, operation) {
         Ok(()) => Ok(true),
@@ -204,8 +202,8 @@ impl DiskDataDir {
     }
 }
 
-/// Opens a file and takes its lock as one of many. Children get this description as their standard output: read-only,
-/// so that a stray line printed by a library goes nowhere.
+/// Opens a file and takes a shared lock on it. Children get the descriptor as standard output. It is read-only, so that
+/// stray output from a library is not written.
 fn hold(path: &Path) -> Result<OwnedFd, DataDirError> {
     let file = File::open(path).map_err(failed("open", path))?;
     try_lock(&file, FlockOperation::NonBlockingLockShared, path)?;
@@ -222,7 +220,7 @@ pub struct Locks {
 }
 
 impl Locks {
-    /// One more holder of the lock for children that serve these paths; none: anything.
+    /// Duplicates the lock for children that serve these paths. An empty list means any path.
     pub(super) fn share(&self, paths: &[PathBuf]) -> io::Result<OwnedFd> {
         let mut of_paths = self.of_paths.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(file) = of_paths.get(paths) {
@@ -282,7 +280,7 @@ impl DataDir for DiskDataDir {
     fn earlier_processes(&self) -> LeftoverProcesses {
         self.earlier().unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot check whether earlier I/O processes have exited");
-            // What is changed in place waits until that is known.
+            // Assume the worst, so that in-place changes wait until the answer is known.
             LeftoverProcesses { groups: 1, paths: BTreeSet::new(), anywhere: true }
         })
     }

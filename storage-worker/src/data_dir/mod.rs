@@ -24,12 +24,11 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Who this worker is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Drawn when the directory was made.
+    /// Generated when the directory was created.
     pub worker: WorkerId,
-    /// The host, as it calls itself, or drawn and kept in the directory where it has no name.
+    /// The host's machine id. If the host has none, a generated id that is stored in the directory.
     pub machine_id: String,
     /// New with every boot of the host.
     pub boot_id: String,
@@ -45,7 +44,7 @@ pub struct Membership {
     pub epoch: u64,
 }
 
-/// Shared locks that a worker's children inherit: while one of them lives, so does its lock.
+/// Shared locks that a worker's children inherit. A lock is held as long as one of those children lives.
 #[derive(Debug, Clone, Default)]
 pub struct ChildrenLock {
     locks: Option<Arc<disk::Locks>>,
@@ -66,7 +65,7 @@ impl ChildrenLock {
         Self { locks: self.locks.clone(), paths }
     }
 
-    /// One more holder; none where nothing is locked (a simulation). Blocks shortly.
+    /// Duplicates the lock's descriptor; `None` in a simulation. Blocks briefly.
     pub fn share(&self) -> io::Result<Option<OwnedFd>> {
         self.locks.as_ref().map(|locks| locks.share(&self.paths)).transpose()
     }
@@ -83,13 +82,12 @@ pub struct LeftoverProcesses {
 }
 
 impl LeftoverProcesses {
-    /// Whether nothing is left.
     #[must_use]
     pub fn is_nothing(&self) -> bool {
         self.groups == 0
     }
 
-    /// Whether one of them may still write beneath this path.
+    /// Whether a leftover process may still write below this path.
     #[must_use]
     pub fn may_touch(&self, path: &Path) -> bool {
         self.anywhere || self.paths.iter().any(|served| served.starts_with(path) || path.starts_with(served))
@@ -98,13 +96,12 @@ impl LeftoverProcesses {
 
 /// An open directory. It stays locked until it is dropped.
 pub trait DataDir: Send + Sync + std::fmt::Debug + 'static {
-    /// Who this worker is.
     fn identity(&self) -> &Identity;
-    /// The cluster that it belongs to, if it ever was welcomed by one.
+    /// `None` until a cluster has admitted this worker.
     fn membership(&self) -> Option<Membership>;
     /// Remembers the cluster, durably. Blocks.
     fn join(&self, membership: &Membership) -> Result<(), DataDirError>;
     fn children_lock(&self) -> ChildrenLock;
-    /// What is left of the children of earlier processes of this directory. Blocks shortly.
+    /// Finds the surviving children of earlier worker processes. Blocks briefly.
     fn earlier_processes(&self) -> LeftoverProcesses;
 }

@@ -31,7 +31,6 @@ pub struct SimulatedDataDir {
     disk: Arc<Disk>,
 }
 
-/// A simulated directory in use.
 #[derive(Debug)]
 struct OpenDataDir {
     identity: Identity,
@@ -39,14 +38,13 @@ struct OpenDataDir {
 }
 
 impl SimulatedDataDir {
-    /// An empty directory on this host.
     #[must_use]
     pub fn new(machine_id: &str) -> Self {
         let worker = WorkerId::from_uuid(host::random_uuid());
         Self { worker, machine_id: machine_id.to_owned(), disk: Arc::default() }
     }
 
-    /// Its host was started again: nothing of an earlier process is left there.
+    /// Simulates a reboot of the host, which ends all earlier processes.
     pub fn reboot(&self) {
         self.disk.boots.fetch_add(1, Ordering::AcqRel);
     }

@@ -29,8 +29,8 @@ use super::small_file::remove;
 /// Adopts the domain. Idempotent.
 ///
 /// # Errors
-/// When it is another cluster's than the order allows, or another cluster is taking it; nothing is changed then. When
-/// it is not there, or the storage fails.
+/// Changes nothing if the order does not allow the current owner, or another cluster is adopting the domain. Also fails
+/// if the domain is missing or the storage fails.
 pub async fn adopt_domain<S: Storage>(storage: &S, order: &AdoptDomain) -> Result<(), DomainError> {
     let (domain, owner) = Domain::find(storage, &order.domain).await?;
     let driver = domain.driver();
@@ -210,11 +210,11 @@ mod tests {
             );
         }
         assert_eq!(owner(&directory).await, (1, 2));
-        // The old cluster's worker finds itself shut out.
+        // The old cluster's worker can no longer open the domain.
         let opened = Domain::open(&FileStorage, &root(directory.path(), OLD, 1)).await;
         assert!(matches!(opened, Err(DomainError::OtherCluster { .. })));
         assert!(Domain::open(&FileStorage, &root(directory.path(), 1, 2)).await.is_ok());
-        // Named by the operator, the twin gives it up, to a higher epoch only.
+        // If the operator names the twin, the domain can be taken from it, but only with a higher epoch.
         assert!(adopt(&directory, 2, 2, &[OLD, 1]).await.is_err());
         adopt(&directory, 2, 3, &[OLD, 1]).await.expect("taken from the twin");
         assert_eq!(owner(&directory).await, (2, 3));

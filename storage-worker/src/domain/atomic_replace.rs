@@ -24,7 +24,7 @@ pub(super) fn is_staging_name(name: &str, of: &str) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('-').is_some_and(|token| dot_name(token).is_ok()))
 }
 
-/// An attempt's token is what a dot name carries: a few letters, digits and dashes.
+/// Validates an attempt's token by the rules for dot names.
 fn dot_name(token: &str) -> Result<DotName, DomainError> {
     Ok(format!(".sdm-{token}").parse()?)
 }

@@ -22,8 +22,7 @@ use crate::driver::EntryPath;
 /// Attaches the domain. Idempotent.
 ///
 /// # Errors
-/// When a pool has it, it is of a kind that cannot be taken, its path is to be a mount point and is none, or the
-/// storage fails.
+/// The domain belongs to a pool or has an unsupported type, a required mount is missing, or the storage fails.
 pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Result<(), DomainError> {
     let root = &order.domain;
     let (domain, owner) = Domain::find(storage, root).await?;

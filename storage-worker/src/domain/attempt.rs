@@ -36,7 +36,6 @@ use super::open::images;
 use super::small_file::read_text;
 use super::small_file::write_unsynced;
 
-/// A placement that is being made.
 #[derive(Debug)]
 pub struct Attempt<'d, D> {
     domain: &'d Domain<D>,
@@ -46,19 +45,16 @@ pub struct Attempt<'d, D> {
 }
 
 impl<D: DomainDriver> Domain<D> {
-    /// Reads the mark of a published placement; `None` when no such placement is there.
+    /// Reads the mark of a published placement; `None` if the placement does not exist.
     ///
     /// # Errors
-    /// When the directory is there without a mark that can be understood, or is no directory.
+    /// The entry is not a directory or has no valid mark.
     pub async fn placement_mark(&self, placement: Uuid) -> Result<Option<PlacementMark>, DomainError> {
         read_mark(self, &self.image(&placement.to_string())?).await
     }
 
-    /// Checks that a published placement was made under the token that the order names; without one, that it is this
-    /// pool's and derives its own name.
-    ///
-    /// # Errors
-    /// When it is not there, or was made by another process.
+    /// Verifies that a published placement was created under `token`. If `token` is empty, the mark must belong to this
+    /// pool and derive the placement's name.
     pub async fn require_placement(&self, placement: Uuid, token: &str) -> Result<PlacementMark, DomainError> {
         let directory = self.image(&placement.to_string())?;
         let mark = read_mark(self, &directory).await?;
@@ -144,15 +140,13 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
     ) -> Result<Option<Vec<VolumeReport>>, DomainError> {
         let Some(mark) = domain.placement_mark(order.placement).await? else { return Ok(None) };
         require_origin(&domain.image(&order.placement.to_string())?, &mark, order.placement, &order.token)?;
-        // The rename may have been seen by this call and yet not be durable.
+        // The rename may be visible but not yet durable.
         domain.driver().sync_directory(&images()).await?;
         Ok(Some(mark.volumes))
     }
 
-    /// Creates the dot directory, or empties what an earlier run of the same attempt left.
-    ///
-    /// # Errors
-    /// When something that is not ours is in it, or the storage fails.
+    /// Creates the dot directory, or empties what an earlier run of the same attempt left. Fails if the directory holds
+    /// an unknown entry.
     pub async fn begin(domain: &'d Domain<D>, order: &'d NewPlacement) -> Result<Self, DomainError> {
         let attempt = Self::of(domain, order)?;
         match domain.driver().create_directory(&attempt.directory, DIRECTORY_MODE).await {
@@ -184,7 +178,7 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         Ok(Self { domain, order, directory, published })
     }
 
-    /// Opens the volume that a dead process was writing, once nothing of that can reach the storage any more.
+    /// Opens the volume that a dead process was writing, after all writes of that process have completed.
     pub async fn resume_volume(&self, volume: Uuid) -> Result<D::File, DomainError> {
         let path = self.directory.join(&volume.to_string())?;
         let file = self.domain.driver().open(&path, OpenHow::RESUME_VOLUME).await?;
@@ -195,13 +189,13 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         Ok(file)
     }
 
-    /// Creates a small volume's file under its final name: one that is written through the page cache.
+    /// Creates a small volume's file under its final name, for writing through the page cache.
     pub async fn create_empty_volume(&self, volume: Uuid) -> Result<D::File, DomainError> {
         let path = self.directory.join(&volume.to_string())?;
         Ok(self.domain.driver().open(&path, OpenHow::create(FILE_MODE)).await?)
     }
 
-    /// Opens a volume that was given its name here for small changes in place: they reach it under all its names.
+    /// Opens a linked volume for small changes in place. The changes affect all of its hard links.
     pub async fn change_volume(&self, volume: Uuid) -> Result<D::File, DomainError> {
         let path = self.directory.join(&volume.to_string())?;
         Ok(self.domain.driver().open(&path, OpenHow::CHANGE_VOLUME).await?)
@@ -222,11 +216,12 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
             Err(error) if error.is(StorageErrorKind::OtherFileSystem) || error.is(StorageErrorKind::TooManyLinks) => {
                 return Ok(false);
             }
-            // A retransmitted link can report EEXIST for its own success; nobody else makes names in this directory.
+            // A retransmitted link can report EEXIST although it succeeded. No other process creates names in this
+            // directory.
             Err(error) if error.is(StorageErrorKind::AlreadyExists) => {}
             Err(error) => return Err(error.into()),
         }
-        // Another process may have put something else in the source's place between the look at it and the link.
+        // Another process may have replaced the source between the check and the link.
         match self.domain.driver().stat(&target).await? {
             Some(found) if found.kind == EntryKind::File => Ok(true),
             Some(found) => Err(DomainError::UnexpectedEntry { entry: target.to_string(), kind: found.kind }),
@@ -258,7 +253,7 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         let mark = serde_json::to_vec(&mark)
             .map_err(|error| DomainError::Corrupt { entry: MARK.to_owned(), reason: error.to_string() })?;
         unsynced.push(write_unsynced(driver, &self.directory.join(MARK)?, &mark).await?);
-        // All are written before the first is synced: one commit of the file system's journal then serves them all.
+        // Write all files before the first sync, so that one journal commit covers them all.
         for file in unsynced {
             file.sync()?;
         }
@@ -268,8 +263,8 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
     /// Publishes the completed placement by renaming it.
     ///
     /// # Errors
-    /// What the storage answers. The placement may then be published and not durable: the same attempt, run again,
-    /// finds out.
+    /// After a storage error the placement may be published but not durable. Running the same attempt again resolves
+    /// that.
     pub async fn publish(self) -> Result<(), DomainError> {
         if failpoint::skips("plant.visible-early") {
             return Ok(());
@@ -278,7 +273,7 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         Ok(self.domain.driver().sync_directory(&images()).await?)
     }
 
-    /// A retransmitted rename can report ENOENT for its own success; the mark under the new name tells.
+    /// A retransmitted rename can report ENOENT although it succeeded, so the mark under the new name decides.
     async fn rename(&self) -> Result<(), DomainError> {
         match self.domain.driver().rename(&self.directory, &self.published).await {
             Err(error) if error.is(StorageErrorKind::NotFound) => {

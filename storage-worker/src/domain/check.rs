@@ -30,13 +30,11 @@ use super::names::volume_of;
 use super::write_meta::has_other_chain;
 use super::write_meta::read_metadata;
 
-/// Findings that one answer holds; a domain with more is beyond a list.
+/// The limit for findings in one answer.
 const FINDINGS_MAX: usize = 1000;
 
-/// Returns the differences, or `None` if the check was cancelled.
-///
-/// # Errors
-/// When the storage fails as a whole. What fails for one placement is a finding.
+/// Returns the differences, or `None` if the check was cancelled. An error that affects only one placement becomes a
+/// finding.
 pub async fn check_placements<D: DomainDriver>(
     domain: &Domain<D>,
     order: &CheckPlacements,
@@ -67,7 +65,7 @@ struct Check<'c, D> {
     expected: &'c ExpectedPlacement,
     order: &'c CheckPlacements,
     ports: &'c Ports,
-    /// Bytes that were read for their hashes, for whoever watches that it gets on.
+    /// Bytes hashed so far, for progress reports.
     hashed: &'c mut u64,
     findings: &'c mut Vec<Finding>,
 }
@@ -180,7 +178,7 @@ impl<D: DomainDriver> Check<'_, D> {
         Ok(())
     }
 
-    /// All tables where files are read anyway, else the header.
+    /// Checks all tables if the files are being hashed, and otherwise only the header.
     fn qcow2<F: DomainFile>(&self, file: &F, beneath: Option<Uuid>) -> Result<qcow2::Header, qcow2::Qcow2Error> {
         let name = beneath.map(|beneath| beneath.to_string());
         let backing = name.as_deref().map_or(Backing::None, Backing::Named);
@@ -206,7 +204,7 @@ impl<D: DomainDriver> Check<'_, D> {
             Err(error) => return Err(error),
         };
         let illegal = found.legality == Legality::Illegal;
-        // A name may have been cut to fit.
+        // The name may have been truncated to fit.
         let is_named = self.expected.disk_name.starts_with(&found.disk_name) && !found.disk_name.is_empty();
         let differing = [
             ("CAP", spec.virtual_bytes.is_some_and(|bytes| found.virtual_bytes < bytes)),
@@ -228,7 +226,7 @@ impl<D: DomainDriver> Check<'_, D> {
         Ok(())
     }
 
-    /// The hash of a file; `None`: it was stopped.
+    /// Returns `None` if the check was cancelled.
     fn hash_of<F: DomainFile>(&mut self, file: &F, bytes: u64) -> Result<Option<FileHash>, DomainError> {
         let mut hasher = blake3::Hasher::new();
         let mut buffer = vec![0; UNIT_BYTES];

@@ -74,7 +74,7 @@ async fn publish<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &Create
     Err(rival)
 }
 
-/// Looks at everything that is at the path. Returns whether this very step made the domain already.
+/// Refuses a path that holds another domain. Returns whether this step has already created the domain.
 async fn refuse_other_domains<D: DomainDriver>(driver: &D, order: &CreateDomain) -> Result<bool, DomainError> {
     let mut is_made = false;
     for entry in driver.list(&EntryPath::root()).await? {
@@ -88,7 +88,7 @@ async fn refuse_other_domains<D: DomainDriver>(driver: &D, order: &CreateDomain)
             Ok(Some(Owner { identity: None, .. })) | Err(DomainError::Corrupt { .. }) if is_staging_name => continue,
             Ok(Some(owner)) => owner,
             Ok(None) => continue,
-            // A directory of another process's (`lost+found`), or another mount: no domain on this file system.
+            // Another user's directory (`lost+found`) or another mount is not a domain on this file system.
             Err(error) if error.is_storage(StorageErrorKind::AccessDenied) => continue,
             Err(DomainError::Storage(error)) if matches!(error.kind, StorageErrorKind::UnexpectedEntry(_)) => continue,
             Err(DomainError::Corrupt { .. }) => {
@@ -124,7 +124,7 @@ fn in_use(owner: &Owner, root: &DomainRoot) -> DomainError {
 }
 
 async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDomain) -> Result<(), DomainError> {
-    // What an interrupted try of this very step left.
+    // Remove what an interrupted attempt of this step left.
     remove_domain_directory(driver, staged).await?;
     let root = &order.domain;
     driver.create_directory(staged, DIRECTORY_MODE).await.map_err(|source| match source.kind {
@@ -206,7 +206,7 @@ mod tests {
         assert!(ended.is_storage(StorageErrorKind::Io), "{ended}");
     }
 
-    /// Two creations that both looked before either published, by two spellings of one directory.
+    /// Two creations use different paths to one directory, and both check before either publishes.
     #[tokio::test]
     async fn of_two_creations_in_one_directory_the_second_withdraws_whatever_its_token() {
         for (first, second) in [(1, 2), (2, 1)] {

@@ -47,7 +47,7 @@ pub async fn delete_placement<D: DomainDriver>(
     let staged = domain.image(order.deletion_dot_name.parse::<DotName>()?.as_str())?;
     let published = order.placement.map(|placement| domain.image(&placement.to_string())).transpose()?;
     let mut report = DeletionReport::default();
-    // What an interrupted run of this deletion had renamed already.
+    // Remove what an interrupted run of this deletion already renamed.
     remove_directory(domain, &staged, order, &mut report).await?;
     let directories = [Some((dot, Evidence::TheName)), published.map(|directory| (directory, Evidence::TheMark))];
     for (directory, evidence) in directories.into_iter().flatten() {
@@ -59,7 +59,7 @@ pub async fn delete_placement<D: DomainDriver>(
     Ok(report)
 }
 
-/// What proves that a directory is the token's.
+/// The proof that a directory belongs to the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Evidence {
     /// A dot name is derived from its token; a mark, if one is there yet, must agree.
@@ -68,7 +68,7 @@ enum Evidence {
     TheMark,
 }
 
-/// Renames a directory to the deletion's own name once it proved to be what the order means. `false`: it is not there.
+/// Verifies a directory and renames it to the deletion's dot name. Returns `false` if it does not exist.
 async fn move_for_deletion<D: DomainDriver>(
     domain: &Domain<D>,
     directory: &EntryPath,
@@ -88,7 +88,7 @@ async fn move_for_deletion<D: DomainDriver>(
             let marked: Vec<Uuid> = mark.volumes.iter().map(|report| report.volume).collect();
             refuse_unknown_volumes(directory, &names, if order.volumes.is_empty() { &marked } else { &order.volumes })?;
         }
-        // Gone or unfinished since.
+        // The directory is gone or has no valid mark yet.
         Ok(None) | Err(DomainError::Corrupt { .. }) if evidence == Evidence::TheName => {}
         Err(error) if evidence == Evidence::TheName && error.is_storage(StorageErrorKind::NotFound) => {}
         Ok(None) => return Ok(false),
@@ -147,7 +147,7 @@ fn mismatch(directory: &EntryPath, token: &str, found: String) -> DomainError {
     DomainError::EvidenceMismatch { entry: directory.to_string(), expected: token.to_owned(), found }
 }
 
-/// Removes a directory that is ours, with its files; not there is fine.
+/// Removes a verified directory and its files, if it exists.
 async fn remove_directory<D: DomainDriver>(
     domain: &Domain<D>,
     directory: &EntryPath,
@@ -165,7 +165,7 @@ async fn remove_directory<D: DomainDriver>(
     report.freed_bytes = report.freed_bytes.saturating_add(removed.freed_bytes);
     match driver.remove_directory(directory).await {
         Err(error) if error.is(StorageErrorKind::NotFound) => Ok(()),
-        // The NFS client keeps what is still open under a name of its own.
+        // The NFS client keeps files that are still open under `.nfs` names.
         Err(error) if error.is(StorageErrorKind::NotEmpty) => {
             refuse_unknown(driver, directory).await?;
             Err(error.into())
@@ -174,7 +174,7 @@ async fn remove_directory<D: DomainDriver>(
     }
 }
 
-/// Looks at every name before any is touched.
+/// Checks every name before anything is deleted.
 async fn refuse_unknown<D: DomainDriver>(driver: &D, directory: &EntryPath) -> Result<Vec<String>, DomainError> {
     let mut names = Vec::new();
     for found in driver.list(directory).await? {
@@ -188,7 +188,7 @@ async fn refuse_unknown<D: DomainDriver>(driver: &D, directory: &EntryPath) -> R
     Ok(names)
 }
 
-/// Unlinks the files of a directory that is ours. Unlinks only: a file with another name elsewhere stays whole there.
+/// Unlinks the files of a verified directory. It never truncates, so other hard links keep their data.
 pub(super) async fn remove_contents<D: DomainDriver>(
     driver: &D,
     directory: &EntryPath,

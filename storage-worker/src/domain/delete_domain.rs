@@ -23,15 +23,14 @@ use super::open::open_path;
 use super::open::read_owner;
 use super::open::require_mounting;
 
-/// Files of ours in `dom_md` besides those that vdsm knows.
+/// The files that sdm adds to vdsm's in `dom_md`.
 const OWN_FILES: [&str; 4] = [MARK, NEXT_MARK, CATALOG, NEXT_CATALOG];
 
 /// Deletes the domain. Idempotent. The steps are in the same sequence as for a placement, for the same reason.
 ///
 /// # Errors
-/// When the path is no mount point though one is required (what was made is on storage that is not there now), the
-/// directory was made by another token, holds a placement or anything unknown (nothing is touched then), or the
-/// storage fails.
+/// Changes nothing if a required mount is missing, or if the directory has another token or holds a placement or an
+/// unknown entry. Also fails if the storage fails.
 pub async fn delete_domain<S: Storage>(storage: &S, order: &DeleteDomain) -> Result<DeletionReport, DomainError> {
     let driver = open_path(storage, &order.domain.path).await?;
     require_mounting(&driver, &order.domain.path, order.mounting).await?;
@@ -57,12 +56,12 @@ pub async fn delete_domain<S: Storage>(storage: &S, order: &DeleteDomain) -> Res
     Ok(DeletionReport { files, freed_bytes: 0 })
 }
 
-/// What proves that a directory is the token's.
+/// The proof that a directory belongs to the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Evidence {
-    /// A dot name is derived from its token; it may be half made.
+    /// A dot name is derived from its token. The directory may be incomplete.
     TheName,
-    /// A published directory says who made it.
+    /// A published directory's mark names its token.
     TheMark,
 }
 
@@ -92,7 +91,7 @@ async fn require_origin<D: DomainDriver>(
     }
 }
 
-/// Looks at every name before any is touched: the files that a creation makes, and no placement.
+/// Checks every name before anything is deleted. Only the files of a newly created domain are allowed.
 async fn refuse_unknown<D: DomainDriver>(driver: &D, directory: &EntryPath) -> Result<(), DomainError> {
     for entry in driver.list(directory).await? {
         let path = directory.join(&entry.name)?;
@@ -120,7 +119,7 @@ async fn refuse_unknown<D: DomainDriver>(driver: &D, directory: &EntryPath) -> R
     Ok(())
 }
 
-/// Takes away a domain's directory that is ours and holds no placement; not there is fine. Returns how many files went.
+/// Removes a verified domain directory without placements, if it exists. Returns the number of deleted files.
 pub(super) async fn remove_domain_directory<D: DomainDriver>(
     driver: &D,
     directory: &EntryPath,

@@ -30,7 +30,7 @@ use super::small_file::read_text_up_to;
 use super::small_file::remove;
 use super::small_file::replace;
 
-/// Longest piece that is read: as long as its frame on the way back may be.
+/// The size limit for a piece, which must fit in one frame.
 const PIECE_BYTES_MAX: u64 = 200 << 10;
 
 /// Detaches the domain. Idempotent; it also completes an interrupted detach of this cluster, with this order's catalog.
@@ -54,10 +54,7 @@ pub async fn write_catalog_piece<S: Storage>(storage: &S, order: &WriteCatalog) 
     write_catalog(domain.driver(), &catalog_piece(order.piece), &order.catalog).await
 }
 
-/// Reads a piece of the catalog of a domain that was taken, and compares the piece with the storage.
-///
-/// # Errors
-/// When the domain is not ours, has no such piece, or cannot be read.
+/// Reads a piece of an attached domain's catalog, and compares the piece with the storage.
 pub async fn read_catalog_piece<S: Storage>(
     storage: &S,
     order: &ReadCatalog,
@@ -77,7 +74,7 @@ pub async fn read_catalog_piece<S: Storage>(
     }
 }
 
-/// The mark of a domain that is ours, or was and is given up by a detach that did not come to its end.
+/// Returns the mark if this cluster owns the domain, or released it in a detach that did not finish.
 fn ours<'a>(owner: &'a Owner, root: &DomainRoot) -> Result<&'a DomainIdentity, DomainError> {
     let was_ours = |identity: &&DomainIdentity| {
         identity.released
@@ -94,7 +91,6 @@ fn ours<'a>(owner: &'a Owner, root: &DomainRoot) -> Result<&'a DomainIdentity, D
     owner.require_pool(root)
 }
 
-/// What a mark says of a catalog.
 fn hash_of(catalog: &str) -> String {
     if catalog.is_empty() { String::new() } else { blake3::hash(catalog.as_bytes()).to_hex().to_string() }
 }
@@ -110,7 +106,7 @@ async fn write_catalog<D: DomainDriver>(driver: &D, name: &str, catalog: &str) -
     Ok(remove(driver, &path).await?)
 }
 
-/// Replaces the domain's mark, durably, if it still is the one that was read. Only one can at a time.
+/// Durably replaces the domain's mark if it is unchanged since it was read. Excludes concurrent writers.
 pub(super) async fn write_mark<D: DomainDriver>(
     driver: &D,
     read: Option<&DomainIdentity>,

@@ -20,26 +20,25 @@ use super::open::images;
 use super::open::open_path;
 use super::open::require_mounting;
 
-/// Directories within directories that are gone into: a domain has three levels, and what others leave is rarely
-/// deeper.
+/// The depth limit for deletion. A domain has three levels, and files of other programs are rarely deeper.
 const DEPTH_MAX: usize = 16;
 
-/// Names that a refusal names: enough to find them.
+/// The number of entries that a refusal lists.
 const EXAMPLES_MAX: usize = 4;
 
 /// Renames the domain to the dot name and deletes its files. The empty directory is removed only if `order.emptied` is
 /// set. Idempotent.
 ///
 /// # Errors
-/// When the domain is not there, is not ours, holds published names (nothing is touched then, unless it was told to
-/// take them too), or the storage fails.
+/// Changes nothing if the domain is missing, has another owner, or holds published names without
+/// `order.unknown_names_too`. Also fails if the storage fails.
 pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Result<DeletionReport, DomainError> {
     let staged = EntryPath::root().join(order.dot_name.parse::<DotName>()?.as_str())?;
     let published = EntryPath::root().join(&order.domain.domain.to_string())?;
     let path = open_path(storage, &order.domain.path).await?;
     require_mounting(&path, &order.domain.path, order.mounting).await?;
     let mut report = DeletionReport::default();
-    // What an interrupted run had renamed already.
+    // An interrupted run may already have renamed the domain.
     let begun = path.stat(&staged).await?.is_some();
     empty_tree(&path, &staged, &mut report).await?;
     if path.stat(&published).await?.is_some() {
@@ -78,7 +77,7 @@ async fn refuse_unknown<D: DomainDriver>(domain: &Domain<D>) -> Result<(), Domai
     Err(DomainError::UnknownNames { count: unknown.len() as u64, examples: examples.join("`, `") })
 }
 
-/// Unlinks everything beneath a directory, and leaves that empty; not there is fine. Nothing is followed.
+/// Empties a directory recursively, if it exists. Symbolic links are not followed.
 async fn empty_tree<D: DomainDriver>(
     driver: &D,
     top: &EntryPath,
@@ -87,7 +86,7 @@ async fn empty_tree<D: DomainDriver>(
     if driver.stat(top).await?.is_none() {
         return Ok(());
     }
-    // Directories to be listed, and, once they were, to be removed.
+    // Each directory is visited twice: to list it, and then to remove it.
     let mut directories = vec![(top.clone(), Seen::No)];
     while let Some((directory, seen)) = directories.pop() {
         if seen == Seen::Yes {
@@ -129,7 +128,7 @@ enum Seen {
 async fn remove_empty<D: DomainDriver>(driver: &D, directory: &EntryPath) -> Result<(), DomainError> {
     match driver.remove_directory(directory).await {
         Err(error) if error.is(StorageErrorKind::NotFound) => Ok(()),
-        // The NFS client keeps what is still open under a name of its own.
+        // The NFS client keeps files that are still open under `.nfs` names.
         Err(error) if error.is(StorageErrorKind::NotEmpty) => {
             let left = driver.list(directory).await?.into_iter().find(|entry| entry.name.starts_with(".nfs"));
             match left {

@@ -35,28 +35,25 @@ use super::open::images;
 use super::small_file::read_text_up_to;
 use super::write_meta::read_metadata;
 
-/// Bytes that one page takes at most, roughly: it travels in one frame.
+/// The approximate size limit for a page, which must fit in one frame.
 const PAGE_BYTES: usize = 96 << 10;
 
-/// What a name costs besides its texts and volumes.
+/// The estimated size of an entry without its text and volumes.
 const IMAGE_BYTES: usize = 192;
 
-/// What a volume's id costs.
+/// The estimated size of a volume id.
 const VOLUME_BYTES: usize = 40;
 
-/// What a volume in detail costs besides its texts.
+/// The estimated size of a volume's details without their text.
 const DETAIL_BYTES: usize = 224;
 
-/// Longest catalog that is read: what a detach writes at most.
+/// The size limit for a catalog, which is the most that a detach writes.
 const CATALOG_BYTES_MAX: u64 = 1 << 20;
 
-/// Longest text about a name that is nothing of ours.
+/// The length limit for the description of an unknown entry.
 const WORDS_MAX: usize = 256;
 
-/// Reads a page.
-///
-/// # Errors
-/// When the domain is not there, is not this pool's, or cannot be read.
+/// Reads one page of the domain's contents.
 pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> Result<InspectionPage, DomainError> {
     let (domain, owner) = Domain::find(storage, &order.domain).await?;
     let state = state_of(&owner, order)?;
@@ -77,7 +74,7 @@ pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> R
     let finding_bytes = page.catalog_findings.iter().map(|finding| IMAGE_BYTES + finding.words.len());
     let mut bytes = page.catalog.len() + finding_bytes.sum::<usize>();
     for entry in entries.into_iter().filter(|entry| entry.name > order.after) {
-        // Each page names something, or the next one could not begin after it: a catalog may fill one alone.
+        // Each page needs at least one entry to continue after, even if the catalog alone fills the page.
         if bytes >= PAGE_BYTES && !page.images.is_empty() {
             page.next_after = page.images.last().map(|image| image.name.clone());
             break;
@@ -109,7 +106,7 @@ fn detail_cost(volume: &FoundVolume) -> usize {
     DETAIL_BYTES + texts
 }
 
-/// Whose it is, as far as the order asks for such a one.
+/// Returns the domain's ownership, or an error if the order does not accept it.
 fn state_of(owner: &Owner, order: &InspectDomain) -> Result<DomainState, DomainError> {
     let has_pool = owner.metadata.pool.is_some_and(|pool| !pool.is_nil());
     match &owner.identity {
@@ -121,12 +118,12 @@ fn state_of(owner: &Owner, order: &InspectDomain) -> Result<DomainState, DomainE
     }
 }
 
-/// What the last detach wrote; it says nothing of a domain that is in use again, but does no harm there.
+/// Reads the catalog of the last detach. It is stale but harmless if the domain is in use again.
 async fn read_catalog<D: DomainDriver>(domain: &Domain<D>) -> Result<String, DomainError> {
     let path = EntryPath::root().join("dom_md")?.join(CATALOG)?;
     match read_text_up_to(domain.driver(), &path, CATALOG_BYTES_MAX).await {
         Err(error) if error.is_storage(StorageErrorKind::NotFound) => Ok(String::new()),
-        // It is an aid; without it the marks and `.meta` files tell.
+        // The catalog is optional: the marks and `.meta` files describe the disks too.
         Err(DomainError::Corrupt { .. }) => Ok(String::new()),
         text => text,
     }
@@ -163,7 +160,7 @@ async fn kind_of<D: DomainDriver>(
         found => found,
     };
     match found {
-        // The storage itself fails: what was read so far says nothing about the rest.
+        // The storage itself is failing, so the listing cannot be completed.
         Err(DomainError::Storage(error)) if error.is(StorageErrorKind::Io) || error.is(StorageErrorKind::Stale) => {
             Err(error.into())
         }
@@ -210,7 +207,7 @@ pub(super) async fn volumes_of<D: DomainDriver>(
         names.iter().filter(is_volume).filter_map(|entry| Uuid::parse_str(&entry.name).ok()).collect();
     let mut found = Vec::new();
     for volume in volumes.iter().filter(|_| details == Details::Yes) {
-        // One that went away meanwhile is being deleted.
+        // A volume that has disappeared is being deleted.
         let path = directory.join(&volume.to_string())?;
         if let Some(stat) = domain.driver().stat(&path).await? {
             let image_bytes = image_bytes(domain.driver(), &path).await?;
@@ -230,7 +227,7 @@ pub(super) async fn volumes_of<D: DomainDriver>(
     Ok((volumes, found))
 }
 
-/// What the header of a qcow2 image says; 0 where the file does not begin with one, or is being deleted.
+/// The virtual size in a qcow2 header; 0 if the file has no such header or is being deleted.
 async fn image_bytes<D: DomainDriver>(driver: &D, path: &EntryPath) -> Result<u64, DomainError> {
     let file = match driver.open(path, OpenHow::READ).await {
         Err(error) if error.is(StorageErrorKind::NotFound) => return Ok(0),

@@ -14,22 +14,18 @@ pub(super) const DEFAULT_BLOCK_BYTES: u32 = 512;
 
 const CHECKSUM: &str = "_SHA_CKSUM";
 
-/// What a domain says of itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DomainMetadata {
     /// SDUUID.
     pub domain: Uuid,
     /// POOL_UUID; oVirt leaves it empty for a domain without a pool.
     pub pool: Option<Uuid>,
-    /// DESCRIPTION.
     pub description: String,
-    /// REMOTE_PATH.
     pub remote_path: String,
     /// BLOCK_SIZE: vdsm refuses a domain on which it finds another one.
     pub block_bytes: u32,
 }
 
-/// The text is not a domain's metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidMetadata(String);
@@ -86,7 +82,7 @@ impl DomainMetadata {
     }
 }
 
-/// The text with some keys changed; all other keys stay, whoever wrote them.
+/// Returns the text with some keys changed. All other keys are kept, including those of other programs.
 pub(super) fn edited(text: &str, changes: &[(&str, String)]) -> Result<String, InvalidMetadata> {
     DomainMetadata::decode(text)?;
     let mut keys: BTreeMap<&str, String> = text
@@ -102,7 +98,6 @@ pub(super) fn edited(text: &str, changes: &[(&str, String)]) -> Result<String, I
     Ok(format!("{}\n{CHECKSUM}={}\n", lines.join("\n"), checksum(lines.iter().map(String::as_str))))
 }
 
-/// The value of a key.
 pub(super) fn value<'t>(text: &'t str, key: &str) -> &'t str {
     let found = text.lines().filter_map(|line| line.split_once('=')).find(|(known, _)| *known == key);
     found.map_or("", |(_, value)| value)
@@ -114,7 +109,7 @@ fn checksum<'l>(lines: impl Iterator<Item = &'l str>) -> String {
     hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A value must stay on its line: control characters become spaces; cut at a character's boundary.
+/// Replaces control characters with spaces, and truncates at a character boundary.
 fn one_line(text: &str, bytes_max: usize) -> String {
     let mut line = String::new();
     for character in text.chars().map(|c| if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}') { ' ' } else { c })

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::atomic_replace::is_staging_name;
 
-/// What every name of a directory that is being built or deleted begins with. oVirt's globs skip it.
+/// The prefix of directories that are being built or deleted. oVirt's globs skip it.
 const DOT_PREFIX: &str = ".sdm-";
 
 /// Longest rest of a dot name: three 64-bit numbers with dashes fit.
@@ -16,17 +16,17 @@ const DOT_REST_BYTES_MAX: usize = 64;
 /// The mark's name in `dom_md` and in each placement.
 pub(crate) const MARK: &str = ".sdm";
 
-/// The mark that takes the place of the one in `dom_md` when another cluster adopts the domain. Only who created it
-/// may rename it, so two cannot adopt at once.
+/// The mark that replaces the one in `dom_md` when a cluster adopts the domain. Only its creator may rename it, so two
+/// clusters cannot adopt at once.
 pub(crate) const NEXT_MARK: &str = ".sdm.next";
 
 /// The file by which vdsm knows a domain, in `dom_md`.
 pub(crate) const DOMAIN_METADATA: &str = "metadata";
 
-/// What a detach leaves in `dom_md` of the domain's disks, for a later attach.
+/// The catalog of disks that a detach leaves in `dom_md` for a later attach.
 pub(crate) const CATALOG: &str = ".sdm-catalog";
 
-/// The same, being written.
+/// The catalog while it is being written.
 pub(crate) const NEXT_CATALOG: &str = ".sdm-catalog.new";
 
 /// A further piece of a large catalog, from 1.
@@ -34,7 +34,7 @@ pub(crate) fn catalog_piece(piece: u32) -> String {
     format!("{CATALOG}.{piece}")
 }
 
-/// Whether a name in `dom_md` is that of such a piece, or of one being written.
+/// Whether a name in `dom_md` is a catalog piece, complete or being written.
 pub(crate) fn is_catalog_piece(name: &str) -> bool {
     let rest = name.strip_prefix(CATALOG).and_then(|rest| rest.strip_prefix('.')).unwrap_or_default();
     let number = rest.strip_suffix(".new").unwrap_or(rest);
@@ -45,13 +45,11 @@ pub(crate) fn is_catalog_piece(name: &str) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DotName(String);
 
-/// The text is no dot name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{}` is not a dot name: expected `.sdm-` followed by letters, digits or dashes", .0.escape_debug())]
 pub struct InvalidDotName(String);
 
 impl DotName {
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -80,7 +78,7 @@ pub(crate) enum PlacementFile {
     Volume,
     /// `<volume>.meta`.
     Metadata,
-    /// `<volume>.meta.new-<token>`: about to take the place of the one before.
+    /// `<volume>.meta.new-<token>`: the staged replacement of a `.meta` file.
     NextMetadata,
     /// `<volume>.lease`, of oVirt.
     Lease,
@@ -91,7 +89,7 @@ pub(crate) enum PlacementFile {
 }
 
 impl PlacementFile {
-    /// Sorts a name; `None` for one that nobody of ours makes.
+    /// Classifies a name; `None` if it is unknown.
     pub fn of(name: &str) -> Option<Self> {
         if name == MARK {
             return Some(Self::Mark);
@@ -120,7 +118,7 @@ pub(crate) fn volume_of(name: &str) -> Option<Uuid> {
     Uuid::parse_str(name.split('.').next()?).ok().filter(|_| is_of_volume)
 }
 
-/// Only the dashed, lower-case form is a name of ours; the parser alone takes others too.
+/// Accepts only the dashed, lower-case form. The UUID parser alone accepts others too.
 pub(crate) fn is_plain_uuid(text: &str) -> bool {
     Uuid::parse_str(text).is_ok_and(|id| id.to_string() == text)
 }

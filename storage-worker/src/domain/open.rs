@@ -29,10 +29,7 @@ pub struct Domain<D> {
 }
 
 impl<D: DomainDriver> Domain<D> {
-    /// Opens the domain's directory and checks who it belongs to.
-    ///
-    /// # Errors
-    /// When it is not there, cannot be read, or is not this pool's, this cluster's and this epoch's.
+    /// Opens the domain's directory, and verifies its pool, cluster and epoch.
     pub async fn open<S>(storage: &S, root: &DomainRoot) -> Result<Self, DomainError>
     where
         S: Storage<Driver = D>,
@@ -42,7 +39,7 @@ impl<D: DomainDriver> Domain<D> {
         Ok(domain)
     }
 
-    /// Opens the domain's directory and reads whose it is, whoever that may be.
+    /// Opens the domain's directory and reads its owner without verifying it.
     pub(super) async fn find<S>(storage: &S, root: &DomainRoot) -> Result<(Self, Owner), DomainError>
     where
         S: Storage<Driver = D>,
@@ -64,28 +61,25 @@ impl<D: DomainDriver> Domain<D> {
         &self.driver
     }
 
-    /// Who the domain is.
     pub fn root(&self) -> &DomainRoot {
         &self.root
     }
 
-    /// Whether it still is this cluster's, as its own files say now.
+    /// Reads the owner again, and verifies that it is still this cluster.
     pub(super) async fn require_ours(&self) -> Result<(), DomainError> {
         let missing = || DomainError::DomainMissing { path: self.root.path.clone(), domain: self.root.domain };
         read_owner(&self.driver, &EntryPath::root()).await?.ok_or_else(missing)?.require(&self.root)
     }
 
-    /// Whether placements of this pool belong into it: those of its own, and of those that had it before.
+    /// Whether the pool is the domain's current pool or a former one.
     pub(super) fn knows_pool(&self, pool: Uuid) -> bool {
         pool == self.root.pool || self.former_pools.contains(&pool)
     }
 
-    /// Its room and traits.
     pub async fn report(&self) -> Result<DomainReport, DomainError> {
         report(&self.driver).await
     }
 
-    /// A name under `images/`.
     pub(crate) fn image(&self, name: &str) -> Result<EntryPath, DomainError> {
         Ok(images().join(name)?)
     }
@@ -107,7 +101,7 @@ pub(super) async fn report<D: DomainDriver>(driver: &D) -> Result<DomainReport, 
     })
 }
 
-/// Opens a domain's path, with what can be wrong with it told apart.
+/// Opens a domain's path, with a specific error for each common problem.
 pub(super) async fn open_path<S: Storage>(storage: &S, path: &Path) -> Result<S::Driver, DomainError> {
     storage.open_root(path).await.map_err(|source: StorageError| match source.kind {
         StorageErrorKind::NotFound => DomainError::PathMissing(path.to_owned()),
@@ -129,7 +123,6 @@ pub(super) async fn require_mounting<D: DomainDriver>(
     Ok(())
 }
 
-/// What a domain's directory says of itself.
 #[derive(Debug)]
 pub(super) struct Owner {
     pub metadata: DomainMetadata,
@@ -139,7 +132,7 @@ pub(super) struct Owner {
     pools: String,
 }
 
-/// Reads who a directory belongs to; `None` when it is no domain.
+/// Reads a directory's owner; `None` if the directory is not a domain.
 pub(super) async fn read_owner<D: DomainDriver>(
     driver: &D,
     directory: &EntryPath,
@@ -179,7 +172,7 @@ impl Owner {
         }
     }
 
-    /// Is it the domain meant, in the hands of this cluster and epoch?
+    /// Verifies the domain's id, pool, cluster and epoch.
     pub fn require(&self, root: &DomainRoot) -> Result<(), DomainError> {
         let identity = self.require_pool(root)?;
         if identity.cluster != root.cluster || identity.epoch != root.epoch {
@@ -189,7 +182,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Is it the domain meant, of this pool, whichever of its clusters has it?
+    /// Verifies the domain's id and pool, but not its cluster.
     pub fn require_pool(&self, root: &DomainRoot) -> Result<&DomainIdentity, DomainError> {
         let domain = self.metadata.domain.to_string();
         let path = root.path.clone();

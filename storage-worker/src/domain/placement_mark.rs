@@ -9,7 +9,6 @@ use uuid::Uuid;
 
 use crate::order::VolumeReport;
 
-/// The mark of a placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementMark {
     pub pool: Uuid,
@@ -23,7 +22,7 @@ pub struct PlacementMark {
     /// The token of the attempt or step that made it.
     pub token: String,
     pub transaction: String,
-    /// The disk, when it was made for one; marks of before do not say it.
+    /// The disk that the placement was created for. Older marks lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<Uuid>,
     /// The volumes, base first, as they were when it was published.

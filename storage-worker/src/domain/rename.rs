@@ -26,7 +26,7 @@ pub async fn rename_domain<S: Storage>(storage: &S, order: &RenameDomain) -> Res
     synced(domain.driver()).await
 }
 
-/// Replaces the metadata file by one with these keys changed, durably. For an attempt beside which there is no other.
+/// Durably replaces the metadata file with these keys changed. No other attempt may run concurrently.
 pub(super) async fn change_metadata<D: DomainDriver>(
     driver: &D,
     changes: &[(&str, String)],
@@ -38,7 +38,7 @@ pub(super) async fn change_metadata<D: DomainDriver>(
     synced(driver).await
 }
 
-/// Writes the metadata file with these keys changed aside; none when it says so already.
+/// Stages the metadata file with these keys changed; `None` if it already has these values.
 async fn stage_metadata<D: DomainDriver>(
     driver: &D,
     changes: &[(&str, String)],

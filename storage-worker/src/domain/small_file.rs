@@ -32,8 +32,8 @@ pub(super) async fn write_unsynced<D: DomainDriver>(
     Ok(file)
 }
 
-/// Puts a new content in a file's place: whoever reads it finds the old or the new one, whole. `staged` is a name
-/// beside it that only this uses; what an interrupted call left there gives way. Its directory is the caller's to sync.
+/// Replaces a file atomically. `staged` is a name in the same directory that only this function uses; a leftover file
+/// there is replaced. The caller syncs the directory.
 pub(super) async fn replace<D: DomainDriver>(
     driver: &D,
     path: &EntryPath,
@@ -59,12 +59,10 @@ pub(super) async fn remove<D: DomainDriver>(driver: &D, path: &EntryPath) -> Res
     }
 }
 
-/// Reads a small file as text.
 pub(super) async fn read_text<D: DomainDriver>(driver: &D, path: &EntryPath) -> Result<String, DomainError> {
     read_text_up_to(driver, path, SMALL_FILE_BYTES_MAX).await
 }
 
-/// Reads a file of at most so many bytes as text.
 pub(super) async fn read_text_up_to<D: DomainDriver>(
     driver: &D,
     path: &EntryPath,

@@ -15,11 +15,11 @@ const RECORD_BYTES_MAX: usize = 512;
 /// vdsm's limit for DESCRIPTION.
 const DESCRIPTION_BYTES_MAX: usize = 210;
 
-/// LEGALITY: may the volume be used?
+/// LEGALITY: whether the volume may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Legality {
     Legal,
-    /// It may not: it is in the trash, or a merge left it behind.
+    /// The volume is in the trash, or a merge left it behind.
     Illegal,
 }
 
@@ -32,17 +32,14 @@ pub struct VolumeMetadata {
     pub created_at_s: u64,
     /// The disk's name; DESCRIPTION holds it as JSON.
     pub disk_name: String,
-    /// What users wrote about the disk; DESCRIPTION holds it too, as far as it fits behind the name.
+    /// The disk's description. DESCRIPTION holds as much as fits after the name.
     pub disk_description: String,
-    /// DOMAIN.
     pub domain: Uuid,
-    /// FORMAT.
     pub format: VolumeFormat,
     /// GEN: vdsm's operation counter, 0..999.
     pub generation: u16,
     /// IMAGE: the directory's name.
     pub image: Uuid,
-    /// LEGALITY.
     pub legality: Legality,
     /// PUUID.
     pub parent: Option<Uuid>,
@@ -57,16 +54,14 @@ pub struct VolumeMetadata {
 /// GEN wraps after this.
 const GENERATION_MAX: u16 = 999;
 
-/// The text is not a volume's metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidVolumeMetadata {
     /// Longer than vdsm reads.
     #[error("the file has {0} bytes, more than {RECORD_BYTES_MAX}")]
     TooLong(usize),
-    /// Its end is missing.
     #[error("the file does not end with EOF")]
     NoEnd,
-    /// A key is missing or has a value that it cannot have.
+    /// A key is missing or has an invalid value.
     #[error("{0} is missing or has an invalid value")]
     Key(&'static str),
 }
@@ -111,10 +106,7 @@ impl VolumeMetadata {
         )
     }
 
-    /// Reads the file's text, ours or vdsm's. Keys that are not ours are ignored.
-    ///
-    /// # Errors
-    /// When it is too long, is cut off, or a key is missing or impossible.
+    /// Parses a file written by sdm or vdsm. Unknown keys are ignored.
     pub fn decode(text: &str) -> Result<Self, InvalidVolumeMetadata> {
         if text.len() > RECORD_BYTES_MAX {
             return Err(InvalidVolumeMetadata::TooLong(text.len()));
@@ -176,8 +168,8 @@ fn description(name: &str, words: &str, bytes_max: usize) -> String {
     format!("{BEFORE}{name}{BETWEEN}{words}{AFTER}")
 }
 
-/// The inside of a JSON string of at most so many bytes. All but printable ASCII is escaped: some of the rest would end
-/// a line for a reader in Python.
+/// Escapes text for a JSON string of at most `bytes_max` bytes. Everything except printable ASCII is escaped, because
+/// Python treats some other characters as line breaks.
 fn escaped(text: &str, bytes_max: usize) -> String {
     let mut escaped = String::new();
     for character in text.chars() {

@@ -18,10 +18,7 @@ use super::names::PlacementFile;
 use super::names::volume_of;
 use super::small_file::read_text;
 
-/// Replaces each `.meta` file that differs from the order, atomically. Idempotent.
-///
-/// # Errors
-/// When the placement is not there or another process's, or the storage fails.
+/// Atomically replaces each `.meta` file that differs from the order. Idempotent.
 pub async fn project_placement<D: DomainDriver>(
     domain: &Domain<D>,
     order: &ProjectPlacement,
@@ -35,7 +32,7 @@ pub async fn project_placement<D: DomainDriver>(
     clear(domain.driver(), &directory, |name| PlacementFile::of(name) == Some(PlacementFile::NextMetadata)).await?;
     let placed = MetaTarget { placement: order.placement, made_by: &order.token, attempt: &order.attempt };
     for spec in &order.volumes {
-        // When it was made, and how many operations vdsm counted, is written nowhere else.
+        // Only the existing file records the creation time and vdsm's operation counter.
         let known = match read_metadata(domain.driver(), &directory, spec.volume).await {
             Ok(known) => Some(known),
             Err(DomainError::Corrupt { .. }) => None,
@@ -91,7 +88,6 @@ fn path(directory: &EntryPath, volume: Uuid, suffix: &str) -> Result<EntryPath, 
     Ok(directory.join(&format!("{volume}{suffix}"))?)
 }
 
-/// Reads a volume's `.meta`.
 pub(super) async fn read_metadata<D: DomainDriver>(
     driver: &D,
     directory: &EntryPath,
@@ -115,7 +111,7 @@ pub struct MetaTarget<'o> {
 }
 
 impl<D: DomainDriver> Domain<D> {
-    /// After a volume grew in place: its `.meta` says so too. One that cannot be understood is left to the projection.
+    /// Records a grown volume's size in its `.meta` file. A corrupt file is left for the projection to rewrite.
     pub async fn record_growth(
         &self,
         placed: MetaTarget<'_>,
@@ -139,7 +135,7 @@ impl<D: DomainDriver> Domain<D> {
         Ok(self.driver().sync_directory(&directory).await?)
     }
 
-    /// Replaces a volume's `.meta`; its directory is the caller's to sync.
+    /// Replaces a volume's `.meta` file. The caller syncs the directory.
     async fn write_metadata(
         &self,
         placed: &MetaTarget<'_>,
@@ -149,7 +145,7 @@ impl<D: DomainDriver> Domain<D> {
         let directory = self.image(&placed.placement.to_string())?;
         let staged = StagedFile::of(&directory, &format!("{volume}.meta"), placed.attempt)?;
         staged.write(self.driver(), metadata.encode().as_bytes()).await?;
-        // The directory or the domain may be another process's by now.
+        // The placement or the domain may have changed owner meanwhile.
         let allowed = match self.require_ours().await {
             Ok(()) => self.require_placement(placed.placement, placed.made_by).await.map(|_| ()),
             other => other,

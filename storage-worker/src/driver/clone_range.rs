@@ -34,7 +34,7 @@ pub(super) fn clone_range(
 
 /// Begins to write a file's dirty pages out, without waiting for them.
 pub(super) fn begin_writing_out(file: BorrowedFd<'_>) {
-    // SAFETY: the descriptor is open as long as it is borrowed, and the call takes numbers only. What it answers is of
-    // no use: whoever needs the bytes on storage syncs.
+    // SAFETY: the descriptor is open as long as it is borrowed, and the call takes numbers only. The result is ignored,
+    // because callers that need durability sync afterwards.
     let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }

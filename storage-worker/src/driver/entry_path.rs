@@ -9,7 +9,6 @@ const NAME_BYTES_MAX: usize = 255;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct EntryPath(String);
 
-/// A name that may not stand in an [`EntryPath`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{}` is not a valid file or directory name", .0.escape_debug())]
 pub struct InvalidEntryPath(String);
@@ -19,7 +18,7 @@ impl EntryPath {
         Self::default()
     }
 
-    /// Goes one name down.
+    /// Appends one name.
     ///
     /// # Errors
     /// When `name` is empty, `.`, `..`, too long, or holds a slash or NUL.

@@ -9,22 +9,18 @@ use rustix::io::Errno;
 
 use super::EntryKind;
 
-/// A call to the storage failed: which, on what, and why.
 #[derive(Debug, thiserror::Error)]
 #[error("{operation} of `{entry}` failed: {}", self.reason())]
 pub struct StorageError {
     /// The call: `open`, `write`, `fsync`, ...
     pub operation: &'static str,
-    /// The file or directory.
     pub entry: String,
-    /// The reason, sorted into what callers tell apart.
     pub kind: StorageErrorKind,
-    /// The reason as the system gave it.
     #[source]
     pub source: io::Error,
 }
 
-/// The reasons that callers tell apart.
+/// The error categories that callers distinguish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StorageErrorKind {
     /// ENOSPC.
@@ -45,7 +41,7 @@ pub enum StorageErrorKind {
     /// ESTALE: an NFS server no longer knows the file.
     #[error("the file handle is stale")]
     Stale,
-    /// EIO and other signs of sick storage.
+    /// EIO and other signs of failing storage.
     #[error("the storage reported an input/output error")]
     Io,
     /// ENOENT.
@@ -66,28 +62,25 @@ pub enum StorageErrorKind {
     /// EMLINK: the file has as many names as the file system allows.
     #[error("the file has too many hard links")]
     TooManyLinks,
-    /// Something that must not be there.
     #[error("it is {0}, which is not allowed there")]
     UnexpectedEntry(EntryKind),
     /// A lock of another process.
     #[error("another process uses it")]
     InUse,
-    /// More names in a directory than anyone of ours makes.
+    /// The directory has more entries than sdm ever creates.
     #[error("the directory has too many entries")]
     TooManyEntries,
-    /// Whatever else.
     #[error("the system returned an error")]
     Other,
 }
 
 impl StorageError {
-    /// Sorts a system error.
     pub fn new(operation: &'static str, entry: impl Into<String>, source: io::Error) -> Self {
         let kind = kind_of(&source);
         Self { operation, entry: entry.into(), kind, source }
     }
 
-    /// An error that is ours rather than the system's.
+    /// An error that sdm detected, not one from a system call.
     pub fn of_kind(operation: &'static str, entry: impl Into<String>, kind: StorageErrorKind) -> Self {
         Self { operation, entry: entry.into(), kind, source: io::Error::other(kind.to_string()) }
     }
@@ -103,7 +96,6 @@ impl StorageError {
         if self.is(StorageErrorKind::InUse) { &self.source } else { &self.kind }
     }
 
-    /// Is it this kind?
     pub fn is(&self, kind: StorageErrorKind) -> bool {
         self.kind == kind
     }
@@ -134,7 +126,7 @@ fn kind_of(error: &io::Error) -> StorageErrorKind {
     }
 }
 
-/// An error with all its causes in one line, each said once.
+/// Formats an error and its causes on one line, without repetitions.
 pub fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -35,16 +35,16 @@ use super::StorageError;
 use super::StorageErrorKind;
 use super::shared_sync;
 
-/// Nothing beneath a root leads out of it: no links of any kind, no other mounts.
+/// Confines a lookup to the root: no symbolic links and no other mounts.
 const BENEATH: ResolveFlags = ResolveFlags::BENEATH
     .union(ResolveFlags::NO_SYMLINKS)
     .union(ResolveFlags::NO_MAGICLINKS)
     .union(ResolveFlags::NO_XDEV);
 
-/// `openat2` answers EAGAIN when a rename elsewhere raced with its check; it settles at once.
+/// `openat2` returns EAGAIN if a rename races with its check. A retry usually succeeds immediately.
 const OPEN_TRIES: usize = 16;
 
-/// Most names that a directory may hold: far above what one domain has placements, and it bounds the memory of a list.
+/// Bounds the memory of a listing. It is far above the number of placements in a domain.
 const ENTRIES_MAX: usize = 1_000_000;
 
 /// Threads for the copies of one order: with two the disk is already busy, four hide the hashing.
@@ -72,9 +72,8 @@ pub struct FileDriver {
     display: String,
 }
 
-/// Runs one system call: its failpoint first, its error sorted and named after it.
-///
-/// `point` is `storage.<call>`; what stands behind the dot names the call in messages.
+/// Runs one system call after its failpoint, and classifies its error. `point` is `storage.<call>`; messages show
+/// `<call>`.
 pub(super) fn call<T>(
     point: &'static str,
     entry: &str,
@@ -144,7 +143,7 @@ impl FileDriver {
         }
     }
 
-    /// `open_beneath` by what this host remembers of names.
+    /// Like `open_beneath`, but trusts this host's name cache.
     fn open_cached(&self, path: &EntryPath, flags: OFlags, mode: Mode) -> Result<OwnedFd, StorageError> {
         let name = self.name(path);
         let text = if path.as_str().is_empty() { "." } else { path.as_str() };
@@ -178,7 +177,7 @@ impl FileDriver {
         Ok((self.open_beneath(&directory, flags, Mode::empty())?, name))
     }
 
-    /// A descriptor that can do nothing but be asked what it is: refuses all but regular files.
+    /// Checks through an `O_PATH` descriptor that the entry is a regular file.
     fn require_regular_file(&self, path: &EntryPath) -> Result<Stat, StorageError> {
         let probe = self.open_beneath(path, OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())?;
         self.stat_regular(probe.as_fd(), path)
@@ -194,7 +193,7 @@ impl FileDriver {
     }
 
     fn open_file(&self, path: &EntryPath, access: Access) -> Result<OwnedFd, StorageError> {
-        // O_NONBLOCK means nothing to a regular file, and keeps anything else from blocking the open.
+        // O_NONBLOCK has no effect on a regular file, and keeps other file types from blocking the open.
         let common = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
         match access {
             Access::Read | Access::Change => {
@@ -316,7 +315,7 @@ impl DomainDriver for FileDriver {
                 return Err(StorageError::of_kind("list", name, StorageErrorKind::TooManyEntries));
             }
             let kind = match kind_of_type(item.file_type()) {
-                // Not every file system says what an entry is while it lists.
+                // Some file systems do not report entry types in a listing.
                 EntryKind::Unknown => {
                     let stat = || rustix::fs::statat(&directory, file_name, AtFlags::SYMLINK_NOFOLLOW);
                     match call("storage.stat", &name, stat) {
@@ -371,7 +370,8 @@ impl DomainDriver for FileDriver {
         if statx.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) {
             return Ok(statx.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
         }
-        // Kernels before 5.8 do not say; then another device than the parent's means a mount, and so does `/`.
+        // Kernels before 5.8 do not report mount roots. A mount point is then `/`, or has another device than its
+        // parent.
         let here = call("storage.stat", &self.display, || rustix::fs::fstat(&self.root))?;
         let above =
             call("storage.stat", &self.display, || rustix::fs::statat(&self.root, "..", AtFlags::SYMLINK_NOFOLLOW))?;

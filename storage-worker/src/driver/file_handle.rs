@@ -27,7 +27,6 @@ use super::file::entry_stat;
 use super::image_lock;
 use super::lock_holders::holders_text;
 
-/// An open regular file.
 #[derive(Debug)]
 pub struct FileHandle {
     name: String,
@@ -36,7 +35,7 @@ pub struct FileHandle {
     caching: Caching,
 }
 
-/// Most that is read at once past the cache into memory of our own.
+/// The size limit for one direct read into a temporary buffer.
 const PAST_CACHE_BYTES: usize = 256 << 10;
 
 impl FileHandle {
@@ -70,7 +69,7 @@ impl FileHandle {
         Ok(done)
     }
 
-    /// Reads from the storage whatever the page cache holds; the kernel writes that out first. Of any alignment.
+    /// Reads from the storage at any alignment, bypassing the page cache. The kernel writes dirty pages out first.
     fn read_past_cache(&self, direct: &OwnedFd, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
         let bytes = buffer.len().saturating_add(2 * DIRECT_ALIGNMENT).min(PAST_CACHE_BYTES);
         let bytes = bytes.next_multiple_of(DIRECT_ALIGNMENT);
@@ -187,8 +186,8 @@ impl DomainFile for FileHandle {
         if range.is_empty() {
             return Ok(true);
         }
-        // Where there is no room for all blocks, mode 0 would leave the file as much longer as there was: so they are
-        // reserved first, behind its end. (NFS cannot; whoever gets an error looks at the length.)
+        // If space runs out, mode 0 would leave the file partly extended, so reserve the blocks past the end first. NFS
+        // cannot do that, so the caller must check the length after an error.
         self.allocate(range.clone())?;
         // Mode 0 makes the file as long as the range's end where it is shorter, and does nothing to its size where it
         // is longer. `ftruncate` would cut it if another process made it longer since it was looked at.
@@ -213,7 +212,7 @@ impl DomainFile for FileHandle {
     }
 
     fn begin_sync(&self) {
-        // Whoever syncs afterwards learns of every error.
+        // A later sync reports any error.
         clone_range::begin_writing_out(self.buffered.as_fd());
     }
 
@@ -223,13 +222,13 @@ impl DomainFile for FileHandle {
         }
         call("storage.fsync", &self.name, || rustix::fs::fdatasync(&self.buffered))?;
         match check_file_system(&self.buffered) {
-            // Open for reading alone: nothing was written through it.
+            // The descriptor is read-only, so nothing was written through it.
             Err(error) if error.raw_os_error() == Some(Errno::BADF.raw_os_error()) => {}
             served => served.map_err(|error| StorageError::new("fsync", &self.name, error))?,
         }
         if self.caching == Caching::ReadPastCache {
-            // What an earlier sync failed to write looks clean: parts of a page must not be written over it. No
-            // promise, so no error; reads do not rely on it where there is direct I/O.
+            // Pages that an earlier sync failed to write look clean, and a partial page write must not build on them.
+            // This is best effort: reads do not rely on it if direct I/O is available.
             let _ = rustix::fs::fadvise(&self.buffered, 0, None, Advice::DontNeed);
         }
         Ok(())

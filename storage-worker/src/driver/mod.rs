@@ -56,19 +56,19 @@ pub use simulated::SimulatedStorage;
 /// Alignment of offset, length and memory with which O_DIRECT works on every file system in use.
 pub const DIRECT_ALIGNMENT: usize = 4096;
 
-/// Where roots come from: the host's file systems, or a simulated one.
+/// Opens drivers on the host's file systems or on a simulated one.
 pub trait Storage: Send + Sync + 'static {
-    /// What its roots are reached through.
     type Driver: DomainDriver;
 
-    /// Opens a directory as the root of a driver. Symbolic links in `path` itself are followed: the operator named it.
+    /// Opens a directory as the root of a driver. Symbolic links in `path` itself are followed, because the operator
+    /// chose the path.
     ///
     /// # Errors
     /// `NotFound`, `NotADirectory`, `AccessDenied` and whatever else the storage answers.
     fn open_root(&self, path: &Path) -> impl Future<Output = Result<Self::Driver, StorageError>> + Send;
 }
 
-/// A root directory and all that is reached beneath it. Every error names the call and the entry.
+/// Access to everything below a root directory. Every error names the call and the entry.
 pub trait DomainDriver: Send + Sync + 'static {
     /// An open regular file.
     type File: DomainFile;
@@ -99,16 +99,16 @@ pub trait DomainDriver: Send + Sync + 'static {
     /// Lists a directory, sorted by name, without `.` and `..`. Past a limit it is refused.
     fn list(&self, path: &EntryPath) -> impl Future<Output = Result<Vec<Entry>, StorageError>> + Send;
 
-    /// What is under a name; links are not followed. `None` when nothing does.
+    /// Does not follow symbolic links. Returns `None` if the entry does not exist.
     fn stat(&self, path: &EntryPath) -> impl Future<Output = Result<Option<EntryStat>, StorageError>> + Send;
 
     /// Makes the names in a directory durable.
     fn sync_directory(&self, path: &EntryPath) -> impl Future<Output = Result<(), StorageError>> + Send;
 
-    /// Room and traits of the root's file system.
+    /// The capacity and identity of the root's file system.
     fn space(&self) -> impl Future<Output = Result<Space, StorageError>> + Send;
 
-    /// Is the root the top of a mounted file system?
+    /// Whether the root is a mount point.
     fn is_mount_point(&self) -> impl Future<Output = Result<bool, StorageError>> + Send;
 
     /// How many threads the copy engine may use on its files: 1 keeps everything on the calling thread.
@@ -117,10 +117,8 @@ pub trait DomainDriver: Send + Sync + 'static {
 
 /// An open regular file, used by several threads at once, by position.
 pub trait DomainFile: Send + Sync + 'static {
-    /// Its name, for messages.
     fn entry(&self) -> &str;
 
-    /// Its size and its blocks as they are now.
     fn stat(&self) -> Result<EntryStat, StorageError>;
 
     /// Reads until the buffer is full or the file ends; returns how much it read.
@@ -129,37 +127,27 @@ pub trait DomainFile: Send + Sync + 'static {
     /// Writes all of `bytes`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError>;
 
-    /// Makes the file at least so long; never cuts.
+    /// Extends the file to at least `bytes`. Never truncates.
     fn extend_to(&self, bytes: u64) -> Result<(), StorageError>;
 
-    /// Reserves blocks inside the file's size where the storage can; does nothing where it cannot.
-    ///
-    /// # Errors
-    /// `NoSpace` and whatever else the storage answers.
+    /// Reserves blocks within the file's size. Does nothing if the storage cannot.
     fn allocate(&self, range: Range<u64>) -> Result<(), StorageError>;
 
-    /// Makes the file at least so long, its blocks reserved, and can never cut it, however late the call takes effect.
-    /// `false`: the file system cannot do that, and nothing was done.
+    /// Extends the file to at least the end of `range` and reserves its blocks. Never truncates, however late the call
+    /// takes effect. Returns `false`, having done nothing, if the file system cannot do that.
     ///
     /// # Errors
-    /// `NoSpace` and whatever else the storage answers; the file may then be longer than before.
+    /// After an error such as `NoSpace`, the file may be longer than before.
     fn grow(&self, range: Range<u64>) -> Result<bool, StorageError>;
 
-    /// Shares blocks of another file instead of copying them: `length` bytes from `from` in `source` to `to` in this
-    /// one. `false`: the file system cannot, or not there; nothing was done.
-    ///
-    /// # Errors
-    /// `NoSpace` and whatever else the storage answers.
+    /// Reflinks `length` bytes from `from` in `source` to `to` in this file. Returns `false`, having done nothing, if
+    /// the file system cannot share that range.
     fn clone_from(&self, source: &Self, from: u64, length: u64, to: u64) -> Result<bool, StorageError>;
 
-    /// Lets the system begin to write out what was written, so that a `sync` soon after has little to wait for. No
-    /// promise, no error.
+    /// Starts writeback, so that a later `sync` is quick. Best effort.
     fn begin_sync(&self);
 
-    /// Makes everything written through this handle durable, with the file's size.
-    ///
-    /// # Errors
-    /// What the storage answers; see the contract above.
+    /// Makes the file's size and everything written through this handle durable. See the module's contract for errors.
     fn sync(&self) -> Result<(), StorageError>;
 
     /// The first run of data at or after `offset`; `None` when only a hole follows. Sync the file before asking.
@@ -175,8 +163,7 @@ pub trait DomainFile: Send + Sync + 'static {
     /// `InUse` when another process uses the image in a way that excludes this.
     fn lock_against_writers(&self) -> Result<(), StorageError>;
 
-    /// Takes the locks with which QEMU marks a writer that excludes any writer and no reader of a changing size beside
-    /// it. Held until the file is closed.
+    /// Takes QEMU's locks for an exclusive writer that may resize the image. They are held until the file is closed.
     ///
     /// # Errors
     /// `InUse` when another process uses the image.
@@ -202,7 +189,6 @@ pub enum ImageUsers {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpenHow {
     pub access: Access,
-    /// Past the page cache or through it.
     pub caching: Caching,
 }
 
@@ -215,7 +201,7 @@ impl OpenHow {
     /// Change a volume in place by small writes.
     pub const CHANGE_VOLUME: Self = Self { access: Access::Change, caching: Caching::ReadPastCache };
 
-    /// Go on writing a volume that is not published yet.
+    /// Resume writing a volume that is not published yet.
     pub const RESUME_VOLUME: Self = Self { access: Access::Change, caching: Caching::DirectIfPossible };
 
     /// Create a small file.
@@ -247,27 +233,26 @@ pub enum Access {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caching {
     Buffered,
-    /// They do where the file system can. A range must not be used both aligned and unaligned without a sync.
+    /// Bypass the cache if the file system can. A range must not get both aligned and unaligned I/O without a sync
+    /// between them.
     DirectIfPossible,
-    /// Writes go through the page cache; reads see what the storage has, where the file system can, and a sync lets go
-    /// of what the cache holds. A sync that failed may have left bytes there that look written: a later one says Ok.
+    /// Writes use the page cache, reads bypass it if the file system can, and a sync drops the cached pages. This
+    /// matters because a failed sync can leave cached bytes that look written, and a later sync succeeds.
     ReadPastCache,
 }
 
-/// What kind of thing is under a name.
+/// The type of a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryKind {
     File,
     Directory,
     SymbolicLink,
-    /// A FIFO.
     Fifo,
     /// A block or character device.
     Device,
     Socket,
-    /// The top of another file system, or a way out of the root.
+    /// A mount point, or a path that leaves the root.
     OtherFileSystem,
-    /// Something else.
     Unknown,
 }
 
@@ -286,10 +271,9 @@ impl std::fmt::Display for EntryKind {
     }
 }
 
-/// One name in a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The name; bytes that are no UTF-8 are replaced, so such a name matches nothing of ours.
+    /// Invalid UTF-8 is replaced, so such a name never matches a name of sdm.
     pub name: String,
     pub kind: EntryKind,
 }
@@ -298,23 +282,22 @@ pub struct Entry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryStat {
     pub kind: EntryKind,
-    /// Size in bytes.
     pub bytes: u64,
-    /// What it takes on the file system.
+    /// Bytes allocated on the file system.
     pub allocated_bytes: u64,
-    /// How many names it has.
+    /// The number of hard links.
     pub links: u64,
-    /// Another one after a file was written to: its time of modification in nanoseconds, modulo 2^64. Not for ordering.
+    /// The modification time in nanoseconds, modulo 2^64. Compare it only for equality.
     pub modified: u64,
 }
 
-/// Room and traits of a file system.
+/// The capacity and identity of a file system.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Space {
     pub total_bytes: u64,
-    /// What is left for an unprivileged writer.
+    /// Bytes available to an unprivileged writer.
     pub free_bytes: u64,
-    /// Same text, same file system.
+    /// Equal for paths on the same file system.
     pub file_system: String,
     pub block_bytes: u32,
 }

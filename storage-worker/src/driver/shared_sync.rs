@@ -37,7 +37,7 @@ fn held<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
     lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns when a sync of the directory that began after this call has ended. `sync` is run by one of those who wait.
+/// Returns when a directory sync that started after this call has finished. One of the waiting callers runs `sync`.
 pub(super) fn sync(
     key: DirectoryKey,
     entry: &str,
@@ -46,7 +46,7 @@ pub(super) fn sync(
     let group = held(&GROUPS).entry(key).or_default().clone();
     let answer = group.join(entry, sync);
     let mut groups = held(&GROUPS);
-    // The map's own and ours: nobody else waits.
+    // Only the map and this call hold the group, so no other caller is waiting.
     if groups.get(&key).is_some_and(|group| Arc::strong_count(group) <= 2) {
         groups.remove(&key);
     }
@@ -94,7 +94,7 @@ mod tests {
 
     use super::*;
 
-    /// One sync runs while others come; they share the next one.
+    /// Callers that arrive during a sync share the next one.
     #[test]
     fn those_who_come_during_a_sync_share_the_next_one_and_its_failure() {
         for fails in [false, true] {
@@ -122,7 +122,7 @@ mod tests {
                     })
                 })
                 .collect();
-            // All of them wait: the map's handle, the first one's, and theirs.
+            // Wait until all callers hold the group, in addition to the map and the first caller.
             while held(&GROUPS).get(&key).is_none_or(|group| Arc::strong_count(group) < 10) {
                 std::thread::yield_now();
             }

@@ -38,7 +38,6 @@ use super::simulated_tree::ROOT;
 use super::simulated_tree::Tree;
 use super::simulated_tree::errno;
 
-/// Room of a new storage, unless a test says otherwise.
 const DEFAULT_CAPACITY_BYTES: u64 = 1 << 40;
 
 #[derive(Debug)]
@@ -47,15 +46,15 @@ struct State {
     mounts: BTreeSet<NodeId>,
     in_use: BTreeSet<NodeId>,
     capacity_bytes: u64,
-    /// By operation: how many calls still pass, and the error after them.
+    /// For each operation: the number of calls that still succeed, and the error after them.
     faults: BTreeMap<String, (u64, i32)>,
-    /// Rises with each crash; handles of before are stale.
+    /// Increases with each crash, which makes older handles stale.
     boot: u64,
     /// Calls so far.
     calls: u64,
-    /// The call at which the power goes, and what decides which of the unsynced pages were written all the same.
+    /// The call at which the power fails, and the seed that selects the unsynced pages that survive.
     cut_at: Option<(u64, Option<u64>)>,
-    /// How many syncs of files still pass before one loses what it was to write.
+    /// The number of file syncs that still succeed before one loses its data.
     loses_after: Option<u64>,
     /// Whether files can share blocks, and files grow by reservation.
     shares_blocks: bool,
@@ -122,22 +121,21 @@ impl SimulatedStorage {
         state.cut_at = None;
     }
 
-    /// Cuts the power as [`Self::crash`] does, but for what a seed chooses of all that was not synced: pages of files,
-    /// and half of the time every name, which may then lead to less than what was there.
+    /// Like [`Self::crash`], but the seed selects unsynced data that survives: some file pages and, half of the time,
+    /// all names. A surviving name may refer to incomplete data.
     pub fn crash_torn(&self, seed: u64) {
         self.state().tree.write_out_some(seed);
         self.crash();
     }
 
-    /// The power is cut just before the call with this number from now on, counted from 1. Whoever called gets an
-    /// error, as does every later call of this boot. With a seed, some of what was not synced is there all the same
-    /// afterwards, as after [`Self::crash_torn`]: a system writes out when and what it likes.
+    /// Cuts the power just before the `call`-th call from now, counted from 1. That call and all later calls of this
+    /// boot fail. With a seed, some unsynced data survives, as with [`Self::crash_torn`].
     pub fn cut_power_at(&self, call: u64, seed: Option<u64>) {
         let mut state = self.state();
         state.cut_at = Some((state.calls.saturating_add(call), seed));
     }
 
-    /// How many calls there were; whether a cut that was asked for has happened shows in [`Self::boots`].
+    /// The number of calls so far. [`Self::boots`] shows whether a scheduled power cut has happened.
     pub fn calls(&self) -> u64 {
         self.state().calls
     }
@@ -157,12 +155,12 @@ impl SimulatedStorage {
         self.state().reserves_blocks = false;
     }
 
-    /// From now on syncs are answered, and nothing is durable because of them.
+    /// From now on, syncs succeed but make nothing durable.
     pub fn forget_syncs(&self) {
         self.state().syncs = false;
     }
 
-    /// Bounds the room for all files together.
+    /// Limits the total size of all files.
     pub fn set_capacity(&self, bytes: u64) {
         self.state().capacity_bytes = bytes;
     }
@@ -172,18 +170,17 @@ impl SimulatedStorage {
         self.state().faults.insert(operation.to_owned(), (after, errno));
     }
 
-    /// The sync of a file with this number from now on, counted from 1, fails: what it was to write is lost, looks
-    /// clean, and later syncs say Ok. The storage's other syncs pass.
+    /// Makes the `number`-th file sync from now fail, counted from 1. Its data is lost but looks clean, and all other
+    /// syncs succeed.
     pub fn lose_at_sync(&self, number: u64) {
         self.state().loses_after = Some(number.saturating_sub(1));
     }
 
-    /// Whether that has happened, or was not asked for.
+    /// Whether no sync failure is pending.
     pub fn has_lost(&self) -> bool {
         self.state().loses_after.is_none()
     }
 
-    /// Takes all planted faults away.
     pub fn heal(&self) {
         self.state().faults.clear();
     }
@@ -225,7 +222,7 @@ impl State {
         if self.syncs { self.tree.sync(id) } else { Ok(()) }
     }
 
-    /// Takes an operation's fault into account.
+    /// Applies any fault that was injected for the operation.
     fn pass(&mut self, operation: &str) -> io::Result<()> {
         self.calls += 1;
         if let Some((at, seed)) = self.cut_at
@@ -266,7 +263,6 @@ impl Storage for SimulatedStorage {
     }
 }
 
-/// A directory of a simulated storage, held open.
 #[derive(Debug, Clone)]
 pub struct SimulatedDriver {
     storage: SimulatedStorage,
@@ -414,7 +410,6 @@ impl DomainDriver for SimulatedDriver {
     }
 }
 
-/// An open file of a simulated storage.
 #[derive(Debug, Clone)]
 pub struct SimulatedFile {
     storage: SimulatedStorage,

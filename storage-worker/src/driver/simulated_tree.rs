@@ -17,7 +17,6 @@ pub(super) const PAGE_BYTES: usize = 4096;
 pub(super) type NodeId = u64;
 type Page = Arc<[u8]>;
 
-/// The root directory's node.
 pub(super) const ROOT: NodeId = 0;
 
 /// Content of a file: pages that were written, everything else is a hole.
@@ -75,7 +74,6 @@ impl Content {
     }
 }
 
-/// What a node is.
 #[derive(Debug, Clone)]
 pub(super) enum Node {
     File(Content),
@@ -93,7 +91,7 @@ pub(super) struct Tree {
     next: NodeId,
 }
 
-/// One of two, as good as at random.
+/// A pseudo-random bit.
 fn is_drawn(seed: u64, node: NodeId, page: u64) -> bool {
     let mixed = (seed ^ node.rotate_left(32) ^ page.rotate_left(16)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     mixed >> 63 == 1
@@ -121,7 +119,7 @@ impl Tree {
         self.lost.clear();
     }
 
-    /// No file system counts links in a directory that is gone, whatever was in it when it was synced last.
+    /// Entries of an unreachable directory do not count as links, whatever it held at its last sync.
     fn empty_unreachable_directories(&mut self) {
         let mut reached = BTreeSet::from([ROOT]);
         let mut ahead = vec![ROOT];
@@ -137,7 +135,7 @@ impl Tree {
         }
     }
 
-    /// A sync of a file fails: what it was to write stays in memory, looks clean, and is never written.
+    /// Simulates a failed sync: the dirty pages stay in memory, look clean, and are never written.
     pub fn lose(&mut self, id: NodeId) -> io::Result<()> {
         let now = self.content(id)?;
         let durable = match self.durable.get(&id) {
@@ -166,7 +164,7 @@ impl Tree {
         Ok(content)
     }
 
-    /// Lets go of what is in memory of a file that was synced.
+    /// Drops the cached pages of a synced file.
     pub fn drop_cache(&mut self, id: NodeId) -> io::Result<()> {
         let content = self.beneath_cache(id)?;
         *self.content_mut(id)? = content;
@@ -174,7 +172,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Writes into a file; a page that was lost is to be written out again, all of it.
+    /// Writing to a lost page makes the entire page dirty again.
     pub fn write(&mut self, id: NodeId, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.content_mut(id)?.write(bytes, offset);
         if let (Some(lost), false) = (self.lost.get_mut(&id), bytes.is_empty()) {
@@ -184,7 +182,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Page by page; names stay as they were.
+    /// Makes the pages that the seed selects durable, but no names.
     fn write_out_pages(&mut self, seed: u64) {
         for (id, node) in &self.nodes {
             let (Node::File(now), Some(Node::File(durable))) = (node, self.durable.get_mut(id)) else { continue };
@@ -201,7 +199,7 @@ impl Tree {
         }
     }
 
-    /// Makes durable what a seed chooses of all that was not synced: pages of files, and half of the time every name.
+    /// Makes the unsynced data that the seed selects durable: some file pages and, half of the time, all names.
     pub fn write_out_some(&mut self, seed: u64) {
         if seed.is_multiple_of(2) {
             self.write_out_names();
@@ -209,12 +207,12 @@ impl Tree {
         self.write_out_pages(seed);
     }
 
-    /// All names as they are now, whether or not what they lead to is durable: as a journal that was written out.
+    /// Makes all names durable but not their contents, as a journal commit does.
     fn write_out_names(&mut self) {
         let directories: Vec<NodeId> =
             self.nodes.iter().filter(|(_, node)| matches!(node, Node::Directory(_))).map(|(id, _)| *id).collect();
         for id in directories {
-            // It is one of the nodes.
+            // The node exists, so this cannot fail.
             _ = self.sync(id);
         }
     }
@@ -226,7 +224,7 @@ impl Tree {
             *content = self.beneath_cache(id)?;
         }
         if let Node::Directory(names) = &node {
-            // A durable name leads to something: what was never synced itself is then an empty file or directory.
+            // A durable name whose node was never synced refers to an empty file or directory.
             for child in names.values() {
                 if let (false, Some(found)) = (self.durable.contains_key(child), self.nodes.get(child)) {
                     let empty = match found {
@@ -326,7 +324,7 @@ impl Tree {
                 (Node::Directory(_), Node::Directory(_)) => return Err(errno(Errno::NOTEMPTY)),
                 (Node::Directory(_), _) => return Err(errno(Errno::NOTDIR)),
                 (_, Node::Directory(_)) => return Err(errno(Errno::ISDIR)),
-                // Two links of one inode: the rename does nothing, and says so to nobody.
+                // Renaming between two links of one inode succeeds and does nothing.
                 _ if target == id => return Ok(()),
                 _ => {}
             }

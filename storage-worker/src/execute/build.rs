@@ -50,7 +50,7 @@ impl ProgressTracker {
         Self { sink: ports.progress.clone(), done_bytes: 0, total_bytes }
     }
 
-    /// For one volume's copy. Totals that are not known before (a stream's) grow with each volume.
+    /// The progress callback for one volume. For a stream, the total grows with each volume.
     pub fn progress(&self) -> impl Fn(u64, u64) + Send + Sync + use<> {
         let (sink, base, total) = (self.sink.clone(), self.done_bytes, self.total_bytes);
         move |done, bytes| {

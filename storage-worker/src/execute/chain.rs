@@ -165,7 +165,7 @@ fn require_chain(order: &BuildChain) -> Result<(), OrderError> {
     Ok(())
 }
 
-/// A volume of the source chain that is needed, open and locked.
+/// A source volume, open and locked.
 struct OpenVolume<F> {
     file: Arc<F>,
     stat: EntryStat,
@@ -273,7 +273,6 @@ fn needed(chain: &SourceChain, order: &BuildChain) -> Result<Vec<bool>, OrderErr
     Ok(needed)
 }
 
-/// A placement's layers, while they are built.
 struct ChainBuild<'b, D: DomainDriver> {
     domain: &'b Domain<D>,
     attempt: &'b Attempt<'b, D>,
@@ -298,7 +297,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         Ok(made)
     }
 
-    /// Bytes that are read, or reserved one by one.
+    /// Bytes to read or to preallocate.
     fn total_bytes(&self) -> u64 {
         let of = |(spec, layer): (&VolumeSpec, &LayerSource)| match layer {
             LayerSource::Bytes { volume } => {
@@ -315,7 +314,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         self.sources.ok_or_else(|| invalid("the order has no source"))
     }
 
-    /// The layer beneath, as a header names it.
+    /// The backing file for the layer's header.
     fn backing(&self, index: usize) -> Option<BackingFile> {
         let beneath = index.checked_sub(1).and_then(|index| self.order.placement.volumes.get(index))?;
         Some(BackingFile { name: beneath.volume.to_string(), format: format_name(beneath.format) })
@@ -474,7 +473,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
             return Err(invalid("the volumes to flatten are not adjacent in their chain"));
         }
         let lower = self.order.placement.volumes.iter().zip(&self.order.layers).take(index);
-        // Which volumes of the source a guest sees through them, one after the other.
+        // The source volumes that the target's lower layers represent, in order.
         let lower: Vec<Uuid> = lower
             .flat_map(|(spec, layer)| match layer {
                 LayerSource::Link => std::slice::from_ref(&spec.volume),

@@ -222,7 +222,7 @@ impl From<Qcow2Error> for OrderError {
     }
 }
 
-/// A size that a volume may have.
+/// Validates a volume's size.
 pub(crate) fn require_size(bytes: u64) -> Result<(), OrderError> {
     match bytes {
         0 => {

@@ -213,7 +213,7 @@ async fn is_rebased<S: Storage>(storage: &S, order: &BuildChain, volume: Uuid) -
     let domain = Domain::open(storage, &source.at.domain).await?;
     domain.require_placement(source.at.placement, &source.at.token).await?;
     let file = domain.change_volume(source.at.placement, volume).await?;
-    // What an earlier attempt wrote on this host may not be on the storage yet.
+    // An earlier attempt's writes on this host may not be durable yet.
     settle(&file)?;
     let name = to.map(|spec| spec.volume.to_string());
     Ok(qcow2::names_backing(&file, name.as_deref())?)

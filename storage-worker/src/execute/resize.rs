@@ -36,7 +36,8 @@ pub(crate) async fn resize_volume<S: Storage>(
     domain.require_placement(order.placement, &order.token).await?;
     let file = open_to_change(&domain, order.placement, order.volume).await?;
     require_size(order.virtual_bytes)?;
-    // What is large enough is not written. An earlier attempt may have made it so, and the catalog must learn that.
+    // A volume that is already large enough is not written. An earlier attempt may have grown it, and the catalog must
+    // record that.
     if let Err(shared) =
         require_single_link(&file, order.volume, "create a snapshot first, which gives the disk a volume of its own")
         && !is_large_enough(&file, order)?
@@ -73,7 +74,7 @@ pub(crate) async fn resize_volume<S: Storage>(
         }
         answer => answer?,
     }
-    // What is larger than asked was so before, and its size before rounding is not known here.
+    // A volume that is larger than requested was so before, and its size before rounding is unknown here.
     let is_as_asked = virtual_bytes == order.virtual_bytes.next_multiple_of(RAW_ALIGNMENT);
     let is_rounded = order.format == VolumeFormat::Raw && is_as_asked && virtual_bytes != order.virtual_bytes;
     Ok(PlacementReport {
@@ -183,7 +184,7 @@ fn grow_raw<F: DomainFile>(file: &F, order: &ResizeVolume) -> Result<u64, OrderE
             return Err(refused(Reason::StorageUnsupported, message, hint));
         }
     }
-    // Also when it is long enough: the call that made it so may not have lived to sync.
+    // Sync even if the file was long enough, because the process that extended it may have died before its sync.
     settle(file)?;
     Ok(file.stat()?.bytes)
 }

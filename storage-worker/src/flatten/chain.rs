@@ -24,12 +24,12 @@ pub enum LayerFormat<'n> {
     Qcow2 { backing: Option<&'n str> },
 }
 
-/// What is behind a stretch of the guest's address space, and in which layer.
+/// The contents of a range of guest addresses, and the layer that holds them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Piece {
-    /// No layer that was asked holds it.
+    /// None of the queried layers holds the range.
     Unallocated,
-    /// Zeros.
+    /// The range reads as zeros.
     Zero,
     /// Bytes of a layer's file.
     Data { layer: usize, offset: u64 },
@@ -37,7 +37,7 @@ pub(super) enum Piece {
     Compressed { layer: usize, host: u64, stored: u64, within: u64 },
 }
 
-/// The bytes of a layer, for any thread.
+/// Reads a layer's bytes from any thread.
 #[derive(Debug)]
 pub(super) struct LayerBytes<F> {
     pub file: Arc<F>,
@@ -49,8 +49,8 @@ pub(super) struct LayerBytes<F> {
 /// Where a layer's bytes are.
 #[derive(Debug)]
 enum Mapping {
-    /// The run of data that the walk is in or before, and from where on that is known: an empty run at 0 for nowhere,
-    /// none past the last one.
+    /// The current or next run of data, and the offset from which that is known. The run is empty at 0 before the first
+    /// lookup, and `None` after the last run.
     Raw {
         known_from: u64,
         run: Option<Range<u64>>,
@@ -92,10 +92,8 @@ impl<F: DomainFile> ChainBuilder<F> {
         self.add(file, format, Part::Beneath, cancel)
     }
 
-    /// Adds a layer that is to be flattened. What the result could not hold is refused.
-    ///
-    /// # Errors
-    /// When it is not a sound image of this format, or holds bitmaps or internal snapshots.
+    /// Adds a layer to flatten. Refuses an invalid image, and one with bitmaps or internal snapshots, which the result
+    /// would lose.
     pub fn flattened(
         &mut self,
         file: Arc<F>,
@@ -112,7 +110,7 @@ impl<F: DomainFile> ChainBuilder<F> {
         part: Part,
         cancel: &CancelFlag,
     ) -> Result<(), FlattenError> {
-        // The hole map and the tables are only right for what is on storage.
+        // The hole map and the tables are only accurate for synced data.
         file.sync().map_err(CopyError::Source)?;
         let file_bytes = file.stat().map_err(CopyError::Source)?.bytes;
         let (mut compression, mut cluster_bytes) = (Compression::Zlib, 0);
@@ -133,12 +131,10 @@ impl<F: DomainFile> ChainBuilder<F> {
         Ok(())
     }
 
-    /// How many layers it has.
     pub fn len(&self) -> usize {
         self.layers.len()
     }
 
-    /// Has it none?
     pub fn is_empty(&self) -> bool {
         self.layers.is_empty()
     }
@@ -186,28 +182,27 @@ pub struct Chain<F> {
 }
 
 impl<F: DomainFile> Chain<F> {
-    /// The bytes of all layers.
     pub(super) fn bytes(&self) -> Arc<Vec<LayerBytes<F>>> {
         self.bytes.clone()
     }
 
-    /// Does anything are beneath the target?
+    /// Whether any layer stays below the target.
     pub(super) fn has_beneath(&self) -> bool {
         self.beneath > 0
     }
 
-    /// What the uppermost layer says a guest sees.
+    /// The virtual size of the top layer.
     #[must_use]
     pub fn virtual_bytes(&self) -> u64 {
         self.layers.last().map_or(0, |layer| layer.virtual_bytes)
     }
 
-    /// What the flattened layers hold at `offset`, and how far that goes.
+    /// The contents of the flattened layers at `offset`, and the length of that run.
     pub(super) fn content_at(&mut self, offset: u64, limit: u64) -> Result<(Piece, u64), FlattenError> {
         self.look(self.beneath, offset, limit)
     }
 
-    /// What a guest sees at `offset`, through all layers, and how far that goes.
+    /// The contents of the entire chain at `offset`, and the length of that run.
     pub(super) fn view_at(&mut self, offset: u64, limit: u64) -> Result<(Piece, u64), FlattenError> {
         self.look(0, offset, limit)
     }

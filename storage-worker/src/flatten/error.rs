@@ -4,21 +4,19 @@ use crate::copy::CopyError;
 use crate::driver::StorageError;
 use crate::volume::qcow2::Qcow2Error;
 
-/// Why layers were not flattened. The target is then worth nothing.
+/// Why a flatten or merge failed. A flatten's target is then unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum FlattenError {
-    /// A layer is not what it must be.
+    /// A layer is invalid.
     #[error("the layer `{entry}` cannot be used")]
     Layer {
         entry: String,
-        /// What is wrong with it.
         #[source]
         source: Qcow2Error,
     },
-    /// Reading, writing, hashing, or a stop.
+    /// Reading, writing or hashing failed, or the order was cancelled.
     #[error(transparent)]
     Copy(#[from] CopyError),
-    /// What it takes is not there.
     #[error("the operation needs up to {needed} bytes, but only {free} are free")]
     NoRoom { needed: u64, free: u64 },
     /// The layers do not fit together, or not to the target.
@@ -27,7 +25,6 @@ pub enum FlattenError {
 }
 
 impl FlattenError {
-    /// Sorts what a layer's tables answered.
     pub(crate) fn of_layer(entry: &str, source: Qcow2Error) -> Self {
         match source {
             Qcow2Error::Cancelled => Self::Copy(CopyError::Cancelled),
@@ -36,7 +33,6 @@ impl FlattenError {
         }
     }
 
-    /// Sorts a failed write.
     pub(super) fn target(source: StorageError, missing_bytes: u64) -> Self {
         Self::Copy(CopyError::target(source, missing_bytes))
     }

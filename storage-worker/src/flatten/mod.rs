@@ -47,8 +47,6 @@ pub struct FlattenPorts<'p> {
 /// A finished target: written, durable except for its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flattened {
-    /// Size of its file.
     pub file_bytes: u64,
-    /// Hash of its file.
     pub hash: FileHash,
 }

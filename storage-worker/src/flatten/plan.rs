@@ -18,11 +18,11 @@ pub(super) const GRAINS: usize = UNIT_BYTES / GRAIN_BYTES;
 /// What a grain of the target becomes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Grain {
-    /// Nothing: what is beneath the target shows, or zeros.
+    /// The backing file shows through, or zeros if there is none.
     Unallocated,
-    /// Zeros over whatever is beneath.
+    /// Zeros that hide the backing file.
     Zero,
-    /// Bytes, as far as they turn out not to be zeros.
+    /// Data, unless it turns out to be all zeros.
     Data,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct UnitPlan {
     /// Its length; shorter only at the end.
     pub length: usize,
     pub grains: [Grain; GRAINS],
-    /// What to read where, counted from `start`, rising, without overlap. The rest of its data grains is zeros.
+    /// The ranges to read, relative to `start`, ascending and disjoint. The rest of the data grains is zeros.
     pub reads: Vec<(Range<usize>, Piece)>,
 }
 
@@ -47,17 +47,15 @@ pub(super) struct Planner<F> {
 }
 
 impl<F: DomainFile> Planner<F> {
-    /// Over a target with this virtual size.
     pub fn new(chain: Chain<F>, virtual_bytes: u64) -> Self {
         Self { chain, virtual_bytes, next: 0 }
     }
 
-    /// Where the walk is.
     pub fn position(&self) -> u64 {
         self.next.min(self.virtual_bytes)
     }
 
-    /// The next unit that holds anything; `None` after the last. Long stretches of nothing cost nothing.
+    /// Returns the next unit that holds anything. Unallocated ranges are skipped cheaply.
     pub fn next(&mut self) -> Result<Option<UnitPlan>, FlattenError> {
         while self.next < self.virtual_bytes {
             let start = self.next;
@@ -77,7 +75,7 @@ impl<F: DomainFile> Planner<F> {
         Ok(None)
     }
 
-    /// The unit at `start`, whatever it holds.
+    /// Plans the unit at `start`, even if it is empty.
     pub fn unit(&mut self, start: u64) -> Result<UnitPlan, FlattenError> {
         let length = usize::try_from(self.virtual_bytes - start).unwrap_or(UNIT_BYTES).min(UNIT_BYTES);
         let mut plan = UnitPlan { start, length, grains: [Grain::Unallocated; GRAINS], reads: Vec::new() };

@@ -69,7 +69,6 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
     image.finish(backing).await
 }
 
-/// An image that is being written.
 struct Image<F> {
     stream: Stream<F>,
     layout: NewImage,
@@ -77,12 +76,12 @@ struct Image<F> {
 
 impl<F: DomainFile> Image<F> {
     async fn new(mut stream: Stream<F>, virtual_bytes: u64) -> Result<Self, FlattenError> {
-        // The header's place.
+        // Reserve space for the header.
         stream.append(&[], None).await?;
         Ok(Self { stream, layout: NewImage::new(virtual_bytes) })
     }
 
-    /// Takes what was read, unit by unit as the guest's addresses rise.
+    /// Appends a unit. Units must arrive in ascending guest order.
     async fn take(&mut self, read: &UnitRead) -> Result<(), FlattenError> {
         let origins: Vec<_> = read.origins().collect();
         for (number, grain) in read.plan.grains.iter().enumerate() {

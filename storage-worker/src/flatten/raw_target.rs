@@ -27,8 +27,8 @@ use super::units::UnitRead;
 use super::units::Zeros;
 use super::units::read_unit;
 
-/// Writes what a guest sees through all layers to `target`, a new and empty file of `bytes` bytes. Where its blocks are
-/// reserved, none may be shared: each write to a shared one would need room again.
+/// Writes the guest data of all layers to `target`, a new and empty file of `bytes` bytes. A preallocated target must
+/// not share blocks, because a write to a shared block needs new space.
 ///
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.
@@ -86,14 +86,14 @@ struct UnitWriter<'p, F> {
     planner: Planner<F>,
     pipeline: Pipeline<Result<(u64, UnitHash), FlattenError>>,
     tree: TreeHash,
-    /// Units below were handed on.
+    /// All earlier units have been submitted.
     hashed: u64,
     bytes: u64,
     ports: FlattenPorts<'p>,
 }
 
 impl<F: DomainFile> UnitWriter<'_, F> {
-    /// Hands the units below `index` on that hold nothing: the hash counts their zeros too.
+    /// Submits the empty units below `index`, because the hash includes their zeros.
     async fn hash_holes(&mut self, index: u64) -> Result<(), FlattenError> {
         while self.hashed < index {
             if self.ports.cancel.is_set() {
@@ -114,7 +114,7 @@ impl<F: DomainFile> UnitWriter<'_, F> {
         Ok(())
     }
 
-    /// `false`: there was none.
+    /// Returns `false` if no result is pending.
     async fn take_result(&mut self) -> Result<bool, FlattenError> {
         let Some(result) = self.pipeline.next().await? else { return Ok(false) };
         let (index, hash) = result?;
@@ -125,7 +125,7 @@ impl<F: DomainFile> UnitWriter<'_, F> {
     }
 }
 
-/// Writes the grains that hold data, or has their blocks shared.
+/// Writes or reflinks the grains that hold data.
 fn write_unit<F: DomainFile>(
     target: &F,
     layers: &[LayerBytes<F>],

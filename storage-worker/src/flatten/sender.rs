@@ -101,7 +101,7 @@ fn of_unit(read: UnitRead, bytes: u64) -> ReadUnit {
     }
 }
 
-/// Neighbouring grains that hold data, as one.
+/// Merges adjacent data grains into ranges.
 fn data_of(plan: &UnitPlan) -> Vec<Range<usize>> {
     let mut data: Vec<Range<usize>> = Vec::new();
     for (number, grain) in plan.grains.iter().enumerate() {

@@ -24,10 +24,10 @@ use super::chain::LayerBytes;
 use super::plan::GRAIN_BYTES;
 use super::units::Origin;
 
-/// Size of a file whose end is not known yet, for the hash of units that are surely not the last.
+/// A placeholder for the unknown file size, used to hash units that are not the last.
 const ENDLESS: u64 = u64::MAX / 2;
 
-/// Whether blocks can be shared between these files: assumed until the file system says no. A clone is the same.
+/// Whether reflinks work between these files: assumed until one fails. Clones share the flag.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Sharing(Arc<AtomicBool>);
 
@@ -41,8 +41,8 @@ impl Sharing {
     }
 }
 
-/// Writes a part of a unit that begins at `base` of the target: what is in a layer just so shares its blocks where that
-/// is possible, the rest is written.
+/// Writes part of the unit at `base` of the target. Ranges that are stored verbatim in a layer are reflinked if
+/// possible.
 pub(super) fn write_run<F: DomainFile>(
     target: &F,
     layers: &[LayerBytes<F>],
@@ -89,7 +89,6 @@ fn write_plain<F: DomainFile>(target: &F, unit: &[u8], run: Range<usize>, base: 
     target.write_at(unit.get(run.clone()).unwrap_or_default(), base + run.start as u64)
 }
 
-/// A unit of the file that is being filled.
 struct UnitBuffer {
     buffer: Buffer,
     filled: usize,
@@ -104,14 +103,13 @@ pub(super) struct Stream<F> {
     pool: BufferPool,
     pipeline: Pipeline<Result<(u64, UnitHash), StorageError>>,
     tree: TreeHash,
-    /// Units before this one were handed on; the first one is kept.
+    /// All earlier units have been submitted, except the first.
     index: u64,
     filling: UnitBuffer,
     first: Option<UnitBuffer>,
 }
 
 impl<F: DomainFile> Stream<F> {
-    /// Begins with nothing.
     pub fn new(target: Arc<F>, layers: Arc<Vec<LayerBytes<F>>>, threads: usize) -> Self {
         let pool = BufferPool::default();
         let filling = UnitBuffer { buffer: pool.take(), filled: 0, origins: Vec::new() };
@@ -128,13 +126,12 @@ impl<F: DomainFile> Stream<F> {
         }
     }
 
-    /// Where the next bytes go.
     pub fn position(&self) -> u64 {
         self.index * UNIT_BYTES as u64 + self.filling.filled as u64
     }
 
-    /// Appends a whole grain, filled up with zeros; returns where it is. `from`: the layer and the offset where all
-    /// these bytes are just so.
+    /// Appends one grain, padded with zeros, and returns its offset. `from` is the layer and offset that store these
+    /// bytes verbatim.
     pub async fn append(&mut self, bytes: &[u8], from: Option<(usize, u64)>) -> Result<u64, FlattenError> {
         if self.filling.filled >= UNIT_BYTES {
             self.submit_unit().await?;
@@ -200,7 +197,7 @@ impl<F: DomainFile> Stream<F> {
         });
     }
 
-    /// `false`: there was none.
+    /// Returns `false` if no result is pending.
     async fn take_result(&mut self) -> Result<bool, FlattenError> {
         let Some(result) = self.pipeline.next().await? else { return Ok(false) };
         let (index, hash) = result.map_err(|error| FlattenError::target(error, UNIT_BYTES as u64))?;
@@ -233,7 +230,7 @@ impl<F: DomainFile> Stream<F> {
         target.sync().map_err(failed)?;
         target.write_at(unit.get(..GRAIN_BYTES).unwrap_or_default(), 0).map_err(failed)?;
         target.sync().map_err(failed)?;
-        // Which merge is the hash's last is known now; the first unit takes part in it.
+        // The root merge involves the first unit, and is known only now that the size is final.
         tree.set_bytes(file_bytes);
         tree.add(0, hash_unit(unit, 0, file_bytes));
         debug_assert!(index == 0 || file_bytes > UNIT_BYTES as u64);

@@ -16,7 +16,7 @@ use super::plan::GRAIN_BYTES;
 use super::plan::Grain;
 use super::plan::UnitPlan;
 
-/// Bytes of a unit that are in a layer's file just so: their blocks can be shared instead of written.
+/// A range of a unit that is stored verbatim in a layer's file, and so can be reflinked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Origin {
     /// Counted from the unit's start.
@@ -25,7 +25,6 @@ pub(super) struct Origin {
     pub offset: u64,
 }
 
-/// A unit that was read.
 #[derive(Debug)]
 pub(super) struct UnitRead {
     pub plan: UnitPlan,
@@ -39,7 +38,7 @@ impl UnitRead {
         self.buffer.bytes().get(number * GRAIN_BYTES..end).unwrap_or_default()
     }
 
-    /// Which parts are in a layer's file just so.
+    /// The ranges that are stored verbatim in a layer's file.
     pub fn origins(&self) -> impl Iterator<Item = Origin> + '_ {
         self.plan.reads.iter().filter_map(|(range, piece)| match piece {
             Piece::Data { layer, offset } => Some(Origin { range: range.clone(), layer: *layer, offset: *offset }),
@@ -51,9 +50,8 @@ impl UnitRead {
 /// What grains that hold only zeros become.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Zeros {
-    /// Nothing: without anything beneath it reads as zeros.
+    /// Without a backing file, unallocated grains read as zeros.
     Unallocated,
-    /// Zeros, explicitly.
     Zero,
 }
 
@@ -93,7 +91,6 @@ fn layer_of<F>(layers: &Arc<Vec<LayerBytes<F>>>, number: usize) -> Result<&Layer
     layers.get(number).ok_or_else(|| FlattenError::Order(format!("there is no layer {number}")))
 }
 
-/// The end of a raw file need not be aligned; reading a little less than the buffer is then no error of the source.
 fn read_data<F: DomainFile>(
     layers: &Arc<Vec<LayerBytes<F>>>,
     layer: usize,
@@ -103,7 +100,7 @@ fn read_data<F: DomainFile>(
     read_layer(layer_of(layers, layer)?, part, offset)
 }
 
-/// The same of one layer.
+/// Reads the aligned part and the tail separately, because a raw file's end may be unaligned.
 pub(super) fn read_layer<F: DomainFile>(
     layer: &LayerBytes<F>,
     part: &mut [u8],

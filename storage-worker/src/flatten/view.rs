@@ -11,14 +11,14 @@ use super::chain::Piece;
 use super::units::read_layer;
 
 impl<F: DomainFile> Chain<F> {
-    /// How far, from `offset` on, no flattened layer holds anything; 0: one does. At most `limit`.
+    /// The length of the range from `offset` that no flattened layer holds, up to `limit`.
     pub(crate) fn unheld(&mut self, offset: u64, limit: u64) -> Result<u64, FlattenError> {
         let (piece, length) = self.content_at(offset, limit)?;
         Ok(if piece == Piece::Unallocated { length } else { 0 })
     }
 
-    /// What becomes of a range that is written as one. Where layers have smaller clusters, part of it may be held and
-    /// part not: then all of it is written, with what shows from beneath.
+    /// Classifies a range that is written as one. If layers with smaller clusters hold only part of it, the entire
+    /// range is written, filled from the lower layers.
     pub(crate) fn grain(&mut self, range: Range<u64>) -> Result<Grain, FlattenError> {
         let (mut at, mut has_zero, mut has_nothing) = (range.start, false, false);
         while at < range.end {
@@ -31,7 +31,7 @@ impl<F: DomainFile> Chain<F> {
             at += length.max(1);
         }
         Ok(match (has_zero, has_nothing) {
-            // Without anything beneath, nothing and zeros are the same.
+            // Without lower layers, unallocated ranges read as zeros.
             (true, _) if !self.has_beneath() => Grain::Unallocated,
             (true, true) => Grain::Data,
             (true, false) => Grain::Zero,

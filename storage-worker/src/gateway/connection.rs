@@ -37,28 +37,23 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Status;
 
-/// TTLs that make sense; a member that says otherwise is mistaken.
+/// The accepted range for the TTL that a member announces.
 const TTL_MS: std::ops::RangeInclusive<u64> = 100..=600_000;
 
-/// How long a member may take for its welcome while there is no session to lose: it waits for a
-/// leader itself.
+/// The timeout for a welcome while there is no session. The member may itself be waiting for a leader.
 const WELCOME_WAIT_MS: u64 = limits::LEADER_WAIT.as_millis() as u64 + 2_000;
 
-/// How long a worker that ends waits until its member took the goodbye. Without it the lease runs out.
+/// How long a stopping worker waits for the member to receive its goodbye. Without a goodbye, the lease expires.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why the gateway gave up.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GatewayError {
-    /// The cluster does not want this worker.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The membership cannot be remembered.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
 }
 
-/// What a gateway needs.
 pub(crate) struct GatewaySettings {
     pub(crate) name: String,
     pub(crate) address: String,
@@ -72,7 +67,6 @@ pub(crate) struct GatewaySettings {
     pub(crate) pool: BlockingPool,
 }
 
-/// A session as it was welcomed.
 struct Session {
     id: String,
     epoch: u64,
@@ -101,7 +95,7 @@ enum Event {
     OutboxFilled,
 }
 
-/// A cluster that was restored from a backup is another one, and only the operator can say so.
+/// A cluster that was restored from a backup has a new identity, and only the operator can readmit the worker.
 fn with_readmit_hint(refusal: Refusal) -> Refusal {
     if refusal.reason != Reason::WrongCluster {
         return refusal;
@@ -112,7 +106,7 @@ fn with_readmit_hint(refusal: Refusal) -> Refusal {
     )
 }
 
-/// Whether trying again, here or elsewhere, would change nothing.
+/// Whether a retry at any member would get the same refusal.
 fn is_definite(refusal: &Refusal) -> bool {
     let ours = refusal.reason != Reason::RpcFailed && refusal.reason != Reason::Unreachable;
     let lasting = matches!(
@@ -194,7 +188,7 @@ impl Gateway {
             Some(link) if !link.welcomed => link.heard_ms + self.welcome_wait_ms(),
             Some(link) => {
                 let silent = link.heard_ms + self.lease.timeout_ms();
-                // A full link is looked at again with the next ping.
+                // A full link is checked again at the next ping.
                 let report = self.outbox.next_due_ms().filter(|_| link.room() > 0).unwrap_or(u64::MAX);
                 silent.min(link.ping_at_ms).min(report)
             }
@@ -220,7 +214,7 @@ impl Gateway {
                     self.link = None;
                     self.connect_at_ms = now_ms + self.endpoints.failed();
                 }
-                // A newer member may say more than this worker understands.
+                // Ignore messages of a newer member that this worker does not know.
                 None => {}
             },
             Event::Link(LinkEvent::Broken(status)) => self.on_broken(&status, now_ms)?,
@@ -230,7 +224,7 @@ impl Gateway {
         Ok(())
     }
 
-    /// Everything that depends on time alone.
+    /// Handles all timers.
     fn on_tick(&mut self, now_ms: u64) {
         if self.is_active && !self.lease.holds(now_ms) {
             tracing::error!("the lease expired; stopping all work until a member renews it");
@@ -391,7 +385,7 @@ impl Gateway {
         self.publish(self.settings.clock.now_ms());
     }
 
-    /// Shows the supervisor what is to run, if anything may run.
+    /// Publishes the desired state to the supervisor.
     fn publish(&mut self, now_ms: u64) {
         let Some(session) = &self.session else { return };
         if !self.lease.holds(now_ms) {

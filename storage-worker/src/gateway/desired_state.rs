@@ -14,7 +14,6 @@ pub(crate) struct SessionFacts {
     pub epoch: u64,
 }
 
-/// What is to run.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DesiredState {
     /// Increases when all work must stop because the lease expired or the session ended. An attempt from an earlier

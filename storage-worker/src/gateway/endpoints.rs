@@ -4,16 +4,16 @@ use rand::RngExt;
 
 /// First wait after all members were tried once.
 const BACKOFF_FIRST_MS: u64 = 100;
-/// Longest wait: a worker is back within seconds after the cluster is.
+/// The longest backoff, so that a worker reconnects within seconds after the cluster returns.
 const BACKOFF_MAX_MS: u64 = 3_000;
 
-/// Members that a worker keeps in mind besides those that it was given: more than a cluster has.
+/// The limit for learned addresses, which is above any cluster's size.
 const LEARNED_MAX: usize = 64;
 
-/// The members' addresses in turn.
+/// Rotates through the members' addresses.
 #[derive(Debug)]
 pub(super) struct Endpoints {
-    /// Those that the operator gave come first, and stay.
+    /// The number of configured addresses. They come first and are never removed.
     given: usize,
     addresses: Vec<String>,
     next: usize,
@@ -21,7 +21,7 @@ pub(super) struct Endpoints {
 }
 
 impl Endpoints {
-    /// Begins anywhere, so that many workers spread over the members.
+    /// Starts at a random address, so that workers spread over the members.
     pub(super) fn new(addresses: Vec<String>) -> Self {
         let next = if addresses.is_empty() { 0 } else { rand::rng().random_range(0..addresses.len()) };
         Self { given: addresses.len(), addresses, next, failures: 0 }
@@ -37,7 +37,7 @@ impl Endpoints {
                 self.addresses.push(member);
             }
         }
-        // The one behind the one that was drawn last comes next, wherever that is now.
+        // Continue after the address that was tried last, even if it has moved.
         let at = self.addresses.iter().position(|address| Some(address) == drawn.as_ref());
         self.next = at.map_or(0, |at| at + 1) % self.addresses.len().max(1);
     }
@@ -48,13 +48,11 @@ impl Endpoints {
         address
     }
 
-    /// One of them welcomed us.
     pub(super) fn succeeded(&mut self) {
         self.failures = 0;
     }
 
-    /// One of them failed; returns how long to wait, in milliseconds. Each member is tried
-    /// once without waiting.
+    /// Records a failure and returns the backoff in milliseconds. Each member is tried once without a backoff.
     pub(super) fn failed(&mut self) -> u64 {
         self.failures = self.failures.saturating_add(1);
         let rounds = usize::try_from(self.failures).unwrap_or(usize::MAX) / self.addresses.len().max(1);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 /// member is tried.
 const PINGS_PER_TTL: u64 = 6;
 
-/// Pings without an answer that are remembered: those of one TTL, and again as many.
+/// The limit for unanswered pings that are tracked: those of two TTLs.
 const PINGS_MAX: usize = 12;
 
 /// Times are milliseconds of the clock.
@@ -20,20 +20,20 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// A new or resumed session of this TTL, opened by an entry that was asked for at this time.
+    /// Starts a new or resumed session that was requested at `asked_ms`.
     pub(super) fn begin(&mut self, ttl_ms: u64, asked_ms: u64) {
         self.ttl_ms = ttl_ms;
         self.until_ms = asked_ms + ttl_ms;
         self.sent.clear();
     }
 
-    /// A new connection for the same session: old pings are answered no more.
+    /// Records a new connection for the same session. Earlier pings will not be answered.
     pub(super) fn reconnected(&mut self, ttl_ms: u64) {
         self.ttl_ms = ttl_ms;
         self.sent.clear();
     }
 
-    /// Draws the sequence number of a ping that is sent now.
+    /// Records a ping and returns its sequence number.
     pub(super) fn ping(&mut self, now_ms: u64) -> u64 {
         self.next_sequence += 1;
         self.sent.insert(self.next_sequence, now_ms);
@@ -43,7 +43,7 @@ impl Lease {
         self.next_sequence
     }
 
-    /// An answer came; true when it prolongs the lease.
+    /// Records a pong. Returns whether it extends the lease.
     pub(super) fn pong(&mut self, sequence: u64) -> bool {
         let Some(sent_ms) = self.sent.remove(&sequence) else { return false };
         self.sent = self.sent.split_off(&sequence);
@@ -51,17 +51,14 @@ impl Lease {
         true
     }
 
-    /// Whether it holds now.
     pub(super) fn holds(&self, now_ms: u64) -> bool {
         now_ms < self.until_ms
     }
 
-    /// When it runs out.
     pub(super) fn until_ms(&self) -> u64 {
         self.until_ms
     }
 
-    /// Time between two pings.
     pub(super) fn ping_interval_ms(&self) -> u64 {
         (self.ttl_ms / PINGS_PER_TTL).max(1)
     }

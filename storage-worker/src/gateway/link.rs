@@ -14,10 +14,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::Streaming;
 
-/// Messages on their way to a member: a report for every assignment, with room for pings.
+/// The capacity of the send queue: one report per assignment, plus room for pings.
 const TO_MEMBER_MAX: usize = 2 * limits::ASSIGNMENTS_MAX;
 
-/// What a link says.
 pub(super) enum LinkEvent {
     Message(Box<GatewayMessage>),
     /// The connection could not be made, was refused, or broke.
@@ -33,9 +32,8 @@ pub(super) struct Link {
     state: State,
     to_member: mpsc::Sender<WorkerMessage>,
     pub(super) endpoint: String,
-    /// When the hello was sent.
     pub(super) hello_ms: u64,
-    /// When the last sign of the cluster (welcome or acknowledged ping) came; the hello's time before.
+    /// The time of the last welcome or pong; initially the time of the hello.
     pub(super) heard_ms: u64,
     /// Whether the member answered the hello.
     pub(super) welcomed: bool,
@@ -94,19 +92,19 @@ impl Link {
         }
     }
 
-    /// Sends what waits, says that no more comes, and completes when the member has closed, too.
+    /// Flushes and closes the stream, and waits until the member has closed it too.
     pub(super) async fn close(mut self) {
         // The stream to the member ends when its last sender is gone.
         self.to_member = mpsc::channel(1).0;
         while let LinkEvent::Message(_) = self.next().await {}
     }
 
-    /// Sends a message; false when the member takes none.
+    /// Returns false if the queue is full or closed.
     pub(super) fn send(&self, message: WorkerMessage) -> bool {
         self.to_member.try_send(message).is_ok()
     }
 
-    /// How many messages it takes now, with room left for pings.
+    /// The free capacity of the queue, minus a reserve for pings.
     pub(super) fn room(&self) -> usize {
         self.to_member.capacity().saturating_sub(limits::ASSIGNMENTS_MAX / 4)
     }

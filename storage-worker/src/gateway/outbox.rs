@@ -14,7 +14,7 @@ use std::sync::MutexGuard;
 use std::sync::PoisonError;
 use tokio::sync::Notify;
 
-/// A report may be lost with its member or its leader; this often it is sent again.
+/// The repeat interval for reports, which can be lost when a member or the leader fails.
 const REPEAT_MS: u64 = 2_000;
 
 /// Intermediate states are repeated less often, because nothing waits for them.
@@ -95,7 +95,7 @@ impl Outbox {
         self.content().forget(token);
     }
 
-    /// Has a domain's state reported.
+    /// Queues a domain's state.
     pub(crate) fn domain(&self, report: DomainReport) {
         let mut content = self.content();
         content.sequence += 1;
@@ -106,7 +106,7 @@ impl Outbox {
         self.filled.notify_one();
     }
 
-    /// The domain is probed no more.
+    /// Drops the state of a domain that is no longer probed.
     pub(crate) fn forget_domain(&self, domain_id: &str) {
         let mut content = self.content();
         content.domains.remove(domain_id);
@@ -120,7 +120,7 @@ impl Outbox {
         content.domains_to_send = content.domains.keys().map(|id| (id.clone(), ())).collect();
     }
 
-    /// Messages that are due, at most so many.
+    /// Returns up to `limit` messages that are due.
     pub(super) fn due(&self, now_ms: u64, limit: usize) -> Vec<WorkerMessage> {
         let mut content = self.content();
         let mut messages = Vec::new();
@@ -146,7 +146,7 @@ impl Outbox {
         self.content().reports.iter().map(|((_, slot), pending)| pending.due_ms(*slot)).min()
     }
 
-    /// Completes when something new was put in since the last time it completed.
+    /// Completes when something was queued since the last call completed.
     pub(super) async fn filled(&self) {
         self.filled.notified().await;
     }

@@ -13,12 +13,12 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::ClusterAllocator;
 use crate::volume::qcow2::Qcow2Error;
 
-/// Data that is written before it is synced and entered: what a power failure leaves unused at most.
+/// The data limit for a batch. A power failure leaks at most this much.
 const BATCH_BYTES: u64 = 32 << 20;
-/// The same in clusters: small ones are small files' ones.
+/// The cluster limit for a batch, which keeps batches small if the clusters are small.
 const BATCH_CLUSTERS: u64 = 512;
-/// Entries that are held in memory before they are entered, those of zeros included, which take no data: 16 bytes each,
-/// and a table for each where no two share one.
+/// The entry limit for a batch, including zero entries, which have no data. Each needs 16 bytes of memory, and at worst
+/// its own table.
 const BATCH_ENTRIES: u64 = 1 << 15;
 
 /// The callbacks of a running merge.
@@ -28,7 +28,7 @@ pub struct MergePorts<'p> {
     pub progress: &'p (dyn Fn(u64, u64) + Send + Sync),
     /// Checked before each cluster.
     pub cancel: &'p CancelFlag,
-    /// What is free where the layer above is: without room for all of it nothing is begun.
+    /// Free space on the child's file system. The merge starts only if everything fits.
     pub free_bytes: u64,
 }
 
@@ -38,7 +38,6 @@ struct Written {
     hash: blake3::Hash,
 }
 
-/// A merge that continues.
 struct Pull<'m, 'f, F> {
     chain: Chain<F>,
     allocator: ClusterAllocator<'f, F>,
@@ -46,9 +45,9 @@ struct Pull<'m, 'f, F> {
     reader: &'m F,
     ports: MergePorts<'m>,
     written: Vec<Written>,
-    /// Data of the batch.
+    /// Data bytes in the current batch.
     batch_bytes: u64,
-    /// Entries of it, zeros included.
+    /// Entries in the current batch, including zero entries.
     batch_entries: u64,
 }
 
@@ -56,8 +55,8 @@ struct Pull<'m, 'f, F> {
 /// the same file as `child`, and the caller must hold the file's write lock.
 ///
 /// # Errors
-/// When an image is not sound or not created by sdm, what was written does not read back, it was stopped, or the
-/// storage fails. What a guest sees is the same as before, in any case.
+/// An image is invalid or was not created by sdm, the read-back differs, the merge is cancelled, or the storage fails.
+/// The guest data is unchanged in every case.
 pub fn pull<F: DomainFile>(
     chain: Chain<F>,
     child: &F,
@@ -77,7 +76,7 @@ pub fn pull<F: DomainFile>(
     let mut pull = Pull { chain, allocator, reader, ports, written: Vec::new(), batch_bytes: 0, batch_entries: 0 };
     let mut clusters = pull.count_missing(Zeros::Taken)?;
     if clusters > 0 && pull.require_free(clusters).is_err() {
-        // Where a file system does not tell its holes, zeros are counted as data until they are read.
+        // If the file system reports no holes, zeros count as data until they are read.
         clusters = pull.count_missing(Zeros::LeftOut)?;
         pull.require_free(clusters)?;
     }
@@ -87,7 +86,7 @@ pub fn pull<F: DomainFile>(
     pull.all()?;
     let Pull { chain, allocator, .. } = pull;
     allocator.finish().map_err(|error| FlattenError::of_layer(child.entry(), error))?;
-    // Its tables are checked from the beginning, and nothing may be missing now.
+    // Check the tables again from the start. No cluster may be missing now.
     let allocator = open()?;
     let mut again = Pull { chain, allocator, reader, ports, written: Vec::new(), batch_bytes: 0, batch_entries: 0 };
     match again.next_missing(0)? {
@@ -96,12 +95,12 @@ pub fn pull<F: DomainFile>(
     }
 }
 
-/// How data that is nothing but zeros is counted.
+/// How all-zero data clusters are counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Zeros {
-    /// As data: nothing is read for it.
+    /// As data, without reading them.
     Taken,
-    /// Not at all, as it is entered.
+    /// Not at all, because they become zero entries.
     LeftOut,
 }
 
@@ -113,7 +112,7 @@ impl<F: DomainFile> Pull<'_, '_, F> {
         }
     }
 
-    /// The next cluster from `at` on, itself the beginning of one, that has to be entered above, and as what.
+    /// Returns the next cluster that the child lacks, and its kind. `at` must be cluster-aligned.
     fn next_missing(&mut self, mut at: u64) -> Result<Option<(u64, Grain)>, FlattenError> {
         let (bytes, cluster) = (self.allocator.virtual_bytes(), self.allocator.cluster_bytes());
         while at < bytes {
@@ -138,7 +137,7 @@ impl<F: DomainFile> Pull<'_, '_, F> {
         Ok(None)
     }
 
-    /// Clusters that are taken at most: data, and L2 tables that are lacking.
+    /// An upper bound for the new clusters: data and missing L2 tables.
     fn count_missing(&mut self, zeros: Zeros) -> Result<u64, FlattenError> {
         let (mut clusters, mut counted, mut at) = (0_u64, None, 0);
         let mut buffer = vec![0; usize::try_from(self.allocator.cluster_bytes()).unwrap_or(0)];
@@ -156,7 +155,7 @@ impl<F: DomainFile> Pull<'_, '_, F> {
         Ok(clusters)
     }
 
-    /// What a guest sees beneath, zeros behind its end.
+    /// Reads a cluster from the lower layers, with zeros past their end.
     fn read_cluster<'b>(&mut self, guest: u64, buffer: &'b mut [u8]) -> Result<&'b [u8], FlattenError> {
         let left = self.allocator.virtual_bytes().saturating_sub(guest);
         let seen = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
@@ -165,8 +164,8 @@ impl<F: DomainFile> Pull<'_, '_, F> {
         Ok(buffer)
     }
 
-    /// Refuses at the beginning what would end without space after all the rest was written. What an earlier run left
-    /// behind the last cluster in use is taken first, and has its space already.
+    /// Refuses up front a merge that would run out of space. Space that an earlier run left after the last used cluster
+    /// is reused first.
     fn require_free(&self, clusters: u64) -> Result<(), FlattenError> {
         let needed = self.allocator.bytes_for(clusters);
         let stat = self.reader.stat().map_err(CopyError::Target)?;

@@ -15,9 +15,9 @@ pub struct DomainRoot {
     pub domain: Uuid,
     /// POOL_UUID.
     pub pool: Uuid,
-    /// The Raft cluster that owns the domain. A restore from backup draws a new one.
+    /// The Raft cluster that owns the domain. A restore from a backup creates a new one.
     pub cluster: Uuid,
-    /// The cluster's epoch. Rises with a restore from backup.
+    /// The cluster's epoch, which a restore from a backup increases.
     pub epoch: u64,
 }
 
@@ -33,13 +33,11 @@ pub enum Mounting {
 /// Builds a domain's directory under a temporary name and publishes it with one rename.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateDomain {
-    /// The domain to be.
     pub domain: DomainRoot,
     /// Token of the step, recorded in `dom_md/.sdm`.
     pub token: String,
     /// Directory under `path` in which the domain is built, `.sdm-<token>`.
     pub dot_name: String,
-    /// Must the path be a mount point?
     pub mounting: Mounting,
     /// The domain's name, written as DESCRIPTION (cut to 50 bytes).
     pub description: String,
@@ -52,7 +50,7 @@ pub struct DeleteDomain {
     pub domain: DomainRoot,
     /// The directory under `path` in which it was built, `.sdm-<token>`.
     pub dot_name: String,
-    /// The token that its `dom_md/.sdm` must carry; anything else is refused and left alone.
+    /// The token that `dom_md/.sdm` must carry. A domain with another token is refused and not changed.
     pub token: String,
     /// The dot name of this deletion's own token.
     pub deletion_dot_name: String,
@@ -63,7 +61,7 @@ pub struct DeleteDomain {
 /// Lists a domain's contents, whichever cluster of the pool owns it. Read-only.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InspectDomain {
-    /// The domain. Only its path, id and pool must fit.
+    /// Only the path, the id and the pool must match.
     pub domain: DomainRoot,
     /// Lists only names after this one. Empty for the first page.
     pub after: String,
@@ -86,7 +84,7 @@ pub struct AdoptDomain {
     pub attempt: String,
 }
 
-/// Write another name into a domain's metadata.
+/// Writes a new name to a domain's metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenameDomain {
     pub domain: DomainRoot,
@@ -110,7 +108,7 @@ pub struct DetachDomain {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteCatalog {
     pub domain: DomainRoot,
-    /// Which piece, from 1.
+    /// The piece number, from 1.
     pub piece: u32,
     pub catalog: String,
 }
@@ -119,7 +117,7 @@ pub struct WriteCatalog {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadCatalog {
     pub domain: DomainRoot,
-    /// Which piece, from 1.
+    /// The piece number, from 1.
     pub piece: u32,
 }
 
@@ -130,13 +128,12 @@ pub struct AttachDomain {
     pub domain: DomainRoot,
     /// Token of the step, recorded in `dom_md/.sdm`.
     pub token: String,
-    /// The domain's name from now on.
+    /// The domain's new name.
     pub description: String,
-    /// Whether its path has to be a mount point.
     pub mounting: Mounting,
     /// Also accepts a domain that sdm did not create.
     pub foreign: bool,
-    /// BLAKE3 of the catalog that the domain's mark must name, in hexadecimal digits; empty: it must name none.
+    /// The hex BLAKE3 of the catalog that the domain's mark must name. If empty, the mark must name none.
     pub catalog_blake3: String,
 }
 
@@ -148,7 +145,6 @@ pub struct FormatDomain {
     pub dot_name: String,
     /// Also deletes entries that the catalog does not know.
     pub unknown_names_too: bool,
-    /// Must the path be a mount point?
     pub mounting: Mounting,
     /// The cluster has recorded that the domain is empty, so the empty dot directory can be removed too.
     pub emptied: bool,

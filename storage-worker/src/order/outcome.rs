@@ -10,12 +10,11 @@ use uuid::Uuid;
 
 use super::FileHash;
 
-/// The end of an order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// Done and durable.
     Done(Done),
-    /// Not done, and a repetition would not change that.
+    /// Not done, and a retry would not change that.
     Refused(Refusal),
     /// Not done; may be tried again.
     Failed(Failure),
@@ -25,7 +24,7 @@ pub enum Outcome {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Done {
-    /// The domain was found to be ours.
+    /// The domain is present and owned by this cluster.
     DomainProbed(DomainReport),
     /// The domain exists under its final name.
     DomainCreated(DomainReport),
@@ -35,30 +34,30 @@ pub enum Done {
     Sent(PlacementReport),
     /// Neither the dot name nor the published name exists any more.
     Deleted(DeletionReport),
-    /// A page of what is in the domain.
+    /// One page of the domain's contents.
     Inspected(InspectionPage),
     /// The domain carries the order's cluster and epoch, durably.
     Adopted,
     /// The volume is at least as large as asked, durably.
     Resized(PlacementReport),
-    /// A volume holds what the one beneath it held.
+    /// The volume now also holds its parent's data.
     Merged(PlacementReport),
     /// A volume was checked and hashed.
     Hashed(PlacementReport),
-    /// The `.meta` files say what the order said, durably.
+    /// The `.meta` files match the order, durably.
     Projected,
-    /// The domain says what the order said, durably.
+    /// The domain's files match the order, durably.
     DomainChanged,
     /// A piece of a domain's catalog, and its placements that differ from the storage.
     CatalogRead(String, Vec<Finding>),
-    /// What is not as the catalog says.
+    /// The differences from the catalog.
     Checked(Vec<Finding>),
 }
 
 /// The ownership of an inspected domain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DomainState {
-    /// Of the pool asked for.
+    /// In the requested pool.
     #[default]
     Ours,
     /// Detached by sdm, and in no pool.
@@ -71,9 +70,7 @@ pub enum DomainState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     pub placement: Uuid,
-    /// The volume, when it is about one.
     pub volume: Option<Uuid>,
-    /// What kind of thing.
     pub reason: FindingReason,
     pub words: String,
 }
@@ -82,23 +79,21 @@ pub struct Finding {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum FindingReason {
-    /// No such directory.
     PlacementMissing,
-    /// The directory's mark is missing, or another's.
+    /// The directory's mark is missing or belongs to another placement.
     MarkWrong,
-    /// No such file.
     VolumeMissing,
-    /// The file, or what its header says, is smaller than the catalog says.
+    /// The file or its virtual size is smaller than in the catalog.
     SizeWrong,
     /// The `.meta` file is missing or differs from the catalog. A projection fixes it.
     MetadataWrong,
-    /// The file is not what its format says, or damaged.
+    /// The file is corrupt or has another format.
     FormatWrong,
     /// The image is dirty. QEMU repairs it on the next read-write open.
     NotClosed,
-    /// The file's bytes are not those whose hash is known.
+    /// The file does not match its recorded hash.
     HashWrong,
-    /// Something else is in the directory.
+    /// The directory holds an unknown entry.
     UnknownName,
     /// A volume that the catalog does not know is in the directory. Users see it as `UNKNOWN_NAME`.
     UnknownVolume,
@@ -108,7 +103,7 @@ pub enum FindingReason {
 }
 
 impl FindingReason {
-    /// The reason as it stands in messages and JSON.
+    /// The code used in messages and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::PlacementMissing => "PLACEMENT_MISSING",
@@ -131,7 +126,7 @@ impl FindingReason {
 pub struct DomainReport {
     /// Size of its file system.
     pub total_bytes: u64,
-    /// What an unprivileged writer can still use of it.
+    /// Bytes available to an unprivileged writer.
     pub free_bytes: u64,
     /// Identifies the file system on this host, so that the space of two domains on one disk is counted once.
     pub file_system: String,
@@ -142,17 +137,16 @@ pub struct DomainReport {
 /// A domain's owner, and one page of the entries under its `images/`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InspectionPage {
-    /// The cluster that has it.
+    /// The owning cluster.
     pub cluster: Uuid,
-    /// The epoch in which that took it.
+    /// The cluster's epoch when it took the domain.
     pub epoch: u64,
-    /// Names in their order.
+    /// Sorted by name.
     pub images: Vec<FoundImage>,
     /// Where the next page starts; `None` on the last page.
     pub next_after: Option<String>,
-    /// Whose it is.
     pub state: DomainState,
-    /// What it calls itself.
+    /// The domain's name.
     pub description: String,
     /// The catalog that the last detach wrote; on the first page only.
     pub catalog: String,
@@ -167,7 +161,7 @@ pub struct FoundImage {
     pub kind: FoundKind,
 }
 
-/// What a name under `images/` names.
+/// The type of an entry under `images/`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FoundKind {
     /// A placement of this pool: its mark derives the directory's name.
@@ -182,7 +176,7 @@ pub enum FoundKind {
         epoch: u64,
         /// The disk, as the mark says.
         disk: Option<Uuid>,
-        /// Where asked for: the volumes in detail, base first.
+        /// If requested: the volumes in detail, base first.
         details: Vec<FoundVolume>,
     },
     /// Another program's image directory; reported only in a domain that belongs to no pool.
@@ -200,21 +194,20 @@ pub enum FoundKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundVolume {
     pub volume: Uuid,
-    /// Size of its file.
     pub file_bytes: u64,
-    /// What its file takes.
+    /// Bytes allocated on the file system.
     pub allocated_bytes: u64,
-    /// How many names the file has.
+    /// The number of hard links.
     pub links: u64,
-    /// What a guest sees, as the header of a qcow2 image says; 0 where the file does not begin with one.
+    /// The virtual size in the qcow2 header; 0 if the file has no such header.
     pub image_bytes: u64,
     /// The file's modification time in seconds since 1970. For display only.
     pub modified_s: u64,
-    /// What its `.meta` says, or why that cannot be read.
+    /// The contents of its `.meta` file, or the read error.
     pub metadata: Result<FoundMetadata, String>,
 }
 
-/// What a `.meta` file says.
+/// The contents of a `.meta` file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundMetadata {
     /// FORMAT.
@@ -231,9 +224,9 @@ pub struct FoundMetadata {
     pub illegal: bool,
     /// TYPE is PREALLOCATED.
     pub preallocated: bool,
-    /// The disk's name, as far as it fitted.
+    /// The disk's name, possibly truncated.
     pub disk_name: String,
-    /// What users wrote about it, as far as it fitted.
+    /// The disk's description, possibly truncated.
     pub disk_description: String,
 }
 
@@ -249,9 +242,8 @@ pub struct VolumeReport {
     pub volume: Uuid,
     /// Size of its file.
     pub file_bytes: u64,
-    /// What its file takes on the file system (blocks of an open extent included).
+    /// Bytes allocated on the file system, including the blocks of an open extent.
     pub allocated_bytes: u64,
-    /// The virtual size in bytes.
     pub virtual_bytes: u64,
     /// For a raw volume that was rounded up: its size before.
     pub true_bytes: Option<u64>,
@@ -268,7 +260,6 @@ pub struct Qcow2Facts {
     pub version: u32,
     /// The virtual size in bytes.
     pub virtual_bytes: u64,
-    /// Size of a cluster.
     pub cluster_bytes: u64,
     /// `zlib` or `zstd`: how compressed clusters, if any, are compressed.
     pub compression: String,
@@ -284,12 +275,12 @@ pub struct Qcow2Facts {
     pub data_clusters: u64,
 }
 
-/// What a deletion took away.
+/// The result of a deletion.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletionReport {
-    /// Files unlinked. 0 when all was gone already.
+    /// The number of unlinked files; 0 if all were already gone.
     pub files: u32,
-    /// Bytes that they took (a hard-linked one's are not counted).
+    /// Bytes freed. Files with other hard links do not count.
     pub freed_bytes: u64,
 }
 
@@ -297,20 +288,19 @@ pub struct DeletionReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
     pub code: Reason,
-    /// What was found, where.
     pub message: String,
-    /// What to do about it. May be empty.
+    /// May be empty.
     pub hint: String,
     /// For `NO_SPACE`: bytes of data that were still to be written.
     pub missing_bytes: Option<u64>,
 }
 
-/// Why something failed that may succeed later.
+/// A failure that a retry may resolve.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// What was tried, on what, and its causes, in one line.
+    /// The operation, its object and the causes, on one line.
     pub message: String,
-    /// What to do about it. May be empty.
+    /// May be empty.
     pub hint: String,
 }
 

@@ -14,23 +14,23 @@ pub const PIECE_BYTES_MAX: usize = 1 << 20;
 /// One element of a stream of volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Piece {
-    /// A volume's bytes begin.
+    /// Starts a volume.
     Open {
         /// Index into the order's list of volumes.
         ordinal: u32,
-        /// How many bytes the volume has; known first so that the file's size is set before its data.
+        /// The volume's size, sent first so that the file's size is set before data is written.
         bytes: u64,
     },
     /// Bytes at an offset. Never empty, at most [`PIECE_BYTES_MAX`].
     Data {
-        /// Where they belong, counted from the volume's beginning.
+        /// The offset in the volume.
         offset: u64,
         bytes: Bytes,
     },
     /// A run of zeros that need no storage. Never empty.
     Hole {
         offset: u64,
-        /// Its length in bytes.
+        /// In bytes.
         length: u64,
     },
     /// The volume is complete.

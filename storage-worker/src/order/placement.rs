@@ -11,7 +11,6 @@ use super::ResumePoint;
 /// The names and volumes of a placement to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewPlacement {
-    /// The domain that gets it.
     pub domain: DomainRoot,
     /// Its final directory name under `images/`.
     pub placement: Uuid,
@@ -19,9 +18,9 @@ pub struct NewPlacement {
     pub dot_name: String,
     /// Token of the attempt or step, recorded in the placement's `.sdm`.
     pub token: String,
-    /// Transaction, recorded likewise.
+    /// The transaction, recorded in the placement's `.sdm`.
     pub transaction: String,
-    /// The disk, recorded likewise.
+    /// The disk, recorded in the placement's `.sdm`.
     pub disk: Option<Uuid>,
     /// The disk's name and description go into DESCRIPTION of each `.meta` file.
     pub disk_name: String,
@@ -32,7 +31,6 @@ pub struct NewPlacement {
     pub volumes: Vec<VolumeSpec>,
 }
 
-/// Format of a volume's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeFormat {
@@ -60,11 +58,10 @@ pub struct VolumeSpec {
     pub format: VolumeFormat,
     /// Its parent in the chain (PUUID).
     pub parent: Option<Uuid>,
-    /// Its place in the chain.
     pub role: VolumeRole,
-    /// SEQ: rises along the chain from 1.
+    /// SEQ: increases along the chain, from 1.
     pub sequence: u32,
-    /// The virtual size in bytes. Needed to create; for an import it is found out (raw: the file's size).
+    /// The virtual size in bytes. Required for a new volume; an import detects it.
     pub virtual_bytes: Option<u64>,
     /// For a raw volume whose size is not a multiple of 4 KiB: its size before rounding.
     pub true_bytes: Option<u64>,
@@ -81,16 +78,13 @@ pub struct VolumeSpec {
 /// Creates a placement with empty volumes, none of which may have a parent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateDisk {
-    /// The placement to be.
     pub placement: NewPlacement,
 }
 
 /// Creates a placement from existing files, byte for byte.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildPlacement {
-    /// The placement to be.
     pub placement: NewPlacement,
-    /// Where the bytes come from.
     pub source: Source,
     /// For a local source: the last checkpoint of a process of this attempt that was reaped on this host.
     pub resume: Option<ResumePoint>,
@@ -99,7 +93,6 @@ pub struct BuildPlacement {
 /// Creates a placement in which each volume has its own source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildChain {
-    /// The placement to be, its volumes as they shall be.
     pub placement: NewPlacement,
     /// `None` when every volume is new.
     pub source: Option<SourceChain>,
@@ -170,11 +163,11 @@ pub struct ResizeVolume {
     pub volume: Uuid,
     /// Its format. Never probed.
     pub format: VolumeFormat,
-    /// The volume beneath it.
+    /// The backing volume.
     pub parent: Option<Uuid>,
     /// Reserve the new blocks.
     pub preallocated: bool,
-    /// What a guest is to see, in bytes.
+    /// The new virtual size.
     pub virtual_bytes: u64,
     /// The attempt's token, used in the names of staging files.
     pub attempt: String,
@@ -207,7 +200,7 @@ pub struct ProjectPlacement {
     /// The token that its `.sdm` must carry.
     pub token: String,
     pub disk_name: String,
-    /// What users wrote about the disk.
+    /// The disk's description.
     pub disk_description: String,
     /// The chain's volumes, base first.
     pub volumes: Vec<VolumeSpec>,
@@ -253,7 +246,6 @@ pub struct SendPlacement {
     pub flattened: Vec<SourceVolume>,
 }
 
-/// A volume to be sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SentVolume {
     pub volume: Uuid,
@@ -272,9 +264,10 @@ pub struct DeletePlacement {
     pub domain: DomainRoot,
     /// The directory in which the placement was built, `.sdm-<token>`.
     pub dot_name: String,
-    /// The published directory's name; None leaves whatever is published alone.
+    /// The published directory's name. `None` leaves any published directory alone.
     pub placement: Option<Uuid>,
-    /// The token that a published directory's `.sdm` must carry; anything else is refused and left alone.
+    /// The token that a published directory's `.sdm` must carry. A directory with another token is refused and not
+    /// changed.
     pub token: String,
     /// The dot name of this deletion's own token: what is deleted is renamed to it first.
     pub deletion_dot_name: String,

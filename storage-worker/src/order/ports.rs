@@ -12,13 +12,13 @@ use uuid::Uuid;
 use super::Piece;
 use super::VolumeReport;
 
-/// Pieces that a channel between an order and its carrier should hold: a few MiB, enough to keep both sides busy.
+/// The capacity of a piece channel: a few MiB, enough to keep both sides busy.
 pub const PIECES_IN_FLIGHT: usize = 4;
 
 /// An order's progress. It is sent about once per MiB, and the receiver throttles it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// Bytes dealt with over all volumes, holes included.
+    /// Bytes processed over all volumes, including holes.
     pub done_bytes: u64,
     /// Bytes of all volumes together, as far as known: a stream announces each volume when it begins.
     pub total_bytes: u64,
@@ -39,7 +39,7 @@ pub struct Checkpoint {
 pub struct ResumePoint {
     /// The volumes that are complete and durable.
     pub finished: Vec<VolumeReport>,
-    /// What is durable of the next one.
+    /// The durable part of the next volume.
     pub prefix: Prefix,
     /// Size and modification time of each source when the copy began. The sources are not locked between two processes.
     pub sources: Vec<(u64, u64)>,
@@ -57,12 +57,11 @@ pub struct Prefix {
 /// A complete BLAKE3 subtree: its level, its index within the level, and its hash.
 pub(crate) type Subtree = ((u32, u64), blake3::hazmat::ChainingValue);
 
-/// Set from outside to stop an order; seen between two pieces, so within about a MiB of I/O.
+/// Cancels an order. The flag is checked between pieces, so after about a MiB of I/O.
 #[derive(Debug, Clone, Default)]
 pub struct CancelFlag(Arc<AtomicBool>);
 
 impl CancelFlag {
-    /// A flag that is not set.
     pub fn new() -> Self {
         Self::default()
     }
@@ -72,7 +71,6 @@ impl CancelFlag {
         self.0.store(true, Ordering::Release);
     }
 
-    /// Was it asked to stop?
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Acquire)
     }
@@ -84,9 +82,8 @@ pub struct Ports {
     pub progress: Arc<dyn Fn(Progress) + Send + Sync>,
     /// Called after each checkpoint (every GiB or 30 s of an attempt), from any thread.
     pub checkpoint: Arc<dyn Fn(Checkpoint) + Send + Sync>,
-    /// Milliseconds on a clock that never goes back: when checkpoints are due.
+    /// Monotonic time in milliseconds, used to schedule checkpoints.
     pub now_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// The way to stop the order.
     pub cancel: CancelFlag,
     /// Pieces for `Source::Pull` and `Source::Import`. Closed before the last volume's `End`: the sender is gone.
     pub incoming: Option<mpsc::Receiver<Piece>>,

@@ -39,24 +39,23 @@ pub(crate) const ORDERS_MAX: usize = 64;
 /// How often the state of an order is sent at most: ten a second are enough for a progress bar.
 const STATE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Stack of an order's thread.
 const STACK_BYTES: usize = 2 << 20;
 
 /// Runs one order to its end.
 pub trait OrderRunner: Send + Sync + 'static {
-    /// The outcome of this order. Dropping the future need not stop the order; its cancel flag does.
+    /// Dropping the future need not stop the order; its cancel flag does.
     fn run(&self, order: Order, ports: Ports) -> BoxFuture<'static, Outcome>;
 }
 
-/// Runs each order on a thread of its own, because storage calls block. A thread that is done waits for the next order.
+/// Runs each order on its own thread, because storage calls block. Idle threads are reused.
 #[derive(Debug, Clone, Default)]
 pub struct Threads(Arc<Mutex<Vec<OrderThread>>>);
 
-/// A thread that waits for an order. Dropped, it ends.
+/// An idle thread. It exits when this is dropped.
 #[derive(Debug)]
 struct OrderThread(std::sync::mpsc::Sender<Job>);
 
-/// An order on its way to a thread, with that thread's own handle for afterwards.
+/// An order for a thread, with the handle that returns the thread to the pool afterwards.
 struct Job {
     order: Order,
     ports: Ports,
@@ -113,7 +112,6 @@ impl OrderRunner for Threads {
     }
 }
 
-/// What the loop keeps of a running order.
 struct Running {
     cancel: CancelFlag,
     pieces: Option<mpsc::Sender<Piece>>,
@@ -156,7 +154,7 @@ where
             ToChild::Piece { id, piece } => {
                 let pieces = orders.get_mut(&id).and_then(|order| order.pieces.as_ref());
                 if let Some(pieces) = pieces {
-                    // Fails when the order ended early; its outcome is on the way.
+                    // Fails if the order ended early, in which case its outcome is already being sent.
                     let _ = pieces.send(frame::join(piece, payload)).await;
                 }
             }
@@ -180,7 +178,7 @@ where
     Ok(())
 }
 
-/// Ports of an order and what feeds them.
+/// An order's ports and the other ends of their channels.
 struct OrderPorts {
     ports: Ports,
     state: watch::Receiver<OrderState>,
@@ -205,7 +203,7 @@ fn prepare(incoming: mpsc::Receiver<Piece>) -> OrderPorts {
     OrderPorts { ports, state: state_seen, outgoing: outgoing_seen }
 }
 
-/// One order from its ports to its last frame. The end is sent after everything else of the order.
+/// Runs one order and sends its frames. The outcome is always the last frame.
 async fn run(id: OrderId, order: Order, ports: OrderPorts, runner: Arc<dyn OrderRunner>, frames: Frames) {
     let OrderPorts { ports, state, mut outgoing } = ports;
     let last_state = state.clone();

@@ -16,8 +16,8 @@ const PROCESS_NAME: &CStr = c"sdm-io";
 /// Exit code when the process was not started by a supervisor.
 const NOT_A_CHILD: i32 = 64;
 
-/// Runs an I/O process until its supervisor is gone or done with it; returns the exit code.
-/// The caller exits with it at once, without waiting for threads that may hang.
+/// Runs an I/O process until its supervisor closes the stream or dies, and returns the exit code. The caller must exit
+/// immediately, without waiting for threads that may hang.
 #[must_use]
 pub fn io_process_main() -> i32 {
     match run() {
@@ -30,10 +30,9 @@ pub fn io_process_main() -> i32 {
 }
 
 fn run() -> io::Result<()> {
-    // First of all: die with the supervisor. It may have died before this line; then the socket has
-    // ended already, which `serve` sees.
+    // Die with the supervisor. If it died before this line, the socket is already closed, and `serve` notices that.
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
-    // It was started as /proc/self/exe; `ps` is to show something better than "exe".
+    // The process was started as /proc/self/exe, so `ps` would otherwise show "exe".
     rustix::thread::set_name(PROCESS_NAME)?;
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.set_nonblocking(true)?;
@@ -42,7 +41,7 @@ fn run() -> io::Result<()> {
     let served = runtime.block_on(async {
         child_loop::serve(tokio::net::UnixStream::from_std(socket)?, Arc::new(Threads::default())).await
     });
-    // Threads of orders may be stuck in the kernel; nobody waits for them here.
+    // Do not wait for order threads, which may be stuck in the kernel.
     runtime.shutdown_background();
     served
 }

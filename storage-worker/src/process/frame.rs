@@ -32,16 +32,15 @@ const PREFIX_BYTES: usize = 8;
 /// Names an order within one child.
 pub(super) type OrderId = u64;
 
-/// How far a running order is.
+/// The progress of a running order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderState {
-    /// Bytes dealt with, of how many.
     pub done_bytes: u64,
-    /// As far as known.
+    /// The total so far; it can grow.
     pub total_bytes: u64,
     /// Durable bytes of each volume.
     pub durable: BTreeMap<Uuid, u64>,
-    /// From where another process could continue.
+    /// Where another process could resume.
     pub resume: Option<ResumePoint>,
 }
 
@@ -76,7 +75,7 @@ pub(super) enum PieceHeader {
     End { bytes: u64, hash: FileHash },
 }
 
-/// What a supervisor says.
+/// A frame from the supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ToChild {
     Order {
@@ -96,7 +95,7 @@ pub(super) enum ToChild {
     },
 }
 
-/// What a child says.
+/// A frame from the child.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum FromChild {
     State {
@@ -124,7 +123,7 @@ pub(super) fn part(piece: Piece) -> (PieceHeader, Bytes) {
     }
 }
 
-/// The piece of a header and its bytes.
+/// The inverse of `part`.
 pub(super) fn join(header: PieceHeader, payload: Bytes) -> Piece {
     match header {
         PieceHeader::Open { ordinal, bytes } => Piece::Open { ordinal, bytes },
@@ -229,7 +228,7 @@ mod tests {
         fn random_bytes_are_no_frame_and_take_no_memory(bytes in prop::collection::vec(any::<u8>(), 1..200)) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let mut reader = bytes.as_slice();
-            // Whatever comes out, it comes back; a frame of random bytes that decodes is a matter of luck.
+            // Reading must return. Random bytes may or may not decode.
             let _ = runtime.block_on(read::<_, ToChild>(&mut reader));
         }
     }

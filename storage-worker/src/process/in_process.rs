@@ -25,7 +25,7 @@ use uuid::Uuid;
 /// Bytes in flight on one direction of a stream, about a socket's buffer.
 const PIPE_BYTES: usize = 256 << 10;
 
-/// What a test does to the storage and the processes.
+/// The faults that a test injects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Faults {
     hung: BTreeSet<Uuid>,
@@ -55,7 +55,6 @@ impl Default for InProcess {
 }
 
 impl InProcess {
-    /// Orders are run by this runner.
     #[must_use]
     pub fn new(runner: Arc<dyn OrderRunner>) -> Self {
         Self {
@@ -74,7 +73,7 @@ impl InProcess {
         });
     }
 
-    /// The domain answers again; what hung continues.
+    /// Resumes the domain's hung orders.
     pub fn unhang(&self, domain: Uuid) {
         self.faults.send_modify(|faults| {
             faults.hung.remove(&domain);
@@ -86,7 +85,7 @@ impl InProcess {
         self.faults.send_modify(|faults| faults.frozen = true);
     }
 
-    /// Killed processes end.
+    /// Lets killed processes exit.
     pub fn thaw(&self) {
         self.faults.send_modify(|faults| faults.frozen = false);
     }
@@ -98,20 +97,20 @@ impl InProcess {
         }
     }
 
-    /// How many were killed, or ended, and are not reaped yet.
+    /// The number of processes that were killed or have ended, but are not reaped yet.
     #[must_use]
     pub fn dying(&self) -> watch::Receiver<usize> {
         self.dying.subscribe()
     }
 
-    /// How many are not reaped yet, dying ones included.
+    /// The number of unreaped processes, including dying ones.
     #[must_use]
     pub fn living(&self) -> watch::Receiver<usize> {
         self.living.subscribe()
     }
 }
 
-/// One process's view: holds orders on hung domains back, and knows when all orders have ended.
+/// The runner of one process. It blocks orders on hung domains, and tracks when all orders have ended.
 struct FaultyRunner {
     inner: Arc<dyn OrderRunner>,
     faults: watch::Receiver<Faults>,

@@ -27,16 +27,15 @@ use tokio::sync::watch;
 
 type Frame = (ToChild, Bytes);
 
-/// How an order ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OrderEnd {
-    /// It ran to an end of its own.
+    /// The order returned an outcome.
     Outcome(Outcome),
     /// Its process ended first, and was reaped.
     ProcessGone(Exit),
 }
 
-/// A route from the child's frames to whoever waits for them.
+/// Routes the child's frames for one order to its caller.
 struct Route {
     state: watch::Sender<OrderState>,
     pieces: mpsc::Sender<Piece>,
@@ -76,18 +75,17 @@ impl std::fmt::Debug for IoProcess {
     }
 }
 
-/// Learns when a process was reaped.
+/// Notifies when a process has been reaped.
 #[derive(Debug, Clone)]
 pub struct ExitWatch(watch::Receiver<Option<Exit>>);
 
 impl ExitWatch {
-    /// Waits until it was reaped.
     pub async fn reaped(self) -> Exit {
         reaped(self.0).await
     }
 }
 
-/// An order on its way.
+/// A submitted order.
 #[derive(Debug)]
 pub struct RunningOrder {
     id: OrderId,
@@ -105,12 +103,11 @@ pub struct PieceSender {
     frames: mpsc::Sender<Frame>,
 }
 
-/// The order's process takes no more pieces; the order's end says why.
+/// The process accepts no more pieces. The order's outcome gives the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the I/O process accepts no more pieces")]
 pub struct NotTaken;
 
-/// Waits until a process was reaped.
 pub(super) async fn reaped(mut exit: watch::Receiver<Option<Exit>>) -> Exit {
     match exit.wait_for(Option::is_some).await.map(|exit| exit.clone()) {
         Ok(Some(exit)) => exit,
@@ -120,7 +117,6 @@ pub(super) async fn reaped(mut exit: watch::Receiver<Option<Exit>>) -> Exit {
 }
 
 impl IoProcess {
-    /// Takes a child over.
     #[must_use]
     pub fn new(child: Child) -> Self {
         let (frames, outgoing) = mpsc::channel(PIECES_IN_FLIGHT);
@@ -151,7 +147,7 @@ impl IoProcess {
                 let _ = end.send(OrderEnd::ProcessGone(exit.clone()));
             }
         }
-        // A process that takes no frames any more is dying: the reader resolves the route.
+        // If the send fails, the process is dying, and the reader task resolves the route.
         let frame = (ToChild::Order { id, order: Box::new(order) }, Bytes::new());
         if let Err(mpsc::error::TrySendError::Full(frame)) = self.frames.try_send(frame) {
             let frames = self.frames.clone();
@@ -172,18 +168,16 @@ impl IoProcess {
         (self.shared.kill)();
     }
 
-    /// Waits until it was reaped.
     pub async fn reaped(&self) -> Exit {
         reaped(self.shared.exit.clone()).await
     }
 
-    /// Waits for the same without keeping the process's stream open.
+    /// Watches for the exit without keeping the process's stream open.
     #[must_use]
     pub fn exit(&self) -> ExitWatch {
         ExitWatch(self.shared.exit.clone())
     }
 
-    /// Whether it was reaped.
     #[must_use]
     pub fn is_reaped(&self) -> bool {
         self.shared.exit.borrow().is_some()
@@ -197,47 +191,46 @@ impl IoProcess {
 }
 
 impl RunningOrder {
-    /// A way in for pieces.
+    /// Returns a sender for the order's input pieces.
     #[must_use]
     pub fn incoming(&self) -> PieceSender {
         PieceSender { id: self.id, frames: self.frames.clone() }
     }
 
-    /// The pieces that `Order::SendPlacement` reads; they end with the order or its process. Not
-    /// taking them holds the child up. Empty when they were taken before.
+    /// The pieces that `Order::SendPlacement` reads. The channel closes when the order or its process ends, and the
+    /// child blocks if it is not drained. A second call returns an empty channel.
     pub fn take_pieces(&mut self) -> mpsc::Receiver<Piece> {
         self.pieces.take().unwrap_or_else(|| mpsc::channel(1).1)
     }
 
-    /// How far it is.
     #[must_use]
     pub fn state(&self) -> watch::Receiver<OrderState> {
         self.state.clone()
     }
 
-    /// Asks the order to stop; it returns its end. May be dropped and asked again.
+    /// Asks the order to stop. The future may be dropped and the call repeated.
     pub async fn cancel(&self) {
         let _ = self.frames.send((ToChild::Cancel { id: self.id }, Bytes::new())).await;
     }
 
-    /// Waits for its end. May be dropped and called again until it answered once.
+    /// Waits for the order's end. The future may be dropped and the call repeated until it has completed once.
     pub async fn ended(&mut self) -> OrderEnd {
         match (&mut self.end).await {
             Ok(end) => end,
-            // The reader is gone without resolving the route: wait for what it would have said.
+            // The reader task ended without resolving the route, so wait for the exit directly.
             Err(_) => OrderEnd::ProcessGone(reaped(self.exit.clone()).await),
         }
     }
 }
 
 impl PieceSender {
-    /// Hands a piece in; waits while the child is busy with earlier ones.
+    /// Sends a piece, waiting while the child is busy with earlier ones.
     pub async fn send(&self, piece: Piece) -> Result<(), NotTaken> {
         let (piece, payload) = frame::part(piece);
         self.frames.send((ToChild::Piece { id: self.id, piece }, payload)).await.map_err(|_| NotTaken)
     }
 
-    /// Says that no more come.
+    /// Ends the input.
     pub async fn close(self) {
         let _ = self.frames.send((ToChild::PiecesEnd { id: self.id }, Bytes::new())).await;
     }
@@ -246,7 +239,7 @@ impl PieceSender {
 async fn write_frames(mut writer: impl tokio::io::AsyncWrite + Unpin, mut frames: mpsc::Receiver<Frame>) {
     while let Some((header, payload)) = frames.recv().await {
         if frame::write(&mut writer, &header, payload).await.is_err() {
-            // The child went away; whoever reads from it learns how.
+            // The child is gone. The reader task reports how it ended.
             return;
         }
     }
@@ -264,7 +257,7 @@ async fn read_frames(mut reader: impl tokio::io::AsyncRead + Unpin, shared: Arc<
             }
         }
     }
-    // Without its stream a child is of no use; most are exiting already.
+    // A child without its stream is useless, and is usually exiting already.
     (shared.kill)();
     let exit = reaped(shared.exit.clone()).await;
     let before = std::mem::replace(&mut *shared.routes(), Routes::Gone(exit.clone()));
@@ -290,7 +283,7 @@ async fn take(shared: &Shared, header: FromChild, payload: Bytes) {
                 Routes::Gone(_) => None,
             };
             if let Some(pieces) = pieces {
-                // Fails when nobody wants them any more; the order is about to be ended then.
+                // Fails if the receiver is gone, in which case the order is about to be stopped.
                 let _ = pieces.send(frame::join(piece, payload)).await;
             }
         }

@@ -51,11 +51,10 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> ChildStream for T {}
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exit(pub String);
 
-/// A child that was started.
 pub struct Child {
-    /// Its process id, for logs; 0 when it is none.
+    /// The process id, for logs; 0 in a simulation.
     pub pid: u32,
-    /// The connection: frames both ways. Its end makes the child exit.
+    /// Carries frames in both directions. The child exits when the stream closes.
     pub stream: Box<dyn ChildStream>,
     /// Sends SIGKILL. Returns at once; the child may outlive it in an uninterruptible call.
     pub kill: Arc<dyn Fn() + Send + Sync>,
@@ -63,8 +62,8 @@ pub struct Child {
     pub exit: watch::Receiver<Option<Exit>>,
 }
 
-/// Where I/O processes come from. A started child lives until it is killed, its stream ends, or the
-/// process that started it dies, whatever kills that; and it is always reaped when it can be.
+/// Starts I/O processes. A child lives until it is killed, its stream closes, or its parent dies for any reason. It is
+/// always reaped when possible.
 pub trait IoProcesses: Send + Sync + std::fmt::Debug + 'static {
     /// Starts a child that holds this lock for as long as it lives.
     ///

@@ -63,7 +63,7 @@ impl SpawnedProcesses {
         Self { program: program.into(), arguments, spawner: Mutex::new(None) }
     }
 
-    /// The thread that makes children, started with the first of them.
+    /// Returns the thread that spawns children, and starts it on first use.
     fn spawner(&self) -> io::Result<mpsc::Sender<Request>> {
         let mut spawner = self.spawner.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(requests) = &*spawner {
@@ -84,7 +84,7 @@ impl SpawnedProcesses {
     }
 }
 
-/// Nobody waits for this child any more (its starter was stopped meanwhile).
+/// Kills a child whose requester was cancelled meanwhile.
 fn discard(started: Started) {
     let Started { mut process, socket } = started;
     drop(socket);
@@ -107,7 +107,7 @@ fn spawn(program: &PathBuf, arguments: &[OsString], lock: &ChildrenLock) -> io::
     Ok(Started { process, socket: ours })
 }
 
-/// Registers the waiter and makes the handle.
+/// Starts the reaper task and returns the child's handle.
 fn watch(started: Started) -> io::Result<Child> {
     let Started { mut process, socket } = started;
     let pid = process.id();

@@ -63,7 +63,6 @@ pub(super) enum AttemptEvent {
     Over,
 }
 
-/// One attempt while it runs.
 pub(super) struct Attempt {
     pub(super) context: AttemptContext,
     pub(super) task: Task,
@@ -108,7 +107,7 @@ impl Attempt {
                 streams::serve(&self, order, ticket, volumes.clone(), &row).await
             }
         }
-        // The same token may begin again at once, with a row of its own.
+        // The same token may restart immediately and register its own row.
         drop(row);
         self.notify(AttemptEvent::Over).await;
     }
@@ -244,7 +243,6 @@ impl Attempt {
         }
     }
 
-    /// The answer to an order's end.
     pub(super) fn answer_of(&self, order: &Order, end: OrderEnd) -> Answer {
         let stopped = if self.stop.is_cancelled() { Stopped::Yes } else { Stopped::No };
         let answer = report::at_worker(report::answer(order, end, stopped), &self.context.name);

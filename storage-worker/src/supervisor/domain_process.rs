@@ -27,7 +27,7 @@ use tokio::sync::watch;
 /// Time between two probes.
 const PROBE_INTERVAL_MS: u64 = 2_000;
 
-/// A bad probe is confirmed this soon.
+/// The delay before a failed probe is repeated.
 const CONFIRM_MS: u64 = 500;
 
 /// How long a probe may take. A busy disk takes a second; an NFS server that restarts is noticed.
@@ -45,10 +45,10 @@ const STEPS_WAITING_MAX: usize = 16;
 /// Why a step was not started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum NotStarted {
-    /// Too many processes of the domain do not end.
+    /// Too many of the domain's killed processes have not exited.
     #[error("the domain's I/O hangs: {CHILDREN_MAX} killed processes have not exited")]
     Hung,
-    /// The system gives no process.
+    /// The system could not start a process.
     #[error("cannot start an I/O process: {0}")]
     NoProcess(String),
     /// The worker no longer serves the domain.
@@ -70,10 +70,9 @@ pub(super) struct DomainProcess {
     killing: Arc<Notify>,
 }
 
-/// A place among the orders that a domain's child runs at once.
+/// One of the slots for concurrent orders in a domain's child.
 pub(super) struct Slot(#[expect(dead_code, reason = "held, not used")] Option<OwnedSemaphorePermit>);
 
-/// Where domain processes come from.
 #[derive(Clone)]
 pub(super) struct DomainProcesses {
     pub(super) processes: Arc<dyn IoProcesses>,
@@ -83,7 +82,7 @@ pub(super) struct DomainProcesses {
 }
 
 impl DomainProcesses {
-    /// The process of a domain; nothing is started before something is to do.
+    /// Returns a domain's handle. The process starts on first use.
     pub(super) fn of(&self, root: DomainRoot) -> DomainProcess {
         let (steps, waiting) = mpsc::channel(STEPS_WAITING_MAX);
         let killing = Arc::new(Notify::new());
@@ -108,7 +107,7 @@ impl DomainProcesses {
 }
 
 impl DomainProcess {
-    /// Waits until the child can take a step, and keeps the place for as long as the answer lives.
+    /// Waits for a free slot, which is held until the result is dropped.
     pub(super) async fn slot(&self) -> Slot {
         // The semaphore is never closed.
         Slot(Arc::clone(&self.slots).acquire_owned().await.ok())
@@ -126,12 +125,10 @@ impl DomainProcess {
         self.killing.notify_one();
     }
 
-    /// Whether it is probed.
     pub(super) fn is_probed(&self) -> bool {
         *self.probing.borrow()
     }
 
-    /// Whether it is to be probed.
     pub(super) fn probe(&self, wanted: bool) {
         self.probing.send_if_modified(|probing| std::mem::replace(probing, wanted) != wanted);
     }
@@ -146,7 +143,7 @@ struct WatchedDomain {
     killing: Arc<Notify>,
     probing: watch::Receiver<bool>,
     process: Option<IoProcess>,
-    /// A probe on its way and its deadline.
+    /// The running probe and its deadline.
     probe: Option<(RunningOrder, u64)>,
     next_probe_ms: u64,
     children: Arc<Semaphore>,
@@ -207,7 +204,7 @@ impl WatchedDomain {
         }
     }
 
-    /// The living child, or a new one.
+    /// Returns the running child, or starts one.
     async fn process(&mut self) -> Result<IoProcess, NotStarted> {
         if let Some(process) = self.process.as_ref().filter(|process| !process.is_reaped()) {
             return Ok(process.clone());

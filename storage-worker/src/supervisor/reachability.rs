@@ -20,9 +20,9 @@ const FIGURES_INTERVAL_MS: u64 = 10_000;
 /// What a probe found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Probe {
-    /// The domain is there and ours.
+    /// The domain is present and owned by this cluster.
     Good(order::DomainReport),
-    /// It is not, or could not be read.
+    /// The domain is missing, has another owner, or is unreadable.
     Bad { reason: String, message: String },
     /// The probe did not return.
     Hung { message: String },

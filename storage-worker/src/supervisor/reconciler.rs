@@ -60,7 +60,7 @@ struct Entry {
     /// Whether its task still runs. A ticket stays valid after the answer.
     alive: bool,
     may_restart: bool,
-    /// Whose process it may use.
+    /// The domain whose process the attempt may use.
     domain: Option<Uuid>,
     stop: CancellationToken,
 }
@@ -87,7 +87,6 @@ enum Event {
 }
 
 impl Supervisor {
-    /// A supervisor that runs nothing yet.
     pub(crate) fn new(
         context: AttemptContext,
         reach: Vec<PathBuf>,
@@ -117,8 +116,7 @@ impl Supervisor {
         }
     }
 
-    /// Runs until told to stop; then everything is stopped, and this returns when the last process
-    /// of an attempt was reaped.
+    /// Runs until `stop` is cancelled, then stops all attempts and returns when their last process has been reaped.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let events = async {
             loop {
@@ -187,7 +185,7 @@ impl Supervisor {
         self.drop_unused_domains();
     }
 
-    /// Stops what no longer is to run, and settles what has ended.
+    /// Stops attempts that are no longer assigned, and settles those that have ended.
     fn drop_absent(&mut self, items: &BTreeMap<&str, &wire::Assignment>, tenure: u64) {
         let outbox = &self.outbox;
         // Without a valid set (the lease expired), everything stops, but nothing is forgotten: the next set may name it
@@ -234,7 +232,7 @@ impl Supervisor {
         }
     }
 
-    /// The process of a domain, made when it is first needed.
+    /// Returns a domain's process, and creates it on first use.
     fn domain(&mut self, root: DomainRoot) -> DomainProcess {
         match self.domains.get(&root.domain) {
             Some((of, process)) if *of == root => process.clone(),
@@ -255,7 +253,7 @@ impl Supervisor {
 
     fn start(&mut self, facts: &Arc<SessionFacts>, assignment: &wire::Assignment) {
         if assignment.stop {
-            // Nothing of it runs here: its process ended with the supervisor that had it.
+            // The attempt does not run here: its process died with the previous supervisor.
             return self.answer_immediately(&assignment.token, Answer::Stopped(wire::Stopped {}));
         }
         if let Some(wire::assignment::Order::Noop(_)) = &assignment.order {
@@ -268,7 +266,8 @@ impl Supervisor {
             Ok(task) => task,
             Err(error) => {
                 tracing::error!(token = assignment.token, %error, "cannot parse an assignment");
-                // Another worker may be newer, so this is no refusal: the next attempt goes there first.
+                // Report a failure, not a refusal: another worker may be newer, and the next attempt tries that one
+                // first.
                 let message = format!("worker {} ({}): {error}", self.context.name, env!("CARGO_PKG_VERSION"));
                 let hint = "upgrade this worker; upgrade workers before members";
                 let answer = report::failed(Reason::AssignmentUnreadable, message, hint);
@@ -393,7 +392,7 @@ impl Entry {
     }
 }
 
-/// An answer in a word, for the log.
+/// A short form of an answer, for the log.
 fn summary(answer: &Answer) -> String {
     match answer {
         Answer::Done(done) => format!("done, {} bytes", done.bytes),

@@ -29,7 +29,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 use tokio::sync::mpsc;
 
-/// Builds a placement from what another worker sends.
+/// Builds a placement from another worker's stream.
 pub(super) async fn pull(attempt: &Attempt, order: Order, source: &PullSource, row: &ProgressRow) {
     let client = &attempt.context.pull;
     row.phase("connecting to the source");
@@ -54,7 +54,7 @@ pub(super) async fn pull(attempt: &Attempt, order: Order, source: &PullSource, r
         if let Err(refusal) = carried { refusal } else { std::future::pending().await }
     };
     let stalled = attempt.stalled(own.order.state());
-    // In any case the stream to the source is closed before a process is waited for.
+    // Always close the stream to the source before waiting for a process.
     let left = tokio::select! {
         driven = attempt.drive(&mut own.order, Some(&own.process), row) => Ok(driven),
         refusal = feeding => Err(refusal),
@@ -91,7 +91,7 @@ async fn ended_in_time(attempt: &Attempt, process: &IoProcess) -> bool {
     }
 }
 
-/// Builds a placement from what a command sends.
+/// Builds a placement from a client's upload.
 pub(super) async fn receive(attempt: &Attempt, order: Order, ticket: &[u8], row: &ProgressRow) {
     let mut registration = attempt.context.tickets.register(&attempt.task.token, ticket, Purpose::Upload, Vec::new());
     let mut over: Option<Result<FileHash, Refusal>> = None;
@@ -201,7 +201,7 @@ async fn feed(pieces: &mut mpsc::Receiver<Piece>, to: &PieceSender, sent: &mut O
     UploadEnd::Broken
 }
 
-/// Sends a volume to a command, and is done when the command took it to the end.
+/// Sends a volume to a client. The attempt is done when the client has read all of it.
 pub(super) async fn send(attempt: &Attempt, order: Order, ticket: &[u8], row: &ProgressRow) {
     let mut registration = attempt.context.tickets.register(&attempt.task.token, ticket, Purpose::Download, Vec::new());
     loop {

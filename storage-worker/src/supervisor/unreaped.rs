@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use tokio::sync::watch;
 
-/// Killed processes on the same paths that have not ended, above which no more are started there. Each
-/// holds some tens of MiB of buffers and a process id.
+/// The limit for unreaped processes on the same paths, at which no more are started there. Each holds tens of MiB of
+/// buffers and a process id.
 pub(crate) const UNREAPED_MAX: usize = 8;
 
 type Counts = BTreeMap<Vec<PathBuf>, usize>;

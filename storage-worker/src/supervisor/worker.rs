@@ -49,16 +49,16 @@ const EARLIER_PROCESSES_LOOK_MS: u64 = 20;
 /// The polling interval afterwards.
 const STUCK_PROCESSES_LOOK_MS: u64 = 1_000;
 
-/// How long a worker that ends waits for its processes and streams to end.
+/// How long a stopping worker waits for its processes and streams to end.
 const ENDING_WAIT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone)]
 pub struct WorkerConfig {
     /// The cluster refuses a second live worker with the same name.
     pub name: String,
-    /// `host:port` to listen at; port 0 takes a free one.
+    /// The `host:port` to listen on. Port 0 picks a free port.
     pub listen: String,
-    /// Where others reach it, where that differs from `listen`.
+    /// The address that peers connect to, if it differs from `listen`.
     pub advertise: Option<String>,
     /// Created if missing.
     pub data_dir: PathBuf,
@@ -66,27 +66,23 @@ pub struct WorkerConfig {
     pub coordinators: Vec<String>,
     /// Moves the worker to this cluster, which was restored from a backup.
     pub readmit: Option<ClusterId>,
-    /// Paths beneath which it works; none means everywhere.
+    /// The path prefixes that the worker may access. Empty means all.
     pub reach: Vec<PathBuf>,
     /// The caller must ensure that a worker without a secret listens only on loopback.
     pub secret: ClusterSecret,
-    /// How connections are made.
     pub transport: Arc<dyn Transport>,
-    /// What leases are measured by.
+    /// The clock for leases.
     pub clock: Arc<dyn Clock>,
-    /// Where I/O processes come from.
     pub processes: Arc<dyn IoProcesses>,
-    /// Where short blocking work on the worker's own directory runs.
+    /// Runs short blocking work on the data directory.
     pub pool: BlockingPool,
 }
 
 /// Why a worker stopped without a shutdown request.
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerError {
-    /// Its directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// It cannot listen.
     #[error("cannot listen at {address}")]
     Listen {
         address: String,
@@ -289,8 +285,8 @@ impl Parts {
             }
         };
         stop.cancel();
-        // The supervisor returns when the last process of an attempt was reaped, which storage that
-        // hangs can hold up; the processes die with this one then.
+        // The supervisor returns when the last process has been reaped, which hung storage can delay. After the
+        // timeout, the remaining processes die with this one.
         let reaping = tokio::time::timeout(ENDING_WAIT, &mut supervisor);
         tokio::pin!(reaping);
         let reaped = tokio::select! {
@@ -301,7 +297,7 @@ impl Parts {
         if !reaped {
             tracing::warn!("timed out waiting for I/O processes to exit");
         } else if ended.is_ok() {
-            // Only now is it true that nothing of this session runs any more.
+            // Close the session only now, when none of its attempts runs any more.
             gateway.close_session().await;
         }
         if !server_over && tokio::time::timeout(ENDING_WAIT, &mut server).await.is_err() {

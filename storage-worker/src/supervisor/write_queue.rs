@@ -25,7 +25,7 @@ pub(super) struct WriteTarget {
 }
 
 impl WriteTarget {
-    /// Where the order changes what is there already; None for one that makes new files, or only reads or deletes.
+    /// The files that the order changes in place; `None` if it only creates, reads or deletes files.
     pub(super) fn of(order: &Order) -> Option<Self> {
         let placement = match order {
             Order::ResizeVolume(order) => Some(order.placement),
@@ -60,7 +60,7 @@ pub(super) struct WritePermit {
 }
 
 impl WriteQueue {
-    /// `predecessor` is what is left of earlier workers of this directory.
+    /// `predecessor` reports the leftover processes of earlier workers in this data directory.
     pub(crate) fn new(predecessor: watch::Receiver<LeftoverProcesses>) -> Self {
         Self { queues: Arc::default(), predecessor }
     }

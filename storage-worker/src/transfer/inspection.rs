@@ -34,7 +34,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
-/// Domains that are dealt with at once: each costs a process.
+/// The limit for concurrent requests, each of which needs a process.
 const AT_ONCE: usize = 4;
 
 /// The separate limit for checks that hash whole disks, which take hours and must not block short requests.
@@ -67,7 +67,6 @@ impl Inspector {
         Self { processes, lock, reach, slots, reading }
     }
 
-    /// A page of what is in a domain.
     pub(super) async fn inspect(
         &self,
         request: wire::InspectDomainRequest,
@@ -96,7 +95,6 @@ impl Inspector {
         }
     }
 
-    /// Compares placements with what the catalog says of them.
     pub(super) async fn check(
         &self,
         request: wire::CheckPlacementsRequest,
@@ -121,7 +119,6 @@ impl Inspector {
         }
     }
 
-    /// Takes a domain over.
     pub(super) async fn adopt(&self, request: wire::AdoptDomainRequest) -> Result<wire::AdoptDomainResponse, Refusal> {
         let cluster = id(&request.cluster_id, "cluster")?;
         let domain = self.root(request.domain.as_ref(), &request.pool_id, cluster, request.epoch)?;

@@ -10,13 +10,11 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 
-/// A refusal of what came over a stream.
 pub(super) fn invalid(problem: impl std::fmt::Display) -> Refusal {
     Refusal::new(Class::Invalid, Reason::StreamInvalid, format!("the stream of pieces is not valid: {problem}"))
         .hint("use the same version of sdm on both ends")
 }
 
-/// Reads a piece of data or a hole.
 pub(super) fn piece(piece: v1::Piece) -> Result<Piece, Refusal> {
     let v1::Piece { offset, data, hole_bytes } = piece;
     match (data.len(), hole_bytes) {
@@ -28,7 +26,6 @@ pub(super) fn piece(piece: v1::Piece) -> Result<Piece, Refusal> {
     }
 }
 
-/// Reads the end of a volume.
 pub(super) fn end(end: &v1::TransferEnd) -> Result<Piece, Refusal> {
     let hash = <[u8; 32]>::try_from(end.blake3.as_ref())
         .map_err(|_| invalid(format!("the hash has {} bytes instead of 32", end.blake3.len())))?;
@@ -42,7 +39,6 @@ pub(super) enum OnWire {
     End(v1::TransferEnd),
 }
 
-/// Writes a piece.
 pub(super) fn on_wire(piece: Piece) -> OnWire {
     match piece {
         Piece::Open { ordinal, bytes } => OnWire::Open { ordinal, bytes },
@@ -54,7 +50,7 @@ pub(super) fn on_wire(piece: Piece) -> OnWire {
     }
 }
 
-/// Cuts data into pieces of the size that streams are best at; everything else stays as it is.
+/// Splits data into pieces of the preferred stream size. Other pieces are unchanged.
 pub(crate) fn split(piece: Piece) -> impl Iterator<Item = Piece> {
     let mut rest = Some(piece);
     std::iter::from_fn(move || match rest.take()? {

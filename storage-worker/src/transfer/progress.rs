@@ -8,10 +8,10 @@ use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
 
-/// Shortest stretch over which a rate is measured.
+/// The shortest interval over which a rate is measured.
 const RATE_STRETCH_MS: u64 = 500;
 
-/// Weight of the newest stretch in the moving average, in percent: about three seconds of memory.
+/// The weight of the newest interval in the moving average, which covers about three seconds.
 const RATE_NEW_PERCENT: u64 = 20;
 
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ impl Row {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ProgressBoard(Arc<Mutex<BTreeMap<String, Row>>>);
 
-/// One attempt's row; taken out when dropped.
+/// One attempt's row, removed when dropped.
 #[derive(Debug)]
 pub(crate) struct ProgressRow {
     board: ProgressBoard,
@@ -60,14 +60,12 @@ impl ProgressBoard {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A row for an attempt.
     pub(crate) fn row(&self, token: &str, attempt: u32, total_bytes: u64, phase: &str) -> ProgressRow {
         let shown = JobProgress { attempt, total_bytes, phase: phase.to_owned(), ..JobProgress::default() };
         self.rows().insert(token.to_owned(), Row { shown, measured: None });
         ProgressRow { board: self.clone(), token: token.to_owned() }
     }
 
-    /// What is shown of these tokens.
     pub(super) fn of(&self, tokens: impl IntoIterator<Item = String>) -> Vec<(String, JobProgress)> {
         let rows = self.rows();
         tokens.into_iter().filter_map(|token| rows.get(&token).map(|row| (token, row.shown.clone()))).collect()
@@ -81,17 +79,15 @@ impl ProgressRow {
         }
     }
 
-    /// The attempt is this far.
     pub(crate) fn advance(&self, state: &OrderState, now_ms: u64) {
         self.change(|row| row.advance(state, now_ms));
     }
 
-    /// What it does now.
     pub(crate) fn phase(&self, phase: &str) {
         self.change(|row| phase.clone_into(&mut row.shown.phase));
     }
 
-    /// It starts again from zero.
+    /// Resets the progress to zero.
     pub(crate) fn reset(&self, phase: &str) {
         self.change(|row| {
             row.shown = JobProgress {

@@ -31,8 +31,7 @@ const OPEN_PATIENCE_MS: u64 = 15_000;
 /// Time between two tries.
 const OPEN_RETRY_MS: u64 = 250;
 
-/// How long the source may send nothing. Before its first piece it flushes the source to disk, which
-/// takes its time on a slow one.
+/// How long the source may send nothing. It syncs the source file before the first piece, which can be slow.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
 
 /// Pulls from other workers.
@@ -85,11 +84,11 @@ impl PullClient {
         }
     }
 
-    /// Carries pieces from the stream into an order until all volumes are complete.
+    /// Forwards pieces from the stream to an order until all volumes are complete.
     ///
     /// # Errors
-    /// The stream broke, or breaks its rules. When the order takes no more pieces, this is no error
-    /// here: the order's end says why.
+    /// The stream broke or is invalid. It is not an error here if the order stops accepting pieces: the order's outcome
+    /// gives the reason.
     pub(crate) async fn carry(
         &self,
         address: &str,

@@ -17,7 +17,6 @@ use sdm_proto::wire::v1::transfer_service_server::TransferServiceServer;
 use std::future::Future;
 use tonic::service::interceptor::InterceptedService;
 
-/// What the server needs.
 pub(crate) struct TransferServer {
     pub(crate) secret: ClusterSecret,
     pub(crate) identity: OwnIdentity,
@@ -27,7 +26,7 @@ pub(crate) struct TransferServer {
 }
 
 impl TransferServer {
-    /// Serves these connections until told to stop; streams that still run then are waited for.
+    /// Serves connections until shutdown, and then waits for the running streams.
     pub(crate) async fn serve(
         self,
         incoming: Incoming,

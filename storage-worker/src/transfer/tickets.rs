@@ -15,24 +15,23 @@ use subtle::ConstantTimeEq;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
-/// Shortest ticket, in bytes. An empty one must never open anything.
+/// The minimum ticket length, so that an empty ticket never grants access.
 const TICKET_BYTES_MIN: usize = 16;
 
 /// Peers that may wait per ticket: a sender can reconnect before its broken stream is noticed.
 const WAITING_MAX: usize = 1;
 
-/// What a ticket is good for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// A command sends a file.
+    /// A client sends a file.
     Upload,
-    /// A command reads a volume.
+    /// A client reads a volume.
     Download,
     /// Another worker reads a placement.
     Pull,
 }
 
-/// A command that sends.
+/// A client that uploads.
 #[derive(Debug)]
 pub(crate) struct Sender {
     /// Closed before `End` if the sender disconnects.
@@ -40,12 +39,12 @@ pub(crate) struct Sender {
     pub answer: oneshot::Sender<Result<FileHash, Refusal>>,
 }
 
-/// A command or a worker that reads.
+/// A client or worker that reads.
 #[derive(Debug)]
 pub(crate) struct Reader {
     /// Closed if the reader disconnects.
     pub pieces: mpsc::Sender<Result<Piece, Refusal>>,
-    /// Completes when it took everything to the end; fails when it went away before.
+    /// Completes when the reader has consumed everything, and fails if it disconnects earlier.
     pub finished: oneshot::Receiver<()>,
 }
 
@@ -63,7 +62,7 @@ struct TicketEntry {
     peers: mpsc::Sender<Peer>,
 }
 
-/// An attempt's place in the table; taken out when dropped.
+/// An attempt's entry in the table, removed when dropped.
 #[derive(Debug)]
 pub(crate) struct Registration {
     tickets: Tickets,
@@ -120,7 +119,7 @@ impl Tickets {
         for (of, entry) in entries.iter() {
             let opens = bool::from(entry.ticket.ct_eq(ticket)) && ticket.len() >= TICKET_BYTES_MIN;
             let named = bool::from(of.as_bytes().ct_eq(token.as_bytes()));
-            // A command may know its ticket alone; a worker knows its assignment.
+            // A client may know only its ticket, but a worker also knows the token.
             let unnamed = token.is_empty() && purpose != Purpose::Pull;
             if opens & (named | unnamed) && entry.purpose == purpose {
                 found = Some(entry);

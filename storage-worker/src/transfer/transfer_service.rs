@@ -30,7 +30,7 @@ use tonic::Response;
 use tonic::Status;
 use tonic::Streaming;
 
-/// Serves commands.
+/// Serves clients.
 pub(super) struct Transfers {
     pub(super) tickets: Tickets,
 }
@@ -45,7 +45,7 @@ async fn opening(stream: &mut Streaming<UploadRequest>) -> Result<TransferOpen, 
     }
 }
 
-/// Carries pieces from the wire to the attempt until the end of the file, or of the sender.
+/// Forwards pieces from the wire to the attempt until the file ends or the sender disconnects.
 async fn carry(mut stream: Streaming<UploadRequest>, to: mpsc::Sender<Piece>) -> Result<(), Status> {
     while let Some(message) = stream.message().await? {
         let piece = match message.message {
@@ -56,7 +56,7 @@ async fn carry(mut stream: Streaming<UploadRequest>, to: mpsc::Sender<Piece>) ->
         }
         .map_err(|refusal| to_status(&refusal))?;
         let last = matches!(piece, Piece::End { .. });
-        // The attempt takes no more when it has ended; then its answer is on the way.
+        // The send fails if the attempt has ended, and its answer then follows.
         if to.send(piece).await.is_err() || last {
             return Ok(());
         }

@@ -7,8 +7,7 @@ mod raw;
 pub use raw::create_raw;
 pub use raw::create_raw_preallocated;
 
-/// Largest volume, in bytes of its file and of what a guest sees: what the cluster takes at most, and about the most
-/// that ext4 holds in one file.
+/// The limit for a volume's file size and virtual size. It is the cluster's limit, and about ext4's limit for one file.
 pub const VOLUME_BYTES_MAX: u64 = 16 << 40;
 
 /// A raw volume's size is a multiple of this: guests with 4 KiB sectors see all of it.

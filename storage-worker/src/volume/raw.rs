@@ -6,7 +6,7 @@ use crate::order::CancelFlag;
 
 use super::RAW_ALIGNMENT;
 
-/// Zeros are written in pieces of this size where blocks cannot be reserved; a stop is looked for between two.
+/// The write size for zeros if blocks cannot be reserved. Cancellation is checked between writes.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// Makes a new file an empty raw volume. Returns its size: `virtual_bytes` rounded up to 4 KiB. It is durable when the
@@ -17,8 +17,8 @@ pub fn create_raw<F: DomainFile>(file: &F, virtual_bytes: u64) -> Result<u64, St
     Ok(bytes)
 }
 
-/// The same with all blocks reserved: a file system that is too full says so at once. Where blocks cannot be reserved
-/// (NFS before 4.2) zeros are written, and `None` means that this was stopped.
+/// Like `create_raw`, but reserves all blocks, so that a full file system fails immediately. If blocks cannot be
+/// reserved (NFS before 4.2), it writes zeros, and returns `None` if cancelled.
 pub fn create_raw_preallocated<F: DomainFile>(
     file: &F,
     virtual_bytes: u64,

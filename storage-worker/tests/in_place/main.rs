@@ -7,6 +7,6 @@ mod merge;
 mod repair;
 mod resize;
 
-/// Held by each test on real files: a tool that another one starts has, from its fork to its exec, every file that is
-/// open here, and with it the lock on an image that was just closed.
+/// Held by each test on real files. Between fork and exec, a tool that another test starts holds every open file, and
+/// so keeps the lock on an image that was just closed.
 static ALONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());

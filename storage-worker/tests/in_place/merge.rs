@@ -105,7 +105,7 @@ fn merge(domain: &DomainRoot, layers: &[Layer]) -> MergeInPlace {
     }
 }
 
-/// Placement 2: links of all but the last but one.
+/// Placement 2: links to all layers except the second to last.
 fn left_out(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Order {
     let mut left = layers.to_vec();
     left.remove(layers.len() - 2);
@@ -120,7 +120,7 @@ fn left_out(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Order {
     })
 }
 
-/// Small numbers that look random, the same in each run.
+/// A deterministic random number generator.
 struct Dice(u64);
 
 impl Dice {
@@ -168,7 +168,7 @@ fn plant(directory: &Path, layers: &[Layer], dice: &mut Dice) {
 
 fn scribble(image: &Path, format: VolumeFormat, bytes: u64, cluster: u64, dice: &mut Dice) {
     let mut commands = Vec::new();
-    // Compressed ones first, each once: QEMU writes none over what is there.
+    // Write compressed clusters first and only once, because QEMU cannot write them over existing data.
     let compressed: std::collections::BTreeSet<u64> = (0..dice.below(4)).map(|_| dice.below(bytes / cluster)).collect();
     if format == VolumeFormat::Qcow2 {
         let write = |at: u64| format!("write -c -P {} {} {cluster}", 1 + at % 250, at * cluster);
@@ -245,7 +245,7 @@ async fn whatever_the_layers_hold_a_guest_sees_the_same_over_either() {
             qemu_img(&["check", "-q", "-f", "qcow2", text(&image(&first, 3))]);
             assert!(seen(&first, 3) == before, "round {round}: another content over the volume that is to go");
         }
-        // Twice: the report of the first time may be lost.
+        // Run twice, because the first report may be lost.
         for _ in 0..2 {
             placed(execute(left_out(&domain, layers, SIZE)).await);
             let second = placement_path(&domain, 2);
@@ -255,7 +255,7 @@ async fn whatever_the_layers_hold_a_guest_sees_the_same_over_either() {
         }
         done(execute(Order::DeletePlacement(fixture::delete_order(&domain, 1))).await);
         assert!(seen(&placement_path(&domain, 2), 3) == before, "round {round}: it needed what is gone");
-        // Merged already: whoever asks again finds it so.
+        // A repeated merge finds the work done.
         let again = MergeInPlace {
             placement: Uuid::from_u128(0xF000_0002),
             token: "1-2-0".to_owned(),
@@ -294,7 +294,7 @@ async fn what_is_not_of_our_own_making_or_not_alone_is_left_as_it_is() {
     }
     std::fs::remove_file(&leaf).expect("the one before");
     qemu_img(&["create", "-q", "-u", "-f", "qcow2", "-o", &over, text(&leaf), &SIZE.to_string()]);
-    // What the second half could not keep is refused by the first.
+    // The merge refuses an image that the rebase could not preserve.
     let before = std::fs::read(&leaf).expect("read");
     let strange = with_strange_extension(&before);
     std::fs::write(&leaf, &strange).expect("written");
@@ -307,7 +307,7 @@ async fn what_is_not_of_our_own_making_or_not_alone_is_left_as_it_is() {
     std::fs::hard_link(&leaf, &second).expect("a second name");
     let refused = refusal(execute(Order::MergeInPlace(merge(&domain, layers))).await);
     assert_eq!(refused.code, Reason::VolumeShared);
-    // What only settles looks at nothing.
+    // A settle-only merge checks nothing.
     let settle = MergeInPlace { settle_only: true, ..merge(&domain, layers) };
     let before = std::fs::read(&leaf).expect("read");
     done(execute(Order::MergeInPlace(settle)).await);
@@ -318,7 +318,7 @@ async fn what_is_not_of_our_own_making_or_not_alone_is_left_as_it_is() {
     done(execute(Order::MergeInPlace(merge(&domain, layers))).await);
 }
 
-/// The image with a header extension that nobody knows, in place of the names of features.
+/// Replaces the feature name extension with an unknown extension.
 fn with_strange_extension(image: &[u8]) -> Vec<u8> {
     let mut bytes = image.to_vec();
     let names = 0x6803_F857_u32.to_be_bytes();
@@ -419,7 +419,7 @@ async fn a_power_cut_at_any_call_of_the_first_half_leaves_the_same_content_and_i
     let table_moved = file_of(&storage, &domain, 1, 3).await[48..56] != files[2].1[48..56];
     assert!(table_moved, "the refcount table had to grow");
     let mut gone_on = 0;
-    // Every call where tables are written would take minutes: a prime step meets all kinds.
+    // Testing every call would take minutes. A prime step hits every kind of call.
     for call in (1..=calls).step_by(13).chain(calls.saturating_sub(40)..=calls) {
         let torn = [None, Some(call * 7919)][usize::try_from(call % 2).expect("a bit")];
         let (storage, domain) = stage(&files, layers).await;
@@ -576,13 +576,13 @@ async fn what_refuses_the_second_half_comes_before_the_header_is_changed_and_say
     let left = [layers[0], layers[2]];
     let driver = Domain::open(&storage, &domain).await.expect("the domain").driver().clone();
     let space = driver.space().await.expect("its space");
-    // Links take no room, what describes them does.
+    // Links need no space, but their metadata files do.
     storage.set_capacity(space.total_bytes - space.free_bytes);
     let refused = refusal(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
     assert_eq!(refused.code, Reason::NotRebased, "{refused}");
     assert!(refused.message.contains("NO_SPACE"), "{refused}");
     assert!(file_of(&storage, &domain, 1, 3).await == leaf);
-    // Without links everything is copied first: where that has no room, the header is as it was, too.
+    // Without links, everything is copied first. If that runs out of space, the header is unchanged too.
     storage.fail("link", 0, 18);
     storage.set_capacity(space.total_bytes - space.free_bytes + (64 << 10));
     let refused = refusal(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
@@ -606,7 +606,7 @@ async fn a_refusal_after_the_header_was_changed_does_not_say_that_it_was_not() {
     let (storage, domain) = stage(&files, layers).await;
     done(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), Ports::silent()).await);
     placed(run_on(&storage, left_out(&domain, layers, SIZE), Ports::silent()).await);
-    // Its report was lost, and the next attempt meets another process who has the leaf open.
+    // The report was lost, and the next attempt finds the leaf open in another process.
     use_leaf(&storage, &domain);
     let Order::BuildChain(mut again) = left_out(&domain, layers, SIZE) else { panic!("a chain") };
     again.placement =

@@ -87,7 +87,7 @@ async fn a_raw_volume_grows_and_never_shrinks_however_late_the_smaller_size_come
     assert_eq!((report.volumes[0].file_bytes, report.volumes[0].true_bytes), (40 * MIB + 4096, Some(40 * MIB + 1)));
     assert_eq!(metadata(&domain).virtual_bytes, 40 * MIB + 4096);
     assert_eq!(metadata(&domain).generation, 1);
-    // What hung since before the larger one.
+    // A smaller resize that hung since before the larger one.
     let late = resized(execute(Order::ResizeVolume(resize(&domain, VolumeFormat::Raw, 20 * MIB))).await);
     assert_eq!((late.volumes[0].virtual_bytes, late.volumes[0].true_bytes), (40 * MIB + 4096, None));
     let bytes = std::fs::read(file(&domain)).expect("read");
@@ -143,7 +143,7 @@ async fn a_volume_that_got_a_second_name_after_it_had_grown_still_tells_its_size
         resized(to(2 * MIB).await);
         std::fs::hard_link(file(&domain), directory.path().join("second")).expect("a second name");
         let before = std::fs::read(file(&domain)).expect("the volume");
-        // The growth once more, and the look at the size before it is given up.
+        // Repeat the resize, and then the size check that precedes abandoning it.
         for bytes in [2 * MIB, MIB] {
             assert_eq!(resized(to(bytes).await).volumes[0].virtual_bytes, 2 * MIB);
         }
@@ -204,7 +204,7 @@ async fn an_image_grows_with_its_tables_and_qemu_finds_it_sound() {
                 assert_eq!(facts.leaked_clusters, 0, "{options} at {size}");
             }
         }
-        // Smaller: it is as large already.
+        // The volume is already larger than this request.
         let late = resized(execute(Order::ResizeVolume(resize(&domain, VolumeFormat::Qcow2, sizes[1]))).await);
         assert_eq!(late.volumes[0].virtual_bytes, sizes[3]);
     }

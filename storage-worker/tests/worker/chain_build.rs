@@ -37,7 +37,7 @@ use uuid::Uuid;
 
 const MIB: u64 = 1 << 20;
 
-/// A layer to be: its number, format, size, and where it comes from.
+/// A layer to build: its number, format, size and source.
 type Layer = (u128, VolumeFormat, u64, LayerSource);
 
 fn volume(number: u128) -> Uuid {
@@ -209,7 +209,7 @@ async fn a_snapshot_links_what_is_frozen_and_adds_a_leaf_that_qemu_opens_over_it
         assert_eq!(meta.role, if *number == 5 { VolumeRole::Leaf } else { VolumeRole::Internal });
         assert!(meta.virtual_bytes >= 5 * MIB);
     }
-    // Done again, it answers the same.
+    // A repeated order returns the same result.
     let mut source = chain.clone();
     source.pop();
     let again = placed(execute(order(&domain, 5, &chain, Some((4, &source)))).await);
@@ -217,7 +217,7 @@ async fn a_snapshot_links_what_is_frozen_and_adds_a_leaf_that_qemu_opens_over_it
     assert_eq!(std::fs::read_dir(images(&domain)).expect("images").count(), 5);
 }
 
-/// A growth was given up whose worker had made the file larger, and nobody could look.
+/// A resize was abandoned after its worker had grown the file, and the size could not be checked.
 #[tokio::test]
 async fn a_new_layer_is_never_smaller_than_what_lies_beneath() {
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -262,7 +262,7 @@ async fn every_snapshot_of_a_chain_can_be_merged_into_its_child_and_no_guest_see
         let directory = tempfile::tempdir().expect("a temporary directory");
         let domain = new_domain(directory.path()).await;
         let chain = snapshots(&domain, base, &mut Dice(seed)).await;
-        // What is seen at each layer, before.
+        // The guest data at each layer before the merge.
         let views: Vec<PathBuf> = (1..=5_u128)
             .map(|n| {
                 let format = if n == 1 && base == VolumeFormat::Raw { "raw" } else { "qcow2" };
@@ -291,7 +291,7 @@ async fn every_snapshot_of_a_chain_can_be_merged_into_its_child_and_no_guest_see
                     assert_eq!(info.contains("backing-filename\""), number > 1, "{info}");
                 }
             }
-            // The old placement is whole.
+            // The old placement is intact.
             same(&views[4], &file(&domain, 5, 5), "qcow2");
         }
         // All into one, in both formats.
@@ -332,7 +332,7 @@ async fn layers_are_taken_into_those_above_at_several_places_of_a_chain_at_once(
         for n in 1..=5 {
             seen(&file(&domain, 5, n), word(format_of(n)), &view(n));
         }
-        // The new id of each layer, the one of the source whose view it has, and where it comes from.
+        // For each layer: its new id, the source layer with the same guest data, and its source.
         let shapes: [&[(u128, u128, LayerSource)]; 5] = [
             &[(2, 2, flatten(&[1, 2])), (4, 4, flatten(&[3, 4])), (5, 5, LayerSource::Link)],
             &[(60, 1, bytes(1)), (2, 2, flatten(&[2])), (5, 5, flatten(&[3, 4, 5]))],
@@ -354,14 +354,14 @@ async fn layers_are_taken_into_those_above_at_several_places_of_a_chain_at_once(
             }
             same(&view(5), &file(&domain, 5, 5), "qcow2");
         }
-        // What is left out beneath is not what is beneath the source's layers.
+        // The target's lower layers must match those of the source.
         let gap = [(1, base, chain[0].2, LayerSource::Link), (3, VolumeFormat::Qcow2, chain[2].2, flatten(&[3]))];
         let refused = refusal(execute(order(&domain, 40, &gap, Some((5, &chain)))).await);
         assert_eq!(refused.code, Reason::InvalidOrder);
     }
 }
 
-/// A chain made by QEMU with unlike images, put in a placement's place.
+/// Replaces a placement's files with a chain of differing images that QEMU created.
 fn planted(domain: &DomainRoot, placement: u128, layers: &[(u128, u64, &[&str])]) -> Vec<Layer> {
     let mut beneath: Option<String> = None;
     let mut chain = Vec::new();
@@ -545,7 +545,7 @@ async fn what_a_merge_would_lose_is_refused_and_what_is_no_chain_is_refused() {
     let refused = refusal(execute(merge(2)).await);
     assert!(refused.message.contains("1 internal snapshot,"), "{refused}");
     qemu_img(&["snapshot", "-d", "inner", text(&file(&domain, 1, 1))]);
-    // Another backing name than the layer beneath: it is named, and not followed.
+    // The header names a wrong backing file. The refusal reports the name, and the file is not opened.
     qemu_img(&["rebase", "-u", "-b", "/etc/shadow", "-F", "raw", text(&file(&domain, 1, 2))]);
     let refused = refusal(execute(merge(2)).await);
     assert_eq!(refused.code, Reason::Qcow2BackingFile);

@@ -72,7 +72,7 @@ impl Stage {
         std::fs::File::options().write(true).open(self.path(1, volume)).expect("a volume")
     }
 
-    /// Its time of modification is that of no write.
+    /// Sets an old modification time, so that any write changes it.
     fn backdate(&self, volume: usize) {
         self.source(volume).set_modified(UNIX_EPOCH).expect("set");
     }
@@ -87,7 +87,7 @@ impl Stage {
         images(&self.domain).join(".sdm-1-2-0")
     }
 
-    /// Leaves what is sure to be there when the copy dies at the checkpoint after so many units, and nothing more.
+    /// Leaves only what is durable if the copy dies at the checkpoint after `units` units.
     async fn interrupted_after(&self, units: usize) -> ResumePoint {
         let (mut ports, clock, told) = (Ports::silent(), AtomicU64::new(0), Arc::new(Mutex::new(Vec::new())));
         let telling = told.clone();

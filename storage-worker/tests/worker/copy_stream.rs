@@ -259,7 +259,7 @@ async fn a_stream_of_another_size_than_was_agreed_is_refused_before_any_of_it_is
     placed(import_order(order, pieces(&odd_disk())).await);
 }
 
-/// The first 2 MiB of an image of a terabyte; a sender that has sent it waits, and the answer must be there.
+/// Sends the first 2 MiB of a terabyte image and waits. The refusal must arrive without more data.
 #[tokio::test]
 async fn a_qcow2_header_is_judged_when_it_is_here_and_not_when_all_is() {
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -304,7 +304,7 @@ async fn a_qcow2_header_is_judged_when_it_is_here_and_not_when_all_is() {
         assert!(refused.message.contains(said), "{refused}");
         drop(sender);
     }
-    // One that is well continues after its head.
+    // A valid image continues past its header.
     let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
     let mut ports = Ports::silent();
     ports.incoming = Some(receiver);

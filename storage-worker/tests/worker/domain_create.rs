@@ -145,7 +145,7 @@ async fn whatever_fails_a_power_cut_later_the_step_succeeds() {
             storage.crash();
             storage.heal();
             if let Outcome::Done(_) = first {
-                // Acknowledged: it must have outlived the cut.
+                // An acknowledged creation must survive the power failure.
                 let probe = run_on(&storage, Order::ProbeDomain(order.domain.clone()), Ports::silent()).await;
                 assert!(matches!(probe, Outcome::Done(_)), "{operation} {calls}: {probe:?}");
                 break;
@@ -214,7 +214,7 @@ async fn a_creation_that_did_not_win_is_taken_away_by_its_token_only() {
     done(delete("1-7-0").await);
 }
 
-/// What was made for storage that is not mounted now is still there, whatever the directory beneath says.
+/// A domain on unmounted storage still exists, even though the mount point is empty.
 #[tokio::test]
 async fn a_creation_that_did_not_win_is_not_gone_because_its_storage_is_not_mounted() {
     let directory = tempfile::tempdir().expect("a temporary directory");

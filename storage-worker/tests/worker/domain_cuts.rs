@@ -39,7 +39,7 @@ fn domain() -> DomainRoot {
     root(Path::new("/srv"), 1)
 }
 
-/// The same domain, as the cluster names it that is restored from a backup of the first one.
+/// The same domain, as seen by a cluster that was restored from the first cluster's backup.
 fn restored() -> DomainRoot {
     DomainRoot { cluster: Uuid::from_u128(0x78), epoch: 2, ..domain() }
 }
@@ -71,12 +71,12 @@ fn adopt(attempt: u64) -> Order {
     })
 }
 
-/// A way for a domain to change hands.
+/// A change of a domain's owner.
 struct Change {
     order: fn(u64) -> Order,
-    /// It is given up before.
+    /// Whether the domain is detached first.
     detached: bool,
-    /// Whose it is afterwards, and how it looks to them.
+    /// The domain as its new owner sees it.
     to: DomainRoot,
     state: DomainState,
 }
@@ -91,7 +91,7 @@ async fn stage(change: &Change) -> SimulatedStorage {
     storage
 }
 
-/// The files that say what the domain is.
+/// The names of the domain's metadata files.
 async fn names(storage: &SimulatedStorage) -> Vec<String> {
     let driver = storage.open_root(&domain().path).await.expect("the path");
     let directory = EntryPath::parse(&format!("{}/dom_md", domain().domain)).expect("a path");
@@ -147,7 +147,7 @@ async fn a_power_cut_at_any_call_of_a_change_of_hands_keeps_nobody_from_finishin
     }
 }
 
-/// What a cluster leaves that dies before it has seen that another one came first.
+/// Leaves the claim of a cluster that died before it noticed that another cluster had won.
 async fn leave_claim(storage: &SimulatedStorage, of: &DomainRoot) {
     let claim = DomainIdentity {
         pool: of.pool,

@@ -43,7 +43,7 @@ use uuid::Uuid;
 
 const MIB: u64 = 1 << 20;
 
-/// What a detach writes beside.
+/// The catalog that a detach writes.
 const CATALOG: &str = "{\"disks\":1}";
 
 async fn execute(order: Order) -> Outcome {
@@ -142,7 +142,7 @@ async fn a_domain_is_renamed_detached_and_attached_by_another_pool_with_its_disk
         assert_eq!(done(execute(attach(&other, "4-9-0")).await), Done::DomainChanged);
         assert_eq!((metadata(&domain).pool, metadata(&domain).description.as_str()), (Some(other.pool), "again"));
     }
-    // What was made under the pool before is known there.
+    // The new pool recognizes the former pool's placements.
     let page = inspect(&other).await;
     assert_eq!((page.state, page.cluster, page.epoch), (DomainState::Ours, other.cluster, 4));
     let FoundKind::Placement { disk: id, epoch: 1, details, .. } = &page.images[0].kind else { panic!("{page:?}") };
@@ -150,7 +150,7 @@ async fn a_domain_is_renamed_detached_and_attached_by_another_pool_with_its_disk
     let found = details[0].metadata.as_ref().expect("its .meta");
     assert_eq!((found.disk_name.as_str(), found.disk_description.as_str()), ("web-01", "of the shop"));
     assert_eq!((details[0].links, found.virtual_bytes), (1, MIB));
-    // Its first pool is shut out.
+    // The former pool is refused.
     assert_eq!(refusal(execute(rename(&domain)).await).code, Reason::OtherPoolsDomain);
     assert_eq!(refusal(execute(attach(&domain, "1-10-0")).await).code, Reason::DomainTaken);
 }
@@ -185,7 +185,7 @@ async fn an_attach_that_read_the_catalog_of_an_earlier_detach_is_refused_and_wri
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (domain, _) = domain_with_disk(directory.path()).await;
     done(execute(detach(&domain)).await);
-    // Read here; then paused while another attach, and another detach, went by.
+    // This attach reads the domain, and then pauses while another attach and detach complete.
     let stale = attach(&domain, "1-60-0");
     done(execute(attach(&domain, "1-61-0")).await);
     let again = |text: &str| {
@@ -199,7 +199,7 @@ async fn an_attach_that_read_the_catalog_of_an_earlier_detach_is_refused_and_wri
     let before = (mark(&domain), metadata(&domain));
     assert_eq!(refusal(execute(stale.clone()).await).code, Reason::CatalogChanged);
     assert_eq!((mark(&domain), metadata(&domain)), before);
-    // Half taken by another attach that read the second one.
+    // Another attach, which read the second catalog, has partly completed.
     let Order::AttachDomain(order) = stale.clone() else { unreachable!() };
     let fresh = blake3::hash(b"{\"disks\":2}").to_hex().to_string();
     done(execute(Order::AttachDomain(AttachDomain { catalog_blake3: fresh, ..order })).await);
@@ -222,7 +222,7 @@ async fn a_detach_left_half_done_is_finished_by_another_one_with_its_own_catalog
     let page = inspect(&domain).await;
     assert_eq!((page.state, page.catalog.as_str()), (DomainState::Released, "{\"disks\":3}"));
     assert_eq!(refusal(execute(attach(&domain, "1-60-0")).await).code, Reason::CatalogChanged);
-    // Another cluster of the pool has no say in it.
+    // Another cluster of the pool is refused.
     let other = DomainRoot { cluster: Uuid::from_u128(0x99), ..domain.clone() };
     assert_eq!(refusal(execute(detach(&other)).await).code, Reason::DomainReleased);
 }
@@ -253,7 +253,7 @@ async fn a_format_takes_the_whole_domain_but_nothing_published() {
     assert!(refused.message.contains(&Uuid::from_u128(5).to_string()), "{refused}");
     assert!(strange.join("notes").exists());
     std::fs::remove_dir_all(&strange).expect("moved away");
-    // A placement that proves whose it is: the catalog, which is empty, does not know it.
+    // The placement has a valid mark, but the empty catalog does not know it.
     let refused = refusal(execute(format(false)).await);
     assert!(refused.message.contains(&disk.placement.to_string()), "{refused}");
     assert!(images(&domain).join(disk.placement.to_string()).exists());
@@ -277,7 +277,7 @@ fn format(domain: &DomainRoot, unknown_names_too: bool, emptied: bool) -> Order 
     Order::FormatDomain(FormatDomain { domain, dot_name, unknown_names_too, mounting, emptied })
 }
 
-/// Its storage may not be mounted, or be another one: an empty directory proves nothing.
+/// The storage may be unmounted or replaced, so an empty directory proves nothing.
 #[tokio::test]
 async fn what_is_not_found_where_a_domain_should_be_is_not_deleted() {
     let directory = tempfile::tempdir().expect("a temporary directory");

@@ -231,7 +231,7 @@ async fn a_planted_link_fifo_or_device_is_named_and_never_opened() {
         assert!(refused.message.contains(kind) && refused.message.contains(fixture::text(&volume)), "{refused}");
     }
     assert_eq!(names(&images(&domain)).len(), 1, "the refused copy left something");
-    // A directory on the way is a link.
+    // A directory in the path is a symbolic link.
     let real = directory.path().join("elsewhere");
     std::fs::rename(images(&domain), &real).expect("it moves");
     std::os::unix::fs::symlink(&real, images(&domain)).expect("a planted link");
@@ -264,7 +264,7 @@ async fn whatever_fails_a_power_cut_later_the_attempt_succeeds() {
             if let Outcome::Done(Done::Placed(first)) = &first {
                 assert_eq!(*first, second, "{operation} {calls}: what was acknowledged did not outlive the cut");
             }
-            // And it goes away again, whole.
+            // The placement can be deleted completely.
             let deletion = Order::DeletePlacement(delete_order(&domain, 1));
             done(run_on(&storage, deletion, silent()).await);
             let again = placed(run_on(&storage, order, silent()).await);

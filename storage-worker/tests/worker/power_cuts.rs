@@ -57,7 +57,7 @@ async fn stage() -> (SimulatedStorage, DomainRoot) {
     (storage, domain)
 }
 
-/// Gives an empty image of ours two clusters of data, as QEMU would: an L2 table and the clusters behind the end.
+/// Adds two data clusters to an empty image as QEMU would, by appending an L2 table and the clusters.
 fn write_clusters<F: DomainFile>(file: &F, value: u8) -> Result<(), sdm_storage_worker::driver::StorageError> {
     let cluster = 65536;
     let end = file.stat()?.bytes;
@@ -233,7 +233,7 @@ async fn a_sync_that_failed_is_not_believed_by_the_attempt_after_it() {
                 assert!(matches!(outcome, Outcome::Done(_)), "{outcome:?}");
                 break;
             }
-            // A refusal would let others continue, who see what is on the storage by now.
+            // A refusal would let other attempts continue with whatever is on the storage now.
             assert!(matches!(outcome, Outcome::Failed(_)), "sync {number}: {outcome:?}");
             failed += 1;
             assert!(matches!(execute(&storage, resize(&domain, bytes)).await, Outcome::Done(_)), "sync {number}");
@@ -269,7 +269,7 @@ async fn what_an_earlier_attempt_left_is_made_durable_before_a_user_of_the_image
     assert_eq!(size_of(&storage, &domain).await, 3 * MIB, "it may come to the storage after others were let in");
 }
 
-/// What a guest sees of the leaf, whose tables must be sound and whose data must be there.
+/// The leaf's virtual size. Also asserts that its tables are valid and its data is present.
 async fn size_of(storage: &SimulatedStorage, domain: &DomainRoot) -> u64 {
     let files = content(storage, domain, 1).await.expect("the placement");
     let (_, bytes) = files.iter().find(|(name, _)| *name == LEAF.to_string()).expect("the leaf");

@@ -27,7 +27,7 @@ use std::process::Command;
 use std::process::Stdio;
 use uuid::Uuid;
 
-/// Tells the supervisor of a test where to say that its child runs.
+/// Tells the test's supervisor process where to report that its child is running.
 const SUPERVISOR: &str = "SDM_TEST_SUPERVISOR";
 
 fn test_arguments(name: &str) -> [String; 4] {
@@ -60,8 +60,7 @@ fn probe(path: &Path) -> Order {
     Order::ProbeDomain(DomainRoot { path: path.to_owned(), domain: id, pool: id, cluster: id, epoch: 1 })
 }
 
-/// A process that never answers is stopped from outside, as a call stuck in the kernel would be
-/// in the way.
+/// Stops a process with a signal, to simulate a call that is stuck in the kernel.
 fn stop(process: &IoProcess) {
     let pid = Pid::from_raw(process.pid().cast_signed()).unwrap();
     rustix::process::kill_process(pid, Signal::STOP).unwrap();
@@ -99,7 +98,7 @@ async fn a_killed_process_ends_its_orders_when_it_was_reaped() {
     let OrderEnd::ProcessGone(exit) = order.ended().await else { panic!("the process was killed") };
     assert!(exit.0.contains("SIGKILL"), "{exit:?}");
     assert!(process.is_reaped());
-    // Whoever comes later learns the same.
+    // A later order gets the same result.
     let mut late = process.submit(probe(Path::new("/"))).await;
     assert!(matches!(late.ended().await, OrderEnd::ProcessGone(_)));
 }
@@ -134,7 +133,7 @@ async fn a_child_holds_the_directories_lock_as_long_as_it_lives() {
     assert!(!second.earlier_processes().is_nothing());
     process.kill();
     process.reaped().await;
-    // So they do with this one.
+    // Those children hold this lock too.
     while !second.earlier_processes().is_nothing() {
         tokio::task::yield_now().await;
     }

@@ -131,7 +131,7 @@ fn snapshots_and_bitmaps_are_taken_and_counted() {
     }
 }
 
-/// A plain image to spoil.
+/// A valid image to corrupt.
 fn good_image(test: &str) -> Option<(tempfile::TempDir, Vec<u8>)> {
     if !has_qemu_img(test) {
         return None;
@@ -290,7 +290,7 @@ fn references_that_a_write_would_destroy_are_refused_and_leaks_are_told() {
     // Shared, counted rightly, but marked as unshared.
     let shared = with(&with(&good, l2 + 8, &first.to_be_bytes()), entry, &[0, 2]);
     assert_eq!(code(&shared), Some(Reason::Qcow2Corrupt));
-    // One reference less than counted: a leak, which harms nobody.
+    // A refcount above the number of references is a harmless leak.
     let leaky = with(&good, l2, &[0; 8]);
     let facts = check_bytes(&leaky).expect("leaks are allowed");
     assert_eq!(facts.leaked_clusters, 1);

@@ -45,7 +45,7 @@ async fn empty_disks_per_second() {
     let directory = tempfile::tempdir_in(base).expect("a directory");
     let domain = root(directory.path(), 1);
     done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
-    // Its thread is what the child dies with.
+    // The child dies with the spawner's thread, so keep this alive.
     let processes = processes();
     let child = processes.start(ChildrenLock::default()).await.expect("a process");
     let process = IoProcess::new(child);

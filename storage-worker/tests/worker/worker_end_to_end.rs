@@ -89,7 +89,7 @@ fn receive(domain: &Domain, token: Token) -> wire::Assignment {
     assignment(token, Order::Receive(order))
 }
 
-/// A file that does not fit into what is on its way at once, without a hole.
+/// A file without holes that is larger than the stream's buffers.
 fn large_content() -> Vec<u8> {
     (0..24 * MIB).map(|n| (n % 251) as u8 | 1).collect()
 }
@@ -139,7 +139,7 @@ fn spec(volume: &wire::VolumeResult) -> wire::VolumeSpec {
     }
 }
 
-/// Downloads what a ticket opens.
+/// Downloads the volume for a ticket.
 async fn download(setup: &Setup, worker: &Worker, token: Token) -> Result<Vec<u8>, Status> {
     let request = v1::DownloadRequest { ticket: Bytes::from_static(TICKET), token: token.to_string() };
     let mut stream = setup.cluster.transfers(&worker.address).download(request).await?.into_inner();
@@ -363,7 +363,7 @@ async fn a_reader_that_goes_away_is_no_end_of_an_export() {
     setup.cluster.assign("w1", vec![send(&setup, &domain, made_by, &volume, token)], vec![domain.target()]);
     let request = || v1::DownloadRequest { ticket: Bytes::from_static(TICKET), token: token.to_string() };
     let mut client = setup.cluster.transfers(&worker.address);
-    // A reader that takes nothing, and goes.
+    // A reader that reads nothing and disconnects.
     let stream = loop {
         match client.download(request()).await {
             Err(status) if status.code() == tonic::Code::Unavailable => tokio::task::yield_now().await,
@@ -434,7 +434,7 @@ async fn a_source_that_cannot_be_reached_fails_the_pull_for_now() {
     setup.cluster.reported("w2", token, "that the source is lost", lost).await;
 }
 
-/// An image whose header names a backing file, and of which there is no end.
+/// An endless image whose header names a backing file.
 fn endless_backed_image(token: Token) -> impl tokio_stream::Stream<Item = v1::UploadRequest> + Send + 'static {
     let open = upload_request::Message::Open(v1::TransferOpen {
         ticket: TICKET.into(),

@@ -41,12 +41,12 @@ impl Bench {
         domain
     }
 
-    /// Time passes faster than it does, and not so fast that what a slow machine really does takes too long.
+    /// Speeds up the clock, but not so much that real work on a slow machine times out.
     async fn passing_time<T>(&self, until: impl Future<Output = T>) -> T {
         self.passing(100, until).await
     }
 
-    /// So many milliseconds pass in each five.
+    /// Advances the clock by `step_ms` every 5 ms.
     async fn passing<T>(&self, step_ms: u64, until: impl Future<Output = T>) -> T {
         tokio::pin!(until);
         loop {

@@ -108,7 +108,7 @@ impl Bench {
         self.passing_time(seen(&self.cluster().pongs, "an answered ping", |pongs| *pongs >= before + more)).await;
     }
 
-    /// Lets simulated time pass, as little as needed, until something is so.
+    /// Advances simulated time, as little as needed, until the future completes.
     async fn passing_time<T>(&self, until: impl Future<Output = T>) -> T {
         tokio::pin!(until);
         loop {
@@ -209,7 +209,7 @@ async fn processes_that_a_kill_does_not_end_are_not_joined_by_ever_more() {
     bench.running(2).await;
 }
 
-/// A sender that has always more.
+/// An endless upload.
 fn endless(open: v1::TransferOpen) -> impl tokio_stream::Stream<Item = v1::UploadRequest> + Send + 'static {
     let pieces = (0..1 << 20).map(|n: u64| {
         let piece = v1::Piece { offset: n << 19, data: Bytes::from(vec![7; 1 << 19]), hole_bytes: 0 };
@@ -236,7 +236,7 @@ async fn a_process_that_a_kill_does_not_end_holds_up_nobody_but_its_own_last_wor
     };
     let copied = bench.cluster().token();
     bench.cluster().assign("w1", vec![receive(), copy(&domain, copied)], vec![]);
-    // The process takes nothing, so the sender fills what is between and waits.
+    // The process reads nothing, so the sender fills the buffers and blocks.
     let open = v1::TransferOpen { ticket, token: token.to_string(), file_size: 1 << 40, ..Default::default() };
     let mut client = bench.cluster().transfers(&worker.address);
     let upload = tokio::spawn(async move {
@@ -336,8 +336,8 @@ async fn a_report_is_repeated_until_a_set_no_longer_names_it() {
     };
     bench.passing_time(seen(&bench.cluster().reports, "three reports", times(3))).await;
     bench.cluster().assign("w1", vec![], vec![]);
-    // The worker says something about another token after it took the set; from then on the first
-    // is not mentioned any more.
+    // A report about another token proves that the worker has applied the set. The first token is not reported after
+    // that.
     let other = bench.cluster().token();
     bench.cluster().assign("w1", vec![copy(&domain, other)], vec![]);
     bench.cluster().done("w1", other).await;
@@ -360,7 +360,7 @@ async fn when_the_lease_ends_everything_stops_and_says_so_when_asked_again() {
     bench.passing_time(bench.running(0)).await;
     assert!(bench.cluster().reports.borrow().is_empty(), "nothing can be said yet");
 
-    // The session lived on (a new leader gave everybody the whole lease again).
+    // The session survived, because a new leader renewed all leases.
     bench.cluster().answering.send_replace(true);
     let stopped = |outcome: &Outcome| matches!(outcome, Outcome::Stopped(_));
     bench.passing_time(bench.cluster().reported("w1", copied, "that it was stopped", stopped)).await;

@@ -31,7 +31,7 @@ const REFCOUNT_ORDER: u32 = 4;
 /// What a batch adds to one L2 table.
 #[derive(Debug, Default)]
 struct TableChange {
-    /// Where a new table will be.
+    /// The offset of the table, if it is new.
     new: Option<u64>,
     /// Index and value; indices rise.
     entries: Vec<(usize, u64)>,
@@ -43,17 +43,17 @@ pub struct ClusterAllocator<'f, F> {
     file: &'f F,
     refcounts: RefcountGrowth,
     l1: Vec<u64>,
-    /// The L2 table that was asked last: its index and what it held then.
+    /// The index and contents of the L2 table that was read last.
     asked: Option<(u64, Vec<u8>)>,
-    /// The cluster that is taken next.
+    /// The next cluster to allocate.
     next: u64,
-    /// Clusters from here on are taken and not counted yet.
+    /// Clusters from here on are allocated but have no refcount yet.
     uncounted: u64,
     changes: BTreeMap<u64, TableChange>,
 }
 
 impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
-    /// Of an image that is valid and created by sdm.
+    /// Requires a valid image that sdm created.
     pub fn new(file: &'f F, backing: Backing<'_>, cancel: &CancelFlag) -> Result<Self, Qcow2Error> {
         let image = FileImage::new(file)?;
         let (header, facts, usage) = count_layer(&image, backing, cancel)?;
@@ -67,12 +67,10 @@ impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
         Ok(Self { file, refcounts, l1, asked: None, next, uncounted: next, changes: BTreeMap::new() })
     }
 
-    /// The virtual size in bytes.
     pub fn virtual_bytes(&self) -> u64 {
         self.refcounts.header().virtual_bytes
     }
 
-    /// Size of its clusters.
     pub fn cluster_bytes(&self) -> u64 {
         self.refcounts.header().cluster_bytes()
     }
@@ -82,7 +80,6 @@ impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
         guest / self.refcounts.header().l2_covers()
     }
 
-    /// Whether there is that L2 table.
     pub fn has_table(&self, table: u64) -> bool {
         self.table_at(table) != 0
     }
@@ -97,7 +94,7 @@ impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
         usize::try_from(guest % header.l2_covers() / header.cluster_bytes()).unwrap_or(usize::MAX)
     }
 
-    /// Whether the cluster at a guest address hides what is beneath it, as of before this batch.
+    /// Whether the cluster at a guest address hid the backing file before this batch.
     pub fn holds(&mut self, guest: u64) -> Result<bool, Qcow2Error> {
         let table = self.table_of(guest);
         if self.asked.as_ref().is_none_or(|(asked, _)| *asked != table) {
@@ -115,7 +112,7 @@ impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
         Ok(entry & !COPIED != 0)
     }
 
-    /// What so many clusters take at most, with their refcounts.
+    /// An upper bound for the size of `clusters` clusters and their refcounts.
     pub fn bytes_for(&self, clusters: u64) -> u64 {
         self.refcounts.bytes_for(self.next, clusters)
     }
@@ -125,7 +122,7 @@ impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
         self.next.saturating_mul(self.cluster_bytes())
     }
 
-    /// Makes sure that so many clusters can be counted. Called once, before anything is added.
+    /// Adds refcount capacity for `clusters` clusters. Call it once, before adding anything.
     pub fn make_room(&mut self, clusters: u64) -> Result<(), Qcow2Error> {
         self.next = self.refcounts.make(self.file, self.next, clusters)?;
         self.uncounted = self.next;
@@ -141,7 +138,7 @@ impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
         Ok(offset)
     }
 
-    /// Writes a cluster of data; returns where it is.
+    /// Writes a data cluster and returns its offset.
     pub fn put(&mut self, guest: u64, bytes: &[u8]) -> Result<u64, Qcow2Error> {
         let offset = self.take()?;
         self.file.write_at(bytes, offset)?;
@@ -149,7 +146,7 @@ impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
         Ok(offset)
     }
 
-    /// Has a cluster read as zeros.
+    /// Marks a cluster as reading zeros.
     pub fn zero(&mut self, guest: u64) -> Result<(), Qcow2Error> {
         self.change(guest, ALL_ZERO)
     }
@@ -206,7 +203,7 @@ impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
         Ok(())
     }
 
-    /// Makes all of it durable, and gives back what was counted behind the last cluster in use.
+    /// Makes all changes durable, and frees the refcounts past the last used cluster.
     pub fn finish(self) -> Result<(), Qcow2Error> {
         self.file.sync()?;
         let clusters = self.file.stat()?.bytes.div_ceil(self.cluster_bytes());

@@ -18,18 +18,12 @@ use super::tables::refer_l2_table;
 use crate::order::CancelFlag;
 use crate::order::Qcow2Facts;
 
-/// Checks an image that must stand alone, from its header to its last refcount.
-///
-/// # Errors
-/// The first rule that it breaks; leaks are no error and are reported.
+/// Fully checks an image that must have no backing file. Leaks are reported and are not errors.
 pub fn check<I: Image + ?Sized>(image: &I, cancel: &CancelFlag) -> Result<Qcow2Facts, Qcow2Error> {
     check_layer(image, Backing::None, cancel).map(|(_, facts)| facts)
 }
 
-/// Checks one layer of a chain from its header to its last refcount. What is beneath it is not looked at.
-///
-/// # Errors
-/// The first rule that it breaks; leaks are no error and are reported.
+/// Fully checks one layer of a chain, without reading its backing file. Leaks are reported and are not errors.
 pub fn check_layer<I: Image + ?Sized>(
     image: &I,
     backing: Backing<'_>,
@@ -62,7 +56,7 @@ pub(super) fn count_layer<I: Image + ?Sized>(
     let header = Header::read_layer(image, backing)?.require_clean()?;
     let References { usage, blocks, data_clusters, has_shared } = count_references(image, &header, cancel)?;
     let leaked_clusters = compare(image, &header, &blocks, &usage, cancel)?;
-    // Only where something is shared can a wrong mark do harm.
+    // A wrong COPIED flag is only harmful on a shared cluster.
     if has_shared {
         let active = L1Table { offset: header.l1_offset, entries: header.l1_entries };
         check_copied(image, &header, active, &usage, cancel)?;

@@ -3,11 +3,10 @@
 use super::Qcow2Error;
 use super::header::outside;
 
-/// Largest number of clusters that is checked: a counter takes 2 bytes, so this bounds the memory to 512 MiB, of which
-/// only what is counted is ever touched. It is 16 TiB with the usual 64 KiB clusters.
+/// The limit for checked clusters: 16 TiB with 64 KiB clusters. At 2 bytes per counter, it bounds memory to 512 MiB, of
+/// which only the used part is touched.
 const CLUSTERS_MAX: u64 = 1 << 28;
 
-/// References counted so far.
 #[derive(Debug)]
 pub(super) struct ClusterUsage {
     cluster_bits: u32,
@@ -46,7 +45,7 @@ impl ClusterUsage {
         self.references.iter().rposition(|references| *references > 0).map_or(0, |last| last as u64 + 1)
     }
 
-    /// Is any cluster of guest data referred to more than once?
+    /// Whether any data cluster has more than one reference.
     pub fn has_shared(&self) -> bool {
         self.has_shared
     }
@@ -62,7 +61,7 @@ impl ClusterUsage {
         index(first)..index(last).saturating_add(1).min(self.references.len())
     }
 
-    /// A table: aligned, inside the file, in clusters that nothing else uses. `times`: how often it is referred to.
+    /// Records `times` references to a table, which must be aligned, inside the file, and in otherwise unused clusters.
     pub fn claim(&mut self, what: &'static str, offset: u64, length: u64, times: u16) -> Result<(), Qcow2Error> {
         if !offset.is_multiple_of(1 << self.cluster_bits) {
             return Err(Qcow2Error::Misaligned { what, offset });
@@ -84,7 +83,7 @@ impl ClusterUsage {
         Ok(())
     }
 
-    /// Guest data that must be inside the file and apart from all tables. All tables were claimed before.
+    /// Records guest data, which must be inside the file and must not overlap a table. Claim all tables first.
     pub fn refer(&mut self, what: &'static str, offset: u64, length: u64, times: u16) -> Result<(), Qcow2Error> {
         outside(what, offset, length, self.file_bytes)?;
         for cluster in self.clusters_of(offset, length) {

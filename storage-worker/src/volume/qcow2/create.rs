@@ -13,8 +13,8 @@ const REFCOUNT_TABLE: u64 = CLUSTER_BYTES;
 const REFCOUNT_BLOCK: u64 = 2 * CLUSTER_BYTES;
 const L1_TABLE: u64 = 3 * CLUSTER_BYTES;
 
-/// Makes a new file an empty image over `backing`. One refcount block covers it: its L1 table has at most a few
-/// clusters. It is durable when the caller has synced it; nobody is shown the file before.
+/// Writes an empty image over `backing` to a new file. One refcount block is enough, because the L1 table has only a
+/// few clusters. The caller must sync the file before publishing it.
 pub fn create_empty<F: DomainFile>(
     file: &F,
     virtual_bytes: u64,

@@ -12,17 +12,17 @@ use super::Compression;
 
 const ZSTD_MAGIC: u32 = 0xFD2F_B528;
 
-/// Largest window of a zstd frame that is taken: what zstd's own decoder takes without being asked.
+/// The largest accepted zstd window, which is the default limit of zstd's own decoder.
 const ZSTD_WINDOW_BYTES_MAX: u64 = 8 << 20;
 
-/// Fills `cluster` from compressed bytes, behind which anything may follow. `false`: they are no such cluster.
+/// Decompresses one cluster, ignoring trailing bytes. Returns `false` if the input is invalid.
 #[must_use]
 pub fn decompress(compression: Compression, stored: &[u8], cluster: &mut [u8]) -> bool {
     match compression {
         Compression::Zlib => {
             let flags = TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF;
             let (status, _, written) = inflate(&mut DecompressorOxide::new(), stored, cluster, 0, flags);
-            // QEMU too takes a stream that continues behind the cluster.
+            // QEMU also accepts a stream that continues past the cluster.
             matches!(status, TINFLStatus::Done | TINFLStatus::HasMoreOutput) && written == cluster.len()
         }
         Compression::Zstd => {
@@ -34,7 +34,7 @@ pub fn decompress(compression: Compression, stored: &[u8], cluster: &mut [u8]) -
     }
 }
 
-/// How much a frame wants its decoder to hold, as its header states; `None` when it is no header.
+/// The window size in a zstd frame header; `None` if the header is invalid.
 fn zstd_window(frame: &[u8]) -> Option<u64> {
     let (magic, rest) = frame.split_first_chunk::<4>()?;
     if u32::from_le_bytes(*magic) != ZSTD_MAGIC {

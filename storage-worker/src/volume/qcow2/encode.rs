@@ -14,16 +14,16 @@ const HEADER_BYTES: u64 = 112;
 const REFCOUNT_ORDER: u64 = 4;
 pub(super) const BACKING_FORMAT: u64 = 0xE279_2ACA;
 
-/// The layer beneath an image, as its header names it.
+/// The backing file, as the header names it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackingFile {
     /// Its bare file name: it is in the same directory.
     pub name: String,
-    /// `raw` or `qcow2`, so that nobody ever probes it.
+    /// `raw` or `qcow2`, so that the format is never probed.
     pub format: &'static str,
 }
 
-/// What a header says of an image's tables.
+/// The header fields that locate an image's tables.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Tables {
     pub virtual_bytes: u64,

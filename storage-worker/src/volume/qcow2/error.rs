@@ -3,19 +3,15 @@
 use crate::driver::StorageError;
 use sdm_proto::reason::Reason;
 
-/// Why a qcow2 file is not taken.
 #[derive(Debug, thiserror::Error)]
 pub enum Qcow2Error {
-    /// The file could not be read. The only reason that may pass.
+    /// The file could not be read. This is the only transient error.
     #[error("the image cannot be read")]
     Storage(#[from] StorageError),
-    /// The check was stopped.
     #[error("the check was stopped")]
     Cancelled,
-    /// No bytes.
     #[error("the image is empty")]
     Empty,
-    /// Another format, or none.
     #[error("the file does not start with a qcow2 header")]
     NotQcow2,
     /// A version that is neither 2 nor 3.
@@ -30,35 +26,31 @@ pub enum Qcow2Error {
     /// A feature that cannot be verified.
     #[error("{0} is not supported")]
     Unsupported(String),
-    /// Encrypted.
     #[error("the image is encrypted ({0})")]
     Encrypted(&'static str),
-    /// Data in another file.
     #[error("the image keeps its data in another file{0}")]
     DataFile(String),
     #[error("the image names a backing file: `{0}`")]
     BackingFile(String),
-    /// Marked corrupt by whoever wrote it.
+    /// The header has the corrupt bit.
     #[error("the image is marked as corrupt")]
     MarkedCorrupt,
-    /// Not closed.
+    /// The image was not closed cleanly.
     #[error("the image was not closed properly: its refcounts are not up to date")]
     Dirty,
     /// The file ends before something that it refers to.
     #[error("{what} at byte {offset} with {length} bytes is outside the file, which ends at byte {file_bytes}")]
     OutsideFile {
         what: &'static str,
-        /// Where it should begin.
         offset: u64,
-        /// How long it should be.
         length: u64,
-        /// Where the file ends.
+        /// The size of the file.
         file_bytes: u64,
     },
     /// An offset that is not a cluster's beginning.
     #[error("{what} at byte {offset} is not aligned to a cluster")]
     Misaligned { what: &'static str, offset: u64 },
-    /// Two things in one cluster.
+    /// Two structures share a cluster.
     #[error("{what} at byte {offset} overlaps other tables of the image")]
     Overlap { what: &'static str, offset: u64 },
     /// A write would destroy what another reference needs.
@@ -66,7 +58,7 @@ pub enum Qcow2Error {
     RefcountTooLow {
         offset: u64,
         stored: u64,
-        /// How often it is referred to.
+        /// The number of references.
         needed: u64,
     },
     /// A compressed cluster that does not decompress.
@@ -75,10 +67,10 @@ pub enum Qcow2Error {
         /// Where its bytes begin.
         offset: u64,
     },
-    /// A feature that stays in a copy of the file's bytes, and would be lost here.
+    /// A feature that a byte copy keeps, but this operation would lose.
     #[error("the image holds {what}, which would be lost")]
     WouldBeLost {
-        /// What, with its number or names.
+        /// The feature, with its count or names.
         what: String,
         hint: &'static str,
     },
@@ -86,10 +78,10 @@ pub enum Qcow2Error {
     #[error("the cluster at byte {offset} is marked as unshared, but has {needed} references")]
     SharedButCopied {
         offset: u64,
-        /// How often it is referred to.
+        /// The number of references.
         needed: u64,
     },
-    /// Another process writes it.
+    /// Another process changed the image.
     #[error("another process changed the image during this operation")]
     ChangedMeanwhile,
 }
@@ -100,7 +92,7 @@ pub(crate) fn counted(count: u32, noun: &str) -> String {
 }
 
 impl Qcow2Error {
-    /// The reason for programs; `None` when it is the storage's failure or a stop, not the image's fault.
+    /// The reason code; `None` for a storage error or a cancellation, which are not the image's fault.
     pub fn code(&self) -> Option<Reason> {
         Some(match self {
             Self::Storage(_) | Self::Cancelled => return None,

@@ -25,7 +25,7 @@ use crate::driver::chain;
 use crate::order::CancelFlag;
 use crate::volume::VOLUME_BYTES_MAX;
 
-/// The header's first sector: what a disk writes whole or not at all.
+/// The header's first sector, which a disk writes atomically.
 pub(super) const SECTOR_BYTES: usize = 512;
 const SIZE_AT: usize = 24;
 const L1_ENTRIES_AT: usize = 36;
@@ -66,7 +66,7 @@ pub fn grow<F: DomainFile>(
     file.sync()?;
     write_header(file, &header, &changed)?;
     file.sync()?;
-    // The image is larger from here on, whatever becomes of the clusters that it no longer uses.
+    // The image has grown, even if freeing the replaced clusters fails.
     if let Err(error) = free_replaced(file, &header, &changed) {
         tracing::warn!(
             volume = file.entry(),
@@ -105,7 +105,7 @@ fn refuse(header: &Header, bitmaps: u32, virtual_bytes: u64) -> Result<(), Qcow2
     Ok(())
 }
 
-/// What is added behind the file's old end.
+/// The clusters to append to the file.
 #[derive(Debug)]
 struct Plan {
     l1_offset: u64,
@@ -119,7 +119,7 @@ struct Plan {
     end: u64,
     /// Refcounts of one block.
     per_block: u64,
-    /// The refcount table as it is.
+    /// The current refcount table.
     old_table: Vec<u64>,
 }
 
@@ -141,7 +141,7 @@ impl Plan {
             per_block: (cluster_bytes * 8) >> header.refcount_order,
             old_table,
         };
-        // What is added to count clusters is counted itself.
+        // New refcount blocks and tables need refcounts too.
         while plan.add_block(cluster_bytes) || plan.add_table(cluster_bytes)? {}
         Ok(plan)
     }
@@ -150,7 +150,7 @@ impl Plan {
         self.first / self.per_block..=self.end.saturating_sub(1) / self.per_block
     }
 
-    /// Where a refcount block is that was there before.
+    /// The offset of an existing refcount block.
     fn old_block(&self, index: u64) -> Option<u64> {
         let entry = usize::try_from(index).ok().and_then(|index| self.old_table.get(index)).copied();
         entry.filter(|offset| *offset != 0)
@@ -176,13 +176,13 @@ impl Plan {
         if clusters * cluster_bytes > REFCOUNT_TABLE_BYTES_MAX {
             return Err(Qcow2Error::Unsupported("a refcount table of that size".to_owned()));
         }
-        // One that was planned and proved too short stays behind as a counted gap of some clusters.
+        // A previously planned table that proved too short remains as a few leaked clusters.
         self.table = Some((self.end * cluster_bytes, clusters));
         self.end += clusters;
         Ok(true)
     }
 
-    /// Everything that nothing leads to yet, and the refcounts of it.
+    /// Writes the new tables and their refcounts. Nothing refers to them yet.
     fn write_new<F: DomainFile>(&self, file: &F, header: &Header) -> Result<(), Qcow2Error> {
         let cluster_bytes = header.cluster_bytes();
         file.extend_to(self.end * cluster_bytes)?;
@@ -216,7 +216,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Enters new blocks into the refcount table that stays.
+    /// Links the new blocks into the existing refcount table.
     fn link_new_blocks<F: DomainFile>(&self, file: &F, header: &Header) -> Result<(), Qcow2Error> {
         if self.table.is_none() {
             for (index, offset) in &self.blocks {
@@ -247,7 +247,7 @@ pub(super) fn set_refcounts<F: DomainFile>(
     if range.is_empty() {
         return Ok(());
     }
-    // The least that holds whole refcounts of every width.
+    // The smallest range that holds complete refcounts of every width.
     let bits = 1_u64 << header.refcount_order;
     let (start, end) = (range.start * bits / 64 * 8, (range.end * bits).div_ceil(64) * 8);
     let length = usize::try_from(end - start).unwrap_or(0);
@@ -275,7 +275,7 @@ pub(super) fn require_unchanged<F: DomainFile>(file: &F, known: &Header) -> Resu
     if sector == expected { Ok(sector) } else { Err(Qcow2Error::ChangedMeanwhile) }
 }
 
-/// Enters the size, and where the tables are.
+/// Writes the virtual size and the table locations into the header sector.
 fn put_sizes(sector: &mut [u8], header: &Header) {
     let mut put = |at: usize, bytes: &[u8]| {
         if let Some(place) = sector.get_mut(at..at + bytes.len()) {
@@ -289,7 +289,7 @@ fn put_sizes(sector: &mut [u8], header: &Header) {
     put(REFCOUNT_TABLE_CLUSTERS_AT, &header.refcount_table_clusters.to_be_bytes());
 }
 
-/// Gives back what the new header no longer names.
+/// Frees the tables that the new header no longer refers to.
 pub(super) fn free_replaced<F: DomainFile>(file: &F, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
     let cluster_bytes = old.cluster_bytes();
     let mut replaced = Vec::new();

@@ -9,15 +9,15 @@ use super::image::Image;
 use super::image::read_bytes;
 use crate::volume::VOLUME_BYTES_MAX;
 
-/// What the gate may read of an image, in bytes from its beginning: the largest cluster, which holds the header, its
-/// extensions and, as QEMU writes it, the name of a backing file.
+/// How much of an image's start the header check may read: the largest cluster, which holds the header, its extensions
+/// and, as QEMU writes it, the backing file's name.
 pub const HEAD_BYTES: usize = 2 << 20;
 
 pub(super) const MAGIC: u32 = 0x5146_49FB;
 const HEADER_V2_BYTES: usize = 72;
 const HEADER_V3_BYTES: usize = 104;
 
-/// QEMU's own limits: what it would not open, nobody needs here.
+/// QEMU's limits. An image that QEMU would not open is refused.
 pub(super) const L1_BYTES_MAX: u64 = 32 << 20;
 pub(super) const REFCOUNT_TABLE_BYTES_MAX: u64 = 8 << 20;
 const SNAPSHOTS_MAX: u32 = 65536;
@@ -33,12 +33,10 @@ const COMPATIBLE_LAZY_REFCOUNTS: u64 = 1;
 pub(super) const AUTOCLEAR_BITMAPS: u64 = 1;
 const AUTOCLEAR_RAW_DATA_FILE: u64 = 1 << 1;
 
-/// How clusters are compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
     /// Deflate.
     Zlib,
-    /// Zstandard.
     Zstd,
 }
 
@@ -52,37 +50,33 @@ impl Compression {
     }
 }
 
-/// What a header may say of a backing file.
+/// The backing file that a header is allowed to name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Backing<'n> {
-    /// Nothing: the image must stand alone.
+    /// The image must have no backing file.
     None,
-    /// Exactly this name, as the layer beneath is called; nothing ever follows it.
+    /// Exactly this name. It is only compared, never opened.
     Named(&'n str),
 }
 
-/// A header that passed the gate: every number in it is within its limits, every table inside the file.
+/// A validated header: every number is within its limits, and every table is inside the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     /// 2 or 3.
     pub version: u32,
     /// log2 of the cluster size, 9..=21.
     pub cluster_bits: u32,
-    /// The virtual size in bytes.
     pub virtual_bytes: u64,
     /// Entries of the active L1 table.
     pub l1_entries: u32,
     pub l1_offset: u64,
-    /// Where the refcount table is.
     pub refcount_table_offset: u64,
     pub refcount_table_clusters: u32,
     /// Internal snapshots.
     pub snapshots: u32,
-    /// Where their table is.
     pub snapshots_offset: u64,
     /// log2 of a refcount's width in bits, 0..=6.
     pub refcount_order: u32,
-    /// How clusters are compressed.
     pub compression: Compression,
     /// 128-bit L2 entries with subclusters.
     pub extended_l2: bool,
@@ -96,19 +90,17 @@ pub struct Header {
     pub(super) bitmaps: Option<BitmapsExtension>,
 }
 
-/// What a guest sees, as the first bytes of an image say. None: they are no image's. Nothing else is judged.
+/// The virtual size in an image's first bytes; `None` if they are not a qcow2 header. Nothing else is validated.
 #[must_use]
 pub fn virtual_bytes_in(head: &[u8]) -> Option<u64> {
     u64_at(head, 24).filter(|_| u32_at(head, 0) == Some(MAGIC))
 }
 
 impl Header {
-    /// Size of a cluster.
     pub fn cluster_bytes(&self) -> u64 {
         1 << self.cluster_bits
     }
 
-    /// Size of an L2 entry.
     pub(super) fn l2_entry_bytes(&self) -> u64 {
         if self.extended_l2 { 16 } else { 8 }
     }
@@ -126,12 +118,12 @@ impl Header {
         if self.dirty { Err(Qcow2Error::Dirty) } else { Ok(self) }
     }
 
-    /// Reads and judges the header of an image that must stand alone and must not be dirty.
+    /// Reads and validates the header of an image that must be clean and have no backing file.
     pub fn read<I: Image + ?Sized>(image: &I) -> Result<Self, Qcow2Error> {
         Self::read_layer(image, Backing::None)?.require_clean()
     }
 
-    /// Reads and judges an image's header. A dirty image is accepted; see [`Self::require_clean`].
+    /// Reads and validates an image's header. A dirty image is accepted; see [`Self::require_clean`].
     pub fn read_layer<I: Image + ?Sized>(image: &I, allowed: Backing<'_>) -> Result<Self, Qcow2Error> {
         let file_bytes = image.bytes();
         if file_bytes == 0 {
@@ -267,7 +259,7 @@ impl Header {
     }
 }
 
-/// Refuses what the file does not hold.
+/// Refuses a range that is outside the file.
 pub(super) fn outside(what: &'static str, offset: u64, length: u64, file_bytes: u64) -> Result<(), Qcow2Error> {
     match offset.checked_add(length) {
         Some(end) if end <= file_bytes => Ok(()),
@@ -275,8 +267,7 @@ pub(super) fn outside(what: &'static str, offset: u64, length: u64, file_bytes: 
     }
 }
 
-/// An image must be one file that anybody can read: no data file, no key, and no backing file but the one allowed,
-/// whose name is returned.
+/// Refuses an external data file, encryption, and any backing file but the allowed one, whose name it returns.
 fn refuse_other_files<I: Image + ?Sized>(
     image: &I,
     fields: &Fields<'_>,
@@ -310,7 +301,7 @@ fn refuse_other_files<I: Image + ?Sized>(
     Ok(backing)
 }
 
-/// Numbers of a header that was read in full (zeros stand for what the file lacks).
+/// The fields of a header, padded with zeros if the file is too short.
 struct Fields<'b>(&'b [u8]);
 
 impl Fields<'_> {

@@ -11,7 +11,6 @@ const BLOCK_BYTES: usize = 64 * 1024;
 
 /// A file's bytes, by position.
 pub trait Image {
-    /// Size of the file.
     fn bytes(&self) -> u64;
 
     /// Fills the buffer; what is past the file's end reads as zeros (callers check ranges first).
@@ -31,7 +30,6 @@ impl<'f, F: DomainFile> FileImage<'f, F> {
         Ok(Self { file, bytes: file.stat()?.bytes })
     }
 
-    /// Of a file whose size is known.
     pub fn of_size(file: &'f F, bytes: u64) -> Self {
         Self { file, bytes }
     }
@@ -49,7 +47,7 @@ impl<F: DomainFile> Image for FileImage<'_, F> {
     }
 }
 
-/// The first bytes of an image whose rest has not come yet; the rest reads as zeros.
+/// An image of which only the first bytes have arrived. The rest reads as zeros.
 #[derive(Debug)]
 pub struct HeadImage<'h> {
     head: &'h [u8],

@@ -12,31 +12,31 @@ use super::tables::COMPRESSED;
 use super::tables::OFFSET_MASK;
 use super::tables::compressed_place;
 
-/// Part of a table that is read at once: the largest that any table of the usual images has.
+/// The part of a table that is read at once. It covers a full table of a typical image.
 const WINDOW_BYTES: u64 = 64 * 1024;
 
 /// Subclusters of a cluster with extended L2 entries.
 const SUBCLUSTERS: u64 = 32;
 
-/// What is behind a stretch of the guest's address space.
+/// The mapping of a range of guest addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mapped {
-    /// Nothing in this image: whatever is beneath it shows.
+    /// The backing file shows through.
     Unallocated,
-    /// Zeros, whatever is beneath.
+    /// Zeros that hide the backing file.
     Zero,
     /// The file's bytes from this offset on.
     Data {
-        /// Where in the file.
+        /// The offset in the file, not in the guest's address space.
         offset: u64,
     },
     /// A part of a compressed cluster.
     Compressed {
         /// Where its compressed bytes begin.
         host: u64,
-        /// How many they are at most: they are counted in sectors.
+        /// An upper bound for the compressed size, which is stored in sectors.
         stored: u64,
-        /// Where the stretch begins in the decompressed cluster.
+        /// The range's offset in the decompressed cluster.
         within: u64,
     },
 }
@@ -83,7 +83,6 @@ pub struct Map {
 }
 
 impl Map {
-    /// Of an image with this header.
     #[must_use]
     pub fn new(header: Header) -> Self {
         Self { header, l1: Window::default(), l2: Window::default() }
@@ -94,10 +93,10 @@ impl Map {
         &self.header
     }
 
-    /// What is at `offset`, and how far that goes, up to `limit` bytes. Both are within the virtual size.
+    /// Returns the mapping at `offset` and its length, up to `limit` bytes. The range must be within the virtual size.
     ///
     /// # Errors
-    /// What the storage answers, and a table that contradicts the check before.
+    /// The storage fails, or a table contradicts the earlier check.
     pub fn run_at<I: Image + ?Sized>(
         &mut self,
         image: &I,
@@ -132,7 +131,7 @@ impl Map {
         Ok(self.l1.number(image, self.header.l1_offset, length, index * 8)? & OFFSET_MASK)
     }
 
-    /// What is at an offset of what one L2 table maps, to the end of its cluster or subcluster.
+    /// The mapping at an offset within one L2 table's range, up to the end of its cluster or subcluster.
     fn piece_at<I: Image + ?Sized>(&mut self, image: &I, table: u64, offset: u64) -> Result<(Mapped, u64), Qcow2Error> {
         let cluster_bytes = self.header.cluster_bytes();
         let entry_bytes = self.header.l2_entry_bytes();

@@ -22,14 +22,13 @@ pub struct NewImage {
 }
 
 impl NewImage {
-    /// Of an image that holds nothing yet.
     #[must_use]
     pub fn new(virtual_bytes: u64) -> Self {
         let entries = usize::try_from(virtual_bytes.div_ceil(L2_COVERS)).unwrap_or(0);
         Self { virtual_bytes, l1: vec![0; entries], l2: None }
     }
 
-    /// Goes to the table of a guest address; addresses rise. Returns the table that was left, to be written.
+    /// Switches to the L2 table of a guest address, and returns the previous table for writing. Addresses must ascend.
     pub fn enter(&mut self, guest: u64) -> Option<(u64, Vec<u64>)> {
         let index = guest / L2_COVERS;
         if self.l2.as_ref().is_some_and(|(current, _)| *current == index) {
@@ -38,24 +37,24 @@ impl NewImage {
         self.l2.replace((index, vec![0; L2_ENTRIES]))
     }
 
-    /// Leaves the last table.
+    /// Returns the last L2 table for writing.
     pub fn leave(&mut self) -> Option<(u64, Vec<u64>)> {
         self.l2.take()
     }
 
-    /// An L2 table was written.
+    /// Records where an L2 table was written.
     pub fn place_l2(&mut self, index: u64, offset: u64) {
         if let Some(entry) = usize::try_from(index).ok().and_then(|index| self.l1.get_mut(index)) {
             *entry = offset | COPIED;
         }
     }
 
-    /// A cluster of data was written.
+    /// Records where a data cluster was written.
     pub fn data(&mut self, guest: u64, offset: u64) {
         self.set(guest, offset | COPIED);
     }
 
-    /// A cluster reads as zeros, whatever is beneath.
+    /// Marks a cluster as reading zeros.
     pub fn zero(&mut self, guest: u64) {
         self.set(guest, ALL_ZERO);
     }
@@ -67,7 +66,7 @@ impl NewImage {
         }
     }
 
-    /// The L1 table, to be written when every L2 table was.
+    /// The L1 table. Write it after all L2 tables.
     #[must_use]
     pub fn l1(&self) -> Vec<u64> {
         self.l1.clone()
@@ -90,7 +89,7 @@ impl NewImage {
         }
     }
 
-    /// The header, when everything else is durable.
+    /// The header. Write it after everything else is durable.
     #[must_use]
     pub fn header(
         &self,

@@ -22,13 +22,13 @@ const HEADER_LENGTH_AT: usize = 100;
 
 /// Names of features, for messages of programs that do not know them.
 const FEATURE_NAMES: u32 = 0x6803_F857;
-/// A list of bitmaps; where it is valid, the image is refused before.
+/// The bitmaps extension. It is stale here, because an image with valid bitmaps was already refused.
 const STALE_BITMAPS: u32 = 0x2385_2875;
 
 /// Changes the backing file from `from` to `to`. Returns `false` if it already is `to`.
 ///
 /// # Errors
-/// When the header says something else, or holds what one sector does not, or the storage fails.
+/// The header names another backing file or does not fit in one sector, or the storage fails.
 pub fn rebase<F: DomainFile>(file: &F, from: Backing<'_>, to: Option<&BackingFile>) -> Result<bool, Qcow2Error> {
     // The merged data must be durable before the header changes.
     file.sync()?;
@@ -43,7 +43,7 @@ pub fn check_rebase<F: DomainFile>(file: &F, from: Backing<'_>, to: Option<&Back
     new_sector(file, from, to).map(drop)
 }
 
-/// Whether an image's header says that this is beneath it, whatever else may be wrong with the image.
+/// Whether the header names `to` as the backing file, even if the image is otherwise invalid.
 pub fn names_backing<F: DomainFile>(file: &F, to: Option<&str>) -> Result<bool, Qcow2Error> {
     let image = FileImage::new(file)?;
     let sector = read_bytes(&image, 0, SECTOR_BYTES)?;
@@ -56,7 +56,7 @@ pub fn names_backing<F: DomainFile>(file: &F, to: Option<&str>) -> Result<bool, 
     Ok(read_bytes(&image, offset, wanted.len())? == wanted.as_bytes())
 }
 
-/// The sector that makes the change; None where it was made already.
+/// The new header sector; `None` if the change was already made.
 fn new_sector<F: DomainFile>(
     file: &F,
     from: Backing<'_>,
@@ -106,12 +106,12 @@ fn sector<F: DomainFile>(
     };
     put(BACKING_OFFSET_AT, &name_at.to_be_bytes());
     put(BACKING_LENGTH_AT, &u32::try_from(name.len()).unwrap_or(0).to_be_bytes());
-    // Features that a writer who does not know them takes away.
+    // A writer must clear the autoclear features that it does not know.
     put(AUTOCLEAR_AT, &0_u64.to_be_bytes());
     Ok(sector)
 }
 
-/// Extensions are not kept; those that may go are known.
+/// A rebase drops all extensions, so refuse any that is not known to be dispensable.
 fn refuse_unknown_extensions(header: &[u8], length: usize) -> Result<(), Qcow2Error> {
     let mut at = length;
     while let Some(kind) = u32_at(header, at).filter(|kind| *kind != 0) {

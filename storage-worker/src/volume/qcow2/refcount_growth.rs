@@ -27,13 +27,12 @@ use crate::driver::DomainFile;
 #[derive(Debug)]
 pub(super) struct RefcountGrowth {
     header: Header,
-    /// Where each block is; 0: there is none.
+    /// The offset of each block; 0 if it is missing.
     blocks: Vec<u64>,
     /// Clusters before this can be counted.
     end: u64,
 }
 
-/// What is to be added.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Plan {
     table_clusters: u64,
@@ -43,7 +42,6 @@ struct Plan {
 }
 
 impl RefcountGrowth {
-    /// As it is.
     pub fn of<F: DomainFile>(file: &F, header: Header) -> Result<Self, Qcow2Error> {
         let bytes = u64::from(header.refcount_table_clusters) << header.cluster_bits;
         let table =
@@ -69,8 +67,8 @@ impl RefcountGrowth {
         block.filter(|offset| *offset != 0)
     }
 
-    /// What has to be added so that `clusters` from `first` on, behind what is added itself, can be counted.
-    /// Missing blocks are added from the one that counts cluster `from`.
+    /// Plans the refcount blocks and table for `clusters` new clusters, which follow those additions at `first`.
+    /// Missing blocks are added starting with the one for cluster `from`.
     fn plan(&self, from: u64, first: u64, clusters: u64) -> Result<Plan, Qcow2Error> {
         let (cluster_bytes, per_block) = (self.header.cluster_bytes(), self.per_block());
         let mut plan = Plan::default();
@@ -95,14 +93,14 @@ impl RefcountGrowth {
         }
     }
 
-    /// What so many clusters behind `first` take, with what has to be added to count them.
+    /// The size of `clusters` clusters after `first`, including the refcount structures that they need.
     pub fn bytes_for(&self, first: u64, clusters: u64) -> u64 {
         let end = self.plan(first, first, clusters).map_or(first.saturating_add(clusters), |plan| plan.end);
         end.saturating_sub(first).saturating_mul(self.header.cluster_bytes())
     }
 
-    /// Makes room for so many clusters behind `first`, the first one that nothing uses; returns the first one after
-    /// what was added for that.
+    /// Adds refcount capacity for `clusters` clusters after `first`, the first unused cluster. Returns the first
+    /// cluster after the added structures.
     pub fn make<F: DomainFile>(&mut self, file: &F, first: u64, clusters: u64) -> Result<u64, Qcow2Error> {
         self.apply(file, &self.plan(first, first, clusters)?, first)
     }
@@ -131,7 +129,7 @@ impl RefcountGrowth {
         let (cluster_bytes, per_block) = (self.header.cluster_bytes(), self.per_block());
         let old = self.header.clone();
         let table_entries = (plan.table_clusters * cluster_bytes / 8).max(self.blocks.len() as u64);
-        // What is there already first: afterwards the new blocks are known, too.
+        // Update the existing blocks first, before the new blocks are added to the list.
         self.set(file, added.clone(), 1)?;
         self.blocks.resize(usize::try_from(table_entries).unwrap_or(0), 0);
         for (number, index) in (0..).zip(&plan.missing) {
@@ -180,7 +178,7 @@ impl RefcountGrowth {
     }
 }
 
-/// Makes the file at least so long, where possible by a call that cannot cut it however late it takes effect.
+/// Extends the file to at least `bytes`, if possible with a call that cannot truncate, however late it takes effect.
 fn lengthen<F: DomainFile>(file: &F, bytes: u64) -> Result<(), Qcow2Error> {
     let present = file.stat()?.bytes;
     if present >= bytes {

@@ -13,7 +13,7 @@ use crate::order::CancelFlag;
 
 const RESERVED: u64 = 0x1FF;
 
-/// A stop is looked for after so many refcounts: a millisecond's work.
+/// Cancellation is checked after this many refcounts, about once per millisecond.
 const CANCEL_EVERY: usize = 1 << 16;
 
 /// A block of refcounts.

@@ -44,10 +44,10 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-/// A test that waits longer hangs.
+/// A test that waits longer than this is considered hung.
 const TOO_LONG: Duration = Duration::from_secs(60);
 
-/// Waits until something watched is so.
+/// Waits until a watched value meets a condition.
 pub async fn seen<T: Clone>(watched: &watch::Sender<T>, what: &str, is: impl FnMut(&T) -> bool) -> T {
     let mut watched = watched.subscribe();
     let found = tokio::time::timeout(TOO_LONG, watched.wait_for(is)).await;
@@ -76,7 +76,7 @@ pub struct Cluster {
     pub answering: watch::Sender<bool>,
     /// Refuses the next hellos.
     pub refusal: Mutex<Option<Refusal>>,
-    /// Ends the session of a worker (by name) when it rises.
+    /// Increasing this ends a worker's session.
     pub ended: watch::Sender<u64>,
     index: Mutex<u64>,
     sessions: Mutex<BTreeMap<String, (String, u64)>>,
@@ -135,7 +135,7 @@ impl Cluster {
         self.assign_as_of(worker, 0, items, domains);
     }
 
-    /// The same as of another index than the newest.
+    /// Like `assign`, with an explicit log index.
     pub fn assign_as_of(
         &self,
         worker: &str,
@@ -149,7 +149,7 @@ impl Cluster {
         });
     }
 
-    /// Waits for a report about this token that fits.
+    /// Waits for a matching report about this token.
     pub async fn reported(&self, worker: &str, token: Token, what: &str, is: impl Fn(&Outcome) -> bool) -> Outcome {
         let key = (worker.to_owned(), token.to_string());
         let what = format!("{worker} reports {what} of {token}");
@@ -352,7 +352,7 @@ impl Setup {
 }
 
 impl Worker {
-    /// Stops it as a signal would.
+    /// Stops the worker as a signal would.
     pub async fn stop(self) -> Result<(), WorkerError> {
         self.stop.cancel();
         self.ended().await
@@ -364,7 +364,7 @@ impl Worker {
     }
 }
 
-/// A storage domain in the making, and orders for it.
+/// A domain to be created, and orders for it.
 #[derive(Clone)]
 pub struct Domain {
     pub cluster: Arc<Cluster>,
