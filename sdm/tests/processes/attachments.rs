@@ -104,7 +104,7 @@ fn a_request_that_is_repeated_at_another_member_attaches_once() {
 #[test]
 fn what_a_lost_client_may_have_written_stays_unfenced_until_somebody_looked() {
     let (_cluster, sdm) = scene();
-    // The session is that of a command which holds a lock, and ends when it is killed.
+    // The session belongs to a `lock acquire` command, and expires when that command is killed.
     let holder = sdm.start(&["lock", "acquire", "user/vm-agent", "--ttl", "8s", "--", "sleep", "600"]);
     let mut session = String::new();
     until("the agent has its session", || {

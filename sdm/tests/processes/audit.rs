@@ -17,8 +17,8 @@ use serde_json::Value;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// An orphan, as a worker leaves it that wakes late: its name derives from an attempt of the transaction that made this
-/// placement, and that attempt never won.
+/// Creates the orphan that a late worker would leave. It is named after a losing attempt of the transaction that
+/// created this placement.
 fn late_folder(images: &Path, placement: &Path, ordinal: usize) -> PathBuf {
     let mark = std::fs::read(placement.join(".sdm")).expect("it has a mark");
     let mark: Value = serde_json::from_slice(&mark).expect("the mark is JSON");
@@ -54,8 +54,7 @@ fn an_audit_tells_what_is_ours_and_lost_from_what_is_nobodys_and_what_is_missing
     copy_folder(&lost, &copy);
     sdm.done(&["disk", "delete", "lost"]);
     collected(&sdm, &[&shelf]);
-    // What a late worker left behind, a folder that won once, one of somebody else, a file, and a disk that somebody
-    // took away.
+    // Set up a late worker's orphan, a formerly committed directory, a foreign directory, a file and a missing disk.
     let late = late_folder(&images, &copy, 77);
     copy_folder(&copy, &lost);
     let strange = images.join("6e3f3c1c-5f0a-4d7b-9d5e-0a1b2c3d4e5f");
@@ -127,7 +126,7 @@ fn an_audit_whose_processes_are_killed_makes_garbage_of_what_is_lost_once() {
     let shelf = cluster.make_domain("shelf");
     let sdm = cluster.sdm();
     let stays = create(&sdm, "stays", "shelf");
-    // Its entries: the orphan is garbage, its deletion is assigned, it is gone.
+    // The audit's entries mark the orphan as garbage, assign its deletion and record the result.
     let cases =
         [(Victim::Initiator, 0), (Victim::Worker, 0), (Victim::Leader, 1), (Victim::Worker, 1), (Victim::Leader, 2)];
     for (number, (victim, after)) in cases.into_iter().enumerate() {
@@ -146,7 +145,7 @@ fn an_audit_whose_processes_are_killed_makes_garbage_of_what_is_lost_once() {
         cluster.await_members(3);
         cluster.await_worker("host-1");
         cluster.await_reach("shelf", &["host-1"]);
-        // Done or not: the same request says what became of it.
+        // Repeating the request reports its outcome, whether or not it had completed.
         let audit = sdm.done(&line);
         assert_eq!(audit["adopted"], 1, "{audit:#}");
         let again = sdm.done(&line);

@@ -16,13 +16,13 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
 
-/// Bytes of the disk that must come back as it was.
+/// Size of the disk that must survive the restore unchanged.
 const IMAGE_BYTES: usize = 3 << 20;
 
 /// Positions of a backup at which a byte is flipped.
 const FLIPS: usize = 12;
 
-/// An image that compresses and repeats nowhere.
+/// Creates an incompressible image.
 fn image(cluster: &Cluster) -> PathBuf {
     let path = cluster.path("image.raw");
     let mut bytes = vec![0; IMAGE_BYTES];
@@ -31,7 +31,7 @@ fn image(cluster: &Cluster) -> PathBuf {
     path
 }
 
-/// Makes disks until told to stop.
+/// Creates disks until `stop` is set.
 fn make_disks(sdm: &Sdm, made: &AtomicUsize, stop: &AtomicBool) {
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -55,7 +55,7 @@ fn backup_under_load(cluster: &Cluster, file: &str) -> Value {
             })
         };
         let before = more(2);
-        // Any member does it; what was acknowledged before is in it.
+        // Any member can create a backup, which includes all acknowledged changes.
         let backup = cluster.sdm_at(&["node-c"]).done(&["backup", "create", file]);
         more(made.load(Ordering::Relaxed) + 2);
         stop.store(true, Ordering::Relaxed);
@@ -68,7 +68,7 @@ fn backup_under_load(cluster: &Cluster, file: &str) -> Value {
     })
 }
 
-/// Restores into a new member and starts it; answers with its cluster's id.
+/// Restores into a new member, starts it and returns the new cluster id.
 pub fn restore(cluster: &mut Cluster, file: &str, name: &str) -> String {
     cluster.add_member(name);
     let (folder, address) = (cluster.path(name), cluster.address_of(name).to_owned());
@@ -116,7 +116,7 @@ fn a_cluster_that_lost_all_its_members_is_restored_and_its_disks_are_what_they_w
     let backup = sdm.done(&["backup", "create", file, "--force"]);
     assert!(backup["index"].as_u64() > first["index"].as_u64(), "{backup}");
 
-    // What the backup does not know: a disk that is made, and one that is deleted after it.
+    // After the backup, create one disk and delete another.
     let late = sdm.done(&["disk", "create", "late", "--domain", "shelf-1", "--size", "1M"]);
     let late = PathBuf::from(text_of(&late["disk"], "path"));
     sdm.done(&["disk", "delete", "gone"]);
@@ -149,7 +149,7 @@ fn a_cluster_that_lost_all_its_members_is_restored_and_its_disks_are_what_they_w
         (&reconciled["domains"][0]["state"], reconciled["illegal_disks"].as_u64()),
         (&"adopted".into(), Some(1))
     );
-    // Seen where one looks first, and not in the one disk alone.
+    // The illegal disk also shows in `disk list` and `status`.
     let illegal: Vec<_> = list(&sdm, "disk").into_iter().filter(|disk| disk["legal"] == false).collect();
     assert_eq!(names(&illegal), ["gone"]);
     let table = sdm.run_for_people(&["disk", "list"]).stdout;
@@ -171,7 +171,7 @@ fn a_cluster_that_lost_all_its_members_is_restored_and_its_disks_are_what_they_w
     sdm.done(&["disk", "delete", "gone"]);
     sdm.done(&["disk", "delete", "trash"]);
     sdm.done(&["gc", "run"]);
-    // Not even where an operator lets an audit take what is nobody's.
+    // An audit with `--apply` must not delete the newer disk either.
     sdm.done(&["gc", "audit", "shelf-1", "--apply"]);
     sdm.done(&["gc", "run"]);
     assert!(late.is_dir(), "what was made after the backup is never deleted");
@@ -179,7 +179,7 @@ fn a_cluster_that_lost_all_its_members_is_restored_and_its_disks_are_what_they_w
     let left = names(&list(&sdm, "disk"));
     assert!(left.contains(&"web".to_owned()) && left.contains(&"late".to_owned()), "{left:?}");
 
-    // Others join as they would any cluster.
+    // Other members join a restored cluster as usual.
     cluster.add_joining("node-s", "node-r");
     cluster.start_node("node-s");
     until("two members vote", || {
@@ -227,8 +227,8 @@ fn of_two_clusters_from_one_backup_the_second_does_not_get_the_storage_of_the_fi
     await_reach(&one, "shelf-1", true);
     one.done(&["disk", "create", "mine", "--domain", "shelf-1", "--size", "1M"]);
 
-    // The operator says that the first is gone for good: then the second takes it, in a higher epoch,
-    // and the first, which lives all the same, is shut out.
+    // The operator declares the first cluster gone. The second takes over in a higher epoch, and the first is locked
+    // out although it still runs.
     let taken = two.done(&["backup", "reconcile", "--take-from", &first]);
     assert_eq!((taken["epoch"].as_u64(), &taken["domains"][0]["state"]), (Some(3), &"adopted".into()));
     assert_eq!(taken["domains"][0]["unknown"].as_u64(), Some(1), "{taken}");
@@ -261,7 +261,7 @@ fn a_cluster_can_be_released_without_a_domain_that_is_out_of_reach() {
     let sdm = cluster.sdm_at(&["node-r"]);
     await_worker(&sdm, "host-1");
     sdm.refused(&["backup", "reconcile"]).says(5, "DOMAIN_MISSING", &["1 of 2"]);
-    // What could be read is told, and the code says that it is not all.
+    // The readable part is reported, and the exit code signals an incomplete result.
     let seen = sdm.run(&["backup", "reconcile", "--dry-run"]);
     let told: Value = serde_json::from_str(&seen.stdout).expect("a report");
     assert_eq!((seen.code, told["domains"].as_array().map(Vec::len)), (5, Some(2)), "{seen:?}");
@@ -272,7 +272,7 @@ fn a_cluster_can_be_released_without_a_domain_that_is_out_of_reach() {
     await_reach(&sdm, "shelf-1", true);
     sdm.done(&["disk", "create", "web", "--domain", "shelf-1", "--size", "1M"]);
 
-    // It is back: the same command takes it.
+    // Once the domain is back, the same command succeeds.
     std::fs::rename(&away, &lost).expect("renamed");
     sdm.done(&["backup", "reconcile"]);
     await_reach(&sdm, "shelf-2", true);
@@ -299,13 +299,13 @@ fn files_that_are_no_whole_backup_are_refused_by_kind() {
     verify(&whole[..whole.len() - 1]).says(8, "BACKUP_DAMAGED", &["truncated"]);
     verify(b"PK a zip archive, as it happens").says(2, "NOT_A_BACKUP", &["not a backup made by sdm"]);
     nobody.refused(&["backup", "verify", "no-such-file"]).says(3, "FILE_NOT_FOUND", &["no-such-file"]);
-    // None of them makes a member.
+    // None of the invalid files creates a member.
     let folder = cluster.path("never");
     let line = ["--data-dir", text(&folder), "--name", "x", "--advertise", "127.0.0.1:7"];
     let restore = [&["backup", "restore", text(&spoilt)], line.as_slice()].concat();
     nobody.refused(&restore).says(2, "NOT_A_BACKUP", &["not a backup made by sdm"]);
     assert!(!folder.exists());
-    // A whole one does, without a word in the place of the member that wrote it.
+    // A valid backup does. The name and address default to those of the member that wrote it.
     let restored = nobody.done(&["backup", "restore", text(&file), "--data-dir", text(&folder)]);
     let [writer] = &cluster.member_names()[..] else { panic!("one member") };
     assert_eq!((&restored["name"], &restored["address"]), (&json!(writer), &json!(cluster.address_of(writer))));

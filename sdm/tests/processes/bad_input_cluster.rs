@@ -36,7 +36,7 @@ fn a_second_worker_under_a_live_workers_name_is_sent_away() {
     assert_eq!(identity(&before), identity(&after), "the first worker lost its session");
     cluster.sdm().done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"]);
 
-    // The name is a label: when its bearer is gone, another may bear it.
+    // The name is only a label, and can be reused once its worker is gone.
     cluster.kill("host-1");
     cluster.await_worker_state("host-1", "lost");
     cluster.kill("other-folder");
@@ -46,8 +46,7 @@ fn a_second_worker_under_a_live_workers_name_is_sent_away() {
     cluster.sdm().done(&["disk", "create", "web-02", "--domain", "shelf-1", "--size", "1M"]);
 }
 
-/// Calls without a secret what commands never call themselves: a worker's byte streams, and what
-/// members say to each other.
+/// Calls the internal services without a secret: a worker's byte streams and the peer RPCs.
 async fn call_inner_services(member: &str, worker: &str) -> Vec<tonic::Code> {
     let channel = |address: &str| {
         tonic::transport::Endpoint::new(format!("http://{address}")).expect("an address").connect_lazy()
@@ -93,7 +92,7 @@ fn whoever_does_not_know_the_secret_is_sent_away() {
         operator.refused(&["status"]).says(2, "BAD_SECRET_FILE", &[text(&secret)]);
     }
 
-    // Neither a worker nor a member comes in with another secret.
+    // Neither a worker nor a member can join with a different secret.
     cluster.secret_for_new_nodes(&wrong);
     cluster.add_worker("stranger", &[]);
     cluster.add_learner("node-s");
@@ -150,7 +149,7 @@ fn who_would_join_at_a_worker_is_told_so_and_leaves_no_member() {
 fn an_endpoint_that_is_dead_or_no_member_yet_is_passed_over() {
     let mut cluster = Cluster::start(&Shape::usual().hosts(&[]));
     cluster.add_learner("node-l");
-    // A member that can join nobody: what it would join is dead.
+    // The new member cannot join, because its contact member is dead.
     cluster.kill("node-a");
     cluster.leader_other_than("node-a");
     cluster.start_node("node-l");

@@ -25,7 +25,7 @@ fn create(sdm: &Sdm, name: &str, path: &Path, local: &[&str]) -> Refused {
     sdm.refused(&[&["domain", "create", name, "--path", text(path)], local].concat())
 }
 
-/// Nothing of the refused domain is left: neither in the catalog nor at the path.
+/// Checks that the refused domain left nothing in the catalog or at the path.
 #[track_caller]
 fn nothing_came_of(sdm: &Sdm, name: &str, path: &Path, entries: usize) {
     assert!(!names(&list(sdm, "domain")).contains(&name.to_owned()));
@@ -90,7 +90,7 @@ fn a_path_holds_one_domain_of_one_pool() {
     let path = cluster.path("first");
     create(&sdm, "second", &path, &["--local"]).says(4, "DOMAIN_PATH_TAKEN", &["first", text(&path)]);
     nothing_came_of(&sdm, "second", &path, 1);
-    // The same folder by another way, which the catalog cannot know; the worker finds out.
+    // The same directory through another path. Only the worker can detect this.
     let link = cluster.path("another-way");
     symlink(&path, &link).unwrap();
     create(&sdm, "second", &link, &["--local"]).says(4, "DOMAIN_PATH_IN_USE", &[text(&link)]);
@@ -101,7 +101,7 @@ fn a_path_holds_one_domain_of_one_pool() {
     refused.says(5, "OTHER_POOLS_DOMAIN", &[text(&path), &pool]);
     nothing_came_of(&other.sdm(), "stolen", &path, 1);
 
-    // What oVirt made has no mark of ours.
+    // A domain created by oVirt has no sdm mark.
     let theirs = cluster.scratch().folder("ovirt/6d6d6d6d-1111-4222-8333-444444444444/dom_md");
     let metadata = "CLASS=Data\nSDUUID=6d6d6d6d-1111-4222-8333-444444444444\nTYPE=NFS\nVERSION=5\n";
     std::fs::write(theirs.join("metadata"), metadata).unwrap();
@@ -109,7 +109,7 @@ fn a_path_holds_one_domain_of_one_pool() {
     let refused = create(&sdm, "adopted", &path, &["--local"]);
     refused.says(5, "FOREIGN_DOMAIN", &["6d6d6d6d-1111-4222-8333-444444444444"]);
     assert_eq!(std::fs::read_to_string(theirs.join("metadata")).unwrap(), metadata);
-    // Other folders do not matter.
+    // Unrelated directories are ignored.
     let path = cluster.scratch().folder("lived-in");
     cluster.scratch().folder("lived-in/lost+found");
     std::fs::write(path.join("notes.txt"), "not ours").unwrap();
@@ -129,13 +129,13 @@ fn a_path_that_no_worker_is_for_is_refused_with_what_each_is_for() {
         refused.blockers().iter().any(|line| line.contains("host-1") && line.contains(text(&reach))),
         "{refused:?}"
     );
-    // A prefix is one of whole names.
+    // Path prefixes match whole components only.
     let beside = cluster.scratch().folder("shelf-10");
     create(&sdm, "beside", &beside, &["--local"]).says(5, "NO_WORKER_FOR_PATH", &[text(&beside)]);
     nothing_came_of(&sdm, "out-of-reach", &path, 0);
 }
 
-/// What can be planted, and what a message calls it.
+/// Creates an unexpected entry of the given kind.
 fn plant(kind: &str, at: &Path, outside: &Path) {
     match kind {
         "symbolic link" => symlink(outside, at).unwrap(),
@@ -177,7 +177,7 @@ fn what_is_planted_in_place_of_a_volume_is_neither_followed_nor_opened() {
         let moved = sdm.refused(&["disk", "move", &name, "--to", "planted-to"]);
         moved.says(moved.code, "UNEXPECTED_ENTRY", &[kind]);
         assert_eq!(sdm.done(&["disk", "show", &name])["domain"], "planted-from");
-        // It is taken away by whoever knows what it is, and all is well.
+        // The operator removes the entry, which resolves the problem.
         std::fs::remove_file(&volume).unwrap();
         std::fs::rename(&kept, &volume).unwrap();
         sdm.done(&["disk", "move", &name, "--to", "planted-to"]);
@@ -208,7 +208,7 @@ fn a_planted_entry_is_not_deleted_with_the_disk_and_the_collector_says_so() {
     assert!(secret.exists());
     let garbage = list(&sdm, "gc");
     assert!(text_of(&garbage[0], "last_error").contains("symbolic link"), "{garbage:?}");
-    // Gone from where it was, or under the deletion's own name: wherever, the link is whole.
+    // The deletion may have renamed the directory, but the link must still exist.
     let held = walk(&cluster.path("shelf-1")).into_iter().find(|path| path.ends_with("planted")).expect("it is there");
     std::fs::remove_file(held).unwrap();
     until("the rest is collected", || {
@@ -217,7 +217,7 @@ fn a_planted_entry_is_not_deleted_with_the_disk_and_the_collector_says_so() {
     });
 }
 
-/// All paths beneath a folder; links are not followed.
+/// All paths below a directory, without following links.
 fn walk(folder: &Path) -> Vec<std::path::PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok) {
@@ -263,7 +263,7 @@ fn a_domain_whose_metadata_was_replaced_is_unreachable_and_alone_in_that() {
         let kept = outside.join(&name);
         std::fs::rename(&metadata, &kept).unwrap();
         plant(kind, &metadata, &kept);
-        // A probe may have come just when nothing was there; the next one tells what is.
+        // A probe may have run while the path was missing. The next one reports the real cause.
         until(&format!("the domain is unreachable because of a {kind}"), || {
             let shown = sdm.done(&["domain", "show", &name]);
             let told = shown["state"] == "unreachable" && text_of(&shown, "state_reason").contains(kind);

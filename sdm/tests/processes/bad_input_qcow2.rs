@@ -51,7 +51,7 @@ fn an_image_that_names_another_file_or_is_broken_never_becomes_a_disk() {
         let (txn, told) = story(&sdm, &id);
         assert_eq!(txn["phase"], "aborted", "{name}: {txn}");
         assert!(told.iter().any(|line| line.contains(refused.reason())), "{name}: {told:#?}");
-        // The recorded answer is given again, without the file.
+        // A retry returns the recorded refusal without reading the file.
         assert_eq!(sdm.refused(&import).reason(), refused.reason(), "{name}");
     }
     assert_eq!(list(&sdm, "disk"), Vec::<Value>::new());
@@ -65,7 +65,7 @@ fn an_image_that_names_another_file_or_is_broken_never_becomes_a_disk() {
     nothing_is_open(&sdm);
     assert!(!cluster.said("host-1").contains("PROCESS_DIED"), "an I/O process died of a broken image");
 
-    // The names are free, and raw bytes are nobody's format: they are taken as they are.
+    // The names are free again, and a raw import does not interpret the bytes.
     let absolute = &spoilt[0];
     let import = ["disk", "import", text(&absolute.file), "--name", &absolute.name, "--domain", "shelf-1"];
     sdm.done(&[&import[..], &["--format", "raw"]].concat());

@@ -39,7 +39,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::time::Instant;
 
-/// Operations that may slip through before they are caught in their middle.
+/// Maximum attempts to pause an operation before it completes.
 const TRIES: usize = 8;
 
 const MIB: u64 = 1 << 20;
@@ -55,7 +55,7 @@ fn holds(sdm: &Sdm, disk: &str, file: &Path, work: &Scratch) {
     assert_eq!(differing_bytes(file, &exported), None, "{disk} is not what was imported");
 }
 
-/// Takes all that is left of a file system.
+/// Fills the remaining space of a file system.
 fn fill_up(path: &Path) {
     let mut file = File::create(path).expect("the file is made");
     for piece in [vec![1; 1 << 20], vec![1; 4096]] {
@@ -75,7 +75,7 @@ fn a_copy_that_runs_out_of_space_leaves_the_source_whole_and_says_how_much_was_m
     cluster.make_domain("large");
     let path = cluster.path("small");
     let mount = Mount::small_ext4(&path, 128 * MIB);
-    // It is a mount point, so nobody has to say --local.
+    // The path is a mount point, so `--local` is not needed.
     let made = sdm.done(&["domain", "create", "small", "--path", text(&path)]);
     let folder = path.join(text_of(&made["domain"], "id"));
     until("its figures are known", || {
@@ -103,7 +103,7 @@ fn a_copy_that_runs_out_of_space_leaves_the_source_whole_and_says_how_much_was_m
     let (_, held) = hold_import_into_the_full(&cluster, &file, &filler, Place { domain: "small", folder: &folder });
     held.go_on().finish().refusal().says(7, "NO_SPACE", &["bytes"]);
     assert_eq!(names(&list(&sdm, "disk")), ["web-01"]);
-    // The operator's own disk may be full as well.
+    // The export's destination can be full too.
     let exported = path.join("exported");
     sdm.refused(&["disk", "export", "web-01", text(&exported)]).states(7, "NO_SPACE", &[text(&exported)]);
     sdm.done(&["gc", "run"]);
@@ -114,7 +114,7 @@ fn a_copy_that_runs_out_of_space_leaves_the_source_whole_and_says_how_much_was_m
     nothing_is_open(&sdm);
 
     std::fs::remove_file(&filler).expect("it is there");
-    // Until the worker has told that there is space again, it is refused as before.
+    // The move is refused until the worker reports the free space.
     within(PATIENCE, "the move is done", || {
         let moved = sdm.run(&["disk", "move", "web-01", "--to", "small"]);
         if moved.code == 0 { Ok(()) } else { Err(moved.stderr) }
@@ -124,7 +124,7 @@ fn a_copy_that_runs_out_of_space_leaves_the_source_whole_and_says_how_much_was_m
     drop(mount);
 }
 
-/// There is room again when the import begins, and none when it is in its middle.
+/// Pauses an import midway and fills the file system.
 fn hold_import_into_the_full(cluster: &Cluster, file: &Path, filler: &Path, place: Place) -> (String, Held) {
     std::fs::remove_file(filler).expect("it is there");
     until("the worker has seen the room", || {
@@ -165,7 +165,7 @@ fn storage_that_hangs_holds_up_nobody_but_itself() {
     let refused = sdm.refused(&["disk", "create", "x", "--domain", "served", "--size", "1M"]);
     refused.says(5, "DOMAIN_UNREACHABLE", &["served"]);
     assert!(refused.blockers().iter().any(|line| line.contains("host-1") && line.contains("hang")), "{refused:?}");
-    // What needs no storage is done at once; its bytes are deleted when the domain is back.
+    // The catalog deletion needs no storage and completes at once. The files are deleted when the domain is back.
     sdm.done(&["disk", "delete", "doomed"]);
 
     stopped.go_on();
@@ -184,8 +184,8 @@ fn storage_that_hangs_holds_up_nobody_but_itself() {
     drop(mount);
 }
 
-/// A move into the served domain, whose daemon stops in the middle of it. Only what lies behind the
-/// mount is looked at: a look at the mount itself would hang.
+/// Starts a move into the FUSE domain and stops the daemon midway. Inspects only the backing directory, because
+/// accessing the mount would hang.
 fn hang_in_the_middle(sdm: &Sdm, mount: &Mount, behind: &Path) -> (Started, Stopped) {
     for _ in 0..TRIES {
         let mut command = sdm.start(&["disk", "move", "web-01", "--to", "served"]);
@@ -238,13 +238,13 @@ fn an_import_whose_command_is_killed_is_taken_over_under_its_request_id() {
         if missed && txn["phase"] == "running" { Ok(()) } else { Err(txn.to_string()) }
     });
     assert!(!names(&list(&sdm, "disk")).contains(&"taken-over".to_owned()), "half of a disk is visible");
-    // By another member, as it may be.
+    // The retry may go to another member.
     let line = import_line(&file, "taken-over", "taken-over", &id);
     let other = cluster.sdm_at(&["node-c"]);
     let first = other.done(&line);
     assert_eq!(first["transaction"]["id"], id.as_str());
     holds(&sdm, "taken-over", &file, &work);
-    // It is complete: the file is read no more, not even looked for.
+    // The import is complete, so a retry does not access the file.
     std::fs::remove_file(&file).expect("it is there");
     let again = sdm.done(&line);
     assert_eq!(again["disk"], first["disk"]);
@@ -302,7 +302,7 @@ fn the_second_command_on_a_disk_waits_or_names_who_holds_it() {
     assert!(refused.blockers().iter().any(|line| line.starts_with("lock ") && line.contains(&holder)), "{refused:?}");
     let refused = sdm.refused(&["disk", "delete", "two-at-once", "--wait-lock", "1s"]);
     refused.says(5, "LOCK_WAIT_OVER", &["two-at-once", &holder]);
-    // Two who only read do not disturb each other.
+    // Concurrent readers do not block each other.
     holds(&sdm, "two-at-once", &file, &work);
 
     let mut delete = sdm.start(&["disk", "delete", "two-at-once"]);

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 
-/// Sessions are counted: one load at a time.
+/// The tests count sessions, so only one load may run at a time.
 static ONE: Mutex<()> = Mutex::new(());
 
 fn sessions(sdm: &Sdm) -> u64 {
@@ -71,7 +71,7 @@ fn a_load_that_is_interrupted_tells_what_it_measured_and_closes_its_sessions() {
     let sdm = cluster.sdm();
     let before = sessions(&sdm);
     let load = sdm.start(&["bench", "locks", "--clients", "3", "--seconds", "3600"]);
-    // A client that holds its second lock has done with its first.
+    // A client that holds its second lock has completed its first operation.
     let mut seen = BTreeSet::new();
     until("one of the clients is at its second lock", || {
         seen.extend(list(&sdm, "lock").iter().map(|lock| text_of(lock, "id").to_owned()));
@@ -94,7 +94,7 @@ fn a_load_whose_time_is_cut_tells_what_it_measured() {
         let ended = sdm.run(&["--timeout", "3s", "bench", kind, "--clients", "2", "--seconds", "3600"]);
         assert_eq!(ended.code, 9, "{ended:?}");
         let report: Value = serde_json::from_str(&ended.stdout).expect("figures");
-        // Each client was in the middle of one, at most.
+        // Each client had at most one operation in flight.
         assert!(report["ops"].as_u64() > Some(0) && report["errors"].as_u64() <= Some(2), "{report}");
     }
     assert_eq!(sessions(&sdm), before);

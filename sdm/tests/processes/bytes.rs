@@ -19,7 +19,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// The oracle.
+/// The reference implementation.
 const QEMU: Need = Need::Tool("qemu-img");
 
 /// Where a file has data: offsets and lengths.
@@ -43,7 +43,7 @@ fn blake3_of(file: &Path) -> String {
     blake3::hash(&std::fs::read(file).expect("it is there")).to_hex().to_string()
 }
 
-/// Raw files: sizes that are no multiple of anything, and holes at either end.
+/// Creates raw files with unaligned sizes and with holes at either end.
 fn raw_files(folder: &Path) -> Vec<(String, PathBuf)> {
     const MIB: u64 = 1 << 20;
     let cases: [(&str, u64, Stretches); 10] = [

@@ -23,7 +23,7 @@ use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 /// Disks in a list that needs more than one page of the API's usual size.
 const MANY: usize = 110;
 
-/// Operators that make them.
+/// Number of concurrent clients that create the disks.
 const OPERATORS: usize = 8;
 
 /// Keys whose values are numbers, however large.
@@ -128,7 +128,7 @@ fn people_read_tables_and_errors_on_stderr() {
     let lines: Vec<&str> = failed.stderr.lines().collect();
     assert!(lines[0].starts_with("error: ") && lines[0].ends_with("[DISK_NOT_FOUND]"), "{failed:?}");
     assert!(lines.iter().any(|line| line.starts_with("hint: ")), "{failed:?}");
-    // A name is never taken for a command to the terminal.
+    // Terminal escape sequences in a name must not reach the output.
     let evil = sdm.run_for_people(&["disk", "show", "--", "x\u{1b}[2J"]);
     assert!(!evil.stderr.contains('\u{1b}'), "{evil:?}");
 }
@@ -171,7 +171,7 @@ fn lists_are_complete_over_all_pages() {
     }
 }
 
-/// Follows the pages of the API; answers with the names and how many pages there were.
+/// Follows the API's pagination. Returns the names and the number of pages.
 async fn walk(endpoint: &str, page_size: u32) -> (Vec<String>, usize) {
     let channel = tonic::transport::Endpoint::new(format!("http://{endpoint}")).expect("an address").connect_lazy();
     let mut client = DiskServiceClient::new(channel);
@@ -201,7 +201,7 @@ fn every_member_tells_its_health_and_its_services() {
     }
 }
 
-/// What a member's reflection lists, once its health says that it serves.
+/// Waits until a member is healthy, and lists its services through reflection.
 async fn services_of(endpoint: &str) -> Vec<String> {
     let address = tonic::transport::Endpoint::new(format!("http://{endpoint}")).expect("an address");
     let channel = address.connect_lazy();

@@ -12,12 +12,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
 
-/// An operator who knows no member.
+/// A command runner without endpoints.
 fn nobody() -> Sdm {
     Sdm::default()
 }
 
-/// An operator who knows these endpoints.
+/// A command runner for these endpoints.
 fn at(address: &str) -> Sdm {
     Sdm { endpoints: vec![address.to_owned()], secret: None }
 }
@@ -60,7 +60,7 @@ fn bad_names_ids_durations_and_usage_end_with_2_in_json_too() {
     assert!(missing.hint().contains("Usage: sdm disk create"), "{missing:?}");
 }
 
-/// A command whose reader is gone before it says anything, as with `| head` or `| true`.
+/// The reader closes the pipe before the command writes, as with `| head` or `| true`.
 #[test]
 fn a_reader_that_goes_away_is_no_reason_to_panic() {
     for arguments in
@@ -75,8 +75,7 @@ fn a_reader_that_goes_away_is_no_reason_to_panic() {
     }
 }
 
-/// Whether SIGINT is ignored by what this process starts, until that decides otherwise: so a shell starts what it runs in
-/// the background.
+/// Whether child processes inherit an ignored SIGINT, as they do in a shell's background job.
 fn ignores_interrupts() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").expect("Linux");
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).expect("it tells signals");
@@ -137,7 +136,7 @@ fn files_that_cannot_be_imported_or_written_are_refused_before_anybody_is_asked(
     onto_folder.states(2, "NOT_A_FILE", &[text(&folder)]);
 }
 
-/// Whoever runs the command opens its files, with his rights. No worker, which may be root, reads or writes one for him.
+/// The command opens local files with the caller's permissions. A worker, which may be root, never opens them.
 #[test]
 fn nobody_gets_at_a_file_through_the_rights_of_a_worker() {
     const NOBODY: u32 = 65_534;
@@ -145,11 +144,12 @@ fn nobody_gets_at_a_file_through_the_rights_of_a_worker() {
         eprintln!("SKIPPED: nobody_gets_at_a_file...: to become somebody else needs root");
         return;
     }
-    // Beside the build others may reach nothing at all.
+    // Other users may have no access to the build directory.
     let folder = std::env::temp_dir().join(format!("sdm-rights-{}", std::process::id()));
     let (secret, closed, binary) = (folder.join("shadow"), folder.join("cron.d"), folder.join("sdm"));
     std::fs::create_dir_all(&closed).unwrap();
-    // By another process: a file that this one has open for writing is open in whatever a test starts meanwhile.
+    // Copy in a child process, because children of concurrent tests would inherit a descriptor that is open for
+    // writing.
     run("cp", &[program().get_program().to_str().unwrap(), text(&binary)]);
     std::fs::write(&secret, "root").unwrap();
     for (path, mode) in [(&folder, 0o755), (&closed, 0o755), (&binary, 0o755), (&secret, 0o600)] {
@@ -190,7 +190,7 @@ fn a_server_of_something_else_is_passed_over_as_unreachable() {
     std::thread::spawn(move || {
         while let Ok((mut stream, _)) = listener.accept() {
             use std::io::Write;
-            // Whoever asks is gone before the answer, sometimes: that is its affair.
+            // The client may already have disconnected.
             _ = stream.write_all(b"220 mail.example ESMTP\r\n");
         }
     });
@@ -213,14 +213,14 @@ fn ctrl_c_ends_with_130_and_says_how_to_look() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let running = at(&address).start(&["disk", "delete", "x"]);
-    // It has connected: from now on it waits for an answer that never comes.
+    // The command is now connected, and waits for a response that never comes.
     let connection = listener.accept().unwrap();
     send(running.pid(), rustix::process::Signal::INT);
     let refused = running.finish().refusal();
     refused.says(130, "INTERRUPTED", &["it is unknown whether"]);
     assert!(refused.hint().starts_with("check: sdm txn show "), "{refused:?}");
     drop(connection);
-    // What reads only has begun nothing.
+    // A read-only command has not started any operation.
     let running = at(&address).start(&["disk", "list"]);
     let connection = listener.accept().unwrap();
     send(running.pid(), rustix::process::Signal::INT);

@@ -64,7 +64,7 @@ fn maintenance_refuses_what_is_new_and_says_since_when_and_who() {
     sdm.done(&create("a", "shelf-1"));
 }
 
-/// Story 3, with a maintenance in between: the move into it finishes, and nobody formats it under the move.
+/// A move into a domain finishes during its maintenance, and the domain cannot be formatted meanwhile.
 #[test]
 fn a_move_that_runs_into_a_domain_finishes_in_its_maintenance_and_no_format_comes_between() {
     let mut cluster = Cluster::start(&Shape::usual());
@@ -86,7 +86,7 @@ fn a_move_that_runs_into_a_domain_finishes_in_its_maintenance_and_no_format_come
             refused.blockers()
         );
     }
-    // The leader dies in between: whoever leads next knows it all.
+    // Kill the leader midway. The next leader must continue the operation.
     let leader = cluster.leader();
     cluster.kill(&leader);
     let command = held.go_on();
@@ -138,7 +138,7 @@ fn a_detached_domain_is_attached_again_with_the_bytes_of_its_disks() {
     sdm.refused(&["disk", "show", "kept"]).says(3, "DISK_NOT_FOUND", &["kept"]);
     assert!(folder.join("images").exists(), "its bytes stay where they are");
     sdm.refused(&["domain", "attach", text(&folder)]).says(5, "NOT_A_MOUNT_POINT", &["mount point"]);
-    // A clash is refused with the names; nothing was taken over by then.
+    // A name conflict is refused with the names, before anything is adopted.
     cluster.make_domain("shelf-2");
     sdm.done(&create("kept", "shelf-2"));
     let refused = sdm.refused(&["domain", "attach", text(&folder), "--local"]);
@@ -208,7 +208,7 @@ fn a_check_tells_what_is_not_as_the_catalog_says_and_changes_nothing() {
     assert!(folder.exists());
 }
 
-/// An empty folder in place of a domain: its storage is not mounted. Nothing of it is deleted, and nothing is lost track of.
+/// An unmounted domain appears as an empty directory. Nothing is deleted or forgotten meanwhile.
 #[test]
 fn what_is_not_found_is_not_deleted_and_goes_on_when_the_storage_is_back() {
     let cluster = Cluster::start(&Shape::usual());
@@ -224,13 +224,13 @@ fn what_is_not_found_is_not_deleted_and_goes_on_when_the_storage_is_back() {
         std::fs::rename(folder, &hidden).expect("moved away");
         hidden
     };
-    // A disk's garbage: the deletion is begun before anybody notices.
+    // The deletion of a disk's garbage starts before the missing storage is detected.
     let hidden = unmount(&folder);
     sdm.done(&["disk", "delete", "a"]);
     let failed = sdm.run(&["gc", "run", "--domain", "shelf-1"]);
     assert_eq!(failed.code, 8, "{}{}", failed.stdout, failed.stderr);
     assert!(failed.stderr.contains("sdm domain forget"), "{}", failed.stderr);
-    // Others are not held up by it.
+    // Other deletions are not blocked.
     sdm.done(&["disk", "delete", "b"]);
     sdm.done(&["gc", "run", "--domain", "shelf-2"]);
     assert_eq!(list(&sdm, "gc").len(), 1);
@@ -238,7 +238,7 @@ fn what_is_not_found_is_not_deleted_and_goes_on_when_the_storage_is_back() {
     cluster.await_reach("shelf-1", &["host-1"]);
     until("it is gone", || if placement.exists() { Err(placement.display().to_string()) } else { Ok(()) });
     until("its row is gone", || if list(&sdm, "gc").is_empty() { Ok(()) } else { Err("garbage".to_owned()) });
-    // A whole domain.
+    // The same for the deletion of a domain.
     sdm.done(&["domain", "maintenance", "shelf-2"]);
     let hidden = unmount(&other);
     sdm.done(&["domain", "delete", "shelf-2", "--yes"]);
@@ -294,7 +294,7 @@ fn a_domain_whose_storage_is_lost_is_forgotten_with_its_disks_and_is_nobodys_whe
     sdm.refused(&["disk", "show", "lost"]).says(3, "DISK_NOT_FOUND", &["lost"]);
     assert!(list(&sdm, "gc").is_empty());
     assert_eq!(list(&sdm, "domain").len(), 1);
-    // It comes back.
+    // The storage comes back.
     std::fs::rename(&hidden, &folder).expect("there again");
     let refused = sdm.refused(&["domain", "attach", text(&folder), "--local"]);
     refused.says(5, "DOMAIN_FORGOTTEN", &["its server burnt down"]);
@@ -320,7 +320,7 @@ fn two_domains_never_lie_on_one_path() {
     }
 }
 
-/// Handing a domain over is work in place: nobody else does it meanwhile, and the same host finishes it.
+/// Detach and attach write in place, so only the original worker may finish them.
 #[test]
 fn a_detach_and_an_attach_are_finished_by_their_worker_after_its_death() {
     let mut cluster = Cluster::start(&Shape::usual());
@@ -334,7 +334,7 @@ fn a_detach_and_an_attach_are_finished_by_their_worker_after_its_death() {
     for line in [&detach[..], &attach[..]] {
         let id = request_id(&sdm);
         let host = cluster.pid("host-1");
-        // An attach asks the worker before it begins, so that one stands still only once it is begun.
+        // An attach queries the worker before it begins, so the worker is paused only afterwards.
         let begun = |sdm: &Sdm| {
             until("it is begun", || {
                 let txn = sdm.run(&["txn", "show", &id]);

@@ -28,7 +28,7 @@ fn images() -> &'static Images {
     IMAGES.get_or_init(Images::make)
 }
 
-/// A disk that was imported, and where its bytes lay then.
+/// An imported disk and its original location.
 struct Imported {
     form: &'static Form,
     folder: PathBuf,
@@ -62,7 +62,7 @@ fn export_all(cluster: &Cluster, sdm: &Sdm, imported: &[Imported]) {
     }
 }
 
-/// Collects, and checks that only the disks at their new place are left.
+/// Collects garbage and checks that the disks exist only at their new location.
 fn collect_and_look(sdm: &Sdm, imported: &[Imported], from: &Path, to: &Path) {
     sdm.done(&["gc", "run"]);
     assert_eq!(list(sdm, "gc"), Vec::<Value>::new());
@@ -93,7 +93,7 @@ fn disks_move_from_worker_to_worker_while_the_leader_is_killed() {
 
     let leader = cluster.leader();
     let mut members = cluster.member_names();
-    // The commands that wait talk to the one that is going to die.
+    // The waiting commands connect to the leader, which will be killed.
     members.sort_by_key(|name| *name != leader);
     let sdm = cluster.sdm_at(&members.iter().map(String::as_str).collect::<Vec<_>>());
     let place = Place { domain: "shelf-2", folder: &to };

@@ -44,7 +44,7 @@ fn what_happened_is_told_once_and_in_order_also_when_the_member_that_tells_dies(
     let names = cluster.member_names();
     let endpoints: Vec<String> = names.iter().map(|name| cluster.address_of(name).to_owned()).collect();
     let since = sdm.done(&["events"])["revision"].as_u64().expect("an index");
-    // It begins at the first endpoint: that one is killed in the middle.
+    // The stream starts at the first endpoint, which is killed midway.
     let (mut child, told) = follow(&endpoints.join(","), since);
     let make = |n: u32| {
         let others = cluster::Sdm { endpoints: endpoints[1..].to_vec(), ..cluster.sdm() };

@@ -42,7 +42,7 @@ fn everything_that_has_a_name_or_an_id_explains_itself() {
     assert!(people.stdout.starts_with("disk/web-01  free  ") && people.stdout.contains("lies in"), "{people:?}");
 }
 
-/// Does what the first way out tells, as an operator would type it.
+/// Runs the first suggested command.
 fn follow(sdm: &Sdm, told: &Value) {
     let command = text_of(&told["ways_out"][0], "command").to_owned();
     let words: Vec<&str> = command.split(' ').skip(1).collect();

@@ -21,12 +21,12 @@ use serde_json::Value;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// Where a disk lies.
+/// The directory of a disk.
 pub fn folder_of(sdm: &Sdm, disk: &str) -> PathBuf {
     PathBuf::from(text_of(&sdm.done(&["disk", "show", disk]), "path"))
 }
 
-/// Makes a small disk; where it lies.
+/// Creates a small disk and returns its directory.
 pub fn create(sdm: &Sdm, disk: &str, domain: &str) -> PathBuf {
     sdm.done(&["disk", "create", disk, "--domain", domain, "--size", "1MiB"]);
     folder_of(sdm, disk)
@@ -40,13 +40,13 @@ fn only_trash(sdm: &Sdm) -> Value {
     row.clone()
 }
 
-/// Deletes a disk that is kept, and answers with the id of its trash.
+/// Deletes a disk into the trash and returns the trash id.
 fn to_trash(sdm: &Sdm, disk: &str) -> String {
     sdm.done(&["disk", "delete", disk]);
     text_of(&only_trash(sdm), "id").to_owned()
 }
 
-/// Has all garbage collected, after which nothing is left over in these domains, and nothing open.
+/// Collects all garbage, and checks that these domains have no leftovers and that nothing is open.
 #[track_caller]
 pub fn collected(sdm: &Sdm, folders: &[&Path]) {
     sdm.done(&["gc", "run"]);
@@ -73,7 +73,7 @@ fn what_is_in_the_trash_comes_back_as_it_was_until_its_deletion_is_assigned() {
     sdm.done(&["gc", "run"]);
     assert!(Path::new(text_of(&before, "path")).is_dir(), "its retention is not over");
 
-    // Only shown, then done, then repeated.
+    // Restore as a dry run, for real, and again.
     sdm.done(&["gc", "trash", "restore", &trash, "--dry-run"]);
     only_trash(&sdm);
     let id = request_id(&sdm);
@@ -87,14 +87,14 @@ fn what_is_in_the_trash_comes_back_as_it_was_until_its_deletion_is_assigned() {
     sdm.done(&["disk", "export", "kept", text(&exported)]);
     assert_eq!(differing_bytes(&file, &exported), None);
 
-    // Its name is somebody else's by then.
+    // Another disk takes the name before the restore.
     let trash = to_trash(&sdm, "kept");
     create(&sdm, "kept", "shelf");
     sdm.refused(&["gc", "trash", "restore", &trash]).says(4, "DISK_EXISTS", &["kept"]);
     sdm.done(&["gc", "trash", "restore", &trash, "--name", "kept-before"]);
     assert_eq!(sdm.done(&["disk", "show", "kept-before"])["id"], before["id"]);
 
-    // For good.
+    // Delete permanently.
     let trash = to_trash(&sdm, "kept-before");
     sdm.done(&["gc", "trash", "purge", &trash]);
     collected(&sdm, &[&shelf]);
@@ -151,7 +151,7 @@ fn a_plan_deletes_exactly_what_it_names_and_what_is_held_stays() {
     sdm.refused(&["gc", "trash", "purge", &trash]).says(5, "GARBAGE_HELD", &["auditors"]);
     assert!(folder.is_dir());
     sdm.done(&["gc", "unhold", &trash]);
-    // Held and given free: as it was.
+    // After the hold is released, a new plan deletes the trash.
     let id = sdm.done(&["gc", "plan", "--trash"])["plan"].to_string();
     sdm.done(&["gc", "apply", &id, "--dry-run"]);
     assert!(folder.is_dir());
@@ -184,8 +184,8 @@ fn a_deleted_clone_leaves_the_bytes_of_its_template_alone() {
     assert_eq!(differing_bytes(&file, &exported), None, "the template is not what it was");
 }
 
-/// Moves a disk and holds the garbage that this leaves; its id. The collectors do not get it before: nobody takes
-/// new work until it is held.
+/// Moves a disk, holds the resulting garbage and returns its id. The worker is drained until then, so that it cannot
+/// collect the garbage first.
 fn move_and_hold(cluster: &Cluster, sdm: &Sdm, disk: &str, to: &str) -> String {
     let host = cluster.pid("host-1");
     let worker = Stopped::new([vec![host], children_of(host)].concat());
@@ -211,12 +211,12 @@ fn state_of(sdm: &Sdm, id: &str) -> String {
     rows.iter().find(|row| row["id"] == id).map_or_else(|| "gone".to_owned(), |row| text_of(row, "state").to_owned())
 }
 
-/// Whether every thread of a process sleeps, and goes on sleeping for a few looks.
+/// Whether all threads of a process are sleeping in several consecutive polls.
 fn is_idle(pid: u32) -> bool {
     let sleeps = || {
         let Ok(tasks) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return false };
         let states = tasks.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("stat")).ok());
-        // What stands behind the name's closing bracket.
+        // The state follows the name's closing parenthesis.
         states.into_iter().all(|stat| stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('S')))
     };
     (0..5).all(|_| {
@@ -241,14 +241,14 @@ fn a_disk_that_came_back_is_not_touched_by_a_deletion_that_hung_all_the_time() {
     let file = noise(files.path(), "there-and-back", 4);
     sdm.done(&["disk", "import", text(&file), "--name", "web", "--domain", "shelf-1", "--format", "raw"]);
     let garbage = move_and_hold(&cluster, &sdm, "web", "shelf-2");
-    // Everything of the worker that touches storage stands still; then it is told to delete.
+    // Stop the worker's I/O processes, then let it receive the deletion.
     let host = cluster.pid("host-1");
     let hands = Stopped::new(children_of(host));
     let begun = || cluster.said("host-1").matches("starting an attempt").count();
     let before = begun();
     sdm.done(&["gc", "unhold", &garbage]);
     is_being_deleted(&sdm, &garbage);
-    // It has the order and has handed it on: its hands have it, and do not move.
+    // Wait until the worker has passed the deletion to a stopped I/O process.
     until("the worker began the deletion", || if begun() > before { Ok(()) } else { Err(format!("{before}")) });
     until("and has nothing left to do", || if is_idle(host) { Ok(()) } else { Err("it runs".to_owned()) });
     let worker = Stopped::new(vec![host]);
@@ -261,12 +261,12 @@ fn a_disk_that_came_back_is_not_touched_by_a_deletion_that_hung_all_the_time() {
     collected(&sdm, &[&a, &b]);
     let moved = sdm.done(&["disk", "show", "web"]);
 
-    // The first thing that a deletion takes away is what an earlier run of itself had renamed: an empty folder under that
-    // name goes when the late one runs, and only then.
+    // A deletion first removes what its own earlier run renamed. An empty directory with that name therefore shows when
+    // the late deletion has run.
     let cluster_id = text_of(&sdm.done(&["status"]), "cluster_id").replace('-', "");
     let trace = a.join("images").join(format!(".sdm-{garbage}-{}", &cluster_id[..8]));
     std::fs::create_dir(&trace).expect("the other worker's deletion is over");
-    // The worker itself stands still a little longer: it would end its hands before they do anything.
+    // Keep the worker stopped, or it would kill its I/O processes before they act.
     hands.go_on();
     until("the late deletion has run", || if trace.exists() { Err(trace.display().to_string()) } else { Ok(()) });
     worker.go_on();
@@ -307,13 +307,13 @@ fn whoever_dies_in_a_collection_nothing_is_lost_and_nothing_is_left() {
         let victim = [proposer, follower, "host-1".to_owned()][round].clone();
         cluster.kill(&victim);
         hands.go_on();
-        // At once again, while the rest goes on.
+        // Restart immediately, while the operation continues.
         cluster.start_node(&victim);
         cluster.await_members(3);
         cluster.await_worker("host-1");
         cluster.await_reach("shelf-1", &["host-1"]);
         cluster.await_reach("shelf-2", &["host-1"]);
-        // And right after the deletion of the rest was asked for.
+        // Also right after the remaining deletion is requested.
         sdm.done(&["disk", "delete", &disk]);
         let leader = cluster.leader();
         cluster.kill(&leader);

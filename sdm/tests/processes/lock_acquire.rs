@@ -26,7 +26,7 @@ use std::process::Child;
 use std::process::Command;
 use std::process::Stdio;
 
-/// Says which token it holds, and goes on until it is told to end.
+/// A script that reports its lock token and runs until it is terminated.
 const HOLD: &str =
     "echo \"$SDM_LOCK_TOKEN\" > \"$1.new\" && mv \"$1.new\" \"$1\"; while [ ! -e \"$2\" ]; do sleep 0.02; done; exit 7";
 
@@ -46,7 +46,7 @@ impl Holder {
         Self { started: sdm.start(&line), token, stop }
     }
 
-    /// Waits until it holds the lock; its token.
+    /// Waits until the command holds the lock, and returns its token.
     #[track_caller]
     fn held(&mut self) -> (u64, u64, u32) {
         until("the lock is held", || {
@@ -173,7 +173,7 @@ fn who_waits_gets_it_in_turn_with_a_greater_token_and_never_beside_another() {
 fn contenders_never_run_together() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
-    // Making a folder that is there fails: two at once would be seen.
+    // `mkdir` fails if the directory exists, which detects concurrent holders.
     let script = "mkdir \"$1\" || exit 99; sleep 0.1; rmdir \"$1\"; echo x >> \"$2\"";
     let (inside, done) = (files.join("inside"), files.join("done"));
     let start = || {
@@ -225,23 +225,22 @@ fn a_signal_ends_the_command_with_what_it_started_and_releases_the_lock() {
     }
 }
 
-/// What runs at a terminal gets Ctrl-C from it, and sets things right before it ends.
+/// A script that cleans up after Ctrl-C before it exits.
 const TIDY: &str = "trap 'sleep 0.5; echo tidied > \"$1\"; exit 3' INT; echo > \"$2\"; while true; do sleep 0.05; done";
 
-/// `sdm lock acquire` with this rest of its line, in a shell's words, at a terminal of its own into which is typed what is
-/// written to it.
+/// Runs `sdm lock acquire` with the shell arguments `rest` on its own terminal. The child's stdin is the terminal's
+/// input.
 fn at_a_terminal(sdm: &Sdm, rest: &str) -> Child {
     let secret = sdm.secret.as_ref().map(|file| format!("--secret-file '{}'", text(file))).unwrap_or_default();
     let (program, endpoints) = (program().get_program().to_owned(), sdm.endpoints.join(","));
-    // With exec, since the terminal's shell is the caller's: one that stays beside the command (dash) hears Ctrl-C
-    // too, and then tells its own end instead of the command's.
+    // Use `exec`, because a shell that stays running (dash) also receives Ctrl-C and reports its own exit status.
     let line = format!("exec '{}' --endpoints {endpoints} {secret} lock acquire {rest}", text(Path::new(&program)));
     let mut terminal = Command::new("script");
     terminal.args(["--quiet", "--return", "--command", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::null());
     terminal.spawn().unwrap()
 }
 
-/// Starts two programs and writes down the numbers of all three. The second of them is in nobody's group.
+/// A script that starts two programs, the second in a new session, and records all three pids.
 const STARTS: &str =
     "sleep 1000 & one=$!; setsid sleep 1000 & echo \"$$ $one $!\" > \"$1.new\"; mv \"$1.new\" \"$1\"; wait";
 
@@ -382,7 +381,7 @@ fn a_holder_that_stood_still_past_its_lease_ends_its_command_and_says_so() {
 fn a_command_whose_members_are_gone_is_killed_before_its_lease_is_over() {
     let cluster = Cluster::start(&Shape::usual());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
-    // Deaf to SIGTERM: only SIGKILL ends it.
+    // The script ignores SIGTERM, so only SIGKILL ends it.
     let script = "trap '' TERM; : > \"$1\"; while :; do sleep 0.05; done";
     let start = |name: &str| {
         let ready = files.join(name);
@@ -394,12 +393,12 @@ fn a_command_whose_members_are_gone_is_killed_before_its_lease_is_over() {
     let holders = [start("left-alone"), start("being-ended")];
     let members = Stopped::new(cluster.member_names().iter().map(|name| cluster.pid(name)).collect());
     let begun = std::time::Instant::now();
-    // What was told to end before has more time for it, but not more than its lease.
+    // A command that was already terminating gets more time, but not beyond its lease.
     send(holders[1].0.pid(), Signal::TERM);
     for (_, command) in &holders {
         until("the command is gone", || if is_gone(*command) { Ok(()) } else { Err(format!("{command} lives")) });
     }
-    // The leases were renewed last before the members stood still. What is more than their 6 s is the machine's.
+    // The 6 s leases were last renewed before the members stopped. The rest is slack for a slow machine.
     assert!(begun.elapsed() < std::time::Duration::from_secs(8), "they outlived their lease: {:?}", begun.elapsed());
     members.go_on();
     for (holder, _) in holders {
@@ -444,7 +443,7 @@ fn a_lock_outlives_the_leader_and_so_does_a_wait_for_it() {
     let mut waiting = Holder::start(&at_leader, &files, "waiting", "steady", &["--wait", "2m"]);
     waits_in_line(&sdm, "user/steady", 1);
     cluster.kill(&leader);
-    // Longer, by the cluster's clock, than a lease without a renewal would last.
+    // Wait, by the cluster's clock, for longer than an unrenewed lease would last.
     let session = locks_of(&sdm, "user/steady")[0].1.clone();
     let clock_ms = || sdm.done(&["status"])["clock_ms"].as_u64().unwrap_or_default();
     let over_ms = clock_ms() + 2 * u64::try_from(sdm_proto::limits::SESSION_TTL.as_millis()).unwrap();

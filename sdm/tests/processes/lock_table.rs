@@ -21,11 +21,11 @@ use serde_json::Value;
 use std::path::Path;
 use std::sync::LazyLock;
 
-/// Says that it runs, and goes on until it is told to end.
+/// A script that reports its start and runs until it is terminated.
 const HOLD: &str =
     "echo $SDM_LOCK_SESSION > \"$1.new\" && mv \"$1.new\" \"$1\"; while [ ! -e \"$2\" ]; do sleep 0.02; done";
 
-/// A command under a lock; its session.
+/// Starts a command under a lock, and also returns its session.
 fn hold(sdm: &Sdm, folder: &Scratch, name: &str, resources: &[&str]) -> (Started, String) {
     let (session, stop) = (folder.join(&format!("{name}.session")), folder.join(&format!("{name}.stop")));
     let mut line = vec!["lock", "acquire", "--wait", "30s"];
@@ -42,7 +42,7 @@ fn let_go(folder: &Scratch, name: &str) {
     std::fs::write(folder.join(&format!("{name}.stop")), "").expect("the folder takes files");
 }
 
-/// The id of the lock set that is held on this.
+/// The id of the lock set that holds this resource.
 #[track_caller]
 fn lock_on(sdm: &Sdm, name: &str) -> String {
     let named = |lock: &Value| lock["names"].as_array().is_some_and(|names| names.iter().any(|own| own == name));
@@ -85,7 +85,7 @@ fn a_disk_that_a_script_locks_is_its_own_until_it_ends() {
     let refused = sdm.refused(&["disk", "delete", "a", "--no-wait-lock"]);
     refused.says(5, "LOCKED", &[&lock]);
     assert!(refused.hint().contains(&format!("sdm lock explain {lock}")), "{}", refused.hint());
-    // Others in the same domain are not held up.
+    // Other disks in the same domain are not blocked.
     disk(&sdm, "b", "shelf-1");
     let explained = sdm.done(&["lock", "explain", "disk/a"]);
     assert_eq!((text_of(&explained, "id"), text_of(&explained, "state")), (lock.as_str(), "held"));
@@ -101,7 +101,7 @@ fn a_disk_that_a_script_locks_is_its_own_until_it_ends() {
         assert_eq!(text_of(&on_disk["items"][0], "id"), lock);
     }
     sdm.refused(&["lock", "show", "disk/b"]).says(3, "LOCK_NOT_FOUND", &["disk/b"]);
-    // Somebody waits, and is told of in the explanation.
+    // The explanation lists the waiting request.
     let waiting = sdm.start(&["disk", "delete", "a"]);
     until("the deletion waits", || {
         let explained = sdm.done(&["lock", "explain", &lock]);
@@ -138,7 +138,7 @@ fn a_command_under_a_lock_takes_none_of_its_own_and_needs_all_that_it_touches() 
     assert_eq!(whole.code, 0, "{whole:?}");
     let (txn, _) = story(&sdm, &id);
     assert!(txn["under_token"].is_string() && txn["phase"] == "committed", "{txn}");
-    // A lock of a name of one's own vouches for no more than that it is held: operations lock for themselves.
+    // Under a user-named lock, an operation still takes its own locks.
     let command = inner(&endpoints, &["disk", "delete", "a"]);
     let own = sdm.run(&[&["lock", "acquire", "mine", "--"], command.as_slice()].concat());
     assert_eq!(own.code, 0, "{own:?}");
@@ -229,7 +229,7 @@ fn a_running_transaction_is_told_from_its_lock_to_its_workers_session_and_ends_w
     let (txn, _) = story(&sdm, &id);
     let standing = &txn["standing"];
     assert_eq!((text_of(standing, "state"), text_of(standing, "owner")), ("running", "host-1"), "{txn}");
-    // Its worker is killed: what it wrote is garbage, and the transaction says whom it waits for.
+    // Kill the worker. Its output becomes garbage, and the transaction reports what it is waiting for.
     drop(held.stopped);
     cluster.kill("host-1");
     until("nobody works for it", || {

@@ -102,7 +102,7 @@ fn ctrl_c_ends_an_import_at_once_with_all_that_it_held() {
         list(&stage.sdm, "lock").into_iter().filter(|lock| text_of(lock, "why").contains("unwanted")).collect();
     assert!(held.is_empty(), "{held:?}");
     stopped.go_on();
-    // Its name is free, without a minute's wait.
+    // The name is free immediately.
     let line =
         ["disk", "create", "unwanted", "--domain", &stage.to, "--size", "1MiB", "--format", "raw", "--no-wait-lock"];
     stage.sdm.done(&line);
@@ -120,7 +120,7 @@ fn a_move_that_is_aborted_leaves_the_disk_where_it_was() {
     stopped.go_on();
     let (_, told) = story(&stage.sdm, &id);
     assert!(told.iter().any(|line| line.contains("second thoughts")), "{told:#?}");
-    // Again changes nothing, and what is done cannot be undone this way.
+    // A repeated abort changes nothing, and a committed operation cannot be aborted.
     assert_eq!(stage.sdm.done(&["txn", "abort", &id])["phase"], "aborted");
     stage.disk_is("aborted", "aborted-1");
     stage.sdm.done(&["gc", "run"]);
@@ -195,7 +195,7 @@ fn who_waits_is_told_for_whom_while_it_waits() {
 fn what_a_command_cannot_end_itself_is_ended_with_it() {
     let cluster = Shared::cluster();
     let stage = stage(&cluster, "cut");
-    // The file changes while it is sent: what arrives would be neither the old nor the new one.
+    // The file changes during the upload, so the result would match neither version.
     let file = noise(stage.work.path(), "changing", 64);
     let target = cluster.path("cut-1").join(text_of(&stage.sdm.done(&["domain", "show", "cut-1"]), "id"));
     let (id, held) = hold_import(&cluster, "host-1", &file, "changing", Place { domain: "cut-1", folder: &target });
@@ -205,7 +205,7 @@ fn what_a_command_cannot_end_itself_is_ended_with_it() {
     let txn = ended(&stage.sdm, &id, "aborted");
     assert!(!names(&list(&stage.sdm, "disk")).contains(&"changing".to_owned()), "{txn}");
 
-    // The folder of an export goes away.
+    // The export's destination directory is removed.
     let exports = Scratch::new("exports");
     let folder = exports.folder("gone");
     let (command, stopped, _) = hold_export(&stage.sdm, "cut", &folder);

@@ -81,7 +81,7 @@ fn a_pull_begins_again_when_the_worker_of_its_source_dies_or_comes_back() {
     let (id, held) = hold_move(&cluster, &sdm, "host-2", "pulled", "shelf-1", Place { domain: "shelf-2", folder: &to });
     cluster.kill("host-1");
     let command = held.go_on();
-    // Nobody else reaches the source, so the move waits for who does.
+    // No other worker reaches the source, so the move waits.
     cluster.await_worker_state("host-1", "lost");
     assert_eq!(story(&sdm, &id).0["phase"], "running");
     assert_eq!(sdm.done(&["disk", "show", "pulled"])["domain"], "shelf-1");
@@ -103,7 +103,7 @@ fn a_worker_that_comes_back_late_finds_its_work_done_and_harms_nothing() {
     import(&sdm, &file, "late", "shelf-1");
     let (id, held) = hold_move(&cluster, &sdm, "host-1", "late", "shelf-1", Place { domain: "shelf-2", folder: &to });
     let (dot_name, command) = (held.dot_name.clone(), held.command);
-    // The whole worker stands still, not only its copy: nobody hears from it any more.
+    // Stop the worker as well as its copy, so that its heartbeats stop too.
     let host = cluster.pid("host-1");
     let worker = Stopped::new([vec![host], children_of(host)].concat());
     cluster.add_worker("host-2", &[]);
@@ -152,7 +152,7 @@ fn a_move_whose_io_process_is_killed_goes_on_from_its_checkpoint() {
     let (id, held) = hold_move(&cluster, &sdm, "host-1", "long", "shelf-1", Place { domain: "shelf-2", folder: &to });
     let [copying] = held.stopped.pids()[..] else { panic!("one process copies") };
     let command = held.go_on();
-    // It runs between two looks only, however long those take.
+    // The copy runs only between polls, so slow polls cannot miss the checkpoint.
     until("a checkpoint is recorded", || {
         let _stopped = Stopped::new(vec![copying]);
         let jobs = list(&sdm, "job");
@@ -166,7 +166,7 @@ fn a_move_whose_io_process_is_killed_goes_on_from_its_checkpoint() {
     assert!(cluster.said("host-1").contains("resuming its copy in a new process"), "{}", cluster.said("host-1"));
     let (_, told) = story(&sdm, &id);
     assert_eq!(told.iter().filter(|line| line.contains("assigned to worker")).count(), 1, "{told:#?}");
-    // The way back compares what it reads with the hash that the two processes made together.
+    // Moving the disk back verifies the hash that the two processes computed together.
     sdm.done(&["disk", "move", "long", "--to", "shelf-1"]);
     for (at, bytes) in &pieces {
         let mut found = vec![0; bytes.len()];

@@ -11,7 +11,7 @@ use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
 
-/// The exit code of a member that must not go on.
+/// The exit code of a member that must not run.
 const PRECONDITION: i32 = 5;
 
 fn role_of(sdm: &Sdm, name: &str) -> Option<String> {
@@ -23,7 +23,7 @@ fn voters(answer: &Value) -> Vec<&str> {
     answer["voters"].as_array().expect("voters").iter().filter_map(Value::as_str).collect()
 }
 
-/// Done, and the same again changes nothing.
+/// Runs a command twice, and checks that the second run changes nothing.
 #[track_caller]
 fn done_twice(sdm: &Sdm, arguments: &[&str]) -> Value {
     let first = sdm.done(arguments);
@@ -73,7 +73,7 @@ fn an_operator_grows_shrinks_and_repairs_a_cluster() {
     cluster.start_node("node-c");
     ends_with(&mut cluster, "node-c", "REMOVED_MEMBER");
 
-    // The leadership goes where it is sent, and then its holder is removed.
+    // Transfer the leadership, then remove the new leader.
     let moved = done_twice(&sdm, &["member", "transfer-leader", "--to", "node-l"]);
     assert_eq!(moved["leader"], "node-l");
     let removed = done_twice(&sdm, &["member", "remove", "node-l"]);
@@ -127,7 +127,7 @@ fn a_folder_that_was_put_back_from_a_copy_does_not_take_part() {
     cluster.start_node("node-c");
     ends_with(&mut cluster, "node-c", "OLD_COPY");
 
-    // What the message says, done: removed, joined anew on an empty folder.
+    // Follow the hint: remove the member and rejoin with an empty data directory.
     cluster.sdm().done(&["member", "remove", "node-c"]);
     std::fs::remove_dir_all(&folder).expect("the folder is removed");
     cluster.start_node("node-c");

@@ -13,7 +13,7 @@ use serde_json::Value;
 use std::net::SocketAddrV4;
 use std::time::Duration;
 
-/// By name: members are told in the order in which they came.
+/// Sorted by name, because the status lists members in join order.
 fn reachable(status: &Value) -> Vec<&str> {
     let members = status["members"].as_array().expect("members");
     let mut names: Vec<&str> =
@@ -76,7 +76,7 @@ fn a_single_survivor_of_three_says_what_each_endpoint_answered() {
             assert!(line.contains(expected), "{line}");
         }
     }
-    // A command that may not wait so long says the same, and what became of its request; so does one for a lock.
+    // With a short timeout, operations and lock requests report the same error and the outcome of the request.
     let hurried = cluster.sdm().refused(&["--timeout", "2s", "disk", "delete", "web-01"]);
     hurried.says(20, "NO_QUORUM", &["timed out after 2.0s", "1 of 3", "it is unknown whether"]);
     assert!(hurried.hint().contains("sdm txn show "), "{hurried:?}");
@@ -99,7 +99,7 @@ fn a_single_survivor_of_three_says_what_each_endpoint_answered() {
 #[test]
 fn a_member_that_comes_later_waits_for_its_turn_and_a_learner_never_votes() {
     let mut cluster = Cluster::prepare(&Shape::usual().hosts(&[]));
-    // Those that join are there before the one that they join.
+    // Start the joining members before the member that they join.
     cluster.start_node("node-c");
     cluster.start_node("node-b");
     cluster.start_node("node-a");
@@ -112,7 +112,7 @@ fn a_member_that_comes_later_waits_for_its_turn_and_a_learner_never_votes() {
         if up { Ok(status) } else { Err(status.to_string()) }
     });
     assert_eq!(with_role(&status, "learner"), 1, "{status}");
-    // It serves like any other, a moment after the others know it: it begins to when it is told that it was taken in.
+    // The learner starts serving when it learns of its admission, shortly after the other members do.
     until("the learner serves", || {
         let status = cluster.sdm_at(&["node-l"]).run(&["status"]);
         let status = if status.code == 0 { status.result() } else { return Err(status.stderr) };
@@ -136,7 +136,7 @@ fn a_leader_that_hangs_is_replaced_and_comes_back_as_one_of_the_others() {
         if made.code == 0 || made.stderr.contains("DISK_EXISTS") { Ok(()) } else { Err(made.stderr) }
     });
     stopped.go_on();
-    // What it knew is old; what it answers is not, from the first moment on.
+    // The restarted member's state is stale, but even its first response must be current.
     assert_eq!(cluster.sdm_at(&[&leader]).done(&["disk", "show", "web-01"])["name"], "web-01");
     cluster.await_members(3);
     assert_eq!(request_id(&cluster.sdm_at(&[&leader])).len(), id.len());
@@ -164,7 +164,7 @@ fn members_that_are_told_to_end_do_so_at_once_and_in_order() {
 fn a_process_opens_no_port_but_its_own_and_takes_a_folder_with_lost_and_found() {
     let mut cluster = Cluster::prepare(&Shape::smallest());
     for name in ["node-a", "host-1"] {
-        // A new file system of its own is what operators give to a member.
+        // Operators often give a member a new, dedicated file system.
         cluster.scratch().folder(&format!("{name}/lost+found"));
         cluster.start_node(name);
     }
@@ -189,12 +189,12 @@ fn a_member_keeps_what_its_folder_holds_whatever_it_is_told() {
     let after = cluster.sdm().done(&["status"]);
     assert_eq!(before["cluster_id"], after["cluster_id"]);
     assert!(cluster.said("node-a").contains("already contains a member, resuming it"), "{}", cluster.said("node-a"));
-    // Two processes cannot share it.
+    // Two processes cannot share a data directory.
     let folder = cluster.path("node-a");
     let again = ["coordinator", "--name", "node-a", "--listen", "127.0.0.1:0", "--data-dir", text(&folder)];
     let refused = Sdm::default().refused(&again);
     refused.states(5, "FOLDER_IN_USE", &[text(&folder), "another --data-dir"]);
-    // A folder that holds nothing is no member.
+    // An empty directory is not a member.
     let empty = cluster.path("empty");
     let nobody = ["coordinator", "--name", "node-x", "--listen", "127.0.0.1:0", "--data-dir", text(&empty)];
     let refused = Sdm::default().refused(&nobody);

@@ -10,10 +10,10 @@ use crate::cluster::request_id;
 use crate::cluster::story;
 use crate::host::text;
 
-/// An id that a user drew.
+/// A user-generated id.
 const PLAIN: &str = "0f0f0f0f-1111-4222-8333-555555555555";
 
-/// An id that nothing has.
+/// An id that matches no object.
 const NOBODY: &str = "0f0f0f0f-1111-4222-8333-444444444444";
 
 fn create(sdm: &Sdm, name: &str, domain: &str) {
@@ -67,7 +67,7 @@ fn a_name_is_given_once() {
     let before = list(&sdm, "disk").into_iter().find(|disk| disk["name"] == "taken-disk");
     let file = cluster.path("taken-file");
     std::fs::write(&file, "bytes").unwrap();
-    // In another domain too: a disk's name is the pool's.
+    // Disk names are unique across all domains of the pool.
     for domain in ["taken", "taken-2"] {
         let again = sdm.refused(&["disk", "create", "taken-disk", "--domain", domain, "--size", "1M"]);
         again.says(4, "DISK_EXISTS", &["taken-disk"]);
@@ -114,7 +114,7 @@ fn what_is_no_size_is_refused_and_so_is_what_no_disk_can_have() {
         create(large).states(2, "SIZE_TOO_LARGE", &["17592186044416"]);
     }
     assert!(!names(&list(&sdm, "disk")).contains(&"of-no-size".to_owned()));
-    // Sizes are rounded up to what storage addresses.
+    // Sizes are rounded up to the storage block size.
     let made = sdm.done(&["disk", "create", "odd-size", "--domain", "sizes", "--size", "5001"]);
     assert_eq!(made["disk"]["virtual_size"], 8192, "{made}");
     for format in ["raw", "qcow2"] {
@@ -158,7 +158,7 @@ fn a_request_id_names_one_request_whichever_member_gets_the_repetition() {
     let deleting = request_id(&at(1));
     let delete = ["disk", "delete", "once", "--request-id", &deleting];
     at(1).done(&delete);
-    // The name means nothing any more, the id still does.
+    // The name no longer resolves, but the request id still does.
     assert_eq!(at(2).done(&delete)["transaction"]["phase"], "committed");
 
     // A refusal is remembered too, whatever has changed meanwhile.
@@ -179,8 +179,8 @@ fn an_id_that_another_cluster_issued_is_refused_and_a_plain_one_serves() {
     let sdm = cluster.sdm();
     sdm.refused(&["disk", "delete", "x", "--request-id", "not-a-uuid"]).says(2, "BAD_REQUEST_ID", &["not-a-uuid"]);
     cluster.make_domain("plain-ids");
-    // Of a clock that is a year ahead. One of too long ago takes a day of the cluster's own: it is refused in the tests of
-    // the services, whose clock is simulated.
+    // An id from a clock that is a year ahead. An expired id needs a day of cluster time, so the service tests cover it
+    // with a simulated clock.
     let foreign = sdm_proto::request_id::issue(365 * 24 * 3_600_000, [3; 16]).to_string();
     let line = ["disk", "create", "foreign-id", "--domain", "plain-ids", "--size", "1M", "--request-id", &foreign];
     sdm.refused(&line).says(2, "REQUEST_ID_FOREIGN", &[&foreign]);

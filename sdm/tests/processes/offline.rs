@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// Every file below a folder, with a hash of its bytes, its length and its mode.
+/// Every file below a directory, with its hash, length and mode.
 fn fingerprint(folder: &Path) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     let mut folders = vec![folder.to_owned()];
@@ -95,7 +95,7 @@ fn members_that_were_killed_replay_to_the_same_state_and_their_folders_stay_as_t
     let tables = look("dump", &folder, &[]).result()["tables"].clone();
     assert!(tables["hashes"].is_u64(), "{tables}");
 
-    // What is damaged ends with one code, whoever finds it, and is told of the member's folder.
+    // Every command reports corruption with the same exit code, and names the original data directory.
     let damaged = cluster.path("damaged");
     copy(&folder, &damaged);
     std::fs::remove_file(damaged.join("witness")).expect("it has one");
@@ -115,7 +115,7 @@ fn members_that_were_killed_replay_to_the_same_state_and_their_folders_stay_as_t
     ]);
     assert!(started.code == 8 && started.stderr.contains("LOG_UNUSABLE"), "{started:?}");
 
-    // And they still start.
+    // The members still start afterwards.
     for name in cluster.member_names() {
         cluster.start_node(&name);
     }

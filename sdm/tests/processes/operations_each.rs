@@ -16,14 +16,14 @@ use crate::operations::World;
 use serde_json::Value;
 use std::path::PathBuf;
 
-/// What judges.
+/// Tools that verify the results.
 const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("sha1sum")];
 
-/// Operations without a lock of their own: what they name cannot come back, or one entry does all.
+/// Operations that take no lock, because their target is never reused or they complete in one entry.
 const UNLOCKED: [&str; 4] = ["gc apply", "trash purge", "trash hold", "domain set"];
 
-/// Runs a test over every operation, each on disks of its own in the same two domains of a cluster that no other test
-/// has: some stop its worker, and all end with nothing open.
+/// Runs a test for every operation, on separate disks in the same two domains. The cluster is not shared, because some
+/// tests stop its worker and all check that nothing is left open.
 fn over_all(world: &str, test: impl Fn(&Cluster, &mut World, &Operation, &str)) {
     let cluster = Cluster::start(&Shape::usual());
     let name = world;
@@ -117,14 +117,14 @@ fn each_operation_that_is_aborted_leaves_nothing() {
             return;
         }
         let (line, id) = ((operation.line)(world, disk), request_id(&world.sdm));
-        // Its worker stands still, so it can get no further than to its first step.
+        // The worker is paused, so the operation cannot pass its first step.
         let stopped = Stopped::new(vec![cluster.pid("host-1")]);
         let begun = world.sdm.done(&with(&line, &["--request-id", &id, "--no-wait"]));
         assert_eq!(begun["transaction"]["phase"], "running", "{begun}");
         let aborted = world.sdm.run(&["txn", "abort", &id, "--reason", "a test"]);
         stopped.go_on();
         if operation.in_place {
-            // Whoever may be writing in place is waited for: it may have done it.
+            // An abort waits for an in-place writer, which may have completed the operation.
             let ended = host::until("the transaction has ended", || {
                 let txn = world.sdm.done(&["txn", "show", &id]);
                 let phase = text_of(&txn, "phase").to_owned();
@@ -162,7 +162,7 @@ fn what_a_guest_sees_of_a_chain_or_a_snapshot_is_exported_as_one_file() {
     let cases: [(&[&str], PathBuf); 3] = [
         (&["--collapse"], world.model[disk].content.clone()),
         (&["--snapshot", "two", "--collapse"], then(1)),
-        // A lone volume, sent as its file is.
+        // A single volume is exported unchanged.
         (&["--snapshot", "one"], then(0)),
     ];
     for (options, content) in cases {

@@ -18,7 +18,7 @@ use crate::operations::count_cases;
 use crate::operations::kill_after_each_entry;
 use crate::operations::operation;
 
-/// What judges.
+/// Tools that verify the results.
 const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("sha1sum")];
 
 #[test]
@@ -31,8 +31,8 @@ fn an_operation_whose_processes_are_killed_is_done_or_has_never_been() {
     let asked = std::env::var("SDM_KILLS").unwrap_or_default();
     let kills: Kills = match asked.as_str() {
         "" => {
-            // Between the entries of one step, of a job, of two stages, of a step in place; and while its garbage is
-            // collected.
+            // Kill between the entries of a step, a job, two stages and an in-place step, and during garbage
+            // collection.
             let few: &[(&str, &[Victim], &[usize])] = &[
                 ("snapshot create", &[Victim::Leader], &[1, 3]),
                 ("snapshot delete", &[Victim::Worker, Victim::Initiator], &[1]),
@@ -63,6 +63,6 @@ fn an_operation_whose_processes_are_killed_is_done_or_has_never_been() {
     }
     eprintln!("{} kills landed, {} cases were not run", kills.landed, kills.missed.len());
     assert!(kills.landed > 0, "no operation has that name, or nothing died where it was to");
-    // These are chosen because a process can die there. On a busy machine one may be missed, however often it is tried.
+    // A kill can land in all of these cases, but a busy machine may miss one despite retries.
     assert!(!asked.is_empty() || kills.missed.len() <= 1, "of the few cases several were not run");
 }

@@ -21,7 +21,7 @@ use sdm_proto::wire::v1::volume_service_client::VolumeServiceClient;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// What judges.
+/// Tools that verify the results.
 const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("sha1sum")];
 
 /// Volumes that a chain may have.
@@ -84,7 +84,7 @@ fn what_a_disk_and_its_chain_do_not_allow_is_refused_by_reason() {
     assert!(newer.hint().contains("--discard-newer"), "{}", newer.hint());
     blocked_by(&newer, "snapshot two");
 
-    // A clone of the second snapshot stands on the volumes of both.
+    // A clone of the second snapshot depends on the volumes of both snapshots.
     sdm.done(&["disk", "clone", "refused-a", "refused-clone", "--snapshot", "two"]);
     world.has_linked_clone("refused-a", "refused-clone");
     world.expected("refused-clone").layers = 3;
@@ -107,7 +107,7 @@ fn what_a_disk_and_its_chain_do_not_allow_is_refused_by_reason() {
     in_use.says(5, "TEMPLATE_IN_USE", &["refused-base", "refused-child"]);
     blocked_by(&in_use, "refused-child");
     sdm.refused(&["disk", "delete", "refused-base"]).says(5, "TEMPLATE_IN_USE", &["refused-base"]);
-    // What is shared lies in one domain.
+    // Shared volumes must stay in one domain.
     for (moved, other) in [("refused-child", "refused-base"), ("refused-base", "refused-child")] {
         let stays = sdm.refused(&["disk", "move", moved, "--to", &second]);
         stays.says(5, "SHARED_VOLUME", &[moved, other]);
@@ -118,7 +118,7 @@ fn what_a_disk_and_its_chain_do_not_allow_is_refused_by_reason() {
     sdm.refused(&["template", "delete", "refused-plain"]).says(5, "NOT_A_TEMPLATE", &["refused-plain"]);
     sdm.refused(&["template", "show", "refused-plain"]).says(5, "NOT_A_TEMPLATE", &["refused-plain"]);
 
-    // A volume out of use.
+    // An illegal volume.
     sdm.refused(&["volume", "set-illegal", leaf]).says(2, "REASON_MISSING", &["reason"]);
     sdm.refused(&["volume", "set-illegal", "refused-a", "--reason", "x"]).says(2, "BAD_VOLUME_ID", &["refused-a"]);
     sdm.done(&["volume", "set-illegal", leaf, "--reason", "a test"]);
@@ -126,7 +126,7 @@ fn what_a_disk_and_its_chain_do_not_allow_is_refused_by_reason() {
     sdm.done(&["volume", "set-legal", leaf, "--reason", "the test is over"]);
     world.check();
 
-    // What all of these left is what was there before; the last clone frees its template.
+    // The refusals changed nothing. Deleting the last clone frees its template.
     sdm.done(&["disk", "delete", "refused-child"]);
     sdm.done(&["template", "delete", "refused-base"]);
     world.model.remove("refused-child");
@@ -175,7 +175,7 @@ fn what_somebody_else_is_at_work_on_is_named() {
     blocked_by(&locked, &id);
     let plan = sdm.done(&["disk", "move", "busy-a", "--to", &second, "--dry-run"]);
     assert!(plan["would_wait_for"].to_string().contains(&id), "{plan}");
-    // A template made of it only reads, and waits all the same: what it would read is about to change.
+    // Making a template only reads the disk, but must wait because the disk is about to change.
     let plan = sdm.done(&["template", "make", "busy-a", "busy-base", "--dry-run"]);
     assert!(plan["would_wait_for"].to_string().contains(&id), "{plan}");
     stopped.go_on();
@@ -184,7 +184,7 @@ fn what_somebody_else_is_at_work_on_is_named() {
     world.check();
 }
 
-/// Waits until what was begun has ended.
+/// Waits until all started operations have ended.
 #[track_caller]
 fn nothing_is_open_soon(sdm: &Sdm) {
     until("nothing is open", || {
@@ -219,21 +219,21 @@ fn an_attached_disk_is_left_alone() {
         refused.says(5, "ATTACHED", &["attached-a", "host-1"]);
         assert!(refused.hint().contains("detach"), "{line:?}: {}", refused.hint());
     }
-    // Words about it hurt nobody.
+    // The description of an attached disk can still be changed.
     sdm.done(&["disk", "describe", "attached-a", "in use"]);
     world.expected("attached-a").description = "in use".to_owned();
     sdm.done(&["disk", "detach", "attached-a"]);
     world.check();
 }
 
-/// A member that is cut off has a request to delete; its user asks another member instead, is refused, and does away
-/// with the reason. What the first member then delivers is answered with that refusal, and deletes nothing.
+/// An isolated member holds a delete request. The user retries on another member, is refused, and removes the cause.
+/// When the first member delivers the request late, it gets the recorded refusal and deletes nothing.
 #[test]
 fn a_request_that_a_member_delivers_late_deletes_nothing_after_its_user_was_refused() {
     if !ready("a_request_that_a_member_delivers_late", TOOLS) {
         return;
     }
-    // Its own: nobody else shall wait for the member that stands still.
+    // Use a dedicated cluster, so that the paused member does not block other tests.
     let cluster = Cluster::start(&Shape::usual());
     let mut world = World::new(&cluster, "late");
     world.written("late-a", "raw");
@@ -255,7 +255,7 @@ fn a_request_that_a_member_delivers_late_deletes_nothing_after_its_user_was_refu
     operator.refused(&delete).says(5, "ATTACHED", &["late-a"]);
     cluster.await_members(3);
     world.check();
-    // A new request is another matter.
+    // A request with a new id succeeds.
     world.sdm.done(&["disk", "delete", "late-a"]);
     world.model.remove("late-a");
     world.check();
@@ -265,7 +265,7 @@ fn channel(endpoint: &str) -> Channel {
     tonic::transport::Endpoint::new(format!("http://{endpoint}")).expect("an address").connect_lazy()
 }
 
-/// The reason in a status, as every client finds it.
+/// Extracts the reason code from a gRPC status, as a client would.
 #[track_caller]
 fn reason<T: std::fmt::Debug>(answer: Result<T, Status>) -> String {
     let status = answer.expect_err("it must be refused");

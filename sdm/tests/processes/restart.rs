@@ -12,13 +12,13 @@ use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 
-/// Disks that are acknowledged before everything dies.
+/// Number of disks that are acknowledged before all processes are killed.
 const ACKNOWLEDGED: usize = 12;
 
-/// Operators that make disks at the same time.
+/// Number of concurrent clients that create disks.
 const OPERATORS: usize = 4;
 
-/// Makes disks until told to stop; notes the name of each that was acknowledged.
+/// Creates disks until `stop` is set, and records the acknowledged names.
 fn make_disks(sdm: &Sdm, operator: usize, acknowledged: &Mutex<BTreeSet<String>>, stop: &AtomicBool) {
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {

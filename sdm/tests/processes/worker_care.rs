@@ -59,7 +59,7 @@ fn a_worker_is_removed_when_nothing_names_it_and_not_before() {
         refused.blockers()
     );
     sdm.refused(&["worker", "remove", "host-2"]).says(2, "CONFIRMATION_NEEDED", &["host-2"]);
-    // Nothing proves that a guest there does not write any more.
+    // There is no proof that the guest on that host has stopped writing.
     let detach = ["disk", "detach", "a", "--host", "host-2"];
     sdm.refused(&detach).says(5, "FENCE_REQUIRED", &["host-2", "the host may still be writing"]);
     sdm.done(&[&detach[..], &["--stopped", "--reason", "the host was taken away"]].concat());
@@ -68,7 +68,7 @@ fn a_worker_is_removed_when_nothing_names_it_and_not_before() {
     assert_eq!(list(&sdm, "worker").len(), 1);
 }
 
-/// A host that was set up anew has another id, and the name that it had.
+/// A reinstalled host has a new id but the same name.
 #[test]
 fn of_two_hosts_with_one_name_that_one_is_meant_which_has_the_disk() {
     let mut cluster = Cluster::start(&Shape::usual());
@@ -100,8 +100,8 @@ fn of_two_hosts_with_one_name_that_one_is_meant_which_has_the_disk() {
     assert_eq!(left, ["a"]);
 }
 
-/// Story 2: a worker is paused before it grows a disk, falsely confirmed down, a later and larger growth is done
-/// elsewhere, and the worker wakes.
+/// A worker is paused before it grows a disk, and is falsely confirmed down. Another worker grows the disk further, and
+/// then the first one resumes.
 #[test]
 fn a_worker_that_wakes_from_a_false_confirmation_cuts_nothing() {
     let mut cluster = Cluster::start(&Shape::usual());
@@ -115,7 +115,7 @@ fn a_worker_that_wakes_from_a_false_confirmation_cuts_nothing() {
     let reason = ["--reason", "it does not answer"];
     let confirm = ["worker", "confirm-down", "host-1", "--session", &session];
     sdm.refused(&[&confirm[..], &reason[..]].concat()).says(5, "WORKER_LIVE", &["host-1"]);
-    // The whole worker stands still before it hears of the growth, which is assigned to it all the same.
+    // Pause the worker before it receives the growth, which is still assigned to it.
     let host = cluster.pid("host-1");
     let worker = Stopped::new([vec![host], children_of(host)].concat());
     let id = request_id(&sdm);
@@ -128,14 +128,14 @@ fn a_worker_that_wakes_from_a_false_confirmation_cuts_nothing() {
     assert_eq!(text_of(&story(&sdm, &id).0, "phase"), "fencing");
     let checks = sdm.done(&["status"])["checks"].to_string();
     assert!(checks.contains("TXN_FENCING") && checks.contains("sdm worker confirm-down host-1"), "{checks}");
-    // The lock says the same, and is not taken from it without proof.
+    // `lock explain` reports the same, and the lock is not released without fencing.
     let held = sdm.done(&["lock", "explain", "disk/a"]);
     assert_eq!(text_of(&held, "state"), "fencing", "{held}");
     assert!(held["ways_out"].to_string().contains("sdm worker confirm-down host-1"), "{held}");
     let broken = sdm.refused(&["lock", "break", text_of(&held, "id"), "--reason", "it takes too long"]);
     broken.says(5, "FENCE_REQUIRED", &["host-1", "not fenced"]);
     assert!(broken.hint().contains("sdm worker confirm-down host-1"), "{broken:?}");
-    // What an abort would do, and does: nothing before the proof.
+    // An abort has no effect before fencing, as its dry run reports.
     let would = sdm.done(&["txn", "abort", &id, "--dry-run"])["would"].to_string();
     assert!(would.contains("not be aborted immediately") && would.contains("confirm-down host-1"), "{would}");
     let recorded = sdm.refused(&["txn", "abort", &id, "--reason", "no more"]);
@@ -160,7 +160,7 @@ fn a_worker_that_wakes_from_a_false_confirmation_cuts_nothing() {
     worker.go_on();
     cluster.await_worker_state("host-1", "live");
     cluster.await_reach("shelf-1", &["host-1", "host-2"]);
-    // A step goes through the woken worker, so all that it had in hand is behind it.
+    // Run a step on the resumed worker, to ensure that its pending work has finished.
     sdm.done(&["worker", "drain", "host-2"]);
     sdm.done(&create("b", "shelf-1"));
     assert_eq!(length(), 40 << 20, "the woken worker cut the disk");

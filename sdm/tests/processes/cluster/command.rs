@@ -13,22 +13,21 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use std::time::Instant;
 
-/// No command of these tests takes longer, unless it hangs.
+/// Timeout for a command.
 const COMMAND_PATIENCE: Duration = Duration::from_secs(150);
 
-/// Time between two looks whether a command has ended.
+/// Poll interval for a command's exit.
 const LOOK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The operator: which members are asked, and with which secret.
+/// Runs commands with a list of endpoints and a secret.
 #[derive(Debug, Clone, Default)]
 pub struct Sdm {
-    /// In this order.
+    /// Tried in this order.
     pub endpoints: Vec<String>,
-    /// The cluster's.
     pub secret: Option<PathBuf>,
 }
 
-/// A command that runs.
+/// A running command.
 pub struct Started {
     line: String,
     child: Child,
@@ -40,33 +39,29 @@ pub struct Started {
 /// A command that has ended.
 #[derive(Debug)]
 pub struct Finished {
-    /// As it was typed.
+    /// The command line.
     pub line: String,
     /// Exit code; 128 and the signal for one that was killed.
     pub code: i32,
-    /// Results.
     pub stdout: String,
-    /// Progress and errors.
     pub stderr: String,
-    /// How long it took.
     pub took: Duration,
 }
 
 /// The error object of a command that failed.
 #[derive(Debug)]
 pub struct Refused {
-    /// As it was typed.
+    /// The command line.
     pub line: String,
-    /// Exit code.
     pub code: i32,
     /// The object under `error`.
     pub error: Value,
 }
 
-/// Set, this binary is tested instead of the one that was built with the tests.
+/// Environment variable that overrides the binary under test.
 const BINARY: &str = "SDM_TEST_BINARY";
 
-/// The binary under test, deaf to what the user set for commands of his own.
+/// The binary under test, without the user's own sdm environment variables.
 pub fn program() -> Command {
     let binary = std::env::var_os(BINARY).unwrap_or_else(|| env!("CARGO_BIN_EXE_sdm").into());
     let mut command = Command::new(binary);
@@ -82,7 +77,7 @@ impl Sdm {
         self.start_as(&["-o", "json"], arguments)
     }
 
-    /// Starts a command, as for people.
+    /// Starts a command with human-readable output.
     pub fn start_for_people(&self, arguments: &[&str]) -> Started {
         self.start_as(&[], arguments)
     }
@@ -108,7 +103,7 @@ impl Sdm {
         self.start(arguments).finish()
     }
 
-    /// Runs a command to its end, as for people.
+    /// Runs a command to completion with human-readable output.
     #[track_caller]
     pub fn run_for_people(&self, arguments: &[&str]) -> Finished {
         self.start_for_people(arguments).finish()
@@ -137,27 +132,22 @@ fn drain(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
 }
 
 impl Started {
-    /// Its process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Whether it goes on.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Kills it as `kill -9` does.
+    /// Kills the command with SIGKILL.
     #[track_caller]
     pub fn kill(mut self) -> Finished {
         _ = self.child.kill();
         self.finish()
     }
 
-    /// Waits for its end.
-    ///
-    /// # Panics
-    /// It hangs.
+    /// Waits for the command to exit. Panics on timeout.
     #[track_caller]
     pub fn finish(mut self) -> Finished {
         let status = loop {
@@ -195,10 +185,7 @@ fn code_of(status: ExitStatus) -> i32 {
 }
 
 impl Finished {
-    /// Its JSON.
-    ///
-    /// # Panics
-    /// It failed, or printed something else.
+    /// Parses the JSON output. Panics if the command failed.
     #[track_caller]
     pub fn result(self) -> Value {
         let Self { line, code, stdout, stderr, .. } = self;
@@ -207,16 +194,13 @@ impl Finished {
         serde_json::from_str(&stdout).unwrap_or_else(|error| panic!("{line}: {error}\n{stdout}{stderr}"))
     }
 
-    /// Its error object, checked for what every error promises.
-    ///
-    /// # Panics
-    /// It succeeded, or did not keep the promise.
+    /// Returns the error object. Panics if the command succeeded or the error is malformed.
     #[track_caller]
     pub fn refusal(self) -> Refused {
         let Self { line, code, stdout, stderr, .. } = self;
         assert!(code != 0, "{line}: was expected to fail\n{stdout}{stderr}");
         no_panic(&line, &stderr);
-        // Progress may stand before it.
+        // Progress lines may precede the error.
         let last = stderr.lines().last().unwrap_or_default();
         let whole: Value = serde_json::from_str(last)
             .unwrap_or_else(|error| panic!("{line}: exit {code}, no JSON: {error}\n{stdout}{stderr}"));
@@ -242,12 +226,10 @@ fn no_panic(line: &str, stderr: &str) {
 }
 
 impl Refused {
-    /// The reason.
     pub fn reason(&self) -> &str {
         self.error["reason"].as_str().unwrap_or_default()
     }
 
-    /// The message.
     pub fn message(&self) -> &str {
         self.error["message"].as_str().unwrap_or_default()
     }
@@ -257,7 +239,7 @@ impl Refused {
         self.error["hint"].as_str().unwrap_or_default()
     }
 
-    /// Each thing in the way: kind, id and description in a line.
+    /// One line per blocker, with its kind, id and description.
     pub fn blockers(&self) -> Vec<String> {
         let line = |blocker: &Value| {
             let part = |key: &str| blocker[key].as_str().unwrap_or_default().to_owned();
@@ -266,15 +248,14 @@ impl Refused {
         self.error["blockers"].as_array().map(|all| all.iter().map(line).collect()).unwrap_or_default()
     }
 
-    /// Checks exit code, reason and that the message mentions each of these; and that there is a
-    /// hint.
+    /// Checks the exit code and the reason, that the message contains all `mentions`, and that there is a hint.
     #[track_caller]
     pub fn says(&self, code: i32, reason: &str, mentions: &[&str]) -> &Self {
         assert!(!self.hint().is_empty(), "{}: no hint: {}", self.line, self.error);
         self.states(code, reason, mentions)
     }
 
-    /// The same where the message alone says what to do.
+    /// Like `says`, but does not require a hint.
     #[track_caller]
     pub fn states(&self, code: i32, reason: &str, mentions: &[&str]) -> &Self {
         let Self { line, error, .. } = self;

@@ -19,24 +19,24 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::time::Instant;
 
-/// Operations that may slip through before they are caught.
+/// Maximum attempts to pause an operation before it completes.
 const TRIES: usize = 8;
 
-/// Time between two looks: a copy of some MiB must not slip through.
+/// Poll interval, short enough to catch a copy of a few MiB.
 const LOOK_INTERVAL: Duration = Duration::from_micros(500);
 
-/// A copy that stands still.
+/// A paused copy.
 pub struct Held {
-    /// The command that began it, and waits.
+    /// The command that started the copy and waits for it.
     pub command: Started,
-    /// Its I/O processes at the worker that writes.
+    /// The stopped I/O processes of the writing worker.
     pub stopped: Stopped,
-    /// Its folder's dot name.
+    /// Name of the copy's temporary directory.
     pub dot_name: String,
 }
 
 impl Held {
-    /// Lets the copy go on; the command is left to the caller.
+    /// Resumes the copy and returns the command.
     pub fn go_on(self) -> Started {
         let Self { command, stopped, .. } = self;
         stopped.go_on();
@@ -44,20 +44,15 @@ impl Held {
     }
 }
 
-/// A domain and its own folder.
+/// A domain and its directory.
 #[derive(Clone, Copy)]
 pub struct Place<'a> {
-    /// Its name.
     pub domain: &'a str,
-    /// Its folder.
     pub folder: &'a Path,
 }
 
-/// Begins to move a disk and stops the copy in its middle at this worker. What slips through is moved
-/// back and begun again. Answers with the request's id too.
-///
-/// # Panics
-/// It slips through every time.
+/// Starts a move and pauses its copy on `worker`. A move that completes first is reversed and retried. Also returns the
+/// request id.
 #[track_caller]
 pub fn hold_move(cluster: &Cluster, sdm: &Sdm, worker: &str, disk: &str, from: &str, to: Place) -> (String, Held) {
     for _ in 0..TRIES {
@@ -73,11 +68,7 @@ pub fn hold_move(cluster: &Cluster, sdm: &Sdm, worker: &str, disk: &str, from: &
     panic!("{disk} was moved {TRIES} times before anybody could stop it");
 }
 
-/// Begins to import a raw file and stops the copy in its middle at this worker. Answers with the
-/// request's id too.
-///
-/// # Panics
-/// It slips through every time.
+/// Starts a raw import and pauses its copy on `worker`. Also returns the request id.
 #[track_caller]
 pub fn hold_import(cluster: &Cluster, worker: &str, file: &Path, name: &str, to: Place) -> (String, Held) {
     let sdm = cluster.sdm();
@@ -97,11 +88,7 @@ pub fn import_line<'a>(file: &'a Path, name: &'a str, domain: &'a str, id: &'a s
     ["disk", "import", text(file), "--name", name, "--domain", domain, "--format", "raw", "--request-id", id]
 }
 
-/// Begins to export a disk into an empty folder and stops the command in the middle of the file.
-/// Answers with the file that it is going to make.
-///
-/// # Panics
-/// It slips through every time.
+/// Starts an export into an empty directory and pauses the command midway. Also returns the destination path.
 #[track_caller]
 pub fn hold_export(sdm: &Sdm, disk: &str, folder: &Path) -> (Started, Stopped, PathBuf) {
     for number in 0..TRIES {
@@ -121,18 +108,15 @@ pub fn hold_export(sdm: &Sdm, disk: &str, folder: &Path) -> (Started, Stopped, P
     panic!("{disk} was exported {TRIES} times before anybody could stop it");
 }
 
-/// Names under `images/` of a domain's folder that begin with a dot.
+/// Names that start with a dot in a domain's `images/` directory.
 pub fn dot_names(domain: &Path) -> BTreeSet<String> {
     let Ok(entries) = std::fs::read_dir(domain.join("images")) else { return BTreeSet::new() };
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     names.filter(|name| name.starts_with('.')).collect()
 }
 
-/// Begins what makes a placement in the domain with this folder, at this worker, and stops it in its
-/// middle. None when it was through before; then the command is waited for.
-///
-/// # Panics
-/// Neither happens, or the command fails.
+/// Starts a command that creates a placement in the domain, and pauses its copy on the worker. If the copy completes
+/// first, waits for the command and returns `None`.
 #[track_caller]
 pub fn hold_in_the_middle(
     cluster: &Cluster,
@@ -162,20 +146,20 @@ pub fn hold_in_the_middle(
     }
 }
 
-/// Whether the process has a file of that folder open: the worker has others, for probes.
+/// Whether the process has a file in that directory open. This excludes the worker's probe processes.
 pub fn writes_to(pid: u32, dot_name: &str) -> bool {
     let Ok(descriptors) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
     let targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
     targets.into_iter().any(|target| target.components().any(|part| part.as_os_str() == dot_name))
 }
 
-/// Whether some volume of the placement has bytes on the disk; its other files do not count.
+/// Whether any volume file of the placement has allocated data.
 fn holds_bytes(domain: &Path, name: &str) -> bool {
     let volume = |name: &str| !name.contains('.');
     any_has_bytes(&domain.join("images").join(name), volume)
 }
 
-/// Whether some file in a folder has bytes on the disk.
+/// Whether any file in a directory has allocated data.
 pub fn has_bytes(folder: &Path) -> bool {
     any_has_bytes(folder, |_| true)
 }

@@ -21,22 +21,22 @@ use std::sync::atomic::Ordering;
 /// What a worker of ad40abb logs when it has connected to a member.
 const RELEASED_WELCOME: &str = ": welcomed ";
 
-/// The port of every process. Each has an address of its own, so a process that is started again
-/// never finds its port taken by somebody's outgoing connection.
+/// The port of every process. Each has its own address, so an outgoing connection cannot take the port during a
+/// restart.
 const PORT: u16 = 7400;
 
 /// Lines of each log that are shown when a test fails.
 const LINES_SHOWN: usize = 60;
 
-/// A cluster. Dropping it kills its processes and removes its folder.
+/// A running cluster. Dropping it kills its processes and removes its directory.
 pub struct Cluster {
-    // Before the folder, so that the processes are gone when it is removed.
+    // Declared before the directory, so that the processes exit before it is removed.
     nodes: BTreeMap<String, Node>,
     shape: Shape,
     network: [u8; 2],
     secret: Option<PathBuf>,
     new_secret: Option<PathBuf>,
-    /// What nodes that start from now on run; the binary under test when not set.
+    /// The binary for nodes that start from now on. Defaults to the binary under test.
     binary: Option<PathBuf>,
     scratch: Scratch,
 }
@@ -45,17 +45,17 @@ struct Node {
     address: String,
     arguments: Vec<String>,
     process: Option<Process>,
-    /// Bytes of its log that processes before this one wrote.
+    /// Length of the log before the current process started.
     said_before: usize,
 }
 
 impl Cluster {
-    /// Starts one and waits until all members vote and all workers are live.
+    /// Starts a cluster and waits until all members vote and all workers are live.
     pub fn start(shape: &Shape) -> Self {
         Self::start_with(shape, None)
     }
 
-    /// The same with another binary; see `binary`.
+    /// Like `start`, with another binary.
     pub fn start_with(shape: &Shape, binary: Option<PathBuf>) -> Self {
         let mut cluster = Self::prepare(shape);
         cluster.binary = binary;
@@ -72,7 +72,7 @@ impl Cluster {
         cluster
     }
 
-    /// Everything but the processes.
+    /// Sets up a cluster without starting its processes.
     pub fn prepare(shape: &Shape) -> Self {
         let scratch = Scratch::new("cluster");
         for folder in ["logs", "shelf-1", "shelf-2"] {
@@ -129,12 +129,12 @@ impl Cluster {
         self.nodes.insert(name.to_owned(), node);
     }
 
-    /// A worker that is not started yet.
+    /// Adds a worker without starting it.
     pub fn add_worker(&mut self, name: &str, reach: &[&str]) {
         self.add_worker_named(name, name, reach);
     }
 
-    /// The same, which gives itself another name than that of its folder.
+    /// Like `add_worker`, but the worker's name differs from its directory name.
     pub fn add_worker_named(&mut self, node: &str, name: &str, reach: &[&str]) {
         let mut arguments = self.arguments_of_worker(node, reach);
         if let Some(own) = arguments.iter_mut().find(|argument| *argument == node) {
@@ -154,8 +154,7 @@ impl Cluster {
         arguments
     }
 
-    /// What starts a worker of a name, one at a time, that is none of the cluster's nodes: for whoever has no hold of
-    /// the cluster itself.
+    /// Returns a function that starts an extra, unmanaged worker, one at a time, without borrowing the cluster.
     pub fn another_worker(&self) -> impl Fn(&str) -> Process + use<> {
         const ANY: &str = "{any}";
         let (arguments, logs) = (self.arguments_of_worker(ANY, &[]), self.scratch.join("logs"));
@@ -176,7 +175,7 @@ impl Cluster {
         self.new_secret = Some(secret.to_owned());
     }
 
-    /// Has a node listen at every address of this host, and tell others the one that it has.
+    /// Makes a node listen on all addresses and advertise its own.
     pub fn listen_everywhere(&mut self, name: &str) {
         let node = self.nodes.get_mut(name).unwrap_or_else(|| panic!("there is no {name}"));
         if let Some(listen) = node.arguments.iter_mut().find(|argument| **argument == node.address) {
@@ -185,7 +184,7 @@ impl Cluster {
         node.arguments.extend(["--advertise".to_owned(), node.address.clone()]);
     }
 
-    /// A member that is not started yet and will never vote.
+    /// Adds a permanent learner without starting it.
     pub fn add_learner(&mut self, name: &str) {
         let mut arguments = self.arguments_of("coordinator", name);
         let first = self.nodes["node-a"].address.clone();
@@ -193,20 +192,20 @@ impl Cluster {
         self.add(name, arguments);
     }
 
-    /// A member whose folder is there already, or made elsewhere, and that is not started yet.
+    /// Adds a member with an existing data directory, without starting it.
     pub fn add_member(&mut self, name: &str) {
         let arguments = self.arguments_of("coordinator", name);
         self.add(name, arguments);
     }
 
-    /// A member that joins another one of these nodes, and is not started yet.
+    /// Adds a member that joins through `via`, without starting it.
     pub fn add_joining(&mut self, name: &str, via: &str) {
         let mut arguments = self.arguments_of("coordinator", name);
         arguments.extend(["--join".to_owned(), self.nodes[via].address.clone()]);
         self.add(name, arguments);
     }
 
-    /// Has a worker serve another cluster from its next start on.
+    /// Assigns a worker to another cluster from its next start.
     pub fn readmit(&mut self, worker: &str, member: &str, cluster_id: &str) {
         let address = self.nodes[member].address.clone();
         let node = self.nodes.get_mut(worker).unwrap_or_else(|| panic!("there is no {worker}"));
@@ -225,10 +224,7 @@ impl Cluster {
         &self.nodes[name].address
     }
 
-    /// Starts a process, or starts it again with the very arguments of the first time.
-    ///
-    /// # Panics
-    /// It runs already.
+    /// Starts or restarts a node with its original arguments. Panics if it is running.
     pub fn start_node(&mut self, name: &str) {
         let log = self.log_of(name);
         let node = self.nodes.get_mut(name).unwrap_or_else(|| panic!("there is no {name}"));
@@ -239,10 +235,7 @@ impl Cluster {
         node.process = Some(Process::start(name, command, &log));
     }
 
-    /// Kills a process as a power cut would.
-    ///
-    /// # Panics
-    /// It does not run.
+    /// Kills a node with SIGKILL. Panics if it is not running.
     pub fn kill(&mut self, name: &str) {
         let process = self.nodes.get_mut(name).and_then(|node| node.process.take());
         process.unwrap_or_else(|| panic!("{name} does not run")).kill();
@@ -250,7 +243,7 @@ impl Cluster {
 
     /// Kills all members at once.
     pub fn kill_members(&mut self) {
-        // All are told before any is waited for.
+        // Signal all members before waiting for any.
         for name in self.member_names() {
             crate::host::send(self.pid(&name), rustix::process::Signal::KILL);
         }
@@ -259,10 +252,7 @@ impl Cluster {
         }
     }
 
-    /// The process id of a node.
-    ///
-    /// # Panics
-    /// It does not run.
+    /// The process id of a running node.
     pub fn pid(&self, name: &str) -> u32 {
         let process = self.nodes.get(name).and_then(|node| node.process.as_ref());
         process.unwrap_or_else(|| panic!("{name} does not run")).pid()
@@ -273,7 +263,7 @@ impl Cluster {
         self.nodes.get_mut(name)?.process.as_mut()
     }
 
-    /// What a node said.
+    /// A node's log output.
     pub fn said(&self, name: &str) -> String {
         std::fs::read_to_string(self.log_of(name)).unwrap_or_default()
     }
@@ -282,23 +272,23 @@ impl Cluster {
         self.scratch.join("logs").join(format!("{name}.log"))
     }
 
-    /// The cluster's folder.
+    /// The cluster's temporary directory.
     pub fn scratch(&self) -> &Scratch {
         &self.scratch
     }
 
-    /// A name in the cluster's folder.
+    /// A path in the cluster's temporary directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.scratch.join(name)
     }
 
-    /// The operator, who knows all members.
+    /// A command runner that uses all members as endpoints.
     pub fn sdm(&self) -> Sdm {
         let names = self.member_names();
         self.sdm_at(&names.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
-    /// The operator, who knows these members, in this order.
+    /// A command runner that uses these members as endpoints, in order.
     pub fn sdm_at(&self, members: &[&str]) -> Sdm {
         let endpoints = members.iter().map(|name| self.nodes[*name].address.clone()).collect();
         Sdm { endpoints, secret: self.secret.clone() }
@@ -322,13 +312,13 @@ impl Cluster {
         self.leader_other_than("")
     }
 
-    /// `sdm status`, while it may still fail.
+    /// Runs `sdm status`, which may fail.
     pub fn status(&self) -> Result<Value, String> {
         let status = self.sdm().run(&["status"]);
         if status.code == 0 { Ok(status.result()) } else { Err(status.stderr) }
     }
 
-    /// Waits until so many members vote, are reachable and know a leader, as each of them says.
+    /// Waits until each member reports a leader and `count` reachable voters.
     #[track_caller]
     pub fn await_members(&self, count: usize) {
         let votes = |member: &&Value| {
@@ -362,9 +352,8 @@ impl Cluster {
         });
     }
 
-    /// Whether the cluster's session of a worker is the one of the process that runs now. Right after a
-    /// start the cluster still has the session of the process before it, which reaches what it reached;
-    /// for a worker that this cluster does not run any session will do.
+    /// Whether the worker's session belongs to its current process. Right after a restart, the cluster still has the
+    /// previous session and its reachability. Any session is accepted for a worker that this cluster does not run.
     fn is_session_of_now(&self, name: &str, worker: &Value) -> bool {
         let Some(node) = self.nodes.get(name).filter(|node| node.process.is_some()) else { return true };
         let said = self.said(name);
@@ -380,14 +369,14 @@ impl Cluster {
         session.is_some_and(|(session, _)| worker["session_id"] == session)
     }
 
-    /// Makes a folder and a domain of the same name in it; answers with the domain's own folder.
+    /// Creates a directory and a domain with this name. Returns the domain's directory.
     #[track_caller]
     pub fn make_domain(&self, name: &str) -> PathBuf {
         let path = self.scratch.folder(name);
         self.make_domain_at(name, &path)
     }
 
-    /// Makes a domain in a folder that is there.
+    /// Creates a domain in an existing directory.
     #[track_caller]
     pub fn make_domain_at(&self, name: &str, path: &Path) -> PathBuf {
         let made = self.sdm().done(&["domain", "create", name, "--path", text(path), "--local"]);
@@ -398,7 +387,7 @@ impl Cluster {
     #[track_caller]
     pub fn await_reach(&self, domain: &str, workers: &[&str]) {
         until(&format!("{workers:?} reach {domain}"), || {
-            // The sessions first: what is shown after them is what these, or later ones, reach.
+            // Read the sessions first, so that the reachability read next belongs to them or to later ones.
             let sessions = list(&self.sdm(), "worker");
             let shown = self.sdm().done(&["domain", "show", domain]);
             let reached = shown["workers"].as_array().cloned().unwrap_or_default();
@@ -410,10 +399,7 @@ impl Cluster {
         });
     }
 
-    /// Checks that no process, nor a child of one, has panicked.
-    ///
-    /// # Panics
-    /// One has.
+    /// Asserts that no process or child process has panicked.
     pub fn nobody_panicked(&self) {
         for name in self.nodes.keys() {
             let said = self.said(name);
@@ -432,7 +418,7 @@ impl Cluster {
         }
     }
 
-    /// The ends of all logs, on stderr.
+    /// Prints the end of every log to stderr.
     pub fn tell_logs(&self) {
         for name in self.nodes.keys() {
             let said = self.said(name);
@@ -457,8 +443,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Two bytes of a loopback network that no other cluster on this host uses now: all of 127/8 is
-/// this host.
+/// Picks two address bytes of a subnet in 127/8 that no other test cluster is using.
 fn free_network() -> [u8; 2] {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let begin = std::process::id().wrapping_mul(7);

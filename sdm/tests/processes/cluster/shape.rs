@@ -1,20 +1,15 @@
 //! Describes the members and workers of a test cluster.
 
-/// A worker.
 #[derive(Debug, Clone)]
 pub struct Host {
-    /// Its name.
     pub name: &'static str,
-    /// Folders of the cluster's own that it reaches; none means everything.
+    /// The cluster subdirectories that the worker can reach. Empty means all.
     pub reach: &'static [&'static str],
 }
 
-/// A cluster.
 #[derive(Debug, Clone)]
 pub struct Shape {
-    /// How many members.
     pub members: usize,
-    /// Workers.
     pub hosts: Vec<Host>,
     /// Whether there is a secret.
     pub secret: bool,
@@ -32,18 +27,18 @@ impl Shape {
         Self { members: 3, hosts, secret: false }
     }
 
-    /// One member and one worker, for what needs another cluster at all.
+    /// One member and one worker, for tests that only need a second cluster.
     pub fn smallest() -> Self {
         Self { members: 1, ..Self::usual() }
     }
 
-    /// The same with other workers.
+    /// Replaces the workers.
     pub fn hosts(mut self, hosts: &[(&'static str, &'static [&'static str])]) -> Self {
         self.hosts = hosts.iter().map(|(name, reach)| Host { name, reach }).collect();
         self
     }
 
-    /// The same with a secret.
+    /// Enables the cluster secret.
     pub fn secret(mut self) -> Self {
         self.secret = true;
         self

@@ -13,11 +13,11 @@ use std::sync::PoisonError;
 /// One module's cluster; empty until it has started.
 type OfModule = Arc<OnceLock<Cluster>>;
 
-/// The shared cluster in the hands of one test.
+/// A test's handle on the shared cluster.
 pub struct Shared(OfModule);
 
 impl Shared {
-    /// The one of the module that asks, started by whoever comes first.
+    /// Returns the calling module's cluster. The first caller starts it.
     #[track_caller]
     pub fn cluster() -> Self {
         let shared = Self(of_module(Location::caller().file()));
@@ -29,7 +29,7 @@ impl Shared {
 fn of_module(module: &'static str) -> OfModule {
     static CLUSTERS: Mutex<BTreeMap<&'static str, OfModule>> = Mutex::new(BTreeMap::new());
     let mut clusters = CLUSTERS.lock().unwrap_or_else(PoisonError::into_inner);
-    // Modules run one after the other: a cluster of another one that nobody holds has done its work.
+    // Modules run sequentially, so another module's unused cluster can be dropped.
     let over = clusters.extract_if(.., |of, cluster| *of != module && Arc::strong_count(cluster) == 1);
     let over: Vec<_> = over.collect();
     for (of, _) in &over {
@@ -37,7 +37,7 @@ fn of_module(module: &'static str) -> OfModule {
     }
     let found = Arc::clone(clusters.entry(module).or_default());
     drop(clusters);
-    // Processes end here, which takes its time: nobody waits for the lock meanwhile.
+    // Stopping processes is slow, so do it outside the lock.
     drop(over);
     found
 }
@@ -52,7 +52,7 @@ impl Deref for Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        // It may be what panicked before it had started.
+        // The cluster's startup may be what panicked.
         let Some(cluster) = self.0.get() else { return };
         if std::thread::panicking() {
             cluster.tell_logs();

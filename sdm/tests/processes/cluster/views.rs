@@ -3,10 +3,7 @@
 use super::Sdm;
 use serde_json::Value;
 
-/// The items of a list.
-///
-/// # Panics
-/// It has none.
+/// The items of a list result.
 #[track_caller]
 pub fn items(list: &Value) -> Vec<Value> {
     list["items"].as_array().unwrap_or_else(|| panic!("no items in {list}")).clone()
@@ -23,10 +20,7 @@ pub fn names(items: &[Value]) -> Vec<String> {
     items.iter().map(|item| text_of(item, "name").to_owned()).collect()
 }
 
-/// A field that is text.
-///
-/// # Panics
-/// It is not.
+/// A string field. Panics if it is missing.
 #[track_caller]
 pub fn text_of<'a>(value: &'a Value, key: &str) -> &'a str {
     value[key].as_str().unwrap_or_else(|| panic!("{key} is no text in {value}"))
@@ -38,7 +32,7 @@ pub fn request_id(sdm: &Sdm) -> String {
     text_of(&sdm.done(&["request-id"]), "request_id").to_owned()
 }
 
-/// A transaction with its story.
+/// A transaction and its history.
 #[track_caller]
 pub fn story(sdm: &Sdm, id: &str) -> (Value, Vec<String>) {
     let txn = sdm.done(&["txn", "show", id]);

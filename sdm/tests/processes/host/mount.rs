@@ -18,11 +18,7 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// A new ext4 of this many bytes in a file beside `path`, all of it for everybody. Needs root and
-    /// loop devices.
-    ///
-    /// # Panics
-    /// A tool fails.
+    /// Mounts a new ext4 without reserved blocks, backed by a file beside `path`. Needs root and loop devices.
     pub fn small_ext4(path: &Path, bytes: u64) -> Self {
         let image = path.with_extension("ext4");
         let file = std::fs::File::create_new(&image).expect("the image is new");
@@ -33,7 +29,7 @@ impl Mount {
         Self { path: path.to_owned(), daemon: None }
     }
 
-    /// The folder itself, mounted over itself, read-only. None where the host does not allow that.
+    /// Bind-mounts a directory read-only over itself. Returns `None` if the host does not allow it.
     pub fn read_only(path: &Path) -> Option<Self> {
         std::fs::create_dir_all(path).expect("the mount point is made");
         let mounted = try_run("mount", &["--bind", text(path), text(path)]);
@@ -41,10 +37,7 @@ impl Mount {
         try_run("mount", &["-o", "remount,bind,ro", text(path)]).status.success().then_some(mount)
     }
 
-    /// `path` shows `source` through a process of its own. Needs root, bindfs and /dev/fuse.
-    ///
-    /// # Panics
-    /// It does not come up.
+    /// Mounts `source` at `path` through a FUSE daemon. Needs root, bindfs and /dev/fuse.
     pub fn served(source: &Path, path: &Path, log: &Path) -> Self {
         std::fs::create_dir_all(source).expect("the source is made");
         std::fs::create_dir_all(path).expect("the mount point is made");
@@ -56,10 +49,7 @@ impl Mount {
         mount
     }
 
-    /// The process that serves it.
-    ///
-    /// # Panics
-    /// The kernel serves it alone.
+    /// The pid of the FUSE daemon. Panics for other mounts.
     pub fn daemon(&self) -> u32 {
         self.daemon.as_ref().expect("a mount with a process").pid()
     }
@@ -72,7 +62,7 @@ fn is_mounted(path: &Path) -> bool {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // Killed first, a daemon that hangs cannot hold up the rest.
+        // Kill the daemon first, so that it cannot block the unmount.
         drop(self.daemon.take());
         try_run("umount", &["-l", text(&self.path)]);
     }

@@ -21,9 +21,6 @@ use super::within;
 type Request = (Command, mpsc::Sender<io::Result<Child>>);
 
 /// Starts a child on the thread that outlives every test.
-///
-/// # Panics
-/// It cannot be started.
 pub fn spawn(command: Command) -> Child {
     static SPAWNER: OnceLock<mpsc::Sender<Request>> = OnceLock::new();
     let spawner = SPAWNER.get_or_init(|| {
@@ -49,10 +46,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts it; stdout and stderr are appended to `log`.
-    ///
-    /// # Panics
-    /// It cannot be started.
+    /// Starts a process and appends its stdout and stderr to `log`.
     pub fn start(name: &str, mut command: Command, log: &Path) -> Self {
         let file = File::options().create(true).append(true).open(log).expect("the log can be written");
         let again = file.try_clone().expect("a descriptor is free");
@@ -60,23 +54,21 @@ impl Process {
         Self { name: name.to_owned(), child: spawn(command), log: log.to_owned() }
     }
 
-    /// Its process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Its children now.
     pub fn children(&self) -> Vec<u32> {
         children_of(self.pid())
     }
 
-    /// Kills it as a power cut would, and waits until it is gone.
+    /// Kills the process with SIGKILL and waits for its exit.
     pub fn kill(&mut self) {
         _ = self.child.kill();
         _ = self.child.wait();
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the process has exited.
     pub fn has_ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
@@ -100,17 +92,14 @@ impl Process {
         lines.lines().filter_map(listening).collect()
     }
 
-    /// Waits until it ends by itself.
-    ///
-    /// # Panics
-    /// It does not in that time.
+    /// Waits for the process to exit. Panics on timeout.
     #[track_caller]
     pub fn ended(&mut self, patience: Duration) -> ExitStatus {
         let what = format!("{} ends by itself", self.name);
         within(patience, &what, || self.child.try_wait().ok().flatten().ok_or_else(|| "it runs".to_owned()))
     }
 
-    /// What it said.
+    /// The process's log output.
     pub fn said(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
@@ -122,7 +111,7 @@ impl Drop for Process {
     }
 }
 
-/// Sends a signal; to one that is gone, nothing happens.
+/// Sends a signal. Ignores a process that has exited.
 pub fn send(pid: u32, signal: Signal) {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).expect("a process id");
     _ = rustix::process::kill_process(pid, signal);
@@ -138,7 +127,7 @@ pub fn children_of(parent: u32) -> Vec<u32> {
 /// State and parent of a process.
 fn stat(pid: u32) -> Option<(char, u32)> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name before it may hold anything, brackets too.
+    // The preceding name may contain any character, including parentheses.
     let mut rest = stat.rsplit_once(") ")?.1.split(' ');
     Some((rest.next()?.chars().next()?, rest.next()?.parse().ok()?))
 }
@@ -149,7 +138,7 @@ pub struct Stopped {
 }
 
 impl Stopped {
-    /// Stops them, and waits until they stand still.
+    /// Sends SIGSTOP and waits until the processes have stopped.
     pub fn new(pids: Vec<u32>) -> Self {
         for pid in &pids {
             send(*pid, Signal::STOP);
@@ -157,7 +146,7 @@ impl Stopped {
         let stopped = Self { pids };
         for pid in &stopped.pids {
             within(super::PATIENCE, "a process stands still", || match stat(*pid) {
-                // One that has just ended stays a zombie while its parent stands still.
+                // A process that just exited stays a zombie while its parent is stopped.
                 Some((state, _)) if !matches!(state, 'T' | 'Z') => Err(format!("{pid} is in state {state}")),
                 _ => Ok(()),
             });
@@ -165,12 +154,11 @@ impl Stopped {
         stopped
     }
 
-    /// Which.
     pub fn pids(&self) -> &[u32] {
         &self.pids
     }
 
-    /// Lets them go on.
+    /// Resumes the processes.
     pub fn go_on(self) {}
 }
 

@@ -11,27 +11,24 @@ use std::process::Stdio;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering;
 
-/// Set, folders stay.
+/// Environment variable that keeps the directories.
 const KEEP: &str = "SDM_TEST_KEEP";
 
-/// `$1` is the folder. Removed twice at most: a process that was told to die may still write.
+/// `$1` is the directory. Removal is tried twice, because a killed process may still be writing.
 const JANITOR: &str = r#"
 cat >/dev/null
 cut -d' ' -f5 /proc/self/mountinfo | grep -F "$1/" | sort -r | while read -r mount; do umount -l "$mount"; done
 rm -rf --one-file-system "$1" 2>/dev/null || { sleep 1; rm -rf --one-file-system "$1"; }
 "#;
 
-/// A folder.
+/// A temporary directory.
 pub struct Scratch {
     path: PathBuf,
     janitor: Option<Child>,
 }
 
 impl Scratch {
-    /// Makes a new one. It lies beside the build, on a real disk, not where tmpfs may be.
-    ///
-    /// # Panics
-    /// It cannot be made.
+    /// Creates a directory beside the build output, so that it is on a real disk and not on tmpfs.
     pub fn new(name: &str) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -42,17 +39,15 @@ impl Scratch {
         Self { path, janitor }
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// A name in it.
     pub fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
-    /// A folder in it, made if missing.
+    /// Returns a subdirectory, creating it if needed.
     pub fn folder(&self, name: &str) -> PathBuf {
         let path = self.join(name);
         std::fs::create_dir_all(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
@@ -73,7 +68,7 @@ impl Drop for Scratch {
             eprintln!("kept: {}", self.path.display());
             return;
         };
-        // The end of the pipe tells it to begin.
+        // Closing the pipe starts the cleanup.
         drop(janitor.stdin.take());
         _ = janitor.wait();
     }

@@ -3,25 +3,19 @@
 use std::time::Duration;
 use std::time::Instant;
 
-/// How long a condition may take. Most take a second; a loaded machine with a debug build takes more.
+/// Default timeout. Most conditions take a second, but a debug build on a loaded machine needs more.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Time between two looks.
+/// Poll interval.
 const LOOK_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Waits until `look` finds what it looks for; else it says how things stand.
-///
-/// # Panics
-/// It is not found within the patience.
+/// Polls `look` until it returns `Ok`. Panics with its last error on timeout.
 #[track_caller]
 pub fn until<T>(what: &str, look: impl FnMut() -> Result<T, String>) -> T {
     within(PATIENCE, what, look)
 }
 
-/// The same with a patience of its own.
-///
-/// # Panics
-/// It is not found in that time.
+/// Like `until`, with a custom timeout.
 #[track_caller]
 pub fn within<T>(patience: Duration, what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
     let begun = Instant::now();

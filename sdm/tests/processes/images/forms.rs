@@ -14,7 +14,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// What making and judging images needs.
+/// Tools that create and verify images.
 pub const TOOLS: &[Need] =
     &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("mkfs.ext4"), Need::Tool("e2fsck")];
 
@@ -25,14 +25,12 @@ const BYTES: u64 = 512 << 20;
 const SNAPSHOT: &str = "before-the-update";
 const BITMAP: &str = "backup-0";
 
-/// An image.
 #[derive(Debug, Clone)]
 pub struct Form {
     /// Name of the form, also the disk's.
     pub name: &'static str,
     /// What `--format` says: raw or qcow2.
     pub format: &'static str,
-    /// The file.
     pub file: PathBuf,
 }
 
@@ -44,10 +42,7 @@ pub struct Images {
 }
 
 impl Images {
-    /// Makes them.
-    ///
-    /// # Panics
-    /// A tool fails.
+    /// Builds all forms.
     pub fn make() -> Self {
         let scratch = Scratch::new("images");
         let tree = scratch.folder("tree");
@@ -68,10 +63,6 @@ impl Images {
         images
     }
 
-    /// A form by its name.
-    ///
-    /// # Panics
-    /// There is none.
     pub fn get(&self, name: &str) -> &Form {
         self.forms.iter().find(|form| form.name == name).unwrap_or_else(|| panic!("there is no form {name}"))
     }
@@ -85,19 +76,14 @@ impl Images {
     }
 }
 
-/// An internal snapshot, a bitmap, and a change after both: in the first sector, which ext4 leaves
-/// to boot loaders.
+/// Adds an internal snapshot and a bitmap, then changes the first sector, which ext4 leaves to boot loaders.
 fn add_history(image: &Path) {
     run("qemu-img", &["snapshot", "-c", SNAPSHOT, text(image)]);
     run("qemu-img", &["bitmap", "--add", "-g", "64k", text(image), BITMAP]);
     run("qemu-io", &["-f", "qcow2", "-c", "write -q -P 0x5a 0 512", text(image)]);
 }
 
-/// Whether an exported file is what was imported, as every tool sees it. `work` is a folder for
-/// a conversion.
-///
-/// # Panics
-/// It is not.
+/// Asserts that an exported file matches the imported image. `work` is a directory for conversions.
 #[track_caller]
 pub fn check_export(form: &Form, exported: &Path, work: &Path) {
     let Form { name, format, file } = form;
@@ -107,7 +93,7 @@ pub fn check_export(form: &Form, exported: &Path, work: &Path) {
     assert!(compared.contains("identical"), "{name}: {compared}");
     let (original, copy) = (std::fs::metadata(file), std::fs::metadata(exported));
     let (original, copy) = (original.expect("the original is there"), copy.expect("the copy is there"));
-    // Holes stay holes; file systems differ in a few blocks of their own.
+    // Holes must be preserved. Allow a few blocks of file system overhead.
     assert!(copy.blocks() <= original.blocks() + original.blocks() / 20 + 2048, "{name}: {copy:?} of {original:?}");
     if *format == "qcow2" {
         let checked: Value = json(&run("qemu-img", &["check", "--output=json", "-f", "qcow2", text(exported)]));
@@ -147,10 +133,7 @@ fn check_file_system(form: &Form, exported: &Path, work: &Path) {
     }
 }
 
-/// Where two files differ first; None when they are the same.
-///
-/// # Panics
-/// One cannot be read.
+/// The offset of the first difference between two files, if any.
 #[track_caller]
 pub fn differing_bytes(a: &Path, b: &Path) -> Option<u64> {
     let open = |path: &Path| File::open(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));

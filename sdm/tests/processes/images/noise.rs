@@ -8,18 +8,12 @@ use std::path::PathBuf;
 
 const MIB: u64 = 1 << 20;
 
-/// A new file of so many MiB; its bytes depend on its name.
-///
-/// # Panics
-/// It cannot be made.
+/// Creates a file of `mib` MiB whose contents depend on its name.
 pub fn noise(folder: &Path, name: &str, mib: u64) -> PathBuf {
     write(folder, name, mib, 1)
 }
 
-/// The same where every other MiB is a hole: a copy takes space for one stretch after the other.
-///
-/// # Panics
-/// It cannot be made.
+/// Like `noise`, but every other MiB is a hole, so that a copy allocates space incrementally.
 pub fn noise_with_holes(folder: &Path, name: &str, mib: u64) -> PathBuf {
     write(folder, name, mib, 2)
 }

@@ -5,14 +5,13 @@ use crate::host::text;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// Such a file.
+/// A file that an import must refuse.
 #[derive(Debug)]
 pub struct Spoilt {
     /// What is wrong with it; also the disk's name.
     pub name: String,
-    /// The file.
     pub file: PathBuf,
-    /// Reasons with which it may be refused: some are wrong in two ways at once.
+    /// Acceptable reason codes. Some files have two defects.
     pub reasons: &'static [&'static str],
     /// What the message must mention.
     pub mentions: String,
@@ -22,10 +21,7 @@ const BACKING: &[&str] = &["QCOW2_BACKING_FILE"];
 const DATA_FILE: &[&str] = &["QCOW2_DATA_FILE"];
 const OUTSIDE: &[&str] = &["QCOW2_TRUNCATED"];
 
-/// Makes them all in this folder, beside a file that some of them name and that must never be read.
-///
-/// # Panics
-/// qemu-img fails.
+/// Creates all files in `folder`, next to a file that some of them refer to and that must never be read.
 pub fn spoilt_images(folder: &Path) -> Vec<Spoilt> {
     let secret = folder.join("secret.raw");
     std::fs::write(&secret, b"the host's own file ".repeat(60_000)).expect("the file is written");
@@ -70,17 +66,16 @@ fn names_of(file: &Path, own: &'static str) -> [(&'static str, String); 4] {
     ]
 }
 
-/// qemu-img makes an image with a data file of its own; the name in the header is then replaced, as
-/// somebody would who wants to read what is not his.
+/// Creates an image with an external data file, then replaces that file's name in the header with `data`.
 fn with_data_file(image: &Path, data: &str) {
-    // As long as the name that is to stand there, so that it only has to be overwritten.
+    // Use a name at least as long as `data`, so that it can be overwritten in place.
     let folder = image.parent().expect("it lies in a folder");
     let place = format!("{}/", text(folder));
     let own = format!("{place}{}", "d".repeat(data.len().saturating_sub(place.len()).max(1)));
     run("qemu-img", &["create", "-q", "-f", "qcow2", "-o", &format!("data_file={own}"), text(image), "1M"]);
     let mut bytes = std::fs::read(image).expect("the image is read");
     let at = bytes.windows(own.len()).position(|window| window == own.as_bytes()).expect("the name stands in it");
-    // The extension's length stands in the four bytes before the name.
+    // The four bytes before the name hold the extension's length.
     let length = u32::try_from(data.len()).expect("a short name");
     bytes[at - 4..at].copy_from_slice(&length.to_be_bytes());
     let room = own.len().max(data.len()).next_multiple_of(8);

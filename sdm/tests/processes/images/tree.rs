@@ -11,17 +11,14 @@ use std::path::Path;
 /// Small files.
 const SMALL_FILES: usize = 2_000;
 
-/// Bytes taken of the program under test, which is a real binary of any size.
+/// Bytes copied from the binary under test, as an example of a real program.
 const PROGRAM_BYTES: u64 = 96 << 20;
 
 /// Length of the sparse file, and where it has data.
 const SPARSE_BYTES: u64 = 160 << 20;
 const SPARSE_STEP: u64 = 13 << 20;
 
-/// Makes the tree in an empty folder.
-///
-/// # Errors
-/// It cannot be written.
+/// Creates the tree in an empty directory.
 pub fn make(root: &Path) -> io::Result<()> {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR"));
     copy_sources(sources, &root.join("sources"), 6)?;
@@ -39,7 +36,7 @@ pub fn make(root: &Path) -> io::Result<()> {
     std::fs::hard_link(root.join("small/00/0.txt"), root.join("second name"))
 }
 
-/// Text files of this very package.
+/// Copies this package's source files.
 fn copy_sources(from: &Path, to: &Path, depth: usize) -> io::Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {

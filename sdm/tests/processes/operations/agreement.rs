@@ -15,7 +15,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 impl World {
-    /// Collects garbage and waits until what others read on the storage is up to date.
+    /// Collects garbage and waits until the metadata on storage is up to date.
     #[track_caller]
     pub fn settle(&self) {
         until("no garbage is left", || {
@@ -46,10 +46,7 @@ impl World {
         all.map(|disk| (text_of(&disk, "name").to_owned(), disk)).collect()
     }
 
-    /// Checks everything.
-    ///
-    /// # Panics
-    /// Something differs.
+    /// Asserts that the catalog and the storage match the model.
     #[track_caller]
     pub fn check(&self) {
         self.settle();
@@ -101,7 +98,7 @@ impl World {
         }
     }
 
-    /// A guest sees this content in a layer of these volumes and those beneath.
+    /// Checks that a guest reads `content` from `layer` and its backing chain.
     #[track_caller]
     fn same_content(&self, volumes: &[Value], layer: &Value, content: &Path, what: &str) {
         let (path, format) = (text_of(layer, "path"), text_of(layer, "format"));
@@ -118,7 +115,7 @@ impl World {
     }
 }
 
-/// What a file is, and when anything of it changed last: nobody can set that time back.
+/// A file's identity and change time, which cannot be set back.
 pub type Unchanged = (u64, i64, i64);
 
 fn unchanged_since(path: &Path) -> Unchanged {
@@ -126,7 +123,7 @@ fn unchanged_since(path: &Path) -> Unchanged {
     (file.ino(), file.ctime(), file.ctime_nsec())
 }
 
-/// oVirt reads what the catalog says.
+/// Checks that the oVirt metadata matches the catalog.
 #[track_caller]
 fn check_image(name: &str, disk: &Value, image: &FoundImage) {
     let volumes = disk["volumes"].as_array().expect("a disk has volumes");

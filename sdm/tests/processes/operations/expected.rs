@@ -2,12 +2,11 @@
 
 use std::path::PathBuf;
 
-/// A disk.
 #[derive(Debug, Clone)]
 pub struct Expected {
-    /// Number of its domain: 0 or 1, or that of the spare one.
+    /// Domain number: 0, 1 or `SPARE`.
     pub domain: usize,
-    /// Of its leaf: raw or qcow2.
+    /// Format of the leaf: raw or qcow2.
     pub format: &'static str,
     /// What a guest sees, in bytes.
     pub size: u64,
@@ -17,24 +16,21 @@ pub struct Expected {
     pub snapshots: Vec<Frozen>,
     /// Volumes of its chain, the leaf among them.
     pub layers: usize,
-    /// Whether it is a template.
     pub template: bool,
-    /// What is written about it.
     pub description: String,
     /// Whether its leaf is preallocated.
     pub preallocated: bool,
     /// Whether all its volumes may be used.
     pub legal: bool,
-    /// Whether a host has it.
+    /// Whether the disk is attached to a host.
     pub attached: bool,
 }
 
 /// A snapshot.
 #[derive(Debug, Clone)]
 pub struct Frozen {
-    /// Its name.
     pub name: String,
-    /// A raw file with what a guest saw then.
+    /// A raw file with the snapshot's content.
     pub content: PathBuf,
 }
 

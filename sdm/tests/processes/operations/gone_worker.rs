@@ -5,27 +5,22 @@ use crate::cluster::text_of;
 use crate::host::until;
 use serde_json::Value;
 
-/// A worker whose session has ended by itself.
+/// A worker whose session has expired.
 pub struct GoneWorker {
-    /// Its name.
     pub name: String,
     /// The session that ended.
     pub session: String,
-    /// Whether somebody said that its host is down.
+    /// Whether its host was confirmed down.
     confirmed: bool,
 }
 
 impl World {
-    /// The worker that is gone.
-    ///
-    /// # Panics
-    /// There is none.
     #[track_caller]
     pub fn gone(&self) -> &GoneWorker {
         self.gone.as_ref().expect("there is a worker that is gone")
     }
 
-    /// Has a worker that is gone. Making one takes as long as a session lives.
+    /// Ensures that a lost worker exists. Creating one takes a full session lease.
     #[track_caller]
     pub fn has_gone_worker(&mut self) {
         if self.gone.is_some() {
@@ -40,7 +35,7 @@ impl World {
         self.gone = Some(GoneWorker { name, session, confirmed: false });
     }
 
-    /// The same, and nobody has said anything about its host.
+    /// Ensures that a lost worker exists and is not confirmed down.
     #[track_caller]
     pub fn has_unconfirmed_worker(&mut self) {
         if self.gone.as_ref().is_some_and(|gone| gone.confirmed) {
@@ -49,7 +44,7 @@ impl World {
         self.has_gone_worker();
     }
 
-    /// In the model only: somebody said that its host is down.
+    /// Updates only the model: the worker's host was confirmed down.
     pub fn is_confirmed(&mut self) {
         self.gone.as_mut().expect("there is a worker that is gone").confirmed = true;
     }

@@ -11,10 +11,7 @@ use std::path::Path;
 use std::path::PathBuf;
 
 impl World {
-    /// Writes so many KiB of a byte at an offset, on the storage and in the model.
-    ///
-    /// # Panics
-    /// It cannot.
+    /// Writes `kib` KiB of `byte` at an offset, on the storage and in the model.
     #[track_caller]
     pub fn guest_writes(&mut self, disk: &str, at_kib: u64, kib: u64, byte: u8) {
         self.sdm.done(&["disk", "attach", disk, "--host", self.host]);
@@ -28,19 +25,13 @@ impl World {
         file.write_all_at(&bytes, at_kib << 10).expect("it is written");
     }
 
-    /// Makes the file that is to become a disk.
-    ///
-    /// # Panics
-    /// It cannot.
+    /// Creates the file to import as this disk.
     pub fn make_file(&self, disk: &str) {
         let file = File::create_new(self.file_of(disk)).expect("the file is new");
         file.set_len(DISK_BYTES).and_then(|()| file.write_all_at(&[0x66; 70_000], 5000)).expect("it is written");
     }
 
-    /// Checks that the file has what a guest sees of the disk.
-    ///
-    /// # Panics
-    /// It differs.
+    /// Asserts that the exported file has the disk's content.
     #[track_caller]
     pub fn check_export(&self, disk: &str) {
         let read = |path: &Path| std::fs::read(path).expect("the file is there");

@@ -16,36 +16,34 @@ use sdm_proto::wire::v1::event_service_client::EventServiceClient;
 use std::time::Duration;
 use std::time::Instant;
 
-/// Who dies.
+/// The process to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Victim {
     /// The leader; the command talks to another member.
     Leader,
     /// The member that took the request, which does not lead.
     Initiator,
-    /// The worker.
     Worker,
 }
 
-/// All of them.
 pub const VICTIMS: [Victim; 3] = [Victim::Leader, Victim::Initiator, Victim::Worker];
 
-/// How often a kill is tried that is to land between two entries, which may be less than a millisecond apart.
+/// Attempts to land a kill between two entries, which may be less than a millisecond apart.
 const LANDINGS_TRIED: usize = 8;
 
-/// How long the next entry of an operation may take: the collectors take their time.
+/// Timeout for an operation's next entry. Garbage collection can be slow.
 const ENTRY_PATIENCE: Duration = Duration::from_secs(20);
 
-/// Which member plays which part.
+/// The role of each member in a test case.
 pub struct Cast {
     leader: String,
     initiator: String,
-    /// Tells what happens; it does not die.
+    /// The member that reports events. It is never killed.
     pub observer: String,
 }
 
 impl Cast {
-    /// As the three members stand now.
+    /// Assigns roles according to the current leader.
     pub fn of(cluster: &Cluster) -> Self {
         let leader = cluster.leader();
         let mut followers = cluster.member_names().into_iter().filter(|name| *name != leader);
@@ -54,7 +52,7 @@ impl Cast {
         Self { leader, initiator, observer }
     }
 
-    /// The name of who is to die.
+    /// The node name of a victim.
     pub fn victim(&self, victim: Victim, worker: &str) -> String {
         match victim {
             Victim::Leader => self.leader.clone(),
@@ -63,7 +61,7 @@ impl Cast {
         }
     }
 
-    /// Whoever gives commands, to the initiator first.
+    /// A command runner that tries the initiator first.
     pub fn operator(&self, cluster: &Cluster) -> Sdm {
         cluster.sdm_at(&[&self.initiator, &self.observer, &self.leader])
     }
@@ -74,12 +72,12 @@ impl Cast {
 pub struct Kills {
     /// Cases in which the process was dead before the next entry came.
     pub landed: usize,
-    /// Those in which it never was, in words: there, something else was shown than what was meant.
+    /// Descriptions of the cases in which the kill never landed between the intended entries.
     pub missed: Vec<String>,
 }
 
 impl Kills {
-    /// Both together.
+    /// Merges two results.
     #[must_use]
     pub fn and(mut self, others: Self) -> Self {
         self.landed += others.landed;
@@ -88,12 +86,9 @@ impl Kills {
     }
 }
 
-/// Runs the operation once undisturbed, then for each victim and each entry that `chosen` picks out of their number (0
-/// is before the first one): as often as it takes until the victim died between that entry and the next one, by what
-/// a third member tells.
-///
-/// # Panics
-/// Something was neither done nor undone.
+/// Runs the operation once undisturbed, then for each victim and each entry that `chosen` selects (0 is before the
+/// first entry). Retries a case until the observer confirms that the victim died between that entry and the next.
+/// Panics if an operation is left partly done.
 pub fn kill_after_each_entry(
     cluster: &mut Cluster,
     world: &mut World,
@@ -109,13 +104,13 @@ pub fn kill_after_each_entry(
         for after in &chosen {
             let case = format!("{}: {victim:?} killed after entry {after} of {entries}", operation.name);
             let disk = format!("{unique}-{}-{after}", format!("{victim:?}").to_lowercase());
-            // Before its report there is no second entry: with the worker standing still the kill lands for sure.
+            // The second entry needs the worker's report, so pausing the worker guarantees that the kill lands.
             let held = *after == 1 && operation.waits;
             let landed = (0..LANDINGS_TRIED).any(|time| {
                 eprintln!("---- {case}");
-                // The worker itself is to die at work, if that can be had.
+                // If the worker is the victim, prefer to kill it while it is working.
                 let hold = held && (*victim != Victim::Worker || time + 1 == LANDINGS_TRIED);
-                // The same where the last entry is the report of a deletion, which has been too quick so far.
+                // Also pause the worker if the final deletion was too fast in earlier attempts.
                 let hold = hold || (after + 1 == entries && time >= LANDINGS_TRIED / 2);
                 kill_once(cluster, world, operation, (*victim, hold), *after, &format!("{disk}-{time}"))
             });
@@ -147,8 +142,8 @@ fn count_entries(cluster: &Cluster, world: &mut World, operation: &Operation, di
     own.unwrap_or_else(|| entries.until_now())
 }
 
-/// Answers whether the victim died between that entry and the next one. With `hold` the worker stands still from the entry
-/// before it on.
+/// Returns whether the victim died between entry `after` and the next. With `hold`, the worker is paused from the
+/// previous entry on.
 fn kill_once(
     cluster: &mut Cluster,
     world: &mut World,
@@ -180,7 +175,7 @@ fn kill_once(
     if after > 0 {
         entries.await_entry(after);
         cluster.kill(&victim);
-        // Counted once the process is gone: it died no later than that.
+        // Count after the process has exited, which gives an upper bound.
         dead_at = entries.so_far();
     }
     drop(stopped);
@@ -194,7 +189,7 @@ fn kill_once(
             assert_eq!(finished.code, 0, "it was committed: {finished:?}");
             (operation.done)(world, disk);
         }
-        // As if it had never been; what it said must not be that it was done.
+        // The operation had no effect, so the command must not have reported success.
         _ => assert!(finished.code != 0, "it was {phase}: {finished:?}"),
     }
     for (_, domain, _) in world.catalogued() {
@@ -220,7 +215,7 @@ fn outcome(world: &World, id: &str) -> String {
     })
 }
 
-/// The entries in which something happens to disks and what lies beneath, as one member tells them.
+/// The log entries that affect disks and their storage, as reported by one member.
 pub struct Entries {
     runtime: tokio::runtime::Runtime,
     stream: tonic::Streaming<v1::WatchEventsResponse>,
@@ -228,7 +223,7 @@ pub struct Entries {
 }
 
 impl Entries {
-    /// From now on.
+    /// Starts following new entries.
     pub fn of(cluster: &Cluster, member: &str) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
         let endpoint = format!("http://{}", cluster.address_of(member));
@@ -247,25 +242,25 @@ impl Entries {
         Self { runtime, stream, seen: Vec::new() }
     }
 
-    /// Waits until so many entries have happened; an operation may end before that.
+    /// Waits for `number` entries. The operation may end earlier.
     pub fn await_entry(&mut self, number: usize) {
         let deadline = Instant::now() + ENTRY_PATIENCE;
         while self.seen.len() < number && self.next(deadline) {}
     }
 
-    /// How many are known already.
+    /// Number of entries received so far.
     fn so_far(&mut self) -> usize {
         while self.next(Instant::now() + Duration::from_millis(5)) {}
         self.seen.len()
     }
 
-    /// How many there were until now: all that is told without waiting.
+    /// Number of entries after reading all pending events.
     fn until_now(&mut self) -> usize {
         while self.next(Instant::now() + Duration::from_millis(500)) {}
         self.seen.len()
     }
 
-    /// Takes what is told next; false when nothing is.
+    /// Reads the next event. Returns false if none arrives by the deadline.
     fn next(&mut self, deadline: Instant) -> bool {
         let told = self.runtime.block_on(async {
             let wait = deadline.saturating_duration_since(Instant::now());

@@ -13,21 +13,20 @@ use std::path::PathBuf;
 /// Number of the spare domain, where a disk's domain is a number.
 pub const SPARE: usize = 2;
 
-/// How a domain stands.
+/// The state of the spare domain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stands {
-    /// For use.
     Active,
-    /// Nothing new begins in it.
+    /// In maintenance: no new operation starts.
     Maintained,
-    /// Given up by the cluster, with its disks.
+    /// Detached from the cluster, with its disks.
     Detached,
-    /// Its storage is not to be found, and so its disks are not looked at.
+    /// The storage is missing, so its disks are not checked.
     Lost,
 }
 
 impl Stands {
-    /// Whether its disks can be looked at.
+    /// Whether the domain's disks can be checked.
     fn has_disks(self) -> bool {
         matches!(self, Self::Active | Self::Maintained)
     }
@@ -36,15 +35,12 @@ impl Stands {
 /// A third domain.
 #[derive(Debug)]
 pub struct Spare {
-    /// Its name.
     pub name: String,
-    /// Its own folder.
     pub folder: PathBuf,
-    /// How it stands.
     pub stands: Stands,
-    /// Whether it was told to keep nothing of what is deleted in it.
+    /// Whether trash retention is disabled for the domain.
     keeps_nothing: bool,
-    /// What it took along when it was detached or lost.
+    /// The disks that it had when it was detached or lost.
     stash: BTreeMap<String, Expected>,
 }
 
@@ -53,37 +49,34 @@ pub struct Spare {
 pub struct InTrash {
     /// The id of its garbage.
     pub id: String,
-    /// The name of its folder.
+    /// The name of its directory.
     pub placement: String,
-    /// Whether somebody holds it.
+    /// Whether the garbage is held.
     held: bool,
-    /// What comes back.
+    /// The disk that a restore brings back.
     disk: Expected,
 }
 
-/// Where the folder of a domain lies that is lost.
+/// The path to which a lost domain's directory is moved.
 fn away(folder: &Path) -> PathBuf {
     folder.with_extension("away")
 }
 
 impl World {
-    /// The domains that the catalog has and the storage too: their numbers, names and folders.
+    /// Number, name and directory of each domain that is both in the catalog and on storage.
     pub fn catalogued(&self) -> Vec<(usize, String, PathBuf)> {
         let usual = self.domains.iter().cloned().enumerate().map(|(number, (name, folder))| (number, name, folder));
         let spare = self.spare.as_ref().filter(|spare| spare.stands.has_disks());
         usual.chain(spare.map(|spare| (SPARE, spare.name.clone(), spare.folder.clone()))).collect()
     }
 
-    /// The spare domain.
-    ///
-    /// # Panics
-    /// There is none.
+    /// The spare domain, which must exist.
     #[track_caller]
     pub fn spare(&self) -> &Spare {
         self.spare.as_ref().expect("there is a spare domain")
     }
 
-    /// Has the spare domain stand so, however the last operation left it.
+    /// Brings the spare domain into the wanted state.
     #[track_caller]
     pub fn spare_stands(&mut self, disk: &str, wanted: Stands) {
         let stands = match &self.spare {
@@ -131,7 +124,7 @@ impl World {
 
     /// Takes its storage away.
     fn lose_spare(&mut self) {
-        // What nobody reaches is not collected either.
+        // Collect garbage first, because an unreachable domain is not collected.
         self.settle();
         let Spare { name, folder, .. } = self.spare();
         std::fs::rename(folder, away(folder)).expect("it is taken away");
@@ -142,7 +135,7 @@ impl World {
         self.spare_takes_its_disks(Stands::Lost);
     }
 
-    /// What a spare domain is called that is made for the operation on this disk.
+    /// The name of the spare domain for the operation on this disk.
     pub fn spare_name(disk: &str) -> String {
         format!("{disk}-spare")
     }
@@ -155,7 +148,7 @@ impl World {
         Stands::Active
     }
 
-    /// In the model: there is a new spare domain. Waits until the worker reaches it.
+    /// Adds a new spare domain to the model, and waits until the worker reaches it.
     #[track_caller]
     pub fn spare_is_made(&mut self, disk: &str) {
         let name = Self::spare_name(disk);
@@ -166,7 +159,7 @@ impl World {
         self.await_spare();
     }
 
-    /// Has no spare domain.
+    /// Ensures that there is no spare domain.
     #[track_caller]
     pub fn no_spare(&mut self, disk: &str) {
         if self.spare.is_some() {
@@ -190,7 +183,7 @@ impl World {
         });
     }
 
-    /// Leaves no disk in the spare domain, and has it in maintenance.
+    /// Ensures that the spare domain is empty and in maintenance.
     #[track_caller]
     pub fn empty_spare(&mut self, disk: &str) {
         self.spare_stands(disk, Stands::Active);
@@ -204,17 +197,17 @@ impl World {
         self.spare_stands(disk, Stands::Maintained);
     }
 
-    /// In the model only: so the spare domain stands.
+    /// Updates only the model: sets the state of the spare domain.
     pub fn spare_is(&mut self, stands: Stands) {
         self.spare.as_mut().expect("there is a spare domain").stands = stands;
     }
 
-    /// In the model only: it is gone, with all that was in it.
+    /// Updates only the model: removes the spare domain and its contents.
     pub fn spare_is_gone(&mut self) {
         self.spare = None;
     }
 
-    /// In the model only: its disks went with it.
+    /// Updates only the model: detaches the spare domain with its disks.
     pub fn spare_is_detached(&mut self) {
         self.spare_takes_its_disks(Stands::Detached);
     }
@@ -226,19 +219,19 @@ impl World {
         (spare.stands, spare.stash) = (stands, inside);
     }
 
-    /// In the model only: its disks came back with it.
+    /// Updates only the model: attaches the spare domain with its disks.
     pub fn spare_is_attached(&mut self) {
         let spare = self.spare.as_mut().expect("there is a spare domain");
         spare.stands = Stands::Active;
         self.model.append(&mut spare.stash);
     }
 
-    /// In the model only: what is deleted in it is not kept, whatever the cluster does elsewhere.
+    /// Updates only the model: disables trash retention for the spare domain.
     pub fn spare_keeps_nothing(&mut self) {
         self.spare.as_mut().expect("there is a spare domain").keeps_nothing = true;
     }
 
-    /// In the model only: it is called so.
+    /// Updates only the model: renames the spare domain.
     pub fn spare_is_called(&mut self, name: &str) {
         name.clone_into(&mut self.spare.as_mut().expect("there is a spare domain").name);
     }
@@ -265,7 +258,7 @@ impl World {
         assert!(metadata.lines().any(|line| line == described), "no {described} in {metadata}");
     }
 
-    /// Deletes a disk of the first domain that is kept for a while.
+    /// Deletes a disk of the first domain into the trash.
     #[track_caller]
     pub fn trash(&mut self, disk: &str) {
         let placement = text_of(&self.sdm.done(&["disk", "show", disk]), "placement_id").to_owned();
@@ -280,12 +273,12 @@ impl World {
         self.trash.insert(disk.to_owned(), InTrash { id, placement, held: false, disk: expected });
     }
 
-    /// In the model only: a deleted disk is held by somebody, or by nobody any more.
+    /// Updates only the model: holds or releases a deleted disk.
     pub fn is_held(&mut self, disk: &str, held: bool) {
         self.trash.get_mut(disk).expect("it is in the trash").held = held;
     }
 
-    /// Checks that what is kept is there, and held by whom it should be.
+    /// Checks that the trash and its holds match the model.
     #[track_caller]
     pub fn check_trash(&self) {
         let rows = if self.trash.is_empty() { Vec::new() } else { items(&self.sdm.done(&["gc", "list"])) };
@@ -296,13 +289,13 @@ impl World {
         }
     }
 
-    /// In the model only: a deleted disk is back.
+    /// Updates only the model: restores a deleted disk.
     pub fn is_restored(&mut self, disk: &str) {
         let back = self.trash.remove(disk).expect("it was in the trash");
         self.model.insert(disk.to_owned(), back.disk);
     }
 
-    /// Has it written down what a collection of the first domain deletes, the trash included.
+    /// Creates a garbage collection plan for the first domain, including the trash.
     #[track_caller]
     pub fn plan_collection(&mut self) {
         let plan = self.sdm.done(&["gc", "plan", "--trash", "--domain", self.domain(0)]);

@@ -6,30 +6,28 @@ use super::World;
 use super::spare::SPARE;
 use super::world::DISK_BYTES;
 
-/// An operation.
 pub struct Operation {
     /// For messages.
     pub name: &'static str,
-    /// Makes what it works on; `disk` is a name that nobody else uses, and the beginning of others.
+    /// Creates what the operation needs. `disk` is a unique name, and the prefix of any other names.
     pub prepare: fn(&mut World, disk: &str),
     /// The command, without options that every change has.
     pub line: fn(&World, disk: &str) -> Vec<String>,
-    /// What is true once it is committed: in the model.
+    /// Applies the committed operation to the model.
     pub done: fn(&mut World, disk: &str),
-    /// Whether a worker does something between its begin and its commit, so that it can be caught in between without
-    /// anybody's bytes.
+    /// Whether a worker step runs between begin and commit, so that pausing the worker pauses the operation.
     pub waits: bool,
-    /// Whether it writes into files that are there: then an abort waits for its worker.
+    /// Whether the operation writes to existing files, so that an abort waits for its worker.
     pub in_place: bool,
 }
 
 impl Operation {
-    /// Whether `done` takes it back by another command, whose entries are not the operation's.
+    /// Whether `done` reverts the operation with another command, whose entries must not be counted.
     pub fn is_taken_back(&self) -> bool {
         ["worker drain", "trash hold"].contains(&self.name)
     }
 
-    /// Whether it changes words of the catalog alone: its plan has no step.
+    /// Whether the operation changes only the catalog, so that its plan has no step.
     pub fn is_of_the_catalog(&self) -> bool {
         let domains = ["domain maintenance", "domain activate", "domain set"];
         let others = ["attach to", "detach from", "trash", "gc", "worker"];
@@ -37,10 +35,6 @@ impl Operation {
     }
 }
 
-/// By name.
-///
-/// # Panics
-/// There is none.
 pub fn operation(name: &str) -> &'static Operation {
     OPERATIONS.iter().find(|operation| operation.name == name).unwrap_or_else(|| panic!("no operation {name}"))
 }
@@ -87,8 +81,7 @@ fn cloned(world: &mut World, disk: &str) {
     world.guest_writes(&clone, 512, 300, 0x66);
 }
 
-/// Three layers, of which the first is used by a linked clone as well, and the second is no snapshot any more but what
-/// was frozen for a clone that is gone.
+/// Creates three layers. A linked clone shares the first; the second was frozen for a clone that has been deleted.
 fn shared_and_left(world: &mut World, disk: &str) {
     world.written(disk, "raw");
     world.snapshot(disk, "one");
@@ -109,7 +102,7 @@ fn trashed(world: &mut World, disk: &str) {
     world.trash(disk);
 }
 
-/// A disk whose bytes nobody trusts.
+/// Creates a disk with an illegal volume.
 fn illegal(world: &mut World, disk: &str) {
     world.written(disk, "raw");
     let line = set_legality(world, disk, "set-illegal");
@@ -135,7 +128,6 @@ fn create_done(world: &mut World, disk: &str, format: &'static str) {
 
 const SIZE: &str = "8MiB";
 
-/// All of them.
 pub const OPERATIONS: &[Operation] = &[
     Operation {
         name: "create raw",
@@ -289,7 +281,7 @@ pub const OPERATIONS: &[Operation] = &[
         name: "flatten a disk with snapshots",
         prepare: shared_and_left,
         line: |_, disk| line(&["disk", "flatten", disk]),
-        // Its snapshot stays, and so does the clone that stands on the old one.
+        // The snapshot stays, and so does the clone that is based on the old volume.
         done: |world, disk| world.expected(disk).layers = 2,
         waits: true,
         in_place: false,
@@ -376,7 +368,7 @@ pub const OPERATIONS: &[Operation] = &[
         line: |_, disk| line(&["disk", "clone", disk, &format!("{disk}-clone"), "--linked"]),
         done: |world, disk| {
             world.has_linked_clone(disk, &format!("{disk}-clone"));
-            // What both share is frozen now, and the source has a new leaf.
+            // The shared volumes are now frozen, and the source has a new leaf.
             let source = world.expected(disk);
             source.layers += 1;
             source.format = "qcow2";
@@ -510,7 +502,7 @@ pub const OPERATIONS: &[Operation] = &[
         name: "worker drain",
         prepare: nothing,
         line: |world, _| line(&["worker", "drain", world.host]),
-        // Whatever comes next needs it.
+        // Later operations need the worker.
         done: |world, _| {
             world.sdm.done(&["worker", "undrain", world.host]);
         },
@@ -519,7 +511,7 @@ pub const OPERATIONS: &[Operation] = &[
     },
     Operation {
         name: "worker undrain",
-        // Not the one that does the work, which would stand idle if this is not done.
+        // Use the lost worker, because a failed undrain would leave the active one idle.
         prepare: |world, _| {
             world.has_gone_worker();
             world.sdm.done(&["worker", "drain", &world.gone().name]);
@@ -566,7 +558,7 @@ pub const OPERATIONS: &[Operation] = &[
         done: |world, disk| {
             world.is_held(disk, true);
             world.check_trash();
-            // Nothing is to be left at the end.
+            // Release the hold, so that no garbage remains at the end.
             world.sdm.done(&["gc", "unhold", &world.trash[disk].id]);
             world.is_held(disk, false);
         },

@@ -24,24 +24,24 @@ pub const DISK_BYTES: u64 = 8 << 20;
 
 /// The domains and their disks.
 pub struct World {
-    /// The operator, who knows all members.
+    /// A command runner for all members.
     pub sdm: Sdm,
     /// The worker at which guests run.
     pub host: &'static str,
-    /// Name and own folder of each domain.
+    /// Name and directory of each domain.
     pub domains: [(String, PathBuf); 2],
-    /// What is to be there: all disks of both domains, by name.
+    /// The expected disks of both domains, by name.
     pub model: BTreeMap<String, Expected>,
-    /// The domain to which something is done.
+    /// The target of domain operations.
     pub spare: Option<Spare>,
     /// Deleted disks that are kept, by name.
     pub trash: BTreeMap<String, InTrash>,
     /// The last plan of a collection.
     pub plan: String,
-    /// A worker beside the one that does the work.
+    /// The lost worker, for worker operations.
     pub gone: Option<GoneWorker>,
     pub(super) another_worker: Box<dyn Fn(&str) -> Process>,
-    /// Which layers were compared with which content, and the files of both as they were then.
+    /// Caches the completed comparisons, with the state of the files at that time.
     pub(super) compared: RefCell<BTreeSet<(String, Vec<Unchanged>)>>,
     scratch: Scratch,
     files: u32,
@@ -82,22 +82,22 @@ impl World {
         &self.domains[number].0
     }
 
-    /// A new folder.
+    /// Creates a directory.
     pub fn folder(&self, name: &str) -> PathBuf {
         self.scratch.folder(name)
     }
 
-    /// Where a folder of that name lies.
+    /// The path of the directory with this name.
     pub fn folder_of(&self, name: &str) -> PathBuf {
         self.scratch.join(name)
     }
 
-    /// The file that is to become a disk, or that one is written to.
+    /// The import or export file of a disk.
     pub fn file_of(&self, disk: &str) -> PathBuf {
         self.scratch.join(&format!("{disk}.img"))
     }
 
-    /// A number that no earlier call has got.
+    /// Returns a unique number.
     pub fn number(&mut self) -> u32 {
         self.files += 1;
         self.files
@@ -124,14 +124,14 @@ impl World {
         path
     }
 
-    /// The content of a disk, which no snapshot or other disk has in common with it any more.
+    /// Gives the disk a private copy of its expected content, and returns the path.
     pub fn own_content(&mut self, disk: &str) -> PathBuf {
         let copy = self.copy_of(&self.model[disk].content.clone());
         self.expected(disk).content.clone_from(&copy);
         copy
     }
 
-    /// What a disk is to be.
+    /// The expected state of a disk.
     #[track_caller]
     pub fn expected(&mut self, disk: &str) -> &mut Expected {
         self.model.get_mut(disk).unwrap_or_else(|| panic!("the model has no disk {disk}"))
@@ -179,7 +179,7 @@ impl World {
         self.has_snapshot(disk, name);
     }
 
-    /// In the model only: the disk has a snapshot of what it holds now.
+    /// Updates only the model: adds a snapshot of the disk's current content.
     pub fn has_snapshot(&mut self, disk: &str, name: &str) {
         let expected = self.expected(disk);
         let frozen = Frozen { name: name.to_owned(), content: expected.content.clone() };
@@ -197,13 +197,13 @@ impl World {
         self.expected(name).template = true;
     }
 
-    /// In the model only: there is a disk with this one's content, of one volume, in the same domain.
+    /// Updates only the model: adds a single-volume copy of the disk in the same domain.
     pub fn has_copy(&mut self, disk: &str, name: &str) {
         let Expected { domain, format, size, content, .. } = self.model[disk].clone();
         self.model.insert(name.to_owned(), Expected::plain(domain, format, size, content));
     }
 
-    /// In the model only: there is a disk with one layer on all of this one's.
+    /// Updates only the model: adds a linked clone of the disk.
     pub fn has_linked_clone(&mut self, disk: &str, name: &str) {
         self.has_copy(disk, name);
         let layers = self.model[disk].layers;
@@ -212,7 +212,7 @@ impl World {
         clone.layers = layers + 1;
     }
 
-    /// In the model only: a disk is larger now.
+    /// Updates only the model: grows the disk.
     pub fn has_grown(&mut self, disk: &str, bytes: u64) {
         let content = self.own_content(disk);
         File::options().write(true).open(content).and_then(|file| file.set_len(bytes)).expect("the file grows");

@@ -35,19 +35,13 @@ const DOMAIN_KEYS: [&str; 16] = [
     "_SHA_CKSUM",
 ];
 
-/// Reads the domain in this folder and checks all that oVirt relies on. Answers with its volumes.
-///
-/// # Panics
-/// Something is not as oVirt wants it.
+/// Reads a domain, asserts everything that oVirt relies on, and returns its volumes.
 #[track_caller]
 pub fn read_domain(folder: &Path) -> Vec<FoundVolume> {
     read_images(folder).into_iter().flat_map(|image| image.chain).collect()
 }
 
-/// The same; answers with its images.
-///
-/// # Panics
-/// Something is not as oVirt wants it.
+/// Like `read_domain`, but returns the images.
 #[track_caller]
 pub fn read_images(folder: &Path) -> Vec<FoundImage> {
     let id = folder.file_name().and_then(|name| name.to_str()).expect("the folder has a name");
@@ -71,7 +65,7 @@ pub fn read_images(folder: &Path) -> Vec<FoundImage> {
     images
 }
 
-/// A volume that lies in several images is a template's: SHARED in each, and the same file in all.
+/// A volume in several images belongs to a template. It must be SHARED and the same file in all of them.
 fn check_sharing(images: &[FoundImage]) {
     let mut places: BTreeMap<&str, Vec<&FoundVolume>> = BTreeMap::new();
     for volume in images.iter().flat_map(|image| &image.chain) {
@@ -90,11 +84,7 @@ fn check_sharing(images: &[FoundImage]) {
     }
 }
 
-/// What no domain holds once all garbage was collected: names with a dot, besides our mark in each
-/// folder, and images without volumes.
-///
-/// # Panics
-/// Something is left over.
+/// Asserts that a fully collected domain has no images without volumes, and no dot names except sdm's marks.
 #[track_caller]
 pub fn nothing_is_left_over(folder: &Path) {
     let hidden: Vec<_> = all_names(&folder.join("images")).into_iter().filter(|name| name.starts_with('.')).collect();

@@ -9,19 +9,16 @@ use std::path::Path;
 /// An image as vdsm sees it.
 #[derive(Debug, Clone)]
 pub struct FoundImage {
-    /// The folder's name.
+    /// The directory name.
     pub name: String,
     /// Root first; never empty.
     pub chain: Vec<FoundVolume>,
 }
 
-/// Our mark: the only other file in the folder. vdsm's globs do not see it.
+/// sdm's mark, the only other file in the directory. vdsm's globs do not match it.
 const MARK: &str = ".sdm";
 
-/// Reads an image's folder: volumes that form one chain, and nothing else.
-///
-/// # Panics
-/// Something is not as oVirt wants it.
+/// Reads an image directory, and asserts that it contains exactly one chain of volumes.
 #[track_caller]
 pub fn read_image(folder: &Path, domain: &str) -> FoundImage {
     let image = folder.file_name().and_then(|name| name.to_str()).expect("it has a name").to_owned();
@@ -48,7 +45,7 @@ pub fn read_image(folder: &Path, domain: &str) -> FoundImage {
     FoundImage { name: image, chain }
 }
 
-/// The volumes from the root to the top, each above its parent: all of them, without a fork or a loop.
+/// Orders the volumes from root to top, and asserts that they form one chain without forks or loops.
 fn chain_of(image: &str, mut left: Vec<FoundVolume>) -> Vec<FoundVolume> {
     assert!(!left.is_empty(), "image {image} holds no volume");
     let mut chain: Vec<FoundVolume> = Vec::new();
@@ -74,14 +71,14 @@ fn chain_of(image: &str, mut left: Vec<FoundVolume>) -> Vec<FoundVolume> {
 fn check_chain(image: &str, chain: &[FoundVolume]) {
     let kinds: Vec<&str> = chain.iter().map(|volume| volume.keys["VOLTYPE"].as_str()).collect();
     let (top, beneath) = kinds.split_last().expect("a chain is never empty");
-    // A template is one volume, or several, which nobody writes; any other image has one leaf, at its top.
+    // A template's volumes are read-only. Any other image has one leaf, at the top.
     let template = chain.len() == 1 && *top == "SHARED";
     assert!(template || *top == "LEAF", "image {image} has no leaf at its top: {kinds:?}");
     assert!(!beneath.contains(&"LEAF"), "image {image} has two leaves: {kinds:?}");
     for (lower, upper) in chain.iter().zip(chain.iter().skip(1)) {
         assert!(upper.number("SEQ") > lower.number("SEQ"), "SEQ does not rise in {image}: {chain:?}");
         assert!(upper.number("CAP") >= lower.number("CAP"), "a child is smaller than its parent in {image}: {chain:?}");
-        // What is shared stands on what is shared: vdsm's templates have no private parents.
+        // The parent of a shared volume must be shared, because vdsm's templates have no private parents.
         let shared = |volume: &FoundVolume| volume.keys["VOLTYPE"] == "SHARED";
         assert!(!shared(upper) || shared(lower), "{} is SHARED on a private parent in {image}", upper.name);
     }

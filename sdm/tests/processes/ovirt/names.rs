@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-/// What globs find.
+/// The names that a glob matches.
 pub fn visible_names(folder: &Path) -> Vec<String> {
     all_names(folder).into_iter().filter(|name| !name.starts_with('.')).collect()
 }
 
-/// All, sorted.
+/// All names, sorted.
 pub fn all_names(folder: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
     let mut names: Vec<String> = entries
@@ -17,7 +17,7 @@ pub fn all_names(folder: &Path) -> Vec<String> {
     names
 }
 
-/// Whether vdsm takes it for an id.
+/// Whether vdsm accepts the name as an id.
 pub fn is_uuid(name: &str) -> bool {
     let shape = |(at, c): (usize, char)| match at {
         8 | 13 | 18 | 23 => c == '-',

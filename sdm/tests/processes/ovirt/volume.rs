@@ -14,17 +14,15 @@ pub const NO_PARENT: &str = "00000000-0000-0000-0000-000000000000";
 /// A volume as vdsm sees it.
 #[derive(Debug, Clone)]
 pub struct FoundVolume {
-    /// The image's folder.
+    /// The image's directory name.
     pub image: String,
-    /// The volume's name.
     pub name: String,
-    /// The file.
     pub file: PathBuf,
     /// Keys of its `.meta`.
     pub keys: BTreeMap<String, String>,
 }
 
-/// Keys that a volume has, in the order in which they stand.
+/// The keys of a volume, in file order.
 const VOLUME_KEYS: [&str; 13] = [
     "CAP",
     "CTIME",
@@ -47,20 +45,17 @@ impl FoundVolume {
         self.keys[key].parse().unwrap_or_else(|_| panic!("{key} of {}: {:?}", self.name, self.keys))
     }
 
-    /// As qemu calls it.
+    /// The format name that qemu uses.
     pub fn format(&self) -> &'static str {
         if self.keys["FORMAT"] == "COW" { "qcow2" } else { "raw" }
     }
 
-    /// The volume beneath; None for the base.
+    /// The parent volume, or `None` for the base.
     pub fn parent(&self) -> Option<&str> {
         Some(self.keys["PUUID"].as_str()).filter(|parent| *parent != NO_PARENT)
     }
 
-    /// Checks the file against its keys.
-    ///
-    /// # Panics
-    /// They disagree.
+    /// Asserts that the data file matches the metadata.
     pub fn check_file(&self) {
         let (name, file) = (&self.name, &self.file);
         let metadata = std::fs::symlink_metadata(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
@@ -89,10 +84,7 @@ impl FoundVolume {
         }
     }
 
-    /// Checks that qemu finds the same layer beneath, by a bare name and in its recorded format.
-    ///
-    /// # Panics
-    /// It does not.
+    /// Asserts that qemu finds `parent` as the backing file, by a bare name and in its recorded format.
     pub fn check_backing(&self, parent: Option<&Self>) {
         if self.format() == "raw" {
             assert!(parent.is_none(), "{} is raw and has a parent: oVirt wants COW there", self.name);
@@ -106,7 +98,7 @@ impl FoundVolume {
     }
 }
 
-/// Lines KEY=VALUE.
+/// Parses KEY=VALUE lines.
 pub fn keys_of(lines: &[&str]) -> BTreeMap<String, String> {
     let pair = |line: &&str| {
         let (key, value) = line.split_once('=').unwrap_or_else(|| panic!("{line:?} is no KEY=VALUE"));
@@ -115,10 +107,7 @@ pub fn keys_of(lines: &[&str]) -> BTreeMap<String, String> {
     lines.iter().map(pair).collect()
 }
 
-/// Reads a `.meta` and checks each key by itself.
-///
-/// # Panics
-/// vdsm could not read it.
+/// Reads a `.meta` file and validates each key as vdsm would.
 pub fn volume_keys(path: &Path) -> BTreeMap<String, String> {
     let content = std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     assert!(content.len() <= 512, "{} has {} bytes", path.display(), content.len());
