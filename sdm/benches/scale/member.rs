@@ -78,7 +78,7 @@ impl Filled {
         self.run("fill", &self.address, &[]).await
     }
 
-    /// Starts another member, which joins, and waits for its first linearizable answer: it is a voter then, or about to be.
+    /// Starts a joining member and waits for its first linearizable read. It may not be a voter yet.
     pub async fn join(&self, name: &str) -> Member {
         self.run(name, &free_address(), &["--join", &self.address]).await
     }

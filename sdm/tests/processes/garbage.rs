@@ -313,7 +313,7 @@ fn whoever_dies_in_a_collection_nothing_is_lost_and_nothing_is_left() {
         cluster.await_worker("host-1");
         cluster.await_reach("shelf-1", &["host-1"]);
         cluster.await_reach("shelf-2", &["host-1"]);
-        // Also right after the remaining deletion is requested.
+        // Kill the leader right after the disk deletion is requested.
         sdm.done(&["disk", "delete", &disk]);
         let leader = cluster.leader();
         cluster.kill(&leader);
