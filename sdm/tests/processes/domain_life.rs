@@ -142,7 +142,7 @@ fn a_detached_domain_is_attached_again_with_the_bytes_of_its_disks() {
     cluster.make_domain("shelf-2");
     sdm.done(&create("kept", "shelf-2"));
     let refused = sdm.refused(&["domain", "attach", text(&folder), "--local"]);
-    refused.says(4, "DISK_EXISTS", &["1 disks"]);
+    refused.says(4, "DISK_EXISTS", &["1 in total"]);
     assert!(refused.blockers().iter().any(|at| at.starts_with("disk kept")), "{:?}", refused.blockers());
     let id = request_id(&sdm);
     let line = ["domain", "attach", text(&folder), "--local", "--rename-prefix", "old-", "--request-id", &id];

@@ -131,7 +131,7 @@ fn a_command_under_a_lock_takes_none_of_its_own_and_needs_all_that_it_touches() 
     let short = sdm.run(&[&["lock", "acquire", "disk/a", "--"], command.as_slice()].concat());
     assert_eq!(short.code, 5, "{short:?}");
     assert!(short.stderr.contains("TOKEN_DOES_NOT_COVER"), "{short:?}");
-    assert!(short.stderr.contains("domain/shelf-2:IX is missing"), "{short:?}");
+    assert!(short.stderr.contains("lacks domain/shelf-2:IX"), "{short:?}");
     let id = request_id(&sdm);
     let command = inner(&endpoints, &["disk", "move", "a", "--to", "shelf-2", "--request-id", &id]);
     let whole = sdm.run(&[&["lock", "acquire", "disk/a", "domain/shelf-2:IX", "--"], command.as_slice()].concat());

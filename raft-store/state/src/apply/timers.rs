@@ -42,7 +42,7 @@ impl State {
         match lock.owner {
             LockOwner::Session(_) => self.release(turn, id),
             LockOwner::Txn(txn) => {
-                let mut refusal = self.locked_refusal(lock.why.as_str(), &blockers);
+                let mut refusal = self.locked_refusal(&lock.why.to_string(), &blockers);
                 refusal.class = Class::Timeout;
                 refusal.reason = Reason::LockWaitOver.into();
                 self.abort(turn, txn, refusal, false);

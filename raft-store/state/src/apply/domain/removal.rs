@@ -149,7 +149,7 @@ impl State {
             words.push(format!("remove disks from the catalog ({count}): {}{more}", names.join(", ")));
         }
         for (_, txn) in self.ending_with_domain(domain).into_iter().take(NAMES_SHOWN) {
-            let summary = self.txns.get(&txn).map_or("", |txn| txn.summary.as_str());
+            let summary = self.txns.get(&txn).map(|txn| txn.summary.to_string()).unwrap_or_default();
             words.push(format!("abort transaction {txn}, which cannot finish without the domain's storage: {summary}"));
         }
         let garbage = self.garbage_in(domain).count();

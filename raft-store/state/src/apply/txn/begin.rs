@@ -169,7 +169,7 @@ impl State {
             self.put_lock(LockSet { granted, ..asked });
             self.start(turn, txn);
         } else if begin.lock_wait_ms == 0 {
-            let refusal = self.locked_refusal(txn.summary.as_str(), &blockers);
+            let refusal = self.locked_refusal(&txn.summary.to_string(), &blockers);
             self.note(&mut txn, format!("refused: {refusal}"));
             self.finish(txn, Phase::Refused(refusal));
         } else {
