@@ -1,7 +1,6 @@
 //! Lists the catalog, waits for transactions and garbage collection to finish, and compares the storage with the
 //! catalog.
 
-use crate::workload::Answer;
 use crate::workload::Endpoints;
 use sdm_client::services::disks;
 use sdm_client::services::domains;
@@ -26,33 +25,26 @@ pub const SETTLE_TIME: Duration = Duration::from_secs(240);
 
 /// A request for the first page, of the maximum size.
 pub fn first_page() -> Option<v1::PageRequest> {
-    page(String::new())
+    Some(v1::PageRequest { page_size: u32::try_from(PAGE_SIZE_MAX).unwrap_or(1), page_token: String::new() })
 }
 
-fn page(page_token: String) -> Option<v1::PageRequest> {
-    Some(v1::PageRequest { page_size: u32::try_from(PAGE_SIZE_MAX).unwrap_or(1), page_token })
-}
-
-async fn open_transactions(members: &mut Endpoints) -> Result<Vec<v1::Transaction>, String> {
-    let call = |channel| async move {
-        let request = v1::ListTransactionsRequest { page: page(String::new()), open_only: true, ..Default::default() };
+async fn open_transactions(members: &Endpoints) -> Result<Vec<v1::Transaction>, String> {
+    let call = |channel, page| async move {
+        let request = v1::ListTransactionsRequest { page, open_only: true, ..Default::default() };
         transactions(channel).list_transactions(request).await
     };
-    match members.call(TIMEOUT, call).await.0 {
-        Answer::Done(list) => Ok(list.items),
-        other => Err(format!("cannot list transactions: {other:?}")),
-    }
+    let listed = members.list(TIMEOUT, call, |list| (list.items, list.page)).await;
+    listed.map_err(|why| format!("cannot list transactions: {why}"))
 }
 
-async fn garbage_rows(members: &mut Endpoints) -> Result<Vec<v1::Garbage>, String> {
-    let call = |channel| async move {
-        let request = v1::ListGarbageRequest { page: page(String::new()), ..Default::default() };
-        garbage(channel).list_garbage(request).await
+async fn garbage_rows(members: &Endpoints) -> Result<Vec<v1::Garbage>, String> {
+    let call = |channel, page| async move {
+        garbage(channel).list_garbage(v1::ListGarbageRequest { page, ..Default::default() }).await
     };
-    match members.call(TIMEOUT, call).await.0 {
-        Answer::Done(list) => Ok(list.items),
-        other => Err(format!("cannot list garbage: {other:?}")),
-    }
+    members
+        .list(TIMEOUT, call, |list| (list.items, list.page))
+        .await
+        .map_err(|why| format!("cannot list garbage: {why}"))
 }
 
 /// Waits until there are no open transactions and no garbage. With `collect`, also requests collections.
@@ -84,34 +76,19 @@ pub async fn await_idle(members: &mut Endpoints, collect: bool) -> Result<(), St
 }
 
 pub async fn all_disks(member: &mut Endpoints) -> Result<Vec<v1::Disk>, String> {
-    let mut found = Vec::new();
-    let mut token = String::new();
-    loop {
-        let call = |channel| {
-            let request = v1::ListDisksRequest { page: page(token.clone()), ..Default::default() };
-            async move { disks(channel).list_disks(request).await }
-        };
-        match member.call(TIMEOUT, call).await.0 {
-            Answer::Done(list) => {
-                found.extend(list.items);
-                token = list.page.unwrap_or_default().next_page_token;
-            }
-            other => return Err(format!("{} cannot list disks: {other:?}", member.address())),
-        }
-        if token.is_empty() {
-            return Ok(found);
-        }
-    }
+    let call = |channel, page| async move {
+        disks(channel).list_disks(v1::ListDisksRequest { page, ..Default::default() }).await
+    };
+    let listed = member.list(TIMEOUT, call, |list| (list.items, list.page)).await;
+    listed.map_err(|why| format!("{} cannot list disks: {why}", member.address()))
 }
 
-async fn all_domains(members: &mut Endpoints) -> Result<Vec<v1::Domain>, String> {
-    let call = |channel| async move {
-        domains(channel).list_domains(v1::ListDomainsRequest { page: page(String::new()) }).await
-    };
-    match members.call(TIMEOUT, call).await.0 {
-        Answer::Done(list) => Ok(list.items),
-        other => Err(format!("cannot list domains: {other:?}")),
-    }
+async fn all_domains(members: &Endpoints) -> Result<Vec<v1::Domain>, String> {
+    let call = |channel, page| async move { domains(channel).list_domains(v1::ListDomainsRequest { page }).await };
+    members
+        .list(TIMEOUT, call, |list| (list.items, list.page))
+        .await
+        .map_err(|why| format!("cannot list domains: {why}"))
 }
 
 /// Domain ids by name.

@@ -9,10 +9,8 @@ use crate::history::PendingRequest;
 use crate::history::Record;
 use crate::history::RequestKind;
 use crate::history::SessionRecord;
-use crate::workload::Answer;
 use crate::workload::Endpoints;
 use sdm_client::services::locks;
-use sdm_proto::limits::PAGE_SIZE_MAX;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use std::collections::BTreeSet;
@@ -24,29 +22,11 @@ pub struct Listed {
 }
 
 /// Lists all locks that sessions hold.
-pub async fn list(member: &mut Endpoints) -> Result<Vec<Listed>, String> {
-    let mut found = Vec::new();
-    let mut page_token = String::new();
-    loop {
-        let page = v1::PageRequest { page_size: u32::try_from(PAGE_SIZE_MAX).unwrap_or(1), page_token };
-        let call = |channel| {
-            let request = v1::ListLocksRequest { page: Some(page.clone()) };
-            async move { locks(channel).list_locks(request).await }
-        };
-        let answer = match member.call(LIST_TIMEOUT, call).await.0 {
-            Answer::Done(answer) => answer,
-            other => return Err(format!("{other:?}")),
-        };
-        for lock in answer.items {
-            if lock.owner_kind == "session" {
-                found.push(listed(&lock).ok_or_else(|| format!("malformed lock: {lock:?}"))?);
-            }
-        }
-        page_token = answer.page.unwrap_or_default().next_page_token;
-        if page_token.is_empty() {
-            return Ok(found);
-        }
-    }
+pub async fn list(member: &Endpoints) -> Result<Vec<Listed>, String> {
+    let call = |channel, page| async move { locks(channel).list_locks(v1::ListLocksRequest { page }).await };
+    let all = member.list(LIST_TIMEOUT, call, |list| (list.items, list.page)).await.map_err(|why| why.to_string())?;
+    let of_sessions = all.iter().filter(|lock| lock.owner_kind == "session");
+    of_sessions.map(|lock| listed(lock).ok_or_else(|| format!("malformed lock: {lock:?}"))).collect()
 }
 
 fn listed(lock: &v1::Lock) -> Option<Listed> {

@@ -4,16 +4,17 @@
 use super::LIST_TIMEOUT;
 use crate::history::Guarantee;
 use crate::history::History;
-use crate::workload::Answer;
 use crate::workload::Endpoints;
 use sdm_client::services::transactions;
-use sdm_proto::limits::PAGE_SIZE_MAX;
 use sdm_proto::wire::v1;
 use std::collections::BTreeMap;
 
 pub async fn compare(member: &mut Endpoints, history: &History) {
-    match list(member).await {
-        Ok(listed) => compare_all(history, &listed),
+    let call = |channel, page| async move {
+        transactions(channel).list_transactions(v1::ListTransactionsRequest { page, ..Default::default() }).await
+    };
+    match member.list(LIST_TIMEOUT, call, |list| (list.items, list.page)).await {
+        Ok(listed) => compare_all(history, &listed.into_iter().map(|txn| (txn.id.clone(), txn)).collect()),
         Err(why) => {
             history.violated(Guarantee::Serves, format!("{} cannot list transactions: {why}", member.address()));
         }
@@ -48,27 +49,6 @@ fn compare_all(history: &History, listed: &BTreeMap<String, v1::Transaction>) {
     record.counts.compared += (record.txns.len() + record.noops.len() + record.changes.len()) as u64;
     for (guarantee, what) in broken {
         record.violated(guarantee, what);
-    }
-}
-
-async fn list(member: &mut Endpoints) -> Result<BTreeMap<String, v1::Transaction>, String> {
-    let mut found = BTreeMap::new();
-    let mut page_token = String::new();
-    loop {
-        let page = v1::PageRequest { page_size: u32::try_from(PAGE_SIZE_MAX).unwrap_or(1), page_token };
-        let call = |channel| {
-            let request = v1::ListTransactionsRequest { page: Some(page.clone()), ..Default::default() };
-            async move { transactions(channel).list_transactions(request).await }
-        };
-        let answer = match member.call(LIST_TIMEOUT, call).await.0 {
-            Answer::Done(answer) => answer,
-            other => return Err(format!("{other:?}")),
-        };
-        found.extend(answer.items.into_iter().map(|txn| (txn.id.clone(), txn)));
-        page_token = answer.page.unwrap_or_default().next_page_token;
-        if page_token.is_empty() {
-            return Ok(found);
-        }
     }
 }
 

@@ -6,11 +6,13 @@ use anyhow::Result;
 use sdm_client::Cluster;
 use sdm_client::ErrorKind;
 use sdm_client::Link;
+use sdm_client::TransactionWatch;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::v1;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
@@ -34,16 +36,19 @@ pub enum Answer<T> {
 
 impl<T> From<Result<T, sdm_client::Error>> for Answer<T> {
     fn from(result: Result<T, sdm_client::Error>) -> Self {
-        let error = match result {
-            Ok(response) => return Answer::Done(response),
-            Err(error) => error,
-        };
-        // A member can report these classes after it has proposed the request, and RPC_FAILED is not a decision.
-        let is_undecided = error.kind != ErrorKind::Refused
-            || matches!(error.refusal.class, Class::Unavailable | Class::Timeout | Class::Internal | Class::Aborted)
-            || error.refusal.reason == Reason::RpcFailed;
-        if is_undecided { Answer::Unknown(error.to_string()) } else { Answer::Refused(*error.refusal) }
+        match result {
+            Ok(response) => Answer::Done(response),
+            Err(error) if is_undecided(&error) => Answer::Unknown(error.to_string()),
+            Err(error) => Answer::Refused(*error.refusal),
+        }
     }
+}
+
+/// A member can report these classes after it has proposed the request, and RPC_FAILED is not a decision.
+fn is_undecided(error: &sdm_client::Error) -> bool {
+    error.kind != ErrorKind::Refused
+        || matches!(error.refusal.class, Class::Unavailable | Class::Timeout | Class::Internal | Class::Aborted)
+        || error.refusal.reason == Reason::RpcFailed
 }
 
 #[derive(Clone, Debug)]
@@ -70,6 +75,10 @@ impl Endpoints {
         self.0.address()
     }
 
+    pub fn watch(&self, id: &str) -> TransactionWatch<'_> {
+        TransactionWatch::new(&self.0, id)
+    }
+
     /// Makes one attempt at the current member, without failover.
     pub async fn try_call<T, F>(&self, send: impl FnOnce(Link) -> F) -> Answer<T>
     where
@@ -79,7 +88,7 @@ impl Endpoints {
     }
 
     /// Moves on to the next member, after a pause.
-    pub async fn rotate(&mut self) {
+    pub async fn rotate(&self) {
         self.0.rotate();
         tokio::time::sleep(RETRY_PAUSE).await;
     }
@@ -96,18 +105,41 @@ impl Endpoints {
         if retry_for.is_zero() {
             return (self.try_call(send).await, false);
         }
-        let (begun, attempts) = (Instant::now(), AtomicUsize::new(0));
+        let attempts = AtomicUsize::new(0);
         let counted = |link: Link| {
             attempts.fetch_add(1, Ordering::Relaxed);
             send(link)
         };
+        let answer = self.retry(retry_for, counted).await.into();
+        (answer, attempts.load(Ordering::Relaxed) > 1)
+    }
+
+    async fn retry<T, F>(&self, retry_for: Duration, send: impl Fn(Link) -> F + Sync) -> Result<T, sdm_client::Error>
+    where
+        T: Send,
+        F: Future<Output = Result<Response<T>, Status>> + Send,
+    {
+        let begun = Instant::now();
         loop {
-            let answer = Answer::from(self.0.call(&counted).await);
-            if !matches!(answer, Answer::Unknown(_)) || begun.elapsed() >= retry_for {
-                return (answer, attempts.load(Ordering::Relaxed) > 1);
+            match self.0.call(&send).await {
+                Err(error) if is_undecided(&error) && begun.elapsed() < retry_for => self.rotate().await,
+                result => return result,
             }
-            self.rotate().await;
         }
+    }
+
+    /// Reads all pages of a list, and retries each like `call`. `split` returns a response's `items` and `page` fields.
+    pub async fn list<T, R: Send, F: Future<Output = Result<Response<R>, Status>> + Send>(
+        &self,
+        retry_for: Duration,
+        send: impl Fn(Link, Option<v1::PageRequest>) -> F + Sync,
+        split: fn(R) -> (Vec<T>, Option<v1::PageResponse>),
+    ) -> Result<Vec<T>, sdm_client::Error> {
+        let send = &send;
+        let fetch = |page: v1::PageRequest| async move {
+            self.retry(retry_for, |link| send(link, Some(page.clone()))).await.map(split)
+        };
+        Ok(sdm_client::all_pages(fetch).await?.items)
     }
 
     /// Like `call`, but one attempt at a time, for requests that must not run on two members at once.

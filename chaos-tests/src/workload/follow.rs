@@ -1,10 +1,10 @@
-//! Submits a transaction and waits for its outcome. It polls with linearizable reads, because a watch on a partitioned
-//! member stays silent for longer than most faults last.
+//! Submits a transaction and waits for its outcome.
 
 use super::Answer;
 use super::Endpoints;
 use crate::history::History;
 use sdm_client::Link;
+use sdm_client::TransactionEvent;
 use sdm_client::services::transactions;
 use sdm_proto::wire::v1;
 use std::time::Duration;
@@ -13,7 +13,6 @@ use tonic::Status;
 
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(60);
 const READ_TIMEOUT: Duration = Duration::from_secs(40);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Sends a mutation under a new request id, and returns that id, which is also the transaction's.
 pub async fn try_submit<T: Send, F: Future<Output = Result<Response<T>, Status>> + Send>(
@@ -63,18 +62,24 @@ pub async fn read_transaction(members: &mut Endpoints, id: &str) -> Result<v1::T
     }
 }
 
-/// Waits until a transaction has committed, been aborted or been refused.
+/// Watches a transaction until it has committed, been aborted or been refused.
 pub async fn follow(members: &mut Endpoints, id: &str, timeout: Duration) -> Result<v1::Transaction, String> {
-    let begun = tokio::time::Instant::now();
-    loop {
-        let state = match read_transaction(members, id).await {
-            Ok(now) if has_ended(&now) => return Ok(now),
-            Ok(now) => format!("still {}: {} {}", now.phase, now.phase_reason, now.last_error),
-            Err(why) => why,
-        };
-        if begun.elapsed() >= timeout {
-            return Err(format!("after {} s: {state}", timeout.as_secs()));
+    let deadline = tokio::time::Instant::now() + timeout;
+    let (mut watch, mut state) = (members.watch(id), "no response".to_owned());
+    while let Ok(event) = tokio::time::timeout_at(deadline, watch.next()).await {
+        match event {
+            Ok(TransactionEvent::Update(update)) => match update.transaction.unwrap_or_default() {
+                now if has_ended(&now) => return Ok(now),
+                now => state = format!("still {}: {} {}", now.phase, now.phase_reason, now.last_error),
+            },
+            Ok(TransactionEvent::MemberLost { address, cause }) => state = format!("lost {address}: {cause}"),
+            // A fault can last longer than one watch retries.
+            Err(error) => {
+                state = error.to_string();
+                members.rotate().await;
+                watch = members.watch(id);
+            }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
+    Err(format!("after {} s: {state}", timeout.as_secs()))
 }
