@@ -12,7 +12,6 @@ use crate::identity::IdentityFile;
 use crate::log::FirstEntry;
 use crate::log::LogReader;
 use crate::log::LogStore;
-use crate::log::RecordError;
 use crate::log::Recovered;
 use crate::log::RecoveryError;
 use crate::log::Witness;
@@ -147,12 +146,12 @@ impl OpenError {
     /// Whether an unsupported development build wrote what is on the disk.
     #[must_use]
     pub fn is_older(&self) -> bool {
-        matches!(
-            self,
-            Self::Log(RecoveryError::Record(RecordError::Older { .. }))
-                | Self::Snapshots(SnapshotError::Older(_))
-                | Self::Identity(IdentityError::Older(_))
-        )
+        match self {
+            Self::Log(RecoveryError::Record(error)) => error.is_older(),
+            other => {
+                matches!(other, Self::Snapshots(SnapshotError::Older(_)) | Self::Identity(IdentityError::Older(_)))
+            }
+        }
     }
 }
 

@@ -74,6 +74,11 @@ pub enum RecordError {
 }
 
 impl RecordError {
+    /// Whether the record is intact but from an unsupported development build.
+    pub(crate) fn is_older(&self) -> bool {
+        matches!(self, RecordError::Older { .. } | RecordError::Command { source: EnvelopeError::Older { .. }, .. })
+    }
+
     /// Whether the record is intact but from a newer version of sdm.
     pub(crate) fn is_newer(&self) -> bool {
         match self {
@@ -259,6 +264,14 @@ impl<'a> Frame<'a> {
         envelope::check_entry_version(self.payload).map_err(|source| RecordError::Command { index, source })
     }
 
+    /// Refuses the founding entry of a development build. Returns whether the frame holds a command.
+    pub(crate) fn check_founding(&self) -> Result<bool, RecordError> {
+        match self.entry() {
+            Err(error) if error.is_older() => Err(error),
+            _ => Ok(self.kind == NORMAL),
+        }
+    }
+
     /// Decodes the entry.
     pub(crate) fn entry(&self) -> Result<LogEntry, RecordError> {
         let index = self.id.index;
@@ -352,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_was_written_after_another_one_is_refused() {
+    fn entry_with_wrong_predecessor_is_refused() {
         let entry = LogEntry { log_id: id(5, 1, 7), payload: Payload::Blank };
         let bytes = encode_entry(&entry, Some(&id(3, 2, 6))).expect("small");
         let frame = Frame::read(7, &bytes).expect("good");
@@ -375,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_membership_entry_comes_back_as_it_was() {
+    fn membership_entry_round_trips() {
         let nodes = BTreeMap::from([
             (1, MemberNode { name: "a".to_owned(), address: "a:1".to_owned() }),
             (2, MemberNode::default()),
@@ -399,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn large_frames_are_cut_and_put_together_again() {
+    fn large_frames_are_split_and_reassembled() {
         for length in [0, 1, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 10 * PIECE_BYTES + 5] {
             let frame: Vec<u8> = (0..length).map(|byte| byte as u8).collect();
             let mut assembly = Assembly::default();

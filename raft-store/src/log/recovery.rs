@@ -79,7 +79,7 @@ impl From<io::Error> for RecoveryError {
 
 fn record_hint(error: &RecordError) -> &'static str {
     match error {
-        RecordError::Older { .. } => "nothing was changed",
+        error if error.is_older() => "nothing was changed",
         error if error.is_newer() => "start this member with the newer version of sdm",
         _ => REPLACE_MEMBER,
     }
@@ -199,6 +199,7 @@ fn read_entries(database: &dyn LogDatabase, found: &mut Recovered) -> Result<Opt
     let end = found.metadata.last.map_or(0, |last| last.index + 1);
     let mut assembly = Assembly::default();
     let mut newest: Option<LogId> = None;
+    let mut has_command = false;
     each(database, keys::ENTRIES_FROM, keys::ENTRIES_TO, |key, value| {
         let Some((index, _)) = keys::parse(key) else {
             return Err(RecordError::Malformed(String::from_utf8_lossy(key).into_owned()));
@@ -215,6 +216,7 @@ fn read_entries(database: &dyn LogDatabase, found: &mut Recovered) -> Result<Opt
         let frame = Frame::read(index, &bytes)?;
         // Check the version before anything is modified.
         frame.check_version()?;
+        has_command = has_command || frame.check_founding()?;
         match newest {
             None if index != from => return Err(RecordError::Missing(from)),
             None => frame.follows(purged.as_ref())?,

@@ -40,21 +40,21 @@ async fn stopped() -> SimulatedDisk {
 }
 
 #[tokio::test]
-async fn an_entry_of_a_newer_version_is_refused_when_the_member_starts_and_nothing_is_changed() {
+async fn newer_entry_is_refused_at_startup_without_changes() {
     let machine = stopped().await;
     let newer = u16::try_from(FEATURE_LEVEL_MAX + 1).expect("small");
     assert!(machine.forge_log_entry(2, |payload| payload[1..3].copy_from_slice(&newer.to_be_bytes())));
     let before = contents(&machine);
     let refused = open(&machine.start(), 1).await.expect_err("a newer entry").to_string();
-    for said in ["log entry 2", &format!("version {newer}"), "newer version of sdm"] {
-        assert!(refused.contains(said), "{refused}");
+    for expected in ["log entry 2", &format!("version {newer}"), "newer version of sdm"] {
+        assert!(refused.contains(expected), "{refused}");
     }
     assert!(!refused.contains("damaged"), "{refused}");
     assert_eq!(contents(&machine), before);
 }
 
 #[tokio::test]
-async fn a_command_of_an_unknown_name_is_refused_when_it_is_read() {
+async fn unknown_command_is_refused_on_read() {
     let machine = stopped().await;
     assert!(machine.forge_log_entry(3, |payload| {
         let at = position(payload, b"Tick");
@@ -64,11 +64,11 @@ async fn a_command_of_an_unknown_name_is_refused_when_it_is_read() {
     let mut opened = open(&machine.start(), 1).await.expect("its version is known");
     let mut reader = openraft::storage::RaftLogStorage::get_log_reader(&mut opened.log_store).await;
     let read = openraft::storage::RaftLogReader::try_get_log_entries(&mut reader, 0..4).await;
-    let refused = read.expect_err("nobody knows it");
+    let refused = read.expect_err("an unknown command");
     assert_eq!(refused.kind(), std::io::ErrorKind::Unsupported);
     let fatal = opened.fatal.get().expect("the member stops").to_string();
-    for said in ["log entry 3", "does not support Tock", "newer version of sdm"] {
-        assert!(fatal.contains(said), "{fatal}");
+    for expected in ["log entry 3", "does not support Tock", "newer version of sdm"] {
+        assert!(fatal.contains(expected), "{fatal}");
     }
     assert_eq!(contents(&machine), before);
 }
@@ -131,7 +131,7 @@ fn position(bytes: &[u8], of: &[u8]) -> usize {
 }
 
 #[tokio::test]
-async fn a_snapshot_of_a_newer_feature_level_is_refused_and_stays_as_it_is() {
+async fn newer_level_snapshot_is_refused_and_left_unchanged() {
     let newer = u8::try_from(FEATURE_LEVEL_MAX + 1).expect("small");
     let in_header = |bytes: &mut [u8]| bytes[position(bytes, b"format") + 6] = newer;
     let in_first_row = |bytes: &mut [u8]| {
@@ -150,7 +150,7 @@ async fn a_snapshot_of_a_newer_feature_level_is_refused_and_stays_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_snapshot_of_a_development_build_is_refused_and_stays_as_it_is() {
+async fn development_snapshot_is_refused_and_left_unchanged() {
     for older in [1, 6] {
         let machine = with_snapshot(|bytes| bytes[position(bytes, b"format") + 6] = older).await;
         let before = contents(&machine);
@@ -162,7 +162,21 @@ async fn a_snapshot_of_a_development_build_is_refused_and_stays_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_snapshot_says_in_its_first_bytes_of_which_feature_level_its_cluster_is() {
+async fn development_log_is_refused_and_left_unchanged() {
+    let machine = SimulatedDisk::new();
+    let mut opened = open(&machine.start(), 1).await.expect("opens");
+    opened.log_store.save_vote(&vote(1)).await.expect("durable");
+    append(&mut opened.log_store, vec![LogEntry { log_id: id(1, 0), ..found(6) }]).await;
+    drop(opened);
+    machine.crash(Crash::LoseUnsynced);
+    let before = contents(&machine);
+    let refused = open(&machine.start(), 1).await.expect_err("an older log").to_string();
+    assert!(refused.contains("unsupported development build") && !refused.contains("replace"), "{refused}");
+    assert_eq!(contents(&machine), before);
+}
+
+#[tokio::test]
+async fn snapshot_header_contains_feature_level() {
     for level in 7..=FEATURE_LEVEL_MAX {
         let machine = SimulatedDisk::new();
         let mut opened = open(&machine.start(), 1).await.expect("opens");

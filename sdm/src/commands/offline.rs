@@ -199,16 +199,16 @@ impl DataDirArgs {
     }
 
     async fn verify(&self, context: &Context) -> Result<ExitCode, Failure> {
-        let folder = match self.open().await {
-            Ok(folder) => folder,
+        let stopped_dir = match self.open().await {
+            Ok(stopped_dir) => stopped_dir,
             // A log that cannot be opened is a finding, not a failure of the check.
             Err(failure) if failure.refusal.reason == Reason::FolderDamaged => {
                 return self.print_verdict(context, Vec::new(), 0, None, vec![failure.refusal.message.into()]);
             }
             Err(failure) => return Err(failure),
         };
-        let verdict = folder.verify().await.map_err(|error| not_opened(&error))?;
-        folder.close().await;
+        let verdict = stopped_dir.verify().await.map_err(|error| not_opened(&error))?;
+        stopped_dir.close().await;
         self.print_verdict(context, verdict.snapshots, verdict.entries, verdict.last, verdict.problems)
     }
 
@@ -236,7 +236,7 @@ impl DataDirArgs {
 
 impl Dump {
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let folder = self.source.open().await?;
+        let stopped_dir = self.source.open().await?;
         let done = if self.from.is_some() || self.to.is_some() {
             let (from, to) = (self.from.unwrap_or(0), self.to.unwrap_or(u64::MAX));
             let mut out = io::stdout().lock();
@@ -246,7 +246,7 @@ impl Dump {
                 shown = true;
                 writeln!(out, "{entry}").is_ok()
             };
-            match folder.entries(from, to, show).await {
+            match stopped_dir.entries(from, to, show).await {
                 Ok(()) if shown => Ok(ExitCode::Done),
                 Ok(()) => {
                     let message = format!("the log has no entry from {from} to {to}");
@@ -255,21 +255,21 @@ impl Dump {
                 Err(error) => Err(not_opened(&error)),
             }
         } else {
-            match folder.survey().await {
+            match stopped_dir.survey().await {
                 Ok(survey) => context.printer.print(&DumpView { folder: self.source.shown(), survey }),
                 Err(error) => Err(not_opened(&error)),
             }
         };
-        folder.close().await;
+        stopped_dir.close().await;
         done
     }
 }
 
 impl Replay {
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let folder = self.source.open().await?;
-        let replayed = folder.replay(self.to).await.map_err(|error| not_replayed(&error));
-        folder.close().await;
+        let stopped_dir = self.source.open().await?;
+        let replayed = stopped_dir.replay(self.to).await.map_err(|error| not_replayed(&error));
+        stopped_dir.close().await;
         let replayed = replayed?;
         let state = &replayed.state;
         if let Some(rows) = self.dump.as_deref().and_then(|table| rows_of(state, table)) {
@@ -334,6 +334,9 @@ fn not_opened(error: &StoppedError) -> Failure {
             Reason::NewerVersion,
             "nothing was changed; use the newer version of sdm to inspect it",
         ),
+        StoppedError::Content { source, .. } if source.is_older() => {
+            (Class::Unsupported, Reason::LogUnusable, "nothing was changed; use the build that wrote it to inspect it")
+        }
         StoppedError::Content { .. } => return damaged(message),
     };
     Refusal::new(class, reason, message).hint(hint).into()
