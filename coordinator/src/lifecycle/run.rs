@@ -20,6 +20,7 @@ use crate::lifecycle::tasks::Tasks;
 use crate::server;
 use crate::server::readiness::ReadinessGate;
 use crate::server::readiness::Stage;
+use futures_util::future::BoxFuture;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
 use sdm_proto::net;
@@ -51,15 +52,27 @@ pub async fn run_with(
     shutdown: impl Future<Output = ()> + Send,
     ready: impl FnOnce(Core) + Send,
 ) -> Result<(), MemberError> {
-    let disk = match &config.disk {
-        Some(disk) => disk.clone(),
-        None => MemberDisk::open(&config.data_dir).await?,
-    };
-    let closed = disk.closed();
-    let outcome = run_on(config, disk, shutdown, ready).await;
-    wait_released(closed).await;
-    tracing::debug!("released the data directory");
-    outcome
+    run_boxed(config, Box::pin(shutdown), Box::new(ready)).await
+}
+
+/// Neither generic nor `async`, so that the member is compiled once, here, and not again in each program that runs it.
+#[inline(never)]
+fn run_boxed<'a>(
+    config: MemberConfig,
+    shutdown: BoxFuture<'a, ()>,
+    ready: Box<dyn FnOnce(Core) + Send + 'a>,
+) -> BoxFuture<'a, Result<(), MemberError>> {
+    Box::pin(async move {
+        let disk = match &config.disk {
+            Some(disk) => disk.clone(),
+            None => MemberDisk::open(&config.data_dir).await?,
+        };
+        let closed = disk.closed();
+        let outcome = run_on(config, disk, shutdown, ready).await;
+        wait_released(closed).await;
+        tracing::debug!("released the data directory");
+        outcome
+    })
 }
 
 /// Waits until the data directory is released.
@@ -378,7 +391,7 @@ mod tests {
     use uuid::Uuid;
 
     #[tokio::test]
-    async fn a_member_without_a_seat_asks_whom_it_is_told_last_under_its_old_incarnation() {
+    async fn unadmitted_member_rejoins_at_latest_address_with_old_incarnation() {
         let disk = SimulatedDisk::new().start();
         let file = SetupMarker::of(&disk);
         let incarnation = Uuid::from_u128(7);

@@ -21,6 +21,7 @@ use crate::transfer::ProgressBoard;
 use crate::transfer::PullClient;
 use crate::transfer::Tickets;
 use crate::transfer::TransferServer;
+use futures_util::future::BoxFuture;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
@@ -110,7 +111,7 @@ impl From<GatewayError> for WorkerError {
 ///
 /// # Errors
 /// The directory or the address cannot be used, or the cluster definitely refuses this worker.
-pub async fn run(config: WorkerConfig, shutdown: impl Future<Output = ()>) -> Result<(), WorkerError> {
+pub async fn run(config: WorkerConfig, shutdown: impl Future<Output = ()> + Send) -> Result<(), WorkerError> {
     let path = config.data_dir.clone();
     let data_dir = config
         .pool
@@ -124,7 +125,25 @@ pub async fn run(config: WorkerConfig, shutdown: impl Future<Output = ()>) -> Re
 pub async fn run_in_data_dir(
     config: WorkerConfig,
     data_dir: Arc<dyn DataDir>,
-    shutdown: impl Future<Output = ()>,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), WorkerError> {
+    run_boxed(config, data_dir, Box::pin(shutdown)).await
+}
+
+/// Neither generic nor `async`, so that the worker is compiled once, here, and not again in each program that runs it.
+#[inline(never)]
+fn run_boxed(
+    config: WorkerConfig,
+    data_dir: Arc<dyn DataDir>,
+    shutdown: BoxFuture<'_, ()>,
+) -> BoxFuture<'_, Result<(), WorkerError>> {
+    Box::pin(serve(config, data_dir, shutdown))
+}
+
+async fn serve(
+    config: WorkerConfig,
+    data_dir: Arc<dyn DataDir>,
+    mut shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), WorkerError> {
     if config.coordinators.is_empty() {
         return Err(WorkerError::Config("a worker needs the address of at least one coordinator".to_owned()));
@@ -139,7 +158,6 @@ pub async fn run_in_data_dir(
     }
     let worker = data_dir.identity().worker;
     tracing::info!(address, %worker, name = config.name, "listening");
-    tokio::pin!(shutdown);
     let remains = tokio::select! {
         () = &mut shutdown => return Ok(()),
         remains = await_earlier_processes(&data_dir, config.pool, &config.clock) => remains,
