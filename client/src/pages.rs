@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_page_that_names_itself_is_an_error() {
+    async fn self_referencing_page_token_is_an_error() {
         let error = all_pages(async |_| Ok((vec![1_u32], response("same", 7)))).await.unwrap_err();
         assert_eq!(error.refusal.reason, "ENDLESS_PAGES");
     }

@@ -132,7 +132,7 @@ fn refusal(class: Class, reason: Reason) -> Option<Refusal> {
 }
 
 #[tokio::test]
-async fn dead_endpoints_and_those_that_are_no_members_yet_are_passed_over_once() {
+async fn dead_and_non_member_endpoints_are_skipped_once() {
     let fixture = Fixture::new();
     let joining = fixture.member("joining", refusal(Class::Unavailable, Reason::NotAMemberYet)).await;
     let good = fixture.member("good", None).await;
@@ -143,7 +143,7 @@ async fn dead_endpoints_and_those_that_are_no_members_yet_are_passed_over_once()
 }
 
 #[tokio::test]
-async fn a_refusal_is_told_and_nobody_else_is_asked() {
+async fn refusal_is_returned_without_trying_other_endpoints() {
     let fixture = Fixture::new();
     fixture.member("first", refusal(Class::NotFound, Reason::DiskNotFound)).await;
     let second = fixture.member("second", None).await;
@@ -154,7 +154,7 @@ async fn a_refusal_is_told_and_nobody_else_is_asked() {
 }
 
 #[tokio::test]
-async fn dead_endpoints_alone_fail_at_once_with_each_of_them_named() {
+async fn all_endpoints_dead_fails_at_once_and_names_each() {
     let fixture = Fixture::new();
     let begun = std::time::Instant::now();
     let error = ask(&fixture.cluster(&["a", "b"])).await.unwrap_err();
@@ -166,7 +166,7 @@ async fn dead_endpoints_alone_fail_at_once_with_each_of_them_named() {
 }
 
 #[tokio::test]
-async fn a_member_without_a_majority_is_asked_again_before_it_is_given_up() {
+async fn member_without_quorum_is_retried_before_giving_up() {
     let fixture = Fixture::new();
     let lonely = fixture.member("lonely", refusal(Class::Unavailable, Reason::NoQuorum)).await;
     let error = ask(&fixture.cluster(&["lonely", "dead"])).await.unwrap_err();
@@ -175,7 +175,7 @@ async fn a_member_without_a_majority_is_asked_again_before_it_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_member_that_hangs_costs_little_time() {
+async fn hung_member_causes_only_short_delay() {
     let fixture = Fixture::new();
     // It accepts connections and never reads from them.
     let (_, _hanging) = fixture.network.host("hung").listen("hung:1".into()).await.unwrap();
@@ -187,7 +187,7 @@ async fn a_member_that_hangs_costs_little_time() {
 }
 
 #[tokio::test]
-async fn what_a_silent_member_may_have_done_is_done_and_what_a_dead_one_cannot_have_done_is_refused() {
+async fn already_done_refusal_is_success_only_after_silent_member() {
     let fixture = Fixture::new();
     let (_, _hanging) = fixture.network.host("hung").listen("hung:1".into()).await.unwrap();
     fixture.member("late", refusal(Class::Precondition, Reason::TxnRunning)).await;
@@ -208,8 +208,8 @@ async fn what_a_silent_member_may_have_done_is_done_and_what_a_dead_one_cannot_h
     }
 }
 
-fn told(told: TransactionEvent) -> (String, String) {
-    match told {
+fn summarize(event: TransactionEvent) -> (String, String) {
+    match event {
         TransactionEvent::Update(update) => {
             let txn = update.transaction.unwrap_or_default();
             (txn.summary, txn.phase)
@@ -219,22 +219,22 @@ fn told(told: TransactionEvent) -> (String, String) {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_at_another_member_when_its_own_dies() {
+async fn watch_fails_over_to_another_member() {
     let fixture = Fixture::new();
     fixture.member("a", None).await;
     fixture.member("b", None).await;
     let cluster = fixture.cluster(&["a", "b"]);
     let mut watch = TransactionWatch::new(&cluster, "6b1e");
-    assert_eq!(told(watch.next().await.unwrap()), ("a".into(), "running".into()));
+    assert_eq!(summarize(watch.next().await.unwrap()), ("a".into(), "running".into()));
     fixture.network.cut("client", "a");
-    assert_eq!(told(watch.next().await.unwrap()), ("lost".into(), "a:1".into()));
-    assert_eq!(told(watch.next().await.unwrap()), ("b".into(), "running".into()));
+    assert_eq!(summarize(watch.next().await.unwrap()), ("lost".into(), "a:1".into()));
+    assert_eq!(summarize(watch.next().await.unwrap()), ("b".into(), "running".into()));
     fixture.phase.send_replace("committed");
-    assert_eq!(told(watch.next().await.unwrap()), ("b".into(), "committed".into()));
+    assert_eq!(summarize(watch.next().await.unwrap()), ("b".into(), "committed".into()));
 }
 
 #[tokio::test]
-async fn a_watch_of_a_transaction_that_is_not_there_ends_with_that_refusal() {
+async fn watch_of_unknown_transaction_is_refused() {
     let fixture = Fixture::new();
     fixture.member("a", refusal(Class::NotFound, Reason::TransactionNotFound)).await;
     let cluster = fixture.cluster(&["a"]);

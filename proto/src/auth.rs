@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomers_pass_only_where_they_are_meant_to() {
+    fn newcomers_are_accepted_only_where_allowed() {
         let none = ClusterSecret::default();
         let call = || CallCredentials::internal(none.clone(), OwnIdentity::default(), "");
         let own = identity("c1", 1, "member/2");

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn derived_ids_depend_on_purpose_and_on_where_parts_end() {
+    fn derived_ids_depend_on_purpose_and_part_boundaries() {
         let id = |purpose, parts: &[&[u8]]| PlacementId::derive(purpose, parts);
         assert_eq!(id("a", &[b"xy"]), id("a", &[b"xy"]));
         assert_ne!(id("a", &[b"xy"]), id("b", &[b"xy"]));
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn derived_ids_read_as_uuids_of_version_4() {
+    fn derived_ids_are_version_4_uuids() {
         assert_eq!(DiskId::derive("disk", &[b"1"]).uuid().get_version_num(), 4);
     }
 }

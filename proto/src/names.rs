@@ -113,14 +113,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn good_names_are_taken_as_they_are() {
+    fn valid_names_are_accepted_unchanged() {
         for text in ["a", "web-01", "9.x_y-z", &"n".repeat(NAME_BYTES_MAX)] {
             assert_eq!(text.parse::<Name>().map(String::from).as_deref(), Ok(text));
         }
     }
 
     #[test]
-    fn bad_names_say_what_is_wrong() {
+    fn invalid_names_are_refused_with_reason() {
         assert_eq!("".parse::<Name>(), Err(BadName::Empty));
         assert!(matches!("a".repeat(129).parse::<Name>(), Err(BadName::TooLong { length: 129 })));
         for (text, at) in [("-a", 1), (".a", 1), ("a/b", 2), ("a b", 2), ("../x", 1), ("ä", 1), ("a\n", 2)] {
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn only_plain_absolute_paths_that_are_not_too_long_are_domain_paths() {
+    fn domain_paths_must_be_plain_absolute_and_bounded() {
         let of_length = |length: usize| format!("/{}", "a".repeat(length - 1));
         for path in ["/srv/a", "/mnt/nfs 2/images", &of_length(DOMAIN_PATH_BYTES_MAX)] {
             assert!(is_domain_path(path), "{path}");

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_issued_id_carries_its_clock_and_a_plain_one_carries_none() {
+    fn only_issued_id_carries_a_clock() {
         assert_eq!(issued_at_ms(issue(1_234_567, [7; 16])), Some(1_234_567));
         assert_ne!(issue(1, [7; 16]), issue(1, [8; 16]));
         assert_eq!(issued_at_ms(TxnId::from_uuid(uuid::Builder::from_random_bytes([9; 16]).into_uuid())), None);

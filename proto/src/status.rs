@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn every_class_survives_the_wire() {
+    fn every_class_round_trips() {
         for (class, _, _) in CODES {
             assert_eq!(from_status(&to_status(&sample(*class))), sample(*class));
             assert_eq!(Refusal::from(&v1::Refusal::from(&sample(*class))), sample(*class));
@@ -169,14 +169,14 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_status_becomes_a_refusal_without_losing_its_words() {
+    fn foreign_status_becomes_refusal_with_same_message() {
         let refusal = from_status(&Status::unavailable("tcp connect error"));
         assert_eq!(refusal.class, Class::Unavailable);
         assert!(refusal.message.as_str().contains("tcp connect error"));
     }
 
     #[test]
-    fn a_connection_that_broke_is_told_from_what_one_of_ours_said() {
+    fn broken_connection_is_distinguished_from_refusal() {
         for status in
             [Status::unknown("h2"), Status::cancelled("reset"), Status::internal("h2"), Status::unavailable("x")]
         {

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_reads_back_from_its_text_and_nothing_else_does() {
+    fn token_text_round_trips_and_invalid_text_is_rejected() {
         let token = Token { epoch: 1, index: 4711, ordinal: 2 };
         assert_eq!(token.to_string(), "1-4711-2");
         assert_eq!("1-4711-2".parse(), Ok(token));

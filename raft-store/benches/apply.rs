@@ -81,8 +81,8 @@ fn state(volumes: u64, waiting: u64) -> State {
 fn costs(volumes: u64, caches: Caches) {
     let shapes = [(SMALL_VOLUMES, 0), (volumes, 0), (SMALL_VOLUMES, WAITING), (volumes, WAITING)];
     let columns = shapes.map(|(volumes, waiting)| Operations::of(state(volumes, waiting), caches).medians());
-    let said = if caches == Caches::Cold { "cold caches" } else { "one entry right after another" };
-    println!("median time of apply, in microseconds, {said}:");
+    let cache_label = if caches == Caches::Cold { "cold caches" } else { "one entry right after another" };
+    println!("median time of apply, in microseconds, {cache_label}:");
     println!(
         "{:<34} {:>9} {:>9} {:>6}   {:>9} {:>9}",
         "operation", SMALL_VOLUMES, volumes, "ratio", "waiting", "waiting"
@@ -138,7 +138,7 @@ impl Pauses {
         self.times.push((took, waited_for_processor().saturating_sub(before)));
     }
 
-    fn told(&mut self, when: &str) {
+    fn print_summary(&mut self, when: &str) {
         self.times.sort_unstable();
         let at = |share: f64| self.times[((self.times.len() as f64 * share) as usize).min(self.times.len() - 1)].0;
         let own = self.times.iter().map(|(took, waited)| took.saturating_sub(*waited)).max().unwrap_or_default();
@@ -153,8 +153,8 @@ impl Pauses {
     }
 }
 
-async fn pauses(volumes: u64, folder: &Path) {
-    let disk = MemberDisk::open(folder).await.expect("a folder");
+async fn pauses(volumes: u64, dir: &Path) {
+    let disk = MemberDisk::open(dir).await.expect("a directory");
     let begun = Instant::now();
     let seeded = seed_data_dir(&disk, &identity(), "127.0.0.1:1", state(volumes, 0)).await.expect("seeded");
     println!("state made and written: {:.2?}, {} bytes", begun.elapsed(), seeded.snapshot_bytes);
@@ -168,7 +168,7 @@ async fn pauses(volumes: u64, folder: &Path) {
     while Instant::now() < until {
         pauses.step().await;
     }
-    pauses.told("without a snapshot:");
+    pauses.print_summary("without a snapshot:");
     for number in 1..=3 {
         let mut builder = pauses.machine.get_snapshot_builder().await;
         let begun = Instant::now();
@@ -183,7 +183,7 @@ async fn pauses(volumes: u64, folder: &Path) {
         while Instant::now() < until {
             pauses.step().await;
         }
-        pauses.told(&format!("snapshot {number} in {took:.2?}:"));
+        pauses.print_summary(&format!("snapshot {number} in {took:.2?}:"));
     }
 }
 
@@ -196,10 +196,10 @@ fn main() {
         return;
     }
     let given = asked.next().map(std::path::PathBuf::from);
-    let temporary = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary folder");
-    let folder = given.unwrap_or_else(|| temporary.path().join("member"));
+    let temporary = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
+    let dir = given.unwrap_or_else(|| temporary.path().join("member"));
     costs(volumes, Caches::Warm);
     costs(volumes, Caches::Cold);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
-    runtime.block_on(pauses(volumes, &folder));
+    runtime.block_on(pauses(volumes, &dir));
 }

@@ -71,9 +71,9 @@ struct Space {
     other: u64,
 }
 
-fn space(folder: &Path, into: &mut Space) -> std::io::Result<()> {
+fn space(dir: &Path, into: &mut Space) -> std::io::Result<()> {
     use std::os::unix::fs::MetadataExt;
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let path = entry.path();
         // A file may be replaced during the scan.
@@ -102,7 +102,7 @@ fn mib(bytes: u64) -> f64 {
 }
 
 struct Churn {
-    folder: PathBuf,
+    dir: PathBuf,
     opened: Opened,
     waiting: VecDeque<(Instant, tokio::task::JoinHandle<Duration>)>,
     /// Sizes of the entries that are in the log.
@@ -113,8 +113,8 @@ struct Churn {
 
 impl Churn {
     async fn oldest_is_durable(&mut self) -> Result<(), Box<dyn Error>> {
-        if let Some((_, told)) = self.waiting.pop_front() {
-            self.slowest = self.slowest.max(told.await?);
+        if let Some((_, flushed)) = self.waiting.pop_front() {
+            self.slowest = self.slowest.max(flushed.await?);
         }
         Ok(())
     }
@@ -123,13 +123,13 @@ impl Churn {
         let entries: Vec<LogEntry> = (from..from + APPEND_ENTRIES).map(entry).collect();
         self.live.extend((from..from + APPEND_ENTRIES).map(|index| text_bytes(index) as u64 + 80));
         let began = Instant::now();
-        let (done, told) = TypeConfig::oneshot();
+        let (done, flushed) = TypeConfig::oneshot();
         self.opened.log_store.append(entries.clone(), IoFlushed::signal(done)).await?;
-        let told = async move {
-            told.await.expect("told").expect("durable");
+        let flushed = async move {
+            flushed.await.expect("notified").expect("durable");
             began.elapsed()
         };
-        self.waiting.push_back((began, tokio::spawn(told)));
+        self.waiting.push_back((began, tokio::spawn(flushed)));
         while self.waiting.len() >= APPENDS_WAITING {
             self.oldest_is_durable().await?;
         }
@@ -151,7 +151,7 @@ impl Churn {
 
     fn report(&mut self, entries: u64, took: Duration) -> Result<(), Box<dyn Error>> {
         let mut used = Space::default();
-        space(&self.folder, &mut used)?;
+        space(&self.dir, &mut used)?;
         println!(
             "{entries:>9} {:>9.1} {:>9.1} {:>7.1} {:>9.1} {:>9.0} {:>9.1} {:>9}",
             mib(self.live.iter().sum()),
@@ -167,8 +167,8 @@ impl Churn {
     }
 }
 
-async fn open(folder: &Path) -> Result<Opened, Box<dyn Error>> {
-    let disk = MemberDisk::open(folder).await?;
+async fn open(dir: &Path) -> Result<Opened, Box<dyn Error>> {
+    let disk = MemberDisk::open(dir).await?;
     let file = IdentityFile::of(&disk);
     if file.read().await?.is_none() {
         let identity = Identity {
@@ -184,17 +184,17 @@ async fn open(folder: &Path) -> Result<Opened, Box<dyn Error>> {
     Ok(sdm_raft_store::open(&disk).await?)
 }
 
-async fn reopen(folder: &Path, what: &str) -> Result<Opened, Box<dyn Error>> {
+async fn reopen(dir: &Path, what: &str) -> Result<Opened, Box<dyn Error>> {
     let began = Instant::now();
-    let opened = open(folder).await?;
+    let opened = open(dir).await?;
     println!("opened again {what} in {:.2} s", began.elapsed().as_secs_f64());
     Ok(opened)
 }
 
-async fn run(entries: u64, folder: &Path) -> Result<(), Box<dyn Error>> {
-    let opened = open(folder).await?;
+async fn run(entries: u64, dir: &Path) -> Result<(), Box<dyn Error>> {
+    let opened = open(dir).await?;
     let mut churn = Churn {
-        folder: folder.to_owned(),
+        dir: dir.to_owned(),
         opened,
         waiting: VecDeque::new(),
         live: VecDeque::new(),
@@ -222,7 +222,7 @@ async fn run(entries: u64, folder: &Path) -> Result<(), Box<dyn Error>> {
     let closed = churn.opened.closed.clone();
     drop(churn);
     closed.wait().await;
-    let opened = reopen(folder, "after an orderly end").await?;
+    let opened = reopen(dir, "after an orderly end").await?;
     let closed = opened.closed.clone();
     drop(opened);
     closed.wait().await;
@@ -234,6 +234,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1).filter(|argument| argument != "--bench");
     let entries = arguments.next().map_or(Ok(1_000_000), |entries| entries.parse())?;
     let parent = arguments.next().map_or_else(|| PathBuf::from(env!("CARGO_TARGET_TMPDIR")), PathBuf::from);
-    let folder = tempfile::Builder::new().prefix("churn-").tempdir_in(parent)?;
-    run(entries, folder.path()).await
+    let dir = tempfile::Builder::new().prefix("churn-").tempdir_in(parent)?;
+    run(entries, dir.path()).await
 }

@@ -45,19 +45,19 @@ struct OnRealDisk;
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for OnRealDisk {
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let disk = MemberDisk::open(folder.path()).await.expect("a new folder opens");
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let disk = MemberDisk::open(dir.path()).await.expect("a new directory opens");
         let (log, state_machine) = stores(&disk).await;
-        Ok((folder, log, state_machine))
+        Ok((dir, log, state_machine))
     }
 }
 
 #[tokio::test]
-async fn the_store_passes_openrafts_suite_on_the_simulated_disk() {
+async fn passes_openraft_suite_on_simulated_disk() {
     Suite::test_all(OnSimulatedDisk).await.expect("the suite passes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_store_passes_openrafts_suite_on_real_files() {
+async fn passes_openraft_suite_on_real_files() {
     Suite::test_all(OnRealDisk).await.expect("the suite passes");
 }

@@ -92,7 +92,7 @@ mod tests {
     use sdm_state::Command;
 
     #[test]
-    fn what_another_member_wrote_is_handed_on_byte_by_byte() {
+    fn entry_from_another_member_is_forwarded_unchanged() {
         let entry = Entry { stamp_ms: 5, entropy: [1; 16], command: Command::Tick };
         let own = EncodedEntry::new(entry.clone());
         assert_eq!(own.bytes(), envelope::encode_entry(&entry));

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_failure_stays_and_says_what_to_do() {
+    async fn first_failure_is_kept_and_has_a_hint() {
         let fatal = Fatal::default();
         assert!(fatal.check().is_ok());
         fatal.fail("writing the log", io::Error::from(io::ErrorKind::StorageFull));

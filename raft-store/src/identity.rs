@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_identity_that_could_not_be_synced_leaves_the_old_one() {
+    async fn failed_sync_keeps_old_identity() {
         let machine = SimulatedDisk::new();
         let file = IdentityFile::of(&machine.start());
         file.write(&identity()).await.expect("written");

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_seeded_folder_survives_a_crash_and_opens_with_its_state_and_one_voter() {
+    async fn seeded_directory_survives_crash_and_opens_with_one_voter() {
         let machine = SimulatedDisk::new();
         seed_data_dir(&machine.start(), &identity(), "a:1", state()).await.expect("seeded");
         machine.crash(Crash::LoseUnsynced);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_folder_that_holds_anything_is_not_seeded() {
+    async fn non_empty_directory_is_not_seeded() {
         let machine = SimulatedDisk::new();
         seed_data_dir(&machine.start(), &identity(), "a:1", state()).await.expect("seeded");
         let again = seed_data_dir(&machine.start(), &identity(), "a:1", state()).await;
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_folder_whose_seeding_was_cut_off_serves_no_member() {
+    async fn partly_seeded_directory_does_not_open() {
         let machine = SimulatedDisk::new();
         let disk = machine.start();
         let last = LogId { leader_id: LeaderId { term: TERM, node_id: 7 }, index: 9 };
@@ -190,7 +190,7 @@ mod tests {
         assert!(matches!(again, Err(SeedError::NotEmpty("it holds a log"))), "{again:?}");
         let other = Identity { incarnation: Uuid::from_u128(6), ..identity() };
         IdentityFile::of(&disk).write(&other).await.expect("written");
-        assert!(open(&machine.start()).await.is_err(), "another member must not take the folder");
+        assert!(open(&machine.start()).await.is_err(), "another member must not take the directory");
     }
 
     #[tokio::test]

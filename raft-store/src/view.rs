@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_for_an_entry_ends_with_the_view_that_holds_it() {
+    fn wait_for_entry_returns_view_containing_it() {
         let handle = ViewHandle::new(view(3));
         assert!(handle.wait_applied(3).now_or_never().is_some());
         let mut waiting = Box::pin(handle.wait_applied(5));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_wakes_its_own_watchers_and_nobody_else() {
+    fn row_change_wakes_only_its_watchers() {
         let handle = ViewHandle::new(view(1));
         let mut first = handle.watch_row(Touched::Lock(7));
         let mut second = handle.watch_row(Touched::Lock(7));
@@ -233,7 +233,7 @@ mod tests {
         assert!(first.changed().now_or_never().is_some());
         assert!(second.changed().now_or_never().is_some());
         assert!(other.changed().now_or_never().is_none());
-        assert!(first.changed().now_or_never().is_none(), "one change is told once");
+        assert!(first.changed().now_or_never().is_none(), "one change is notified once");
         handle.publish_replacement(view(9));
         assert!(other.changed().now_or_never().is_some(), "an installed snapshot may have changed any row");
         drop((first, second, other));

@@ -52,8 +52,8 @@ const SNAPSHOT_TIME: Duration = Duration::from_secs(1);
 /// The child process writes votes, entries and occasional snapshots until its failpoint ends it.
 #[tokio::test]
 async fn child_writes_until_its_failpoint() {
-    let Some(folder) = std::env::var_os(CHILD) else { return };
-    let disk = MemberDisk::open(Path::new(&folder)).await.expect("the folder opens");
+    let Some(dir) = std::env::var_os(CHILD) else { return };
+    let disk = MemberDisk::open(Path::new(&dir)).await.expect("the directory opens");
     let mut opened = open(&disk, 1).await.expect("opens");
     let mut next = indexes(&mut opened.log_store).await.last().map_or(0, |last| last + 1);
     for round in 0..200 {
@@ -81,7 +81,7 @@ async fn child_writes_until_its_failpoint() {
                     let after = vec![blank(next + 1, next + 2)];
                     opened.log_store.blocking_append(after).await.expect("the log goes on");
                     println!("durable {}", next + 2);
-                    assert!(opened.fatal.get().is_none(), "a snapshot that fails stops nobody");
+                    assert!(opened.fatal.get().is_none(), "a failed snapshot is not fatal");
                     return;
                 }
             }
@@ -93,22 +93,22 @@ async fn child_writes_until_its_failpoint() {
 }
 
 /// The last number that the process printed after `word`.
-fn said(output: &str, word: &str) -> Option<u64> {
+fn last_reported(output: &str, word: &str) -> Option<u64> {
     let numbers = output.lines().filter_map(|line| line.split_once(word)?.1.trim().parse().ok());
     numbers.max()
 }
 
-async fn check(folder: &Path, output: &str, point: &str) {
-    let disk = MemberDisk::open(folder).await.unwrap_or_else(|error| panic!("{point}: {error}"));
+async fn check(dir: &Path, output: &str, point: &str) {
+    let disk = MemberDisk::open(dir).await.unwrap_or_else(|error| panic!("{point}: {error}"));
     let mut opened = open(&disk, 1).await.unwrap_or_else(|error| panic!("{point}: {error}"));
     let log = &mut opened.log_store;
     let found = indexes(log).await;
     assert_eq!(found, (0..found.len() as u64).collect::<Vec<_>>(), "{point}");
-    assert!(found.last().copied() >= said(output, "durable "), "{point}: an entry is lost");
+    assert!(found.last().copied() >= last_reported(output, "durable "), "{point}: an entry is lost");
     let voted = saved_vote(log).await.map(|vote| vote.leader_id.term);
-    assert!(voted >= said(output, "voted "), "{point}: a vote is lost");
+    assert!(voted >= last_reported(output, "voted "), "{point}: a vote is lost");
     let snapshot = opened.view.load().applied_index();
-    assert!(snapshot >= said(output, "snapshot "), "{point}: a snapshot is lost");
+    assert!(snapshot >= last_reported(output, "snapshot "), "{point}: a snapshot is lost");
     let next = found.len() as u64;
     append(log, vec![blank(next + 1, next)]).await;
     let closed = opened.closed.clone();
@@ -117,39 +117,39 @@ async fn check(folder: &Path, output: &str, point: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_durable_is_lost_wherever_a_write_ends() {
+async fn durable_data_survives_every_failpoint() {
     for point in POINTS {
         for action in ["abort", "eio", "enospc"] {
-            let folder = tempfile::tempdir().expect("a temporary folder");
+            let dir = tempfile::tempdir().expect("a temporary directory");
             let mut output = String::new();
             for call in [3, 1] {
                 let ended = Command::new(std::env::current_exe().expect("this test"))
                     .args(["--exact", "child_writes_until_its_failpoint", "--nocapture"])
-                    .env(CHILD, folder.path())
+                    .env(CHILD, dir.path())
                     .env("SDM_FAILPOINTS", format!("{point}={action}@{call}"))
                     .output()
                     .expect("started");
                 output += &String::from_utf8_lossy(&ended.stdout);
                 let complaint = String::from_utf8_lossy(&ended.stderr);
                 assert!(!complaint.contains("panicked"), "{point}={action}: {complaint}");
-                check(folder.path(), &output, point).await;
+                check(dir.path(), &output, point).await;
             }
         }
     }
 }
 
 #[tokio::test]
-async fn a_member_that_dies_while_it_writes_its_identity_has_one_or_may_begin_anew() {
+async fn crash_during_identity_write_leaves_identity_or_allows_fresh_start() {
     for (point, is_written) in [("identity.write.before", false), ("identity.write.after", true)] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let ended = Command::new(std::env::current_exe().expect("this test"))
             .args(["--exact", "child_writes_until_its_failpoint"])
-            .env(CHILD, folder.path())
+            .env(CHILD, dir.path())
             .env("SDM_FAILPOINTS", format!("{point}=abort"))
             .output()
             .expect("started");
         assert_eq!(ended.status.code(), None, "{point}: no signal ended it");
-        let disk = MemberDisk::open(folder.path()).await.expect("the folder opens");
+        let disk = MemberDisk::open(dir.path()).await.expect("the directory opens");
         let file = IdentityFile::of(&disk);
         assert_eq!(file.read().await.expect("it is not half there").is_some(), is_written, "{point}");
         file.refuse_leftover_data().await.expect("nothing of a member comes before its identity");
@@ -158,8 +158,8 @@ async fn a_member_that_dies_while_it_writes_its_identity_has_one_or_may_begin_an
 }
 
 /// The files of a directory's log, and how long each is.
-fn log_files(folder: &Path) -> Vec<(String, u64)> {
-    let entries = std::fs::read_dir(folder.join("log")).expect("listed");
+fn log_files(dir: &Path) -> Vec<(String, u64)> {
+    let entries = std::fs::read_dir(dir.join("log")).expect("listed");
     let known = entries.map(|entry| entry.expect("listed")).map(|entry| (entry.metadata().expect("known"), entry));
     let files = known.filter(|(metadata, _)| metadata.is_file());
     let mut found: Vec<_> =
@@ -170,28 +170,28 @@ fn log_files(folder: &Path) -> Vec<(String, u64)> {
 
 /// The child process prints why its data directory cannot be reopened.
 #[tokio::test]
-async fn child_says_why_its_folder_does_not_open() {
-    let Some(folder) = std::env::var_os(CHILD) else { return };
-    match MemberDisk::open(Path::new(&folder)).await {
+async fn child_prints_open_result() {
+    let Some(dir) = std::env::var_os(CHILD) else { return };
+    match MemberDisk::open(Path::new(&dir)).await {
         Ok(_) => println!("opened"),
         Err(error) => println!("refused {error}"),
     }
 }
 
 #[tokio::test]
-async fn a_start_reads_witness_and_log_from_the_disk_before_the_database_opens_or_not_at_all() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let disk = MemberDisk::open(folder.path()).await.expect("the folder opens");
+async fn startup_drops_cached_witness_and_log_before_opening_database() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let disk = MemberDisk::open(dir.path()).await.expect("the directory opens");
     let mut opened = open(&disk, 1).await.expect("opens");
     append(&mut opened.log_store, vec![blank(1, 0)]).await;
     let closed = opened.closed.clone();
     drop((opened, disk));
     closed.wait().await;
-    let before = log_files(folder.path());
+    let before = log_files(dir.path());
     let run = |call: usize| {
         let ended = Command::new(std::env::current_exe().expect("this test"))
-            .args(["--exact", "child_says_why_its_folder_does_not_open", "--nocapture"])
-            .env(CHILD, folder.path())
+            .args(["--exact", "child_prints_open_result", "--nocapture"])
+            .env(CHILD, dir.path())
             .env("SDM_FAILPOINTS", format!("folder.drop_cached.before=eio@{call}"))
             .output()
             .expect("started");
@@ -199,10 +199,10 @@ async fn a_start_reads_witness_and_log_from_the_disk_before_the_database_opens_o
     };
     // The witness, and then each file of the log.
     for call in 1..=1 + before.len() {
-        let said = run(call);
-        assert!(said.contains("refused") && said.contains("Input/output error"), "{call}: {said}");
-        assert_eq!(log_files(folder.path()), before, "{call}: the database opened before all was read anew");
+        let printed = run(call);
+        assert!(printed.contains("refused") && printed.contains("Input/output error"), "{call}: {printed}");
+        assert_eq!(log_files(dir.path()), before, "{call}: the database opened before all files were reread");
     }
-    let said = run(2 + before.len());
-    assert!(said.contains("opened"), "{said}");
+    let printed = run(2 + before.len());
+    assert!(printed.contains("opened"), "{printed}");
 }

@@ -182,12 +182,12 @@ mod tests {
     }
 
     #[test]
-    fn the_tree_is_sound() {
+    fn command_tree_is_valid() {
         command_line().debug_assert();
     }
 
     #[test]
-    fn global_options_stand_before_or_after_the_noun() {
+    fn global_options_parse_before_or_after_the_noun() {
         for line in [
             "sdm -o json --endpoints a:1,b:1 disk list",
             "sdm disk -o json --endpoints a:1,b:1 list",
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_usage_error_for_programs_names_every_argument_and_the_usage() {
+    fn json_usage_error_lists_arguments_and_usage() {
         let error = |line: &str| usage_failure(&without_global_options(parsed(line).unwrap_err())).refusal;
         let missing = error("sdm disk create x");
         assert!(
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_refused() {
+    fn conflicting_options_are_refused() {
         for line in [
             "sdm coordinator --name a --listen x:1 --data-dir /d --bootstrap --join b:1",
             "sdm disk move web-01 --to nfs2 --wait-lock 1s --no-wait-lock",

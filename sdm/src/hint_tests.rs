@@ -231,7 +231,7 @@ fn nouns() -> Vec<String> {
 }
 
 #[test]
-fn every_command_line_in_a_message_can_be_typed() {
+fn every_command_in_a_message_parses() {
     let (root, nouns) = (workspace(), nouns());
     let mut files = Vec::new();
     SOURCE_DIRS.iter().for_each(|directory| sources(&root.join(directory), &mut files));
@@ -250,7 +250,7 @@ fn every_command_line_in_a_message_can_be_typed() {
 }
 
 #[test]
-fn every_command_line_in_the_documents_can_be_typed() {
+fn every_command_in_the_docs_parses() {
     let (root, nouns) = (workspace(), nouns());
     let mut pages: Vec<PathBuf> =
         std::fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path()).collect();

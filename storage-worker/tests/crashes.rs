@@ -143,9 +143,9 @@ async fn child_carries_out_orders_until_its_failpoint() {
 static STARTS_CHILDREN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 #[tokio::test]
-async fn orders_end_alike_at_whichever_call_of_the_storage_a_process_died() {
+async fn orders_have_the_same_result_after_a_crash_at_any_call() {
     let _alone = STARTS_CHILDREN.lock().await;
-    let (_folder, undisturbed) = stage().await;
+    let (_dir, undisturbed) = stage().await;
     carry_out(life(&undisturbed)).await;
     let whole = contents(&undisturbed);
     assert_eq!(whole.len(), 3);
@@ -154,7 +154,8 @@ async fn orders_end_alike_at_whichever_call_of_the_storage_a_process_died() {
         for call in std::iter::successors(Some(1), next) {
             let plan = format!("storage.{point}=abort@{call}");
             let (directory, domain) = stage().await;
-            let Some(said) = last_words("child_carries_out_orders_until_its_failpoint", directory.path(), &plan) else {
+            let Some(output) = last_words("child_carries_out_orders_until_its_failpoint", directory.path(), &plan)
+            else {
                 assert!(call > 1, "no order comes to {plan}");
                 break;
             };
@@ -162,7 +163,7 @@ async fn orders_end_alike_at_whichever_call_of_the_storage_a_process_died() {
             for (name, files) in contents(&domain) {
                 assert!(whole.get(&name).is_none_or(|whole| *whole == files), "{plan}: {name:?} is published half");
             }
-            carry_out(life(&domain).into_iter().skip(said.matches("carried out").count())).await;
+            carry_out(life(&domain).into_iter().skip(output.matches("carried out").count())).await;
             assert_eq!(contents(&domain), whole, "{plan}");
         }
     }
@@ -181,15 +182,15 @@ fn child_joins_until_its_failpoint() {
 }
 
 #[test]
-fn a_worker_stays_who_it_said_it_is_wherever_the_writing_of_its_identity_ended() {
+fn worker_identity_survives_a_crash_at_any_write() {
     let _alone = STARTS_CHILDREN.blocking_lock();
     for point in ["write", "rename"] {
-        for (call, has_said) in [(1, false), (2, true)] {
+        for (call, has_printed) in [(1, false), (2, true)] {
             let plan = format!("worker.folder.{point}=abort@{call}");
             let directory = tempfile::tempdir().expect("a temporary directory");
-            let said = last_words("child_joins_until_its_failpoint", directory.path(), &plan).expect("it dies");
+            let output = last_words("child_joins_until_its_failpoint", directory.path(), &plan).expect("it dies");
             let again = DiskDataDir::open(directory.path()).expect("it opens again");
-            assert_eq!(said.contains(&format!("I am {}", again.identity().worker)), has_said, "{plan}");
+            assert_eq!(output.contains(&format!("I am {}", again.identity().worker)), has_printed, "{plan}");
             assert_eq!(again.membership(), None, "{plan}");
             again.join(&membership()).expect("it joins now");
         }

@@ -53,7 +53,7 @@ fn names(domain: &DomainRoot) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_call_that_fails_ends_the_attempt_as_failed_and_publishes_nothing() {
+async fn failed_call_fails_the_attempt_and_publishes_nothing() {
     let _turn = TURN.lock().await;
     for (point, action) in [
         ("storage.fsync", "eio"),
@@ -96,7 +96,7 @@ async fn child_creates_a_disk_until_its_failpoint() {
 }
 
 #[tokio::test]
-async fn a_process_that_dies_leaves_a_dot_directory_which_a_deletion_removes() {
+async fn crash_leaves_a_dot_directory_that_deletion_removes() {
     let _turn = TURN.lock().await;
     // The directory's own sync is the last call before the rename.
     for plan in ["storage.rename=abort", "storage.fsync=abort", "storage.write=abort", "storage.chmod=abort"] {
@@ -116,7 +116,7 @@ async fn a_process_that_dies_leaves_a_dot_directory_which_a_deletion_removes() {
 }
 
 #[tokio::test]
-async fn a_process_that_dies_after_its_rename_leaves_a_whole_placement() {
+async fn crash_after_rename_leaves_a_complete_placement() {
     let _turn = TURN.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
@@ -160,7 +160,7 @@ fn until(what: &str, holds: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn a_growth_that_is_paused_after_its_look_cuts_nothing_that_came_meanwhile() {
+async fn paused_resize_does_not_truncate_newer_data() {
     let _turn = TURN.lock().await;
     const MIB: u64 = 1 << 20;
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -192,7 +192,7 @@ async fn a_growth_that_is_paused_after_its_look_cuts_nothing_that_came_meanwhile
 }
 
 #[tokio::test]
-async fn a_late_growth_of_a_qcow2_image_leaves_the_larger_one_that_came_meanwhile() {
+async fn late_qcow2_resize_keeps_the_larger_image() {
     let _turn = TURN.lock().await;
     const GIB: u64 = 1 << 30;
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -231,7 +231,7 @@ async fn a_late_growth_of_a_qcow2_image_leaves_the_larger_one_that_came_meanwhil
 /// An attempt that was presumed dead resumes before it sizes its file, or at its rename. By then the next attempt has
 /// finished and a guest has written.
 #[tokio::test]
-async fn an_attempt_that_wakes_late_changes_nothing_of_the_one_that_came_after_it() {
+async fn late_attempt_does_not_affect_its_successor() {
     let _turn = TURN.lock().await;
     const MIB: u64 = 1 << 20;
     for point in ["storage.truncate", "storage.rename"] {
@@ -255,14 +255,14 @@ async fn an_attempt_that_wakes_late_changes_nothing_of_the_one_that_came_after_i
 }
 
 #[tokio::test]
-async fn a_domain_whose_mount_goes_away_in_the_middle_is_not_made_beneath_it() {
+async fn domain_is_not_created_under_a_vanished_mount() {
     let _turn = TURN.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let path = directory.path().join("mount");
     std::fs::create_dir(&path).expect("a directory");
     let mount = Command::new("mount").args(["-t", "tmpfs", "none"]).arg(&path).output();
     if !mount.is_ok_and(|output| output.status.success()) {
-        println!("SKIPPED: a_domain_whose_mount_goes_away...: mounting a tmpfs needs root");
+        println!("SKIPPED: domain_is_not_created_under_a_vanished_mount: mounting a tmpfs needs root");
         return;
     }
     let domain = root(&path, 1);
@@ -274,10 +274,10 @@ async fn a_domain_whose_mount_goes_away_in_the_middle_is_not_made_beneath_it() {
     // The attempt writes to the directory that it opened, even if the path now leads elsewhere.
     drop(late.join().expect("it ends"));
     assert!(unmounted.success());
-    assert_eq!(std::fs::read_dir(&path).expect("the folder beneath").count(), 0);
+    assert_eq!(std::fs::read_dir(&path).expect("the directory beneath").count(), 0);
     let refusal = fixture::refusal(run(create(&domain), Ports::silent()).await);
     assert_eq!(refusal.code.as_ref(), "DOMAIN_MISSING", "{refusal}");
-    assert_eq!(std::fs::read_dir(&path).expect("the folder beneath").count(), 0);
+    assert_eq!(std::fs::read_dir(&path).expect("the directory beneath").count(), 0);
 }
 
 /// A projection of the first placement by this attempt.
@@ -300,7 +300,7 @@ fn written_name(domain: &DomainRoot) -> String {
 }
 
 #[tokio::test]
-async fn a_late_projection_renames_only_what_it_wrote_itself_and_the_next_one_mends_it() {
+async fn late_projection_renames_only_its_own_file_and_is_repaired_by_the_next() {
     let _turn = TURN.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
@@ -334,7 +334,7 @@ async fn a_late_projection_renames_only_what_it_wrote_itself_and_the_next_one_me
 }
 
 #[tokio::test]
-async fn a_late_projection_does_not_write_into_a_domain_that_was_given_up_meanwhile() {
+async fn late_projection_does_not_write_to_a_released_domain() {
     let _turn = TURN.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;

@@ -78,8 +78,8 @@ fn meaning(operation: &Operation) -> Option<CatalogOp> {
         ("snapshot", _) => Some(CatalogOp::Snapshot { name, snapshot: text("snapshot") }),
         ("revert", _) => Some(CatalogOp::Revert { name, snapshot: text("snapshot") }),
         ("merge", _) => Some(CatalogOp::Merge { name, snapshot: text("snapshot") }),
-        ("show", Outcome::Done(told)) => {
-            let seen = told.get("disk").filter(|disk| !disk.is_null()).map(shown);
+        ("show", Outcome::Done(response)) => {
+            let seen = response.get("disk").filter(|disk| !disk.is_null()).map(shown);
             Some(CatalogOp::Read { name, seen })
         }
         _ => None,

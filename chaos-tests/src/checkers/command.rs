@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_empty_or_missing_is_neither_right_nor_broken() {
+    fn empty_or_missing_file_is_neither_pass_nor_violation() {
         for path in ["/dev/null", "/dev/null/history"] {
             assert_eq!(check_file(Path::new(path), 1), ExitCode::from(UNDECIDED), "{path}");
         }

@@ -117,18 +117,18 @@ mod tests {
     fn granted(history: &History, client: &str, session: u64, index: u64) {
         let token = Token { epoch: 1, index, ordinal: 0 };
         history.event("invoke", client, "acquire", "user/a", json!({ "session": session, "sequence": 1 }));
-        let told = json!({ "lock": index.to_string(), "token": token.to_string() });
-        history.event("ok", client, "acquire", "user/a", told);
+        let response = json!({ "lock": index.to_string(), "token": token.to_string() });
+        history.event("ok", client, "acquire", "user/a", response);
     }
 
     #[test]
-    fn what_is_undecided_passes_only_as_an_exception() {
+    fn undecided_result_passes_only_as_an_exception() {
         assert!(is_decided(0, 1) && is_decided(1, 5) && is_decided(2, 100));
         assert!(!is_decided(1, 1) && !is_decided(2, 50) && !is_decided(3, 100));
     }
 
     #[test]
-    fn who_holds_a_lock_is_known_in_the_next_piece() {
+    fn lock_holder_carries_over_to_the_next_piece() {
         let history = History::new(2);
         granted(&history, "1", 7, 4);
         let token = Token { epoch: 1, index: 4, ordinal: 0 };

@@ -39,9 +39,9 @@ impl Leases {
             let done = operation.is_done();
             match operation.f.as_str() {
                 "open" if done => {
-                    if let Some(id) = operation.told_str("session") {
+                    if let Some(id) = operation.result_str("session") {
                         let session = sessions.entry(id).or_default();
-                        let ttl_ms = operation.result().and_then(|told| told.get("ttl_ms")?.as_u64());
+                        let ttl_ms = operation.result().and_then(|response| response.get("ttl_ms")?.as_u64());
                         session.ttl_ns = ttl_ms.map(|ms| ms.saturating_mul(1_000_000));
                         session.renewed = session.renewed.max(operation.time);
                     }

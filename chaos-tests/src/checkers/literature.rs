@@ -43,9 +43,9 @@ impl Model for Register {
         match *op {
             RegisterOp::Write(value) => Some(value),
             RegisterOp::Read(value) => (value == *state).then_some(*state),
-            RegisterOp::Cas(from, to, told) => {
+            RegisterOp::Cas(from, to, response) => {
                 let done = from == *state;
-                (told.is_none_or(|told| told == done)).then_some(if done { to } else { *state })
+                (response.is_none_or(|response| response == done)).then_some(if done { to } else { *state })
             }
         }
     }
@@ -93,7 +93,7 @@ fn agree<M: Model>(model: &M, ops: &[Interval<M::Op>]) -> bool {
 }
 
 #[test]
-fn queues_of_herlihy_and_wing_are_judged_as_they_are_there() {
+fn herlihy_wing_queue_examples_match_the_paper() {
     // Two processes enqueue at once; either may have been first.
     let good = [at(0, 3, (true, 1)), at(1, 2, (true, 2)), at(4, 5, (false, 2)), at(6, 9, (false, 1))];
     assert!(agree(&Queue, &good));
@@ -107,7 +107,7 @@ fn queues_of_herlihy_and_wing_are_judged_as_they_are_there() {
 }
 
 #[test]
-fn a_write_without_an_answer_may_be_read_at_any_later_time_and_then_not_be_gone_again() {
+fn unanswered_write_may_appear_at_any_later_time_and_then_persists() {
     use RegisterOp::Read;
     use RegisterOp::Write;
     let crashed = |reads: &[i8]| {
@@ -134,7 +134,7 @@ fn reads_of_what_was_never_written_and_stale_reads_are_refused() {
 }
 
 #[test]
-fn compare_and_set_orders_what_nothing_else_does() {
+fn compare_and_set_constrains_the_order() {
     use RegisterOp::Cas;
     let both = [at(0, 9, Cas(0, 1, Some(true))), at(1, 8, Cas(1, 2, Some(true))), at(2, 7, Cas(0, 1, Some(false)))];
     assert!(agree(&Register, &both));
@@ -146,7 +146,7 @@ fn compare_and_set_orders_what_nothing_else_does() {
 }
 
 #[test]
-fn what_lapsed_cannot_take_effect_later() {
+fn lapsed_operation_cannot_take_effect_later() {
     use RegisterOp::Read;
     use RegisterOp::Write;
     let lapsing = |place| Interval { ends: Ends::LapsesAt(place), ..lost(0, Write(3)) };
@@ -157,7 +157,7 @@ fn what_lapsed_cannot_take_effect_later() {
 }
 
 #[test]
-fn a_violation_is_told_with_the_shortest_prefix_and_the_longest_order() {
+fn violation_reports_shortest_prefix_and_longest_order() {
     use RegisterOp::Read;
     use RegisterOp::Write;
     let mut ops: Vec<_> = (1_i8..=20).map(|n| at(n as u64 * 10, n as u64 * 10 + 1, Write(n))).collect();
@@ -172,7 +172,7 @@ fn a_violation_is_told_with_the_shortest_prefix_and_the_longest_order() {
 }
 
 #[test]
-fn a_search_that_comes_to_its_limit_says_that_it_does_not_know() {
+fn search_at_its_limit_is_undecided() {
     let ops: Vec<_> =
         (0..12).map(|n| at(0, 100, RegisterOp::Write(n))).chain([at(0, 100, RegisterOp::Read(77))]).collect();
     assert_eq!(search(&Register, &ops, 500), Verdict::Unknown { steps: 500 });
@@ -213,7 +213,7 @@ fn held() -> Vec<(u64, &'static str, &'static str, &'static str, &'static str, V
 }
 
 #[test]
-fn a_lock_is_granted_to_another_when_a_lease_may_have_run_out_and_not_before() {
+fn lock_is_regranted_only_after_the_lease_may_have_expired() {
     for (asked, answered, right) in [(3_100, 3_900, false), (3_100, 4_100, true), (4_100, 4_200, true)] {
         let mut lines = held();
         lines.push((asked, "invoke", "b", "acquire", "r", json!({ "session": 8, "sequence": 1 })));
@@ -224,7 +224,7 @@ fn a_lock_is_granted_to_another_when_a_lease_may_have_run_out_and_not_before() {
 }
 
 #[test]
-fn a_session_that_is_not_renewed_any_more_may_hold_its_locks_until_a_majority_knows() {
+fn unrenewed_session_may_hold_locks_until_a_majority_expires_it() {
     let list = |held: Value| json!({ "names": ["r"], "held": held, "revision": 20 });
     let by_a = json!({ "r": { "session": 7, "token": "1-11-0" } });
     for (last, right) in [(json!({}), true), (json!({ "r": { "session": 8, "token": "1-11-0" } }), false)] {
@@ -241,7 +241,7 @@ fn a_session_that_is_not_renewed_any_more_may_hold_its_locks_until_a_majority_kn
 }
 
 #[test]
-fn a_token_that_goes_back_is_seen_by_the_look_and_by_the_search() {
+fn token_regression_is_detected_by_oracle_and_search() {
     let mut lines = held();
     lines.push((2_000, "invoke", "a", "release", "r", json!({ "session": 7, "sequence": 2, "lock": "11" })));
     lines.push((2_001, "ok", "a", "release", "r", json!(null)));
@@ -254,19 +254,19 @@ fn a_token_that_goes_back_is_seen_by_the_look_and_by_the_search() {
 }
 
 #[test]
-fn a_release_without_an_answer_may_have_freed_the_lock_or_not() {
-    for told in [("ok", json!({ "token": "1-12-0", "lock": "12" })), ("fail", json!("LOCKED"))] {
+fn unanswered_release_may_or_may_not_free_the_lock() {
+    for response in [("ok", json!({ "token": "1-12-0", "lock": "12" })), ("fail", json!("LOCKED"))] {
         let mut lines = held();
         lines.push((2_000, "invoke", "a", "release", "r", json!({ "session": 7, "sequence": 2, "lock": "11" })));
         lines.push((2_001, "info", "a", "release", "r", json!("no answer")));
         lines.push((2_002, "invoke", "b", "acquire", "r", json!({ "session": 8, "sequence": 1 })));
-        lines.push((2_003, told.0, "b", "acquire", "r", told.1));
+        lines.push((2_003, response.0, "b", "acquire", "r", response.1));
         assert_eq!(guarantees(&story(&lines)), []);
     }
 }
 
 #[test]
-fn a_request_that_a_later_one_of_its_session_overtook_takes_no_effect_any_more() {
+fn request_overtaken_in_its_session_has_no_effect() {
     let mut lines = held();
     lines.push((1_100, "invoke", "a", "acquire", "q", json!({ "session": 7, "sequence": 2 })));
     lines.push((1_101, "info", "a", "acquire", "q", json!("no answer")));
@@ -289,7 +289,7 @@ fn a_request_that_a_later_one_of_its_session_overtook_takes_no_effect_any_more()
 }
 
 #[test]
-fn a_list_of_locks_shows_who_has_them_now() {
+fn lock_list_shows_current_holders() {
     let list = |held: Value| json!({ "names": ["r"], "held": held, "revision": 20 });
     for (shown, right) in [
         (json!({ "r": { "session": 7, "token": "1-11-0" } }), true),
@@ -306,7 +306,7 @@ fn a_list_of_locks_shows_who_has_them_now() {
 }
 
 #[test]
-fn a_state_that_is_older_than_what_was_told_before_is_seen_and_beside_it_is_not() {
+fn stale_revision_is_detected_unless_concurrent() {
     for (asked, right) in [(4, false), (2, true)] {
         let mut lines = vec![
             (0, "invoke", "a", "acquire", "r", json!({ "session": 7, "sequence": 1 })),
@@ -321,7 +321,7 @@ fn a_state_that_is_older_than_what_was_told_before_is_seen_and_beside_it_is_not(
 }
 
 #[test]
-fn a_repeated_request_that_is_answered_otherwise_is_seen() {
+fn repeated_request_with_different_response_is_detected() {
     for (again, right) in [("committed", true), ("ABORTED", false)] {
         let lines = [
             (0, "invoke", "a", "create", "d", json!({ "id": "x", "domain": "east" })),
@@ -335,7 +335,7 @@ fn a_repeated_request_that_is_answered_otherwise_is_seen() {
 }
 
 #[test]
-fn disks_are_shown_as_they_were_left_through_renames_moves_and_snapshots() {
+fn disk_state_follows_renames_moves_and_snapshots() {
     let disk = |domain: &str, snapshots: &[&str]| json!({ "id": "1", "domain": domain, "snapshots": snapshots });
     let lines = |seen: Value| {
         vec![
@@ -361,7 +361,7 @@ fn disks_are_shown_as_they_were_left_through_renames_moves_and_snapshots() {
 }
 
 #[test]
-fn a_history_without_its_beginning_is_not_judged() {
+fn history_without_its_start_is_not_checked() {
     let first = Event {
         index: 5,
         time: 0,
@@ -376,7 +376,7 @@ fn a_history_without_its_beginning_is_not_judged() {
 }
 
 #[test]
-fn a_disk_that_went_back_has_no_newer_snapshots() {
+fn reverted_disk_has_no_newer_snapshots() {
     let lines = |seen: &[&str]| {
         let mut lines = vec![
             (0, "invoke", "a", "create", "d", json!({ "id": "x0", "domain": "east" })),
@@ -398,7 +398,7 @@ fn a_disk_that_went_back_has_no_newer_snapshots() {
 
 /// Seed 2444: a name means the disk that has it when the request comes, and the request may wait behind a rename.
 #[test]
-fn a_change_is_of_the_disk_that_had_the_name_when_it_was_asked_for() {
+fn change_applies_to_the_disk_named_at_request_time() {
     for (asked, right) in [(3, true), (5, false)] {
         let mut lines = vec![
             (0, "invoke", "a", "create", "d", json!({ "id": "x0", "domain": "east" })),

@@ -86,9 +86,9 @@ fn interval(operation: &Operation, ends: Ends, op: LockOp) -> Interval<LockOp> {
 
 fn acquired(operation: &Operation, session: String) -> Option<LockOp> {
     match &operation.outcome {
-        Outcome::Done(told) => {
-            let token = told.get("token").and_then(token_of).or_else(|| token_of(told));
-            Some(LockOp::Acquire(Holder { session, lock: operation.told_str("lock"), token }))
+        Outcome::Done(response) => {
+            let token = response.get("token").and_then(token_of).or_else(|| token_of(response));
+            Some(LockOp::Acquire(Holder { session, lock: operation.result_str("lock"), token }))
         }
         Outcome::Unknown(_) => Some(LockOp::Acquire(Holder { session, lock: None, token: None })),
         Outcome::Failed(why) => {
@@ -107,10 +107,10 @@ fn released(operation: &Operation, session: String) -> Option<LockOp> {
 
 /// The holder of each resource that a lock listing covers.
 fn listed(operation: &Operation) -> Vec<(String, Option<Holder>)> {
-    let Outcome::Done(told) = &operation.outcome else { return Vec::new() };
-    let names = told.get("names").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
+    let Outcome::Done(response) = &operation.outcome else { return Vec::new() };
+    let names = response.get("names").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
     let held = |name: &str| {
-        let row = told.get("held")?.get(name)?;
+        let row = response.get("held")?.get(name)?;
         let session = match row.get("session")? {
             Value::String(text) => text.clone(),
             number => number.to_string(),

@@ -21,16 +21,16 @@ pub fn look(operations: &[Operation]) -> Vec<Broken> {
 /// All invocations and completions in history order, as (position, is completion, operation).
 fn moments(operations: &[Operation]) -> Vec<(usize, bool, &Operation)> {
     let asked = operations.iter().map(|operation| (operation.invoked, false, operation));
-    let told = operations.iter().filter_map(|operation| Some((operation.completed?, true, operation)));
-    let mut moments: Vec<_> = asked.chain(told).collect();
+    let completions = operations.iter().filter_map(|operation| Some((operation.completed?, true, operation)));
+    let mut moments: Vec<_> = asked.chain(completions).collect();
     moments.sort_by_key(|(place, ..)| *place);
     moments
 }
 
 fn token(operation: &Operation) -> Option<Token> {
     match &operation.outcome {
-        Outcome::Done(told) if operation.f == "acquire" => {
-            told.get("token").and_then(token_of).or_else(|| token_of(told))
+        Outcome::Done(response) if operation.f == "acquire" => {
+            response.get("token").and_then(token_of).or_else(|| token_of(response))
         }
         _ => None,
     }
@@ -42,9 +42,9 @@ fn tokens(operations: &[Operation]) -> Vec<Broken> {
     let mut given: BTreeMap<Token, &Operation> = BTreeMap::new();
     let mut floors: BTreeMap<usize, Token> = BTreeMap::new();
     let mut newest = Token::default();
-    for (_, is_told, operation) in moments(operations) {
+    for (_, is_completion, operation) in moments(operations) {
         let Some(token) = token(operation) else { continue };
-        if !is_told {
+        if !is_completion {
             floors.insert(operation.invoked, newest);
             continue;
         }
@@ -80,7 +80,7 @@ struct Reply {
     revision: Option<u64>,
 }
 
-fn told(operation: &Operation) -> Option<Reply> {
+fn reply_of(operation: &Operation) -> Option<Reply> {
     let value = operation.result()?;
     let field = |name: &str| value.get(name).and_then(Value::as_str).map(str::to_owned);
     let answer = match value {
@@ -98,7 +98,7 @@ fn answered_once(operations: &[Operation]) -> Vec<Broken> {
     let mut broken = Vec::new();
     let mut first: BTreeMap<String, (&Operation, Reply)> = BTreeMap::new();
     for operation in operations {
-        let (Some(identity), Some(now)) = (identity(operation), told(operation)) else { continue };
+        let (Some(identity), Some(now)) = (identity(operation), reply_of(operation)) else { continue };
         let Some((before, then)) = first.get(&identity) else {
             first.insert(identity, (operation, now));
             continue;
@@ -122,7 +122,7 @@ fn answered_once(operations: &[Operation]) -> Vec<Broken> {
 
 /// The log index that a response proves to be applied.
 fn index_shown(operation: &Operation) -> Option<u64> {
-    let revision = operation.result().and_then(|told| told.get("revision")?.as_u64());
+    let revision = operation.result().and_then(|response| response.get("revision")?.as_u64());
     revision.or(token(operation).map(|token| token.index))
 }
 
@@ -137,9 +137,9 @@ fn revisions(operations: &[Operation]) -> Vec<Broken> {
     let mut floors: BTreeMap<usize, (u64, u64)> = BTreeMap::new();
     // The newest index, and the event index of the operation that returned it.
     let mut newest = (0, 0);
-    for (_, is_told, operation) in moments(operations) {
+    for (_, is_completion, operation) in moments(operations) {
         let Some(index) = index_shown(operation) else { continue };
-        if !is_told {
+        if !is_completion {
             floors.insert(operation.invoked, newest);
             continue;
         }
@@ -154,6 +154,6 @@ fn revisions(operations: &[Operation]) -> Vec<Broken> {
 }
 
 fn words(operation: &Operation) -> String {
-    let member = operation.told_str("member").map(|member| format!(" at {member}")).unwrap_or_default();
+    let member = operation.result_str("member").map(|member| format!(" at {member}")).unwrap_or_default();
     format!("[{}] {} {} {}{member}", operation.index, operation.process, operation.f, operation.key)
 }

@@ -109,7 +109,7 @@ fn balanced(right: u64) {
 }
 
 #[test]
-fn the_search_says_of_registers_what_every_order_says() {
+fn search_matches_brute_force_for_registers() {
     balanced(compare(&Register, |random| {
         let value = |random: &mut StdRng| random.random_range(0..3);
         match random.random_range(0..5) {
@@ -124,7 +124,7 @@ fn the_search_says_of_registers_what_every_order_says() {
 }
 
 #[test]
-fn the_search_says_of_locks_what_every_order_says() {
+fn search_matches_brute_force_for_locks() {
     balanced(compare(&LockModel, |random| {
         let session = ["a", "b"][random.random_range(0..2)].to_owned();
         let token = Token { epoch: 1, index: random.random_range(1..6), ordinal: 0 };
@@ -140,7 +140,7 @@ fn the_search_says_of_locks_what_every_order_says() {
 }
 
 #[test]
-fn the_search_says_of_disks_what_every_order_says() {
+fn search_matches_brute_force_for_disks() {
     balanced(compare(&CatalogModel, |random| {
         let name = ["d", "e"][random.random_range(0..2)].to_owned();
         let to = ["e", "d"][random.random_range(0..2)].to_owned();
@@ -164,7 +164,7 @@ fn sample(seed: u64) -> Vec<Event> {
 }
 
 #[test]
-fn histories_of_a_cluster_that_keeps_its_promises_are_accepted() {
+fn correct_histories_are_accepted() {
     let (mut unknown, mut ordered) = (0, 0);
     for seed in 0..150 {
         let events = sample(seed);
@@ -195,8 +195,12 @@ fn one_wrong_answer_in_a_history_is_found() {
         };
         let old_token = |event: &mut Event| event.value["token"] = json!("1-1-0");
         assert!(broken(old_token, "acquire", Kind::Ok).contains(&Guarantee::Linearizable), "seed {seed}: an old token");
-        let nobody = |event: &mut Event| event.value["held"]["user/0"] = json!({ "session": 0, "token": "1-1-0" });
-        assert!(broken(nobody, "locks", Kind::Ok).contains(&Guarantee::Linearizable), "seed {seed}: unknown holder");
+        let unknown_holder =
+            |event: &mut Event| event.value["held"]["user/0"] = json!({ "session": 0, "token": "1-1-0" });
+        assert!(
+            broken(unknown_holder, "locks", Kind::Ok).contains(&Guarantee::Linearizable),
+            "seed {seed}: unknown holder"
+        );
         let stale = |event: &mut Event| event.value["revision"] = json!(1);
         assert_eq!(broken(stale, "locks", Kind::Ok), [Guarantee::Linearizable], "seed {seed}: an old state");
     }

@@ -184,22 +184,22 @@ impl Recorder {
             }
             Progress::Asked(op) => {
                 let asked_at = self.asked_at(number);
-                let (kind, told) = self.cluster.apply(&op, client.session.unwrap_or_default(), asked_at);
-                Progress::Effective(op, kind, told)
+                let (kind, response) = self.cluster.apply(&op, client.session.unwrap_or_default(), asked_at);
+                Progress::Effective(op, kind, response)
             }
             Progress::Effective(op, _, _) if self.is_lost(&op) => {
                 client.unsure = true;
                 self.event(Kind::Info, number, &op, json!("no answer"));
                 Progress::Idle
             }
-            Progress::Effective(op, kind, told) => {
+            Progress::Effective(op, kind, response) => {
                 match (&op, kind) {
-                    (Op::Open, _) => (client.session, client.sequence) = (told["session"].as_u64(), 0),
+                    (Op::Open, _) => (client.session, client.sequence) = (response["session"].as_u64(), 0),
                     (Op::Close, _) => (client.session, client.unsure) = (None, false),
-                    (_, Kind::Fail) if told == "SESSION_OVER" => client.session = None,
+                    (_, Kind::Fail) if response == "SESSION_OVER" => client.session = None,
                     _ => {}
                 }
-                self.event(kind, number, &op, told);
+                self.event(kind, number, &op, response);
                 Progress::Idle
             }
         };

@@ -80,10 +80,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_whose_run_lives_or_that_is_not_ours_stays() {
+    fn live_or_foreign_run_directory_is_kept() {
         let base = std::env::temp_dir().join(format!("janitor-{}", std::process::id()));
         for name in ["sdm-chaos-1", "sdm-chaos-2", "other"] {
-            std::fs::create_dir_all(base.join(name)).expect("a folder");
+            std::fs::create_dir_all(base.join(name)).expect("a directory");
             std::fs::write(base.join(name).join(LOCK), "").expect("a lock");
         }
         let held = File::open(base.join("sdm-chaos-1").join(LOCK)).expect("the lock");
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn blanks_in_the_mount_table_are_read() {
+    fn spaces_in_the_mount_table_are_parsed() {
         assert_eq!(unescaped("/a\\040b/c"), PathBuf::from("/a b/c"));
     }
 }

@@ -149,7 +149,7 @@ unsafe extern "C" fn getentropy(to: *mut libc::c_void, length: libc::size_t) -> 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn without_a_simulation_the_kernels_clock_runs_and_randomness_differs() {
+    fn real_clock_and_randomness_are_used_outside_a_simulation() {
         let before = std::time::Instant::now();
         while before.elapsed().is_zero() {}
         let since_1970 = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();

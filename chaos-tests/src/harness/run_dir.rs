@@ -15,7 +15,7 @@ pub const PREFIX: &str = "sdm-chaos-";
 /// The file whose lock a living run holds.
 pub const LOCK: &str = "lock";
 
-/// A run's folder. Dropping it removes it.
+/// A run's directory. Dropping it removes it.
 #[derive(Debug)]
 pub struct RunDir {
     path: PathBuf,

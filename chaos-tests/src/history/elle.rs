@@ -14,31 +14,31 @@ pub fn transactions(operations: &[Operation]) -> BTreeMap<usize, String> {
     let mut found = BTreeMap::new();
     for operation in operations {
         let Some(completed) = operation.completed else { continue };
-        let (mut asked, mut told) = (Vec::new(), Vec::new());
+        let (mut asked, mut completion) = (Vec::new(), Vec::new());
         if let Some((lock, token)) = grant(operation) {
             asked.push(format!("[:w {lock} {token}]"));
-            told.clone_from(&asked);
+            completion.clone_from(&asked);
         }
         for (lock, token) in held(operation).filter(|seen| grants.contains(seen)) {
             asked.push(format!("[:r {lock} nil]"));
-            told.push(format!("[:r {lock} {token}]"));
+            completion.push(format!("[:r {lock} {token}]"));
         }
         if !asked.is_empty() {
             found.insert(operation.invoked, format!("[{}]", asked.join(" ")));
-            found.insert(completed, format!("[{}]", told.join(" ")));
+            found.insert(completed, format!("[{}]", completion.join(" ")));
         }
     }
     found
 }
 
 fn grant(operation: &Operation) -> Option<(String, String)> {
-    let told = operation.result().filter(|_| operation.f == "acquire" && operation.is_done())?;
-    Some((edn::quoted(&operation.key), edn::edn(told.get("token")?)))
+    let response = operation.result().filter(|_| operation.f == "acquire" && operation.is_done())?;
+    Some((edn::quoted(&operation.key), edn::edn(response.get("token")?)))
 }
 
 /// The locks and tokens that a list showed, in EDN.
 fn held(operation: &Operation) -> impl Iterator<Item = (String, String)> {
-    let told = operation.result().filter(|_| operation.f == "locks");
-    let rows = told.and_then(|told| told.get("held")).and_then(Value::as_object).into_iter().flatten();
+    let response = operation.result().filter(|_| operation.f == "locks");
+    let rows = response.and_then(|response| response.get("held")).and_then(Value::as_object).into_iter().flatten();
     rows.filter_map(|(lock, row)| Some((edn::quoted(lock), edn::edn(row.get("token")?))))
 }

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_reads_as_it_was_written_in_jepsens_words() {
+    fn event_round_trips_in_jepsen_format() {
         let line =
             r#"{"index":7,"time":12,"type":"ok","process":3,"f":"acquire","key":"vol-7","value":{"token":"1-5-0"}}"#;
         let event: Event = serde_json::from_str(line).expect("an event");
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_a_number_where_its_name_is_one() {
+    fn numeric_process_name_is_a_number() {
         assert_eq!(Process::of("12"), Process::Number(12));
         assert_eq!(Process::of("nemesis"), Process::Name("nemesis".to_owned()));
     }

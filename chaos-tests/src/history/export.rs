@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elle_gets_grants_as_writes_and_lists_as_reads_of_what_was_written() {
+    fn elle_export_maps_grants_to_writes_and_lists_to_reads() {
         let history = [
             r#""type":"invoke","process":0,"f":"acquire","key":"a","value":{"session":3}"#,
             r#""type":"invoke","process":1,"f":"acquire","key":"b","value":{"session":2}"#,
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_has_a_line_for_what_was_asked_and_a_bad_history_is_refused() {
+    fn every_format_exports_invocations_and_refuses_a_bad_history() {
         let history = concat!(
             r#"{"index":0,"time":0,"type":"invoke","process":0,"f":"acquire","key":"r","value":{}}"#,
             "\n",

@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn every_end_repeats_what_was_asked_and_an_unknown_one_ends_its_process() {
+    fn completion_repeats_the_request_and_unknown_outcome_ends_its_process() {
         let events = [
             event(Kind::Invoke, "a.0", "write", json!(3)),
             event(Kind::Info, "nemesis", "partition", json!({ "cut": ["m1"] })),

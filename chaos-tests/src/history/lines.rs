@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_and_empty_lines_are_passed_over() {
+    fn lines_round_trip_and_empty_lines_are_skipped() {
         let events: Vec<Event> = read(&(line(3, 5) + "\n" + &line(4, 5))).into_iter().map(Result::unwrap).collect();
         let mut text = Vec::new();
         for event in &events {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_line_is_told_with_its_number_and_why_and_nothing_is_read_after_it() {
+    fn bad_line_reports_number_and_cause_and_stops_reading() {
         let found = read(&(line(0, 0) + "{\"index\":1,\"time\":1,\"type\":\"maybe\"}\n" + &line(2, 2)));
         assert_eq!(found.len(), 2);
         match &found[1] {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_events_and_time_that_goes_back_are_seen() {
+    fn missing_events_and_time_regression_are_detected() {
         let missing = read(&(line(0, 0) + &line(2, 2))).pop();
         assert!(matches!(missing, Some(Err(HistoryError::OutOfOrder { line: 2, index: 2, before: 0 }))));
         let back = read(&(line(0, 9) + &line(1, 8))).pop();

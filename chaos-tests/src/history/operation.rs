@@ -39,7 +39,7 @@ impl Operation {
         self.asked.get(field).and_then(words)
     }
 
-    pub fn told_str(&self, field: &str) -> Option<String> {
+    pub fn result_str(&self, field: &str) -> Option<String> {
         self.result().and_then(|value| value.get(field)).and_then(words)
     }
 
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_does_two_things_at_once_or_is_told_of_what_it_never_asked_is_refused() {
+    fn overlapping_or_unmatched_events_of_a_process_are_refused() {
         let two = pair(&events(&[("invoke", "1", "write"), ("invoke", "1", "read")]));
         assert!(matches!(two, Err(PairingError::TwoAtOnce { index: 1, .. })));
         assert!(matches!(pair(&events(&[("ok", "1", "write")])), Err(PairingError::NotAsked { index: 0, .. })));

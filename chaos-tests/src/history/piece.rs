@@ -64,19 +64,19 @@ struct Relevance {
 
 impl Relevance {
     fn of(operations: &[Operation], sessions: &[SessionRecord]) -> Self {
-        let told: BTreeSet<String> =
-            operations.iter().filter(|one| one.f == "acquire").filter_map(|one| one.told_str("lock")).collect();
+        let granted: BTreeSet<String> =
+            operations.iter().filter(|one| one.f == "acquire").filter_map(|one| one.result_str("lock")).collect();
         let grants = || sessions.iter().flat_map(|session_record| session_record.held.values());
         let pending_resources =
             sessions.iter().flat_map(|session_record| &session_record.open).map(|pending| match &pending.asked {
                 RequestKind::Acquire { resource, .. } => resource.clone(),
                 RequestKind::Release(grant) => grant.resource.clone(),
             });
-        let untold = grants().filter(|grant| !told.contains(&grant.lock)).map(|grant| grant.resource.clone());
+        let unreported = grants().filter(|grant| !granted.contains(&grant.lock)).map(|grant| grant.resource.clone());
         let renewals = operations.iter().filter(|one| one.f == "keepalive" && one.is_done());
         Self {
             held: grants().map(|grant| grant.lock.clone()).collect(),
-            unsure: pending_resources.chain(untold).collect(),
+            unsure: pending_resources.chain(unreported).collect(),
             renewed: renewals.filter_map(|one| Some((one.asked_str("session")?, one.invoked))).collect(),
         }
     }
@@ -90,7 +90,7 @@ impl Relevance {
                 operation.completed.is_none() || newest == Some(operation.invoked)
             }
             "acquire" | "release" if self.unsure.contains(&operation.key) => true,
-            "acquire" => operation.told_str("lock").is_some_and(|lock| self.held.contains(&lock)),
+            "acquire" => operation.result_str("lock").is_some_and(|lock| self.held.contains(&lock)),
             // These are few too, and a disk's state depends on all of them.
             "create" | "move" => !matches!(operation.outcome, Outcome::Failed(_)),
             _ => false,
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_begins_with_what_is_held_and_what_is_not_known() {
+    fn piece_starts_with_held_locks_and_unknown_outcomes() {
         let asked = |sequence: u64| json!({ "session": 9, "sequence": sequence });
         let all = events(&[
             (Kind::Invoke, "1", "acquire", "user/kept", asked(1)),

@@ -47,15 +47,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_returns_in_its_place_what_is_not_at_the_end_and_what_failed_is_left_out() {
+    fn known_outcomes_return_in_place_unknown_last_and_failed_are_omitted() {
         let lines = lines(&[
             operation(5, Outcome::Unknown(json!("lost")), 0, Some(1)),
             operation(6, Outcome::Done(json!(2)), 2, Some(3)),
             operation(6, Outcome::Failed(json!("no")), 4, Some(5)),
         ]);
-        let told: Vec<_> =
+        let exported: Vec<_> =
             lines.iter().map(|line| (line["kind"].as_str().unwrap(), line["id"].as_u64().unwrap())).collect();
-        assert_eq!(told, [("call", 0), ("call", 1), ("return", 1), ("return", 0)]);
+        assert_eq!(exported, [("call", 0), ("call", 1), ("return", 1), ("return", 0)]);
         assert_eq!(lines[3]["value"]["unknown"], json!(true));
         assert_ne!(lines[0]["client"], lines[1]["client"]);
     }

@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_repeats_or_goes_back_is_seen() {
+    fn repeated_or_decreasing_token_is_detected() {
         let mut record = Record::default();
         record.granted(0, &grant(5, "user/a"), Token::default());
         assert_eq!(broken(&record), []);
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_below_one_that_was_told_after_the_request_is_fine() {
+    fn token_below_a_concurrent_grant_is_accepted() {
         let mut record = Record::default();
         let floor = record.newest_token();
         record.granted(0, &grant(7, "user/a"), floor);
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn two_holders_of_one_lock_are_seen_and_a_handover_is_not() {
+    fn double_holder_is_detected_and_handover_is_accepted() {
         let shared = format!("{SHARED}1");
         let mut record = Record::default();
         record.granted(0, &grant(1, &shared), Token::default());

@@ -241,8 +241,8 @@ fn judge_end(node: &mut Node, file: &Path, what: &str) -> Outcome {
     let panicked = node.panicked();
     let Some(process) = node.process() else { return Outcome::Broken };
     let output = process.output();
-    let told = |line: &&str| line.starts_with("error:") || line.contains(" ERROR ");
-    let refused = output.lines().filter(told).collect::<Vec<_>>().join("\n");
+    let is_error = |line: &&str| line.starts_with("error:") || line.contains(" ERROR ");
+    let refused = output.lines().filter(is_error).collect::<Vec<_>>().join("\n");
     let name = file.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     let dir = file.parent().map(|dir| dir.to_string_lossy().into_owned()).unwrap_or_default();
     // For the log, naming the directory is enough.

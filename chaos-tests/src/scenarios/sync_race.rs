@@ -166,8 +166,12 @@ impl Writer {
             Some(after) => format!("{:.1} ms after", after.as_secs_f64() * 1e3),
             None => format!("{:.1} ms before", cut_at.duration_since(at).as_secs_f64() * 1e3),
         };
-        let newest = self.newest.map(|(called, said)| {
-            format!("; the last sync returned {} the cut began and was called {} it", from_cut(said), from_cut(called))
+        let newest = self.newest.map(|(called, returned)| {
+            format!(
+                "; the last sync returned {} the cut began and was called {} it",
+                from_cut(returned),
+                from_cut(called)
+            )
         });
         format!("{} records were reported durable{}; {found} exist", self.durable, newest.unwrap_or_default())
     }
@@ -177,7 +181,7 @@ impl Tally {
     fn take(&mut self, writer: &Writer, found: u64, cut_at: Instant) {
         self.shutdowns += 1;
         self.durable += writer.durable;
-        self.late += u32::from(writer.newest.is_some_and(|(_, said)| said > cut_at));
+        self.late += u32::from(writer.newest.is_some_and(|(_, returned)| returned > cut_at));
         self.lost += u32::from(found < writer.durable);
     }
 }
@@ -218,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_counted_up_to_the_first_that_is_not_whole() {
+    fn records_are_counted_up_to_the_first_incomplete_one() {
         let dir = tempfile();
         let mut bytes: Vec<u8> = (1..=3).flat_map(record).collect();
         std::fs::write(dir.join(LOG), &bytes).expect("written");

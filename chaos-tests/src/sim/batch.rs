@@ -140,8 +140,8 @@ impl Batch {
             command.arg("--trace").arg(dir).arg("--log").arg(&self.log);
         }
         let output = child::ended_within(CHILD_TIME, &mut command)?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        let report = said.lines().last().and_then(|line| serde_json::from_str(line).ok());
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let report = stdout.lines().last().and_then(|line| serde_json::from_str(line).ok());
         Ok(report.unwrap_or_else(|| {
             let why = format!(
                 "the child process produced no report: {}: {}",
@@ -302,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_read_as_a_range_without_its_end_or_as_one() {
+    fn seeds_parse_as_half_open_range_or_single_value() {
         assert_eq!(seeds("3..7"), Ok(3..7));
         assert_eq!(seeds("9"), Ok(9..10));
         assert!(seeds("a..b").is_err());

@@ -320,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_draws_the_same_and_another_seed_something_else() {
+    fn plan_is_determined_by_its_seed() {
         let words = |seed| Plan::draw(seed, Workload::Disks).words();
         assert_eq!(words(7), words(7));
         assert!((0..10).any(|seed| words(seed) != words(7)));

@@ -45,7 +45,7 @@ pub fn keep(run: &RunDir, cluster: &mut Cluster, history: &History, report: &str
     Ok(target)
 }
 
-/// Moves a file or folder of the run into this folder.
+/// Moves a file or directory of the run into this directory.
 pub fn take(from: &Path, target: &Path) -> Result<()> {
     let Some(name) = from.file_name() else { return Ok(()) };
     std::fs::rename(from, target.join(name)).with_context(|| format!("moving {}", from.display()))

@@ -127,7 +127,7 @@ mod tests {
         Grant { lock: index.to_string(), token, resource: format!("user/{index}") }
     }
 
-    fn told(held: &[u64], open: &[PendingRequest], answered: u64) -> History {
+    fn history_with(held: &[u64], open: &[PendingRequest], answered: u64) -> History {
         let history = History::new(1);
         let session_record = SessionRecord {
             session: Some(v1::SessionKey { id: 9, epoch: 9 }),
@@ -156,48 +156,48 @@ mod tests {
     }
 
     #[test]
-    fn what_was_granted_and_is_there_is_fine() {
-        assert_eq!(broken(&told(&[1, 2], &[], 2), &[1, 2]), []);
+    fn granted_and_listed_lock_is_accepted() {
+        assert_eq!(broken(&history_with(&[1, 2], &[], 2), &[1, 2]), []);
     }
 
     #[test]
-    fn a_lock_that_is_gone_was_lost() {
-        assert_eq!(broken(&told(&[1, 2], &[], 2), &[1]), [Guarantee::Kept]);
+    fn missing_lock_is_reported_lost() {
+        assert_eq!(broken(&history_with(&[1, 2], &[], 2), &[1]), [Guarantee::Kept]);
     }
 
     #[test]
-    fn a_lock_that_was_given_back_and_is_there_is_a_phantom() {
-        assert_eq!(broken(&told(&[1], &[], 2), &[1, 2]), [Guarantee::NoPhantom]);
+    fn released_but_listed_lock_is_a_phantom() {
+        assert_eq!(broken(&history_with(&[1], &[], 2), &[1, 2]), [Guarantee::NoPhantom]);
     }
 
     #[test]
-    fn a_lock_of_a_session_that_nobody_opened_is_a_phantom() {
-        let history = told(&[], &[], 0);
+    fn lock_of_an_unknown_session_is_a_phantom() {
+        let history = history_with(&[], &[], 0);
         compare(&history, &[Listed { session: 8, grant: grant(1) }]);
         assert_eq!(history.violations().len(), 1);
     }
 
     #[test]
-    fn whatever_became_of_an_unknown_request_is_right() {
+    fn any_outcome_of_an_unknown_request_is_accepted() {
         for listed in [&[][..], &[5]] {
-            assert_eq!(broken(&told(&[], &[acquire(3, 5)], 2), listed), []);
-            assert_eq!(broken(&told(&[], &[release(3, 5)], 2), listed), []);
+            assert_eq!(broken(&history_with(&[], &[acquire(3, 5)], 2), listed), []);
+            assert_eq!(broken(&history_with(&[], &[release(3, 5)], 2), listed), []);
         }
     }
 
     #[test]
-    fn an_unknown_request_that_a_later_answer_settled_stays_as_it_was_found() {
-        let history = told(&[], &[acquire(3, 5), release(4, 6)], 7);
+    fn unknown_request_settled_by_a_later_response_keeps_its_outcome() {
+        let history = history_with(&[], &[acquire(3, 5), release(4, 6)], 7);
         assert_eq!(broken(&history, &[5, 6]), []);
         assert_eq!(broken(&history, &[]), [Guarantee::Kept, Guarantee::Kept]);
-        let history = told(&[], &[acquire(3, 5)], 7);
+        let history = history_with(&[], &[acquire(3, 5)], 7);
         assert_eq!(broken(&history, &[]), []);
         assert_eq!(broken(&history, &[5]), [Guarantee::NoPhantom]);
     }
 
     #[test]
-    fn a_lock_whose_token_changed_is_seen() {
-        let history = told(&[1], &[], 2);
+    fn changed_token_is_detected() {
+        let history = history_with(&[1], &[], 2);
         let mut other = grant(1);
         other.token.index = 7;
         compare(&history, &[Listed { session: 9, grant: other }]);

@@ -47,8 +47,8 @@ async fn audited(
 ) -> Result<Response<(v1::AuditSummary, Vec<String>)>, Status> {
     let mut stream = garbage(channel).audit_domain(request).await?.into_inner();
     let (mut summary, mut orphans) = (None, Vec::new());
-    while let Some(said) = stream.message().await? {
-        match said.message {
+    while let Some(response) = stream.message().await? {
+        match response.message {
             Some(Message::Summary(last)) => summary = Some(last),
             Some(Message::Finding(finding)) if finding.kind == "orphan" => orphans.push(finding.name),
             _ => {}

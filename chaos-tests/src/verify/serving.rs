@@ -179,13 +179,13 @@ mod tests {
     }
 
     #[test]
-    fn other_hashes_at_an_equal_index_never_agree_and_at_another_index_may() {
+    fn different_hashes_disagree_only_at_an_equal_index() {
         assert!(matches!(agreed(&[status(7, "x"), status(7, "y")], 2), Err(Disagreement::Final(_))));
         assert!(matches!(agreed(&[status(7, "x"), status(8, "y")], 2), Err(Disagreement::Yet(_))));
     }
 
     #[test]
-    fn a_member_that_is_silent_or_does_not_vote_is_waited_for() {
+    fn silent_or_non_voting_member_is_awaited() {
         assert!(matches!(agreed(&[status(7, "x"), Err("dead".to_owned())], 2), Err(Disagreement::Yet(_))));
         assert!(matches!(agreed(&[status(7, "x"), status(7, "x")], 3), Err(Disagreement::Yet(_))));
     }

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn the_recorded_outcome_is_fine_and_any_other_is_not() {
+    fn only_the_recorded_outcome_is_accepted() {
         assert_eq!(broken(&[("a", "NO", 4)]), []);
         assert_eq!(broken(&[("a", "OTHER", 4)]), [Guarantee::Kept]);
         assert_eq!(broken(&[("a", "NO", 5)]), [Guarantee::Kept]);
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_that_nobody_asked_for_is_seen() {
+    fn unrequested_transaction_is_detected() {
         assert_eq!(broken(&[("a", "NO", 4), ("b", "NO", 4)]), [Guarantee::NoPhantom]);
     }
 }

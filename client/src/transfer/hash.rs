@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holes_count_as_zeros_however_the_content_is_cut() {
+    fn holes_hash_as_zeros_for_any_chunking() {
         let mut content = vec![0_u8; 200_000];
         content[5..8].copy_from_slice(b"abc");
         content[150_000..150_002].copy_from_slice(b"xy");
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_content_of_odd_length_has_a_second_hash_with_its_padding() {
+    fn unaligned_content_has_second_padded_hash() {
         let mut hash = LogicalHash::default();
         hash.data(0, &[7; 5000]).unwrap();
         let content = hash.finish_content().unwrap();
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_that_goes_back_is_refused() {
+    fn backward_piece_is_refused() {
         let mut hash = LogicalHash::default();
         hash.data(0, b"abc").unwrap();
         assert_eq!(hash.data(2, b"x"), Err(OutOfOrder { offset: 2, position: 3 }));

@@ -236,9 +236,9 @@ mod tests {
     }
 
     #[test]
-    fn a_sparse_file_comes_as_data_and_holes_with_the_hash_of_the_whole() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("disk");
+    fn sparse_file_yields_data_holes_and_full_hash() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("disk");
         let file = File::create(&path).unwrap();
         file.set_len(10 << 20).unwrap();
         file.write_all_at(&[7; 100], 4 << 20).unwrap();
@@ -268,8 +268,8 @@ mod tests {
     #[test]
     fn a_file_that_grows_or_is_written_while_it_is_read_is_refused() {
         for grow in [true, false] {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join("disk");
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("disk");
             std::fs::write(&path, vec![1; 4096]).unwrap();
             let source = SourceFile::open(&path).unwrap();
             let writer = File::options().write(true).open(&path).unwrap();
@@ -289,8 +289,8 @@ mod tests {
 
     #[test]
     fn a_file_that_shrinks_while_it_is_read_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("disk");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("disk");
         std::fs::write(&path, vec![1; 2 * limits::PIECE_BYTES]).unwrap();
         let source = SourceFile::open(&path).unwrap();
         let writer = File::options().write(true).open(&path).unwrap();
@@ -299,15 +299,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_regular_file_is_refused_without_being_opened() {
-        let folder = tempfile::tempdir().unwrap();
-        let fifo = folder.path().join("fifo");
+    fn non_regular_file_is_refused_without_opening() {
+        let dir = tempfile::tempdir().unwrap();
+        let fifo = dir.path().join("fifo");
         rustix::fs::mknodat(rustix::fs::CWD, &fifo, rustix::fs::FileType::Fifo, rustix::fs::Mode::RWXU, 0).unwrap();
-        for path in [fifo.as_path(), folder.path(), Path::new("/dev/null")] {
+        for path in [fifo.as_path(), dir.path(), Path::new("/dev/null")] {
             assert_eq!(reason(SourceFile::open(path)), "NOT_A_FILE", "{}", path.display());
         }
-        assert_eq!(reason(SourceFile::open(&folder.path().join("none"))), "FILE_NOT_FOUND");
-        let empty = folder.path().join("empty");
+        assert_eq!(reason(SourceFile::open(&dir.path().join("none"))), "FILE_NOT_FOUND");
+        let empty = dir.path().join("empty");
         File::create(&empty).unwrap();
         assert_eq!(reason(SourceFile::open(&empty)), "EMPTY_FILE");
     }

@@ -124,10 +124,10 @@ fn sparse_file(path: &Path) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_arrives_is_the_file_with_its_holes() {
-    let folder = tempfile::tempdir().unwrap();
-    let content = sparse_file(&folder.path().join("disk"));
-    let source = Arc::new(SourceFile::open(&folder.path().join("disk")).unwrap());
+async fn upload_preserves_data_and_holes() {
+    let dir = tempfile::tempdir().unwrap();
+    let content = sparse_file(&dir.path().join("disk"));
+    let source = Arc::new(SourceFile::open(&dir.path().join("disk")).unwrap());
     let (link, received) = worker(Behaviour::Take).await;
     let counters: Arc<Counters> = Arc::default();
     let hash = upload(link, transfer(), source, Arc::clone(&counters)).await.unwrap();
@@ -137,10 +137,10 @@ async fn what_arrives_is_the_file_with_its_holes() {
 }
 
 #[tokio::test]
-async fn a_worker_that_refuses_or_breaks_off_is_told_apart() {
-    let folder = tempfile::tempdir().unwrap();
-    sparse_file(&folder.path().join("disk"));
-    let source = Arc::new(SourceFile::open(&folder.path().join("disk")).unwrap());
+async fn worker_refusal_is_distinguished_from_broken_stream() {
+    let dir = tempfile::tempdir().unwrap();
+    sparse_file(&dir.path().join("disk"));
+    let source = Arc::new(SourceFile::open(&dir.path().join("disk")).unwrap());
     let refusal = Refusal::new(Class::Invalid, Reason::Qcow2Encrypted, "the image is encrypted");
     let (link, _) = worker(Behaviour::Refuse(refusal)).await;
     let error = upload(link, transfer(), Arc::clone(&source), Arc::default()).await.unwrap_err();
@@ -151,9 +151,9 @@ async fn a_worker_that_refuses_or_breaks_off_is_told_apart() {
 }
 
 #[tokio::test]
-async fn a_file_that_changes_ends_the_upload_without_an_end() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("disk");
+async fn changed_file_aborts_upload_without_end_message() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("disk");
     sparse_file(&path);
     let source = Arc::new(SourceFile::open(&path).unwrap());
     File::options().write(true).open(&path).unwrap().set_len(2 << 20).unwrap();
@@ -184,28 +184,28 @@ impl ImageSink for tempfile::NamedTempFile {
     }
 }
 
-async fn downloaded(messages: Vec<Down>, folder: &Path) -> Result<(), StreamError> {
+async fn downloaded(messages: Vec<Down>, dir: &Path) -> Result<(), StreamError> {
     let (link, _) = worker(Behaviour::Send(messages)).await;
-    let file = tempfile::NamedTempFile::new_in(folder).unwrap();
+    let file = tempfile::NamedTempFile::new_in(dir).unwrap();
     let create = move |size| {
         file.as_file().set_len(size).unwrap();
         Ok(file)
     };
-    download(link, transfer(), create, Arc::default()).await?.sink.persist(folder.join("out")).unwrap();
+    download(link, transfer(), create, Arc::default()).await?.sink.persist(dir.join("out")).unwrap();
     Ok(())
 }
 
 #[tokio::test]
-async fn a_whole_stream_becomes_the_file() {
-    let folder = tempfile::tempdir().unwrap();
+async fn complete_download_creates_file() {
+    let dir = tempfile::tempdir().unwrap();
     let mut content = vec![9; 2_000_000];
     content[1_000_000..].fill(0);
-    downloaded(stream_of(&content, blake3::hash(&content)), folder.path()).await.unwrap();
-    assert_eq!(std::fs::read(folder.path().join("out")).unwrap(), content);
+    downloaded(stream_of(&content, blake3::hash(&content)), dir.path()).await.unwrap();
+    assert_eq!(std::fs::read(dir.path().join("out")).unwrap(), content);
 }
 
 #[tokio::test]
-async fn a_stream_that_ends_early_or_lies_leaves_no_file() {
+async fn truncated_or_corrupt_download_leaves_no_file() {
     let content = vec![9; 2_000_000];
     let whole = stream_of(&content, blake3::hash(b"something else"));
     let piece = |offset| Down::Piece(v1::Piece { offset, data: vec![1, 2].into(), hole_bytes: 0 });
@@ -221,8 +221,8 @@ async fn a_stream_that_ends_early_or_lies_leaves_no_file() {
         (&then(piece(0)), "TRANSFER_DAMAGED"),
     ];
     for (messages, expected) in cases {
-        let folder = tempfile::tempdir().unwrap();
-        let error = downloaded(messages.to_vec(), folder.path()).await.unwrap_err();
+        let dir = tempfile::tempdir().unwrap();
+        let error = downloaded(messages.to_vec(), dir.path()).await.unwrap_err();
         let found = match &error {
             StreamError::Broken(_) => "broken",
             StreamError::Fatal(error) => &error.refusal.reason,
@@ -230,6 +230,6 @@ async fn a_stream_that_ends_early_or_lies_leaves_no_file() {
             StreamError::NotReady => "not yet",
         };
         assert_eq!(found, expected, "{} messages", messages.len());
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "{} messages", messages.len());
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "{} messages", messages.len());
     }
 }

@@ -85,7 +85,7 @@ mod tests {
     use tokio::sync::Semaphore;
 
     #[tokio::test]
-    async fn callers_that_wait_together_share_one_round_and_never_an_earlier_one() {
+    async fn concurrent_callers_share_a_round_but_never_an_earlier_one() {
         let (rounds, waiters) = Coalescer::<u32, usize>::new();
         let (started, go) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));
         let round = {

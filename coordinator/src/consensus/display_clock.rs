@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_runs_on_between_entries_but_not_for_ever_and_never_back() {
+    fn clock_advances_between_entries_bounded_and_monotonic() {
         let clock = DisplayClock::default();
         assert_eq!(clock.at(1_000, 120_000, 50), 1_000);
         assert_eq!(clock.at(1_000, 120_000, 30_050), 31_000);

@@ -139,14 +139,14 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_that_lost_what_it_acknowledged_is_known_until_it_has_it_again() {
+    fn follower_that_lost_acknowledged_entries_is_flagged_until_caught_up() {
         let known = Acknowledgements::default();
         let conflict =
             |term, index| known.on_stream(2, Some(vote(term)), Ok(Err(StreamAppendError::Conflict(at(term, index)))));
         // A new leader searches for the point where the logs diverge, so conflicts are normal.
         assert!(conflict(5, 90).is_ok());
         known.on_stream(2, Some(vote(5)), Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
-        assert!(conflict(5, 81).is_ok(), "it never said that it has it");
+        assert!(conflict(5, 81).is_ok(), "it never acknowledged the entry");
         assert_eq!(known.reverted(2), None);
         assert!(conflict(5, 80).is_err());
         assert_eq!(known.reverted(2), Some(80));
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn another_leadership_may_have_cut_the_log() {
+    fn truncation_by_another_leader_is_not_data_loss() {
         let known = Acknowledgements::default();
         known.on_stream(2, Some(vote(5)), Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
         let conflict =

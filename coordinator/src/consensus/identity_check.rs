@@ -119,7 +119,7 @@ fn request(core: &Core, is_start: bool) -> CheckInRequest {
 pub(crate) async fn verify_before_voting(core: &Core, via: Option<&str>) -> Result<(), Refusal> {
     let mut pause = RETRY_FIRST;
     let mut time = ASK_TIME;
-    let mut said: Option<Instant> = None;
+    let mut logged_at: Option<Instant> = None;
     if core.inner.local.begin.log_end.is_some() {
         // Raft publishes the membership from its log shortly after it starts.
         _ = core.inner.leadership.clone().wait_for(|now| !now.raft_members.is_empty()).await;
@@ -133,14 +133,14 @@ pub(crate) async fn verify_before_voting(core: &Core, via: Option<&str>) -> Resu
         }
         // The first round asks for no confirmation: when all members are starting, there is no leader yet.
         request.confirm = true;
-        if said.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             tracing::warn!(
                 answered = ?responses.answered,
                 ?voters,
                 "waiting for other members to confirm that this data directory is current (if all of these \
                      voters were replaced, restart with --join and the address of a member)"
             );
-            said = Some(Instant::now());
+            logged_at = Some(Instant::now());
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(RETRY_MAX);
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_followed_is_enough_whoever_voted_once() {
+    fn answer_from_followed_leader_is_sufficient() {
         let voters = [[1, 2, 3].into(), [1, 2, 4].into()];
         for own in [3, 9] {
             let responses = |confirmed| Responses { answered: [8].into(), confirmed };
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_hears_enough_others_to_be_a_majority_with_them() {
+    fn voter_needs_answers_that_form_a_majority_with_it() {
         assert!(enough(1, &[&[1]], &[]));
         assert!(!enough(1, &[&[1, 2]], &[]));
         assert!(enough(1, &[&[1, 2]], &[2]));
@@ -436,14 +436,14 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_hears_one_voter() {
-        assert!(enough(9, &[], &[]), "it knows of nobody yet");
+    fn learner_needs_answer_from_one_voter() {
+        assert!(enough(9, &[], &[]), "it knows no voters yet");
         assert!(!enough(9, &[&[1, 2, 3]], &[8]));
         assert!(enough(9, &[&[1, 2, 3]], &[2]));
     }
 
     #[test]
-    fn while_the_voters_change_it_hears_a_majority_of_the_old_and_of_the_new_ones_and_no_more() {
+    fn joint_configuration_needs_old_and_new_majorities() {
         // 3 is replaced with 4, and both are away.
         let replacing: &[&[NodeId]] = &[&[1, 2, 3], &[1, 2, 4]];
         assert!(enough(1, replacing, &[2]));
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_later_leadership_may_have_cut_a_log() {
+    fn only_later_leader_may_have_truncated_log() {
         let own = LeaderId { term: 5, node_id: 2 };
         let ends_at = |last_index, term, vote_node_id| CheckInRequest {
             last_index,

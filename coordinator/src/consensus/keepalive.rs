@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_runs_out_its_time_after_the_last_renewal_and_not_before() {
+    fn lease_expires_one_duration_after_last_renewal() {
         let (state, session, leases) = watched();
         assert!(renewed(&leases, session, &state, 4_000));
         assert_eq!(leases.next_deadline_ms(&state), Some(4_000 + KEPT_MS));
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn what_expires_is_not_renewed_unless_the_expiry_was_certainly_not_written() {
+    fn expiring_lease_is_renewed_only_if_expiry_was_not_written() {
         let (state, session, leases) = watched();
         assert_eq!(leases.take_expired(KEPT_MS), vec![session]);
         assert!(!renewed(&leases, session, &state, KEPT_MS));
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn another_opening_an_ended_session_and_another_leadership_are_not_renewed() {
+    fn wrong_epoch_ended_session_and_other_leadership_are_not_renewed() {
         let (state, session, leases) = watched();
         assert!(!renewed(&leases, SessionRef { epoch: session.epoch + 1, ..session }, &state, 1));
         assert!(renewed(&leases, session, &state, 1));
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_a_later_state_knows_is_not_forgotten_over_an_earlier_one() {
+    fn older_state_does_not_drop_newer_session() {
         let (mut sample, leases) = (Sample::new(), Leases::default());
         leases.begin(LEADER, &sample.state, 0);
         let earlier = sample.state.clone();
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_of_ended_sessions_do_not_pile_up() {
+    fn leases_of_ended_sessions_are_removed() {
         let (mut sample, leases) = (Sample::new(), Leases::default());
         leases.begin(LEADER, &sample.state, 0);
         for n in 0..3 * ENDED_MAX {

@@ -129,9 +129,9 @@ where
     match outcome {
         // The refusal is about this member, not about its client.
         Ok(Err(refusal)) if refusal.reason == Reason::RemovedMember => {
-            let told = stopping_because(core, &refusal);
+            let stop_refusal = stopping_because(core, &refusal);
             core.inner.stop_reason.set(refusal);
-            Err(told)
+            Err(stop_refusal)
         }
         Ok(outcome) => outcome,
         Err(_) => Err(Box::pin(reachability::no_quorum(core, begun.elapsed(), last.as_ref(), report_time)).await),
@@ -222,7 +222,7 @@ mod tests {
     use sdm_proto::status::to_status;
 
     #[test]
-    fn only_what_a_member_said_is_final() {
+    fn only_member_refusals_are_final() {
         for status in [
             Status::unknown("broken pipe"),
             Status::internal("h2 protocol error"),
@@ -233,20 +233,20 @@ mod tests {
         ] {
             assert!(matches!(Attempt::<()>::of_call(Err(status.clone())), Attempt::Again(_)), "{status:?}");
         }
-        let said = |class| Err(to_status(&Refusal::new(class, Reason::BadMessage, "a member said so")));
+        let response = |class| Err(to_status(&Refusal::new(class, Reason::BadMessage, "refused by a member")));
         for class in [Class::Internal, Class::Invalid, Class::Denied, Class::Exhausted] {
-            assert!(matches!(Attempt::<()>::of_call(said(class)), Attempt::Refused(_)), "{class:?}");
+            assert!(matches!(Attempt::<()>::of_call(response(class)), Attempt::Refused(_)), "{class:?}");
         }
         for class in [Class::Unavailable, Class::Timeout] {
-            assert!(matches!(Attempt::<()>::of_call(said(class)), Attempt::Again(_)), "{class:?}");
+            assert!(matches!(Attempt::<()>::of_call(response(class)), Attempt::Again(_)), "{class:?}");
         }
     }
 
     #[test]
-    fn somebody_else_at_the_address_of_the_leader_decides_nothing() {
+    fn refusal_from_other_process_at_leader_address_is_retried() {
         for reason in [Reason::WrongCluster, Reason::WrongEpoch, Reason::WrongPeer] {
-            let said = Err(to_status(&Refusal::new(Class::Denied, reason, "this is member/1 of another cluster")));
-            assert!(matches!(Attempt::<()>::of_call(said), Attempt::Again(_)), "{reason}");
+            let response = Err(to_status(&Refusal::new(Class::Denied, reason, "this is member/1 of another cluster")));
+            assert!(matches!(Attempt::<()>::of_call(response), Attempt::Again(_)), "{reason}");
         }
     }
 }

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_whose_place_is_learned_later_is_another_one() {
+    fn learning_leader_address_counts_as_leader_change() {
         let heard = Leadership { term: 3, leader: Some(1), ..Leadership::default() };
         let node = |address: &str| MemberNode { name: "a".to_owned(), address: address.to_owned() };
         let at = |address: &str| {
@@ -110,6 +110,6 @@ mod tests {
         assert!(!at("b:1").has_same_leader(&at("a:1")), "it moved");
         let mut grown = at("a:1");
         Arc::make_mut(&mut grown.raft_members).insert(2, RaftMember { node: node("c:1"), voter: false });
-        assert!(grown.has_same_leader(&at("a:1")), "whoever else belongs to the cluster");
+        assert!(grown.has_same_leader(&at("a:1")), "other members do not matter");
     }
 }

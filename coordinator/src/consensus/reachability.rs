@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asks_again_right_after_a_long_wait_in_vain_does_not_wait_as_long_again() {
+    fn retry_right_after_timeout_waits_less() {
         let reachability = Reachability::default();
         let now = Instant::now();
         let deadline = now + Duration::from_secs(60);

@@ -52,7 +52,7 @@ mod tests {
     use sdm_proto::refusal::Class;
 
     #[tokio::test]
-    async fn the_first_reason_stays() {
+    async fn first_reason_is_kept() {
         let stop_reason = StopReason::default();
         stop_reason.set(Refusal::new(Class::Internal, Reason::OldCopy, "one"));
         stop_reason.set(Refusal::new(Class::Internal, Reason::RemovedMember, "two"));

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn it_starts_at_the_clusters_clock_and_runs_with_the_boot_clock() {
+    fn starts_at_cluster_clock_and_follows_boot_clock() {
         let (clock, stopwatch) = running();
         assert_eq!(stopwatch.stamp(leader(1), 1_000_000, STEP), Some(1_000_000));
         clock.advance(700);
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_time_is_cut_and_never_caught_up() {
+    fn lost_time_is_dropped_and_never_caught_up() {
         let (clock, stopwatch) = running();
         clock.advance(10 * STEP);
         assert_eq!(stopwatch.stamp(leader(1), 1_000_000, STEP), Some(1_000_000 + STEP));
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn time_that_passes_while_it_stands_is_nobodys() {
+    fn time_while_stopped_is_not_counted() {
         let (clock, stopwatch) = running();
         clock.advance(700);
         assert_eq!(stopwatch.paused_stamp(leader(1), 1_000_000), Some(1_000_000));
@@ -139,13 +139,13 @@ mod tests {
         assert_eq!(stopwatch.paused_stamp(leader(1), 1_000_000), Some(1_000_000));
         assert_eq!(stopwatch.paused_stamp(leader(2), 1_000_000), None);
         clock.advance(50_000);
-        assert_eq!(stopwatch.stamp(leader(1), 1_000_000, STEP), Some(1_000_000), "it starts anew");
+        assert_eq!(stopwatch.stamp(leader(1), 1_000_000, STEP), Some(1_000_000), "it restarts");
         clock.advance(10);
         assert_eq!(stopwatch.stamp(leader(1), 1_000_000, STEP), Some(1_000_010));
     }
 
     #[test]
-    fn another_leadership_gets_no_stamp() {
+    fn other_leadership_gets_no_timestamp() {
         let (_clock, stopwatch) = running();
         assert_eq!(stopwatch.stamp(leader(2), 1_000_000, STEP), None);
         stopwatch.stop();

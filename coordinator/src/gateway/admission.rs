@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_same_process_goes_on_with_a_session_that_is_still_open() {
+    fn only_same_process_resumes_open_session() {
         let mut sample = Sample::new();
         let session = sample.session("a");
         assert!(is_live(&sample.state, &hello("nonce-a"), session));

@@ -119,7 +119,7 @@ pub(super) struct Connection {
     repeat_from: Option<u64>,
     /// The deadline for the worker to read. Set while a message is waiting.
     unread_until: Option<Instant>,
-    /// Set when the worker said goodbye.
+    /// Set when the worker sent its goodbye.
     goodbye: Option<Goodbye>,
 }
 
@@ -348,8 +348,8 @@ impl Connection {
 
     /// Closes the session once all reports from before the goodbye have been proposed.
     fn begin_closing(&mut self) {
-        let told = self.reports.is_empty();
-        let Some(goodbye) = self.goodbye.as_mut().filter(|goodbye| told && !goodbye.closing) else { return };
+        let reports_done = self.reports.is_empty();
+        let Some(goodbye) = self.goodbye.as_mut().filter(|goodbye| reports_done && !goodbye.closing) else { return };
         goodbye.closing = true;
         let delivery = deliver(self.core.clone(), Command::CloseSession(self.session));
         self.underway.push(Box::pin(async move { Finished::Closed(delivery.await) }));

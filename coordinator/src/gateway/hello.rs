@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_hello_says_who_it_is_and_with_which_session_it_goes_on() {
+    fn valid_hello_yields_identity_and_session_to_resume() {
         let first = check(hello(), None).unwrap();
         assert_eq!((first.identity.id, first.session), (identity("a").id, None));
         let resumed = check(v1::Hello { session_id: "12".into(), session_epoch: 12, ..hello() }, None).unwrap();
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_says_hello_for_another() {
+    fn hello_for_another_worker_is_refused() {
         let caller = |text: &str| Caller(text.to_owned());
         let own = format!("worker/{}", identity("a").id);
         assert!(check(hello(), Some(&caller(&own))).is_ok());

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn an_import_is_to_be_received_and_an_export_to_be_sent() {
+    fn import_order_receives_and_export_order_sends() {
         let mut sample = Sample::with_disk();
         sample.begin_import("db-01", "nfs1");
         let (_, WireOrder::Receive(receive)) = only(&sample, "a") else { panic!("to be received") };
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_names_what_was_made_and_what_it_must_carry() {
+    fn delete_order_names_placement_and_expected_mark() {
         let mut sample = Sample::with_disk();
         let placement = sample.disk("web-01").placement;
         let made_by = sample.state.placements.get(&placement).unwrap().token;
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_built_of_links_and_a_new_leaf_and_a_growing_leaf_says_how_far() {
+    fn snapshot_order_has_links_and_new_leaf_and_resize_order_has_size() {
         let mut sample = Sample::with_disk();
         let row = sample.disk("web-01").clone();
         let (name, description) = ("s1".parse().unwrap(), "words".to_owned());
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_placement_is_to_say_carries_name_words_and_legality() {
+    fn projection_order_carries_name_description_and_legality() {
         let mut sample = Sample::with_disk();
         let row = sample.disk("web-01").clone();
         sample.begin(Spec::SetVolumeLegality { disk: row.id, volume: row.volumes[0], legal: false });
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_domain_and_a_new_disk_say_where() {
+    fn create_orders_name_their_location() {
         let mut sample = Sample::new();
         sample.begin_domain("nfs3");
         let (_, WireOrder::CreateDomain(create)) = only(&sample, "a") else { panic!("a domain") };

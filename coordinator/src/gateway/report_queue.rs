@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_of_one_attempt_follow_each_other_and_those_of_others_do_not_wait() {
+    fn reports_are_serialized_per_attempt_only() {
         let mut queue = ReportQueue::default();
         queue.push(token(1), 1, Report::Peer { connected: true });
         queue.push(token(1), 2, Report::Stopped);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repetition_of_what_is_on_its_way_is_not_proposed_again() {
+    fn duplicate_of_in_flight_report_is_not_proposed() {
         let mut queue = ReportQueue::default();
         assert_eq!(queue.push(token(1), 7, Report::Stopped), PushResult::New);
         assert_eq!(queue.push(token(1), 7, Report::Stopped), PushResult::Known);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_and_what_runs_is_bounded() {
+    fn queued_and_running_reports_are_bounded() {
         let mut queue = ReportQueue::default();
         for index in 0..WAITING_MAX as u64 {
             assert_eq!(queue.push(token(index), index, Report::Stopped), PushResult::New);

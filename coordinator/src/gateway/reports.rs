@@ -186,7 +186,7 @@ mod tests {
     }
 
     /// Builds the message that a worker would send for this report.
-    fn said(report: &Report) -> Outcome {
+    fn to_outcome(report: &Report) -> Outcome {
         match report.clone() {
             Report::Checkpoint { durable_bytes } => Outcome::Checkpoint(v1::Checkpoint { durable_bytes }),
             Report::Peer { connected } => Outcome::Sender(v1::SenderState { connected }),
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn every_report_arrives_as_it_was_meant() {
+    fn every_report_round_trips() {
         let volume = |blake3| VolumeResult {
             volume: VolumeId::derive("test", &[]),
             virtual_size: 5000,
@@ -233,14 +233,14 @@ mod tests {
             Report::Failed { reason: "EIO".into(), message: "read failed".into(), hint: "look at dmesg".into() },
             Report::Stopped,
         ] {
-            let heard = report(message(Some(said(&report_meant)))).unwrap();
+            let heard = report(message(Some(to_outcome(&report_meant)))).unwrap();
             assert_eq!((heard.token.to_string().as_str(), heard.sequence), ("1-7-2", 9));
             assert_eq!(heard.report, report_meant);
         }
     }
 
     #[test]
-    fn what_makes_no_sense_is_told_apart() {
+    fn invalid_reports_are_distinguished() {
         assert!(matches!(report(v1::Report { token: "x".into(), ..message(None) }), Err(BadReport::Token(_))));
         assert!(matches!(report(message(None)), Err(BadReport::Empty(_))));
         let done = |volume: v1::VolumeResult| {
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_state_shows_already_is_no_news_and_an_end_always_is() {
+    fn known_progress_is_skipped_but_final_report_never_is() {
         let mut sample = Sample::new();
         sample.begin_import("web-01", "nfs1");
         let worker = sample.worker("a").identity.id;
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn endless_words_are_cut_within_a_character() {
+    fn long_text_is_truncated_at_character_boundary() {
         let failed = v1::Failed { reason: "X".into(), message: "ä".repeat(TEXT_BYTES_MAX), hint: String::new() };
         let Report::Failed { message, .. } = report(message(Some(Outcome::Failed(failed)))).unwrap().report else {
             panic!("a failure")
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_domain_is_reachable_or_says_why_not() {
+    fn domain_report_is_reachable_or_has_reason() {
         let id = DomainId::derive("test", &[]);
         let seen = |reachable, reason: &str, message: &str| {
             let report = v1::DomainReport {

@@ -182,7 +182,7 @@ fn is_retryable(refusal: &Refusal) -> bool {
 
 async fn until_answered<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<T, Refusal>) -> Result<T, MemberError> {
     let mut pause = RETRY_FIRST;
-    let mut said: Option<(Instant, String)> = None;
+    let mut last_logged: Option<(Instant, String)> = None;
     loop {
         let refusal = match ask().await {
             Ok(answer) => return Ok(answer),
@@ -190,10 +190,11 @@ async fn until_answered<T>(what: &str, mut ask: impl AsyncFnMut() -> Result<T, R
             Err(refusal) => return Err(MemberError::Refused(refusal)),
         };
         // Log each new cause, and repeat it periodically instead of on every try.
-        let is_news = said.as_ref().is_none_or(|(at, last)| *last != refusal.reason || at.elapsed() >= LOG_INTERVAL);
+        let is_news =
+            last_logged.as_ref().is_none_or(|(at, last)| *last != refusal.reason || at.elapsed() >= LOG_INTERVAL);
         if is_news {
             tracing::warn!(reason = refusal.reason, "cannot {what} yet, retrying: {refusal}");
-            said = Some((Instant::now(), refusal.reason));
+            last_logged = Some((Instant::now(), refusal.reason));
         }
         // Jitter keeps members that started together from retrying in lockstep.
         let jitter = f64::from(rand::random::<u8>()) / 512.0;
@@ -207,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_member_that_stops_sends_elsewhere() {
+    fn only_stopping_member_redirects_join() {
         let refusal = |reason: Reason| {
             Refusal::new(Class::Unavailable, reason, "").blocker("member", "a", "does not answer").blocker(
                 REDIRECT_BLOCKER,

@@ -102,7 +102,7 @@ mod tests {
     use sdm_raft_store::disk::Crash;
 
     #[tokio::test]
-    async fn what_is_pending_is_there_after_a_crash_until_it_is_cleared() {
+    async fn marker_survives_crash_until_cleared() {
         let machine = SimulatedDisk::new();
         let restarted = || {
             machine.crash(Crash::LoseUnsynced);

@@ -86,7 +86,7 @@ mod tests {
     use sdm_raft_store::disk::Crash;
 
     #[tokio::test]
-    async fn a_count_that_was_written_is_there_after_a_crash() {
+    async fn written_count_survives_crash() {
         let machine = SimulatedDisk::new();
         for starts in 0..3 {
             let file = StartCounter::of(&machine.start());

@@ -162,7 +162,7 @@ mod tests {
     use sdm_state::Command;
 
     #[test]
-    fn a_member_that_was_removed_while_it_was_admitted_gets_no_seat() {
+    fn member_removed_during_admission_is_not_added() {
         let mut sample = Sample::new();
         assert_eq!(joined(&sample.state, 1).map(|row| row.id), Ok(1));
         sample.apply(Command::RemoveMember { id: 1 });

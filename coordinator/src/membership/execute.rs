@@ -146,9 +146,9 @@ impl ChangeContext<'_> {
         let announced = AnnouncedMember { name, address: address.to_owned(), learner };
         if let Ok(known) = self.member(announced.name.as_str()) {
             // The member has joined. A repeated announcement matches it, even while it catches up or after a promotion.
-            let as_said = (announced.address.is_empty() || announced.address == known.address)
+            let as_announced = (announced.address.is_empty() || announced.address == known.address)
                 && (learner == known.learner || learner != self.membership.voters.contains(&known.id));
-            if as_said {
+            if as_announced {
                 let message = format!("{} (id {}) is already a member", known.name, known.id);
                 return Ok(self.answer(false, message));
             }

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_those_that_stay_must_answer() {
+    fn majority_of_remaining_voters_must_respond() {
         assert_eq!(left(&[1, 2], &[]), Ok(()));
         assert_eq!(left(&[1, 2, 3], &[2]), Ok(()));
         assert_eq!(left(&[1], &[]), Ok(()));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_voter_stays() {
+    fn last_voter_cannot_be_removed() {
         assert_eq!(left(&[], &[]).unwrap_err().reason, "LAST_VOTER");
     }
 }

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_dead_leader_left_is_finished_and_a_joining_member_is_left_alone() {
+    fn finishes_dead_leaders_change_and_ignores_joining_member() {
         let mut sample = Sample::new();
         let founder = sample.state.members.get(&1).expect("the founder").clone();
         let seat = node(founder.name.as_str(), &founder.address);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_seat_of_a_member_that_was_removed_is_taken_and_that_of_a_later_one_is_not() {
+    fn drops_removed_member_but_not_later_member() {
         let mut sample = Sample::new();
         let add = Command::AddMember(AddMember {
             name: "m2".parse().unwrap(),

@@ -59,7 +59,7 @@ mod tests {
     use crate::test_state::Sample;
 
     #[test]
-    fn a_disk_shows_where_its_files_lie() {
+    fn disk_shows_file_paths() {
         let sample = Sample::with_disk();
         let row = sample.disk("web-01");
         let shown = disk(&sample.state, row);

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reachable_domain_shows_its_workers_its_room_and_its_disks() {
+    fn reachable_domain_shows_workers_space_and_disks() {
         let sample = Sample::with_disk();
         let nfs1 = shown(&sample, "nfs1");
         assert_eq!((nfs1.state.as_str(), nfs1.state_reason.as_str()), ("reachable", ""));
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_promised_to_a_running_job_is_shown_and_shrinks_with_its_checkpoints() {
+    fn reserved_space_is_shown_and_shrinks_with_checkpoints() {
         let mut sample = Sample::with_disk();
         sample.begin_move("web-01", "nfs2");
         assert_eq!(shown(&sample, "nfs2").reserved_bytes, 1 << 20);
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_domain_says_why_by_worker() {
+    fn unreachable_domain_shows_reason_per_worker() {
         let mut sample = Sample::with_disk();
         sample.see("a", "nfs1", Some("stale file handle"));
         assert_eq!(shown(&sample, "nfs1").state_reason, "a: stale file handle");

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_names_whom_it_would_wait_for_and_refuses_what_is_not_allowed() {
+    fn plan_names_blockers_and_refuses_invalid_operations() {
         let mut sample = Sample::with_disk();
         let spec = Spec::MoveDisk { disk: sample.disk("web-01").id, to: sample.domain("nfs2").id };
         sample.begin_export("web-01");

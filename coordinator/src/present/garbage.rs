@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_that_nobody_reaches_says_so() {
+    fn unreachable_garbage_is_flagged() {
         let mut sample = Sample::with_disk();
         sample.delete("web-01");
         sample.lose("a");

@@ -100,7 +100,7 @@ mod tests {
     use crate::test_state::Sample;
 
     #[test]
-    fn a_waiting_set_names_what_it_waits_for_and_ages() {
+    fn waiting_lock_set_shows_blocker_and_age() {
         let mut sample = Sample::with_disk();
         let mover = sample.begin_move("web-01", "nfs2");
         let deleter = sample.begin_delete("web-01");

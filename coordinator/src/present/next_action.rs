@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_names_the_lock_in_front_its_end_and_the_next_command() {
+    fn wait_shows_blocking_lock_deadline_and_next_command() {
         let mut sample = Sample::with_disk();
         let mover = sample.begin_move("web-01", "nfs2");
         let waiting = sample.begin_delete("web-01");
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn an_import_without_a_sender_is_its_commands_to_go_on_with() {
+    fn import_without_sender_is_owned_by_its_command() {
         let mut sample = Sample::with_disk();
         let id = sample.begin_import("db-01", "nfs1");
         let action = of(&sample, id);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_worker_leaves_nobody_a_retry_and_a_deadline() {
+    fn lost_worker_shows_no_owner_a_retry_and_a_deadline() {
         let mut sample = Sample::with_disk();
         let id = sample.begin_move("web-01", "nfs2");
         assert_eq!(of(&sample, id).state, "running");
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_broke_off_in_place_says_to_whom_it_is_pinned_and_an_abort_says_what_it_waits_for() {
+    fn interrupted_in_place_work_shows_pinned_host_and_abort_blocker() {
         let mut sample = Sample::with_disk();
         let disk = sample.disk("web-01").id;
         let id = sample.begin(Spec::ResizeDisk { disk, size: 1 << 30 });
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_over_has_no_standing() {
+    fn finished_transaction_has_no_next_action() {
         let sample = Sample::with_disk();
         let txn = sample.state.txns.get(&sample.disk("web-01").created_by).unwrap();
         assert!(next_action(&sample.state, txn).is_none());

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_says_where_it_runs_and_how_much_is_durable() {
+    fn copy_shows_worker_and_durable_bytes() {
         let mut sample = Sample::with_disk();
         let id = sample.begin_move("web-01", "nfs2");
         sample.checkpoint(430_000);
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_names_the_holder_and_its_end() {
+    fn wait_shows_holder_and_deadline() {
         let mut sample = Sample::with_disk();
         let mover = sample.begin_move("web-01", "nfs2");
         let id = sample.begin_delete("web-01");
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_worker_leads_to_who_is_missing_and_when_it_is_tried_again() {
+    fn lost_worker_shows_name_and_retry_time() {
         let mut sample = Sample::with_disk();
         let id = sample.begin_move("web-01", "nfs2");
         sample.lose("a");
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn an_import_without_a_sender_says_how_long_it_waits() {
+    fn import_without_sender_shows_deadline() {
         let mut sample = Sample::with_disk();
         let id = sample.begin_import("db-01", "nfs1");
         assert_eq!(reason(&sample, id), "waiting up to 60 s for a client to send the file to worker a");
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ended_says_how() {
+    fn finished_transaction_shows_outcome() {
         let sample = Sample::with_disk();
         assert!(reason(&sample, sample.disk("web-01").created_by).starts_with("done after "));
     }

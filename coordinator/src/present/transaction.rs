@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_move_shows_its_attempt_its_locks_and_its_story() {
+    fn running_move_shows_attempt_locks_and_history() {
         let mut sample = Sample::with_disk();
         let id = sample.begin_move("web-01", "nfs2");
         sample.checkpoint(1 << 19);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn an_import_says_where_to_send_the_bytes_as_long_as_it_runs() {
+    fn running_import_shows_upload_target() {
         let mut sample = Sample::with_disk();
         let id = sample.begin_import("db-01", "nfs1");
         let txn = shown(&sample, id);
@@ -176,7 +176,7 @@ mod tests {
         assert_eq!(transfer.address, sample.worker("a").identity.address);
         assert_eq!(transfer.token, txn.attempt.unwrap().token);
         assert!(!transfer.ticket.is_empty() && !transfer.volume_id.is_empty());
-        assert!(txn.deadline_ms > sample.state.meta.clock_ms, "nobody sends yet");
+        assert!(txn.deadline_ms > sample.state.meta.clock_ms, "there is no sender yet");
         sample.lose("a");
         let txn = shown(&sample, id);
         assert!(txn.transfer.is_none() && txn.attempt.is_none());
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_names_what_was_made() {
+    fn outcome_names_created_objects() {
         let sample = Sample::with_disk();
         let disk = sample.disk("web-01");
         let txn = shown(&sample, disk.created_by);

@@ -117,7 +117,7 @@ mod tests {
     use crate::test_state::Sample;
 
     #[test]
-    fn a_volume_shows_its_users_and_each_place() {
+    fn volume_shows_users_and_placements() {
         let sample = Sample::with_disk();
         let disk = sample.disk("web-01");
         let row = sample.state.volumes.get(&disk.volumes[0]).unwrap();

@@ -63,7 +63,7 @@ mod tests {
     use crate::test_state::Sample;
 
     #[test]
-    fn a_worker_shows_what_it_reaches_and_how_much_it_has_to_do() {
+    fn worker_shows_reachable_domains_and_load() {
         let mut sample = Sample::with_disk();
         sample.see("a", "nfs2", Some("no such mount"));
         sample.begin_import("db-01", "nfs1");

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_comes_back_as_it_was() {
+    fn request_round_trips() {
         let request = request();
         let back = read_append(&append(&request).unwrap()).unwrap();
         assert_eq!(back.vote, request.vote);
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn every_answer_of_a_stream_comes_back_as_it_was() {
+    fn every_stream_response_round_trips() {
         let higher = Vote { leader_id: LeaderId { term: 9, node_id: 1 }, committed: false };
         let previous = Some(id(3, 8));
         for answer in [
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_unknown_is_an_error() {
+    fn missing_or_unknown_field_is_an_error() {
         assert!(matches!(read_append(&wire::AppendRequest::default()), Err(WireError::Missing("vote"))));
         assert!(matches!(read_payload(5, &[9, 1]), Err(WireError::Kind { index: 5, kind: 9 })));
         assert!(matches!(read_payload(5, &[COMMAND, 1]), Err(WireError::Command { index: 5, .. })));

@@ -155,7 +155,7 @@ fn receive_error(error: SnapshotError) -> Refusal {
 
 /// Receives a snapshot into a temporary file and verifies it end to end.
 pub(crate) async fn receive(
-    folder: &SnapshotDirectory,
+    dir: &SnapshotDirectory,
     mut stream: Streaming<wire::InstallSnapshotRequest>,
 ) -> Result<(Vote, SnapshotFile), Refusal> {
     let Message::Header(header) = next(&mut stream).await? else {
@@ -163,7 +163,7 @@ pub(crate) async fn receive(
     };
     let vote = convert::read_vote(header.vote.as_ref()).map_err(|error| broken(error.to_string()))?;
     let mut receiver =
-        SnapshotReceiver::begin(folder, header.file_bytes).await.map_err(|error| receive_error(error.into()))?;
+        SnapshotReceiver::begin(dir, header.file_bytes).await.map_err(|error| receive_error(error.into()))?;
     loop {
         match next(&mut stream).await? {
             Message::Chunk(bytes) => receiver.append(bytes).await.map_err(receive_error)?,
@@ -189,7 +189,7 @@ mod tests {
     use tokio::time::Instant;
 
     #[tokio::test(start_paused = true)]
-    async fn a_transfer_that_stands_still_ends_at_both_ends_and_one_that_goes_on_does_not() {
+    async fn only_stalled_transfer_times_out_at_both_ends() {
         let chunk = || Message::Chunk(Bytes::from_static(b"rows"));
         let (pieces, mut taken) = mpsc::channel(1);
         let begun = Instant::now();

@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_connected_before_there_is_something_to_send() {
+    async fn connects_only_when_there_is_something_to_send() {
         let (nowhere, mut output) = session_to_nowhere(futures_util::stream::pending());
         assert!(futures_util::poll!(output.next()).is_pending());
         tokio::task::yield_now().await;
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_taken_while_an_answer_is_so_late_that_the_peer_may_follow_another_leader() {
+    async fn stream_pauses_while_response_is_overdue() {
         let now = Instant::now();
         let mut input = futures_util::stream::iter([1, 2]);
         assert_eq!(next_request(&mut input, None, Some(now + LEADER_LEASE)).await, Some(1));
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dead_peer_is_one_error_and_the_end() {
+    async fn dead_peer_yields_one_error_and_ends_stream() {
         let (nowhere, output) = session_to_nowhere(futures_util::stream::iter([heartbeat()]));
         let answers: Vec<Answer> = output.collect().await;
         assert!(matches!(answers.as_slice(), [Err(RPCError::Unreachable(_))]), "{answers:?}");

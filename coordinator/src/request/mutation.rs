@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_must_say_its_cluster_where_another_one_may_have_granted_the_same() {
+    fn lock_token_must_name_its_cluster_when_ambiguous() {
         let mut state = Sample::with_disk().state;
         let own = state.cluster_id().to_string();
         assert!(
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_depends_on_the_kind_each_field_and_where_fields_end() {
+    fn hash_depends_on_kind_fields_and_field_boundaries() {
         let same = hash().finish();
         assert_eq!(same, hash().finish());
         for other in [
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repetition_gets_the_recorded_transaction_and_another_request_under_its_id_does_not() {
+    fn repeated_request_gets_recorded_transaction_and_reused_id_does_not() {
         let sample = Sample::with_disk();
         let txn = sample.state.txns.values().next().unwrap();
         let mutation = mutation_like(txn);

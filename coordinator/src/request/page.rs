@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn following_the_tokens_shows_every_row_once_even_while_rows_come_and_go() {
+    fn pagination_returns_each_row_once_despite_changes() {
         let page = Page::<u64>::parse("locks", Some(&request(2, ""))).unwrap();
         let (items, next) = page.take(rows(&[1, 3, 5, 7, 9]), 12);
         assert_eq!((items, next.revision), (vec![1, 3], 12));
@@ -84,13 +84,13 @@ mod tests {
     }
 
     #[test]
-    fn a_full_last_page_has_no_next_one() {
+    fn full_last_page_has_no_next_token() {
         let page = Page::<u64>::parse("jobs", Some(&request(3, ""))).unwrap();
         assert_eq!(page.take(rows(&[1, 2, 3]), 1).1.next_page_token, "");
     }
 
     #[test]
-    fn no_size_means_the_default_and_a_huge_one_the_limit() {
+    fn page_size_has_default_and_limit() {
         let many: Vec<u64> = (1..5000).collect();
         let size = |size| Page::<u64>::parse("jobs", Some(&request(size, ""))).unwrap().take(rows(&many), 1).0.len();
         assert_eq!(size(0), limits::PAGE_SIZE_DEFAULT);
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_of_another_list_or_of_nobody_is_refused() {
+    fn foreign_or_invalid_page_token_is_refused() {
         for token in ["locks:7", "jobs:x", "jobs", "7", "jobs:", "jobs:-1"] {
             let refusal = Page::<u64>::parse("jobs", Some(&request(0, token))).unwrap_err();
             assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Invalid, "BAD_PAGE_TOKEN"), "{token}");

@@ -114,7 +114,7 @@ mod tests {
     use crate::test_state::Sample;
 
     #[test]
-    fn a_live_worker_is_asked_once_about_all_its_attempts_and_a_lost_one_never() {
+    fn live_worker_is_queried_once_and_lost_worker_never() {
         let mut sample = Sample::with_disk();
         sample.begin_move("web-01", "nfs2");
         sample.begin_import("db-01", "nfs1");

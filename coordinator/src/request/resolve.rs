@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_narrowed_only_by_kinds_that_there_are() {
+    fn list_filter_accepts_only_known_kinds() {
         for text in ["", "disk", "disk-move"] {
             assert!(check_kind_prefix("transaction", text, &Spec::KINDS).is_ok(), "{text}");
         }
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_disk_is_said_to_be_in_the_trash_as_long_as_it_is_kept() {
+    fn deleted_disk_is_reported_in_trash_while_retained() {
         let tells = |sample: &Sample| {
             disk(&sample.state, "web-01").unwrap_err().hint.as_str().contains("sdm gc trash restore web-01")
         };
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_domain_is_refused_with_those_there_are() {
+    fn unknown_domain_refusal_lists_existing_domains() {
         let sample = Sample::with_disk();
         let refusal = domain(&sample.state, "nfs3").unwrap_err();
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::NotFound, "DOMAIN_NOT_FOUND"));
@@ -287,17 +287,17 @@ mod tests {
     }
 
     #[test]
-    fn an_id_of_nothing_is_not_found_and_no_name_is_invalid() {
+    fn unknown_id_is_not_found_and_bad_name_is_invalid() {
         let sample = Sample::with_disk();
-        let nobody = "0f0f0f0f-1111-4222-8333-444444444444";
-        assert_eq!(disk(&sample.state, nobody).unwrap_err().reason, "DISK_NOT_FOUND");
+        let unknown_id = "0f0f0f0f-1111-4222-8333-444444444444";
+        assert_eq!(disk(&sample.state, unknown_id).unwrap_err().reason, "DISK_NOT_FOUND");
         for text in ["", "../x", "a b"] {
             assert_eq!(disk(&sample.state, text).unwrap_err().reason, "BAD_NAME", "{text:?}");
         }
     }
 
     #[test]
-    fn of_workers_with_one_name_the_live_one_is_meant_unless_something_tells_the_other() {
+    fn duplicate_worker_name_resolves_to_live_worker_by_default() {
         let mut sample = Sample::with_disk();
         let lost = sample.worker("a").identity.id;
         sample.lose("a");
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn slips_of_the_hand_are_recognized() {
+    fn typos_are_recognized() {
         assert!(is_similar("web-01", "web-1"));
         assert!(is_similar("web-01", "web-02"));
         assert!(is_similar("web-01", "wb-01"));

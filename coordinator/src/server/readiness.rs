@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_stage_lets_in_what_the_one_before_did_and_more() {
+    fn each_stage_admits_more_than_the_previous() {
         let public = "/sdm.v1.DiskService/ListDisks";
         let internal = "/sdm.internal.v1.RaftService/Vote";
         let health = "/grpc.health.v1.Health/Check";

@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn access_is_said_and_never_guessed() {
+    fn access_mode_must_be_explicit() {
         assert_eq!(access_of(v1::AttachmentAccess::Write.into()), Ok(Access::Write));
         for unknown in [0, 3, -1] {
             assert_eq!(access_of(unknown).unwrap_err().reason, "BAD_ACCESS");
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_of_ones_own_needs_a_reason() {
+    fn operator_statement_requires_reason() {
         let header = |reason: &str| v1::MutationHeader { reason: reason.to_owned(), ..Default::default() };
         assert!(require_reason(Some(&header("I was there")), "so").is_ok());
         for header in [None, Some(header("")), Some(header("  "))] {

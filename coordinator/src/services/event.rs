@@ -200,7 +200,7 @@ mod tests {
     use crate::test_state::Sample;
 
     #[test]
-    fn an_index_that_is_too_old_is_refused_with_the_oldest_that_is_not() {
+    fn expired_index_is_refused_with_oldest_available() {
         let mut sample = Sample::new();
         assert_eq!(complete_after(&sample.state, 0), Ok(0));
         sample.state.meta.events_floor = 7;
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_hold_whole_entries_and_say_how_far_they_go() {
+    fn responses_hold_whole_entries_and_last_index() {
         let sample = Sample::with_disk();
         let (events, index) = whole_entries(&sample.state, 0);
         assert_eq!(index, sample.state.applied_index());

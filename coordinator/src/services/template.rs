@@ -118,7 +118,7 @@ mod tests {
     use crate::test_state::Sample;
 
     #[test]
-    fn a_disk_is_no_template() {
+    fn plain_disk_is_not_a_template() {
         let sample = Sample::with_disk();
         assert_eq!(template(&sample.state, "web-01").unwrap_err().reason, "NOT_A_TEMPLATE");
     }

@@ -40,7 +40,7 @@ async fn propose(cluster: &Cluster, names: &[&str], what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_process_ended_is_replaced_before_any_timer_runs_out() {
+async fn exited_leader_is_replaced_before_election_timeout() {
     let mut cluster = of_timers_that_never_end(None).await;
     // This opens both streams to the leader. Only the end of an open stream is evidence of a failure.
     propose(&cluster, &["b", "c"], "before").await;
@@ -49,7 +49,7 @@ async fn a_leader_whose_process_ended_is_replaced_before_any_timer_runs_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_is_missed_also_by_a_member_whose_line_was_opened_by_a_command() {
+async fn leader_exit_is_detected_on_stream_opened_by_command() {
     // A partitioned member gets "connection refused".
     let mut cluster = of_timers_that_never_end(Some(ErrorKind::ConnectionRefused)).await;
     propose(&cluster, &["b", "c"], "before").await;
@@ -67,7 +67,7 @@ async fn a_leader_is_missed_also_by_a_member_whose_line_was_opened_by_a_command(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_loses_only_its_way_to_the_leader_does_not_depose_it() {
+async fn member_cut_off_from_leader_only_does_not_depose_it() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     let leader = cluster.leader("a").await;
     let other = ["a", "b", "c"].into_iter().find(|name| *name != leader).unwrap();
@@ -95,7 +95,7 @@ async fn has_lost(cluster: &Cluster, name: &str, leader: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_is_refused_in_the_name_of_a_living_leader_still_counts_on_it() {
+async fn refused_connection_to_live_leader_does_not_depose_it() {
     let mut cluster = Cluster::of(&["a"]).await;
     cluster.timing = ENDLESS;
     cluster.start("b", Start::Join("a:7400".to_owned()));

@@ -75,7 +75,7 @@ fn other_than<'a>(leader: &str) -> &'a str {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_workers_session_and_work_outlive_the_leader() {
+async fn worker_session_and_work_survive_leader_change() {
     let mut cluster = Cluster::of(&MEMBERS).await;
     let leader = cluster.leader("a").await;
     let member = other_than(&leader);
@@ -90,7 +90,7 @@ async fn a_workers_session_and_work_outlive_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_whose_member_dies_goes_on_at_another_with_the_same_work() {
+async fn worker_fails_over_to_another_member_with_same_work() {
     let mut cluster = Cluster::of(&MEMBERS).await;
     let leader = cluster.leader("a").await;
     let first = other_than(&leader);
@@ -113,7 +113,7 @@ async fn a_worker_whose_member_dies_goes_on_at_another_with_the_same_work() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_is_cut_off_acknowledges_nothing_and_ends_its_watches() {
+async fn partitioned_member_acknowledges_nothing_and_ends_watches() {
     let mut cluster = Cluster::of(&MEMBERS).await;
     let leader = cluster.leader("a").await;
     let member = other_than(&leader);
@@ -122,14 +122,14 @@ async fn a_member_that_is_cut_off_acknowledges_nothing_and_ends_its_watches() {
     worker.only_assignment().await;
     let request = v1::WatchTransactionRequest { id };
     let watching = TransactionServiceClient::new(link(&cluster, member)).watch_transaction(request).await;
-    let mut told = watching.unwrap().into_inner();
-    assert_eq!(told.message().await.unwrap().unwrap().transaction.unwrap().phase, "running");
+    let mut updates = watching.unwrap().into_inner();
+    assert_eq!(updates.message().await.unwrap().unwrap().transaction.unwrap().phase, "running");
     acknowledged(&mut worker).await;
     cluster.isolate(member);
     worker.ping(9_000).await;
     let status = tokio::time::timeout(PATIENCE, async {
         loop {
-            match told.message().await {
+            match updates.message().await {
                 Ok(Some(_)) => {}
                 Ok(None) => panic!("the watch ended without a reason"),
                 Err(status) => break status,
@@ -139,7 +139,7 @@ async fn a_member_that_is_cut_off_acknowledges_nothing_and_ends_its_watches() {
     let refusal = from_status(&status.await.expect("the watch ends"));
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Unavailable, "NO_QUORUM"));
     // The ping was never acknowledged during this time.
-    let answered = |said: Option<Out>| matches!(said, Some(Out::KeepAlive(pong)) if pong.sequence == 9_000);
+    let answered = |received: Option<Out>| matches!(received, Some(Out::KeepAlive(pong)) if pong.sequence == 9_000);
     let pong =
         tokio::time::timeout(Duration::from_millis(100), async { while !answered(worker.next().await.unwrap()) {} });
     assert!(pong.await.is_err(), "a lease was prolonged without the leader");

@@ -14,7 +14,7 @@ use stage::worker::Scripted;
 use stage::worker::hello;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_is_welcomed_told_its_set_and_acknowledged() {
+async fn worker_gets_welcome_assignments_and_acknowledgements() {
     let stage = Stage::open().await;
     let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
     let welcome = worker.welcome.clone();
@@ -37,7 +37,7 @@ async fn a_worker_is_welcomed_told_its_set_and_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_goes_on_with_its_session_over_a_new_stream() {
+async fn worker_resumes_session_on_new_stream() {
     let stage = Stage::open().await;
     let first = Scripted::connect(&stage, hello("a")).await.unwrap().welcome;
     let resuming = Hello {
@@ -54,7 +54,7 @@ async fn a_worker_goes_on_with_its_session_over_a_new_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hello_that_finds_its_session_again_has_the_leader_count_the_lease_anew() {
+async fn resuming_session_renews_lease() {
     let clock = SimulatedClock::default();
     let stage = Stage::open_on(Some(clock.clone())).await;
     let _silent = Scripted::connect(&stage, hello("silent")).await.unwrap();
@@ -69,7 +69,7 @@ async fn a_hello_that_finds_its_session_again_has_the_leader_count_the_lease_ane
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_that_says_goodbye_is_gone_at_once_and_what_it_said_before_counts() {
+async fn goodbye_ends_session_at_once_and_keeps_earlier_reports() {
     // The clock is stopped, so only the worker's goodbye can end the session.
     let stage = Stage::open_on(Some(SimulatedClock::default())).await;
     let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
@@ -88,7 +88,7 @@ async fn a_worker_that_says_goodbye_is_gone_at_once_and_what_it_said_before_coun
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_goodbye_counts_though_the_worker_does_not_wait_for_the_answer() {
+async fn goodbye_applies_even_if_worker_does_not_wait() {
     let stage = Stage::open_on(Some(SimulatedClock::default())).await;
     let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
     worker.send(In::Goodbye(Goodbye {})).await;
@@ -97,7 +97,7 @@ async fn a_goodbye_counts_though_the_worker_does_not_wait_for_the_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_whose_process_was_replaced_is_told_so() {
+async fn replaced_process_is_notified() {
     let stage = Stage::open().await;
     let mut old = Scripted::connect(&stage, hello("a")).await.unwrap();
     let new = Scripted::connect(&stage, Hello { process_nonce: "another".into(), ..hello("a") }).await.unwrap();
@@ -128,12 +128,12 @@ async fn a_second_worker_under_a_live_name_and_one_of_another_cluster_are_refuse
     let stranger = Hello { cluster_id: "0f0f0f0f-1111-4222-8333-444444444444".into(), ..hello("c") };
     let refusal = Scripted::connect(&stage, stranger).await.err().unwrap();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Denied, "WRONG_CLUSTER"));
-    let nobody = Hello { worker_id: "c".into(), ..hello("c") };
-    assert_eq!(Scripted::connect(&stage, nobody).await.err().unwrap().reason, "BAD_HELLO");
+    let bad_id = Hello { worker_id: "c".into(), ..hello("c") };
+    assert_eq!(Scripted::connect(&stage, bad_id).await.err().unwrap().reason, "BAD_HELLO");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_makes_no_sense_ends_the_stream_with_a_reason() {
+async fn invalid_message_ends_stream_with_reason() {
     let stage = Stage::open().await;
     for nonsense in [In::Report(Report { token: "x".into(), ..Report::default() }), In::Hello(hello("a"))] {
         let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
@@ -150,7 +150,7 @@ async fn what_makes_no_sense_ends_the_stream_with_a_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_closes_ends_its_streams() {
+async fn closing_member_ends_its_streams() {
     let stage = Stage::open().await;
     let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
     worker.set_where(|_| true).await;

@@ -36,7 +36,7 @@ async fn furnish(stage: &Stage, worker: &mut Scripted) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_report_commits_and_the_next_set_no_longer_asks() {
+async fn report_commits_and_removes_assignment() {
     let stage = Stage::open().await;
     let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
     let id = ask_for_domain(&stage, "nfs1").await;
@@ -51,7 +51,7 @@ async fn a_report_commits_and_the_next_set_no_longer_asks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_report_that_comes_too_late_is_answered_with_the_set_again() {
+async fn late_report_is_answered_with_current_assignments() {
     let stage = Stage::open().await;
     let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
     ask_for_domain(&stage, "nfs1").await;
@@ -66,7 +66,7 @@ async fn a_report_that_comes_too_late_is_answered_with_the_set_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_move_runs_through_checkpoints_to_its_commit_and_the_collector_has_the_source_deleted() {
+async fn move_checkpoints_commits_and_source_is_collected() {
     let stage = Stage::open().await;
     let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
     furnish(&stage, &mut worker).await;
@@ -92,7 +92,7 @@ async fn a_move_runs_through_checkpoints_to_its_commit_and_the_collector_has_the
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_attempt_is_followed_by_another_under_a_new_token_and_its_names_are_garbage() {
+async fn failed_attempt_is_retried_with_new_token_and_leaves_garbage() {
     let stage = Stage::open().await;
     let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
     furnish(&stage, &mut worker).await;

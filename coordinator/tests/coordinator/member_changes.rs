@@ -101,7 +101,7 @@ async fn ended_as(cluster: &mut Cluster, name: &str, reason: &str) -> Refusal {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_follower_stops_and_its_name_joins_anew_under_another_id() {
+async fn removed_follower_stops_and_its_name_rejoins_with_new_id() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     assert!(transfer(&mut cluster, "b", "a").await.is_ok());
     let id = cluster.core("c").await.node_id();
@@ -153,7 +153,7 @@ async fn the_leader_can_be_removed_by_name_or_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_that_is_the_number_of_another_member_means_its_own() {
+async fn numeric_name_takes_precedence_over_member_id() {
     let mut cluster = Cluster::of(&["a", "1"]).await;
     assert_eq!(cluster.core("a").await.node_id(), 1);
     assert!(remove(&mut cluster, "a", "1").await.unwrap().message.starts_with("removed 1 (id "));
@@ -161,7 +161,7 @@ async fn a_name_that_is_the_number_of_another_member_means_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn announcing_who_came_and_does_not_vote_yet_changes_nothing() {
+async fn announcing_joined_learner_changes_nothing() {
     let mut cluster = Cluster::of(&["a"]).await;
     start_learner(&mut cluster, "l");
     cluster.core("l").await;
@@ -170,7 +170,7 @@ async fn announcing_who_came_and_does_not_vote_yet_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_would_leave_no_majority_is_refused_with_names_and_numbers() {
+async fn change_that_loses_quorum_is_refused_with_names_and_counts() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     cluster.kill("c");
     cluster.leader("a").await;
@@ -188,7 +188,7 @@ async fn what_would_leave_no_majority_is_refused_with_names_and_numbers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_becomes_a_voter_when_it_answers_and_not_before() {
+async fn learner_is_promoted_only_when_responsive() {
     let mut cluster = Cluster::of(&["a"]).await;
     start_learner(&mut cluster, "l");
     cluster.core("l").await;
@@ -222,11 +222,11 @@ async fn a_dead_member_is_replaced_in_one_step_and_stops_when_it_comes_back() {
     let term = cluster.status("b").await.term;
     cluster.start("c", Start::Resume);
     ended_as(&mut cluster, "c", "REMOVED_MEMBER").await;
-    assert_eq!(cluster.status("b").await.term, term, "it disturbed nobody");
+    assert_eq!(cluster.status("b").await.term, term, "it caused no election");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_comes_back_though_all_others_that_its_log_knows_were_replaced_meanwhile() {
+async fn member_rejoins_after_all_known_peers_were_replaced() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     cluster.kill("c");
     for (comes, goes, stays) in [("d", "b", "a"), ("e", "a", "d")] {
@@ -241,7 +241,7 @@ async fn a_member_comes_back_though_all_others_that_its_log_knows_were_replaced_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replacement_by_one_that_votes_already_is_refused_and_removes_nobody() {
+async fn replacement_by_existing_voter_is_refused() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     for (old, new) in [("c", "b"), ("a", "c")] {
         let refusal = replace(&mut cluster, "b", old, new).await.unwrap_err();
@@ -260,7 +260,7 @@ async fn a_replacement_by_one_that_votes_already_is_refused_and_removes_nobody()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_of_two_is_replaced_by_a_learner_and_never_by_the_other_one() {
+async fn one_of_two_voters_is_replaced_only_by_learner() {
     let mut cluster = Cluster::of(&["a", "b"]).await;
     transfer(&mut cluster, "a", "a").await.unwrap();
     // Replace the leader and the follower, through either member.
@@ -282,7 +282,7 @@ async fn a_voter_of_two_is_replaced_by_a_learner_and_never_by_the_other_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replacement_of_the_only_voter_that_was_cut_in_the_middle_is_finished_by_its_repetition_alone() {
+async fn interrupted_replacement_of_only_voter_is_finished_only_by_retry() {
     let mut cluster = Cluster::of(&["a"]).await;
     start_learner(&mut cluster, "b");
     cluster.core("b").await;
@@ -297,7 +297,7 @@ async fn a_replacement_of_the_only_voter_that_was_cut_in_the_middle_is_finished_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_asks_a_removed_member_is_sent_on_and_not_told_that_it_was_removed() {
+async fn removed_member_redirects_clients() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     transfer(&mut cluster, "a", "a").await.unwrap();
     let core = cluster.core("c").await;
@@ -342,7 +342,7 @@ async fn the_leader_and_the_only_voter_can_be_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leadership_goes_to_whom_it_is_given() {
+async fn leadership_transfers_to_named_member() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     for to in ["c", "b", "a"] {
         let led = cluster.leader("a").await;
@@ -362,7 +362,7 @@ async fn the_leadership_goes_to_whom_it_is_given() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_announced_member_joins_from_where_and_as_what_it_was_announced() {
+async fn announced_member_joins_with_announced_address_and_role() {
     let mut cluster = Cluster::of(&["a"]).await;
     assert!(add(&mut cluster, "a", "d", "d:7400", true).await.unwrap().changed);
     let again = add(&mut cluster, "a", "d", "d:7400", true).await.unwrap();
@@ -389,7 +389,7 @@ async fn an_announced_member_joins_from_where_and_as_what_it_was_announced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whenever_the_leader_dies_in_a_change_it_is_finished_by_a_repetition() {
+async fn change_interrupted_by_leader_death_is_finished_by_retry() {
     for delay_ms in [0, 6, 20] {
         let mut cluster = Cluster::of(&["a", "b", "c"]).await;
         start_learner(&mut cluster, "d");
@@ -415,7 +415,7 @@ async fn whenever_the_leader_dies_in_a_change_it_is_finished_by_a_repetition() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_moved_to_another_address_is_found_there() {
+async fn member_is_found_at_new_address() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     for (name, address) in [("c", "c2:7400"), ("c", "c:7400"), ("a", "a2:7400")] {
         cluster.stop(name);

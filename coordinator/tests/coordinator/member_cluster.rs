@@ -22,7 +22,7 @@ fn soon() -> Instant {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_form_a_cluster_and_each_answers_for_all() {
+async fn three_members_form_cluster_and_each_serves_requests() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     for name in ["a", "b", "c"] {
         let status = cluster
@@ -43,7 +43,7 @@ async fn three_members_form_a_cluster_and_each_answers_for_all() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_proposed_at_one_member_is_read_at_every_other_at_once() {
+async fn write_at_one_member_is_immediately_readable_at_all() {
     let cluster = Cluster::of(&["a", "b", "c"]).await;
     for (round, at) in ["a", "b", "c", "a", "b", "c"].into_iter().enumerate() {
         let core = cluster.core(at).await;
@@ -57,7 +57,7 @@ async fn what_is_proposed_at_one_member_is_read_at_every_other_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repeated_command_is_done_once_whoever_gets_it() {
+async fn repeated_command_runs_once_at_any_member() {
     let cluster = Cluster::of(&["a", "b", "c"]).await;
     let mut replies = Vec::new();
     for at in ["a", "b", "c"] {
@@ -68,7 +68,7 @@ async fn a_repeated_command_is_done_once_whoever_gets_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn service_goes_on_when_the_leader_is_killed_and_it_comes_back_with_all_that_was_done() {
+async fn service_continues_after_leader_kill_and_old_leader_catches_up() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     let leader = cluster.leader("a").await;
     cluster.core(&leader).await.propose(open_session("before"), soon()).await.unwrap();
@@ -89,7 +89,7 @@ async fn service_goes_on_when_the_leader_is_killed_and_it_comes_back_with_all_th
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_cut_off_refuses_and_the_others_go_on_until_the_network_heals() {
+async fn partitioned_leader_refuses_while_others_continue() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     let leader = cluster.leader("b").await;
     let cut_off = cluster.core(&leader).await;
@@ -111,7 +111,7 @@ async fn a_leader_that_is_cut_off_refuses_and_the_others_go_on_until_the_network
     let status = cluster.status(&leader).await;
     assert!(!status.has_quorum);
     assert!(status.checks.iter().any(|check| check.code == "NO_QUORUM"));
-    assert_eq!(status.leader, "", "a leader that nobody follows is none");
+    assert_eq!(status.leader, "", "a leader without followers is not reported");
     assert!(status.members.iter().all(|member| member.role != "leader"), "{:?}", status.members);
 
     cluster.network.heal();
@@ -121,7 +121,7 @@ async fn a_leader_that_is_cut_off_refuses_and_the_others_go_on_until_the_network
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_on_its_way_to_a_leader_that_is_cut_off_is_done_by_the_next_one() {
+async fn request_to_partitioned_leader_is_completed_by_next_leader() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     let leader = cluster.leader("a").await;
     let follower = cluster.members.keys().find(|name| **name != leader).cloned().unwrap();
@@ -142,7 +142,7 @@ async fn what_was_on_its_way_to_a_leader_that_is_cut_off_is_done_by_the_next_one
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_without_a_leader_is_held_until_there_is_one() {
+async fn request_waits_for_leader_election() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     cluster.kill("b");
     cluster.kill("c");
@@ -154,7 +154,7 @@ async fn a_request_without_a_leader_is_held_until_there_is_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_is_there_after_all_members_were_killed_and_started_again() {
+async fn data_survives_kill_and_restart_of_all_members() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     for nonce in ["one", "two", "three"] {
         cluster.core("c").await.propose(open_session(nonce), soon()).await.unwrap();
@@ -175,7 +175,7 @@ async fn everything_is_there_after_all_members_were_killed_and_started_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_joins_after_the_log_was_cut_gets_a_snapshot_and_goes_on_from_it() {
+async fn member_joining_after_log_purge_gets_snapshot() {
     let mut cluster = Cluster::new();
     // However long the test takes, no session expires.
     cluster.clock = Some(Arc::new(SimulatedClock::default()));
@@ -195,7 +195,7 @@ async fn a_member_that_joins_after_the_log_was_cut_gets_a_snapshot_and_goes_on_f
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_joins_although_the_leaders_snapshot_was_damaged_on_its_disk() {
+async fn member_joins_despite_damaged_leader_snapshot() {
     let mut cluster = Cluster::new();
     cluster.start("a", Start::Bootstrap);
     let leader = cluster.core("a").await;
@@ -223,7 +223,7 @@ async fn a_member_joins_although_the_leaders_snapshot_was_damaged_on_its_disk() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_that_was_answered_is_lost_when_all_members_lose_their_power_at_once() {
+async fn acknowledged_writes_survive_cluster_wide_power_loss() {
     let mut cluster = Cluster::new();
     for name in ["a", "b", "c"] {
         cluster.disks.insert(name.to_owned(), SimulatedDisk::new());
@@ -251,7 +251,7 @@ async fn nothing_that_was_answered_is_lost_when_all_members_lose_their_power_at_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_stopped_in_order_hands_over_before_it_goes() {
+async fn leader_transfers_leadership_on_clean_shutdown() {
     let mut cluster = Cluster::of(&["a"]).await;
     // Only a named successor can be elected in this test: no timer expires, and no member detects the exit of the
     // leader's process.
@@ -267,7 +267,7 @@ async fn a_leader_that_is_stopped_in_order_hands_over_before_it_goes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_member_of_three_that_comes_back_alone_answers_and_says_that_it_is_alone() {
+async fn lone_restarted_member_responds_and_reports_no_quorum() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     for name in ["a", "b", "c"] {
         cluster.kill(name);
@@ -282,7 +282,7 @@ async fn one_member_of_three_that_comes_back_alone_answers_and_says_that_it_is_a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_address_that_changed_hands_does_no_harm_to_either_cluster() {
+async fn reused_address_harms_neither_cluster() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     cluster.start("z", Start::Bootstrap);
     cluster.core("z").await;
@@ -308,7 +308,7 @@ async fn an_address_that_changed_hands_does_no_harm_to_either_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_its_folder_and_is_told_to_found_a_cluster_ends_when_its_own_looks_for_it() {
+async fn wiped_member_that_bootstraps_stops_when_old_cluster_calls() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     cluster.kill("c");
     let mut emptied = cluster.config("emptied", Start::Bootstrap);
@@ -320,7 +320,7 @@ async fn a_member_that_lost_its_folder_and_is_told_to_found_a_cluster_ends_when_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn when_all_start_again_and_the_founder_lost_its_folder_the_others_go_on_without_it() {
+async fn restarted_cluster_continues_without_wiped_founder() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     cluster.core("b").await.propose(open_session("before"), soon()).await.unwrap();
     for name in ["a", "b", "c"] {
@@ -341,7 +341,7 @@ async fn when_all_start_again_and_the_founder_lost_its_folder_the_others_go_on_w
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_whose_disk_fails_ends_and_says_so_and_the_others_go_on() {
+async fn disk_failure_stops_member_with_error_and_others_continue() {
     let mut cluster = Cluster::new();
     let disk = SimulatedDisk::new();
     cluster.disks.insert("b".to_owned(), disk.clone());

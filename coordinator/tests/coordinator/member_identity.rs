@@ -32,9 +32,9 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-fn put_back(saved: &Path, folder: &Path) {
-    std::fs::remove_dir_all(folder).unwrap();
-    copy(saved, folder);
+fn put_back(saved: &Path, dir: &Path) {
+    std::fs::remove_dir_all(dir).unwrap();
+    copy(saved, dir);
 }
 
 async fn ended_as(cluster: &mut Cluster, name: &str, reason: &str) -> Refusal {
@@ -59,19 +59,19 @@ async fn started(cluster: &Cluster, seen_by: &str, name: &str, starts: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_copy_of_a_folder_is_told_to_stop_before_it_votes() {
+async fn stale_directory_copy_is_stopped_before_voting() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     let saved = tempfile::tempdir().unwrap();
     cluster.stop("c");
-    let folder = cluster.data_dir("c");
-    copy(&folder, &saved.path().join("c"));
+    let dir = cluster.data_dir("c");
+    copy(&dir, &saved.path().join("c"));
     cluster.start("c", Start::Resume);
     cluster.core("c").await.propose(open_session_for("after the copy", OUTLIVES_MS), soon()).await.unwrap();
     started(&cluster, "a", "c", 2).await;
     cluster.stop("c");
-    copy(&folder, &saved.path().join("newest"));
+    copy(&dir, &saved.path().join("newest"));
 
-    put_back(&saved.path().join("c"), &folder);
+    put_back(&saved.path().join("c"), &dir);
     cluster.start("c", Start::Resume);
     let refusal = ended_as(&mut cluster, "c", "OLD_COPY").await;
     assert!(
@@ -89,21 +89,21 @@ async fn an_old_copy_of_a_folder_is_told_to_stop_before_it_votes() {
     ended_as(&mut cluster, "c", "OLD_COPY").await;
 
     // The latest data directory is accepted.
-    put_back(&saved.path().join("newest"), &folder);
+    put_back(&saved.path().join("newest"), &dir);
     cluster.start("c", Start::Resume);
     let view = cluster.core("c").await.read(soon()).await.unwrap();
     assert_eq!(view.state.sessions.len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_knows_a_log_that_lost_what_it_had_acknowledged() {
+async fn leader_detects_follower_that_lost_acknowledged_entries() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     let leader = cluster.leader("a").await;
     let follower = cluster.members.keys().find(|name| **name != leader).cloned().unwrap();
     let saved = tempfile::tempdir().unwrap();
     cluster.stop(&follower);
-    let folder = cluster.data_dir(&follower);
-    copy(&folder, &saved.path().join("old"));
+    let dir = cluster.data_dir(&follower);
+    copy(&dir, &saved.path().join("old"));
     cluster.start(&follower, Start::Resume);
     started(&cluster, &leader, &follower, 2).await;
     let last = cluster.core(&leader).await.propose(open_session("acknowledged"), soon()).await.unwrap().index;
@@ -114,9 +114,9 @@ async fn a_leader_knows_a_log_that_lost_what_it_had_acknowledged() {
         .await;
     cluster.stop(&follower);
     // Simulate a rollback within one run of the member: the count is that of the last start.
-    let count = std::fs::read(folder.join("identity.json.starts")).unwrap();
-    put_back(&saved.path().join("old"), &folder);
-    std::fs::write(folder.join("identity.json.starts"), count).unwrap();
+    let count = std::fs::read(dir.join("identity.json.starts")).unwrap();
+    put_back(&saved.path().join("old"), &dir);
+    std::fs::write(dir.join("identity.json.starts"), count).unwrap();
     cluster.start(&follower, Start::Resume);
     let refusal = ended_as(&mut cluster, &follower, "OLD_COPY").await;
     assert!(refusal.message.as_str().contains("had acknowledged"), "{refusal}");
@@ -125,7 +125,7 @@ async fn a_leader_knows_a_log_that_lost_what_it_had_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_whose_log_is_gone_does_not_vote_again() {
+async fn member_without_its_log_does_not_vote() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     cluster.stop("c");
     std::fs::remove_dir_all(cluster.data_dir("c").join("log")).unwrap();
@@ -145,17 +145,17 @@ async fn a_folder_whose_log_is_gone_does_not_vote_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_is_left_of_a_member_without_its_identity_is_neither_founded_nor_joined_over() {
+async fn directory_without_identity_refuses_bootstrap_and_join() {
     let mut cluster = Cluster::of(&["a", "b"]).await;
     cluster.stop("b");
-    let folder = cluster.data_dir("b");
-    std::fs::remove_file(folder.join("identity.json")).unwrap();
-    let snapshots = folder.join("snapshots");
+    let dir = cluster.data_dir("b");
+    std::fs::remove_file(dir.join("identity.json")).unwrap();
+    let snapshots = dir.join("snapshots");
     // Each round deletes more of the data directory.
     for (lose, left) in [
-        (folder.join("nothing yet"), "witness"),
-        (folder.join("witness"), "a log but no"),
-        (folder.join("log"), "snapshots"),
+        (dir.join("nothing yet"), "witness"),
+        (dir.join("witness"), "a log but no"),
+        (dir.join("log"), "snapshots"),
         (snapshots.clone(), "a start counter"),
     ] {
         if lose.is_dir() { std::fs::remove_dir_all(&lose) } else { std::fs::remove_file(&lose) }.ok();
@@ -170,13 +170,13 @@ async fn whatever_is_left_of_a_member_without_its_identity_is_neither_founded_no
             assert!(refusal.hint.as_str().contains("replace the member"), "{refusal}");
         }
     }
-    std::fs::remove_file(folder.join("identity.json.starts")).unwrap();
+    std::fs::remove_file(dir.join("identity.json.starts")).unwrap();
     cluster.start("b", Start::Resume);
     ended_as(&mut cluster, "b", "NO_MEMBER_HERE").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_finds_nobody_to_ask_waits_and_takes_part_when_they_come() {
+async fn member_waits_for_peers_before_participating() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     for name in ["a", "b", "c"] {
         cluster.kill(name);
@@ -197,7 +197,7 @@ async fn until_tried(cluster: &Cluster, host: &str, times: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_cut_off_deposes_nobody_when_it_is_back() {
+async fn partitioned_member_does_not_depose_leader_on_return() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     let leader = cluster.leader("a").await;
     let away = cluster.members.keys().find(|name| **name != leader).cloned().unwrap();
@@ -216,7 +216,7 @@ async fn a_member_that_was_cut_off_deposes_nobody_when_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_reaches_another_member_is_refused_at_its_first_message() {
+async fn call_to_wrong_member_is_refused_at_first_message() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     cluster.stop("b");
     cluster.stop("c");
@@ -230,5 +230,5 @@ async fn a_call_that_reaches_another_member_is_refused_at_its_first_message() {
             status.members.iter().any(|m| m.name == "b" && m.error.contains("the call is for member/"))
         })
         .await;
-    assert!(!status.has_quorum, "nobody took entries in b's place");
+    assert!(!status.has_quorum, "no other member took entries in b's place");
 }

@@ -70,7 +70,7 @@ async fn a_joiner_that_is_killed_at_any_step_is_admitted_after_its_next_start() 
 
 /// A power cut right after the admission may bring back the setup marker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_asks_nobody_for_its_admission_when_whom_it_joined_at_is_gone() {
+async fn leader_needs_no_admission_when_join_target_is_gone() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     let pending = format!(
         r#"{{"Joining":{{"via":"a:7400","stay_learner":false,"incarnation":"{}"}}}}"#,
@@ -107,7 +107,7 @@ async fn three_that_are_started_at_once_form_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_stays_one_and_serves_reads_and_proposals() {
+async fn learner_stays_learner_and_serves_reads_and_proposals() {
     let mut cluster = Cluster::of(&["a"]).await;
     let mut config = cluster.config("b", join_a());
     config.stay_learner = true;
@@ -125,7 +125,7 @@ async fn a_learner_stays_one_and_serves_reads_and_proposals() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bootstrap_and_join_are_ignored_on_a_folder_that_holds_a_member() {
+async fn bootstrap_and_join_are_ignored_on_initialized_directory() {
     let mut cluster = Cluster::of(&["a", "b"]).await;
     let id = cluster.core("b").await.node_id();
     for start in [Start::Bootstrap, Start::Join("nobody:1".to_owned())] {
@@ -137,7 +137,7 @@ async fn bootstrap_and_join_are_ignored_on_a_folder_that_holds_a_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_taken_name_another_secret_another_name_and_an_empty_folder_are_refused() {
+async fn taken_name_wrong_secret_wrong_name_and_empty_directory_are_refused() {
     let mut cluster = Cluster::of(&["a", "b"]).await;
 
     let mut taken = cluster.config("c", join_a());
@@ -164,7 +164,7 @@ async fn a_taken_name_another_secret_another_name_and_an_empty_folder_are_refuse
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_of_another_cluster_than_the_one_to_join_is_refused_with_both_their_ids() {
+async fn directory_of_another_cluster_is_refused_with_both_ids() {
     let mut cluster = Cluster::of(&["a", "b"]).await;
     cluster.start("x", Start::Bootstrap);
     let ids = [cluster.core("a").await, cluster.core("x").await].map(|core| core.view().state.cluster_id().to_string());
@@ -183,7 +183,7 @@ async fn a_folder_of_another_cluster_than_the_one_to_join_is_refused_with_both_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_process_on_one_folder_and_a_port_beyond_loopback_without_a_secret_are_refused() {
+async fn locked_directory_and_public_port_without_secret_are_refused() {
     let cluster = Cluster::of(&["a"]).await;
     let mut second = cluster.config("a", Start::Resume);
     second.listen = "x:7400".to_owned();
@@ -197,7 +197,7 @@ async fn a_second_process_on_one_folder_and_a_port_beyond_loopback_without_a_sec
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_that_waits_to_join_says_that_it_is_no_member_yet() {
+async fn joining_process_reports_it_is_not_yet_a_member() {
     let mut cluster = Cluster::new();
     cluster.start("b", join_a());
     let mut client = cluster.client("b");

@@ -82,7 +82,7 @@ async fn compare(core: &Core) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_enter_the_same_hash_and_status_shows_it() {
+async fn members_report_same_hash_and_status_shows_it() {
     let mut cluster = on_simulated_disks(&["a", "b", "c"]).await;
     compare(&cluster.core("a").await).await;
     let status = cluster
@@ -100,7 +100,7 @@ async fn members_enter_the_same_hash_and_status_shows_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_whose_state_is_not_that_of_the_majority_stops_and_the_others_go_on() {
+async fn diverged_member_stops_and_others_continue() {
     let mut cluster = on_simulated_disks(&["a", "b", "c"]).await;
     plant_divergence(&mut cluster, "c", b'9');
     cluster.core("c").await;
@@ -108,8 +108,8 @@ async fn a_member_whose_state_is_not_that_of_the_majority_stops_and_the_others_g
     let ended = cluster.members.remove("c").unwrap().ended();
     let refusal = tokio::time::timeout(PATIENCE, ended).await.expect("it stops").unwrap_err().refusal();
     assert_eq!(refusal.reason, "STATE_DIVERGED", "{refusal}");
-    for said in ["member c", "a, b", "after entry", "sdm member remove c"] {
-        assert!(refusal.to_string().contains(said), "{refusal}");
+    for expected in ["member c", "a, b", "after entry", "sdm member remove c"] {
+        assert!(refusal.to_string().contains(expected), "{refusal}");
     }
     for name in ["a", "b"] {
         cluster.core(name).await.propose(open_session(name), soon()).await.unwrap();
@@ -122,7 +122,7 @@ async fn a_member_whose_state_is_not_that_of_the_majority_stops_and_the_others_g
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_writes_are_refused_until_the_operator_removes_who_is_wrong() {
+async fn split_state_refuses_writes_until_diverged_member_is_removed() {
     let mut cluster = on_simulated_disks(&["a", "b"]).await;
     plant_divergence(&mut cluster, "b", b'9');
     cluster.core("b").await;
@@ -174,7 +174,7 @@ async fn the_level_of_an_older_cluster_is_raised_once_its_members_run_this_build
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_entry_that_only_a_newer_sdm_can_read_stops_the_member_that_gets_it() {
+async fn entry_from_newer_version_stops_member() {
     let mut cluster = on_simulated_disks(&["a", "b"]).await;
     let (a, b) = (cluster.core("a").await, cluster.core("b").await);
     let transport: Arc<dyn Transport> = Arc::new(cluster.network.host("test"));

@@ -95,7 +95,7 @@ async fn the_clock_ticks_once_a_minute_and_lost_time_is_not_caught_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_lives_while_it_is_kept_alive_at_any_member_and_expires_when_it_is_not() {
+async fn session_lives_with_keepalives_at_any_member_and_expires_without() {
     let (cluster, clock) = on_one_clock().await;
     let (b, c) = (cluster.core("b").await, cluster.core("c").await);
     let (kept, left) = (session(&b, "kept").await, session(&b, "left").await);
@@ -128,7 +128,7 @@ async fn a_new_leader_gives_every_session_its_full_lease_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_cut_off_renews_nothing() {
+async fn partitioned_leader_renews_no_leases() {
     let (mut cluster, _clock) = on_one_clock().await;
     let leader = cluster.leader("a").await;
     let core = cluster.core(&leader).await;
@@ -160,7 +160,7 @@ impl Transport for Narrow {
         let is_so = Arc::clone(&self.is_so);
         let narrow = move |connection| {
             let narrow = NarrowConnection { connection, is_so: Arc::clone(&is_so), left: 64 << 10 };
-            Connection::new(narrow, "somebody behind a narrow link")
+            Connection::new(narrow, "a client behind a slow link")
         };
         let listened = self.network.listen(address);
         listened.map_ok(|(bound, incoming)| (bound, incoming.map_ok(narrow).boxed())).boxed()
@@ -200,7 +200,7 @@ impl AsyncWrite for NarrowConnection {
 
 /// A session that such a member kept alive would never learn of new work or of broken locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_knows_the_leader_but_gets_no_entries_keeps_nobody_alive() {
+async fn member_without_replication_renews_no_leases() {
     let mut cluster = Cluster::of(&["a", "b"]).await;
     // Long election timeouts keep it following its leader.
     cluster.timing = RaftTiming { election_min_ms: 60_000, election_max_ms: 120_000, ..TIMING };

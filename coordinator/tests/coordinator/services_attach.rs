@@ -55,7 +55,7 @@ impl WorkerDataService for Detached {
         &self,
         _request: Request<InspectDomainRequest>,
     ) -> Result<Response<InspectDomainResponse>, Status> {
-        let catalog = self.0.lock().expect("nobody panicked").clone();
+        let catalog = self.0.lock().expect("not poisoned").clone();
         Ok(Response::new(InspectDomainResponse { state: Found::Released.into(), catalog, ..Default::default() }))
     }
 
@@ -97,7 +97,7 @@ fn named_hash(assignment: &Assignment) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_domain_is_taken_only_with_the_catalog_that_was_read() {
+async fn attach_requires_catalog_unchanged_since_read() {
     let stage = Stage::open().await;
     let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
     let domain = DomainId::derive("test", &[b"carrier"]);

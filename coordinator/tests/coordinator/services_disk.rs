@@ -34,7 +34,7 @@ async fn furnished_on(clock: Option<SimulatedClock>) -> (Stage, watch::Sender<bo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repetition_gets_the_recorded_answer_whatever_happened_to_the_names() {
+async fn repeated_request_gets_recorded_response_despite_name_changes() {
     let (stage, _gate) = furnished().await;
     let disk = stage.make_disk("web-01").await;
     let deleted = stage.delete_disk("web-01", under(REQUEST)).await.unwrap();
@@ -56,7 +56,7 @@ const DAY_MS: u64 = 86_400_000;
 
 /// A retry after the result of the first request was forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repetition_whose_result_was_forgotten_is_too_old_and_spares_the_disk_that_has_the_name_now() {
+async fn repeated_request_with_expired_result_is_refused_and_spares_new_disk() {
     let clock = SimulatedClock::default();
     let (stage, _gate) = furnished_on(Some(clock.clone())).await;
     stage.make_disk("web-01").await;
@@ -85,7 +85,7 @@ async fn a_repetition_whose_result_was_forgotten_is_too_old_and_spares_the_disk_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recorded_refusal_stays_and_says_that_another_try_needs_another_id() {
+async fn recorded_refusal_is_repeated_and_asks_for_new_id() {
     let (stage, _gate) = furnished().await;
     stage.make_disk("web-01").await;
     let refusal = stage.create_disk("web-01", under(REQUEST)).await.unwrap_err();
@@ -134,7 +134,7 @@ async fn bad_requests_are_refused_before_anything_is_recorded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_second_command_on_a_disk_waits_for_the_first_or_is_told_who_holds_it() {
+async fn second_command_on_disk_waits_or_names_holder() {
     let (stage, gate) = furnished().await;
     stage.make_disk("web-01").await;
     gate.send_replace(false);
@@ -158,18 +158,18 @@ async fn the_second_command_on_a_disk_waits_for_the_first_or_is_told_who_holds_i
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_tells_each_change_and_ends_with_the_outcome() {
+async fn watch_reports_each_change_and_ends_with_outcome() {
     let (stage, gate) = furnished().await;
     stage.make_disk("web-01").await;
     gate.send_replace(false);
     let moving = stage.move_disk("web-01", "nfs2", None).await.unwrap();
     let request = v1::WatchTransactionRequest { id: moving.id.clone() };
-    let mut told = stage.transactions().watch_transaction(request).await.unwrap().into_inner();
-    let first = told.message().await.unwrap().unwrap().transaction.unwrap();
+    let mut updates = stage.transactions().watch_transaction(request).await.unwrap().into_inner();
+    let first = updates.message().await.unwrap().unwrap().transaction.unwrap();
     assert_eq!((first.phase.as_str(), first.attempt.unwrap().worker.as_str()), ("running", "a"));
     gate.send_replace(true);
     let mut last = v1::Transaction::default();
-    while let Some(update) = tokio::time::timeout(PATIENCE, told.message()).await.expect("it ends").unwrap() {
+    while let Some(update) = tokio::time::timeout(PATIENCE, updates.message()).await.expect("it ends").unwrap() {
         last = update.transaction.unwrap();
     }
     assert_eq!(last.phase, "committed");
@@ -179,24 +179,24 @@ async fn a_watch_tells_each_change_and_ends_with_the_outcome() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_transaction_gives_signs_of_life_and_a_closing_member_ends_the_watch() {
+async fn idle_watch_sends_heartbeats_and_ends_when_member_closes() {
     let (stage, gate) = furnished().await;
     stage.make_disk("web-01").await;
     gate.send_replace(false);
     let moving = stage.move_disk("web-01", "nfs2", None).await.unwrap();
     let request = v1::WatchTransactionRequest { id: moving.id.clone() };
-    let mut told = stage.transactions().watch_transaction(request).await.unwrap().into_inner();
+    let mut updates = stage.transactions().watch_transaction(request).await.unwrap().into_inner();
     for _ in 0..2 {
-        let update = tokio::time::timeout(PATIENCE, told.message()).await.expect("a sign of life").unwrap().unwrap();
+        let update = tokio::time::timeout(PATIENCE, updates.message()).await.expect("a sign of life").unwrap().unwrap();
         assert_eq!(update.transaction.unwrap().phase, "running");
     }
     stage.close().await;
-    let end = async { while let Ok(Some(_)) = told.message().await {} };
+    let end = async { while let Ok(Some(_)) = updates.message().await {} };
     tokio::time::timeout(PATIENCE, end).await.expect("the watch ends with its member");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_follow_each_other_to_the_end() {
+async fn pagination_reaches_last_page() {
     let (stage, _gate) = furnished().await;
     let mut made = Vec::new();
     for number in 0..5 {
@@ -222,7 +222,7 @@ async fn pages_follow_each_other_to_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_collection_that_is_asked_for_names_what_to_wait_for() {
+async fn requested_collection_names_what_to_wait_for() {
     let (stage, _gate) = furnished().await;
     stage.make_disk("web-01").await;
     stage.delete_disk("web-01", None).await.unwrap();
@@ -236,7 +236,7 @@ async fn a_collection_that_is_asked_for_names_what_to_wait_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_import_names_the_worker_and_the_ticket_for_its_bytes() {
+async fn import_returns_worker_and_upload_ticket() {
     let (stage, gate) = furnished().await;
     gate.send_replace(false);
     let request = v1::ImportDiskRequest {

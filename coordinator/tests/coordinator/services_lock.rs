@@ -137,7 +137,7 @@ async fn a_lock_is_granted_refused_with_its_holder_waited_for_and_passed_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wait_that_is_over_names_the_holder_and_one_whose_session_ends_says_so() {
+async fn wait_reports_holder_on_timeout_and_reports_session_end() {
     let cluster = Cluster::of(&["a"]).await;
     let (mut first, mut second) =
         (Session::open(locks(&cluster, "a"), "1").await, Session::open(locks(&cluster, "a"), "2").await);
@@ -156,7 +156,7 @@ async fn a_wait_that_is_over_names_the_holder_and_one_whose_session_ends_says_so
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repetition_changes_nothing_twice_and_a_release_without_a_lock_gives_up_the_request_before() {
+async fn requests_are_idempotent_and_release_without_lock_cancels_previous() {
     let cluster = Cluster::of(&["a"]).await;
     let (mut first, mut second) =
         (Session::open(locks(&cluster, "a"), "1").await, Session::open(locks(&cluster, "a"), "2").await);
@@ -180,22 +180,22 @@ async fn a_repetition_changes_nothing_twice_and_a_release_without_a_lock_gives_u
 async fn keepalives_are_acknowledged_while_the_session_lives_and_bad_requests_are_refused() {
     let cluster = Cluster::of(&["a"]).await;
     let mut session = Session::open(locks(&cluster, "a"), "1").await;
-    let nobody = v1::SessionKey { id: 999_999, epoch: 999_999 };
-    let request = v1::KeepAliveRequest { sessions: vec![session.key, nobody] };
+    let unknown_key = v1::SessionKey { id: 999_999, epoch: 999_999 };
+    let request = v1::KeepAliveRequest { sessions: vec![session.key, unknown_key] };
     let renewed = answer(session.client.keep_alive(request.clone()).await).unwrap();
     assert_eq!(renewed.acknowledged, [session.key]);
     for (name, mode, reason) in [("", "X", "BAD_RESOURCE"), ("a b", "X", "BAD_RESOURCE"), ("a", "SIX", "BAD_MODE")] {
         assert_eq!(session.acquire(name, mode, 0).await.unwrap_err().reason, reason, "{name:?} {mode}");
     }
     assert_eq!(session.acquire("a", "X", u64::MAX).await.unwrap_err().reason, "BAD_LOCK_WAIT");
-    let mut stranger = Session { client: session.client.clone(), key: nobody, sequence: 0 };
+    let mut stranger = Session { client: session.client.clone(), key: unknown_key, sequence: 0 };
     assert_eq!(stranger.acquire("a", "X", 0).await.unwrap_err().reason, "SESSION_EXPIRED");
     session.close().await;
     assert!(answer(session.client.keep_alive(request).await).unwrap().acknowledged.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wait_goes_on_at_another_member_without_an_entry_and_is_pushed_from_there() {
+async fn wait_resumes_at_another_member_without_log_entry() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     let leader = cluster.leader("a").await;
     let others: Vec<&str> = ["a", "b", "c"].into_iter().filter(|name| *name != leader).collect();
@@ -225,7 +225,7 @@ async fn a_wait_goes_on_at_another_member_without_an_entry_and_is_pushed_from_th
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wait_survives_the_leader_at_a_member_that_lives() {
+async fn wait_survives_leader_change() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     let leader = cluster.leader("a").await;
     let other = ["a", "b", "c"].into_iter().find(|name| *name != leader).unwrap();
@@ -250,7 +250,7 @@ async fn answers_of(stream: &mut tonic::Streaming<v1::LockAnswers>, count: usize
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_over_one_stream_are_answered_each_when_it_is_done() {
+async fn calls_on_one_stream_complete_independently() {
     let cluster = Cluster::of(&["a", "b"]).await;
     let (mut first, mut second) =
         (Session::open(locks(&cluster, "b"), "1").await, Session::open(locks(&cluster, "b"), "2").await);

@@ -75,7 +75,7 @@ async fn a_disk_is_locked_by_its_name_and_shown_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grant_is_pushed_to_whoever_watches_the_wait() {
+async fn grant_is_pushed_to_watchers() {
     let (stage, _gate) = furnished().await;
     let (first, second) = (open(&stage, "first").await, open(&stage, "second").await);
     let held = acquire(&stage, first, 1, &[("user/r", "X")], 0).await.unwrap();
@@ -100,17 +100,17 @@ async fn a_grant_is_pushed_to_whoever_watches_the_wait() {
     .await;
     let request = v1::WatchLockRequest { id: id.clone() };
     let mut watch = answer(stage.locks().watch_lock(request).await).unwrap();
-    let told = watch.message().await.unwrap().unwrap().lock.unwrap();
-    assert_eq!((told.state.as_str(), told.wait_position), ("waiting", 1));
+    let update = watch.message().await.unwrap().unwrap().lock.unwrap();
+    assert_eq!((update.state.as_str(), update.wait_position), ("waiting", 1));
     assert_eq!(lock(&stage, &held.lock_id).await.waiters, 1);
     let request = v1::ReleaseLockOfRequest { id: held.lock_id, session: Some(first), dry_run: false };
     answer(stage.locks().release_lock_of(request).await).unwrap();
-    let told = tokio::time::timeout(PATIENCE, watch.message()).await.unwrap().unwrap().unwrap().lock.unwrap();
-    assert_eq!((told.state.as_str(), told.wait_position), ("held", 0));
+    let update = tokio::time::timeout(PATIENCE, watch.message()).await.unwrap().unwrap().unwrap().lock.unwrap();
+    assert_eq!((update.state.as_str(), update.wait_position), ("held", 0));
     assert_eq!(waiting.await.unwrap().unwrap().lock_id, id);
     answer(stage.locks().close_session(v1::CloseSessionRequest { session: Some(second) }).await).unwrap();
-    let told = tokio::time::timeout(PATIENCE, watch.message()).await.unwrap().unwrap().unwrap();
-    assert!(told.lock.is_none(), "that it is gone is told, and then the watch ends");
+    let update = tokio::time::timeout(PATIENCE, watch.message()).await.unwrap().unwrap().unwrap();
+    assert!(update.lock.is_none(), "the release is reported, and then the watch ends");
     assert!(watch.message().await.unwrap().is_none());
 }
 
@@ -153,7 +153,7 @@ async fn a_mutation_runs_under_the_token_in_its_header_and_a_stale_one_is_refuse
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broken_lock_is_told_to_its_session_with_the_next_keepalive() {
+async fn broken_lock_is_reported_with_next_keepalive() {
     let (stage, _gate) = furnished().await;
     let session = open(&stage, "ann").await;
     let held = acquire(&stage, session, 1, &[("user/r", "X")], 0).await.unwrap();
@@ -178,29 +178,29 @@ async fn a_broken_lock_is_told_to_its_session_with_the_next_keepalive() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn events_go_on_after_an_index_and_explanations_say_what_to_do() {
+async fn events_resume_after_index_and_explanations_have_hints() {
     let (stage, _gate) = furnished().await;
     let mut events = EventServiceClient::new(stage.link.clone());
     let ask = |since_index, once| v1::WatchEventsRequest { since_index, kind: String::new(), once };
     let mut all = Vec::new();
     let mut last = 0;
     let mut stream = answer(events.watch_events(ask(None, true)).await).unwrap();
-    while let Some(told) = stream.next().await {
-        let told = told.unwrap();
-        last = told.index;
-        all.extend(told.events);
+    while let Some(received) = stream.next().await {
+        let received = received.unwrap();
+        last = received.index;
+        all.extend(received.events);
     }
     assert!(all.iter().any(|event| event.kind == "disk-made" && event.object == "disk/web-01"), "{all:?}");
     let mut stream = answer(events.watch_events(ask(Some(last), false)).await).unwrap();
     assert!(stream.message().await.unwrap().unwrap().events.is_empty(), "nothing twice");
     let deleted = stage.delete_disk("web-01", None).await.unwrap();
-    let mut told = Vec::new();
-    while !told.iter().any(|event: &v1::ClusterEvent| event.kind == "txn-finished") {
+    let mut received = Vec::new();
+    while !received.iter().any(|event: &v1::ClusterEvent| event.kind == "txn-finished") {
         let more = tokio::time::timeout(PATIENCE, stream.message()).await.unwrap().unwrap().unwrap();
-        told.extend(more.events);
+        received.extend(more.events);
     }
-    assert!(told.iter().all(|event| event.index > last));
-    assert!(told.iter().any(|event| event.transaction_id == deleted.id));
+    assert!(received.iter().all(|event| event.index > last));
+    assert!(received.iter().any(|event| event.transaction_id == deleted.id));
     let refusal = answer(events.watch_events(ask(Some(u64::MAX / 2), false)).await).unwrap_err();
     assert_eq!(refusal.reason, "INDEX_IN_FUTURE");
     let mut explain = ExplainServiceClient::new(stage.link.clone());

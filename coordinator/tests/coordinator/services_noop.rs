@@ -20,7 +20,7 @@ async fn noop(stage: &Stage, id: &str, name: &str, wait_ms: u64) -> Result<v1::T
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_noop_is_received_by_a_worker_whose_report_commits_it_and_the_call_answers_then() {
+async fn noop_returns_after_worker_report_commits_it() {
     let stage = Stage::open().await;
     let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
     let (asked, ()) = tokio::join!(noop(&stage, ID, "user/bench/7", 20_000), async {
@@ -38,7 +38,7 @@ async fn a_noop_is_received_by_a_worker_whose_report_commits_it_and_the_call_ans
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_waiting_the_answer_is_what_has_begun_and_without_a_worker_it_is_refused() {
+async fn noop_without_wait_returns_at_once_and_without_worker_is_refused() {
     let stage = Stage::open().await;
     let refusal = noop(&stage, "", "bench/7", 20_000).await.unwrap_err();
     assert_eq!(refusal.reason, "NO_LIVE_WORKER");

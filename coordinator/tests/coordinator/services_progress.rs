@@ -109,25 +109,25 @@ async fn jobs(stage: &Stage) -> Vec<v1::Job> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_running_job_shows_how_far_its_worker_is() {
+async fn running_job_shows_worker_progress() {
     let (stage, moving) = moving(true).await;
     let listed = jobs(&stage).await;
     assert_eq!(listed[0].progress.as_ref().map(|progress| progress.done_bytes), Some(1 << 19));
     let request = v1::WatchTransactionRequest { id: moving.id };
-    let mut told = stage.transactions().watch_transaction(request).await.unwrap().into_inner();
+    let mut updates = stage.transactions().watch_transaction(request).await.unwrap().into_inner();
     let seen = async {
         loop {
-            if let Some(progress) = told.message().await.unwrap().unwrap().progress {
+            if let Some(progress) = updates.message().await.unwrap().unwrap().progress {
                 return progress;
             }
         }
     };
-    let progress = tokio::time::timeout(PATIENCE, seen).await.expect("progress is told");
+    let progress = tokio::time::timeout(PATIENCE, seen).await.expect("progress is reported");
     assert_eq!((progress.done_bytes, progress.phase.as_str()), (1 << 19, "copy"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_that_does_not_answer_has_no_progress_and_holds_up_nothing() {
+async fn unresponsive_worker_has_no_progress_and_blocks_nothing() {
     let (stage, moving) = moving(false).await;
     let listed = jobs(&stage).await;
     assert_eq!((listed.len(), listed[0].state.as_str(), &listed[0].progress), (1, "running", &None));

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn further_connections_wait_until_one_ends() {
+    async fn connections_over_limit_wait_until_one_closes() {
         let (address, mut incoming) = listening(1).await;
         let _clients = [TcpStream::connect(address).await.unwrap(), TcpStream::connect(address).await.unwrap()];
         let first = incoming.next().await.unwrap().unwrap();

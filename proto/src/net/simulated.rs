@@ -155,7 +155,7 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     #[tokio::test]
-    async fn bytes_arrive_until_the_link_is_cut_and_again_after_it_healed() {
+    async fn cut_link_blocks_bytes_until_healed() {
         let network = SimulatedNetwork::default();
         let (address, mut incoming) = network.host("b").listen("b:0".into()).await.unwrap();
         let mut a = network.host("a").connect(address.clone()).await.unwrap();

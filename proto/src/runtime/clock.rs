@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_simulated_sleeper_wakes_when_its_time_has_come_and_not_before() {
+    async fn simulated_sleep_ends_exactly_at_deadline() {
         let clock = SimulatedClock::default();
         let mut sleep = tokio::spawn(clock.sleep_until(100));
         clock.advance(99);
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_boot_clock_reaches_a_time_that_lies_ahead() {
+    async fn boot_clock_reaches_future_deadline() {
         let at = BootClock.now_ms() + 20;
         BootClock.sleep_until(at).await;
         assert!(BootClock.now_ms() >= at);

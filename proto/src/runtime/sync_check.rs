@@ -23,8 +23,8 @@ pub fn check_file_system(file: impl AsFd) -> io::Result<()> {
 }
 
 /// Fails if the directory's file system has shut down or become read-only.
-pub fn check_directory_file_system(folder: impl AsFd) -> io::Result<()> {
-    match fremovexattr(folder, ATTRIBUTE) {
+pub fn check_directory_file_system(dir: impl AsFd) -> io::Result<()> {
+    match fremovexattr(dir, ATTRIBUTE) {
         Err(error @ (Errno::IO | Errno::ROFS)) => Err(error.into()),
         // A missing attribute, or no support for attributes, shows that the file system works.
         _ => Ok(()),
@@ -37,10 +37,10 @@ mod tests {
     use std::fs::File;
 
     #[test]
-    fn what_serves_answers_whatever_it_knows_of_attributes() {
-        let folder = std::env::temp_dir();
-        for folder in [folder.as_path(), "/proc".as_ref(), "/dev".as_ref()] {
-            assert!(check_directory_file_system(File::open(folder).unwrap()).is_ok(), "{}", folder.display());
+    fn responsive_file_system_passes_regardless_of_xattr_support() {
+        let dir = std::env::temp_dir();
+        for dir in [dir.as_path(), "/proc".as_ref(), "/dev".as_ref()] {
+            assert!(check_directory_file_system(File::open(dir).unwrap()).is_ok(), "{}", dir.display());
         }
         let null = File::options().write(true).open("/dev/null").unwrap();
         assert!(check_file_system(null).is_ok());

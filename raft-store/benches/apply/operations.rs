@@ -58,9 +58,9 @@ impl Operations {
     pub fn of(state: State, caches: Caches) -> Self {
         let domains = state.domains.iter().map(|(id, _)| *id).collect();
         let index = state.applied_index();
-        let nobody = SessionRef { id: 0, epoch: 0 };
+        let no_session = SessionRef { id: 0, epoch: 0 };
         let beyond = vec![0; if caches == Caches::Cold { BEYOND_CACHES } else { 0 }];
-        let mut all = Self { state, beyond, index, worker: nobody, domains, times: BTreeMap::new() };
+        let mut all = Self { state, beyond, index, worker: no_session, domains, times: BTreeMap::new() };
         all.hire();
         all.times.clear();
         for round in 0..ROUNDS {

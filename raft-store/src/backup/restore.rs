@@ -35,14 +35,14 @@ pub struct RestorePlan {
 /// Why nothing was restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    #[error("the directory {} is not empty (found {found})", folder.display())]
+    #[error("the directory {} is not empty (found {found})", dir.display())]
     NotEmpty {
-        folder: PathBuf,
+        dir: PathBuf,
         /// The first entry found in the directory.
         found: String,
     },
-    #[error("cannot list {}: {source}", folder.display())]
-    List { folder: PathBuf, source: io::Error },
+    #[error("cannot list {}: {source}", dir.display())]
+    List { dir: PathBuf, source: io::Error },
     #[error(transparent)]
     Folder(#[from] OpenDataDirError),
     #[error(transparent)]
@@ -59,9 +59,9 @@ pub struct RestoredDataDir {
 
 /// Creates the data directory of the only voter of a new, suspended cluster. The directory must be empty. It is durable
 /// on return; after an error, no member can use it.
-pub async fn restore_backup(backup: Backup, folder: &Path, plan: RestorePlan) -> Result<RestoredDataDir, RestoreError> {
-    refuse_content(folder)?;
-    let disk = MemberDisk::open(folder).await?;
+pub async fn restore_backup(backup: Backup, dir: &Path, plan: RestorePlan) -> Result<RestoredDataDir, RestoreError> {
+    refuse_content(dir)?;
+    let disk = MemberDisk::open(dir).await?;
     let restored = restore_on(backup, &disk, plan).await?;
     let closed = disk.closed();
     drop(disk);
@@ -95,9 +95,9 @@ pub async fn restore_on(backup: Backup, disk: &MemberDisk, plan: RestorePlan) ->
     Ok(RestoredDataDir { identity, index })
 }
 
-fn refuse_content(folder: &Path) -> Result<(), RestoreError> {
-    let failed = |source| RestoreError::List { folder: folder.to_owned(), source };
-    let entries = match std::fs::read_dir(folder) {
+fn refuse_content(dir: &Path) -> Result<(), RestoreError> {
+    let failed = |source| RestoreError::List { dir: dir.to_owned(), source };
+    let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(failed(error)),
@@ -105,7 +105,7 @@ fn refuse_content(folder: &Path) -> Result<(), RestoreError> {
     for entry in entries {
         let found = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
         if found != LOST_AND_FOUND {
-            return Err(RestoreError::NotEmpty { folder: folder.to_owned(), found });
+            return Err(RestoreError::NotEmpty { dir: dir.to_owned(), found });
         }
     }
     Ok(())

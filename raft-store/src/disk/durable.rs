@@ -39,9 +39,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sync_ends_with_a_question_that_only_a_serving_file_system_answers() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("file");
+    fn sync_checks_that_file_system_responds() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("file");
         let file = File::create(&path).expect("made");
         sync_data(&file).expect("served");
         sync_all(&file).expect("served");
@@ -53,9 +53,9 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_deleted_is_not_durable() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("file");
+    fn deleted_file_is_not_durable() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("file");
         let file = File::create(&path).expect("made");
         std::fs::remove_file(&path).expect("deleted");
         assert_eq!(sync_data(&file).map_err(|error| error.kind()), Err(io::ErrorKind::NotFound));

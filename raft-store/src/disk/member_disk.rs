@@ -38,12 +38,12 @@ pub struct MemberDisk {
 impl MemberDisk {
     /// Opens and locks a data directory, creating it if needed, and recovers the log database. Fails if the directory
     /// is in use or contains foreign files other than `lost+found`.
-    pub async fn open(folder: impl Into<PathBuf>) -> Result<MemberDisk, OpenDataDirError> {
-        let folder = folder.into();
-        let shown = folder.clone();
-        match tokio::task::spawn_blocking(move || real::open(&folder)).await {
+    pub async fn open(dir: impl Into<PathBuf>) -> Result<MemberDisk, OpenDataDirError> {
+        let dir = dir.into();
+        let shown = dir.clone();
+        match tokio::task::spawn_blocking(move || real::open(&dir)).await {
             Ok(opened) => opened,
-            Err(panic) => Err(OpenDataDirError::Log { folder: shown, source: io::Error::other(panic) }),
+            Err(panic) => Err(OpenDataDirError::Log { dir: shown, source: io::Error::other(panic) }),
         }
     }
 

@@ -43,19 +43,19 @@ const LOST_AND_FOUND: &str = "lost+found";
 pub enum OpenDataDirError {
     #[error(
         "the data directory {} is in use by another process{holder}; stop that process, or pass another \
-             --data-dir", folder.display()
+             --data-dir", dir.display()
     )]
     InUse {
-        folder: PathBuf,
+        dir: PathBuf,
         /// ` (pid N)` when the lock file says so.
         holder: String,
     },
     #[error(
         "the directory {} is not empty and holds no member (found {found}); pass a new or empty directory as \
-             --data-dir", folder.display()
+             --data-dir", dir.display()
     )]
     Foreign {
-        folder: PathBuf,
+        dir: PathBuf,
         /// The first few entries in the directory.
         found: String,
     },
@@ -63,9 +63,9 @@ pub enum OpenDataDirError {
     Files { operation: &'static str, path: PathBuf, source: io::Error },
     #[error(
         "cannot open the log database {}: {source}; {hint}",
-        folder.join(LOG_DIRECTORY).display(), hint = log_hint(source)
+        dir.join(LOG_DIRECTORY).display(), hint = log_hint(source)
     )]
-    Log { folder: PathBuf, source: io::Error },
+    Log { dir: PathBuf, source: io::Error },
 }
 
 fn log_hint(error: &io::Error) -> String {
@@ -96,8 +96,8 @@ impl Drop for DataDirLock {
     }
 }
 
-fn lock(folder: &Path, closed: watch::Sender<()>) -> Result<DataDirLock, OpenDataDirError> {
-    let path = folder.join(LOCK_FILE);
+fn lock(dir: &Path, closed: watch::Sender<()>) -> Result<DataDirLock, OpenDataDirError> {
+    let path = dir.join(LOCK_FILE);
     let failed = |operation| {
         let path = path.clone();
         move |source| OpenDataDirError::Files { operation, path, source }
@@ -111,7 +111,7 @@ fn lock(folder: &Path, closed: watch::Sender<()>) -> Result<DataDirLock, OpenDat
             let read = Read::take(&file, PID_BYTES_MAX).read_to_string(&mut pid).is_ok();
             let known = read && pid.trim().parse::<u32>().is_ok();
             let holder = if known { format!(" (pid {})", pid.trim()) } else { String::new() };
-            return Err(OpenDataDirError::InUse { folder: folder.to_owned(), holder });
+            return Err(OpenDataDirError::InUse { dir: dir.to_owned(), holder });
         }
         Err(errno) => return Err(failed("lock")(errno.into())),
     }
@@ -122,16 +122,16 @@ fn lock(folder: &Path, closed: watch::Sender<()>) -> Result<DataDirLock, OpenDat
 }
 
 #[cfg(test)]
-pub(super) fn lock_for_test(folder: &Path, closed: watch::Sender<()>) -> DataDirLock {
-    lock(folder, closed).expect("nobody else has it")
+pub(super) fn lock_for_test(dir: &Path, closed: watch::Sender<()>) -> DataDirLock {
+    lock(dir, closed).expect("the directory is not locked")
 }
 
 /// Refuses a non-empty directory unless it belongs to a member or to an interrupted first start.
-fn refuse_foreign(folder: &Path) -> Result<(), OpenDataDirError> {
+fn refuse_foreign(dir: &Path) -> Result<(), OpenDataDirError> {
     let ours = [LOCK_FILE, LOG_DIRECTORY, SNAPSHOT_DIRECTORY, IDENTITY_FILE, WITNESS_FILE, LOST_AND_FOUND];
-    let failed = |source| OpenDataDirError::Files { operation: "list", path: folder.to_owned(), source };
+    let failed = |source| OpenDataDirError::Files { operation: "list", path: dir.to_owned(), source };
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).map_err(failed)? {
+    for entry in std::fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
         if name == IDENTITY_FILE {
             return Ok(());
@@ -146,17 +146,17 @@ fn refuse_foreign(folder: &Path) -> Result<(), OpenDataDirError> {
     }
     found.sort();
     found.truncate(3);
-    Err(OpenDataDirError::Foreign { folder: folder.to_owned(), found: found.join(", ") })
+    Err(OpenDataDirError::Foreign { dir: dir.to_owned(), found: found.join(", ") })
 }
 
 /// Durably creates a directory and its missing parents.
-fn make_folder(folder: &Path) -> Result<(), OpenDataDirError> {
+fn make_dir(dir: &Path) -> Result<(), OpenDataDirError> {
     let failed = |operation, path: &Path| {
         let path = path.to_owned();
         move |source| OpenDataDirError::Files { operation, path, source }
     };
-    let missing: Vec<&Path> = folder.ancestors().take_while(|above| !above.exists()).collect();
-    std::fs::create_dir_all(folder).map_err(failed("create", folder))?;
+    let missing: Vec<&Path> = dir.ancestors().take_while(|above| !above.exists()).collect();
+    std::fs::create_dir_all(dir).map_err(failed("create", dir))?;
     let sync_parent = |made: &Path| {
         let parent = made.parent().filter(|parent| !parent.as_os_str().is_empty());
         sync_directory(parent.unwrap_or(Path::new(".")))
@@ -167,28 +167,28 @@ fn make_folder(folder: &Path) -> Result<(), OpenDataDirError> {
     }
     // An existing directory may be from a start that crashed before syncing. If its parent cannot be opened, another
     // user created it.
-    match sync_parent(folder) {
+    match sync_parent(dir) {
         Err(error) if missing.is_empty() && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        result => result.map_err(failed("sync the parent of", folder)),
+        result => result.map_err(failed("sync the parent of", dir)),
     }
 }
 
 /// Opens and locks a member's directory. Blocks.
-pub(crate) fn open(folder: &Path) -> Result<MemberDisk, OpenDataDirError> {
-    make_folder(folder)?;
-    refuse_foreign(folder)?;
+pub(crate) fn open(dir: &Path) -> Result<MemberDisk, OpenDataDirError> {
+    make_dir(dir)?;
+    refuse_foreign(dir)?;
     let (guard, closed) = Closed::pair();
-    let lock = Arc::new(lock(folder, guard)?);
-    make_folder(&folder.join(SNAPSHOT_DIRECTORY))?;
-    make_folder(&folder.join(LOG_DIRECTORY))?;
-    let witness = folder.join(WITNESS_FILE);
+    let lock = Arc::new(lock(dir, guard)?);
+    make_dir(&dir.join(SNAPSHOT_DIRECTORY))?;
+    make_dir(&dir.join(LOG_DIRECTORY))?;
+    let witness = dir.join(WITNESS_FILE);
     drop_cached(&witness).map_err(|source| OpenDataDirError::Files { operation: "sync", path: witness, source })?;
-    let log = SegmentDatabase::open(&folder.join(LOG_DIRECTORY), lock.clone())
-        .map_err(|source| OpenDataDirError::Log { folder: folder.to_owned(), source })?;
+    let log = SegmentDatabase::open(&dir.join(LOG_DIRECTORY), lock.clone())
+        .map_err(|source| OpenDataDirError::Log { dir: dir.to_owned(), source })?;
     Ok(MemberDisk {
         log: Arc::new(log),
-        root: Arc::new(RealFiles::new(folder.to_owned(), lock.clone())),
-        snapshots: Arc::new(RealFiles::new(folder.join(SNAPSHOT_DIRECTORY), lock)),
+        root: Arc::new(RealFiles::new(dir.to_owned(), lock.clone())),
+        snapshots: Arc::new(RealFiles::new(dir.join(SNAPSHOT_DIRECTORY), lock)),
         execution: Execution::Threads,
         closed,
     })

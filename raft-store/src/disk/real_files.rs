@@ -23,21 +23,21 @@ use std::sync::Arc;
 /// A directory that keeps the data directory locked.
 #[derive(Debug)]
 pub(crate) struct RealFiles {
-    folder: PathBuf,
+    dir: PathBuf,
     lock: Arc<DataDirLock>,
 }
 
 impl RealFiles {
-    pub(crate) fn new(folder: PathBuf, lock: Arc<DataDirLock>) -> Self {
-        RealFiles { folder, lock }
+    pub(crate) fn new(dir: PathBuf, lock: Arc<DataDirLock>) -> Self {
+        RealFiles { dir, lock }
     }
 }
 
 /// Makes names in a directory durable.
-pub(crate) fn sync_directory(folder: &Path) -> io::Result<()> {
-    let folder = File::open(folder)?;
-    folder.sync_all()?;
-    check_directory_file_system(&folder)
+pub(crate) fn sync_directory(dir: &Path) -> io::Result<()> {
+    let dir = File::open(dir)?;
+    dir.sync_all()?;
+    check_directory_file_system(&dir)
 }
 
 /// Flushes a file, if it exists, and evicts it from the page cache so that later reads come from disk. After a failed
@@ -120,7 +120,7 @@ impl FixedFile for RealFixed {
 
 impl Files for RealFiles {
     fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>> {
-        let path = self.folder.join(name);
+        let path = self.dir.join(name);
         // Never written in place: another name may be a link to the same bytes.
         match std::fs::remove_file(&path) {
             Ok(()) => {}
@@ -132,27 +132,27 @@ impl Files for RealFiles {
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn FileReader>> {
-        let file = File::open(self.folder.join(name))?;
+        let file = File::open(self.dir.join(name))?;
         Ok(Box::new(RealReader { file, _lock: self.lock.clone() }))
     }
 
     fn open_fixed(&self, name: &str) -> io::Result<Box<dyn FixedFile>> {
-        let file = OpenOptions::new().read(true).write(true).open(self.folder.join(name))?;
+        let file = OpenOptions::new().read(true).write(true).open(self.dir.join(name))?;
         Ok(Box::new(RealFixed { file, _lock: self.lock.clone() }))
     }
 
     fn publish(&self, temporary: &str, name: &str) -> io::Result<()> {
-        std::fs::rename(self.folder.join(temporary), self.folder.join(name))?;
-        sync_directory(&self.folder)
+        std::fs::rename(self.dir.join(temporary), self.dir.join(name))?;
+        sync_directory(&self.dir)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        std::fs::remove_file(self.folder.join(name))
+        std::fs::remove_file(self.dir.join(name))
     }
 
     fn names(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in std::fs::read_dir(&self.folder)? {
+        for entry in std::fs::read_dir(&self.dir)? {
             names.push(entry?.file_name().to_string_lossy().into_owned());
         }
         Ok(names)
@@ -182,12 +182,12 @@ mod tests {
     }
 
     #[test]
-    fn what_the_kernel_keeps_of_a_file_is_dropped_and_its_content_stays() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("file");
+    fn dropping_page_cache_keeps_content() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("file");
         // A dirty page must be written before it can be evicted.
         std::fs::write(&path, vec![7; 10_000]).expect("written");
-        let in_memory = rustix::fs::statfs(folder.path()).expect("known").f_type == TMPFS_MAGIC;
+        let in_memory = rustix::fs::statfs(dir.path()).expect("known").f_type == TMPFS_MAGIC;
         let tells = is_cached(&path) == Some(true) && !in_memory;
         drop_cached(&path).expect("dropped");
         if tells {
@@ -207,8 +207,8 @@ mod tests {
     const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
     #[test]
-    fn a_file_that_is_not_there_has_nothing_to_drop() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        drop_cached(&folder.path().join("file")).expect("nothing to do");
+    fn dropping_cache_of_missing_file_succeeds() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        drop_cached(&dir.path().join("file")).expect("nothing to do");
     }
 }

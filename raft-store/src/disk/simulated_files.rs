@@ -92,7 +92,7 @@ impl SimulatedFiles {
         SimulatedFiles { disk, boot, which, guard }
     }
 
-    fn folder<T>(&self, act: impl FnOnce(&mut Directory) -> io::Result<T>) -> io::Result<T> {
+    fn dir<T>(&self, act: impl FnOnce(&mut Directory) -> io::Result<T>) -> io::Result<T> {
         let mut contents = self.disk.lock();
         contents.alive(self.boot)?;
         act((self.which)(&mut contents))
@@ -187,43 +187,41 @@ impl FixedFile for SimulatedFixed {
 impl Files for SimulatedFiles {
     fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>> {
         let file = File::default();
-        self.folder(|folder| {
-            folder.current.insert(name.to_owned(), file.clone());
+        self.dir(|dir| {
+            dir.current.insert(name.to_owned(), file.clone());
             Ok(())
         })?;
         Ok(Box::new(SimulatedWriter { disk: self.disk.clone(), boot: self.boot, file }))
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn FileReader>> {
-        let file =
-            self.folder(|folder| folder.current.get(name).cloned().ok_or_else(|| io::ErrorKind::NotFound.into()))?;
+        let file = self.dir(|dir| dir.current.get(name).cloned().ok_or_else(|| io::ErrorKind::NotFound.into()))?;
         Ok(Box::new(SimulatedReader { file, _guard: self.guard.clone() }))
     }
 
     fn open_fixed(&self, name: &str) -> io::Result<Box<dyn FixedFile>> {
-        let file =
-            self.folder(|folder| folder.current.get(name).cloned().ok_or_else(|| io::ErrorKind::NotFound.into()))?;
+        let file = self.dir(|dir| dir.current.get(name).cloned().ok_or_else(|| io::ErrorKind::NotFound.into()))?;
         let (disk, boot) = (self.disk.clone(), self.boot);
         Ok(Box::new(SimulatedFixed { disk, boot, file, _guard: self.guard.clone() }))
     }
 
     fn publish(&self, temporary: &str, name: &str) -> io::Result<()> {
         let failed = self.disk.lock().faults.sync();
-        self.folder(|folder| {
-            let file = folder.current.remove(temporary).ok_or(io::ErrorKind::NotFound)?;
-            folder.current.insert(name.to_owned(), file);
+        self.dir(|dir| {
+            let file = dir.current.remove(temporary).ok_or(io::ErrorKind::NotFound)?;
+            dir.current.insert(name.to_owned(), file);
             failed?;
             // Syncing a directory makes all its names durable, also removals.
-            folder.synced.clone_from(&folder.current);
+            dir.synced.clone_from(&dir.current);
             Ok(())
         })
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.folder(|folder| folder.current.remove(name).map(drop).ok_or_else(|| io::ErrorKind::NotFound.into()))
+        self.dir(|dir| dir.current.remove(name).map(drop).ok_or_else(|| io::ErrorKind::NotFound.into()))
     }
 
     fn names(&self) -> io::Result<Vec<String>> {
-        self.folder(|folder| Ok(folder.names()))
+        self.dir(|dir| Ok(dir.names()))
     }
 }

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_come_back_as_they_were_whatever_is_missing() {
+    fn marks_round_trip_with_any_field_missing() {
         for present in 0..16u8 {
             let some = |bit: u8, index| (present & bit != 0).then(|| id(index));
             let metadata = LogMetadata {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_marks_stay_as_they_are() {
+    fn marks_encoding_is_stable() {
         let metadata = LogMetadata { batch: 258, vote: Some(vote()), last: Some(id(7)), ..LogMetadata::default() };
         let bytes = [
             [1, 2, 1, 0, 0, 0, 0, 0, 0, 0b1001].as_slice(),
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_under_another_key_of_a_newer_version_or_cut_short_are_refused() {
+    fn misplaced_newer_or_truncated_marks_are_refused() {
         let metadata = LogMetadata { batch: 5, vote: Some(vote()), ..LogMetadata::default() };
         let value = metadata.value(keys::METADATA);
         assert_eq!(LogMetadata::read(b"mx", &value), Err(RecordError::Checksum("mx".to_owned())));

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_stop_at_the_byte_limit_but_give_at_least_one() {
+    fn reads_stop_at_byte_limit_but_return_at_least_one_entry() {
         let tail = with(0..10);
         assert_eq!(indexes(&tail, 3..9, 25), [3, 4]);
         assert_eq!(indexes(&tail, 3..9, 1), [3]);

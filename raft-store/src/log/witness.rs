@@ -207,48 +207,48 @@ mod tests {
         LogMetadata { batch, ..LogMetadata::default() }
     }
 
-    fn said(machine: &SimulatedDisk) -> Result<Option<u64>, RecoveryError> {
+    fn witnessed(machine: &SimulatedDisk) -> Result<Option<u64>, RecoveryError> {
         let disk = machine.start();
         Ok(Witness::open(disk.root.as_ref())?.map(|witness| witness.metadata.batch))
     }
 
     #[test]
-    fn what_it_was_told_last_survives_a_crash_and_older_news_change_nothing() {
+    fn latest_value_survives_crash_and_older_values_are_ignored() {
         let machine = SimulatedDisk::new();
-        assert_eq!(said(&machine).expect("readable"), None);
+        assert_eq!(witnessed(&machine).expect("readable"), None);
         let mut witness = Witness::create(machine.start().root.as_ref(), &metadata(0)).expect("made");
         for batch in [1, 2, 7, 5] {
             witness.write(&metadata(batch)).expect("written");
         }
         machine.crash(Crash::LoseUnsynced);
-        assert_eq!(said(&machine).expect("readable"), Some(7));
+        assert_eq!(witnessed(&machine).expect("readable"), Some(7));
     }
 
     #[test]
-    fn nothing_is_written_behind_while_a_vote_waits_for_its_own() {
+    fn background_write_is_skipped_while_vote_is_pending() {
         let machine = SimulatedDisk::new();
         let witness = Witness::create(machine.start().root.as_ref(), &metadata(0)).expect("made");
         let (handle, _following) = WitnessHandle::start(witness, Fatal::default());
         let behind = |batch| write_behind(&handle.witness, &handle.vote_waits, &metadata(batch)).expect("written");
         handle.vote_comes();
         behind(1);
-        assert_eq!(said(&machine).expect("readable"), Some(0));
+        assert_eq!(witnessed(&machine).expect("readable"), Some(0));
         handle.write_now(&metadata(2)).expect("written");
-        assert_eq!(said(&machine).expect("readable"), Some(2));
+        assert_eq!(witnessed(&machine).expect("readable"), Some(2));
         behind(3);
-        assert_eq!(said(&machine).expect("readable"), Some(3));
+        assert_eq!(witnessed(&machine).expect("readable"), Some(3));
     }
 
     #[test]
-    fn a_damaged_slot_leaves_the_other_and_two_are_refused() {
+    fn one_damaged_slot_is_tolerated_and_two_are_refused() {
         let machine = SimulatedDisk::new();
         let mut witness = Witness::create(machine.start().root.as_ref(), &metadata(0)).expect("made");
         witness.write(&metadata(1)).expect("written");
         witness.write(&metadata(2)).expect("written");
         assert!(machine.damage_file(WITNESS_FILE, |bytes| bytes[SLOT_BYTES + 9] ^= 4));
-        assert_eq!(said(&machine).expect("one is enough"), Some(1));
+        assert_eq!(witnessed(&machine).expect("one is enough"), Some(1));
         assert!(machine.damage_file(WITNESS_FILE, |bytes| bytes[9] ^= 4));
-        assert!(matches!(said(&machine), Err(RecoveryError::WitnessDamaged(_))));
+        assert!(matches!(witnessed(&machine), Err(RecoveryError::WitnessDamaged(_))));
     }
 
     #[test]
@@ -256,14 +256,14 @@ mod tests {
         let machine = SimulatedDisk::new();
         Witness::create(machine.start().root.as_ref(), &metadata(3)).expect("made");
         assert!(machine.damage_file(WITNESS_FILE, |bytes| bytes.truncate(SLOT_BYTES)));
-        assert!(matches!(said(&machine), Err(RecoveryError::WitnessDamaged(_))));
+        assert!(matches!(witnessed(&machine), Err(RecoveryError::WitnessDamaged(_))));
 
         Witness::create(machine.start().root.as_ref(), &metadata(3)).expect("made");
         let mut newer = metadata(3).value(SLOT_KEY).split_off(4);
         newer[0] = 99;
         let newer = super::super::record::seal(SLOT_KEY, &newer);
         assert!(machine.damage_file(WITNESS_FILE, |bytes| bytes[2..2 + newer.len()].copy_from_slice(&newer)));
-        let refused = said(&machine).expect_err("newer");
+        let refused = witnessed(&machine).expect_err("newer");
         assert!(matches!(refused, RecoveryError::Record(RecordError::Version { version: 99, .. })), "{refused}");
     }
 }

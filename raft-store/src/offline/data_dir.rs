@@ -32,15 +32,15 @@ const DEPTH_MAX: usize = 8;
 /// Why a data directory cannot be inspected.
 #[derive(Debug, thiserror::Error)]
 pub enum StoppedError {
-    #[error("{} holds no member ({missing} is missing)", folder.display())]
+    #[error("{} holds no member ({missing} is missing)", dir.display())]
     NoMember {
-        folder: PathBuf,
+        dir: PathBuf,
         /// The required entry that is missing.
         missing: &'static str,
     },
-    #[error("the member of {} is running{holder}", folder.display())]
+    #[error("the member of {} is running{holder}", dir.display())]
     Running {
-        folder: PathBuf,
+        dir: PathBuf,
         /// ` (pid N)` when the lock file says so.
         holder: String,
     },
@@ -48,17 +48,17 @@ pub enum StoppedError {
     #[error("cannot {operation} {}: {source}", path.display())]
     Files { operation: &'static str, path: PathBuf, source: io::Error },
     /// The copy cannot be opened.
-    #[error("{}: {}", folder.display(), with_original_path(folder, scratch, source))]
+    #[error("{}: {}", dir.display(), with_original_path(dir, scratch, source))]
     Folder {
-        folder: PathBuf,
+        dir: PathBuf,
         /// Path of the copy.
         scratch: PathBuf,
         source: OpenDataDirError,
     },
     /// The store in the copy cannot be opened.
-    #[error("{}: {}", folder.display(), with_original_path(folder, scratch, source))]
+    #[error("{}: {}", dir.display(), with_original_path(dir, scratch, source))]
     Content {
-        folder: PathBuf,
+        dir: PathBuf,
         /// Path of the copy.
         scratch: PathBuf,
         source: OpenError,
@@ -66,8 +66,8 @@ pub enum StoppedError {
 }
 
 /// Replaces the path of the temporary copy with the original path in an error message.
-fn with_original_path(folder: &Path, scratch: &Path, error: &dyn Error) -> String {
-    error.to_string().replace(&scratch.display().to_string(), &folder.display().to_string())
+fn with_original_path(dir: &Path, scratch: &Path, error: &dyn Error) -> String {
+    error.to_string().replace(&scratch.display().to_string(), &dir.display().to_string())
 }
 
 fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoppedError {
@@ -99,20 +99,20 @@ pub struct StoppedDataDir {
 impl StoppedDataDir {
     /// Locks a data directory and copies it below `scratch`, which needs space for the log. The original is never
     /// modified. Fails if a member is running on it, or if it is not a readable data directory.
-    pub async fn open(folder: &Path, scratch: &Path) -> Result<Self, StoppedError> {
-        let (from, below) = (folder.to_owned(), scratch.to_owned());
+    pub async fn open(dir: &Path, scratch: &Path) -> Result<Self, StoppedError> {
+        let (from, below) = (dir.to_owned(), scratch.to_owned());
         let copying = tokio::task::spawn_blocking(move || {
             let lock = lock(&from)?;
             let scratch = copy(&from, &below)?;
             Ok::<_, StoppedError>((lock, scratch))
         });
-        let (lock, scratch) = copying.await.map_err(|panic| failed("copy", folder)(io::Error::other(panic)))??;
+        let (lock, scratch) = copying.await.map_err(|panic| failed("copy", dir)(io::Error::other(panic)))??;
         let disk = MemberDisk::open(&scratch.0).await.map_err(|source| StoppedError::Folder {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             scratch: scratch.0.clone(),
             source,
         })?;
-        Ok(Self { disk, scratch, path: folder.to_owned(), _lock: lock })
+        Ok(Self { disk, scratch, path: dir.to_owned(), _lock: lock })
     }
 
     #[must_use]
@@ -123,7 +123,7 @@ impl StoppedDataDir {
     /// Opens the copy as a starting member would, with the same errors.
     pub async fn opened(&self) -> Result<Opened, StoppedError> {
         open(&self.disk).await.map_err(|source| StoppedError::Content {
-            folder: self.path.clone(),
+            dir: self.path.clone(),
             scratch: self.scratch.0.clone(),
             source,
         })
@@ -139,9 +139,9 @@ impl StoppedDataDir {
 }
 
 /// Takes the data directory's lock without writing to the lock file.
-fn lock(folder: &Path) -> Result<File, StoppedError> {
-    let missing = |missing| StoppedError::NoMember { folder: folder.to_owned(), missing };
-    let path = folder.join(LOCK);
+fn lock(dir: &Path) -> Result<File, StoppedError> {
+    let missing = |missing| StoppedError::NoMember { dir: dir.to_owned(), missing };
+    let path = dir.join(LOCK);
     let file = match File::open(&path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(missing(LOCK)),
@@ -154,24 +154,24 @@ fn lock(folder: &Path) -> Result<File, StoppedError> {
             let read = Read::take(&file, PID_BYTES_MAX).read_to_string(&mut pid).is_ok();
             let known = read && pid.trim().parse::<u32>().is_ok();
             let holder = if known { format!(" (pid {})", pid.trim()) } else { String::new() };
-            return Err(StoppedError::Running { folder: folder.to_owned(), holder });
+            return Err(StoppedError::Running { dir: dir.to_owned(), holder });
         }
         Err(errno) => return Err(failed("lock", &path)(errno.into())),
     }
-    if !folder.join(IDENTITY_FILE).exists() {
+    if !dir.join(IDENTITY_FILE).exists() {
         return Err(missing(IDENTITY_FILE));
     }
     Ok(file)
 }
 
-fn copy(folder: &Path, below: &Path) -> Result<Scratch, StoppedError> {
+fn copy(dir: &Path, below: &Path) -> Result<Scratch, StoppedError> {
     static COPIES: AtomicU64 = AtomicU64::new(0);
     let number = COPIES.fetch_add(1, Ordering::Relaxed);
     let path = below.join(format!("sdm-offline-{}-{number}", std::process::id()));
     std::fs::DirBuilder::new().mode(0o700).create(&path).map_err(failed("create", &path))?;
     let scratch = Scratch(path);
-    for entry in std::fs::read_dir(folder).map_err(failed("list", folder))? {
-        let entry = entry.map_err(failed("list", folder))?;
+    for entry in std::fs::read_dir(dir).map_err(failed("list", dir))? {
+        let entry = entry.map_err(failed("list", dir))?;
         let name = entry.file_name();
         let to = scratch.0.join(&name);
         if name == LOCK || name == LOST_AND_FOUND {

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_are_decoded_beside_make_the_same_state() {
+    fn parallel_decoding_gives_same_state() {
         let view = view();
         let file = written(view.state.to_rows(), &view);
         let mut reader = SnapshotReader::begin(file.as_ref()).expect("readable");
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_cannot_be_decoded_beside_is_told() {
+    fn parallel_decoding_reports_bad_row() {
         let view = view();
         let damaged = view.state.to_rows().enumerate().map(|(number, row)| match number {
             6_000 => row[..row.len() / 2].to_vec(),

@@ -195,8 +195,8 @@ impl SnapshotDirectory {
     /// # Errors
     /// Any error other than [`NotPublished`] changes nothing and can be retried.
     pub(crate) async fn build(&self, view: Arc<StateView>) -> io::Result<SnapshotFile> {
-        let folder = self.clone();
-        self.0.disk.in_background(move || folder.write(&view)).await
+        let dir = self.clone();
+        self.0.disk.in_background(move || dir.write(&view)).await
     }
 
     fn write(&self, view: &StateView) -> io::Result<SnapshotFile> {
@@ -227,16 +227,16 @@ impl SnapshotDirectory {
 
     /// Publishes a received or local snapshot and loads its state.
     pub(crate) async fn adopt(&self, file: SnapshotFile) -> Result<Loaded, SnapshotError> {
-        let folder = self.clone();
+        let dir = self.clone();
         let adopt = move || {
             let mut file = file;
-            let Loaded { file, state } = if file.is_in(&folder.0.disk.snapshots) {
+            let Loaded { file, state } = if file.is_in(&dir.0.disk.snapshots) {
                 let state = file.load()?;
                 Loaded { file, state }
             } else {
-                folder.copy(&file)?
+                dir.copy(&file)?
             };
-            Ok(Loaded { file: folder.publish(file)?, state })
+            Ok(Loaded { file: dir.publish(file)?, state })
         };
         self.0.disk.blocking(move || Ok(adopt())).await?
     }

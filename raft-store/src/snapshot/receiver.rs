@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// A snapshot that is arriving.
 #[derive(Debug)]
 pub struct SnapshotReceiver {
-    folder: SnapshotDirectory,
+    dir: SnapshotDirectory,
     /// `None` only while a chunk is being written.
     file: Option<Box<dyn FileWriter>>,
     temporary: Arc<Temporary>,
@@ -24,10 +24,10 @@ pub struct SnapshotReceiver {
 
 impl SnapshotReceiver {
     /// Makes the temporary file for a snapshot of `length` bytes.
-    pub async fn begin(folder: &SnapshotDirectory, length: u64) -> io::Result<Self> {
-        let maker = folder.clone();
-        let (temporary, file) = folder.disk().blocking(move || maker.create_temporary()).await?;
-        Ok(SnapshotReceiver { folder: folder.clone(), file: Some(file), temporary, announced: length, received: 0 })
+    pub async fn begin(dir: &SnapshotDirectory, length: u64) -> io::Result<Self> {
+        let maker = dir.clone();
+        let (temporary, file) = dir.disk().blocking(move || maker.create_temporary()).await?;
+        Ok(SnapshotReceiver { dir: dir.clone(), file: Some(file), temporary, announced: length, received: 0 })
     }
 
     /// Writes the next chunk. Fails if the announced length is exceeded. Any error ends the transfer.
@@ -37,7 +37,7 @@ impl SnapshotReceiver {
             return Err(SnapshotError::Other);
         };
         let written = self
-            .folder
+            .dir
             .disk()
             .blocking(move || {
                 file.append(&piece)?;
@@ -54,13 +54,13 @@ impl SnapshotReceiver {
         let Some(mut file) = self.file.take().filter(|_| self.received == self.announced) else {
             return Err(SnapshotError::Other);
         };
-        let (folder, temporary) = (self.folder.clone(), self.temporary.clone());
+        let (dir, temporary) = (self.dir.clone(), self.temporary.clone());
         let received = self
-            .folder
+            .dir
             .disk()
             .blocking(move || {
                 file.sync()?;
-                let (disk, transfers) = (folder.disk(), folder.transfers());
+                let (disk, transfers) = (dir.disk(), dir.transfers());
                 Ok(SnapshotFile::open(disk, temporary.name(), Some(temporary.clone()), transfers))
             })
             .await?;

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_is_needed_from_the_first_piece_until_the_peer_has_installed_it() {
+    fn log_is_retained_until_peer_installs_snapshot() {
         let transfers = Transfers::default();
         let now = Instant::now();
         assert!(!transfers.need_the_log(now));

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_pays_when_the_log_grew_by_the_size_of_the_last_one() {
+    fn snapshot_is_due_when_log_grows_by_last_snapshot_size() {
         let trigger = SnapshotTrigger::default();
         trigger.appended(GROWTH_BYTES_MIN - 1);
         assert!(!trigger.should_snapshot());
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_on_its_way_holds_up_the_next_one_until_the_log_is_too_long() {
+    fn snapshot_transfer_delays_next_snapshot_until_log_is_too_long() {
         let transfers = Transfers::default();
         let trigger = SnapshotTrigger::new(transfers.clone());
         let _transfer = transfers.begin();
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_build_that_failed_leaves_the_snapshot_due() {
+    fn failed_build_leaves_snapshot_due() {
         let trigger = SnapshotTrigger::default();
         trigger.appended(GROWTH_BYTES_MIN);
         drop(trigger.building());

@@ -40,7 +40,7 @@ struct Memory(Arc<Mutex<Vec<u8>>>);
 
 impl FileWriter for Memory {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.lock().expect("nobody panics").extend_from_slice(bytes);
+        self.0.lock().expect("not poisoned").extend_from_slice(bytes);
         Ok(())
     }
 
@@ -87,21 +87,21 @@ fn written() -> (Vec<u8>, WrittenBackup) {
     let memory = Memory::default();
     let facts = BackupFacts { member: "m1".into(), sdm_version: "test".into(), created_unix_ms: 5 };
     let written = write_backup(&view(), facts, Box::new(memory.clone())).expect("written");
-    let bytes = memory.0.lock().expect("nobody panics").clone();
+    let bytes = memory.0.lock().expect("not poisoned").clone();
     (bytes, written)
 }
 
 struct Place {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Place {
     fn new() -> Self {
-        Self { folder: tempfile::tempdir().expect("a temporary folder") }
+        Self { dir: tempfile::tempdir().expect("a temporary directory") }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     fn check(&self, bytes: &[u8]) -> Result<Backup, BackupError> {
@@ -112,7 +112,7 @@ impl Place {
 }
 
 #[test]
-fn a_backup_reads_back_as_what_was_written() {
+fn backup_round_trips() {
     let (bytes, written) = written();
     assert_eq!(bytes.len() as u64, written.bytes);
     let backup = Place::new().check(&bytes).expect("whole");
@@ -121,7 +121,7 @@ fn a_backup_reads_back_as_what_was_written() {
 }
 
 #[test]
-fn every_flipped_byte_and_every_cut_is_found() {
+fn every_flipped_byte_and_truncation_is_detected() {
     let (bytes, _) = written();
     let place = Place::new();
     for at in 0..bytes.len() {
@@ -137,7 +137,7 @@ fn every_flipped_byte_and_every_cut_is_found() {
 }
 
 #[test]
-fn what_is_wrong_with_a_file_is_told_apart() {
+fn backup_file_errors_are_distinguished() {
     let (bytes, _) = written();
     let place = Place::new();
     assert!(matches!(place.check(b"#!/bin/sh\necho I am no backup at all\n"), Err(BackupError::Foreign)));
@@ -174,14 +174,14 @@ fn plan(n: u128) -> RestorePlan {
 }
 
 /// Every file below a directory with its content.
-fn content(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn content(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).expect("readable") {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(&dir).expect("readable") {
             let path = entry.expect("readable").path();
             if path.is_dir() {
-                folders.push(path.clone());
+                dirs.push(path.clone());
                 found.insert(path, Vec::new());
             } else {
                 found.insert(path.clone(), std::fs::read(&path).expect("readable"));
@@ -192,18 +192,18 @@ fn content(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[tokio::test]
-async fn a_restored_folder_is_a_member_alone_and_looking_into_it_changes_nothing() {
+async fn restored_directory_has_one_member_and_inspection_is_read_only() {
     let place = Place::new();
     let backup = place.check(&written().0).expect("whole");
-    let folder = place.path("member");
-    let restored = restore_backup(backup, &folder, plan(9)).await.expect("restored");
+    let dir = place.path("member");
+    let restored = restore_backup(backup, &dir, plan(9)).await.expect("restored");
     assert_eq!((restored.identity.cluster_id, restored.identity.epoch, restored.index), (cluster(9), 2, 7));
     assert_eq!(restored.identity.node_id, 8);
 
-    let before = content(&folder);
+    let before = content(&dir);
     let scratch = place.path("scratch");
     std::fs::create_dir(&scratch).expect("made");
-    let stopped = StoppedDataDir::open(&folder, &scratch).await.expect("stopped");
+    let stopped = StoppedDataDir::open(&dir, &scratch).await.expect("stopped");
     let survey = stopped.survey().await.expect("whole");
     assert_eq!((survey.snapshot.map(|snapshot| snapshot.index), survey.voters), (Some(7), vec![8]));
     let verdict = stopped.verify().await.expect("listed");
@@ -212,45 +212,45 @@ async fn a_restored_folder_is_a_member_alone_and_looking_into_it_changes_nothing
     assert!(replayed.state.is_suspended() && replayed.state.sessions.is_empty());
     assert!(matches!(stopped.replay(Some(8)).await, Err(ReplayError::OutOfReach { wanted: 8, .. })));
     // During an inspection, a member start and a second inspection are both refused.
-    let running = StoppedDataDir::open(&folder, &scratch).await;
+    let running = StoppedDataDir::open(&dir, &scratch).await;
     assert!(matches!(running, Err(StoppedError::Running { .. })), "{running:?}");
-    assert!(sdm_raft_store::MemberDisk::open(&folder).await.is_err());
+    assert!(sdm_raft_store::MemberDisk::open(&dir).await.is_err());
     stopped.close().await;
-    assert_eq!(content(&folder), before, "the folder was changed");
+    assert_eq!(content(&dir), before, "the directory was changed");
     assert_eq!(std::fs::read_dir(&scratch).expect("there").count(), 0, "the copy stayed");
 }
 
 #[tokio::test]
-async fn a_folder_that_holds_anything_is_not_restored_into() {
+async fn restore_refuses_non_empty_directory() {
     let place = Place::new();
     let bytes = written().0;
-    let folder = place.path("member");
-    std::fs::create_dir(&folder).expect("made");
-    std::fs::write(folder.join("thesis.tex"), "years of work").expect("written");
-    let refused = restore_backup(place.check(&bytes).expect("whole"), &folder, plan(9)).await;
+    let dir = place.path("member");
+    std::fs::create_dir(&dir).expect("made");
+    std::fs::write(dir.join("thesis.tex"), "years of work").expect("written");
+    let refused = restore_backup(place.check(&bytes).expect("whole"), &dir, plan(9)).await;
     assert!(matches!(refused, Err(RestoreError::NotEmpty { .. })), "{refused:?}");
-    assert_eq!(content(&folder).len(), 1);
+    assert_eq!(content(&dir).len(), 1);
 }
 
 #[tokio::test]
-async fn damage_in_a_stopped_folder_is_named_and_the_folder_left_alone() {
+async fn offline_check_reports_damage_without_modifying_directory() {
     let place = Place::new();
-    let folder = place.path("member");
-    restore_backup(place.check(&written().0).expect("whole"), &folder, plan(9)).await.expect("restored");
-    let snapshots = folder.join("snapshots");
+    let dir = place.path("member");
+    restore_backup(place.check(&written().0).expect("whole"), &dir, plan(9)).await.expect("restored");
+    let snapshots = dir.join("snapshots");
     let name = std::fs::read_dir(&snapshots).expect("there").next().expect("one").expect("readable").path();
     let mut bytes = std::fs::read(&name).expect("readable");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&name, bytes).expect("written");
-    let before = content(&folder);
-    let stopped = StoppedDataDir::open(&folder, place.folder.path()).await.expect("stopped");
+    let before = content(&dir);
+    let stopped = StoppedDataDir::open(&dir, place.dir.path()).await.expect("stopped");
     let verdict = stopped.verify().await.expect("listed");
     assert!(verdict.problems.iter().any(|problem| problem.contains("snap-")), "{:?}", verdict.problems);
     assert!(verdict.problems.len() == 2, "the log behind it has no beginning: {:?}", verdict.problems);
     assert!(stopped.survey().await.is_err());
     stopped.close().await;
-    assert_eq!(content(&folder), before);
-    let nobody = StoppedDataDir::open(place.folder.path(), place.folder.path()).await;
-    assert!(matches!(nobody, Err(StoppedError::NoMember { .. })), "{nobody:?}");
+    assert_eq!(content(&dir), before);
+    let no_member = StoppedDataDir::open(place.dir.path(), place.dir.path()).await;
+    assert!(matches!(no_member, Err(StoppedError::NoMember { .. })), "{no_member:?}");
 }

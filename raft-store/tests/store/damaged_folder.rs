@@ -37,8 +37,8 @@ struct Knows {
 }
 
 /// Opens a directory and reads all its data, or returns the error.
-async fn knows(folder: &Path) -> Result<Knows, String> {
-    let disk = MemberDisk::open(folder).await.map_err(|error| error.to_string())?;
+async fn knows(dir: &Path) -> Result<Knows, String> {
+    let disk = MemberDisk::open(dir).await.map_err(|error| error.to_string())?;
     let mut opened = sdm_raft_store::open(&disk).await.map_err(|error| error.to_string())?;
     let view = opened.view.load();
     let log = &mut opened.log_store;
@@ -56,8 +56,8 @@ async fn knows(folder: &Path) -> Result<Knows, String> {
 }
 
 /// Creates a member with votes, a truncation, snapshots, a purge and large entries.
-async fn member(folder: &Path) -> Knows {
-    let disk = MemberDisk::open(folder).await.expect("a new folder opens");
+async fn member(dir: &Path) -> Knows {
+    let disk = MemberDisk::open(dir).await.expect("a new directory opens");
     let mut opened = open(&disk, 1).await.expect("opens");
     opened.log_store.save_vote(&vote(2)).await.expect("durable");
     for from in (0..3000).step_by(100) {
@@ -76,7 +76,7 @@ async fn member(folder: &Path) -> Knows {
     let closed = opened.closed.clone();
     drop((opened, disk));
     closed.wait().await;
-    knows(folder).await.expect("it opens as it was left")
+    knows(dir).await.expect("it opens as it was left")
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -93,12 +93,12 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Collects the relative paths of all non-empty files.
-fn files(folder: &Path, beneath: &Path, found: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(folder.join(beneath)).expect("listed") {
+fn files(dir: &Path, beneath: &Path, found: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(dir.join(beneath)).expect("listed") {
         let entry = entry.expect("listed");
         let path = beneath.join(entry.file_name());
         if entry.file_type().expect("known").is_dir() {
-            files(folder, &path, found);
+            files(dir, &path, found);
         } else if path != Path::new("lock") {
             found.push(path);
         }
@@ -107,10 +107,10 @@ fn files(folder: &Path, beneath: &Path, found: &mut Vec<PathBuf>) {
 }
 
 /// Opens a changed copy of the directory and checks the outcome. Returns whether it was refused.
-async fn refused(folder: &Path, before: &Knows, what: &str, change: impl FnOnce(&Path)) -> bool {
-    let scratch = tempfile::tempdir().expect("a temporary folder");
+async fn refused(dir: &Path, before: &Knows, what: &str, change: impl FnOnce(&Path)) -> bool {
+    let scratch = tempfile::tempdir().expect("a temporary directory");
     let damaged = scratch.path().join("member");
-    copy(folder, &damaged);
+    copy(dir, &damaged);
     change(&damaged);
     match tokio::time::timeout(PATIENCE, knows(&damaged)).await {
         Err(_) => panic!("{what}: opening hangs"),
@@ -139,14 +139,14 @@ fn change_file(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flipped_byte_anywhere_is_refused_or_does_no_harm() {
-    let parent = tempfile::tempdir().expect("a temporary folder");
-    let folder = parent.path().join("member");
-    let before = member(&folder).await;
+    let parent = tempfile::tempdir().expect("a temporary directory");
+    let dir = parent.path().join("member");
+    let before = member(&dir).await;
     let mut names = Vec::new();
-    files(&folder, Path::new(""), &mut names);
+    files(&dir, Path::new(""), &mut names);
     let places = std::env::var(PLACES_VARIABLE).ok().and_then(|places| places.parse().ok()).unwrap_or(PLACES);
     for name in names {
-        let length = std::fs::metadata(folder.join(&name)).expect("there").len();
+        let length = std::fs::metadata(dir.join(&name)).expect("there").len();
         let step = (length / places).max(1);
         let mut found = 0;
         let mut tried = 0;
@@ -155,7 +155,7 @@ async fn a_flipped_byte_anywhere_is_refused_or_does_no_harm() {
             let flip = |damaged: &Path| {
                 change_file(&damaged.join(&name), |bytes| bytes[place as usize] ^= 0x11);
             };
-            found += u64::from(refused(&folder, &before, &what, flip).await);
+            found += u64::from(refused(&dir, &before, &what, flip).await);
             tried += 1;
         }
         println!("{}: {found} of {tried} changed bytes were refused", name.display());
@@ -163,18 +163,18 @@ async fn a_flipped_byte_anywhere_is_refused_or_does_no_harm() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_is_cut_short_or_gone_is_refused_or_does_no_harm() {
-    let parent = tempfile::tempdir().expect("a temporary folder");
-    let folder = parent.path().join("member");
-    let before = member(&folder).await;
+async fn truncated_or_missing_file_is_refused_or_harmless() {
+    let parent = tempfile::tempdir().expect("a temporary directory");
+    let dir = parent.path().join("member");
+    let before = member(&dir).await;
     let mut names = Vec::new();
-    files(&folder, Path::new(""), &mut names);
+    files(&dir, Path::new(""), &mut names);
     for name in names {
-        let length = std::fs::metadata(folder.join(&name)).expect("there").len();
+        let length = std::fs::metadata(dir.join(&name)).expect("there").len();
         for tenth in 0..10 {
             let keep = length * tenth / 10;
             let what = format!("{} cut from {length} to {keep}", name.display());
-            refused(&folder, &before, &what, |damaged| {
+            refused(&dir, &before, &what, |damaged| {
                 change_file(&damaged.join(&name), |bytes| bytes.truncate(keep as usize));
             })
             .await;
@@ -182,7 +182,7 @@ async fn a_file_that_is_cut_short_or_gone_is_refused_or_does_no_harm() {
         // A missing identity causes a different error.
         if name != Path::new("identity.json") {
             let what = format!("{} gone", name.display());
-            refused(&folder, &before, &what, |damaged| {
+            refused(&dir, &before, &what, |damaged| {
                 std::fs::remove_file(damaged.join(&name)).expect("removed");
             })
             .await;
@@ -191,9 +191,9 @@ async fn a_file_that_is_cut_short_or_gone_is_refused_or_does_no_harm() {
 }
 
 #[tokio::test]
-async fn a_byte_that_changes_in_the_log_of_a_running_member_is_never_served_and_stops_it() {
-    let parent = tempfile::tempdir().expect("a temporary folder");
-    let disk = MemberDisk::open(parent.path()).await.expect("a new folder opens");
+async fn log_corruption_stops_running_member_and_is_never_served() {
+    let parent = tempfile::tempdir().expect("a temporary directory");
+    let disk = MemberDisk::open(parent.path()).await.expect("a new directory opens");
     let mut opened = open(&disk, 1).await.expect("opens");
     // More than the member keeps in memory, so that the first ones are read from the file.
     let entries: Vec<_> = (0..40).map(|index| large(1, index, 100_000)).collect();
@@ -209,6 +209,6 @@ async fn a_byte_that_changes_in_the_log_of_a_running_member_is_never_served_and_
     file.write_all_at(&[byte[0] ^ 0x11], 50_000).expect("changed");
     let refused = reader.try_get_log_entries(0..2).await.expect_err("a damaged entry is not served");
     assert!(refused.to_string().contains("sdm member replace"), "{refused}");
-    let fatal = opened.fatal.get().expect("whoever runs the member ends it");
+    let fatal = opened.fatal.get().expect("a fatal error is set");
     assert!(fatal.to_string().contains("reading the log"), "{fatal}");
 }

@@ -36,7 +36,7 @@ const SYSTEM_MIB: usize = 32;
 /// A dedicated file system that is unmounted on drop.
 struct Mounted {
     _parent: tempfile::TempDir,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 fn run(program: &str, arguments: &[&str]) -> bool {
@@ -55,23 +55,23 @@ fn run(program: &str, arguments: &[&str]) -> bool {
 
 impl Mounted {
     fn tmpfs() -> Option<Mounted> {
-        let parent = tempfile::tempdir().expect("a temporary folder");
-        let folder = parent.path().join("mounted");
-        std::fs::create_dir(&folder).expect("made");
+        let parent = tempfile::tempdir().expect("a temporary directory");
+        let dir = parent.path().join("mounted");
+        std::fs::create_dir(&dir).expect("made");
         let size = format!("size={SYSTEM_MIB}m");
-        let mounted = run("mount", &["-t", "tmpfs", "-o", &size, "sdm-test", folder.to_str().expect("text")]);
-        mounted.then_some(Mounted { _parent: parent, folder })
+        let mounted = run("mount", &["-t", "tmpfs", "-o", &size, "sdm-test", dir.to_str().expect("text")]);
+        mounted.then_some(Mounted { _parent: parent, dir })
     }
 
     fn ext4() -> Option<Mounted> {
-        let parent = tempfile::tempdir().expect("a temporary folder");
-        let (folder, image) = (parent.path().join("mounted"), parent.path().join("image"));
-        std::fs::create_dir(&folder).expect("made");
+        let parent = tempfile::tempdir().expect("a temporary directory");
+        let (dir, image) = (parent.path().join("mounted"), parent.path().join("image"));
+        std::fs::create_dir(&dir).expect("made");
         let file = std::fs::File::create(&image).expect("made");
         file.set_len((SYSTEM_MIB * MIB) as u64).expect("sized");
-        let (image, shown) = (image.to_str().expect("text"), folder.to_str().expect("text"));
+        let (image, shown) = (image.to_str().expect("text"), dir.to_str().expect("text"));
         let made = run("mkfs.ext4", &["-q", "-m", "0", image]) && run("mount", &["-o", "loop", image, shown]);
-        made.then_some(Mounted { _parent: parent, folder })
+        made.then_some(Mounted { _parent: parent, dir })
     }
 
     /// Mounts both kinds of file system, where this machine allows it.
@@ -89,11 +89,11 @@ impl Mounted {
     }
 
     fn member(&self) -> PathBuf {
-        self.folder.join("member")
+        self.dir.join("member")
     }
 
     fn ballast(&self) -> PathBuf {
-        self.folder.join("ballast")
+        self.dir.join("ballast")
     }
 
     /// Takes all space but about `left` bytes.
@@ -113,28 +113,28 @@ impl Mounted {
 
     fn make_room(&self) {
         std::fs::remove_file(self.ballast()).expect("removed");
-        run("sync", &["-f", self.folder.to_str().expect("text")]);
+        run("sync", &["-f", self.dir.to_str().expect("text")]);
     }
 }
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        run("umount", &["-l", self.folder.to_str().unwrap_or_default()]);
+        run("umount", &["-l", self.dir.to_str().unwrap_or_default()]);
     }
 }
 
-async fn disk(folder: &Path) -> MemberDisk {
-    MemberDisk::open(folder).await.unwrap_or_else(|error| panic!("{error}"))
+async fn disk(dir: &Path) -> MemberDisk {
+    MemberDisk::open(dir).await.unwrap_or_else(|error| panic!("{error}"))
 }
 
 async fn close(opened: Opened) {
     let closed = opened.closed.clone();
     drop(opened);
-    tokio::time::timeout(PATIENCE, closed.wait()).await.expect("the folder is let go");
+    tokio::time::timeout(PATIENCE, closed.wait()).await.expect("the directory is released");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_file_system_stops_the_log_in_words_and_loses_nothing() {
+async fn full_file_system_stops_log_with_clear_error_and_no_loss() {
     for (kind, mounted) in Mounted::all() {
         let mut opened = open(&disk(&mounted.member()).await, 1).await.expect("opens");
         mounted.fill_up(2 * MIB);
@@ -160,7 +160,7 @@ async fn a_full_file_system_stops_the_log_in_words_and_loses_nothing() {
 }
 
 /// A member's directory with a state whose snapshot has more than a megabyte.
-async fn member_with_a_large_state(folder: &Path) -> Opened {
+async fn member_with_a_large_state(dir: &Path) -> Opened {
     let identity = Identity { epoch: 1, ..identity(1) };
     let member = AddMember {
         name: "m1".parse().expect("a name"),
@@ -178,14 +178,14 @@ async fn member_with_a_large_state(folder: &Path) -> Opened {
     };
     let fill = Fill { volumes: 6000, disks: 2000, domains: 1, waiting: 0 };
     let state = fill.state(found).expect("it can be");
-    let disk = disk(folder).await;
+    let disk = disk(dir).await;
     let seeded = seed_data_dir(&disk, &identity, "m1:7400", state).await.expect("seeded");
     assert!(seeded.snapshot_bytes > MIB as u64, "{} bytes", seeded.snapshot_bytes);
     sdm_raft_store::open(&disk).await.expect("opens")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_without_room_waits_for_it_while_the_log_goes_on() {
+async fn snapshot_waits_for_space_while_log_continues() {
     for (kind, mounted) in Mounted::all() {
         let mut opened = member_with_a_large_state(&mounted.member()).await;
         let first = opened.view.load().applied.expect("seeded");

@@ -147,7 +147,7 @@ async fn check(machine: &SimulatedDisk, lines: &Lines) {
 }
 
 #[tokio::test]
-async fn the_present_format_is_the_committed_one() {
+async fn current_format_matches_golden_file() {
     let machine = SimulatedDisk::new();
     let state = write_story(&machine).await;
     let lines = lines_of(&machine, state);

@@ -40,33 +40,33 @@ async fn entries_are_readable_at_once_and_acknowledged_only_after_the_sync() {
     assert!(first.try_recv().is_err() && second.try_recv().is_err(), "acknowledged before the sync");
     assert_eq!(indexes(&mut log).await, [0, 1, 2, 3]);
     machine.release_syncs();
-    first.await.expect("told").expect("durable");
-    second.await.expect("told").expect("durable");
+    first.await.expect("notified").expect("durable");
+    second.await.expect("notified").expect("durable");
 }
 
 #[tokio::test]
-async fn acknowledgements_come_in_the_order_of_the_writes() {
+async fn acknowledgements_follow_write_order() {
     let machine = SimulatedDisk::new();
     let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
-    let (order, mut told) = tokio::sync::mpsc::unbounded_channel();
+    let (order, mut acks) = tokio::sync::mpsc::unbounded_channel();
     for index in 0..50 {
         let finished = submit(&mut log, vec![blank(1, index)]).await;
         let order = order.clone();
         tokio::spawn(async move {
-            finished.await.expect("told").expect("durable");
+            finished.await.expect("notified").expect("durable");
             order.send(index).expect("the test listens");
         });
     }
     drop(order);
     let mut seen = Vec::new();
-    while let Some(index) = told.recv().await {
+    while let Some(index) = acks.recv().await {
         seen.push(index);
     }
     assert_eq!(seen, (0..50).collect::<Vec<_>>());
 }
 
 #[tokio::test]
-async fn writes_that_wait_share_one_sync() {
+async fn queued_writes_share_one_sync() {
     let machine = SimulatedDisk::new();
     let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
     append(&mut log, blanks(1, 0..1)).await;
@@ -78,12 +78,12 @@ async fn writes_that_wait_share_one_sync() {
         last = submit(&mut log, vec![blank(1, index)]).await;
     }
     machine.release_syncs();
-    last.await.expect("told").expect("durable");
+    last.await.expect("notified").expect("durable");
     assert_eq!(machine.commits() - before, 2, "the first one, and all that waited behind it");
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_survives_a_crash_and_the_rest_may_go() {
+async fn acknowledged_entries_survive_crash() {
     for crash in [Crash::LoseUnsynced, Crash::KeepUnsynced] {
         let machine = SimulatedDisk::new();
         let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
@@ -93,7 +93,7 @@ async fn what_was_acknowledged_survives_a_crash_and_the_rest_may_go() {
         let lost = submit(&mut log, blanks(3, 10..20)).await;
         settle().await;
         machine.crash(crash);
-        assert!(lost.await.expect("told").is_err(), "acknowledged although the machine crashed");
+        assert!(lost.await.expect("notified").is_err(), "acknowledged although the machine crashed");
         let mut log = open(&machine.start(), 1).await.expect("opens again").log_store;
         assert_eq!(saved_vote(&mut log).await, Some(vote(3)));
         let kept = if crash == Crash::KeepUnsynced { 20 } else { 10 };
@@ -125,17 +125,17 @@ async fn a_vote_returns_only_once_it_is_durable() {
 }
 
 #[tokio::test]
-async fn a_vote_is_never_durable_before_the_entries_that_were_queued_in_front_of_it() {
+async fn vote_is_not_durable_before_earlier_queued_entries() {
     for kept in 0..8 {
         let machine = SimulatedDisk::new();
         let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
         append(&mut log, blanks(1, 0..1)).await;
         machine.hold_syncs();
         // The first is being written; the others and the vote wait behind it and share a batch.
-        let mut told = vec![submit(&mut log, blanks(1, 1..2)).await];
+        let mut acks = vec![submit(&mut log, blanks(1, 1..2)).await];
         settle().await;
         for index in 2..5 {
-            told.push(submit(&mut log, vec![blank(1, index)]).await);
+            acks.push(submit(&mut log, vec![blank(1, index)]).await);
         }
         let voter = tokio::spawn(async move { log.save_vote(&vote(7)).await });
         settle().await;
@@ -153,7 +153,7 @@ async fn a_vote_is_never_durable_before_the_entries_that_were_queued_in_front_of
 }
 
 #[tokio::test]
-async fn a_torn_batch_is_cut_off_at_what_was_acknowledged() {
+async fn torn_batch_is_truncated_to_acknowledged_entries() {
     for kept in 0..7 {
         let machine = SimulatedDisk::new();
         let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
@@ -162,7 +162,7 @@ async fn a_torn_batch_is_cut_off_at_what_was_acknowledged() {
         let torn = submit(&mut log, blanks(1, 5..10)).await;
         settle().await;
         machine.crash(Crash::Tear(kept));
-        assert!(torn.await.expect("told").is_err());
+        assert!(torn.await.expect("notified").is_err());
         let mut log = open(&machine.start(), 1).await.expect("opens again").log_store;
         // The batch has five entries, then the metadata that includes them.
         let whole = if kept >= 6 { 10 } else { 5 };
@@ -205,7 +205,7 @@ async fn every_damaged_mark_is_found_on_opening() {
 }
 
 #[tokio::test]
-async fn lost_entries_are_found_on_opening_wherever_they_were() {
+async fn lost_entries_are_detected_at_any_position() {
     for (lost, expected) in [(0, "entry 10 is missing"), (2, "entry 12 is missing"), (4, "entries 10 to 14")] {
         let machine = SimulatedDisk::new();
         let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
@@ -266,14 +266,14 @@ async fn a_gap_and_an_older_leader_are_refused_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn the_first_failed_sync_ends_the_log_for_good() {
+async fn first_failed_sync_stops_log_permanently() {
     let machine = SimulatedDisk::new();
     let opened = open(&machine.start(), 1).await.expect("opens");
     let (mut log, fatal) = (opened.log_store, opened.fatal);
     append(&mut log, blanks(1, 0..3)).await;
     machine.fail_syncs(io::ErrorKind::Other);
     let failed = submit(&mut log, blanks(1, 3..4)).await;
-    assert!(failed.await.expect("told").is_err());
+    assert!(failed.await.expect("notified").is_err());
     assert!(fatal.wait().await.to_string().contains("check the disk"));
     // The disk recovers, but the outcome of the failed write is unknown.
     machine.heal();
@@ -284,7 +284,7 @@ async fn the_first_failed_sync_ends_the_log_for_good() {
 }
 
 #[tokio::test]
-async fn a_full_disk_fails_all_who_wait_and_says_what_to_do() {
+async fn full_disk_fails_all_waiters_with_hint() {
     let machine = SimulatedDisk::new();
     let opened = open(&machine.start(), 1).await.expect("opens");
     let mut log = opened.log_store;
@@ -296,7 +296,7 @@ async fn a_full_disk_fails_all_who_wait_and_says_what_to_do() {
     }
     let mut failed = 0;
     for finished in waiting {
-        failed += usize::from(finished.await.expect("told").is_err());
+        failed += usize::from(finished.await.expect("notified").is_err());
     }
     assert!(failed > 0);
     let fatal = opened.fatal.wait().await;
@@ -305,7 +305,7 @@ async fn a_full_disk_fails_all_who_wait_and_says_what_to_do() {
 }
 
 #[tokio::test]
-async fn the_committed_hint_costs_no_sync_and_rides_with_the_next_write() {
+async fn committed_hint_is_written_with_next_write_without_sync() {
     let machine = SimulatedDisk::new();
     let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
     append(&mut log, blanks(1, 0..10)).await;
@@ -321,7 +321,7 @@ async fn the_committed_hint_costs_no_sync_and_rides_with_the_next_write() {
 }
 
 #[tokio::test]
-async fn an_orderly_end_keeps_the_committed_hint() {
+async fn clean_shutdown_keeps_committed_hint() {
     let machine = SimulatedDisk::new();
     let disk = machine.start();
     let mut opened = open(&disk, 1).await.expect("opens");
@@ -335,7 +335,7 @@ async fn an_orderly_end_keeps_the_committed_hint() {
 }
 
 #[tokio::test]
-async fn a_truncation_is_durable_when_it_returns_and_new_entries_take_the_place() {
+async fn truncation_is_durable_on_return_and_entries_are_replaced() {
     let machine = SimulatedDisk::new();
     let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
     append(&mut log, blanks(1, 0..10)).await;
@@ -351,7 +351,7 @@ async fn a_truncation_is_durable_when_it_returns_and_new_entries_take_the_place(
 }
 
 #[tokio::test]
-async fn a_large_purge_goes_on_behind_and_survives_a_crash_in_its_middle() {
+async fn large_purge_runs_in_background_and_survives_crash() {
     let machine = SimulatedDisk::new();
     let Opened { mut log_store, mut state_machine, .. } = open(&machine.start(), 1).await.expect("opens");
     let log = &mut log_store;
@@ -372,7 +372,7 @@ async fn a_large_purge_goes_on_behind_and_survives_a_crash_in_its_middle() {
 }
 
 #[tokio::test]
-async fn a_purge_beyond_the_end_moves_the_log_there() {
+async fn purge_beyond_end_advances_log() {
     let machine = SimulatedDisk::new();
     let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
     append(&mut log, blanks(1, 0..10)).await;
@@ -385,7 +385,7 @@ async fn a_purge_beyond_the_end_moves_the_log_there() {
 }
 
 #[tokio::test]
-async fn large_entries_are_cut_into_small_records_and_come_back_whole() {
+async fn large_entries_are_split_and_round_trip() {
     let machine = SimulatedDisk::new();
     let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
     let entries: Vec<_> = (0..20).map(|index| large(1, index, 256 << 10)).collect();
@@ -418,7 +418,7 @@ async fn replication_reads_are_limited_and_never_empty() {
 }
 
 #[tokio::test]
-async fn random_writes_and_crashes_never_lose_what_was_acknowledged() {
+async fn random_writes_and_crashes_lose_no_acknowledged_entries() {
     for seed in 0..60 {
         run_history(seed).await;
     }
@@ -473,7 +473,7 @@ async fn run_history(seed: u64) {
                     1 => Crash::KeepUnsynced,
                     _ => Crash::Tear(random.below(5) as usize),
                 });
-                assert!(lost.await.expect("told").is_err(), "seed {seed}");
+                assert!(lost.await.expect("notified").is_err(), "seed {seed}");
                 log = open(&machine.start(), 1).await.unwrap_or_else(|error| panic!("seed {seed}: {error}")).log_store;
                 let found = read(&mut log, 0..u64::MAX).await;
                 let terms: Vec<u64> = found.iter().map(|entry| entry.log_id.leader_id.term).collect();

@@ -21,7 +21,7 @@ use sdm_raft_store::log::RecordError;
 use sdm_raft_store::log::RecoveryError;
 
 #[tokio::test]
-async fn a_database_that_lost_its_newest_batch_is_refused_whatever_was_in_it() {
+async fn database_missing_newest_batch_is_refused() {
     for last in ["entries", "a vote", "a truncation", "a purge"] {
         let machine = SimulatedDisk::new();
         let mut opened = open(&machine.start(), 1).await.expect("opens");
@@ -58,7 +58,7 @@ async fn a_vote_is_witnessed_before_it_is_answered() {
 }
 
 #[tokio::test]
-async fn entries_are_witnessed_soon_after_and_a_crash_before_that_is_no_damage() {
+async fn entries_are_witnessed_lazily_and_earlier_crash_is_harmless() {
     let machine = SimulatedDisk::new();
     let mut log = open(&machine.start(), 1).await.expect("opens").log_store;
     append(&mut log, blanks(1, 0..3)).await;
@@ -76,7 +76,7 @@ async fn entries_are_witnessed_soon_after_and_a_crash_before_that_is_no_damage()
 }
 
 #[tokio::test]
-async fn a_log_without_its_witness_or_with_a_damaged_one_is_refused() {
+async fn missing_or_damaged_witness_is_refused() {
     for damage in [|bytes: &mut Vec<u8>| bytes.clear(), |bytes: &mut Vec<u8>| bytes.iter_mut().for_each(|b| *b ^= 1)] {
         let machine = SimulatedDisk::new();
         let mut opened = open(&machine.start(), 1).await.expect("opens");
@@ -92,7 +92,7 @@ async fn a_log_without_its_witness_or_with_a_damaged_one_is_refused() {
 }
 
 #[tokio::test]
-async fn a_log_that_vanished_is_not_taken_for_a_new_one() {
+async fn vanished_log_is_not_treated_as_new() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     opened.log_store.save_vote(&vote(5)).await.expect("durable");
@@ -106,7 +106,7 @@ async fn a_log_that_vanished_is_not_taken_for_a_new_one() {
 }
 
 #[tokio::test]
-async fn an_entry_that_came_back_from_before_a_truncation_is_found() {
+async fn entry_resurrected_after_truncation_is_detected() {
     for back in [6, 7, 8] {
         let machine = SimulatedDisk::new();
         let mut opened = open(&machine.start(), 1).await.expect("opens");
@@ -123,7 +123,7 @@ async fn an_entry_that_came_back_from_before_a_truncation_is_found() {
 }
 
 #[tokio::test]
-async fn a_piece_that_came_back_from_before_a_truncation_is_found() {
+async fn piece_resurrected_after_truncation_is_detected() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     append(&mut opened.log_store, vec![blank(1, 0), large(1, 1, 10_000)]).await;
@@ -142,24 +142,24 @@ async fn a_piece_that_came_back_from_before_a_truncation_is_found() {
 }
 
 #[tokio::test]
-async fn a_log_that_vanished_with_its_witness_is_not_taken_for_a_new_one_beside_a_snapshot() {
+async fn vanished_log_and_witness_are_detected_by_snapshot() {
     for whole in [true, false] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let disk = MemberDisk::open(folder.path()).await.expect("the folder opens");
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let disk = MemberDisk::open(dir.path()).await.expect("the directory opens");
         let mut opened = open(&disk, 1).await.expect("opens");
         opened.log_store.save_vote(&vote(5)).await.expect("durable");
         append(&mut opened.log_store, blanks(5, 0..3)).await;
         snapshot(&mut opened.state_machine, vec![blank(5, 2)]).await;
         drop(disk);
         close(opened).await;
-        std::fs::remove_dir_all(folder.path().join("log")).expect("removed");
-        std::fs::remove_file(folder.path().join("witness")).expect("removed");
+        std::fs::remove_dir_all(dir.path().join("log")).expect("removed");
+        std::fs::remove_file(dir.path().join("witness")).expect("removed");
         if !whole {
-            std::fs::write(folder.path().join("snapshots/snap-5-1-2"), "not a snapshot").expect("written");
+            std::fs::write(dir.path().join("snapshots/snap-5-1-2"), "not a snapshot").expect("written");
         }
         // The refusal must not create anything that lets a later start succeed.
         for _ in 0..2 {
-            let disk = MemberDisk::open(folder.path()).await.expect("the folder opens");
+            let disk = MemberDisk::open(dir.path()).await.expect("the directory opens");
             let refused = open(&disk, 1).await.expect_err("the vote is gone");
             assert!(matches!(refused, OpenError::LogMissing), "{refused}");
             assert!(refused.to_string().contains("sdm member replace"), "{refused}");

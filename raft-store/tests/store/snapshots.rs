@@ -32,7 +32,7 @@ async fn bytes_of(file: &SnapshotFile, size: usize) -> Vec<Bytes> {
 }
 
 #[tokio::test]
-async fn a_snapshot_brings_state_and_membership_back_after_a_crash() {
+async fn snapshot_restores_state_and_membership_after_crash() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     opened.log_store.save_vote(&vote(1)).await.expect("durable");
@@ -50,7 +50,7 @@ async fn a_snapshot_brings_state_and_membership_back_after_a_crash() {
 }
 
 #[tokio::test]
-async fn a_start_applies_what_was_committed_after_the_snapshot_and_no_more() {
+async fn startup_applies_only_committed_entries_after_snapshot() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     // More than is read at once.
@@ -76,7 +76,7 @@ async fn a_start_applies_what_was_committed_after_the_snapshot_and_no_more() {
 }
 
 #[tokio::test]
-async fn two_snapshots_stay_and_no_temporary_file() {
+async fn two_snapshots_are_kept_and_no_temporary_file() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     for index in [9, 10, 11, 100] {
@@ -102,7 +102,7 @@ async fn settle() {
 }
 
 #[tokio::test]
-async fn a_crash_while_a_snapshot_is_written_leaves_the_one_before() {
+async fn crash_during_snapshot_write_keeps_previous_snapshot() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     snapshot(&mut opened.state_machine, ticks(1..5)).await;
@@ -119,7 +119,7 @@ async fn a_crash_while_a_snapshot_is_written_leaves_the_one_before() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_fails_is_tried_again_while_the_log_goes_on() {
+async fn failed_snapshot_is_retried_while_log_continues() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     append(&mut opened.log_store, blanks(1, 0..20)).await;
@@ -128,7 +128,7 @@ async fn a_snapshot_that_fails_is_tried_again_while_the_log_goes_on() {
         machine.fail_files(kind);
         let built = building(&mut opened).await;
         settle().await;
-        assert!(!built.is_finished() && opened.fatal.get().is_none(), "{kind:?} stops nobody");
+        assert!(!built.is_finished() && opened.fatal.get().is_none(), "{kind:?} is not fatal");
         let next = opened.log_store.get_log_state().await.expect("state").last_log_id.expect("some").index + 1;
         append(&mut opened.log_store, blanks(1, next..next + 5)).await;
         assert!(machine.snapshot_names().iter().all(|name| !name.ends_with(".tmp")), "nothing half is left");
@@ -159,7 +159,7 @@ async fn a_full_disk_fails_the_snapshot_before_the_log_and_harms_neither() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_keeps_failing_does_not_hold_the_folder_of_a_member_that_ends() {
+async fn failing_snapshot_does_not_keep_directory_locked_at_shutdown() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     apply(&mut opened.state_machine, ticks(1..3)).await;
@@ -173,7 +173,7 @@ async fn a_snapshot_that_keeps_failing_does_not_hold_the_folder_of_a_member_that
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_gives_way_to_the_one_before_while_the_log_reaches_back() {
+async fn damaged_snapshot_falls_back_to_previous_if_log_covers_it() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     append(&mut opened.log_store, blanks(1, 0..20)).await;
@@ -212,7 +212,7 @@ async fn every_damaged_byte_of_a_snapshot_is_found() {
 }
 
 #[tokio::test]
-async fn a_snapshot_travels_in_pieces_of_any_size() {
+async fn snapshot_transfers_in_chunks_of_any_size() {
     let machine = SimulatedDisk::new();
     let mut leader = open(&machine.start(), 1).await.expect("opens");
     let file = snapshot(&mut leader.state_machine, ticks(1..50)).await;
@@ -237,7 +237,7 @@ async fn a_snapshot_travels_in_pieces_of_any_size() {
 }
 
 #[tokio::test]
-async fn a_transfer_that_is_too_short_too_long_or_of_another_snapshot_is_refused() {
+async fn short_long_or_mismatched_transfer_is_refused() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     let file = snapshot(&mut opened.state_machine, ticks(1..5)).await;
@@ -261,7 +261,7 @@ async fn a_transfer_that_is_too_short_too_long_or_of_another_snapshot_is_refused
 }
 
 #[tokio::test]
-async fn what_cannot_be_installed_is_refused_as_it_arrives_and_nothing_is_left_of_it() {
+async fn uninstallable_snapshot_is_refused_on_receipt_and_removed() {
     let machine = SimulatedDisk::new();
     let mut leader = open(&machine.start(), 1).await.expect("opens");
     let file = snapshot(&mut leader.state_machine, ticks(1..5)).await;
@@ -288,7 +288,7 @@ async fn what_cannot_be_installed_is_refused_as_it_arrives_and_nothing_is_left_o
 }
 
 #[tokio::test]
-async fn while_a_snapshot_is_sent_no_newer_one_cuts_the_log_behind_it() {
+async fn log_is_not_purged_during_snapshot_transfer() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     let file = snapshot(&mut opened.state_machine, ticks(1..5)).await;
@@ -303,7 +303,7 @@ async fn while_a_snapshot_is_sent_no_newer_one_cuts_the_log_behind_it() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_was_damaged_since_is_found_by_whoever_sends_it_and_taken_anew() {
+async fn sender_detects_damaged_snapshot_and_it_is_rebuilt() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     let file = snapshot(&mut opened.state_machine, ticks(1..5)).await;
@@ -319,13 +319,13 @@ async fn a_snapshot_that_was_damaged_since_is_found_by_whoever_sends_it_and_take
         assert!(file.chunks(16).all(async |piece| piece.is_ok()).await);
     }
     assert!(opened.snapshot_trigger.should_snapshot(), "however little the log grew");
-    let anew = snapshot(&mut opened.state_machine, ticks(5..6)).await;
-    assert!(anew.chunks(64).all(async |piece| piece.is_ok()).await);
+    let rebuilt = snapshot(&mut opened.state_machine, ticks(5..6)).await;
+    assert!(rebuilt.chunks(64).all(async |piece| piece.is_ok()).await);
     assert!(!opened.snapshot_trigger.should_snapshot());
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_being_sent_stays_readable_after_newer_ones_took_its_place() {
+async fn snapshot_being_sent_stays_readable_after_replacement() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     let file = snapshot(&mut opened.state_machine, ticks(1..5)).await;
@@ -338,7 +338,7 @@ async fn a_snapshot_that_is_being_sent_stays_readable_after_newer_ones_took_its_
 }
 
 #[tokio::test]
-async fn the_view_is_published_with_every_entry_applied_and_waited_for() {
+async fn view_is_published_for_every_applied_entry() {
     let Opened { mut state_machine, view, .. } = open(&SimulatedDisk::new().start(), 1).await.expect("opens");
     let waiting = tokio::spawn({
         let view = view.clone();

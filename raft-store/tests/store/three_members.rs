@@ -253,7 +253,7 @@ async fn compact(member: &Running, index: u64) {
 }
 
 #[tokio::test]
-async fn what_the_leader_acknowledged_is_there_after_every_member_crashed() {
+async fn acknowledged_entries_survive_crash_of_all_members() {
     let cluster = founded(&[1, 2, 3]).await;
     let index = cluster.tick(20).await;
     let before = cluster.all_have(index).await;
@@ -271,7 +271,7 @@ async fn what_the_leader_acknowledged_is_there_after_every_member_crashed() {
 }
 
 #[tokio::test]
-async fn a_member_that_missed_the_log_gets_a_snapshot_and_goes_on() {
+async fn lagging_member_catches_up_from_snapshot() {
     let cluster = founded(&[1, 2, 3]).await;
     cluster.tick(5).await;
     cluster.crash(3).await;
@@ -304,7 +304,7 @@ impl Network {
 }
 
 #[tokio::test]
-async fn a_member_that_was_away_catches_up_under_load_over_connections_that_break() {
+async fn member_catches_up_under_load_over_flaky_connections() {
     let cluster = founded(&[1, 2, 3]).await;
     cluster.tick(5).await;
     cluster.crash(3).await;
@@ -332,7 +332,7 @@ async fn a_member_that_was_away_catches_up_under_load_over_connections_that_brea
 }
 
 #[tokio::test]
-async fn a_member_that_dies_in_the_middle_of_a_snapshot_begins_anew() {
+async fn snapshot_transfer_restarts_after_receiver_crash() {
     let cluster = founded(&[1, 2, 3]).await;
     cluster.tick(5).await;
     cluster.crash(3).await;
@@ -376,7 +376,7 @@ async fn a_new_learner_after_a_full_purge_catches_up_and_becomes_a_voter() {
 }
 
 #[tokio::test]
-async fn a_member_whose_disk_fails_stops_and_the_others_go_on() {
+async fn disk_failure_stops_member_and_others_continue() {
     let cluster = founded(&[1, 2, 3]).await;
     cluster.tick(3).await;
     let failed = cluster.leader().await;

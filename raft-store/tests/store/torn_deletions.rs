@@ -36,7 +36,7 @@ async fn after(crash: Crash, machine: &SimulatedDisk) -> LogStore {
 }
 
 #[tokio::test]
-async fn a_torn_purge_deletes_no_entry_without_the_mark_that_says_so() {
+async fn torn_purge_deletes_no_entry_without_purge_mark() {
     for (kept, purged, first) in [(0, None, 0), (1, Some(id(1, 4)), 5), (2, Some(id(1, 4)), 5)] {
         let machine = SimulatedDisk::new();
         let mut log = ten_entries(&machine).await;
@@ -50,7 +50,7 @@ async fn a_torn_purge_deletes_no_entry_without_the_mark_that_says_so() {
 }
 
 #[tokio::test]
-async fn a_torn_truncation_is_not_taken_for_a_loss_of_entries() {
+async fn torn_truncation_is_not_treated_as_data_loss() {
     for (kept, end) in [(0, 10), (1, 7), (2, 7)] {
         let machine = SimulatedDisk::new();
         let mut log = ten_entries(&machine).await;
@@ -63,13 +63,13 @@ async fn a_torn_truncation_is_not_taken_for_a_loss_of_entries() {
 }
 
 #[tokio::test]
-async fn a_torn_batch_of_every_kind_of_write_counts_with_all_of_them_or_none() {
+async fn torn_mixed_batch_is_atomic() {
     // Three entries, the metadata, two deletions.
     for kept in 0..=6 {
         let machine = SimulatedDisk::new();
         let mut log = ten_entries(&machine).await;
         machine.hold_syncs();
-        let _told = submit(&mut log, blanks(1, 10..13)).await;
+        let _flushed = submit(&mut log, blanks(1, 10..13)).await;
         log.save_committed(Some(id(1, 10))).await.expect("noted");
         log.purge(id(1, 4)).await.expect("queued");
         assert!(log.truncate_after(Some(id(1, 11))).now_or_never().is_none(), "it waits for its sync");
@@ -81,17 +81,17 @@ async fn a_torn_batch_of_every_kind_of_write_counts_with_all_of_them_or_none() {
 }
 
 #[tokio::test]
-async fn a_truncation_that_nobody_waits_for_spares_the_entries_queued_behind_it() {
+async fn unawaited_truncation_spares_later_queued_entries() {
     let machine = SimulatedDisk::new();
     let mut log = ten_entries(&machine).await;
     assert!(log.truncate_after(Some(id(1, 6))).now_or_never().is_none(), "it waits for its sync");
-    submit(&mut log, blanks(2, 7..9)).await.await.expect("told").expect("durable");
+    submit(&mut log, blanks(2, 7..9)).await.await.expect("notified").expect("durable");
     let mut log = after(Crash::LoseUnsynced, &machine).await;
     assert_eq!(indexes(&mut log).await, Vec::from_iter(0..9));
 }
 
 #[tokio::test]
-async fn a_log_that_was_never_purged_and_lacks_its_first_entry_is_refused_as_damaged() {
+async fn unpurged_log_without_first_entry_is_refused_as_damaged() {
     let machine = SimulatedDisk::new();
     let _log = ten_entries(&machine).await;
     assert!(machine.lose_log_key(&key(0)));

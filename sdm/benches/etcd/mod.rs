@@ -94,7 +94,7 @@ impl Etcd {
             let mut command = Command::new("etcd");
             let client = format!("http://127.0.0.1:{client}");
             let peer = format!("http://127.0.0.1:{peer}");
-            command.args(["--name", &format!("m{n}"), "--data-dir", text(&scratch.folder(&format!("m{n}")))]);
+            command.args(["--name", &format!("m{n}"), "--data-dir", text(&scratch.dir(&format!("m{n}")))]);
             command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
             command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
             command.args(["--initial-cluster", &peers.join(","), "--initial-cluster-state", "new"]);

@@ -45,9 +45,9 @@ impl Filled {
     pub fn make(volumes: u64, disks: u64, waiting: u64) -> Self {
         let scratch = Scratch::new("scale");
         let address = free_address();
-        let folder = scratch.join("member");
+        let dir = scratch.join("member");
         let made = Command::new(env!("CARGO_BIN_EXE_sdm"))
-            .args(["bench", "fill", "--data-dir", text(&folder), "--listen", &address])
+            .args(["bench", "fill", "--data-dir", text(&dir), "--listen", &address])
             .args(["--volumes", &volumes.to_string(), "--disks", &disks.to_string()])
             .args(["--waiting", &waiting.to_string()])
             .output()
@@ -57,8 +57,8 @@ impl Filled {
     }
 
     fn snapshots(&self) -> Vec<(PathBuf, u64)> {
-        let folder = std::fs::read_dir(self.scratch.join("member").join("snapshots")).expect("the folder");
-        let files = folder.filter_map(Result::ok);
+        let dir = std::fs::read_dir(self.scratch.join("member").join("snapshots")).expect("the directory");
+        let files = dir.filter_map(Result::ok);
         files.filter_map(|file| Some((file.path(), file.metadata().ok()?.len()))).collect()
     }
 
@@ -69,8 +69,8 @@ impl Filled {
 
     /// Bytes of its log.
     pub fn log_bytes(&self) -> u64 {
-        let folder = std::fs::read_dir(self.scratch.join("member").join("log")).expect("the folder");
-        folder.filter_map(Result::ok).filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+        let dir = std::fs::read_dir(self.scratch.join("member").join("log")).expect("the directory");
+        dir.filter_map(Result::ok).filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
     }
 
     /// Starts a member on it, and waits for its first linearizable answer.
@@ -85,8 +85,8 @@ impl Filled {
 
     async fn run(&self, name: &str, address: &str, options: &[&str]) -> Member {
         let mut command = Command::new(env!("CARGO_BIN_EXE_sdm"));
-        let folder = self.scratch.join(if name == "fill" { "member" } else { name });
-        command.args(["coordinator", "--name", name, "--listen", address, "--data-dir", text(&folder)]).args(options);
+        let dir = self.scratch.join(if name == "fill" { "member" } else { name });
+        command.args(["coordinator", "--name", name, "--listen", address, "--data-dir", text(&dir)]).args(options);
         let begun = Instant::now();
         let process = Process::start(name, command, &self.scratch.join(&format!("{name}.log")));
         let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();

@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn snapshots_of_one_second_have_different_names() {
+    fn snapshots_in_the_same_second_have_different_names() {
         let first = 1_769_852_730_009;
         assert_eq!(name_at(first), "20260131-094530-009");
         assert_ne!(name_at(first), name_at(first + 1));

@@ -26,7 +26,7 @@ pub enum Begun {
     /// A repeatable change without a transaction, with the command that shows its result.
     Change(String),
     /// A data directory that this command is creating.
-    Folder(String),
+    Directory(String),
 }
 
 #[derive(Debug, Default)]
@@ -84,9 +84,9 @@ impl InFlight {
                 let hint = format!("check: {look}; or repeat the command, which is safe");
                 ("; it is unknown whether the change was applied".to_owned(), hint, None)
             }
-            Some(Begun::Folder(folder)) => {
-                let hint = format!("check {folder}; if it contains nothing else, remove it and repeat the command");
-                (format!("; {folder} may contain incomplete data"), hint, None)
+            Some(Begun::Directory(dir)) => {
+                let hint = format!("check {dir}; if it contains nothing else, remove it and repeat the command");
+                (format!("; {dir} may contain incomplete data"), hint, None)
             }
             Some(Begun::Collection) => ("; the deletion continues".to_owned(), "check: sdm gc list".to_owned(), None),
             Some(Begun::Asked(id)) => {
@@ -121,38 +121,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_before_the_beginning_says_that_nothing_was_begun() {
+    fn early_exit_reports_that_nothing_started() {
         let failure = InFlight::default().interrupted();
         assert_eq!(failure.exit_code.number(), 130);
         assert!(failure.refusal.message.as_str().contains("nothing was started") && !failure.refusal.hint.is_empty());
     }
 
     #[test]
-    fn a_change_that_may_be_repeated_is_neither_denied_nor_promised() {
+    fn repeatable_change_is_reported_as_uncertain() {
         let attachment = InFlight::default();
         attachment.set(Begun::Change("sdm member list".into()));
         let failure = attachment.interrupted();
-        assert_eq!(failure.refusal.message, "interrupted; it is unknown whether the change was applied".into());
+        assert_eq!(failure.refusal.message.as_str(), "interrupted; it is unknown whether the change was applied");
         assert!(failure.refusal.hint.as_str().contains("sdm member list"), "{failure:?}");
     }
 
     #[test]
-    fn what_nobody_confirmed_is_not_promised_to_go_on() {
+    fn unconfirmed_request_is_not_reported_as_continuing() {
         let attachment = InFlight::default();
         attachment.set(Begun::Asked("6b1e".into()));
         let failure = attachment.interrupted();
-        assert_eq!(failure.refusal.message, "interrupted; it is unknown whether transaction 6b1e has started".into());
+        assert_eq!(failure.refusal.message.as_str(), "interrupted; it is unknown whether transaction 6b1e has started");
         assert!(failure.refusal.hint.as_str().contains("--request-id 6b1e"));
     }
 
     #[test]
-    fn what_goes_on_is_named_with_the_way_to_look() {
+    fn continuing_operation_is_named_with_a_hint() {
         let attachment = InFlight::default();
         attachment.set(Begun::Transaction("6b1e".into()));
         let failure = attachment.timed_out(Duration::from_secs(30));
         assert_eq!(failure.exit_code.number(), 9);
-        assert_eq!(failure.refusal.message, "timed out after 30s; transaction 6b1e continues".into());
-        assert_eq!(failure.refusal.hint, "check: sdm txn show 6b1e; abort it: sdm txn abort 6b1e".into());
+        assert_eq!(failure.refusal.message.as_str(), "timed out after 30s; transaction 6b1e continues");
+        assert_eq!(failure.refusal.hint.as_str(), "check: sdm txn show 6b1e; abort it: sdm txn abort 6b1e");
         assert_eq!(failure.request_id.as_deref(), Some("6b1e"));
     }
 }

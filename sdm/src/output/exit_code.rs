@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_class_ends_with_the_number_promised_for_it() {
+    fn every_class_has_its_documented_exit_code() {
         let expected = [
             (Class::Invalid, 2),
             (Class::NotFound, 3),
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_used_once_and_rise() {
+    fn exit_codes_are_unique_and_ascending() {
         assert!(EXIT_CODES.windows(2).all(|pair| pair[0].1 < pair[1].1));
     }
 }

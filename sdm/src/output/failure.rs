@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn text_leaves_out_what_there_is_not() {
+    fn text_omits_empty_fields() {
         let failure = Failure::new(Class::Invalid, Reason::BadSize, "--size: no");
         assert_eq!(failure.render(Format::Table), "error: --size: no   [BAD_SIZE]\n");
     }
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_ends_with_the_code_of_its_refusal() {
+    fn failed_transaction_uses_its_refusal_exit_code() {
         let code = |phase: &str, refusal: Option<(&str, &str)>| {
             let refusal = refusal.map(|(class, reason)| v1::Refusal {
                 class: class.into(),
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ending_of_its_own_wins_over_the_class() {
+    fn explicit_exit_code_overrides_the_class() {
         let failure = Failure::new(Class::Unavailable, Reason::Interrupted, "").ending(ExitCode::Interrupted);
         assert_eq!(failure.exit_code.number(), 130);
     }

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_read_in_the_largest_unit_that_leaves_a_whole_number() {
+    fn bytes_use_the_largest_whole_unit() {
         let expected = [
             (0, "0 B"),
             (1023, "1023 B"),
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn large_counts_of_bytes_are_told_in_units_and_stay_exact() {
+    fn large_byte_counts_show_units_and_exact_value() {
         let expected = [
             ("a disk of 8388608 bytes, 2 volumes\n", "a disk of 8.0 MiB, 2 volumes\n"),
             ("resize from 1073741824 to 2147483648 bytes", "resize from 1.0 GiB to 2.0 GiB"),
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn ages_read_in_two_units() {
+    fn ages_use_two_units() {
         let expected = [
             (0, "0.0s"),
             (450, "0.4s"),
@@ -191,14 +191,14 @@ mod tests {
     }
 
     #[test]
-    fn times_are_told_against_the_clusters_clock() {
+    fn times_are_relative_to_the_cluster_clock() {
         assert_eq!(clock_text(0, 5000), "-");
         assert_eq!(clock_text(1000, 13_000), "12s ago");
         assert_eq!(clock_text(73_000, 13_000), "in 1m00s");
     }
 
     #[test]
-    fn wall_clocks_read_as_dates_also_around_leap_days() {
+    fn wall_clock_dates_handle_leap_days() {
         let expected = [
             (0, "1970-01-01T00:00:00Z"),
             (951_782_399_999, "2000-02-28T23:59:59Z"),
@@ -215,14 +215,14 @@ mod tests {
     }
 
     #[test]
-    fn percents_never_leave_their_range() {
+    fn percentages_are_clamped() {
         assert_eq!(percent_text(0, 0), "100 %");
         assert_eq!(percent_text(5, 3), "100 %");
         assert_eq!(percent_text(u64::MAX - 1, u64::MAX), "99 %");
     }
 
     #[test]
-    fn escape_sequences_lose_their_force() {
+    fn escape_sequences_are_neutralized() {
         assert_eq!(one_line("a\x1b[31m\nb"), "a [31m b");
     }
 }

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_tells_the_time_that_is_left() {
+    fn remaining_time_is_derived_from_the_rate() {
         assert_eq!(bytes_and_rate(1 << 30, 3 << 30, 1 << 28), "1.0 GiB of 3.0 GiB, 256.0 MiB/s, 8.0s left");
         assert_eq!(bytes_and_rate(1, 2, 0), "1 B of 2 B");
     }

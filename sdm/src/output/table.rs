@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_line_up_without_borders_and_without_spaces_at_the_end() {
+    fn columns_align_without_borders_or_trailing_spaces() {
         let mut table = Table::new(&["NAME", ">SIZE", "STATE"]).indented(2);
         table.row(["web-01", "4.0 GiB", "ok"]);
         table.row(["b", "1 B", ""]);
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_without_lines_is_its_headings() {
+    fn empty_table_prints_only_headings() {
         assert_eq!(Table::new(&["A", "B"]).render(), "A  B\n");
     }
 }

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_took_the_name_meanwhile_is_not_replaced() {
+    fn concurrently_created_file_is_not_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("backup");
         let backup = BackupFile::create(&path, true, &Arc::new(PartFiles::default())).unwrap();

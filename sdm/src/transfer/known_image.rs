@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_known_by_their_marks_and_nothing_else_is() {
+    fn images_are_detected_only_by_their_magic() {
         let mut vdi = [0; HEAD_BYTES];
         vdi[VDI_AT..][..4].copy_from_slice(&0xbeda_107f_u32.to_le_bytes());
         assert_eq!(known_image(&vdi), Some("VDI"));

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ending_process_removes_its_files_and_makes_no_more() {
+    fn exiting_process_removes_its_files_and_creates_no_more() {
         let directory = tempfile::tempdir().unwrap();
         let parts = PartFiles::default();
         let (_file, path) = made(&parts, directory.path(), ID);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn leftovers_of_the_same_request_go_and_all_others_stay() {
+    fn only_leftovers_of_the_same_request_are_removed() {
         let directory = tempfile::tempdir().unwrap();
         let parts = PartFiles::default();
         let (left, own) = made(&parts, directory.path(), ID);

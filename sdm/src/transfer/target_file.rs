@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_file_appears_under_its_name_sparse_and_alone() {
+    fn published_file_is_complete_sparse_and_leaves_no_temporary() {
         let directory = tempfile::tempdir().unwrap();
         let target = at(&directory.path().join("out.img"), false).unwrap();
         let (mut part, content) = filled(&target);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn an_existing_file_is_kept_unless_told_otherwise() {
+    fn existing_file_is_kept_without_overwrite() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("out.img");
         let target = at(&path, false).unwrap();
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_a_missing_folder_and_an_empty_name_are_refused() {
+    fn directory_missing_parent_and_empty_name_are_refused() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(reason(at(directory.path(), true)), "NOT_A_FILE");
         assert_eq!(reason(at(Path::new("/"), true)), "NOT_A_FILE");

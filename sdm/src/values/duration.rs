@@ -37,14 +37,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_read_in_their_units() {
+    fn durations_parse_with_units() {
         for (text, ms) in [("30s", 30_000), ("5m", 300_000), ("500ms", 500), ("2h", 7_200_000), ("0s", 0)] {
             assert_eq!(parse_duration("--timeout", text), Ok(Duration::from_millis(ms)), "{text:?}");
         }
     }
 
     #[test]
-    fn what_is_no_duration_is_refused() {
+    fn invalid_duration_is_refused() {
         for text in ["", "5", "m", "5 m", "1.5s", "-1s", "5min", "99999999d", "99999999999999999999s"] {
             let refusal = parse_duration("--timeout", text).expect_err(text);
             assert_eq!(refusal.reason, "BAD_DURATION", "{text:?}");

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_with_ports_are_taken() {
+    fn host_and_port_are_accepted() {
         for text in ["127.0.0.1:7400", "node-a:1", "[::1]:7400", "node_a.example:65535", "127.0.0.1:0"] {
             assert_eq!(parse_address("--endpoints", text).as_deref(), Ok(text));
         }
@@ -58,14 +58,14 @@ mod tests {
     }
 
     #[test]
-    fn what_lacks_a_host_or_a_port_is_refused() {
+    fn missing_host_or_port_is_refused() {
         for text in ["", "a", ":1", "a:", "a:x", "a:65536", "::1:7400", "a b:1", "a/b:1", "[x]:1", "u@a:1"] {
             assert_eq!(parse_address("--endpoints", text).unwrap_err().reason, "BAD_ADDRESS", "{text:?}");
         }
     }
 
     #[test]
-    fn repetitions_and_empty_parts_are_left_out() {
+    fn duplicates_and_empty_parts_are_dropped() {
         let texts = ["a:1".to_owned(), String::new(), "b:1".to_owned(), "a:1".to_owned()];
         assert_eq!(parse_addresses("--endpoints", &texts), Ok(vec!["a:1".to_owned(), "b:1".to_owned()]));
         assert!(parse_addresses("--endpoints", &[String::new()]).is_err());

@@ -17,14 +17,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn generated_ids_differ_and_read_back() {
+    fn generated_ids_are_unique_and_round_trip() {
         let (a, b) = (sdm_client::new_request_id(), sdm_client::new_request_id());
         assert_ne!(a, b);
         assert_eq!(parse_request_id(&a), Ok(a));
     }
 
     #[test]
-    fn other_texts_are_refused() {
+    fn invalid_ids_are_refused() {
         assert_eq!(parse_request_id("web-01").unwrap_err().reason, "BAD_REQUEST_ID");
     }
 }

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resource_has_a_kind_a_name_and_perhaps_a_mode() {
+    fn resource_has_kind_name_and_optional_mode() {
         let read = |text: &str| split(text).unwrap();
         assert_eq!(read("backup"), ("user/backup".to_owned(), None));
         assert_eq!(read("user/backup/db-1:IS"), ("user/backup/db-1".to_owned(), Some("IS")));

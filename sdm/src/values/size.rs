@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_way_to_write_ten_gibibytes_means_the_same() {
+    fn all_spellings_of_ten_gibibytes_are_equal() {
         for text in ["10GiB", "10G", "10g", "10gib", "10Gi", "10240M", "10737418240", "10737418240B", " 10G "] {
             assert_eq!(parse_size("--size", text), Ok(10 << 30), "{text:?}");
         }
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_size_is_refused_with_examples() {
+    fn invalid_size_is_refused_with_examples() {
         for text in ["40GG", "", "G", "1.5G", "-1", "+1", "10 G", "0x10", "10iB", "10BiB", "1E", "9999999P", "１G"] {
             let refusal = parse_size("--size", text).expect_err(text);
             assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Invalid, "BAD_SIZE"), "{text:?}");
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_is_refused_and_the_largest_file_is_not() {
+    fn zero_is_refused_and_maximum_size_is_accepted() {
         assert!(parse_size("--size", "0").is_err());
         assert!(parse_size("--size", "0G").is_err());
         assert_eq!(parse_size("--size", "9223372036854775807"), Ok(SIZE_BYTES_MAX));

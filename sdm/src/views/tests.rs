@@ -90,7 +90,7 @@ fn a_list_is_an_object_with_items_and_revision() {
 }
 
 #[test]
-fn status_health_is_told_by_the_worst_check_and_by_the_quorum() {
+fn status_health_follows_worst_check_and_quorum() {
     let status = |has_quorum, severities: &[&str]| {
         let check = |severity: &&str| v1::HealthCheck { severity: (*severity).to_owned(), ..Default::default() };
         let checks = severities.iter().map(check).collect();
@@ -103,7 +103,7 @@ fn status_health_is_told_by_the_worst_check_and_by_the_quorum() {
 }
 
 #[test]
-fn an_unreachable_member_is_a_line_like_any_other() {
+fn unreachable_member_is_listed_as_a_normal_row() {
     use crate::output::Report;
     let member = |name: &str, reachable| v1::Member {
         name: name.to_owned(),
@@ -119,7 +119,7 @@ fn an_unreachable_member_is_a_line_like_any_other() {
 }
 
 #[test]
-fn what_a_cluster_tolerates_counts_only_voters_that_answer() {
+fn fault_tolerance_counts_only_responding_voters() {
     use crate::output::Report;
     let text = |roles: &[(&str, bool)]| {
         let member = |(role, reachable): &(&str, bool)| v1::Member {

@@ -103,11 +103,11 @@ impl WorkerView {
     /// The state, with the operator's drain or confirm-down note.
     #[must_use]
     pub fn state_text(&self) -> String {
-        let said =
+        let with_note =
             |what: &str, at: &OperatorNoteView| format!("{}, {what} by {}: {}", self.state, at.by, or_dash(&at.reason));
         match (&self.confirmed_down, &self.draining) {
-            (Some(down), _) => said("confirmed down", down),
-            (None, Some(draining)) => said("drained", draining),
+            (Some(down), _) => with_note("confirmed down", down),
+            (None, Some(draining)) => with_note("drained", draining),
             (None, None) => self.state.clone(),
         }
     }

@@ -28,13 +28,13 @@ fn codes(sdm: &Sdm) -> Vec<String> {
 }
 
 #[test]
-fn an_attached_disk_is_kept_from_every_operation_on_its_data_until_it_is_detached() {
+fn attached_disk_refuses_data_operations_until_detached() {
     let (_cluster, sdm) = scene();
     let given = sdm.done(&["disk", "attach", "web-01", "--host", "host-1", "--reason", "vm web-01"]);
     let attachment = &given["attachment"];
     assert_eq!((text_of(attachment, "access"), text_of(attachment, "state")), ("write", "attached"));
     assert_eq!(text_of(attachment, "format"), "raw");
-    assert!(Path::new(text_of(attachment, "path")).is_file(), "the host is told where the bytes are: {attachment}");
+    assert!(Path::new(text_of(attachment, "path")).is_file(), "the attachment includes the path: {attachment}");
     for line in [
         &["disk", "move", "web-01", "--to", "shelf-2"][..],
         &["disk", "delete", "web-01"],
@@ -59,7 +59,7 @@ fn an_attached_disk_is_kept_from_every_operation_on_its_data_until_it_is_detache
 }
 
 #[test]
-fn readers_share_a_disk_and_reading_operations_go_beside_them() {
+fn readers_share_a_disk_with_read_operations() {
     let (mut cluster, sdm) = scene();
     cluster.add_worker("host-2", &[]);
     cluster.start_node("host-2");
@@ -91,7 +91,7 @@ fn a_dry_run_of_an_attach_attaches_nothing() {
 }
 
 #[test]
-fn a_request_that_is_repeated_at_another_member_attaches_once() {
+fn attach_repeated_at_another_member_attaches_once() {
     let (cluster, sdm) = scene();
     let id = cluster::request_id(&sdm);
     let line = ["disk", "attach", "web-01", "--host", "host-1", "--request-id", &id];
@@ -102,7 +102,7 @@ fn a_request_that_is_repeated_at_another_member_attaches_once() {
 }
 
 #[test]
-fn what_a_lost_client_may_have_written_stays_unfenced_until_somebody_looked() {
+fn lost_client_attachment_stays_unfenced_until_confirmed() {
     let (_cluster, sdm) = scene();
     // The session belongs to a `lock acquire` command, and expires when that command is killed.
     let holder = sdm.start(&["lock", "acquire", "user/vm-agent", "--ttl", "8s", "--", "sleep", "600"]);
@@ -131,7 +131,7 @@ fn what_a_lost_client_may_have_written_stays_unfenced_until_somebody_looked() {
 }
 
 #[test]
-fn a_disk_whose_file_is_gone_or_cut_is_not_given_to_a_host() {
+fn disk_with_missing_or_truncated_file_is_not_attached() {
     let (_cluster, sdm) = scene();
     let path = |sdm: &Sdm| text_of(&sdm.done(&["disk", "show", "web-01"])["volumes"][0], "path").to_owned();
     let file = path(&sdm);

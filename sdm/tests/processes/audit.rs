@@ -8,7 +8,7 @@ use crate::cluster::request_id;
 use crate::cluster::text_of;
 use crate::garbage::collected;
 use crate::garbage::create;
-use crate::garbage::folder_of;
+use crate::garbage::dir_of;
 use crate::host;
 use crate::operations::Cast;
 use crate::operations::Entries;
@@ -19,18 +19,18 @@ use std::path::PathBuf;
 
 /// Creates the orphan that a late worker would leave. It is named after a losing attempt of the transaction that
 /// created this placement.
-fn late_folder(images: &Path, placement: &Path, ordinal: usize) -> PathBuf {
+fn late_dir(images: &Path, placement: &Path, ordinal: usize) -> PathBuf {
     let mark = std::fs::read(placement.join(".sdm")).expect("it has a mark");
     let mark: Value = serde_json::from_slice(&mark).expect("the mark is JSON");
     let (token, owner) = (text_of(&mark, "token"), text_of(&mark, "cluster"));
     let (attempt, _) = token.rsplit_once('-').expect("epoch, index and ordinal");
     let late = images.join(format!(".sdm-{attempt}-{ordinal}-{}", &owner[..8]));
-    std::fs::create_dir(&late).expect("the folder is new");
+    std::fs::create_dir(&late).expect("the directory is new");
     late
 }
 
-fn copy_folder(from: &Path, to: &Path) {
-    std::fs::create_dir(to).expect("the folder is new");
+fn copy_dir(from: &Path, to: &Path) {
+    std::fs::create_dir(to).expect("the directory is new");
     for entry in std::fs::read_dir(from).expect("it is there").flatten() {
         std::fs::copy(entry.path(), to.join(entry.file_name())).expect("a file is copied");
     }
@@ -43,7 +43,7 @@ fn found(audit: &Value) -> Vec<(String, String)> {
 }
 
 #[test]
-fn an_audit_tells_what_is_ours_and_lost_from_what_is_nobodys_and_what_is_missing() {
+fn audit_distinguishes_orphaned_foreign_and_missing_entries() {
     let cluster = Cluster::start(&Shape::smallest());
     let shelf = cluster.make_domain("shelf");
     let (sdm, aside) = (cluster.sdm(), host::Scratch::new("aside"));
@@ -51,14 +51,14 @@ fn an_audit_tells_what_is_ours_and_lost_from_what_is_nobodys_and_what_is_missing
     let missing = create(&sdm, "missing", "shelf");
     let lost = create(&sdm, "lost", "shelf");
     let (copy, images) = (aside.path().join("lost"), shelf.join("images"));
-    copy_folder(&lost, &copy);
+    copy_dir(&lost, &copy);
     sdm.done(&["disk", "delete", "lost"]);
     collected(&sdm, &[&shelf]);
     // Set up a late worker's orphan, a formerly committed directory, a foreign directory, a file and a missing disk.
-    let late = late_folder(&images, &copy, 77);
-    copy_folder(&copy, &lost);
+    let late = late_dir(&images, &copy, 77);
+    copy_dir(&copy, &lost);
     let strange = images.join("6e3f3c1c-5f0a-4d7b-9d5e-0a1b2c3d4e5f");
-    copy_folder(&copy, &strange);
+    copy_dir(&copy, &strange);
     std::fs::write(images.join("notes.txt"), "mine").expect("a file is written");
     std::fs::rename(&missing, aside.path().join("missing")).expect("it is taken away");
 
@@ -72,15 +72,15 @@ fn an_audit_tells_what_is_ours_and_lost_from_what_is_nobodys_and_what_is_missing
         of("unknown", "notes.txt".to_owned()),
         of("lost", name(&missing)),
     ];
-    let mut told = found(&audit);
-    told.sort();
+    let mut findings = found(&audit);
+    findings.sort();
     expected.sort();
-    assert_eq!(told, expected, "{audit:#}");
+    assert_eq!(findings, expected, "{audit:#}");
     let finding = |kind: &str| audit["findings"].as_array().and_then(|all| all.iter().find(|f| f["kind"] == kind));
-    assert_eq!(finding("lost").expect("it is told")["disk"], "missing");
+    assert_eq!(finding("lost").expect("it is reported")["disk"], "missing");
     let evidence = |path: &Path| {
         let of_it = audit["findings"].as_array().and_then(|all| all.iter().find(|f| f["name"] == name(path)));
-        text_of(of_it.expect("it is told"), "evidence").to_owned()
+        text_of(of_it.expect("it is reported"), "evidence").to_owned()
     };
     assert!(evidence(&lost).contains("committed"), "{audit:#}");
     assert!(late.is_dir() && list(&sdm, "gc").is_empty(), "an audit changes nothing");
@@ -89,14 +89,14 @@ fn an_audit_tells_what_is_ours_and_lost_from_what_is_nobodys_and_what_is_missing
     assert_eq!(audit["adopted"], 1, "{audit:#}");
     sdm.done(&["gc", "run"]);
     assert!(!late.exists(), "the orphan is there");
-    assert!(lost.is_dir() && strange.is_dir() && images.join("notes.txt").is_file(), "what is nobody's was touched");
+    assert!(lost.is_dir() && strange.is_dir() && images.join("notes.txt").is_file(), "a foreign entry was modified");
     std::fs::rename(aside.path().join("missing"), &missing).expect("it is brought back");
     let audit = sdm.done(&["gc", "audit", "shelf", "--grace", "200ms"]);
     assert!(found(&audit).iter().all(|(kind, _)| kind == "unknown"), "{audit:#}");
 }
 
 #[test]
-fn an_audit_while_disks_are_made_finds_no_orphan() {
+fn audit_during_disk_creation_finds_no_orphan() {
     let cluster = Cluster::start(&Shape::smallest());
     let shelf = cluster.make_domain("shelf");
     let sdm = cluster.sdm();
@@ -113,7 +113,7 @@ fn an_audit_while_disks_are_made_finds_no_orphan() {
             "{audit:#}"
         );
         for disk in &names {
-            assert!(folder_of(&sdm, disk).is_dir(), "{disk}");
+            assert!(dir_of(&sdm, disk).is_dir(), "{disk}");
             sdm.done(&["disk", "delete", disk]);
         }
     }
@@ -121,7 +121,7 @@ fn an_audit_while_disks_are_made_finds_no_orphan() {
 }
 
 #[test]
-fn an_audit_whose_processes_are_killed_makes_garbage_of_what_is_lost_once() {
+fn killed_audit_records_each_orphan_as_garbage_once() {
     let mut cluster = Cluster::start(&Shape::usual());
     let shelf = cluster.make_domain("shelf");
     let sdm = cluster.sdm();
@@ -131,7 +131,7 @@ fn an_audit_whose_processes_are_killed_makes_garbage_of_what_is_lost_once() {
         [(Victim::Initiator, 0), (Victim::Worker, 0), (Victim::Leader, 1), (Victim::Worker, 1), (Victim::Leader, 2)];
     for (number, (victim, after)) in cases.into_iter().enumerate() {
         eprintln!("---- {victim:?} killed after entry {after}");
-        let late = late_folder(&shelf.join("images"), &stays, 77 + number);
+        let late = late_dir(&shelf.join("images"), &stays, 77 + number);
         let cast = Cast::of(&cluster);
         let mut entries = Entries::of(&cluster, &cast.observer);
         let id = request_id(&sdm);

@@ -71,8 +71,8 @@ fn backup_under_load(cluster: &Cluster, file: &str) -> Value {
 /// Restores into a new member, starts it and returns the new cluster id.
 pub fn restore(cluster: &mut Cluster, file: &str, name: &str) -> String {
     cluster.add_member(name);
-    let (folder, address) = (cluster.path(name), cluster.address_of(name).to_owned());
-    let line = ["backup", "restore", file, "--data-dir", text(&folder), "--name", name, "--advertise", &address];
+    let (dir, address) = (cluster.path(name), cluster.address_of(name).to_owned());
+    let line = ["backup", "restore", file, "--data-dir", text(&dir), "--name", name, "--advertise", &address];
     let restored = Sdm::default().done(&line);
     assert_eq!(restored["suspended"], true);
     Sdm::default().refused(&line).says(5, "FOLDER_NOT_EMPTY", &["not empty"]);
@@ -102,9 +102,9 @@ pub fn await_reach(sdm: &Sdm, domain: &str, reached: bool) {
 }
 
 #[test]
-fn a_cluster_that_lost_all_its_members_is_restored_and_its_disks_are_what_they_were() {
+fn restore_after_losing_all_members_preserves_disks() {
     let mut cluster = Cluster::start(&Shape::usual());
-    let folder = cluster.make_domain("shelf-1");
+    let dir = cluster.make_domain("shelf-1");
     let (sdm, image) = (cluster.sdm(), image(&cluster));
     sdm.done(&["disk", "import", text(&image), "--name", "web", "--domain", "shelf-1", "--format", "raw"]);
     sdm.done(&["disk", "create", "gone", "--domain", "shelf-1", "--size", "1M"]);
@@ -142,8 +142,8 @@ fn a_cluster_that_lost_all_its_members_is_restored_and_its_disks_are_what_they_w
     assert_eq!((&seen["state"], &seen["found_cluster_id"]), (&Value::from("read"), &backup["cluster_id"]));
     assert_eq!((seen["known"].as_u64(), seen["missing"].as_u64()), (Some(known - 1), Some(1)), "{seen}");
     assert_eq!(seen["unknown"].as_u64(), Some(1), "{seen}");
-    let told: Vec<_> = seen["items"].as_array().into_iter().flatten().map(|item| text_of(item, "kind")).collect();
-    assert!(told.contains(&"missing") && told.contains(&"unknown"), "{seen}");
+    let reported: Vec<_> = seen["items"].as_array().into_iter().flatten().map(|item| text_of(item, "kind")).collect();
+    assert!(reported.contains(&"missing") && reported.contains(&"unknown"), "{seen}");
     let reconciled = sdm.done(&["backup", "reconcile"]);
     assert_eq!(
         (&reconciled["domains"][0]["state"], reconciled["illegal_disks"].as_u64()),
@@ -156,9 +156,11 @@ fn a_cluster_that_lost_all_its_members_is_restored_and_its_disks_are_what_they_w
     let line = table.lines().find(|line| line.starts_with("gone")).unwrap_or_default();
     assert!(table.contains("STATE") && line.contains("illegal"), "{table}");
     let status = sdm.done(&["status"]);
-    let told = status["checks"].as_array().into_iter().flatten().find(|check| check["code"] == "ILLEGAL_VOLUMES");
-    let told = told.unwrap_or_else(|| panic!("status does not tell: {status}"));
-    assert!(text_of(told, "message").starts_with("1 volume is") && text_of(told, "hint").contains("sdm disk list"));
+    let reported = status["checks"].as_array().into_iter().flatten().find(|check| check["code"] == "ILLEGAL_VOLUMES");
+    let reported = reported.unwrap_or_else(|| panic!("status lacks the check: {status}"));
+    assert!(
+        text_of(reported, "message").starts_with("1 volume is") && text_of(reported, "hint").contains("sdm disk list")
+    );
     assert_eq!(sdm.done(&["backup", "reconcile"])["suspended"], true, "a repetition changes nothing");
     sdm.done(&["backup", "reconcile", "--release"]);
 
@@ -175,7 +177,7 @@ fn a_cluster_that_lost_all_its_members_is_restored_and_its_disks_are_what_they_w
     sdm.done(&["gc", "audit", "shelf-1", "--apply"]);
     sdm.done(&["gc", "run"]);
     assert!(late.is_dir(), "what was made after the backup is never deleted");
-    assert!(late.starts_with(&folder));
+    assert!(late.starts_with(&dir));
     let left = names(&list(&sdm, "disk"));
     assert!(left.contains(&"web".to_owned()) && left.contains(&"late".to_owned()), "{left:?}");
 
@@ -193,7 +195,7 @@ fn a_cluster_that_lost_all_its_members_is_restored_and_its_disks_are_what_they_w
 }
 
 #[test]
-fn of_two_clusters_from_one_backup_the_second_does_not_get_the_storage_of_the_first() {
+fn second_cluster_from_one_backup_cannot_adopt_the_storage() {
     let hosts: &[(&'static str, &'static [&'static str])] = &[("host-1", &[]), ("host-2", &[])];
     let mut cluster = Cluster::start(&Shape::smallest().hosts(hosts));
     cluster.make_domain("shelf-1");
@@ -241,7 +243,7 @@ fn of_two_clusters_from_one_backup_the_second_does_not_get_the_storage_of_the_fi
 }
 
 #[test]
-fn a_cluster_can_be_released_without_a_domain_that_is_out_of_reach() {
+fn cluster_can_be_released_without_an_unreachable_domain() {
     let mut cluster = Cluster::start(&Shape::smallest());
     cluster.make_domain("shelf-1");
     let lost = cluster.make_domain("shelf-2");
@@ -263,8 +265,8 @@ fn a_cluster_can_be_released_without_a_domain_that_is_out_of_reach() {
     sdm.refused(&["backup", "reconcile"]).says(5, "DOMAIN_MISSING", &["1 of 2"]);
     // The readable part is reported, and the exit code signals an incomplete result.
     let seen = sdm.run(&["backup", "reconcile", "--dry-run"]);
-    let told: Value = serde_json::from_str(&seen.stdout).expect("a report");
-    assert_eq!((seen.code, told["domains"].as_array().map(Vec::len)), (5, Some(2)), "{seen:?}");
+    let reported: Value = serde_json::from_str(&seen.stdout).expect("a report");
+    assert_eq!((seen.code, reported["domains"].as_array().map(Vec::len)), (5, Some(2)), "{seen:?}");
     assert!(seen.stderr.contains("1 of 2 domains could not be read"), "{seen:?}");
     let refused = sdm.refused(&["backup", "reconcile", "--release"]);
     assert!(refused.blockers()[0].contains("shelf-2"), "{:?}", refused.blockers());
@@ -280,15 +282,15 @@ fn a_cluster_can_be_released_without_a_domain_that_is_out_of_reach() {
 }
 
 #[test]
-fn files_that_are_no_whole_backup_are_refused_by_kind() {
+fn invalid_backup_files_are_refused_by_kind() {
     let cluster = Cluster::start(&Shape::smallest());
     let file = cluster.path("state.backup");
     cluster.sdm().done(&["backup", "create", text(&file)]);
-    let (nobody, spoilt) = (Sdm::default(), cluster.path("spoilt"));
+    let (no_cluster, spoilt) = (Sdm::default(), cluster.path("spoilt"));
     let whole = std::fs::read(&file).expect("the backup");
     let verify = |bytes: &[u8]| {
         std::fs::write(&spoilt, bytes).expect("written");
-        nobody.refused(&["backup", "verify", text(&spoilt)])
+        no_cluster.refused(&["backup", "verify", text(&spoilt)])
     };
     for flip in 1..=FLIPS {
         let at = whole.len() * flip / (FLIPS + 1);
@@ -298,15 +300,15 @@ fn files_that_are_no_whole_backup_are_refused_by_kind() {
     }
     verify(&whole[..whole.len() - 1]).says(8, "BACKUP_DAMAGED", &["truncated"]);
     verify(b"PK a zip archive, as it happens").says(2, "NOT_A_BACKUP", &["not a backup made by sdm"]);
-    nobody.refused(&["backup", "verify", "no-such-file"]).says(3, "FILE_NOT_FOUND", &["no-such-file"]);
+    no_cluster.refused(&["backup", "verify", "no-such-file"]).says(3, "FILE_NOT_FOUND", &["no-such-file"]);
     // None of the invalid files creates a member.
-    let folder = cluster.path("never");
-    let line = ["--data-dir", text(&folder), "--name", "x", "--advertise", "127.0.0.1:7"];
+    let dir = cluster.path("never");
+    let line = ["--data-dir", text(&dir), "--name", "x", "--advertise", "127.0.0.1:7"];
     let restore = [&["backup", "restore", text(&spoilt)], line.as_slice()].concat();
-    nobody.refused(&restore).says(2, "NOT_A_BACKUP", &["not a backup made by sdm"]);
-    assert!(!folder.exists());
+    no_cluster.refused(&restore).says(2, "NOT_A_BACKUP", &["not a backup made by sdm"]);
+    assert!(!dir.exists());
     // A valid backup does. The name and address default to those of the member that wrote it.
-    let restored = nobody.done(&["backup", "restore", text(&file), "--data-dir", text(&folder)]);
+    let restored = no_cluster.done(&["backup", "restore", text(&file), "--data-dir", text(&dir)]);
     let [writer] = &cluster.member_names()[..] else { panic!("one member") };
     assert_eq!((&restored["name"], &restored["address"]), (&json!(writer), &json!(cluster.address_of(writer))));
 }

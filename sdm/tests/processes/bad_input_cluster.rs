@@ -17,17 +17,17 @@ use sdm_proto::wire::v1::transfer_service_client::TransferServiceClient;
 use serde_json::Value;
 
 #[test]
-fn a_second_worker_under_a_live_workers_name_is_sent_away() {
+fn duplicate_live_worker_name_is_refused() {
     let mut cluster = Cluster::start(&Shape::smallest());
     cluster.make_domain("shelf-1");
     let before = list(&cluster.sdm(), "worker");
     cluster.add_worker_named("other-folder", "host-1", &[]);
     cluster.start_node("other-folder");
     let status = cluster.process("other-folder").expect("it was started").ended(PATIENCE);
-    assert_eq!(status.code(), Some(4), "{}", cluster.said("other-folder"));
-    let said = cluster.said("other-folder");
+    assert_eq!(status.code(), Some(4), "{}", cluster.read_log("other-folder"));
+    let log = cluster.read_log("other-folder");
     for part in ["WORKER_NAME_IN_USE", "host-1", cluster.address_of("host-1"), "hint"] {
-        assert!(said.contains(part), "no word of {part:?} in {said}");
+        assert!(log.contains(part), "no word of {part:?} in {log}");
     }
     let after = list(&cluster.sdm(), "worker");
     let identity = |workers: &[Value]| -> Vec<(String, String)> {
@@ -59,7 +59,7 @@ async fn call_inner_services(member: &str, worker: &str) -> Vec<tonic::Code> {
 }
 
 #[test]
-fn whoever_does_not_know_the_secret_is_sent_away() {
+fn wrong_secret_is_refused() {
     let mut cluster = Cluster::start(&Shape::usual().secret());
     cluster.make_domain("shelf-1");
     let scratch = Scratch::new("secrets");
@@ -99,28 +99,28 @@ fn whoever_does_not_know_the_secret_is_sent_away() {
     for name in ["stranger", "node-s"] {
         cluster.start_node(name);
         until("it is refused", || {
-            let said = cluster.said(name);
-            if said.contains("BAD_SECRET") { Ok(()) } else { Err(said) }
+            let log = cluster.read_log(name);
+            if log.contains("BAD_SECRET") { Ok(()) } else { Err(log) }
         });
     }
     assert_eq!(names(&list(&cluster.sdm(), "worker")), ["host-1"]);
     assert_eq!(list(&cluster.sdm(), "member").len(), 3);
     cluster.sdm().done(&["disk", "create", "x", "--domain", "shelf-1", "--size", "1M"]);
     for name in cluster.member_names() {
-        assert!(!cluster.said(&name).contains("only for this test"), "{name} logs the secret");
+        assert!(!cluster.read_log(&name).contains("only for this test"), "{name} logs the secret");
     }
 }
 
 #[test]
-fn with_a_secret_a_member_may_listen_beyond_this_host() {
+fn member_with_secret_may_listen_beyond_loopback() {
     let mut cluster = Cluster::prepare(&Shape::usual().hosts(&[]).secret());
     let advertised = cluster.address_of("node-a").to_owned();
     cluster.listen_everywhere("node-a");
     cluster.start_node("node-a");
     let port = until("it says where it listens", || {
-        let said = cluster.said("node-a");
-        let bound = said.split_once("bound=0.0.0.0:").and_then(|(_, rest)| rest.split(' ').next().map(str::to_owned));
-        bound.ok_or(said)
+        let log = cluster.read_log("node-a");
+        let bound = log.split_once("bound=0.0.0.0:").and_then(|(_, rest)| rest.split(' ').next().map(str::to_owned));
+        bound.ok_or(log)
     });
     let sdm = Sdm { endpoints: vec![format!("127.0.0.1:{port}")], ..cluster.sdm() };
     let status = until("it serves", || {
@@ -131,22 +131,22 @@ fn with_a_secret_a_member_may_listen_beyond_this_host() {
 }
 
 #[test]
-fn who_would_join_at_a_worker_is_told_so_and_leaves_no_member() {
+fn joining_at_a_worker_is_refused_and_leaves_no_member() {
     let mut cluster = Cluster::start(&Shape::smallest());
     cluster.await_worker("host-1");
     cluster.add_joining("node-x", "host-1");
     cluster.start_node("node-x");
     let address = cluster.address_of("host-1").to_owned();
     let ended = cluster.process("node-x").expect("it was started").ended(std::time::Duration::from_secs(60));
-    let said = cluster.said("node-x");
-    assert_eq!(ended.code(), Some(2), "{said}");
-    assert!(said.contains("NOT_A_MEMBER") && said.contains(&format!("a worker is listening at {address}")), "{said}");
+    let log = cluster.read_log("node-x");
+    assert_eq!(ended.code(), Some(2), "{log}");
+    assert!(log.contains("NOT_A_MEMBER") && log.contains(&format!("a worker is listening at {address}")), "{log}");
     cluster.kill("node-x");
     assert!(!cluster.path("node-x").join("identity.json").exists());
 }
 
 #[test]
-fn an_endpoint_that_is_dead_or_no_member_yet_is_passed_over() {
+fn dead_or_uninitialized_endpoint_is_skipped() {
     let mut cluster = Cluster::start(&Shape::usual().hosts(&[]));
     cluster.add_learner("node-l");
     // The new member cannot join, because its contact member is dead.
@@ -154,8 +154,8 @@ fn an_endpoint_that_is_dead_or_no_member_yet_is_passed_over() {
     cluster.leader_other_than("node-a");
     cluster.start_node("node-l");
     until("it listens", || {
-        let said = cluster.said("node-l");
-        if said.contains("listening") { Ok(()) } else { Err(said) }
+        let log = cluster.read_log("node-l");
+        if log.contains("listening") { Ok(()) } else { Err(log) }
     });
     let mut sdm = cluster.sdm_at(&["node-a", "node-l", "node-b", "node-c"]);
     sdm.endpoints.insert(0, "127.0.0.1:1".to_owned());

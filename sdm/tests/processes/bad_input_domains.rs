@@ -34,7 +34,7 @@ fn nothing_came_of(sdm: &Sdm, name: &str, path: &Path, entries: usize) {
 }
 
 #[test]
-fn a_path_must_be_a_folder_that_is_there() {
+fn path_must_be_an_existing_directory() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
     let missing = cluster.path("no-such-folder");
@@ -51,35 +51,35 @@ fn a_path_must_be_a_folder_that_is_there() {
 }
 
 #[test]
-fn a_plain_folder_is_no_domain_unless_the_user_says_local() {
+fn plain_directory_requires_the_local_flag() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
-    let folder = cluster.scratch().folder("plain-folder");
-    create(&sdm, "not-mounted", &folder, &[]).says(5, "NOT_A_MOUNT_POINT", &[text(&folder)]);
-    nothing_came_of(&sdm, "not-mounted", &folder, 0);
-    sdm.done(&["domain", "create", "not-mounted", "--path", text(&folder), "--local"]);
+    let dir = cluster.scratch().dir("plain-folder");
+    create(&sdm, "not-mounted", &dir, &[]).says(5, "NOT_A_MOUNT_POINT", &[text(&dir)]);
+    nothing_came_of(&sdm, "not-mounted", &dir, 0);
+    sdm.done(&["domain", "create", "not-mounted", "--path", text(&dir), "--local"]);
 }
 
 #[test]
 fn a_path_that_cannot_be_written_is_refused() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
-    let folder = cluster.scratch().folder("read-only");
+    let dir = cluster.scratch().dir("read-only");
     let mut mount = None;
     if rustix::process::geteuid().is_root() {
-        mount = Mount::read_only(&folder);
+        mount = Mount::read_only(&dir);
         if mount.is_none() {
             ready("a_path_that_cannot_be_written_is_refused", &[Need::Device("permission to mount read-only")]);
             return;
         }
     } else {
-        std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o555)).unwrap();
+        std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o555)).unwrap();
     }
-    create(&sdm, "read-only", &folder, &["--local"]).says(6, "NOT_WRITABLE", &[text(&folder)]);
-    nothing_came_of(&sdm, "read-only", &folder, 0);
+    create(&sdm, "read-only", &dir, &["--local"]).says(6, "NOT_WRITABLE", &[text(&dir)]);
+    nothing_came_of(&sdm, "read-only", &dir, 0);
     drop(mount);
-    std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o755)).unwrap();
-    sdm.done(&["domain", "create", "read-only", "--path", text(&folder), "--local"]);
+    std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).unwrap();
+    sdm.done(&["domain", "create", "read-only", "--path", text(&dir), "--local"]);
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn a_path_holds_one_domain_of_one_pool() {
     nothing_came_of(&other.sdm(), "stolen", &path, 1);
 
     // A domain created by oVirt has no sdm mark.
-    let theirs = cluster.scratch().folder("ovirt/6d6d6d6d-1111-4222-8333-444444444444/dom_md");
+    let theirs = cluster.scratch().dir("ovirt/6d6d6d6d-1111-4222-8333-444444444444/dom_md");
     let metadata = "CLASS=Data\nSDUUID=6d6d6d6d-1111-4222-8333-444444444444\nTYPE=NFS\nVERSION=5\n";
     std::fs::write(theirs.join("metadata"), metadata).unwrap();
     let path = cluster.path("ovirt");
@@ -110,15 +110,15 @@ fn a_path_holds_one_domain_of_one_pool() {
     refused.says(5, "FOREIGN_DOMAIN", &["6d6d6d6d-1111-4222-8333-444444444444"]);
     assert_eq!(std::fs::read_to_string(theirs.join("metadata")).unwrap(), metadata);
     // Unrelated directories are ignored.
-    let path = cluster.scratch().folder("lived-in");
-    cluster.scratch().folder("lived-in/lost+found");
+    let path = cluster.scratch().dir("lived-in");
+    cluster.scratch().dir("lived-in/lost+found");
     std::fs::write(path.join("notes.txt"), "not ours").unwrap();
     sdm.done(&["domain", "create", "lived-in", "--path", text(&path), "--local"]);
     assert_eq!(std::fs::read_to_string(path.join("notes.txt")).unwrap(), "not ours");
 }
 
 #[test]
-fn a_path_that_no_worker_is_for_is_refused_with_what_each_is_for() {
+fn path_served_by_no_worker_is_refused_with_allowed_paths() {
     let cluster = Cluster::start(&Shape::smallest().hosts(&[("host-1", &["shelf-1"])]));
     let sdm = cluster.sdm();
     let path = cluster.path("shelf-2");
@@ -130,7 +130,7 @@ fn a_path_that_no_worker_is_for_is_refused_with_what_each_is_for() {
         "{refused:?}"
     );
     // Path prefixes match whole components only.
-    let beside = cluster.scratch().folder("shelf-10");
+    let beside = cluster.scratch().dir("shelf-10");
     create(&sdm, "beside", &beside, &["--local"]).says(5, "NO_WORKER_FOR_PATH", &[text(&beside)]);
     nothing_came_of(&sdm, "out-of-reach", &path, 0);
 }
@@ -153,7 +153,7 @@ fn kinds(test: &str) -> Vec<&'static str> {
 }
 
 #[test]
-fn what_is_planted_in_place_of_a_volume_is_neither_followed_nor_opened() {
+fn entry_planted_as_a_volume_is_not_followed_or_opened() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
     let outside = Scratch::new("outside");
@@ -161,9 +161,7 @@ fn what_is_planted_in_place_of_a_volume_is_neither_followed_nor_opened() {
     std::fs::write(&secret, "not to be read, not to be changed").unwrap();
     cluster.make_domain("planted-from");
     let to = cluster.make_domain("planted-to");
-    for (number, kind) in
-        kinds("what_is_planted_in_place_of_a_volume_is_neither_followed_nor_opened").into_iter().enumerate()
-    {
+    for (number, kind) in kinds("entry_planted_as_a_volume_is_not_followed_or_opened").into_iter().enumerate() {
         let name = format!("planted-{number}");
         let made = sdm.done(&["disk", "create", &name, "--domain", "planted-from", "--size", "1M"]);
         let volume = Path::new(text_of(&made["disk"]["volumes"][0], "path")).to_owned();
@@ -190,7 +188,7 @@ fn what_is_planted_in_place_of_a_volume_is_neither_followed_nor_opened() {
 }
 
 #[test]
-fn a_planted_entry_is_not_deleted_with_the_disk_and_the_collector_says_so() {
+fn planted_entry_survives_disk_deletion_and_is_reported() {
     let cluster = Cluster::start(&Shape::smallest());
     let sdm = cluster.sdm();
     let outside = Scratch::new("outside");
@@ -198,8 +196,8 @@ fn a_planted_entry_is_not_deleted_with_the_disk_and_the_collector_says_so() {
     std::fs::write(&secret, "not to be deleted").unwrap();
     cluster.make_domain("shelf-1");
     let made = sdm.done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"]);
-    let folder = Path::new(text_of(&made["disk"], "path")).to_owned();
-    let planted = folder.join("planted");
+    let dir = Path::new(text_of(&made["disk"], "path")).to_owned();
+    let planted = dir.join("planted");
     symlink(outside.path(), &planted).unwrap();
     sdm.done(&["disk", "delete", "web-01"]);
     let refused = sdm.refused(&["gc", "run"]);
@@ -218,9 +216,9 @@ fn a_planted_entry_is_not_deleted_with_the_disk_and_the_collector_says_so() {
 }
 
 /// All paths below a directory, without following links.
-fn walk(folder: &Path) -> Vec<std::path::PathBuf> {
+fn walk(dir: &Path) -> Vec<std::path::PathBuf> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok) {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok) {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             found.extend(walk(&entry.path()));
         }
@@ -230,12 +228,12 @@ fn walk(folder: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
-fn a_folder_that_was_replaced_by_a_link_is_not_followed() {
+fn directory_replaced_by_a_link_is_not_followed() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
     let outside = Scratch::new("outside");
-    let folder = cluster.make_domain("linked");
-    let (images, moved) = (folder.join("images"), outside.join("images"));
+    let dir = cluster.make_domain("linked");
+    let (images, moved) = (dir.join("images"), outside.join("images"));
     sdm.done(&["disk", "create", "linked-1", "--domain", "linked", "--size", "1M"]);
     std::fs::rename(&images, &moved).unwrap();
     symlink(&moved, &images).unwrap();
@@ -251,12 +249,12 @@ fn a_folder_that_was_replaced_by_a_link_is_not_followed() {
 }
 
 #[test]
-fn a_domain_whose_metadata_was_replaced_is_unreachable_and_alone_in_that() {
+fn replaced_metadata_makes_only_that_domain_unreachable() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
     cluster.make_domain("sound");
     let outside = Scratch::new("outside");
-    let kinds = kinds("a_domain_whose_metadata_was_replaced_is_unreachable_and_alone_in_that");
+    let kinds = kinds("replaced_metadata_makes_only_that_domain_unreachable");
     for (number, kind) in kinds.iter().enumerate() {
         let name = format!("spoilt-{number}");
         let metadata = cluster.make_domain(&name).join("dom_md/metadata");
@@ -266,8 +264,8 @@ fn a_domain_whose_metadata_was_replaced_is_unreachable_and_alone_in_that() {
         // A probe may have run while the path was missing. The next one reports the real cause.
         until(&format!("the domain is unreachable because of a {kind}"), || {
             let shown = sdm.done(&["domain", "show", &name]);
-            let told = shown["state"] == "unreachable" && text_of(&shown, "state_reason").contains(kind);
-            if told { Ok(()) } else { Err(shown.to_string()) }
+            let is_reported = shown["state"] == "unreachable" && text_of(&shown, "state_reason").contains(kind);
+            if is_reported { Ok(()) } else { Err(shown.to_string()) }
         });
         let refused = sdm.refused(&["disk", "create", "x", "--domain", &name, "--size", "1M"]);
         refused.says(5, "DOMAIN_UNREACHABLE", &[&name]);

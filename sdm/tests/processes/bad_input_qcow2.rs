@@ -20,14 +20,14 @@ use crate::ovirt;
 use serde_json::Value;
 
 #[test]
-fn an_image_that_names_another_file_or_is_broken_never_becomes_a_disk() {
-    if !ready("an_image_that_names_another_file_or_is_broken_never_becomes_a_disk", &[Need::Tool("qemu-img")]) {
+fn broken_image_or_external_reference_is_never_imported() {
+    if !ready("broken_image_or_external_reference_is_never_imported", &[Need::Tool("qemu-img")]) {
         return;
     }
     let scratch = Scratch::new("spoilt");
     let spoilt = spoilt_images(scratch.path());
     let cluster = Cluster::start(&Shape::usual());
-    let folder = cluster.make_domain("shelf-1");
+    let dir = cluster.make_domain("shelf-1");
     let sdm = cluster.sdm();
     for Spoilt { name, file, reasons, mentions } in &spoilt {
         let id = request_id(&sdm);
@@ -48,22 +48,22 @@ fn an_image_that_names_another_file_or_is_broken_never_becomes_a_disk() {
         assert!(reasons.contains(&refused.reason()), "{name}: {refused:?}");
         refused.says(refused.code, refused.reason(), &[mentions]);
         assert!([5, 8, 2, 21].contains(&refused.code), "{name}: {refused:?}");
-        let (txn, told) = story(&sdm, &id);
+        let (txn, history_lines) = story(&sdm, &id);
         assert_eq!(txn["phase"], "aborted", "{name}: {txn}");
-        assert!(told.iter().any(|line| line.contains(refused.reason())), "{name}: {told:#?}");
+        assert!(history_lines.iter().any(|line| line.contains(refused.reason())), "{name}: {history_lines:#?}");
         // A retry returns the recorded refusal without reading the file.
         assert_eq!(sdm.refused(&import).reason(), refused.reason(), "{name}");
     }
     assert_eq!(list(&sdm, "disk"), Vec::<Value>::new());
-    assert_eq!(ovirt::read_domain(&folder).len(), 0, "something of a refused image is visible");
+    assert_eq!(ovirt::read_domain(&dir).len(), 0, "something of a refused image is visible");
     sdm.done(&["gc", "run"]);
     until("what was written aside is gone", || {
-        let (left, listed) = (dot_names(&folder), list(&sdm, "gc"));
+        let (left, listed) = (dot_names(&dir), list(&sdm, "gc"));
         if left.is_empty() && listed.is_empty() { Ok(()) } else { Err(format!("{left:?} {listed:?}")) }
     });
-    ovirt::nothing_is_left_over(&folder);
+    ovirt::nothing_is_left_over(&dir);
     nothing_is_open(&sdm);
-    assert!(!cluster.said("host-1").contains("PROCESS_DIED"), "an I/O process died of a broken image");
+    assert!(!cluster.read_log("host-1").contains("PROCESS_DIED"), "an I/O process died of a broken image");
 
     // The names are free again, and a raw import does not interpret the bytes.
     let absolute = &spoilt[0];

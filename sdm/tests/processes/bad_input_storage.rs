@@ -64,9 +64,9 @@ fn fill_up(path: &Path) {
 }
 
 #[test]
-fn a_copy_that_runs_out_of_space_leaves_the_source_whole_and_says_how_much_was_missing() {
+fn copy_out_of_space_keeps_the_source_and_reports_missing_bytes() {
     let needs = [Need::Tool("mkfs.ext4"), Need::Root, Need::Device("/dev/loop-control")];
-    if !ready("a_copy_that_runs_out_of_space_leaves_the_source_whole_and_says_how_much_was_missing", &needs) {
+    if !ready("copy_out_of_space_keeps_the_source_and_reports_missing_bytes", &needs) {
         return;
     }
     let cluster = Cluster::start(&Shape::smallest());
@@ -77,7 +77,7 @@ fn a_copy_that_runs_out_of_space_leaves_the_source_whole_and_says_how_much_was_m
     let mount = Mount::small_ext4(&path, 128 * MIB);
     // The path is a mount point, so `--local` is not needed.
     let made = sdm.done(&["domain", "create", "small", "--path", text(&path)]);
-    let folder = path.join(text_of(&made["domain"], "id"));
+    let dir = path.join(text_of(&made["domain"], "id"));
     until("its figures are known", || {
         let shown = sdm.done(&["domain", "show", "small"]);
         if shown["total_bytes"].as_u64() > Some(0) { Ok(()) } else { Err(shown.to_string()) }
@@ -88,9 +88,9 @@ fn a_copy_that_runs_out_of_space_leaves_the_source_whole_and_says_how_much_was_m
     // What cannot fit is refused before a byte is written.
     let begin = ["disk", "import", text(&too_large), "--name", "db-01", "--domain", "small", "--format", "raw"];
     sdm.refused(&begin).says(7, "NO_SPACE", &["small", "lacks"]);
-    assert_eq!(dot_names(&folder).len(), 0);
+    assert_eq!(dot_names(&dir).len(), 0);
 
-    let (id, held) = hold_move(&cluster, &sdm, "host-1", "web-01", "large", Place { domain: "small", folder: &folder });
+    let (id, held) = hold_move(&cluster, &sdm, "host-1", "web-01", "large", Place { domain: "small", dir: &dir });
     let filler = path.join("filler");
     fill_up(&filler);
     let refused = held.go_on().finish().refusal();
@@ -100,14 +100,14 @@ fn a_copy_that_runs_out_of_space_leaves_the_source_whole_and_says_how_much_was_m
     assert_eq!(txn["phase"], "aborted", "{txn}");
     assert_eq!(sdm.done(&["disk", "show", "web-01"])["domain"], "large");
     holds(&sdm, "web-01", &file, &work);
-    let (_, held) = hold_import_into_the_full(&cluster, &file, &filler, Place { domain: "small", folder: &folder });
+    let (_, held) = hold_import_into_the_full(&cluster, &file, &filler, Place { domain: "small", dir: &dir });
     held.go_on().finish().refusal().says(7, "NO_SPACE", &["bytes"]);
     assert_eq!(names(&list(&sdm, "disk")), ["web-01"]);
     // The export's destination can be full too.
     let exported = path.join("exported");
     sdm.refused(&["disk", "export", "web-01", text(&exported)]).states(7, "NO_SPACE", &[text(&exported)]);
     sdm.done(&["gc", "run"]);
-    assert_eq!(dot_names(&folder).len(), 0, "half a copy is there");
+    assert_eq!(dot_names(&dir).len(), 0, "half a copy is there");
     let left: Vec<_> =
         std::fs::read_dir(&path).expect("it is listed").filter_map(|e| Some(e.ok()?.file_name())).collect();
     assert_eq!(left.len(), 3, "the domain, the filler and lost+found: {left:?}");
@@ -137,9 +137,9 @@ fn hold_import_into_the_full(cluster: &Cluster, file: &Path, filler: &Path, plac
 }
 
 #[test]
-fn storage_that_hangs_holds_up_nobody_but_itself() {
+fn hung_storage_does_not_block_other_domains() {
     let needs = [Need::Tool("bindfs"), Need::Tool("setpriv"), Need::Root, Need::Device("/dev/fuse")];
-    if !ready("storage_that_hangs_holds_up_nobody_but_itself", &needs) {
+    if !ready("hung_storage_does_not_block_other_domains", &needs) {
         return;
     }
     let cluster = Cluster::start(&Shape::smallest());
@@ -149,13 +149,13 @@ fn storage_that_hangs_holds_up_nobody_but_itself() {
     let mount = Mount::served(&behind, &path, &work.join("bindfs.log"));
     cluster.make_domain("sound");
     let made = sdm.done(&["domain", "create", "served", "--path", text(&path)]);
-    let folder = behind.join(text_of(&made["domain"], "id"));
+    let dir = behind.join(text_of(&made["domain"], "id"));
     sdm.done(&["disk", "create", "served-disk", "--domain", "served", "--size", "1M"]);
     sdm.done(&["disk", "create", "doomed", "--domain", "served", "--size", "1M"]);
     let file = noise(work.path(), "96M", 96);
     import(&sdm, &file, "web-01", "sound");
 
-    let (command, stopped) = hang_in_the_middle(&sdm, &mount, &folder);
+    let (command, stopped) = hang_in_the_middle(&sdm, &mount, &dir);
     let shown = until("the domain is unreachable", || {
         let shown = sdm.done(&["domain", "show", "served"]);
         if shown["state"] == "unreachable" { Ok(shown) } else { Err(shown.to_string()) }
@@ -178,7 +178,7 @@ fn storage_that_hangs_holds_up_nobody_but_itself() {
     holds(&sdm, "web-01", &file, &work);
     sdm.done(&["disk", "create", "afterwards", "--domain", "served", "--size", "1M"]);
     sdm.done(&["gc", "run"]);
-    assert_eq!(dot_names(&folder).len(), 0);
+    assert_eq!(dot_names(&dir).len(), 0);
     nothing_is_open(&sdm);
     drop(cluster);
     drop(mount);
@@ -221,20 +221,19 @@ fn everybody_else_goes_on(cluster: &Cluster, sdm: &Sdm) {
 }
 
 #[test]
-fn an_import_whose_command_is_killed_is_taken_over_under_its_request_id() {
+fn killed_import_is_taken_over_by_request_id() {
     let cluster = Shared::cluster();
-    let folder = cluster.make_domain("taken-over");
+    let dir = cluster.make_domain("taken-over");
     let work = Scratch::new("files");
     let file = noise(work.path(), "64M", 64);
-    let (id, held) =
-        hold_import(&cluster, "host-1", &file, "taken-over", Place { domain: "taken-over", folder: &folder });
+    let (id, held) = hold_import(&cluster, "host-1", &file, "taken-over", Place { domain: "taken-over", dir: &dir });
     let Held { command, stopped, .. } = held;
     command.kill();
     stopped.go_on();
     let sdm = cluster.sdm();
     until("the worker misses the sender", || {
-        let (txn, told) = story(&sdm, &id);
-        let missed = told.iter().any(|line| line.contains("stream was disconnected"));
+        let (txn, history_lines) = story(&sdm, &id);
+        let missed = history_lines.iter().any(|line| line.contains("stream was disconnected"));
         if missed && txn["phase"] == "running" { Ok(()) } else { Err(txn.to_string()) }
     });
     assert!(!names(&list(&sdm, "disk")).contains(&"taken-over".to_owned()), "half of a disk is visible");
@@ -251,12 +250,12 @@ fn an_import_whose_command_is_killed_is_taken_over_under_its_request_id() {
 }
 
 #[test]
-fn an_import_whose_command_never_comes_back_is_given_up() {
+fn abandoned_import_is_aborted() {
     let cluster = Shared::cluster();
-    let folder = cluster.make_domain("given-up");
+    let dir = cluster.make_domain("given-up");
     let work = Scratch::new("files");
     let file = noise(work.path(), "64M", 64);
-    let (id, held) = hold_import(&cluster, "host-1", &file, "given-up", Place { domain: "given-up", folder: &folder });
+    let (id, held) = hold_import(&cluster, "host-1", &file, "given-up", Place { domain: "given-up", dir: &dir });
     let Held { command, stopped, .. } = held;
     command.kill();
     stopped.go_on();
@@ -268,7 +267,7 @@ fn an_import_whose_command_never_comes_back_is_given_up() {
     assert_eq!(txn["refusal"]["reason"], "SOURCE_GONE", "{txn}");
     assert!(!text_of(&txn["refusal"], "hint").is_empty(), "{txn}");
     until("what was received is gone", || {
-        let left = dot_names(&folder);
+        let left = dot_names(&dir);
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
     // Its name is free again.
@@ -285,7 +284,7 @@ fn waiting(sdm: &Sdm, why: &str) -> Vec<Value> {
 }
 
 #[test]
-fn the_second_command_on_a_disk_waits_or_names_who_holds_it() {
+fn second_command_on_a_disk_waits_or_names_the_holder() {
     let cluster = Shared::cluster();
     cluster.make_domain("two-at-once");
     let sdm = cluster.sdm();
@@ -320,16 +319,16 @@ fn the_second_command_on_a_disk_waits_or_names_who_holds_it() {
 }
 
 #[test]
-fn what_changed_while_a_command_waited_is_told_instead_of_done() {
+fn change_during_a_wait_is_reported_and_refuses_the_command() {
     let cluster = Shared::cluster();
     cluster.make_domain("changing-1");
-    let folder = cluster.make_domain("changing-2");
+    let dir = cluster.make_domain("changing-2");
     let sdm = cluster.sdm();
     let work = Scratch::new("files");
     let file = noise(work.path(), "64M", 64);
     import(&sdm, &file, "changing", "changing-1");
     let (id, held) =
-        hold_move(&cluster, &sdm, "host-1", "changing", "changing-1", Place { domain: "changing-2", folder: &folder });
+        hold_move(&cluster, &sdm, "host-1", "changing", "changing-1", Place { domain: "changing-2", dir: &dir });
     let second = sdm.start(&["disk", "move", "changing", "--to", "changing-2"]);
     until("the second move waits", || {
         let waiting = waiting(&sdm, "move disk changing");
@@ -343,13 +342,13 @@ fn what_changed_while_a_command_waited_is_told_instead_of_done() {
 }
 
 #[test]
-fn a_name_is_taken_from_the_moment_that_somebody_begins_to_use_it() {
+fn name_is_reserved_when_creation_starts() {
     let cluster = Shared::cluster();
-    let folder = cluster.make_domain("one-name");
+    let dir = cluster.make_domain("one-name");
     let sdm = cluster.sdm();
     let work = Scratch::new("files");
     let file = noise(work.path(), "64M", 64);
-    let (id, held) = hold_import(&cluster, "host-1", &file, "one-name", Place { domain: "one-name", folder: &folder });
+    let (id, held) = hold_import(&cluster, "host-1", &file, "one-name", Place { domain: "one-name", dir: &dir });
     let create = ["disk", "create", "one-name", "--domain", "one-name", "--size", "1M"];
     let refused = sdm.refused(&[&create[..], &["--no-wait-lock"]].concat());
     refused.says(5, "LOCKED", &["one-name", &id]);

@@ -28,7 +28,7 @@ fn check(report: &Value, clients: u64) {
 }
 
 #[test]
-fn loads_report_their_figures_and_leave_nothing_behind() {
+fn loads_report_results_and_clean_up() {
     let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
@@ -40,14 +40,14 @@ fn loads_report_their_figures_and_leave_nothing_behind() {
 }
 
 #[test]
-fn disks_of_a_load_are_counted_and_gone_afterwards_with_their_garbage() {
+fn load_disks_are_counted_and_removed_with_their_garbage() {
     let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
     let domains = ["bench-1", "bench-2"].map(|name| {
-        let folder = cluster.make_domain(name);
+        let dir = cluster.make_domain(name);
         cluster.await_reach(name, &["host-1"]);
-        folder
+        dir
     });
     sdm.done(&["domain", "set", "bench-1", "--retention", "1d"]);
     let keeper = sdm.done(&["disk", "create", "keeper", "--domain", "bench-1", "--size", "1GiB"]);
@@ -60,12 +60,12 @@ fn disks_of_a_load_are_counted_and_gone_afterwards_with_their_garbage() {
     assert_eq!((report["disks_left"].as_u64(), report["garbage_left"].as_u64()), (Some(0), Some(0)), "{report}");
     assert!(list(&sdm, "disk").iter().all(|disk| !disk["name"].as_str().unwrap_or_default().starts_with("bench-")));
     assert_eq!(list(&sdm, "gc").len(), trash, "what others deleted stays in the trash");
-    let left = |folder: &std::path::Path| std::fs::read_dir(folder.join("images")).expect("images").count();
-    assert_eq!(domains.iter().map(|folder| left(folder)).sum::<usize>(), 1, "{keeper}");
+    let left = |dir: &std::path::Path| std::fs::read_dir(dir.join("images")).expect("images").count();
+    assert_eq!(domains.iter().map(|dir| left(dir)).sum::<usize>(), 1, "{keeper}");
 }
 
 #[test]
-fn a_load_that_is_interrupted_tells_what_it_measured_and_closes_its_sessions() {
+fn interrupted_load_reports_results_and_closes_its_sessions() {
     let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
@@ -85,7 +85,7 @@ fn a_load_that_is_interrupted_tells_what_it_measured_and_closes_its_sessions() {
 }
 
 #[test]
-fn a_load_whose_time_is_cut_tells_what_it_measured() {
+fn timed_out_load_reports_results() {
     let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
@@ -101,7 +101,7 @@ fn a_load_whose_time_is_cut_tells_what_it_measured() {
 }
 
 #[test]
-fn impossible_loads_are_refused_as_usage() {
+fn invalid_loads_are_usage_errors() {
     let sdm = Sdm::default();
     for arguments in [["--clients", "0"], ["--clients", "5000"], ["--seconds", "0"], ["--seconds", "x"]] {
         let ended = sdm.run(&[&["bench", "locks"], &arguments[..]].concat());

@@ -26,8 +26,8 @@ const QEMU: Need = Need::Tool("qemu-img");
 type Stretches<'a> = &'a [(u64, usize)];
 
 /// A file whose bytes depend on its name, with data in these stretches.
-fn file(folder: &Path, name: &str, size: u64, data: Stretches) -> PathBuf {
-    let path = folder.join(name);
+fn file(dir: &Path, name: &str, size: u64, data: Stretches) -> PathBuf {
+    let path = dir.join(name);
     let file = File::create_new(&path).expect("the name is new");
     file.set_len(size).expect("it gets its size");
     let mut noise = blake3::Hasher::new().update(name.as_bytes()).finalize_xof();
@@ -44,7 +44,7 @@ fn blake3_of(file: &Path) -> String {
 }
 
 /// Creates raw files with unaligned sizes and with holes at either end.
-fn raw_files(folder: &Path) -> Vec<(String, PathBuf)> {
+fn raw_files(dir: &Path) -> Vec<(String, PathBuf)> {
     const MIB: u64 = 1 << 20;
     let cases: [(&str, u64, Stretches); 10] = [
         ("one-byte", 1, &[(0, 1)]),
@@ -58,12 +58,12 @@ fn raw_files(folder: &Path) -> Vec<(String, PathBuf)> {
         ("hole-first", 6 * MIB + 777, &[(6 * MIB, 777)]),
         ("hole-last", 9 * MIB + 3, &[(0, 70_000), (3 * MIB + 5, 70_000)]),
     ];
-    cases.iter().map(|(name, size, data)| ((*name).to_owned(), file(folder, name, *size, data))).collect()
+    cases.iter().map(|(name, size, data)| ((*name).to_owned(), file(dir, name, *size, data))).collect()
 }
 
 /// qcow2 files as qemu-img makes them from one raw file, with options that real images have.
-fn qcow2_files(folder: &Path) -> Vec<(String, PathBuf)> {
-    let raw = file(folder, "content", 24 << 20, &[(0, 70_000), (5 << 20, 3 << 20), (20 << 20, 100_000)]);
+fn qcow2_files(dir: &Path) -> Vec<(String, PathBuf)> {
+    let raw = file(dir, "content", 24 << 20, &[(0, 70_000), (5 << 20, 3 << 20), (20 << 20, 100_000)]);
     let options: [&[&str]; 9] = [
         &["-o", "compat=0.10"],
         &["-o", "cluster_size=512"],
@@ -77,7 +77,7 @@ fn qcow2_files(folder: &Path) -> Vec<(String, PathBuf)> {
     ];
     let convert = |(number, options): (usize, &&[&str])| {
         let name = format!("qcow2-{number}");
-        let path = folder.join(&name);
+        let path = dir.join(&name);
         let fixed = ["convert", "-f", "raw", "-O", "qcow2"];
         run("qemu-img", &[&fixed[..], options, &[text(&raw), text(&path)]].concat());
         (name, path)
@@ -86,7 +86,7 @@ fn qcow2_files(folder: &Path) -> Vec<(String, PathBuf)> {
 }
 
 #[test]
-fn files_come_back_as_they_were_whatever_their_size_and_kind() {
+fn files_of_any_size_and_format_round_trip() {
     let has_qemu = ready("files_come_back_as_they_were (qcow2, and the domain as oVirt reads it)", &[QEMU]);
     let cluster = Cluster::start(&Shape::two_shelves());
     let (from, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
@@ -111,8 +111,8 @@ fn files_come_back_as_they_were_whatever_their_size_and_kind() {
         let volume = &moved["disk"]["volumes"][0];
         assert!(volume["file_size"].as_u64() >= Some(size), "{name}: {volume}");
         let exported = files.join("exported");
-        let told = sdm.done(&["disk", "export", name, text(&exported), "--overwrite"]);
-        assert_eq!((&told["blake3"], &told["bytes"]), (&blake3_of(file).into(), &size.into()), "{name}");
+        let response = sdm.done(&["disk", "export", name, text(&exported), "--overwrite"]);
+        assert_eq!((&response["blake3"], &response["bytes"]), (&blake3_of(file).into(), &size.into()), "{name}");
         assert_eq!(differing_bytes(file, &exported), None, "{name}");
         assert_eq!(std::fs::metadata(&exported).expect("it is there").len(), size, "{name}");
     }
@@ -127,10 +127,10 @@ fn files_come_back_as_they_were_whatever_their_size_and_kind() {
 }
 
 #[test]
-fn an_empty_disk_takes_no_space_and_is_what_qemu_img_takes() {
-    let has_qemu = ready("an_empty_disk_takes_no_space_and_is_what_qemu_img_takes (by qemu-img)", &[QEMU]);
+fn empty_disk_is_sparse_and_accepted_by_qemu_img() {
+    let has_qemu = ready("empty_disk_is_sparse_and_accepted_by_qemu_img (by qemu-img)", &[QEMU]);
     let cluster = Cluster::start(&Shape::smallest());
-    let folder = cluster.make_domain("shelf-1");
+    let dir = cluster.make_domain("shelf-1");
     let sdm = cluster.sdm();
     for (format, size, bytes) in
         [("raw", "10G", 10_u64 << 30), ("qcow2", "10G", 10 << 30), ("raw", "1", 4096), ("qcow2", "5000", 8192)]
@@ -148,27 +148,27 @@ fn an_empty_disk_takes_no_space_and_is_what_qemu_img_takes() {
         }
     }
     if has_qemu {
-        assert_eq!(ovirt::read_domain(&folder).len(), 4);
+        assert_eq!(ovirt::read_domain(&dir).len(), 4);
     }
 }
 
 #[test]
-fn the_reader_of_domains_sees_what_ovirt_would_not_take() {
-    if !ready("the_reader_of_domains_sees_what_ovirt_would_not_take", &[QEMU]) {
+fn domain_reader_detects_layouts_that_ovirt_rejects() {
+    if !ready("domain_reader_detects_layouts_that_ovirt_rejects", &[QEMU]) {
         return;
     }
     let cluster = Cluster::start(&Shape::smallest());
-    let folder = cluster.make_domain("shelf-1");
+    let dir = cluster.make_domain("shelf-1");
     let made = cluster.sdm().done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"]);
     let volume = PathBuf::from(text_of(&made["disk"]["volumes"][0], "path"));
-    assert_eq!(ovirt::read_domain(&folder).len(), 1);
+    assert_eq!(ovirt::read_domain(&dir).len(), 1);
     let meta = volume.with_extension("meta");
     let replace = |file: &Path, from: &str, to: &str| {
         let content = std::fs::read_to_string(file).expect("it is text");
         assert!(content.contains(from), "no {from} in {content}");
         std::fs::write(file, content.replace(from, to)).expect("it is written");
     };
-    let metadata = folder.join("dom_md/metadata");
+    let metadata = dir.join("dom_md/metadata");
     for (file, from, to) in [
         (&metadata, "VERSION=5", "VERSION=4"),
         (&metadata, "LEASERETRIES=3", "LEASERETRIES=4"),
@@ -180,17 +180,17 @@ fn the_reader_of_domains_sees_what_ovirt_would_not_take() {
     ] {
         let kept = std::fs::read(file).expect("it is there");
         replace(file, from, to);
-        let read = std::panic::catch_unwind(|| ovirt::read_domain(&folder));
+        let read = std::panic::catch_unwind(|| ovirt::read_domain(&dir));
         assert!(read.is_err(), "{from} -> {to} was taken");
         std::fs::write(file, kept).expect("it is written");
     }
-    std::fs::write(folder.join("images/.sdm-9-9-9"), "").expect("it is written");
-    assert!(std::panic::catch_unwind(|| ovirt::nothing_is_left_over(&folder)).is_err());
-    assert_eq!(ovirt::read_domain(&folder).len(), 1);
+    std::fs::write(dir.join("images/.sdm-9-9-9"), "").expect("it is written");
+    assert!(std::panic::catch_unwind(|| ovirt::nothing_is_left_over(&dir)).is_err());
+    assert_eq!(ovirt::read_domain(&dir).len(), 1);
 }
 
 #[test]
-fn an_import_of_odd_length_tells_both_its_hashes_and_a_repetition_that_the_file_was_not_read() {
+fn unaligned_import_reports_both_hashes_and_repeat_reports_file_not_read() {
     let cluster = Cluster::start(&Shape::usual());
     cluster.make_domain("shelf-1");
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
@@ -200,11 +200,11 @@ fn an_import_of_odd_length_tells_both_its_hashes_and_a_repetition_that_the_file_
     let line = |file| {
         ["disk", "import", text(file), "--name", "odd", "--domain", "shelf-1", "--format", "raw", "--request-id", &id]
     };
-    let told = sdm.run(&line(&first)).stdout;
+    let response = sdm.run(&line(&first)).stdout;
     let mut padded = std::fs::read(&first).expect("it is there");
     padded.resize(8192, 0);
     for hash in [blake3_of(&first), blake3::hash(&padded).to_hex().to_string()] {
-        assert!(told.contains(&hash), "{told}");
+        assert!(response.contains(&hash), "{response}");
     }
     let again = sdm.run(&line(&second));
     assert_eq!(again.code, 0, "{}", again.stderr);

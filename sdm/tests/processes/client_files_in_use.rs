@@ -76,7 +76,7 @@ fn qemu_cannot_write_a_file_until_its_import_ends() {
     let (cluster, scratch) = (Shared::cluster(), Scratch::new("held"));
     let (directory, sdm) = (cluster.make_domain("held"), cluster.sdm());
     let file = noise(scratch.path(), "held", 64);
-    let (id, held) = hold_import(&cluster, "host-1", &file, "held", Place { domain: "held", folder: &directory });
+    let (id, held) = hold_import(&cluster, "host-1", &file, "held", Place { domain: "held", dir: &directory });
     let write = try_run("qemu-io", &["-f", "raw", "-c", "write 0 512", text(&file)]);
     assert!(!write.status.success() && String::from_utf8_lossy(&write.stderr).contains("lock"), "{write:?}");
     held.go_on().finish().result();

@@ -108,7 +108,7 @@ fn results_are_snake_case_with_numbers_as_numbers_and_lists_with_items() {
 }
 
 #[test]
-fn people_read_tables_and_errors_on_stderr() {
+fn text_output_has_tables_and_errors_on_stderr() {
     let cluster = Shared::cluster();
     cluster.make_domain("for-people");
     let sdm = cluster.sdm();
@@ -190,7 +190,7 @@ async fn walk(endpoint: &str, page_size: u32) -> (Vec<String>, usize) {
 }
 
 #[test]
-fn every_member_tells_its_health_and_its_services() {
+fn every_member_reports_health_and_services() {
     let cluster = Shared::cluster();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime starts");
     for endpoint in cluster.sdm().endpoints {

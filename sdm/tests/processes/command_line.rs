@@ -13,7 +13,7 @@ use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
 
 /// A command runner without endpoints.
-fn nobody() -> Sdm {
+fn no_cluster() -> Sdm {
     Sdm::default()
 }
 
@@ -23,8 +23,8 @@ fn at(address: &str) -> Sdm {
 }
 
 #[test]
-fn a_size_that_is_none_is_told_with_examples_and_ends_with_2() {
-    let answer = nobody().run_for_people(&["disk", "create", "x", "--domain", "fast1", "--size", "40GG"]);
+fn invalid_size_shows_examples_and_exits_with_2() {
+    let answer = no_cluster().run_for_people(&["disk", "create", "x", "--domain", "fast1", "--size", "40GG"]);
     assert_eq!(answer.code, 2);
     assert_eq!(answer.stdout, "");
     let lines: Vec<&str> = answer.stderr.lines().collect();
@@ -33,7 +33,7 @@ fn a_size_that_is_none_is_told_with_examples_and_ends_with_2() {
 }
 
 #[test]
-fn bad_names_ids_durations_and_usage_end_with_2_in_json_too() {
+fn bad_names_ids_durations_and_usage_exit_with_2_in_json_too() {
     let cases: &[(&[&str], &str)] = &[
         (&["disk", "create", "../x", "--domain", "d", "--size", "1G"], "BAD_NAME"),
         (&["disk", "create", "x", "--domain", "d", "--size", "0"], "BAD_SIZE"),
@@ -51,18 +51,18 @@ fn bad_names_ids_durations_and_usage_end_with_2_in_json_too() {
         (&["lock", "show", "disks/x"], "BAD_RESOURCE"),
     ];
     for (arguments, reason) in cases {
-        let refused = nobody().refused(arguments);
+        let refused = no_cluster().refused(arguments);
         assert_eq!((refused.code, refused.reason()), (2, *reason), "{arguments:?}");
         assert!(*reason != "BAD_ADDRESS" || !refused.hint().is_empty(), "{refused:?}");
     }
-    let missing = nobody().refused(&["disk", "create", "x"]);
+    let missing = no_cluster().refused(&["disk", "create", "x"]);
     missing.says(2, "USAGE", &["--domain <DOMAIN>", "--size <SIZE>"]);
     assert!(missing.hint().contains("Usage: sdm disk create"), "{missing:?}");
 }
 
 /// The reader closes the pipe before the command writes, as with `| head` or `| true`.
 #[test]
-fn a_reader_that_goes_away_is_no_reason_to_panic() {
+fn closed_stdout_does_not_panic() {
     for arguments in
         [["--help"].as_slice(), &["disk", "--help"], &["exit-codes"], &["-o", "json", "exit-codes"], &["version"]]
     {
@@ -83,11 +83,9 @@ fn ignores_interrupts() -> bool {
 }
 
 #[test]
-fn an_interrupt_at_any_early_moment_ends_with_130() {
+fn early_interrupt_exits_with_130() {
     if ignores_interrupts() {
-        eprintln!(
-            "SKIPPED: an_interrupt_at_any_early_moment...: started in a shell's background, where SIGINT is ignored"
-        );
+        eprintln!("SKIPPED: early_interrupt_exits_with_130: started in a shell's background, where SIGINT is ignored");
         return;
     }
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -105,10 +103,10 @@ fn an_interrupt_at_any_early_moment_ends_with_130() {
 }
 
 #[test]
-fn files_that_cannot_be_imported_or_written_are_refused_before_anybody_is_asked() {
+fn unusable_files_are_refused_before_any_request() {
     let scratch = Scratch::new("files");
-    let (folder, empty, fifo, link) =
-        (scratch.folder("a-folder"), scratch.join("empty"), scratch.join("fifo"), scratch.join("dangling"));
+    let (dir, empty, fifo, link) =
+        (scratch.dir("a-folder"), scratch.join("empty"), scratch.join("fifo"), scratch.join("dangling"));
     std::fs::write(&empty, "").unwrap();
     rustix::fs::mknodat(rustix::fs::CWD, &fifo, rustix::fs::FileType::Fifo, rustix::fs::Mode::RUSR, 0).unwrap();
     symlink("nowhere", &link).unwrap();
@@ -116,7 +114,7 @@ fn files_that_cannot_be_imported_or_written_are_refused_before_anybody_is_asked(
     let cases = [
         (&missing, 3, "FILE_NOT_FOUND"),
         (&link, 3, "FILE_NOT_FOUND"),
-        (&folder, 2, "NOT_A_FILE"),
+        (&dir, 2, "NOT_A_FILE"),
         (&fifo, 2, "NOT_A_FILE"),
         (&std::path::PathBuf::from("/dev/null"), 2, "NOT_A_FILE"),
         (&std::path::PathBuf::from("-"), 2, "NOT_A_FILE"),
@@ -126,51 +124,51 @@ fn files_that_cannot_be_imported_or_written_are_refused_before_anybody_is_asked(
         for format in ["raw", "qcow2"] {
             let arguments = ["disk", "import", text(file), "--name", "x", "--domain", "d", "--format", format];
             let named = if text(file) == "-" { "standard input" } else { text(file) };
-            nobody().refused(&arguments).states(code, reason, &[named]);
+            no_cluster().refused(&arguments).states(code, reason, &[named]);
         }
     }
-    let export = |file: &std::path::Path| nobody().refused(&["disk", "export", "x", text(file)]);
+    let export = |file: &std::path::Path| no_cluster().refused(&["disk", "export", "x", text(file)]);
     export(&empty).says(4, "FILE_EXISTS", &[text(&empty)]);
     export(&scratch.join("no-folder/file")).says(3, "FOLDER_NOT_FOUND", &["no-folder"]);
-    let onto_folder = nobody().refused(&["disk", "export", "x", text(&folder), "--overwrite"]);
-    onto_folder.states(2, "NOT_A_FILE", &[text(&folder)]);
+    let onto_dir = no_cluster().refused(&["disk", "export", "x", text(&dir), "--overwrite"]);
+    onto_dir.states(2, "NOT_A_FILE", &[text(&dir)]);
 }
 
 /// The command opens local files with the caller's permissions. A worker, which may be root, never opens them.
 #[test]
-fn nobody_gets_at_a_file_through_the_rights_of_a_worker() {
+fn worker_permissions_do_not_grant_file_access() {
     const NOBODY: u32 = 65_534;
     if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: nobody_gets_at_a_file...: to become somebody else needs root");
+        eprintln!("SKIPPED: worker_permissions_do_not_grant_file_access: switching users needs root");
         return;
     }
     // Other users may have no access to the build directory.
-    let folder = std::env::temp_dir().join(format!("sdm-rights-{}", std::process::id()));
-    let (secret, closed, binary) = (folder.join("shadow"), folder.join("cron.d"), folder.join("sdm"));
+    let dir = std::env::temp_dir().join(format!("sdm-rights-{}", std::process::id()));
+    let (secret, closed, binary) = (dir.join("shadow"), dir.join("cron.d"), dir.join("sdm"));
     std::fs::create_dir_all(&closed).unwrap();
     // Copy in a child process, because children of concurrent tests would inherit a descriptor that is open for
     // writing.
     run("cp", &[program().get_program().to_str().unwrap(), text(&binary)]);
     std::fs::write(&secret, "root").unwrap();
-    for (path, mode) in [(&folder, 0o755), (&closed, 0o755), (&binary, 0o755), (&secret, 0o600)] {
+    for (path, mode) in [(&dir, 0o755), (&closed, 0o755), (&binary, 0o755), (&secret, 0o600)] {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
     }
     let refused = |arguments: &[&str]| {
         let mut command = std::process::Command::new(&binary);
         let ended = command.args(["-o", "json"]).args(arguments).uid(NOBODY).gid(NOBODY).output().unwrap();
-        let said: serde_json::Value = serde_json::from_slice(&ended.stderr).unwrap();
-        (ended.status.code(), said["error"]["reason"].as_str().unwrap().to_owned())
+        let output: serde_json::Value = serde_json::from_slice(&ended.stderr).unwrap();
+        (ended.status.code(), output["error"]["reason"].as_str().unwrap().to_owned())
     };
     let import = refused(&["disk", "import", text(&secret), "--name", "x", "--domain", "d", "--format", "raw"]);
     let export = refused(&["disk", "export", "x", text(&closed.join("job"))]);
     let left = std::fs::read_dir(&closed).unwrap().count();
-    std::fs::remove_dir_all(&folder).unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
     assert_eq!(import, (Some(6), "FILE_NOT_READABLE".to_owned()));
     assert_eq!((export, left), ((Some(6), "FILE_NOT_WRITABLE".to_owned()), 0));
 }
 
 #[test]
-fn when_nobody_answers_every_endpoint_is_named_with_the_cause() {
+fn unreachable_endpoints_are_listed_with_causes() {
     // Bound and dropped: nothing listens there now.
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     for arguments in [["status", "--check"].as_slice(), &["disk", "list"], &["disk", "delete", "x"]] {
@@ -179,12 +177,12 @@ fn when_nobody_answers_every_endpoint_is_named_with_the_cause() {
         let blocker = &refused.error["blockers"][0];
         assert_eq!(blocker["id"], *address);
         let description = blocker["description"].as_str().unwrap();
-        assert!(description.contains("refused"), "the cause is not told: {description}");
+        assert!(description.contains("refused"), "the cause is missing: {description}");
     }
 }
 
 #[test]
-fn a_server_of_something_else_is_passed_over_as_unreachable() {
+fn foreign_server_is_skipped_as_unreachable() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
@@ -199,7 +197,7 @@ fn a_server_of_something_else_is_passed_over_as_unreachable() {
 }
 
 #[test]
-fn a_silent_endpoint_ends_with_the_timeout_that_the_user_gave() {
+fn silent_endpoint_fails_after_the_given_timeout() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let refused = at(&address).refused(&["--timeout", "300ms", "disk", "delete", "x"]);
@@ -209,7 +207,7 @@ fn a_silent_endpoint_ends_with_the_timeout_that_the_user_gave() {
 }
 
 #[test]
-fn ctrl_c_ends_with_130_and_says_how_to_look() {
+fn ctrl_c_exits_with_130_and_a_hint() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let running = at(&address).start(&["disk", "delete", "x"]);
@@ -229,7 +227,7 @@ fn ctrl_c_ends_with_130_and_says_how_to_look() {
 }
 
 #[test]
-fn nothing_listens_beyond_this_host_without_a_secret() {
+fn non_loopback_listening_requires_a_secret() {
     let scratch = Scratch::new("listen");
     let data = scratch.join("data");
     for noun in ["coordinator", "worker"] {
@@ -238,18 +236,18 @@ fn nothing_listens_beyond_this_host_without_a_secret() {
             if noun == "worker" {
                 arguments.extend(["--coordinators", "127.0.0.1:1"]);
             }
-            let refused = nobody().refused(&arguments);
+            let refused = no_cluster().refused(&arguments);
             assert_eq!((refused.code, refused.reason()), (2, "SECRET_REQUIRED"), "{noun} {listen}");
         }
     }
-    assert!(!data.exists(), "a refused member leaves no folder");
+    assert!(!data.exists(), "a refused member leaves no directory");
 }
 
 #[test]
 fn help_names_the_exit_codes_and_version_is_a_result() {
-    let help = nobody().run_for_people(&["--help"]);
+    let help = no_cluster().run_for_people(&["--help"]);
     assert!(help.code == 0 && help.stdout.contains("130") && help.stdout.contains("Exit codes"), "{help:?}");
-    let version = nobody().run_for_people(&["--version"]);
+    let version = no_cluster().run_for_people(&["--version"]);
     assert!(version.stdout.starts_with("sdm "), "{version:?}");
-    assert!(nobody().done(&["version"])["version"].is_string());
+    assert!(no_cluster().done(&["version"])["version"].is_string());
 }

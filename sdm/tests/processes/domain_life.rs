@@ -26,8 +26,8 @@ fn import(sdm: &Sdm, file: &Path, name: &str, domain: &str) {
 }
 
 #[track_caller]
-fn holds(sdm: &Sdm, disk: &str, file: &Path, folder: &Path) {
-    let exported = folder.join(format!("{disk}.exported"));
+fn holds(sdm: &Sdm, disk: &str, file: &Path, dir: &Path) {
+    let exported = dir.join(format!("{disk}.exported"));
     sdm.done(&["disk", "export", disk, text(&exported), "--overwrite"]);
     assert_eq!(differing_bytes(file, &exported), None, "{disk} is not what was imported");
     std::fs::remove_file(exported).expect("it was just made");
@@ -38,14 +38,14 @@ fn create<'a>(disk: &'a str, domain: &'a str) -> [&'a str; 9] {
 }
 
 /// The DESCRIPTION that the domain's metadata has.
-fn described(folder: &Path) -> String {
-    let metadata = std::fs::read_to_string(folder.join("dom_md/metadata")).unwrap_or_default();
+fn described(dir: &Path) -> String {
+    let metadata = std::fs::read_to_string(dir.join("dom_md/metadata")).unwrap_or_default();
     let line = metadata.lines().find_map(|line| line.strip_prefix("DESCRIPTION=")).unwrap_or_default();
     line.to_owned()
 }
 
 #[test]
-fn maintenance_refuses_what_is_new_and_says_since_when_and_who() {
+fn maintenance_refuses_new_work_and_reports_time_and_operator() {
     let cluster = Cluster::start(&Shape::usual());
     cluster.make_domain("shelf-1");
     let sdm = cluster.sdm();
@@ -66,16 +66,16 @@ fn maintenance_refuses_what_is_new_and_says_since_when_and_who() {
 
 /// A move into a domain finishes during its maintenance, and the domain cannot be formatted meanwhile.
 #[test]
-fn a_move_that_runs_into_a_domain_finishes_in_its_maintenance_and_no_format_comes_between() {
+fn running_move_finishes_during_maintenance_and_blocks_format() {
     let mut cluster = Cluster::start(&Shape::usual());
     let (from, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "moved", 96);
     import(&sdm, &file, "moved", "shelf-1");
-    let place = Place { domain: "shelf-2", folder: &to };
+    let place = Place { domain: "shelf-2", dir: &to };
     let (id, held) = hold_move(&cluster, &sdm, "host-1", "moved", "shelf-1", place);
-    let told = sdm.done(&["domain", "maintenance", "shelf-2"]);
-    assert!(told["still_running"].to_string().contains(&id), "the answer names what runs: {told}");
+    let response = sdm.done(&["domain", "maintenance", "shelf-2"]);
+    assert!(response["still_running"].to_string().contains(&id), "the answer names what runs: {response}");
     sdm.done(&["domain", "maintenance", "shelf-1"]);
     for line in [["domain", "delete", "shelf-2", "--yes"], ["domain", "detach", "shelf-1", "--yes"]] {
         let refused = sdm.refused(&line);
@@ -96,33 +96,33 @@ fn a_move_that_runs_into_a_domain_finishes_in_its_maintenance_and_no_format_come
     sdm.refused(&["domain", "delete", "shelf-2", "--yes"]).says(5, "DOMAIN_IN_USE", &["shelf-2"]);
     sdm.done(&["domain", "delete", "shelf-1", "--yes"]);
     sdm.done(&["gc", "run"]);
-    until("its folder is gone", || if from.exists() { Err(from.display().to_string()) } else { Ok(()) });
+    until("its directory is gone", || if from.exists() { Err(from.display().to_string()) } else { Ok(()) });
     sdm.done(&["domain", "activate", "shelf-2"]);
     holds(&sdm, "moved", &file, files.path());
     nothing_is_open(&sdm);
 }
 
 #[test]
-fn a_renamed_domain_says_so_on_its_storage_too() {
+fn domain_rename_updates_storage_metadata() {
     let cluster = Cluster::start(&Shape::usual());
-    let folder = cluster.make_domain("shelf-1");
+    let dir = cluster.make_domain("shelf-1");
     cluster.make_domain("shelf-2");
     let sdm = cluster.sdm();
     sdm.refused(&["domain", "rename", "shelf-1", "shelf-2"]).says(4, "DOMAIN_EXISTS", &["shelf-2"]);
     sdm.done(&["domain", "rename", "shelf-1", "archive"]);
     sdm.refused(&["domain", "show", "shelf-1"]).says(3, "DOMAIN_NOT_FOUND", &["shelf-1"]);
     until("the storage has the name", || {
-        let (shown, name) = (sdm.done(&["domain", "show", "archive"]), described(&folder));
+        let (shown, name) = (sdm.done(&["domain", "show", "archive"]), described(&dir));
         if name == "archive" && shown["projection_pending"] == false { Ok(()) } else { Err(format!("{name}: {shown}")) }
     });
     sdm.done(&create("a", "archive"));
-    ovirt::read_domain(&folder);
+    ovirt::read_domain(&dir);
 }
 
 #[test]
-fn a_detached_domain_is_attached_again_with_the_bytes_of_its_disks() {
+fn reattached_domain_keeps_disk_contents() {
     let cluster = Cluster::start(&Shape::usual());
-    let folder = cluster.make_domain("shelf-1");
+    let dir = cluster.make_domain("shelf-1");
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "kept", 24);
     import(&sdm, &file, "kept", "shelf-1");
@@ -134,18 +134,18 @@ fn a_detached_domain_is_attached_again_with_the_bytes_of_its_disks() {
     let plan = sdm.done(&["domain", "detach", "shelf-1", "--dry-run"]);
     assert!(plan.to_string().contains("detach domain shelf-1"), "{plan}");
     let given_up = sdm.done(&["domain", "detach", "shelf-1", "--yes"]);
-    assert_eq!(text_of(&given_up, "folder"), text(&folder));
+    assert_eq!(text_of(&given_up, "folder"), text(&dir));
     sdm.refused(&["disk", "show", "kept"]).says(3, "DISK_NOT_FOUND", &["kept"]);
-    assert!(folder.join("images").exists(), "its bytes stay where they are");
-    sdm.refused(&["domain", "attach", text(&folder)]).says(5, "NOT_A_MOUNT_POINT", &["mount point"]);
+    assert!(dir.join("images").exists(), "its bytes stay where they are");
+    sdm.refused(&["domain", "attach", text(&dir)]).says(5, "NOT_A_MOUNT_POINT", &["mount point"]);
     // A name conflict is refused with the names, before anything is adopted.
     cluster.make_domain("shelf-2");
     sdm.done(&create("kept", "shelf-2"));
-    let refused = sdm.refused(&["domain", "attach", text(&folder), "--local"]);
+    let refused = sdm.refused(&["domain", "attach", text(&dir), "--local"]);
     refused.says(4, "DISK_EXISTS", &["1 in total"]);
     assert!(refused.blockers().iter().any(|at| at.starts_with("disk kept")), "{:?}", refused.blockers());
     let id = request_id(&sdm);
-    let line = ["domain", "attach", text(&folder), "--local", "--rename-prefix", "old-", "--request-id", &id];
+    let line = ["domain", "attach", text(&dir), "--local", "--rename-prefix", "old-", "--request-id", &id];
     let attached = sdm.done(&line);
     assert_eq!(text_of(&attached["domain"], "name"), "shelf-1");
     assert_eq!(sdm.done(&line)["transaction"]["id"], attached["transaction"]["id"], "a repetition changes nothing");
@@ -158,19 +158,19 @@ fn a_detached_domain_is_attached_again_with_the_bytes_of_its_disks() {
     }
     holds(&sdm, "old-kept", &file, files.path());
     sdm.done(&["domain", "check", "shelf-1", "--hash"]);
-    sdm.refused(&["domain", "attach", text(&folder), "--local"]).says(4, "DOMAIN_EXISTS", &[]);
+    sdm.refused(&["domain", "attach", text(&dir), "--local"]).says(4, "DOMAIN_EXISTS", &[]);
     nothing_is_open(&sdm);
 }
 
 #[test]
-fn another_cluster_takes_a_detached_domain_in_and_only_a_detached_one() {
+fn another_cluster_attaches_only_a_detached_domain() {
     let ours = Cluster::start(&Shape::smallest());
     let theirs = Cluster::start(&Shape::smallest());
-    let folder = ours.make_domain("shelf-1");
+    let dir = ours.make_domain("shelf-1");
     let (sdm, other, files) = (ours.sdm(), theirs.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "kept", 24);
     import(&sdm, &file, "kept", "shelf-1");
-    let attach = ["domain", "attach", text(&folder), "--local", "--name", "taken"];
+    let attach = ["domain", "attach", text(&dir), "--local", "--name", "taken"];
     sdm.done(&["domain", "maintenance", "shelf-1"]);
     let refused = other.refused(&attach);
     assert_eq!(refused.code, 5, "{}", refused.message());
@@ -179,13 +179,13 @@ fn another_cluster_takes_a_detached_domain_in_and_only_a_detached_one() {
     holds(&other, "kept", &file, files.path());
     other.done(&["disk", "delete", "kept"]);
     other.done(&["gc", "run"]);
-    ovirt::nothing_is_left_over(&folder);
+    ovirt::nothing_is_left_over(&dir);
 }
 
 #[test]
-fn a_check_tells_what_is_not_as_the_catalog_says_and_changes_nothing() {
+fn check_reports_catalog_differences_and_changes_nothing() {
     let cluster = Cluster::start(&Shape::usual());
-    let folder = cluster.make_domain("shelf-1");
+    let dir = cluster.make_domain("shelf-1");
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     import(&sdm, &noise(files.path(), "good", 8), "good", "shelf-1");
     import(&sdm, &noise(files.path(), "spoilt", 8), "spoilt", "shelf-1");
@@ -205,27 +205,27 @@ fn a_check_tells_what_is_not_as_the_catalog_says_and_changes_nothing() {
     assert_eq!(found.code, 8);
     assert!(found.stdout.contains("VOLUME_MISSING"), "{}", found.stdout);
     assert_eq!(sdm.done(&["disk", "show", "spoilt"]), shown, "a check changes nothing");
-    assert!(folder.exists());
+    assert!(dir.exists());
 }
 
 /// An unmounted domain appears as an empty directory. Nothing is deleted or forgotten meanwhile.
 #[test]
-fn what_is_not_found_is_not_deleted_and_goes_on_when_the_storage_is_back() {
+fn deletion_waits_for_missing_storage_to_return() {
     let cluster = Cluster::start(&Shape::usual());
-    let (folder, other) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
+    let (dir, other) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
     let (sdm, away) = (cluster.sdm(), Scratch::new("away"));
     sdm.done(&create("a", "shelf-1"));
     sdm.done(&create("b", "shelf-2"));
     let placement = Path::new(text_of(&sdm.done(&["disk", "show", "a"]), "path")).to_owned();
     sdm.done(&["domain", "maintenance", "shelf-1"]);
     sdm.done(&["domain", "activate", "shelf-1"]);
-    let unmount = |folder: &Path| {
-        let hidden = away.path().join(folder.file_name().expect("a name"));
-        std::fs::rename(folder, &hidden).expect("moved away");
+    let unmount = |dir: &Path| {
+        let hidden = away.path().join(dir.file_name().expect("a name"));
+        std::fs::rename(dir, &hidden).expect("moved away");
         hidden
     };
     // The deletion of a disk's garbage starts before the missing storage is detected.
-    let hidden = unmount(&folder);
+    let hidden = unmount(&dir);
     sdm.done(&["disk", "delete", "a"]);
     let failed = sdm.run(&["gc", "run", "--domain", "shelf-1"]);
     assert_eq!(failed.code, 8, "{}{}", failed.stdout, failed.stderr);
@@ -234,7 +234,7 @@ fn what_is_not_found_is_not_deleted_and_goes_on_when_the_storage_is_back() {
     sdm.done(&["disk", "delete", "b"]);
     sdm.done(&["gc", "run", "--domain", "shelf-2"]);
     assert_eq!(list(&sdm, "gc").len(), 1);
-    std::fs::rename(&hidden, &folder).expect("mounted again");
+    std::fs::rename(&hidden, &dir).expect("mounted again");
     cluster.await_reach("shelf-1", &["host-1"]);
     until("it is gone", || if placement.exists() { Err(placement.display().to_string()) } else { Ok(()) });
     until("its row is gone", || if list(&sdm, "gc").is_empty() { Ok(()) } else { Err("garbage".to_owned()) });
@@ -249,15 +249,15 @@ fn what_is_not_found_is_not_deleted_and_goes_on_when_the_storage_is_back() {
     });
     std::fs::rename(&hidden, &other).expect("mounted again");
     until("its row is gone", || if list(&sdm, "gc").is_empty() { Ok(()) } else { Err("garbage".to_owned()) });
-    let rest: Vec<_> = std::fs::read_dir(other.parent().expect("a path")).expect("a folder").flatten().collect();
+    let rest: Vec<_> = std::fs::read_dir(other.parent().expect("a path")).expect("a directory").flatten().collect();
     assert!(!other.exists() && rest.is_empty(), "{rest:?}");
     nothing_is_open(&sdm);
 }
 
 #[test]
-fn a_domain_whose_storage_is_lost_is_forgotten_with_its_disks_and_is_nobodys_when_it_comes_back() {
+fn lost_domain_is_forgotten_with_its_disks_and_unowned_on_return() {
     let cluster = Cluster::start(&Shape::usual());
-    let folder = cluster.make_domain("shelf-1");
+    let dir = cluster.make_domain("shelf-1");
     cluster.make_domain("shelf-2");
     let (sdm, away) = (cluster.sdm(), Scratch::new("away"));
     sdm.done(&["domain", "set", "shelf-1", "--retention", "1h"]);
@@ -273,8 +273,8 @@ fn a_domain_whose_storage_is_lost_is_forgotten_with_its_disks_and_is_nobodys_whe
     let forget = ["domain", "forget", "shelf-1", "--reason", "its server burnt down", "--confirm", "shelf-1"];
     sdm.refused(&forget).says(5, "DOMAIN_REACHED", &["shelf-1"]);
     let hidden = away.path().join("hidden");
-    std::fs::rename(&folder, &hidden).expect("moved away");
-    until("nobody reaches it", || {
+    std::fs::rename(&dir, &hidden).expect("moved away");
+    until("the domain is unreachable", || {
         let state = text_of(&sdm.done(&["domain", "show", "shelf-1"]), "state").to_owned();
         if state == "unreachable" { Ok(()) } else { Err(state) }
     });
@@ -295,23 +295,23 @@ fn a_domain_whose_storage_is_lost_is_forgotten_with_its_disks_and_is_nobodys_whe
     assert!(list(&sdm, "gc").is_empty());
     assert_eq!(list(&sdm, "domain").len(), 1);
     // The storage comes back.
-    std::fs::rename(&hidden, &folder).expect("there again");
-    let refused = sdm.refused(&["domain", "attach", text(&folder), "--local"]);
+    std::fs::rename(&hidden, &dir).expect("there again");
+    let refused = sdm.refused(&["domain", "attach", text(&dir), "--local"]);
     refused.says(5, "DOMAIN_FORGOTTEN", &["its server burnt down"]);
-    let path = folder.parent().expect("a path");
+    let path = dir.parent().expect("a path");
     let refused = sdm.refused(&["domain", "create", "again", "--path", text(path), "--local"]);
     assert!(refused.message().contains("already holds"), "{}", refused.message());
-    assert!(folder.join("images").exists(), "nothing of it was touched");
+    assert!(dir.join("images").exists(), "nothing of it was touched");
     nothing_is_open(&sdm);
 }
 
 #[test]
-fn two_domains_never_lie_on_one_path() {
+fn two_domains_cannot_share_a_path() {
     let cluster = Cluster::start(&Shape::usual());
-    let folder = cluster.make_domain("shelf-1");
+    let dir = cluster.make_domain("shelf-1");
     let sdm = cluster.sdm();
-    let path = folder.parent().expect("a path");
-    for path in [path, &folder] {
+    let path = dir.parent().expect("a path");
+    for path in [path, &dir] {
         sdm.refused(&["domain", "create", "again", "--path", text(path), "--local"]).says(
             4,
             "DOMAIN_PATH_TAKEN",
@@ -322,15 +322,15 @@ fn two_domains_never_lie_on_one_path() {
 
 /// Detach and attach write in place, so only the original worker may finish them.
 #[test]
-fn a_detach_and_an_attach_are_finished_by_their_worker_after_its_death() {
+fn detach_and_attach_finish_after_worker_restart() {
     let mut cluster = Cluster::start(&Shape::usual());
-    let folder = cluster.make_domain("shelf-1");
+    let dir = cluster.make_domain("shelf-1");
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "kept", 8);
     import(&sdm, &file, "kept", "shelf-1");
     sdm.done(&["domain", "maintenance", "shelf-1"]);
     let detach = ["domain", "detach", "shelf-1", "--yes"];
-    let attach = ["domain", "attach", text(&folder), "--local"];
+    let attach = ["domain", "attach", text(&dir), "--local"];
     for line in [&detach[..], &attach[..]] {
         let id = request_id(&sdm);
         let host = cluster.pid("host-1");

@@ -31,7 +31,7 @@ fn images() -> &'static Images {
 /// An imported disk and its original location.
 struct Imported {
     form: &'static Form,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 fn import_all(sdm: &Sdm, domain: &str) -> Vec<Imported> {
@@ -43,16 +43,16 @@ fn import_all(sdm: &Sdm, domain: &str) -> Vec<Imported> {
         let hash = hash.finalize().to_hex();
         assert_eq!(made["transaction"]["outcome"]["blake3"], hash.as_str(), "{name}");
         assert_eq!(made["disk"]["volumes"][0]["blake3"], hash.as_str(), "{name}");
-        let folder = PathBuf::from(text_of(&made["disk"], "path"));
-        assert!(folder.is_dir(), "{name}: {}", folder.display());
-        Imported { form, folder }
+        let dir = PathBuf::from(text_of(&made["disk"], "path"));
+        assert!(dir.is_dir(), "{name}: {}", dir.display());
+        Imported { form, dir }
     };
     images().forms.iter().map(import).collect()
 }
 
 /// Exports every disk and compares it with what was imported.
 fn export_all(cluster: &Cluster, sdm: &Sdm, imported: &[Imported]) {
-    let work = cluster.scratch().folder("exported");
+    let work = cluster.scratch().dir("exported");
     for Imported { form, .. } in imported {
         let file = work.join(form.name);
         let exported = sdm.done(&["disk", "export", form.name, text(&file)]);
@@ -67,8 +67,8 @@ fn collect_and_look(sdm: &Sdm, imported: &[Imported], from: &Path, to: &Path) {
     sdm.done(&["gc", "run"]);
     assert_eq!(list(sdm, "gc"), Vec::<Value>::new());
     nothing_is_open(sdm);
-    for Imported { form, folder } in imported {
-        assert!(!folder.exists(), "{}: its old folder is there: {}", form.name, folder.display());
+    for Imported { form, dir } in imported {
+        assert!(!dir.exists(), "{}: its old directory is there: {}", form.name, dir.display());
     }
     assert_eq!(ovirt::read_domain(from).len(), 0);
     assert_eq!(ovirt::read_domain(to).len(), imported.len());
@@ -77,8 +77,8 @@ fn collect_and_look(sdm: &Sdm, imported: &[Imported], from: &Path, to: &Path) {
 }
 
 #[track_caller]
-fn tells(told: &[String], part: &str) {
-    assert!(told.iter().any(|line| line.contains(part)), "no word of {part:?} in {told:#?}");
+fn assert_mentions(history_lines: &[String], part: &str) {
+    assert!(history_lines.iter().any(|line| line.contains(part)), "no word of {part:?} in {history_lines:#?}");
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn disks_move_from_worker_to_worker_while_the_leader_is_killed() {
     // The waiting commands connect to the leader, which will be killed.
     members.sort_by_key(|name| *name != leader);
     let sdm = cluster.sdm_at(&members.iter().map(String::as_str).collect::<Vec<_>>());
-    let place = Place { domain: "shelf-2", folder: &to };
+    let place = Place { domain: "shelf-2", dir: &to };
     let hold = |disk: &Imported| hold_move(&cluster, &sdm, "host-2", disk.form.name, "shelf-1", place);
     let held: Vec<(String, Held)> = imported.iter().map(hold).collect();
     assert_eq!(list(&sdm, "lock").len(), imported.len());
@@ -113,10 +113,13 @@ fn disks_move_from_worker_to_worker_while_the_leader_is_killed() {
     }
 
     for id in &ids {
-        let (txn, told) = story(&sdm, id);
+        let (txn, history_lines) = story(&sdm, id);
         assert_eq!(txn["phase"], "committed", "{txn}");
-        tells(&told, "assigned to worker host-2, which pulls from worker host-1");
-        assert!(!told.iter().any(|line| line.contains("attempt 2")), "the leader's death cost an attempt: {told:#?}");
+        assert_mentions(&history_lines, "assigned to worker host-2, which pulls from worker host-1");
+        assert!(
+            !history_lines.iter().any(|line| line.contains("attempt 2")),
+            "the leader's death cost an attempt: {history_lines:#?}"
+        );
     }
     let collector = members.iter().find(|name| **name != leader && **name != successor).expect("a third member");
     collect_and_look(&cluster.sdm_at(&[collector]), &imported, &from, &to);
@@ -126,15 +129,15 @@ fn disks_move_from_worker_to_worker_while_the_leader_is_killed() {
 }
 
 #[test]
-fn disks_move_on_at_another_worker_when_the_copying_one_is_killed() {
-    if !ready("disks_move_on_at_another_worker_when_the_copying_one_is_killed", TOOLS) {
+fn move_continues_on_another_worker_when_the_first_is_killed() {
+    if !ready("move_continues_on_another_worker_when_the_first_is_killed", TOOLS) {
         return;
     }
     let mut cluster = Cluster::start(&Shape::usual());
     let (from, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
     let sdm = cluster.sdm();
     let imported = import_all(&sdm, "shelf-1");
-    let place = Place { domain: "shelf-2", folder: &to };
+    let place = Place { domain: "shelf-2", dir: &to };
     let hold = |disk: &Imported| hold_move(&cluster, &sdm, "host-1", disk.form.name, "shelf-1", place);
     let held: Vec<(String, Held)> = imported.iter().map(hold).collect();
     cluster.add_worker("host-2", &[]);
@@ -149,11 +152,11 @@ fn disks_move_on_at_another_worker_when_the_copying_one_is_killed() {
     for (id, held) in held {
         let moved = held.command.finish().result();
         assert_eq!(moved["disk"]["domain"], "shelf-2", "{moved}");
-        let (txn, told) = story(&sdm, &id);
+        let (txn, history_lines) = story(&sdm, &id);
         assert_eq!(txn["phase"], "committed", "{txn}");
-        tells(&told, "assigned to worker host-1");
-        tells(&told, "worker host-1 is lost");
-        tells(&told, "assigned to worker host-2");
+        assert_mentions(&history_lines, "assigned to worker host-1");
+        assert_mentions(&history_lines, "worker host-1 is lost");
+        assert_mentions(&history_lines, "assigned to worker host-2");
     }
     cluster.await_worker_state("host-1", "lost");
     collect_and_look(&sdm, &imported, &from, &to);

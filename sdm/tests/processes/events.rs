@@ -14,30 +14,30 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::Mutex;
 
-type Told = Arc<Mutex<Vec<Value>>>;
+type ReceivedEvents = Arc<Mutex<Vec<Value>>>;
 
 fn key(event: &Value) -> (u64, u64) {
     (event["index"].as_u64().unwrap_or_default(), event["ordinal"].as_u64().unwrap_or_default())
 }
 
 /// Follows events at these members, in the background.
-fn follow(endpoints: &str, since: u64) -> (std::process::Child, Told) {
+fn follow(endpoints: &str, since: u64) -> (std::process::Child, ReceivedEvents) {
     let mut command = cluster::program();
     command.args(["-o", "jsonl", "--endpoints", endpoints, "events", "--follow", "--since", &since.to_string()]);
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("the program starts");
-    let (told, pipe) = (Told::default(), child.stdout.take().expect("a pipe"));
-    let lines = Arc::clone(&told);
+    let (received, pipe) = (ReceivedEvents::default(), child.stdout.take().expect("a pipe"));
+    let lines = Arc::clone(&received);
     std::thread::spawn(move || {
         for line in BufReader::new(pipe).lines().map_while(Result::ok) {
             let event: Value = serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line}"));
-            lines.lock().expect("nobody panicked with it").push(event);
+            lines.lock().expect("the mutex is not poisoned").push(event);
         }
     });
-    (child, told)
+    (child, received)
 }
 
 #[test]
-fn what_happened_is_told_once_and_in_order_also_when_the_member_that_tells_dies() {
+fn events_arrive_once_and_in_order_across_member_failure() {
     let mut cluster = Cluster::start(&Shape::usual());
     let sdm = cluster.sdm();
     cluster.make_domain("shelf-1");
@@ -45,14 +45,14 @@ fn what_happened_is_told_once_and_in_order_also_when_the_member_that_tells_dies(
     let endpoints: Vec<String> = names.iter().map(|name| cluster.address_of(name).to_owned()).collect();
     let since = sdm.done(&["events"])["revision"].as_u64().expect("an index");
     // The stream starts at the first endpoint, which is killed midway.
-    let (mut child, told) = follow(&endpoints.join(","), since);
+    let (mut child, received) = follow(&endpoints.join(","), since);
     let make = |n: u32| {
         let others = cluster::Sdm { endpoints: endpoints[1..].to_vec(), ..cluster.sdm() };
         others.done(&["disk", "create", &format!("disk-{n}"), "--domain", "shelf-1", "--size", "1MiB"]);
     };
     (0..4).for_each(make);
-    until("the first ones are told", || {
-        let count = told.lock().expect("nobody panicked with it").len();
+    until("the first events arrive", || {
+        let count = received.lock().expect("the mutex is not poisoned").len();
         if count >= 4 { Ok(()) } else { Err(format!("{count} events")) }
     });
     cluster.kill(&names[0]);
@@ -60,39 +60,39 @@ fn what_happened_is_told_once_and_in_order_also_when_the_member_that_tells_dies(
     for n in 4..8 {
         others.done(&["disk", "create", &format!("disk-{n}"), "--domain", "shelf-1", "--size", "1MiB"]);
     }
-    until("all disks are told of", || {
-        let told = told.lock().expect("nobody panicked with it");
+    until("all disk events arrive", || {
+        let received = received.lock().expect("the mutex is not poisoned");
         let made = |event: &&Value| event["kind"] == "disk-made" && text_of(event, "object").starts_with("disk/disk-");
-        let disks = told.iter().filter(made).count();
+        let disks = received.iter().filter(made).count();
         if disks == 8 { Ok(()) } else { Err(format!("{disks} of 8 disks")) }
     });
     child.kill().expect("it runs");
     child.wait().expect("it ended");
-    let told: Vec<(u64, u64)> = told.lock().expect("nobody panicked with it").iter().map(key).collect();
-    assert!(told.windows(2).all(|pair| pair[0] < pair[1]), "told twice or out of order: {told:?}");
+    let received: Vec<(u64, u64)> = received.lock().expect("the mutex is not poisoned").iter().map(key).collect();
+    assert!(received.windows(2).all(|pair| pair[0] < pair[1]), "duplicated or out of order: {received:?}");
     let all = others.done(&["events", "--since", &since.to_string()]);
     let all: Vec<(u64, u64)> = all["items"].as_array().expect("events").iter().map(key).collect();
-    assert_eq!(told, all[..told.len()], "the stream left something out");
-    cluster.nobody_panicked();
+    assert_eq!(received, all[..received.len()], "the stream left something out");
+    cluster.assert_no_panics();
 }
 
 #[test]
-fn every_member_tells_the_same() {
+fn all_members_return_the_same_events() {
     let cluster = Shared::cluster();
     let all = cluster.sdm().done(&["events"]);
     let until_index = all["revision"].as_u64().expect("an index");
     let first: Vec<(u64, u64)> = all["items"].as_array().expect("events").iter().map(key).collect();
     assert!(!first.is_empty());
     for name in cluster.member_names() {
-        let told = cluster.sdm_at(&[&name]).done(&["events"]);
-        let told: Vec<(u64, u64)> = told["items"].as_array().expect("events").iter().map(key).collect();
-        let told: Vec<(u64, u64)> = told.into_iter().filter(|(index, _)| *index <= until_index).collect();
-        assert_eq!(told, first, "{name} tells otherwise");
+        let received = cluster.sdm_at(&[&name]).done(&["events"]);
+        let received: Vec<(u64, u64)> = received["items"].as_array().expect("events").iter().map(key).collect();
+        let received: Vec<(u64, u64)> = received.into_iter().filter(|(index, _)| *index <= until_index).collect();
+        assert_eq!(received, first, "{name} returns different events");
     }
 }
 
 #[test]
-fn kinds_are_told_apart_and_an_index_to_come_is_refused() {
+fn events_filter_by_kind_and_future_index_is_refused() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
     let workers = sdm.done(&["events", "--kind", "worker"]);

@@ -8,7 +8,7 @@ use crate::cluster::text_of;
 use serde_json::Value;
 
 #[test]
-fn everything_that_has_a_name_or_an_id_explains_itself() {
+fn every_named_object_can_be_explained() {
     let cluster = Cluster::start(&Shape::smallest());
     let sdm = cluster.sdm();
     cluster.make_domain("shelf-1");
@@ -17,23 +17,26 @@ fn everything_that_has_a_name_or_an_id_explains_itself() {
     let disk = sdm.done(&["disk", "show", "web-01"]);
     let explain = |object: &str| sdm.done(&["explain", object]);
     let of = |object: &str, kind: &str| {
-        let told = explain(object);
-        assert_eq!(text_of(&told, "kind"), kind, "{object}: {told}");
-        assert!(!text_of(&told, "title").is_empty() && !text_of(&told, "state").is_empty(), "{object}: {told}");
-        told
+        let explanation = explain(object);
+        assert_eq!(text_of(&explanation, "kind"), kind, "{object}: {explanation}");
+        assert!(
+            !text_of(&explanation, "title").is_empty() && !text_of(&explanation, "state").is_empty(),
+            "{object}: {explanation}"
+        );
+        explanation
     };
-    let told = of("web-01", "disk");
-    assert_eq!(text_of(&told, "id"), text_of(&disk, "id"));
-    assert!(told["events"].as_array().is_some_and(|events| !events.is_empty()), "{told}");
+    let explanation = of("web-01", "disk");
+    assert_eq!(text_of(&explanation, "id"), text_of(&disk, "id"));
+    assert!(explanation["events"].as_array().is_some_and(|events| !events.is_empty()), "{explanation}");
     of("shelf-1", "domain");
     of("worker/host-1", "worker");
-    let told = of(&id, "transaction");
-    assert_eq!(text_of(&told, "state"), "committed");
-    let event = told["events"][0]["index"].as_u64().expect("an event");
+    let explanation = of(&id, "transaction");
+    assert_eq!(text_of(&explanation, "state"), "committed");
+    let event = explanation["events"][0]["index"].as_u64().expect("an event");
     of(&format!("event/{event}"), "event");
     let member = cluster.member_names().remove(0);
     of(&format!("member/{member}"), "member");
-    let session = told_session(&of("host-1", "worker"));
+    let session = session_in_explanation(&of("host-1", "worker"));
     of(&format!("session/{session}"), "session");
     let placement = text_of(&of("disk/web-01", "disk")["chain"][0], "id").to_owned();
     of(&placement, "placement");
@@ -43,28 +46,28 @@ fn everything_that_has_a_name_or_an_id_explains_itself() {
 }
 
 /// Runs the first suggested command.
-fn follow(sdm: &Sdm, told: &Value) {
-    let command = text_of(&told["ways_out"][0], "command").to_owned();
+fn follow(sdm: &Sdm, explanation: &Value) {
+    let command = text_of(&explanation["ways_out"][0], "command").to_owned();
     let words: Vec<&str> = command.split(' ').skip(1).collect();
     sdm.done(&words);
 }
 
 #[test]
-fn what_blocks_a_thing_is_told_first_with_the_command_that_ends_it() {
+fn blocker_is_listed_first_with_the_command_that_clears_it() {
     let cluster = Cluster::start(&Shape::smallest());
     let sdm = cluster.sdm();
     cluster.make_domain("shelf-1");
     sdm.done(&["domain", "set", "shelf-1", "--retention", "1h"]);
     sdm.done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1MiB"]);
     let is = |object: &str, state: &str| {
-        let told = sdm.done(&["explain", object]);
-        assert_eq!(text_of(&told, "state"), state, "{object}: {told:#}");
-        told
+        let explanation = sdm.done(&["explain", object]);
+        assert_eq!(text_of(&explanation, "state"), state, "{object}: {explanation:#}");
+        explanation
     };
     sdm.done(&["disk", "attach", "web-01", "--host", "host-1", "--reason", "vm web-01"]);
-    let told = is("web-01", "attached");
-    assert!(text_of(&told["chain"][0], "text").contains("(vm web-01)"), "{told:#}");
-    follow(&sdm, &told);
+    let explanation = is("web-01", "attached");
+    assert!(text_of(&explanation["chain"][0], "text").contains("(vm web-01)"), "{explanation:#}");
+    follow(&sdm, &explanation);
     let id = text_of(&is("web-01", "free"), "id").to_owned();
 
     sdm.done(&["domain", "maintenance", "shelf-1", "--reason", "new switch"]);
@@ -85,14 +88,14 @@ fn what_blocks_a_thing_is_told_first_with_the_command_that_ends_it() {
     is("web-01", "free");
 }
 
-fn told_session(worker: &Value) -> String {
+fn session_in_explanation(worker: &Value) -> String {
     let links = worker["chain"].as_array().expect("a chain");
     let session = links.iter().find(|link| text_of(link, "kind") == "session").expect("its lease");
     text_of(session, "id").to_owned()
 }
 
 #[test]
-fn what_is_unknown_or_ambiguous_is_refused_with_where_to_look() {
+fn unknown_or_ambiguous_object_is_refused_with_a_hint() {
     let cluster = Cluster::start(&Shape::smallest());
     let sdm = cluster.sdm();
     cluster.make_domain("same");

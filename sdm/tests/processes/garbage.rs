@@ -22,14 +22,14 @@ use std::path::Path;
 use std::path::PathBuf;
 
 /// The directory of a disk.
-pub fn folder_of(sdm: &Sdm, disk: &str) -> PathBuf {
+pub fn dir_of(sdm: &Sdm, disk: &str) -> PathBuf {
     PathBuf::from(text_of(&sdm.done(&["disk", "show", disk]), "path"))
 }
 
 /// Creates a small disk and returns its directory.
 pub fn create(sdm: &Sdm, disk: &str, domain: &str) -> PathBuf {
     sdm.done(&["disk", "create", disk, "--domain", domain, "--size", "1MiB"]);
-    folder_of(sdm, disk)
+    dir_of(sdm, disk)
 }
 
 /// The only row of trash.
@@ -48,17 +48,17 @@ fn to_trash(sdm: &Sdm, disk: &str) -> String {
 
 /// Collects all garbage, and checks that these domains have no leftovers and that nothing is open.
 #[track_caller]
-pub fn collected(sdm: &Sdm, folders: &[&Path]) {
+pub fn collected(sdm: &Sdm, dirs: &[&Path]) {
     sdm.done(&["gc", "run"]);
     assert_eq!(list(sdm, "gc"), Vec::<Value>::new());
-    for folder in folders {
-        ovirt::nothing_is_left_over(folder);
+    for dir in dirs {
+        ovirt::nothing_is_left_over(dir);
     }
     nothing_is_open(sdm);
 }
 
 #[test]
-fn what_is_in_the_trash_comes_back_as_it_was_until_its_deletion_is_assigned() {
+fn trash_is_restorable_until_its_deletion_is_assigned() {
     let cluster = Cluster::start(&Shape::smallest());
     let shelf = cluster.make_domain("shelf");
     let (sdm, files) = (cluster.sdm(), host::Scratch::new("files"));
@@ -103,7 +103,7 @@ fn what_is_in_the_trash_comes_back_as_it_was_until_its_deletion_is_assigned() {
 }
 
 #[test]
-fn trash_is_named_by_its_disk_where_only_one_had_that_name() {
+fn trash_is_selected_by_disk_name_if_unambiguous() {
     let cluster = Cluster::start(&Shape::smallest());
     let shelf = cluster.make_domain("shelf");
     let sdm = cluster.sdm();
@@ -130,12 +130,12 @@ fn trash_is_named_by_its_disk_where_only_one_had_that_name() {
 }
 
 #[test]
-fn a_plan_deletes_exactly_what_it_names_and_what_is_held_stays() {
+fn plan_deletes_exactly_its_items_and_keeps_held_ones() {
     let cluster = Cluster::start(&Shape::smallest());
     let shelf = cluster.make_domain("shelf");
     let sdm = cluster.sdm();
     sdm.done(&["domain", "set", "shelf", "--retention", "1h"]);
-    let folder = create(&sdm, "planned", "shelf");
+    let dir = create(&sdm, "planned", "shelf");
     let trash = to_trash(&sdm, "planned");
     assert_eq!(items(&sdm.done(&["gc", "plan"])), Vec::<Value>::new(), "nothing is due");
     let plan = sdm.done(&["gc", "plan", "--trash", "--domain", "shelf"]);
@@ -146,24 +146,27 @@ fn a_plan_deletes_exactly_what_it_names_and_what_is_held_stays() {
     let refused = sdm.refused(&["gc", "apply", &id]);
     refused.says(5, "PLAN_CHANGED", &["nothing was deleted"]);
     assert!(refused.blockers().iter().any(|blocker| blocker.contains(&trash)), "{:?}", refused.blockers());
-    let told = sdm.done(&["gc", "status"]);
-    assert!(told["domains"][0]["blocked_by"][0].as_str().is_some_and(|why| why.contains("auditors")), "{told:#}");
+    let response = sdm.done(&["gc", "status"]);
+    assert!(
+        response["domains"][0]["blocked_by"][0].as_str().is_some_and(|why| why.contains("auditors")),
+        "{response:#}"
+    );
     sdm.refused(&["gc", "trash", "purge", &trash]).says(5, "GARBAGE_HELD", &["auditors"]);
-    assert!(folder.is_dir());
+    assert!(dir.is_dir());
     sdm.done(&["gc", "unhold", &trash]);
     // After the hold is released, a new plan deletes the trash.
     let id = sdm.done(&["gc", "plan", "--trash"])["plan"].to_string();
     sdm.done(&["gc", "apply", &id, "--dry-run"]);
-    assert!(folder.is_dir());
+    assert!(dir.is_dir());
     sdm.done(&["gc", "apply", &id]);
     collected(&sdm, &[&shelf]);
-    assert!(!folder.exists());
+    assert!(!dir.exists());
     assert_eq!(sdm.done(&["gc", "show-plan", &id])["items"][0]["gone"], true);
     sdm.refused(&["gc", "apply", &id]).says(5, "PLAN_APPLIED", &[]);
 }
 
 #[test]
-fn a_deleted_clone_leaves_the_bytes_of_its_template_alone() {
+fn deleting_a_clone_preserves_its_template() {
     let cluster = Cluster::start(&Shape::smallest());
     let shelf = cluster.make_domain("shelf");
     let (sdm, files) = (cluster.sdm(), host::Scratch::new("files"));
@@ -171,7 +174,7 @@ fn a_deleted_clone_leaves_the_bytes_of_its_template_alone() {
     sdm.done(&["disk", "import", text(&file), "--name", "base", "--domain", "shelf", "--format", "raw"]);
     sdm.done(&["template", "make", "base", "golden"]);
     sdm.done(&["disk", "clone", "golden", "web", "--linked"]);
-    let clone = folder_of(&sdm, "web");
+    let clone = dir_of(&sdm, "web");
     sdm.done(&["domain", "set", "shelf", "--retention", "1h"]);
     let trash = to_trash(&sdm, "web");
     sdm.done(&["gc", "trash", "restore", &trash]);
@@ -234,7 +237,7 @@ fn is_being_deleted(sdm: &Sdm, id: &str) {
 }
 
 #[test]
-fn a_disk_that_came_back_is_not_touched_by_a_deletion_that_hung_all_the_time() {
+fn restored_disk_is_untouched_by_a_hung_deletion() {
     let mut cluster = Cluster::start(&Shape::usual());
     let (a, b) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
     let (sdm, files) = (cluster.sdm(), host::Scratch::new("files"));
@@ -244,7 +247,7 @@ fn a_disk_that_came_back_is_not_touched_by_a_deletion_that_hung_all_the_time() {
     // Stop the worker's I/O processes, then let it receive the deletion.
     let host = cluster.pid("host-1");
     let hands = Stopped::new(children_of(host));
-    let begun = || cluster.said("host-1").matches("starting an attempt").count();
+    let begun = || cluster.read_log("host-1").matches("starting an attempt").count();
     let before = begun();
     sdm.done(&["gc", "unhold", &garbage]);
     is_being_deleted(&sdm, &garbage);
@@ -281,7 +284,7 @@ fn a_disk_that_came_back_is_not_touched_by_a_deletion_that_hung_all_the_time() {
 }
 
 #[test]
-fn whoever_dies_in_a_collection_nothing_is_lost_and_nothing_is_left() {
+fn collection_survives_any_process_death_without_loss_or_leftovers() {
     let mut cluster = Cluster::start(&Shape::usual());
     let (a, b) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
     let sdm = cluster.sdm();
@@ -292,7 +295,7 @@ fn whoever_dies_in_a_collection_nothing_is_lost_and_nothing_is_left() {
         create(&sdm, &disk, "shelf-1");
         let garbage = move_and_hold(&cluster, &sdm, &disk, "shelf-2");
         let hands = Stopped::new(children_of(cluster.pid("host-1")));
-        let proposed = |name: &str| cluster.said(name).matches("deleting garbage").count();
+        let proposed = |name: &str| cluster.read_log(name).matches("deleting garbage").count();
         let before: Vec<(String, usize)> =
             cluster.member_names().into_iter().map(|name| (name.clone(), proposed(&name))).collect();
         sdm.done(&["gc", "unhold", &garbage]);
@@ -328,5 +331,5 @@ fn whoever_dies_in_a_collection_nothing_is_lost_and_nothing_is_left() {
         collected(&sdm, &[&a, &b]);
         assert_eq!(sdm.done(&["disk", "show", "stays"]), stays);
     }
-    cluster.nobody_panicked();
+    cluster.assert_no_panics();
 }

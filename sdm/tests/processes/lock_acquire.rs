@@ -38,8 +38,8 @@ struct Holder {
 }
 
 impl Holder {
-    fn start(sdm: &Sdm, folder: &Scratch, name: &str, resource: &str, options: &[&str]) -> Self {
-        let (token, stop) = (folder.join(&format!("{name}.token")), folder.join(&format!("{name}.stop")));
+    fn start(sdm: &Sdm, dir: &Scratch, name: &str, resource: &str, options: &[&str]) -> Self {
+        let (token, stop) = (dir.join(&format!("{name}.token")), dir.join(&format!("{name}.stop")));
         let mut line = vec!["lock", "acquire", resource];
         line.extend(options);
         line.extend(["--", "sh", "-c", HOLD, "sh", text(&token), text(&stop)]);
@@ -53,8 +53,8 @@ impl Holder {
             if !self.started.is_running() {
                 return Err("the command has ended".to_owned());
             }
-            let said = std::fs::read_to_string(&self.token).map_err(|error| error.to_string())?;
-            token(&said).ok_or(said)
+            let contents = std::fs::read_to_string(&self.token).map_err(|error| error.to_string())?;
+            token(&contents).ok_or(contents)
         })
     }
 
@@ -64,7 +64,7 @@ impl Holder {
 
     #[track_caller]
     fn ends_with(self, code: i32) {
-        std::fs::write(&self.stop, "").expect("the folder takes files");
+        std::fs::write(&self.stop, "").expect("the directory is writable");
         let finished = self.started.finish();
         assert_eq!(finished.code, code, "{finished:?}");
     }
@@ -104,7 +104,7 @@ fn is_gone(pid: u32) -> bool {
 }
 
 #[test]
-fn the_command_finds_its_token_and_its_exit_code_is_the_answer() {
+fn command_receives_its_token_and_its_exit_code_is_returned() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
     let script = "echo \"$SDM_LOCK_TOKEN $SDM_LOCK_RESOURCE $SDM_LOCK_SESSION\"; exit 42";
@@ -119,7 +119,7 @@ fn the_command_finds_its_token_and_its_exit_code_is_the_answer() {
 }
 
 #[test]
-fn a_command_that_is_not_there_or_cannot_run_ends_as_with_env_and_leaves_no_lock() {
+fn unrunnable_command_exits_like_env_and_leaves_no_lock() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     sdm.refused(&["lock", "acquire", "missing", "--", "/no/such/command"]).says(
@@ -134,7 +134,7 @@ fn a_command_that_is_not_there_or_cannot_run_ends_as_with_env_and_leaves_no_lock
 }
 
 #[test]
-fn without_a_wait_the_refusal_names_who_holds_it_and_since_when() {
+fn refusal_without_wait_names_the_holder_and_grant_time() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let mut holder = Holder::start(&sdm, &files, "first", "busy", &["--reason", "nightly backup"]);
@@ -151,7 +151,7 @@ fn without_a_wait_the_refusal_names_who_holds_it_and_since_when() {
 }
 
 #[test]
-fn who_waits_gets_it_in_turn_with_a_greater_token_and_never_beside_another() {
+fn waiters_acquire_in_order_with_increasing_tokens() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let mut first = Holder::start(&sdm, &files, "first", "queue", &[]);
@@ -189,7 +189,7 @@ fn contenders_never_run_together() {
 }
 
 #[test]
-fn those_who_share_hold_it_together_and_who_excludes_waits_for_all_of_them() {
+fn shared_holders_coexist_and_exclusive_waits_for_all() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let mut readers = ["a", "b"].map(|name| Holder::start(&sdm, &files, name, "shared", &["--mode", "S"]));
@@ -205,7 +205,7 @@ fn those_who_share_hold_it_together_and_who_excludes_waits_for_all_of_them() {
 }
 
 #[test]
-fn a_signal_ends_the_command_with_what_it_started_and_releases_the_lock() {
+fn signal_ends_the_command_and_descendants_and_releases_the_lock() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     for (name, signal) in [("term", Signal::TERM), ("int", Signal::INT)] {
@@ -213,8 +213,8 @@ fn a_signal_ends_the_command_with_what_it_started_and_releases_the_lock() {
         let script = "sleep 1000 & echo \"$$ $!\" > \"$1.new\"; mv \"$1.new\" \"$1\"; wait";
         let started = sdm.start(&["lock", "acquire", name, "--", "sh", "-c", script, "sh", text(&pids)]);
         let pids: Vec<u32> = until("the command runs", || {
-            let said = std::fs::read_to_string(&pids).map_err(|error| error.to_string())?;
-            Ok(said.split_whitespace().filter_map(|pid| pid.parse().ok()).collect())
+            let contents = std::fs::read_to_string(&pids).map_err(|error| error.to_string())?;
+            Ok(contents.split_whitespace().filter_map(|pid| pid.parse().ok()).collect())
         });
         assert_eq!(pids.len(), 2);
         send(started.pid(), signal);
@@ -245,15 +245,15 @@ const STARTS: &str =
     "sleep 1000 & one=$!; setsid sleep 1000 & echo \"$$ $one $!\" > \"$1.new\"; mv \"$1.new\" \"$1\"; wait";
 
 #[test]
-fn without_a_terminal_what_the_command_started_ends_with_it_in_whichever_group() {
+fn without_a_terminal_descendants_in_any_group_are_ended() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let (pids, script) = (files.join("pids"), files.join("start.sh"));
     std::fs::write(&script, STARTS).unwrap();
     let holder = sdm.start(&["lock", "acquire", "started-apart", "--", "sh", text(&script), text(&pids)]);
     let pids: Vec<u32> = until("the command runs", || {
-        let said = std::fs::read_to_string(&pids).map_err(|error| error.to_string())?;
-        Ok(said.split_whitespace().filter_map(|pid| pid.parse().ok()).collect())
+        let contents = std::fs::read_to_string(&pids).map_err(|error| error.to_string())?;
+        Ok(contents.split_whitespace().filter_map(|pid| pid.parse().ok()).collect())
     });
     send(holder.pid(), Signal::TERM);
     assert_eq!(holder.finish().code, 128 + 15);
@@ -262,7 +262,7 @@ fn without_a_terminal_what_the_command_started_ends_with_it_in_whichever_group()
 }
 
 #[test]
-fn what_the_command_left_to_itself_is_gone_when_it_has_ended() {
+fn orphaned_descendants_are_gone_after_the_command_exits() {
     let cluster = Shared::cluster();
     let script = "job=$(sleep 1000 >/dev/null 2>&1 & echo $!); kill -9 $job; while kill -0 $job; do sleep 0.02; done";
     let finished = cluster.sdm().run(&["lock", "acquire", "reaped", "--", "sh", "-c", script]);
@@ -270,7 +270,7 @@ fn what_the_command_left_to_itself_is_gone_when_it_has_ended() {
 }
 
 #[test]
-fn at_a_terminal_what_the_command_started_ends_with_it() {
+fn at_a_terminal_descendants_end_with_the_command() {
     if !ready("at_a_terminal_what_the_command_started", &[Need::Tool("script")]) {
         return;
     }
@@ -280,8 +280,8 @@ fn at_a_terminal_what_the_command_started_ends_with_it() {
     std::fs::write(&script, STARTS).unwrap();
     let mut terminal = at_a_terminal(&sdm, &format!("started -- sh '{}' '{}'", text(&script), text(&pids)));
     let pids: Vec<u32> = until("the command runs", || {
-        let said = std::fs::read_to_string(&pids).map_err(|error| error.to_string())?;
-        Ok(said.split_whitespace().filter_map(|pid| pid.parse().ok()).collect())
+        let contents = std::fs::read_to_string(&pids).map_err(|error| error.to_string())?;
+        Ok(contents.split_whitespace().filter_map(|pid| pid.parse().ok()).collect())
     });
     let _keyboard = terminal.stdin.take();
     let [holder] = children_of(terminal.id())[..] else { panic!("one holder") };
@@ -292,7 +292,7 @@ fn at_a_terminal_what_the_command_started_ends_with_it() {
 }
 
 #[test]
-fn ctrl_c_at_a_terminal_leaves_the_command_time_to_do_what_it_does_then() {
+fn ctrl_c_at_a_terminal_lets_the_command_clean_up() {
     if !ready("ctrl_c_at_a_terminal", &[Need::Tool("script")]) {
         return;
     }
@@ -311,7 +311,7 @@ fn ctrl_c_at_a_terminal_leaves_the_command_time_to_do_what_it_does_then() {
 }
 
 #[test]
-fn a_command_that_does_not_end_is_killed_when_it_is_asked_again() {
+fn second_signal_kills_an_unresponsive_command() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let deaf = files.join("deaf");
@@ -328,7 +328,7 @@ fn a_command_that_does_not_end_is_killed_when_it_is_asked_again() {
 }
 
 #[test]
-fn who_is_interrupted_while_waiting_leaves_the_line() {
+fn interrupted_waiter_leaves_the_queue() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let mut holder = Holder::start(&sdm, &files, "holder", "line", &[]);
@@ -345,7 +345,7 @@ fn who_is_interrupted_while_waiting_leaves_the_line() {
 }
 
 #[test]
-fn a_holder_that_is_killed_takes_its_command_with_it_and_its_lease_releases_the_lock() {
+fn killed_holder_ends_its_command_and_lease_expiry_releases_the_lock() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let mut holder = Holder::start(&sdm, &files, "holder", "killed", &["--ttl", "3s"]);
@@ -359,7 +359,7 @@ fn a_holder_that_is_killed_takes_its_command_with_it_and_its_lease_releases_the_
 }
 
 #[test]
-fn a_holder_that_stood_still_past_its_lease_ends_its_command_and_says_so() {
+fn holder_paused_past_its_lease_ends_its_command_and_reports_it() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let mut holder = Holder::start(&sdm, &files, "holder", "frozen", &["--ttl", "3s"]);
@@ -368,7 +368,7 @@ fn a_holder_that_stood_still_past_its_lease_ends_its_command_and_says_so() {
     let frozen = Stopped::new(vec![holder.started.pid()]);
     let mut next = Holder::start(&sdm, &files, "next", "frozen", &["--wait", "1m"]);
     assert!(next.held() > token);
-    assert!(!is_gone(command), "nobody could end it yet: that is what the token is for");
+    assert!(!is_gone(command), "the command still runs, which is why the token is needed");
     frozen.go_on();
     let refused = holder.started.finish().refusal();
     refused.says(12, "SESSION_LOST", &["the command was terminated"]);
@@ -378,7 +378,7 @@ fn a_holder_that_stood_still_past_its_lease_ends_its_command_and_says_so() {
 }
 
 #[test]
-fn a_command_whose_members_are_gone_is_killed_before_its_lease_is_over() {
+fn command_is_killed_before_lease_expiry_when_members_are_gone() {
     let cluster = Cluster::start(&Shape::usual());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     // The script ignores SIGTERM, so only SIGKILL ends it.
@@ -416,9 +416,9 @@ fn other_resources_and_bad_options_are_refused_before_anything_runs() {
     refused(&["disk/web-01"]).says(3, "DISK_NOT_FOUND", &["web-01"]);
     refused(&["a b"]).says(2, "BAD_RESOURCE", &[]);
     for (slip, spelling) in [("user/z:s", "user/z:S"), ("foo/z", "user/foo/z"), ("disks/a:X", "disk/NAME")] {
-        let told = refused(&[slip]);
-        told.says(2, "BAD_RESOURCE", &[slip]);
-        assert!(told.hint().contains(spelling), "{told:?}");
+        let refusal = refused(&[slip]);
+        refusal.says(2, "BAD_RESOURCE", &[slip]);
+        assert!(refusal.hint().contains(spelling), "{refusal:?}");
     }
     refused(&["name/worker/a"]).says(2, "BAD_RESOURCE", &["name/worker/a"]);
     refused(&["name/path//srv"]).says(2, "BAD_RESOURCE", &["name/path//srv"]);
@@ -430,7 +430,7 @@ fn other_resources_and_bad_options_are_refused_before_anything_runs() {
 }
 
 #[test]
-fn a_lock_outlives_the_leader_and_so_does_a_wait_for_it() {
+fn locks_and_waits_survive_leader_failure() {
     let mut cluster = Cluster::start(&Shape::usual());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let leader = cluster.leader();

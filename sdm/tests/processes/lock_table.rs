@@ -26,20 +26,20 @@ const HOLD: &str =
     "echo $SDM_LOCK_SESSION > \"$1.new\" && mv \"$1.new\" \"$1\"; while [ ! -e \"$2\" ]; do sleep 0.02; done";
 
 /// Starts a command under a lock, and also returns its session.
-fn hold(sdm: &Sdm, folder: &Scratch, name: &str, resources: &[&str]) -> (Started, String) {
-    let (session, stop) = (folder.join(&format!("{name}.session")), folder.join(&format!("{name}.stop")));
+fn hold(sdm: &Sdm, dir: &Scratch, name: &str, resources: &[&str]) -> (Started, String) {
+    let (session, stop) = (dir.join(&format!("{name}.session")), dir.join(&format!("{name}.stop")));
     let mut line = vec!["lock", "acquire", "--wait", "30s"];
     line.extend(resources);
     line.extend(["--", "sh", "-c", HOLD, "sh", text(&session), text(&stop)]);
     let started = sdm.start(&line);
     let session = until("the lock is held", || {
-        std::fs::read_to_string(&session).map(|said| said.trim().to_owned()).map_err(|error| error.to_string())
+        std::fs::read_to_string(&session).map(|contents| contents.trim().to_owned()).map_err(|error| error.to_string())
     });
     (started, session)
 }
 
-fn let_go(folder: &Scratch, name: &str) {
-    std::fs::write(folder.join(&format!("{name}.stop")), "").expect("the folder takes files");
+fn let_go(dir: &Scratch, name: &str) {
+    std::fs::write(dir.join(&format!("{name}.stop")), "").expect("the directory is writable");
 }
 
 /// The id of the lock set that holds this resource.
@@ -73,7 +73,7 @@ fn inner<'a>(endpoints: &'a str, rest: &[&'a str]) -> Vec<&'a str> {
 }
 
 #[test]
-fn a_disk_that_a_script_locks_is_its_own_until_it_ends() {
+fn script_holds_its_disk_lock_until_it_exits() {
     let cluster = Cluster::start(&Shape::usual());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     for shelf in ["shelf-1", "shelf-2"] {
@@ -108,16 +108,16 @@ fn a_disk_that_a_script_locks_is_its_own_until_it_ends() {
         let blocks = explained["blocks"].as_array().map(Vec::len).unwrap_or_default();
         if blocks == 1 { Ok(()) } else { Err(explained.to_string()) }
     });
-    let told = sdm.done(&["explain", "disk/a"]);
-    assert_eq!((text_of(&told, "kind"), text_of(&told, "state")), ("disk", "locked"), "{told}");
+    let explanation = sdm.done(&["explain", "disk/a"]);
+    assert_eq!((text_of(&explanation, "kind"), text_of(&explanation, "state")), ("disk", "locked"), "{explanation}");
     let_go(&files, "a");
     assert_eq!(script.finish().code, 0);
     waiting.finish().result();
-    cluster.nobody_panicked();
+    cluster.assert_no_panics();
 }
 
 #[test]
-fn a_command_under_a_lock_takes_none_of_its_own_and_needs_all_that_it_touches() {
+fn command_under_a_lock_acquires_none_and_needs_full_coverage() {
     let cluster = Cluster::start(&Shape::usual());
     let sdm = cluster.sdm();
     for shelf in ["shelf-1", "shelf-2"] {
@@ -149,7 +149,7 @@ fn a_command_under_a_lock_takes_none_of_its_own_and_needs_all_that_it_touches() 
 }
 
 #[test]
-fn a_broken_lock_ends_the_command_under_it_and_goes_to_who_waits() {
+fn breaking_a_lock_ends_its_command_and_grants_the_waiter() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let (first, session) = hold(&sdm, &files, "first", &["torn"]);
@@ -158,10 +158,10 @@ fn a_broken_lock_ends_the_command_under_it_and_goes_to_who_waits() {
     let second = {
         let (sdm, files) = (cluster.sdm(), &files_of_second);
         let stop = files.join("second.stop");
-        std::fs::write(&stop, "").expect("the folder takes files");
+        std::fs::write(&stop, "").expect("the directory is writable");
         sdm.start(&["lock", "acquire", "torn", "--wait", "60s", "--", "true"])
     };
-    until("somebody waits", || {
+    until("a waiter is queued", || {
         let waiters = sdm.done(&["lock", "show", &lock])["waiters"].as_u64().unwrap_or_default();
         if waiters == 1 { Ok(()) } else { Err(format!("{waiters} wait")) }
     });
@@ -171,7 +171,7 @@ fn a_broken_lock_ends_the_command_under_it_and_goes_to_who_waits() {
     sdm.refused(&["lock", "release", &lock]).says(6, "SESSION_NOT_NAMED", &[&session]);
     let broken = sdm.done(&["lock", "break", &lock, "--reason", "it hangs"]);
     assert_eq!(broken["lock"]["id"], lock.as_str());
-    assert_eq!(second.finish().code, 0, "whoever waits gets it at once");
+    assert_eq!(second.finish().code, 0, "the waiter gets the lock immediately");
     let ended = first.finish().refusal();
     assert_eq!((ended.code, ended.reason()), (12, "LOCK_BROKEN"));
     assert!(ended.message().contains("it hangs"), "{}", ended.message());
@@ -179,7 +179,7 @@ fn a_broken_lock_ends_the_command_under_it_and_goes_to_who_waits() {
 }
 
 #[test]
-fn a_lock_is_given_back_by_its_session() {
+fn lock_is_released_by_its_session() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let (holder, session) = hold(&sdm, &files, "own", &["given-back"]);
@@ -210,14 +210,14 @@ fn a_disks_lock_is_not_broken_while_its_session_lives() {
 }
 
 #[test]
-fn a_running_transaction_is_told_from_its_lock_to_its_workers_session_and_ends_when_asked() {
+fn running_transaction_is_traced_from_lock_to_worker_session_and_aborted() {
     let mut cluster = Cluster::start(&Shape::usual());
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     cluster.make_domain("shelf-1");
-    let folder = cluster.make_domain("shelf-2");
+    let dir = cluster.make_domain("shelf-2");
     let file = noise(files.path(), "a", 96);
     import(&sdm, &file, "a", "shelf-1");
-    let place = Place { domain: "shelf-2", folder: &folder };
+    let place = Place { domain: "shelf-2", dir: &dir };
     let (id, held) = hold_move(&cluster, &sdm, "host-1", "a", "shelf-1", place);
     let lock = lock_on(&sdm, "disk/a");
     let explained = sdm.done(&["lock", "explain", &lock]);
@@ -232,7 +232,7 @@ fn a_running_transaction_is_told_from_its_lock_to_its_workers_session_and_ends_w
     // Kill the worker. Its output becomes garbage, and the transaction reports what it is waiting for.
     drop(held.stopped);
     cluster.kill("host-1");
-    until("nobody works for it", || {
+    until("no worker runs it", || {
         let explained = sdm.done(&["lock", "explain", &lock]);
         if text_of(&explained, "state") == "stale" { Ok(()) } else { Err(explained.to_string()) }
     });

@@ -49,7 +49,7 @@ fn stage(cluster: &Cluster, name: &str) -> Stage {
 
 impl Stage {
     fn hold_move(&self, cluster: &Cluster, disk: &str) -> (String, Held) {
-        let to = Place { domain: &self.to, folder: &self.target };
+        let to = Place { domain: &self.to, dir: &self.target };
         hold_move(cluster, &self.sdm, "host-1", disk, &self.from, to)
     }
 
@@ -70,7 +70,7 @@ fn ended(sdm: &Sdm, id: &str, phase: &str) -> Value {
 }
 
 #[test]
-fn ctrl_c_leaves_the_move_to_go_on() {
+fn ctrl_c_leaves_the_move_running() {
     let cluster = Shared::cluster();
     let stage = stage(&cluster, "left-alone");
     let (id, held) = stage.hold_move(&cluster, "left-alone");
@@ -86,12 +86,12 @@ fn ctrl_c_leaves_the_move_to_go_on() {
 }
 
 #[test]
-fn ctrl_c_ends_an_import_at_once_with_all_that_it_held() {
+fn ctrl_c_aborts_an_import_and_releases_its_resources() {
     let cluster = Shared::cluster();
     let stage = stage(&cluster, "not-wanted");
     let file = noise(stage.work.path(), "unwanted", 64);
-    let folder = Place { domain: &stage.to, folder: &stage.target };
-    let (id, held) = hold_import(&cluster, "host-1", &file, "unwanted", folder);
+    let dir = Place { domain: &stage.to, dir: &stage.target };
+    let (id, held) = hold_import(&cluster, "host-1", &file, "unwanted", dir);
     let Held { command, stopped, .. } = held;
     send(command.pid(), Signal::INT);
     let refused = command.finish().refusal();
@@ -118,8 +118,8 @@ fn a_move_that_is_aborted_leaves_the_disk_where_it_was() {
     assert_eq!(aborted["phase"], "aborted", "{aborted}");
     command.finish().refusal().says(8, "ABORTED", &["second thoughts"]);
     stopped.go_on();
-    let (_, told) = story(&stage.sdm, &id);
-    assert!(told.iter().any(|line| line.contains("second thoughts")), "{told:#?}");
+    let (_, history_lines) = story(&stage.sdm, &id);
+    assert!(history_lines.iter().any(|line| line.contains("second thoughts")), "{history_lines:#?}");
     // A repeated abort changes nothing, and a committed operation cannot be aborted.
     assert_eq!(stage.sdm.done(&["txn", "abort", &id])["phase"], "aborted");
     stage.disk_is("aborted", "aborted-1");
@@ -133,7 +133,7 @@ fn a_move_that_is_aborted_leaves_the_disk_where_it_was() {
 }
 
 #[test]
-fn a_command_that_does_not_wait_answers_with_what_it_began() {
+fn no_wait_returns_the_started_transaction() {
     let cluster = Shared::cluster();
     let stage = stage(&cluster, "not-waited");
     let id = request_id(&stage.sdm);
@@ -149,7 +149,7 @@ fn a_command_that_does_not_wait_answers_with_what_it_began() {
 }
 
 #[test]
-fn what_runs_is_shown_as_a_transaction_a_job_and_a_lock() {
+fn running_operation_is_listed_as_transaction_job_and_lock() {
     let cluster = Shared::cluster();
     let stage = stage(&cluster, "looked-at");
     let (id, held) = stage.hold_move(&cluster, "looked-at");
@@ -179,7 +179,7 @@ fn items_of<'a>(value: &'a Value, key: &str) -> &'a [Value] {
 }
 
 #[test]
-fn who_waits_is_told_for_whom_while_it_waits() {
+fn waiting_command_shows_the_lock_holder() {
     let cluster = Shared::cluster();
     let stage = stage(&cluster, "told");
     let (id, held) = stage.hold_move(&cluster, "told");
@@ -192,13 +192,13 @@ fn who_waits_is_told_for_whom_while_it_waits() {
 }
 
 #[test]
-fn what_a_command_cannot_end_itself_is_ended_with_it() {
+fn interrupted_command_aborts_operations_that_depend_on_it() {
     let cluster = Shared::cluster();
     let stage = stage(&cluster, "cut");
     // The file changes during the upload, so the result would match neither version.
     let file = noise(stage.work.path(), "changing", 64);
     let target = cluster.path("cut-1").join(text_of(&stage.sdm.done(&["domain", "show", "cut-1"]), "id"));
-    let (id, held) = hold_import(&cluster, "host-1", &file, "changing", Place { domain: "cut-1", folder: &target });
+    let (id, held) = hold_import(&cluster, "host-1", &file, "changing", Place { domain: "cut-1", dir: &target });
     std::fs::File::options().write(true).open(&file).expect("it is there").set_len(1 << 20).expect("it is cut");
     let refused = held.go_on().finish().refusal();
     refused.states(5, "FILE_CHANGED", &[text(&file)]);
@@ -207,14 +207,14 @@ fn what_a_command_cannot_end_itself_is_ended_with_it() {
 
     // The export's destination directory is removed.
     let exports = Scratch::new("exports");
-    let folder = exports.folder("gone");
-    let (command, stopped, _) = hold_export(&stage.sdm, "cut", &folder);
-    std::fs::rename(&folder, exports.join("elsewhere")).expect("it is renamed");
+    let dir = exports.dir("gone");
+    let (command, stopped, _) = hold_export(&stage.sdm, "cut", &dir);
+    std::fs::rename(&dir, exports.join("elsewhere")).expect("it is renamed");
     stopped.go_on();
     let over = command.finish();
     assert!(over.code == 0 || !over.stderr.contains("panicked"), "{over:?}");
-    assert!(!Path::new(&folder).exists());
-    until("nobody holds the disk", || {
+    assert!(!Path::new(&dir).exists());
+    until("the disk is unlocked", || {
         let locks: Vec<_> =
             list(&stage.sdm, "lock").into_iter().filter(|lock| text_of(lock, "why").contains("disk cut")).collect();
         if locks.is_empty() { Ok(()) } else { Err(format!("{locks:?}")) }

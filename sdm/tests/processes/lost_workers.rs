@@ -36,22 +36,22 @@ fn import(sdm: &Sdm, file: &Path, name: &str, domain: &str) {
 }
 
 #[track_caller]
-fn holds(sdm: &Sdm, disk: &str, file: &Path, folder: &Path) {
-    let exported = folder.join(format!("{disk}.exported"));
+fn holds(sdm: &Sdm, disk: &str, file: &Path, dir: &Path) {
+    let exported = dir.join(format!("{disk}.exported"));
     sdm.done(&["disk", "export", disk, text(&exported), "--overwrite"]);
     assert_eq!(differing_bytes(file, &exported), None, "{disk} is not what was imported");
     std::fs::remove_file(exported).expect("it was just made");
 }
 
 #[test]
-fn imports_and_exports_begin_again_at_another_worker_when_theirs_dies() {
+fn imports_and_exports_restart_on_another_worker() {
     let mut cluster = Cluster::start(&Shape::usual());
-    let folder = cluster.make_domain("shelf-1");
+    let dir = cluster.make_domain("shelf-1");
     let (sdm, files, exports) = (cluster.sdm(), Scratch::new("files"), Scratch::new("exports"));
     let (first, second) = (noise(files.path(), "first", MIB), noise(files.path(), "second", MIB));
     import(&sdm, &first, "first", "shelf-1");
     let (export, stopped, target) = hold_export(&sdm, "first", exports.path());
-    let place = Place { domain: "shelf-1", folder: &folder };
+    let place = Place { domain: "shelf-1", dir: &dir };
     let (_, held) = hold_import(&cluster, "host-1", &second, "second", place);
     cluster.add_worker("host-2", &[]);
     cluster.start_node("host-2");
@@ -59,26 +59,26 @@ fn imports_and_exports_begin_again_at_another_worker_when_theirs_dies() {
     cluster.kill("host-1");
     stopped.go_on();
     let imported = held.command.finish().result();
-    let (_, told) = story(&sdm, text_of(&imported["transaction"], "id"));
+    let (_, history_lines) = story(&sdm, text_of(&imported["transaction"], "id"));
     for part in ["worker host-1 is lost", "assigned to worker host-2"] {
-        assert!(told.iter().any(|line| line.contains(part)), "no word of {part:?} in {told:#?}");
+        assert!(history_lines.iter().any(|line| line.contains(part)), "no word of {part:?} in {history_lines:#?}");
     }
     export.finish().result();
     assert_eq!(differing_bytes(&first, &target), None);
     holds(&sdm, "second", &second, files.path());
     sdm.done(&["gc", "run"]);
-    ovirt::nothing_is_left_over(&folder);
+    ovirt::nothing_is_left_over(&dir);
     nothing_is_open(&sdm);
 }
 
 #[test]
-fn a_pull_begins_again_when_the_worker_of_its_source_dies_or_comes_back() {
+fn pull_restarts_when_the_source_worker_dies_or_returns() {
     let mut cluster = Cluster::start(&Shape::two_shelves());
     let (from, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "pulled", MIB);
     import(&sdm, &file, "pulled", "shelf-1");
-    let (id, held) = hold_move(&cluster, &sdm, "host-2", "pulled", "shelf-1", Place { domain: "shelf-2", folder: &to });
+    let (id, held) = hold_move(&cluster, &sdm, "host-2", "pulled", "shelf-1", Place { domain: "shelf-2", dir: &to });
     cluster.kill("host-1");
     let command = held.go_on();
     // No other worker reaches the source, so the move waits.
@@ -95,13 +95,13 @@ fn a_pull_begins_again_when_the_worker_of_its_source_dies_or_comes_back() {
 }
 
 #[test]
-fn a_worker_that_comes_back_late_finds_its_work_done_and_harms_nothing() {
+fn late_worker_finds_its_work_done_and_changes_nothing() {
     let mut cluster = Cluster::start(&Shape::usual());
     let (from, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "late", MIB);
     import(&sdm, &file, "late", "shelf-1");
-    let (id, held) = hold_move(&cluster, &sdm, "host-1", "late", "shelf-1", Place { domain: "shelf-2", folder: &to });
+    let (id, held) = hold_move(&cluster, &sdm, "host-1", "late", "shelf-1", Place { domain: "shelf-2", dir: &to });
     let (dot_name, command) = (held.dot_name.clone(), held.command);
     // Stop the worker as well as its copy, so that its heartbeats stop too.
     let host = cluster.pid("host-1");
@@ -109,11 +109,11 @@ fn a_worker_that_comes_back_late_finds_its_work_done_and_harms_nothing() {
     cluster.add_worker("host-2", &[]);
     cluster.start_node("host-2");
     assert_eq!(command.finish().result()["disk"]["domain"], "shelf-2");
-    let (_, told) = story(&sdm, &id);
-    assert!(told.iter().any(|line| line.contains("worker host-1 is lost")), "{told:#?}");
+    let (_, history_lines) = story(&sdm, &id);
+    assert!(history_lines.iter().any(|line| line.contains("worker host-1 is lost")), "{history_lines:#?}");
     let moved = sdm.done(&["disk", "show", "late"]);
     sdm.done(&["gc", "run"]);
-    assert!(!dot_names(&to).contains(&dot_name), "the lost attempt's folder is there");
+    assert!(!dot_names(&to).contains(&dot_name), "the lost attempt's directory is there");
 
     drop(held.stopped);
     worker.go_on();
@@ -135,7 +135,7 @@ fn a_worker_that_comes_back_late_finds_its_work_done_and_harms_nothing() {
 }
 
 #[test]
-fn a_move_whose_io_process_is_killed_goes_on_from_its_checkpoint() {
+fn move_resumes_from_checkpoint_after_io_process_is_killed() {
     let cluster = Cluster::start(&Shape::usual());
     let (_, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
     let sdm = cluster.sdm();
@@ -149,7 +149,7 @@ fn a_move_whose_io_process_is_killed_goes_on_from_its_checkpoint() {
     for (at, bytes) in &pieces {
         volume().write_all_at(bytes, *at).expect("written");
     }
-    let (id, held) = hold_move(&cluster, &sdm, "host-1", "long", "shelf-1", Place { domain: "shelf-2", folder: &to });
+    let (id, held) = hold_move(&cluster, &sdm, "host-1", "long", "shelf-1", Place { domain: "shelf-2", dir: &to });
     let [copying] = held.stopped.pids()[..] else { panic!("one process copies") };
     let command = held.go_on();
     // The copy runs only between polls, so slow polls cannot miss the checkpoint.
@@ -163,9 +163,17 @@ fn a_move_whose_io_process_is_killed_goes_on_from_its_checkpoint() {
         Ok(())
     });
     assert_eq!(command.finish().result()["disk"]["domain"], "shelf-2");
-    assert!(cluster.said("host-1").contains("resuming its copy in a new process"), "{}", cluster.said("host-1"));
-    let (_, told) = story(&sdm, &id);
-    assert_eq!(told.iter().filter(|line| line.contains("assigned to worker")).count(), 1, "{told:#?}");
+    assert!(
+        cluster.read_log("host-1").contains("resuming its copy in a new process"),
+        "{}",
+        cluster.read_log("host-1")
+    );
+    let (_, history_lines) = story(&sdm, &id);
+    assert_eq!(
+        history_lines.iter().filter(|line| line.contains("assigned to worker")).count(),
+        1,
+        "{history_lines:#?}"
+    );
     // Moving the disk back verifies the hash that the two processes computed together.
     sdm.done(&["disk", "move", "long", "--to", "shelf-1"]);
     for (at, bytes) in &pieces {

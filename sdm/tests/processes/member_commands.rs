@@ -35,8 +35,8 @@ fn done_twice(sdm: &Sdm, arguments: &[&str]) -> Value {
 #[track_caller]
 fn ends_with(cluster: &mut Cluster, name: &str, reason: &str) {
     let ended = cluster.process(name).expect("it was started").ended(Duration::from_secs(60));
-    assert_eq!(ended.code(), Some(PRECONDITION), "{name}: {}", cluster.said(name));
-    assert!(cluster.said(name).contains(reason), "{name}: {}", cluster.said(name));
+    assert_eq!(ended.code(), Some(PRECONDITION), "{name}: {}", cluster.read_log(name));
+    assert!(cluster.read_log(name).contains(reason), "{name}: {}", cluster.read_log(name));
     cluster.kill(name);
 }
 
@@ -56,11 +56,11 @@ fn an_operator_grows_shrinks_and_repairs_a_cluster() {
 
     // A host is lost for good, and the learner takes its place.
     cluster.kill("node-c");
-    let status = until("the dead one is told", || {
+    let status = until("the dead member is reported", || {
         let status = cluster.status()?;
         let checks = status["checks"].as_array().cloned().unwrap_or_default();
-        let told = checks.into_iter().find(|check| check["code"] == "MEMBER_UNREACHABLE");
-        told.ok_or_else(|| status.to_string())
+        let reported = checks.into_iter().find(|check| check["code"] == "MEMBER_UNREACHABLE");
+        reported.ok_or_else(|| status.to_string())
     });
     for command in ["sdm member remove node-c", "sdm member replace node-c --with"] {
         assert!(status["hint"].as_str().unwrap_or_default().contains(command), "{status}");
@@ -88,9 +88,9 @@ fn an_operator_grows_shrinks_and_repairs_a_cluster() {
 }
 
 fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("a folder is made");
-    for entry in std::fs::read_dir(from).expect("a folder is read") {
-        let entry = entry.expect("a folder is read");
+    std::fs::create_dir_all(to).expect("a directory is created");
+    for entry in std::fs::read_dir(from).expect("a directory is read") {
+        let entry = entry.expect("a directory is read");
         let target = to.join(entry.file_name());
         if entry.file_type().expect("a file has a type").is_dir() {
             copy(&entry.path(), &target);
@@ -108,28 +108,28 @@ fn end(cluster: &mut Cluster, name: &str) {
 }
 
 #[test]
-fn a_folder_that_was_put_back_from_a_copy_does_not_take_part() {
+fn data_directory_restored_from_a_copy_cannot_rejoin() {
     let mut cluster = Cluster::start(&Shape::usual().hosts(&[]));
     end(&mut cluster, "node-c");
-    let (folder, saved) = (cluster.path("node-c"), cluster.path("saved"));
-    copy(&folder, &saved);
+    let (dir, saved) = (cluster.path("node-c"), cluster.path("saved"));
+    copy(&dir, &saved);
     cluster.start_node("node-c");
     cluster.await_members(3);
     until("its start is reported", || {
-        let said = cluster.said("node-c");
-        let told =
-            said.lines().any(|line| line.contains("reported this start to the cluster") && line.contains("start=2"));
-        if told { Ok(()) } else { Err(said) }
+        let log = cluster.read_log("node-c");
+        let reported =
+            log.lines().any(|line| line.contains("reported this start to the cluster") && line.contains("start=2"));
+        if reported { Ok(()) } else { Err(log) }
     });
     end(&mut cluster, "node-c");
-    std::fs::remove_dir_all(&folder).expect("the folder is removed");
-    copy(&saved, &folder);
+    std::fs::remove_dir_all(&dir).expect("the directory is removed");
+    copy(&saved, &dir);
     cluster.start_node("node-c");
     ends_with(&mut cluster, "node-c", "OLD_COPY");
 
     // Follow the hint: remove the member and rejoin with an empty data directory.
     cluster.sdm().done(&["member", "remove", "node-c"]);
-    std::fs::remove_dir_all(&folder).expect("the folder is removed");
+    std::fs::remove_dir_all(&dir).expect("the directory is removed");
     cluster.start_node("node-c");
     cluster.await_members(3);
 }

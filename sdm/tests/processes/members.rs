@@ -27,7 +27,7 @@ fn with_role(status: &Value, role: &str) -> usize {
 }
 
 #[test]
-fn three_members_go_on_without_their_leader_and_take_it_back() {
+fn three_members_survive_leader_loss_and_it_rejoins() {
     let mut cluster = Cluster::start(&Shape::usual().hosts(&[]));
     let before = cluster.sdm().done(&["status", "--check"]);
     assert_eq!(reachable(&before), ["node-a", "node-b", "node-c"]);
@@ -36,7 +36,7 @@ fn three_members_go_on_without_their_leader_and_take_it_back() {
     let killed = cluster.leader();
     cluster.kill(&killed);
     cluster.leader_other_than(&killed);
-    let after = until("the dead one is told", || {
+    let after = until("the dead member is reported", || {
         let status = cluster.status()?;
         if reachable(&status).len() == 2 { Ok(status) } else { Err(status.to_string()) }
     });
@@ -51,7 +51,7 @@ fn three_members_go_on_without_their_leader_and_take_it_back() {
 }
 
 #[test]
-fn a_single_survivor_of_three_says_what_each_endpoint_answered() {
+fn sole_survivor_reports_each_endpoint_response() {
     let mut cluster = Cluster::start(&Shape::usual().hosts(&[]));
     cluster.kill("node-a");
     cluster.kill("node-b");
@@ -71,7 +71,7 @@ fn a_single_survivor_of_three_says_what_each_endpoint_answered() {
         for name in cluster.member_names() {
             let address = cluster.address_of(&name);
             let line = blockers.iter().find(|line| line.starts_with(&format!("endpoint {address}: ")));
-            let line = line.unwrap_or_else(|| panic!("{name} is not told: {refused:?}"));
+            let line = line.unwrap_or_else(|| panic!("{name} is not listed: {refused:?}"));
             let expected = if name == "node-c" { "reaches 1 of 3 voters" } else { "Connection refused" };
             assert!(line.contains(expected), "{line}");
         }
@@ -97,7 +97,7 @@ fn a_single_survivor_of_three_says_what_each_endpoint_answered() {
 }
 
 #[test]
-fn a_member_that_comes_later_waits_for_its_turn_and_a_learner_never_votes() {
+fn late_member_waits_its_turn_and_learner_never_votes() {
     let mut cluster = Cluster::prepare(&Shape::usual().hosts(&[]));
     // Start the joining members before the member that they join.
     cluster.start_node("node-c");
@@ -122,7 +122,7 @@ fn a_member_that_comes_later_waits_for_its_turn_and_a_learner_never_votes() {
 }
 
 #[test]
-fn a_leader_that_hangs_is_replaced_and_comes_back_as_one_of_the_others() {
+fn hung_leader_is_replaced_and_rejoins_as_follower() {
     let cluster = Cluster::start(&Shape::usual());
     cluster.make_domain("shelf-1");
     let leader = cluster.leader();
@@ -144,13 +144,13 @@ fn a_leader_that_hangs_is_replaced_and_comes_back_as_one_of_the_others() {
 }
 
 #[test]
-fn members_that_are_told_to_end_do_so_at_once_and_in_order() {
+fn members_shut_down_promptly_and_cleanly() {
     let mut cluster = Cluster::start(&Shape::usual());
     cluster.make_domain("shelf-1");
     for name in ["host-1".to_owned(), cluster.leader()] {
         send(cluster.pid(&name), rustix::process::Signal::TERM);
         let status = cluster.process(&name).expect("it runs").ended(Duration::from_secs(30));
-        assert_eq!(status.code(), Some(0), "{name}: {}", cluster.said(&name));
+        assert_eq!(status.code(), Some(0), "{name}: {}", cluster.read_log(&name));
         cluster.kill(&name);
         cluster.leader_other_than(&name);
         cluster.start_node(&name);
@@ -161,11 +161,11 @@ fn members_that_are_told_to_end_do_so_at_once_and_in_order() {
 }
 
 #[test]
-fn a_process_opens_no_port_but_its_own_and_takes_a_folder_with_lost_and_found() {
+fn process_opens_only_its_port_and_accepts_lost_and_found() {
     let mut cluster = Cluster::prepare(&Shape::smallest());
     for name in ["node-a", "host-1"] {
         // Operators often give a member a new, dedicated file system.
-        cluster.scratch().folder(&format!("{name}/lost+found"));
+        cluster.scratch().dir(&format!("{name}/lost+found"));
         cluster.start_node(name);
     }
     cluster.await_members(1);
@@ -180,7 +180,7 @@ fn a_process_opens_no_port_but_its_own_and_takes_a_folder_with_lost_and_found() 
 }
 
 #[test]
-fn a_member_keeps_what_its_folder_holds_whatever_it_is_told() {
+fn existing_data_directory_overrides_startup_options() {
     let mut cluster = Cluster::start(&Shape::smallest().hosts(&[]));
     let before = cluster.sdm().done(&["status"]);
     cluster.kill("node-a");
@@ -188,16 +188,20 @@ fn a_member_keeps_what_its_folder_holds_whatever_it_is_told() {
     cluster.await_members(1);
     let after = cluster.sdm().done(&["status"]);
     assert_eq!(before["cluster_id"], after["cluster_id"]);
-    assert!(cluster.said("node-a").contains("already contains a member, resuming it"), "{}", cluster.said("node-a"));
+    assert!(
+        cluster.read_log("node-a").contains("already contains a member, resuming it"),
+        "{}",
+        cluster.read_log("node-a")
+    );
     // Two processes cannot share a data directory.
-    let folder = cluster.path("node-a");
-    let again = ["coordinator", "--name", "node-a", "--listen", "127.0.0.1:0", "--data-dir", text(&folder)];
+    let dir = cluster.path("node-a");
+    let again = ["coordinator", "--name", "node-a", "--listen", "127.0.0.1:0", "--data-dir", text(&dir)];
     let refused = Sdm::default().refused(&again);
-    refused.states(5, "FOLDER_IN_USE", &[text(&folder), "another --data-dir"]);
+    refused.states(5, "FOLDER_IN_USE", &[text(&dir), "another --data-dir"]);
     // An empty directory is not a member.
     let empty = cluster.path("empty");
-    let nobody = ["coordinator", "--name", "node-x", "--listen", "127.0.0.1:0", "--data-dir", text(&empty)];
-    let refused = Sdm::default().refused(&nobody);
+    let no_member_args = ["coordinator", "--name", "node-x", "--listen", "127.0.0.1:0", "--data-dir", text(&empty)];
+    let refused = Sdm::default().refused(&no_member_args);
     refused.says(refused.code, refused.reason(), &[text(&empty)]);
     assert!(refused.hint().contains("--bootstrap"), "{refused:?}");
 }

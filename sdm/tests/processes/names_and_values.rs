@@ -14,14 +14,14 @@ use crate::host::text;
 const PLAIN: &str = "0f0f0f0f-1111-4222-8333-555555555555";
 
 /// An id that matches no object.
-const NOBODY: &str = "0f0f0f0f-1111-4222-8333-444444444444";
+const UNKNOWN_ID: &str = "0f0f0f0f-1111-4222-8333-444444444444";
 
 fn create(sdm: &Sdm, name: &str, domain: &str) {
     sdm.done(&["disk", "create", name, "--domain", domain, "--size", "64K"]);
 }
 
 #[test]
-fn what_does_not_exist_is_named_by_name_or_id() {
+fn not_found_error_includes_the_name_or_id() {
     let cluster = Shared::cluster();
     cluster.make_domain("known");
     let sdm = cluster.sdm();
@@ -29,7 +29,7 @@ fn what_does_not_exist_is_named_by_name_or_id() {
     let file = cluster.path("known-file");
     std::fs::write(&file, "bytes").unwrap();
     let never = cluster.path("never-written");
-    for unknown in ["unknown", NOBODY] {
+    for unknown in ["unknown", UNKNOWN_ID] {
         let disk: [&[&str]; 5] = [
             &["disk", "show", unknown],
             &["disk", "delete", unknown],
@@ -51,14 +51,14 @@ fn what_does_not_exist_is_named_by_name_or_id() {
             sdm.refused(arguments).says(3, "DOMAIN_NOT_FOUND", &[unknown]);
         }
     }
-    sdm.refused(&["txn", "show", NOBODY]).says(3, "TXN_NOT_FOUND", &[NOBODY]);
+    sdm.refused(&["txn", "show", UNKNOWN_ID]).says(3, "TXN_NOT_FOUND", &[UNKNOWN_ID]);
     assert_eq!(std::fs::read(&file).unwrap(), b"bytes", "an export of nothing wrote");
     assert!(!never.exists());
     assert!(!names(&list(&sdm, "disk")).contains(&"x".to_owned()));
 }
 
 #[test]
-fn a_name_is_given_once() {
+fn names_are_unique() {
     let cluster = Shared::cluster();
     cluster.make_domain("taken");
     cluster.make_domain("taken-2");
@@ -74,7 +74,7 @@ fn a_name_is_given_once() {
         let import = ["disk", "import", text(&file), "--name", "taken-disk", "--domain", domain, "--format", "raw"];
         sdm.refused(&import).says(4, "DISK_EXISTS", &["taken-disk"]);
     }
-    let path = cluster.scratch().folder("taken-elsewhere");
+    let path = cluster.scratch().dir("taken-elsewhere");
     let again = sdm.refused(&["domain", "create", "taken", "--path", text(&path), "--local"]);
     again.says(4, "DOMAIN_EXISTS", &["taken"]);
     assert_eq!(std::fs::read_dir(&path).unwrap().count(), 0, "a refused domain left something");
@@ -83,23 +83,23 @@ fn a_name_is_given_once() {
 }
 
 #[test]
-fn what_is_no_name_is_refused_wherever_it_stands() {
+fn invalid_name_is_refused_in_every_position() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
     let long = "x".repeat(129);
-    for bad in ["", "../x", "a b", "-x", ".x", "ä", "x/y", "x\n", NOBODY, &long] {
+    for bad in ["", "../x", "a b", "-x", ".x", "ä", "x/y", "x\n", UNKNOWN_ID, &long] {
         let name = ["disk", "create", "--domain", "d", "--size", "1M", "--", bad];
         sdm.refused(&name).says(2, "BAD_NAME", &[]);
         let domain = ["domain", "create", "--path", "/nowhere", "--", bad];
         sdm.refused(&domain).says(2, "BAD_NAME", &[]);
-        if bad != NOBODY {
+        if bad != UNKNOWN_ID {
             sdm.refused(&["disk", "show", "--", bad]).says(2, "BAD_NAME", &[]);
         }
     }
 }
 
 #[test]
-fn what_is_no_size_is_refused_and_so_is_what_no_disk_can_have() {
+fn invalid_and_unsupported_sizes_are_refused() {
     let cluster = Shared::cluster();
     cluster.make_domain("sizes");
     let sdm = cluster.sdm();
@@ -125,19 +125,19 @@ fn what_is_no_size_is_refused_and_so_is_what_no_disk_can_have() {
 }
 
 #[test]
-fn a_disk_is_not_moved_to_where_it_is() {
+fn move_to_the_current_domain_is_refused() {
     let cluster = Shared::cluster();
-    let folder = cluster.make_domain("here");
+    let dir = cluster.make_domain("here");
     let sdm = cluster.sdm();
     create(&sdm, "stays", "here");
     let before = sdm.done(&["disk", "show", "stays"]);
     sdm.refused(&["disk", "move", "stays", "--to", "here"]).says(5, "ALREADY_THERE", &["stays", "here"]);
     assert_eq!(sdm.done(&["disk", "show", "stays"]), before);
-    assert_eq!(cluster::dot_names(&folder).len(), 0);
+    assert_eq!(cluster::dot_names(&dir).len(), 0);
 }
 
 #[test]
-fn a_request_id_names_one_request_whichever_member_gets_the_repetition() {
+fn request_id_is_deduplicated_across_members() {
     let cluster = Shared::cluster();
     cluster.make_domain("repeated");
     let members = cluster.member_names();
@@ -174,7 +174,7 @@ fn a_request_id_names_one_request_whichever_member_gets_the_repetition() {
 }
 
 #[test]
-fn an_id_that_another_cluster_issued_is_refused_and_a_plain_one_serves() {
+fn id_from_another_cluster_is_refused_and_plain_id_is_accepted() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
     sdm.refused(&["disk", "delete", "x", "--request-id", "not-a-uuid"]).says(2, "BAD_REQUEST_ID", &["not-a-uuid"]);

@@ -8,7 +8,7 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::transaction_service_client::TransactionServiceClient;
 
 #[test]
-fn every_member_has_a_noop_done_by_a_worker() {
+fn noop_via_any_member_runs_on_a_worker() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -20,8 +20,8 @@ fn every_member_has_a_noop_done_by_a_worker() {
             client.begin_noop(request).await.unwrap().into_inner().transaction.unwrap()
         });
         assert_eq!(txn.phase, "committed", "{txn:?}");
-        let told: Vec<&str> = txn.history.iter().map(|event| event.text.as_str()).collect();
-        assert!(told.iter().any(|text| text.contains("assigned to worker host-1")), "{told:?}");
+        let history_lines: Vec<&str> = txn.history.iter().map(|event| event.text.as_str()).collect();
+        assert!(history_lines.iter().any(|text| text.contains("assigned to worker host-1")), "{history_lines:?}");
         // Begun in one entry, committed by another.
         let entries: std::collections::BTreeSet<u64> = txn.history.iter().map(|event| event.index).collect();
         assert_eq!(entries.len(), 2, "{:?}", txn.history);

@@ -43,7 +43,7 @@ fn with<'a>(line: &'a [String], more: &[&'a str]) -> Vec<&'a str> {
 }
 
 #[test]
-fn each_operation_leaves_what_it_should_and_a_repetition_changes_nothing() {
+fn each_operation_has_its_expected_result_and_is_idempotent() {
     if !ready("each_operation_leaves_what_it_should", TOOLS) {
         return;
     }
@@ -60,7 +60,7 @@ fn each_operation_leaves_what_it_should_and_a_repetition_changes_nothing() {
 }
 
 #[test]
-fn a_dry_run_of_each_operation_tells_its_plan_and_does_nothing() {
+fn dry_run_of_each_operation_shows_its_plan_and_changes_nothing() {
     if !ready("a_dry_run_of_each_operation", TOOLS) {
         return;
     }
@@ -78,8 +78,8 @@ fn a_dry_run_of_each_operation_tells_its_plan_and_does_nothing() {
         assert!(plan["log_entries"].as_u64().is_some_and(|entries| entries > 0), "{plan}");
         let unknown = world.sdm.refused(&["txn", "show", &id]);
         unknown.says(3, "TXN_NOT_FOUND", &[&id]);
-        let told = world.sdm.run_for_people(&with(&line, &["--dry-run"]));
-        assert!(told.stdout.ends_with("dry run: nothing was changed\n"), "{told:?}");
+        let response = world.sdm.run_for_people(&with(&line, &["--dry-run"]));
+        assert!(response.stdout.ends_with("dry run: nothing was changed\n"), "{response:?}");
     });
 }
 
@@ -89,7 +89,7 @@ fn items_of(plan: &Value, key: &str) -> Vec<Value> {
 }
 
 #[test]
-fn each_operation_asked_of_two_members_at_once_is_one_transaction() {
+fn each_operation_sent_to_two_members_is_one_transaction() {
     if !ready("each_operation_asked_of_two_members_at_once", TOOLS) {
         return;
     }
@@ -141,7 +141,7 @@ fn each_operation_that_is_aborted_leaves_nothing() {
 }
 
 #[test]
-fn what_a_guest_sees_of_a_chain_or_a_snapshot_is_exported_as_one_file() {
+fn chain_or_snapshot_is_exported_as_one_flat_file() {
     if !ready("what_a_guest_sees_of_a_chain_or_a_snapshot_is_exported", TOOLS) {
         return;
     }
@@ -166,10 +166,10 @@ fn what_a_guest_sees_of_a_chain_or_a_snapshot_is_exported_as_one_file() {
         (&["--snapshot", "one"], then(0)),
     ];
     for (options, content) in cases {
-        let told = world.sdm.done(&with(&line.map(str::to_owned), options));
+        let response = world.sdm.done(&with(&line.map(str::to_owned), options));
         let sent = std::fs::read(&file).expect("it was written");
         assert!(sent == std::fs::read(content).expect("the model's file is there"), "{options:?}");
-        assert_eq!(text_of(&told, "blake3"), blake3::hash(&sent).to_hex().as_str());
+        assert_eq!(text_of(&response, "blake3"), blake3::hash(&sent).to_hex().as_str());
     }
     world.check();
     nothing_is_open(&world.sdm);

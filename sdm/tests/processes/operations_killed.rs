@@ -22,7 +22,7 @@ use crate::operations::operation;
 const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("sha1sum")];
 
 #[test]
-fn an_operation_whose_processes_are_killed_is_done_or_has_never_been() {
+fn operations_are_atomic_when_processes_are_killed() {
     if !ready("an_operation_whose_processes_are_killed", TOOLS) {
         return;
     }

@@ -34,7 +34,7 @@ fn blocked_by(refused: &Refused, who: &str) {
 }
 
 #[test]
-fn what_a_disk_and_its_chain_do_not_allow_is_refused_by_reason() {
+fn operations_invalid_for_a_disk_or_chain_are_refused_by_reason() {
     if !ready("what_a_disk_and_its_chain_do_not_allow", TOOLS) {
         return;
     }
@@ -159,8 +159,8 @@ fn a_chain_grows_to_its_limit_and_no_further() {
 }
 
 #[test]
-fn what_somebody_else_is_at_work_on_is_named() {
-    if !ready("what_somebody_else_is_at_work_on", TOOLS) {
+fn conflicting_operation_is_named() {
+    if !ready("conflicting_operation_is_named", TOOLS) {
         return;
     }
     let cluster = Shared::cluster();
@@ -229,7 +229,7 @@ fn an_attached_disk_is_left_alone() {
 /// An isolated member holds a delete request. The user retries on another member, is refused, and removes the cause.
 /// When the first member delivers the request late, it gets the recorded refusal and deletes nothing.
 #[test]
-fn a_request_that_a_member_delivers_late_deletes_nothing_after_its_user_was_refused() {
+fn delayed_request_deletes_nothing_after_the_client_was_refused() {
     if !ready("a_request_that_a_member_delivers_late", TOOLS) {
         return;
     }
@@ -273,7 +273,7 @@ fn reason<T: std::fmt::Debug>(answer: Result<T, Status>) -> String {
 }
 
 #[test]
-fn nonsense_over_the_bare_api_is_refused_clearly() {
+fn invalid_raw_api_requests_are_refused() {
     if !ready("nonsense_over_the_bare_api", TOOLS) {
         return;
     }
@@ -343,8 +343,8 @@ fn nonsense_over_the_bare_api_is_refused_clearly() {
         let set = |volume: &str| v1::SetVolumeLegalityRequest { volume: volume.into(), legal: false, header: None };
         assert_eq!(reason(volumes.set_volume_legality(set(&of_a)).await), "REASON_MISSING");
         assert_eq!(reason(volumes.get_volume(v1::GetVolumeRequest { volume: "bare-a".into() }).await), "BAD_VOLUME_ID");
-        let nobody = "0f0f0f0f-1111-4222-8333-444444444444".to_owned();
-        assert_eq!(reason(volumes.get_volume(v1::GetVolumeRequest { volume: nobody }).await), "VOLUME_NOT_FOUND");
+        let unknown_id = "0f0f0f0f-1111-4222-8333-444444444444".to_owned();
+        assert_eq!(reason(volumes.get_volume(v1::GetVolumeRequest { volume: unknown_id }).await), "VOLUME_NOT_FOUND");
     });
     world.check();
 }

@@ -27,7 +27,7 @@ fn make_disks(sdm: &Sdm, operator: usize, acknowledged: &Mutex<BTreeSet<String>>
         let name = format!("disk-{operator}-{number}");
         let made = sdm.run(&["disk", "create", &name, "--domain", "shelf-1", "--size", "64K", "--timeout", "20s"]);
         if made.code == 0 {
-            acknowledged.lock().expect("nobody panics").insert(name);
+            acknowledged.lock().expect("no thread panics").insert(name);
         } else {
             assert!(!made.stderr.contains("panicked"), "{}", made.stderr);
         }
@@ -35,9 +35,9 @@ fn make_disks(sdm: &Sdm, operator: usize, acknowledged: &Mutex<BTreeSet<String>>
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_all_members_died_at_once() {
+fn acknowledged_changes_survive_simultaneous_crash_of_all_members() {
     let mut cluster = Cluster::start(&Shape::usual());
-    let folder = cluster.make_domain("shelf-1");
+    let dir = cluster.make_domain("shelf-1");
     let sdm = cluster.sdm();
     let (acknowledged, stop) = (Mutex::new(BTreeSet::new()), AtomicBool::new(false));
     for round in 0..2 {
@@ -49,7 +49,7 @@ fn what_was_acknowledged_is_there_after_all_members_died_at_once() {
             }
             let enough = (round + 1) * ACKNOWLEDGED;
             host::until("enough disks are acknowledged", || {
-                let count = acknowledged.lock().expect("nobody panics").len();
+                let count = acknowledged.lock().expect("no thread panics").len();
                 if count >= enough { Ok(()) } else { Err(format!("{count} of {enough}")) }
             });
             cluster.kill_members();
@@ -60,11 +60,11 @@ fn what_was_acknowledged_is_there_after_all_members_died_at_once() {
         }
         cluster.await_members(3);
         let there: BTreeSet<String> = names(&list(&sdm, "disk")).into_iter().collect();
-        let lost: Vec<_> = acknowledged.lock().expect("nobody panics").difference(&there).cloned().collect();
+        let lost: Vec<_> = acknowledged.lock().expect("no thread panics").difference(&there).cloned().collect();
         assert!(lost.is_empty(), "acknowledged and lost in round {round}: {lost:?}");
         for disk in list(&sdm, "disk") {
             let path = cluster::text_of(&disk, "path").to_owned();
-            assert!(std::path::Path::new(&path).starts_with(&folder) && std::path::Path::new(&path).is_dir(), "{disk}");
+            assert!(std::path::Path::new(&path).starts_with(&dir) && std::path::Path::new(&path).is_dir(), "{disk}");
         }
         cluster.await_worker("host-1");
         sdm.done(&["disk", "create", &format!("after-{round}"), "--domain", "shelf-1", "--size", "64K"]);
@@ -72,7 +72,7 @@ fn what_was_acknowledged_is_there_after_all_members_died_at_once() {
 }
 
 #[test]
-fn a_member_and_a_worker_come_back_on_their_folders() {
+fn member_and_worker_restart_from_their_data_directories() {
     let mut cluster = Cluster::start(&Shape::usual());
     cluster.make_domain("shelf-1");
     let sdm = cluster.sdm();
@@ -89,7 +89,7 @@ fn a_member_and_a_worker_come_back_on_their_folders() {
     cluster.start_node("host-1");
     host::until("the worker has a new session", || {
         let worker = list(&sdm, "worker")[0].clone();
-        let again = cluster.said("host-1").matches("listening").count() == 2;
+        let again = cluster.read_log("host-1").matches("listening").count() == 2;
         if again && worker["state"] == "live" { Ok(()) } else { Err(worker.to_string()) }
     });
     assert_eq!(list(&sdm, "worker")[0]["id"], identity, "the worker has another identity");

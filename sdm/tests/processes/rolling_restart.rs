@@ -36,7 +36,7 @@ impl Load {
             if finished.code == 0 {
                 self.done.fetch_add(1, Ordering::Relaxed);
             } else {
-                self.failed.lock().expect("nobody panicked").push(format!("{finished:?}"));
+                self.failed.lock().expect("no thread panicked").push(format!("{finished:?}"));
             }
             turn += 1;
         }
@@ -52,7 +52,7 @@ impl Load {
         let begin = self.done.load(Ordering::Relaxed);
         host::until("the clients go on", || {
             let done = self.done.load(Ordering::Relaxed) - begin;
-            let failed = self.failed.lock().expect("nobody panicked").len();
+            let failed = self.failed.lock().expect("no thread panicked").len();
             if done >= count || failed > 0 { Ok(()) } else { Err(format!("{done} of {count} commands")) }
         });
     }
@@ -104,7 +104,7 @@ fn pass_hash_points(sdm: &Sdm, count: usize) {
 fn stop(cluster: &mut Cluster, name: &str) {
     send(cluster.pid(name), rustix::process::Signal::TERM);
     let status = cluster.process(name).expect("it runs").ended(Duration::from_secs(30));
-    assert_eq!(status.code(), Some(0), "{name}: {}", cluster.said(name));
+    assert_eq!(status.code(), Some(0), "{name}: {}", cluster.read_log(name));
     cluster.kill(name);
 }
 
@@ -147,8 +147,8 @@ fn a_released_cluster_is_upgraded_member_by_member_and_no_command_fails() {
         pass_hash_points(sdm, 12);
         start(&mut cluster, "node-b", Some(&older));
         host::until("the released member installs a snapshot", || {
-            let said = cluster.said("node-b");
-            if said.contains("snapshot installed") { Ok(()) } else { Err(said) }
+            let log = cluster.read_log("node-b");
+            if log.contains("snapshot installed") { Ok(()) } else { Err(log) }
         });
 
         for name in ["node-c", "node-b"] {
@@ -173,15 +173,15 @@ fn a_released_cluster_is_upgraded_member_by_member_and_no_command_fails() {
     load.assert_none_failed();
     // There is no way back, and the earlier build says so.
     let name = "node-b";
-    let folder = cluster.path(name);
+    let dir = cluster.path(name);
     cluster.kill(name);
     let back = Command::new(older)
         .args(["coordinator", "--name", name, "--listen", "127.0.0.1:0", "--data-dir"])
-        .arg(folder)
+        .arg(dir)
         .output();
     let back = back.expect("it runs");
-    let said = String::from_utf8_lossy(&back.stderr);
-    assert!(!back.status.success() && said.contains("newer"), "{said}");
+    let log = String::from_utf8_lossy(&back.stderr);
+    assert!(!back.status.success() && log.contains("newer"), "{log}");
 }
 
 #[test]

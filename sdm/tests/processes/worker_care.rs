@@ -39,7 +39,7 @@ fn a_drained_worker_gets_nothing_new_until_it_is_undrained() {
 }
 
 #[test]
-fn a_worker_is_removed_when_nothing_names_it_and_not_before() {
+fn worker_is_removed_only_when_unreferenced() {
     let mut cluster = Cluster::start(&Shape::usual());
     cluster.make_domain("shelf-1");
     cluster.add_worker("host-2", &[]);
@@ -70,7 +70,7 @@ fn a_worker_is_removed_when_nothing_names_it_and_not_before() {
 
 /// A reinstalled host has a new id but the same name.
 #[test]
-fn of_two_hosts_with_one_name_that_one_is_meant_which_has_the_disk() {
+fn ambiguous_host_name_resolves_to_the_host_with_the_disk() {
     let mut cluster = Cluster::start(&Shape::usual());
     cluster.make_domain("shelf-1");
     cluster.add_worker("host-2", &[]);
@@ -103,7 +103,7 @@ fn of_two_hosts_with_one_name_that_one_is_meant_which_has_the_disk() {
 /// A worker is paused before it grows a disk, and is falsely confirmed down. Another worker grows the disk further, and
 /// then the first one resumes.
 #[test]
-fn a_worker_that_wakes_from_a_false_confirmation_cuts_nothing() {
+fn worker_wrongly_confirmed_down_truncates_nothing() {
     let mut cluster = Cluster::start(&Shape::usual());
     cluster.make_domain("shelf-1");
     let sdm = cluster.sdm();
@@ -170,7 +170,7 @@ fn a_worker_that_wakes_from_a_false_confirmation_cuts_nothing() {
 }
 
 #[test]
-fn a_lost_worker_that_comes_back_finishes_what_it_had_in_place() {
+fn returning_lost_worker_finishes_its_in_place_work() {
     let cluster = Cluster::start(&Shape::usual());
     cluster.make_domain("shelf-1");
     let sdm = cluster.sdm();

@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_covers_whole_names_beneath_it_and_nothing_else() {
+    fn prefix_matches_whole_path_components_only() {
         let reach = AllowedPaths::new(vec!["/srv/nfs1".into()]);
         let covered = |path: &str| reach.covers(Path::new(path));
         assert!(covered("/srv/nfs1") && covered("/srv/nfs1/a"));

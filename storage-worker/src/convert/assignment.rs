@@ -398,7 +398,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_changed_in_place_carries_who_made_it_and_who_changes_it() {
+    fn in_place_order_carries_creator_and_writer() {
         let Order::ResizeVolume(read_resize) = step(WireOrder::Resize(resize())) else { panic!("a resize") };
         assert_eq!((read_resize.token.as_str(), read_resize.attempt.as_str()), ("3-2-0", "3-7-0"));
         assert_eq!((read_resize.virtual_bytes, read_resize.preallocated), (9000, true));
@@ -410,7 +410,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn values_that_this_version_does_not_know_are_refused_and_not_guessed() {
+    fn unknown_enum_values_are_refused() {
         use wire::layer::Role;
         let refused = |order: WireOrder, part: &str| {
             let error = read(Some(order)).unwrap_err().to_string();
@@ -435,7 +435,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_does_not_read_says_why() {
+    fn invalid_assignment_reports_the_cause() {
         assert!(read(None).is_err());
         let strange = wire::CopyOrder { volumes: vec![volume("vmdk", 1)], ..copy() };
         let error = read(Some(WireOrder::Copy(strange))).unwrap_err();

@@ -144,7 +144,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_copy_reads_its_source_itself_or_pulls_it() {
+    fn copy_source_is_local_or_pulled() {
         let local = wire::CopyOrder { source_domain: domain("/a"), ..copy() };
         let task = read(Some(WireOrder::Copy(local))).unwrap();
         assert!(!task.order.is_short() && task.stream.is_none());
@@ -178,7 +178,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_chain_is_read_layer_by_layer_and_bytes_make_it_long() {
+    fn chain_is_parsed_by_layer_and_is_long_if_it_copies_data() {
         use wire::layer::Role;
         let link = || Some(WireFrom::Link(wire::LinkLayer {}));
         let fresh = || Some(WireFrom::Fresh(wire::FreshLayer {}));
@@ -208,7 +208,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_chain_over_another_layer_is_an_order_of_its_own() {
+    fn rebased_chain_is_a_separate_order() {
         use wire::layer::Role;
         let link = || layer(Some(WireFrom::Link(wire::LinkLayer {})), Role::Leaf, 1);
         let rebased = |build, volume: &str| {
@@ -224,11 +224,11 @@ pub(crate) mod tests {
         assert!(rebased(None, ID).is_err());
         let mut pulled = build(vec![layer(Some(bytes()), Role::Leaf, 1)]);
         pulled.source.as_mut().unwrap().pull = Some(wire::PullSource::default());
-        assert!(rebased(Some(pulled), ID).is_err(), "nobody could change it");
+        assert!(rebased(Some(pulled), ID).is_err(), "a pulled volume cannot be rebased");
     }
 
     #[test]
-    fn a_chain_that_is_pulled_brings_every_volume_as_bytes() {
+    fn pulled_chain_transfers_every_volume() {
         use wire::layer::Role;
         let pulled = |from| {
             let mut order = build(vec![layer(Some(from), Role::Leaf, 1)]);

@@ -239,13 +239,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_done_stays_done_even_if_it_was_to_stop() {
+    fn completed_order_stays_done_despite_stop() {
         let done = OrderEnd::Outcome(Outcome::Done(order::Done::Deleted(order::DeletionReport::default())));
         assert!(matches!(answer(&order(), done, Stopped::Yes), Answer::Done(_)));
     }
 
     #[test]
-    fn what_is_about_a_host_names_its_worker_and_nothing_else_does() {
+    fn only_host_errors_name_the_worker() {
         let refused = |code| order::Refusal {
             code,
             message: "the path `/srv/a` does not exist".into(),
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_space_is_said_in_bytes() {
+    fn missing_space_is_reported_in_bytes() {
         let refusal = order::Refusal {
             code: Reason::NoSpace,
             message: "no space left".into(),

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_are_aligned_and_used_again() {
+    fn buffers_are_aligned_and_reused() {
         let pool = BufferPool::default();
         let first = pool.take();
         assert_eq!(first.bytes().len(), UNIT_BYTES);

@@ -231,7 +231,7 @@ mod tests {
 
     /// Hashing zeros can take minutes, and a receiver that gets nothing for that long times out.
     #[tokio::test]
-    async fn a_very_long_hole_is_told_in_parts() {
+    async fn long_hole_is_sent_in_parts() {
         let bytes = 2 * HOLE_BYTES_MAX + UNIT_BYTES as u64;
         let (outgoing, mut incoming) = mpsc::channel(8);
         let cancel = CancelFlag::new();

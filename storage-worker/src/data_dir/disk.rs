@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_holds_something_else_is_refused_and_left_alone() {
+    fn foreign_directory_is_refused_and_unchanged() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("thesis.tex"), "years of work").unwrap();
         assert!(matches!(DiskDataDir::open(directory.path()), Err(DataDirError::Foreign { .. })));
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_and_found_does_not_count_as_something_else() {
+    fn lost_and_found_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join(LOST_AND_FOUND)).unwrap();
         assert!(DiskDataDir::open(directory.path()).is_ok());
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_processes_count_until_their_last_child_let_go() {
+    fn predecessors_count_until_their_last_child_exits() {
         let directory = tempfile::tempdir().unwrap();
         let first = DiskDataDir::open(directory.path()).unwrap();
         let child = first.children_lock().share().unwrap();
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_of_an_earlier_process_is_waited_for_only_on_the_paths_that_it_serves() {
+    fn predecessor_child_blocks_only_its_own_paths() {
         let directory = tempfile::tempdir().unwrap();
         let first = DiskDataDir::open(directory.path()).unwrap();
         let paths = ["/mnt/nfs1", "/mnt/nfs3"].map(PathBuf::from);

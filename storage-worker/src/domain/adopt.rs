@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_two_clusters_from_one_backup_the_first_gets_the_domain_and_the_second_is_told_who() {
+    async fn first_restored_cluster_adopts_and_second_learns_the_owner() {
         let directory = made().await;
         adopt(&directory, 1, 2, &[OLD]).await.expect("taken");
         adopt(&directory, 1, 2, &[OLD]).await.expect("a repetition changes nothing");
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_finds_another_at_it_changes_nothing_and_ones_own_remains_give_way() {
+    async fn foreign_claim_blocks_adoption_and_own_stale_claim_does_not() {
         let directory = made().await;
         let next = directory.path().join(Uuid::from_u128(7).to_string()).join("dom_md").join(NEXT_MARK);
         let twin = DomainIdentity {
@@ -236,7 +236,7 @@ mod tests {
         };
         for left in [serde_json::to_string(&twin).expect("text"), "{\"po".to_owned(), String::new()] {
             std::fs::write(&next, left).expect("written");
-            let refused = adopt(&directory, 1, 2, &[OLD]).await.expect_err("somebody is at it");
+            let refused = adopt(&directory, 1, 2, &[OLD]).await.expect_err("another adoption is in progress");
             assert!(matches!(refused, DomainError::BeingAdopted { .. }), "{refused}");
             assert_eq!(owner(&directory).await, (OLD, 1));
         }

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_attempt_has_a_name_of_its_own_beside_the_file_and_nothing_else_is_one() {
+    fn temporary_names_are_per_attempt_and_recognized() {
         let directory = EntryPath::root();
         let staged =
             |attempt: &str| StagedFile::of(&directory, "metadata", attempt).map(|staged| staged.path.to_string());

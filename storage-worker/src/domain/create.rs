@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_withdrawal_that_leaves_its_directory_is_a_failure_and_no_refusal() {
+    async fn incomplete_withdrawal_is_a_failure_not_a_refusal() {
         const EIO: i32 = 5;
         let (storage, path) = (SimulatedStorage::new(), Path::new("/mnt/a"));
         storage.mount(path).expect("a mount point");
@@ -202,13 +202,13 @@ mod tests {
         build(&driver, &staged, &late).await.expect("it is built");
         create_domain(&storage, &order(path, 1)).await.expect("it comes first");
         storage.fail("unlink", 1, EIO);
-        let ended = publish(&driver, &staged, &late).await.expect_err("the folder is taken");
+        let ended = publish(&driver, &staged, &late).await.expect_err("the directory is taken");
         assert!(ended.is_storage(StorageErrorKind::Io), "{ended}");
     }
 
     /// Two creations use different paths to one directory, and both check before either publishes.
     #[tokio::test]
-    async fn of_two_creations_in_one_directory_the_second_withdraws_whatever_its_token() {
+    async fn second_concurrent_creation_withdraws_regardless_of_token() {
         for (first, second) in [(1, 2), (2, 1)] {
             let directory = tempfile::tempdir().expect("a temporary directory");
             let (path, other) = (directory.path().join("a"), directory.path().join("b"));
@@ -218,14 +218,14 @@ mod tests {
             let mut prepared = Vec::new();
             for order in [&first, &second] {
                 let driver = open_path(&FileStorage, &order.domain.path).await.expect("it opens");
-                assert!(!refuse_other_domains(&driver, order).await.expect("nobody is there yet"));
+                assert!(!refuse_other_domains(&driver, order).await.expect("no domain exists yet"));
                 let staged = EntryPath::root().join(&order.dot_name).expect("a name");
                 build(&driver, &staged, order).await.expect("it is built");
                 prepared.push((driver, staged));
             }
             let [(driver, staged), (other_driver, other_aside)] = &prepared[..] else { unreachable!() };
             publish(driver, staged, &first).await.expect("it comes first");
-            let refused = publish(other_driver, other_aside, &second).await.expect_err("the folder is taken");
+            let refused = publish(other_driver, other_aside, &second).await.expect_err("the directory is taken");
             assert!(matches!(refused, DomainError::PathInUse { .. }), "{refused}");
             let left: Vec<_> =
                 std::fs::read_dir(&path).expect("a directory").map(|entry| entry.unwrap().file_name()).collect();

@@ -149,7 +149,7 @@ mod tests {
     use uuid::Uuid;
 
     #[tokio::test]
-    async fn of_two_that_read_the_same_mark_one_replaces_it() {
+    async fn only_one_concurrent_detach_replaces_the_mark() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let id = Uuid::from_u128;
         let domain =

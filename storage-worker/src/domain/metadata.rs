@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_reads_back_and_carries_vdsms_checksum() {
+    fn metadata_round_trips_with_vdsm_checksum() {
         let text = metadata("fast").encode();
         assert_eq!(DomainMetadata::decode(&text), Ok(metadata("fast")));
         assert_eq!(text.lines().last().map(|line| line.len()), Some("_SHA_CKSUM=".len() + 40));
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edit_changes_its_keys_and_keeps_those_of_others() {
+    fn edit_preserves_other_keys() {
         let text = metadata("fast").encode().replace("ROLE=Regular", "ROLE=Master\nX_OF_VDSM=1");
         let text = text.lines().filter(|line| !line.starts_with(CHECKSUM)).collect::<Vec<_>>().join("\n");
         let changed = edited(&text, &[("DESCRIPTION", "slow\nROLE=x".repeat(9)), ("POOL_UUID", String::new())]);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_byte_is_noticed() {
+    fn changed_byte_is_detected() {
         let text = metadata("fast").encode().replace("TYPE=LOCALFS", "TYPE=NFS");
         assert!(DomainMetadata::decode(&text).is_err());
     }

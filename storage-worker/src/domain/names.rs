@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dot_names_are_ours_or_refused() {
+    fn unknown_dot_names_are_refused() {
         assert!(".sdm-1-4711-0".parse::<DotName>().is_ok());
         for bad in
             ["", ".sdm-", ".sdm", "sdm-1", ".sdm-1/2", ".sdm-..", ".sdm-1\n", &format!(".sdm-{}", "1".repeat(65))]
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn only_known_names_lie_in_a_placement() {
+    fn placement_allows_only_known_names() {
         let id = Uuid::from_u128(0xABCD).to_string();
         assert_eq!(PlacementFile::of(&id), Some(PlacementFile::Volume));
         assert_eq!(PlacementFile::of(&format!("{id}.meta")), Some(PlacementFile::Metadata));

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_description_takes_what_the_name_leaves() {
+    fn description_is_truncated_to_remaining_space() {
         let metadata = VolumeMetadata { disk_description: "data \"of\" web".repeat(40), ..metadata("web-01") };
         let read = VolumeMetadata::decode(&metadata.encode()).expect("what was written is read");
         assert_eq!(read.disk_name, "web-01");
@@ -268,7 +268,7 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_read_or_refused(text in ".{0,600}") {
+        fn arbitrary_text_is_parsed_or_refused(text in ".{0,600}") {
             let _ = VolumeMetadata::decode(&text);
         }
     }

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_system_error_is_sorted_and_told_with_its_cause() {
+    fn system_error_is_classified_and_includes_its_cause() {
         let error = StorageError::new("write", "images/a", io::Error::from_raw_os_error(28));
         assert!(error.is(StorageErrorKind::NoSpace));
         let text = chain(&error);

@@ -111,15 +111,15 @@ mod tests {
     }
 
     #[test]
-    fn two_readers_bear_each_other() {
-        let (_folder, a, b) = two_descriptors();
+    fn two_readers_are_compatible() {
+        let (_dir, a, b) = two_descriptors();
         lock_against_writers(a.as_fd()).expect("the first reader");
         lock_against_writers(b.as_fd()).expect("the second reader");
     }
 
     #[test]
-    fn a_reader_of_qemu_counts_as_a_user_and_one_of_sdm_does_not() {
-        let (_folder, reader, collector) = two_descriptors();
+    fn qemu_reader_counts_as_user_and_sdm_reader_does_not() {
+        let (_dir, reader, collector) = two_descriptors();
         lock_against_writers(reader.as_fd()).expect("sdm's reader");
         assert!(!is_open_as_image(collector.as_fd()).expect("tested"));
         fcntl_lock(reader.as_fd(), libc::F_OFD_SETLK, libc::F_RDLCK, HELD_BASE + CONSISTENT_READ).expect("QEMU's byte");
@@ -127,18 +127,18 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_bears_neither_readers_nor_writers_beside_it() {
-        let (_folder, a, b) = two_descriptors();
+    fn writer_excludes_readers_and_writers() {
+        let (_dir, a, b) = two_descriptors();
         lock_as_writer(a.as_fd()).expect("the writer");
         assert!(lock_against_writers(b.as_fd()).is_err(), "a reader beside a writer");
-        let (_folder, a, b) = two_descriptors();
+        let (_dir, a, b) = two_descriptors();
         lock_against_writers(a.as_fd()).expect("the reader");
         assert!(lock_as_writer(b.as_fd()).is_err(), "a writer beside a reader");
     }
 
     #[test]
-    fn a_reader_is_refused_beside_a_writer_until_it_closes() {
-        let (_folder, writer, reader) = two_descriptors();
+    fn reader_is_refused_until_writer_closes() {
+        let (_dir, writer, reader) = two_descriptors();
         fcntl_lock(writer.as_fd(), libc::F_OFD_SETLK, libc::F_RDLCK, HELD_BASE + WRITE).expect("marks a writer");
         let refused = lock_against_writers(reader.as_fd()).expect_err("a writer is there");
         assert_eq!(refused.raw_os_error(), Some(libc::EAGAIN));

@@ -96,7 +96,7 @@ mod tests {
 
     /// Callers that arrive during a sync share the next one.
     #[test]
-    fn those_who_come_during_a_sync_share_the_next_one_and_its_failure() {
+    fn callers_during_a_sync_share_the_next_sync_and_its_failure() {
         for fails in [false, true] {
             let key = (u64::MAX, u64::from(fails));
             let syncs = Arc::new(AtomicU64::new(0));
@@ -105,7 +105,7 @@ mod tests {
             let first = std::thread::spawn(move || {
                 sync(key, "a", || {
                     began.send(()).expect("heard");
-                    may_go_on.recv().expect("told");
+                    may_go_on.recv().expect("notified");
                     Ok(())
                 })
             });
@@ -132,7 +132,7 @@ mod tests {
             assert!(answers.iter().all(|answer| answer.is_err() == fails));
             let syncs = syncs.load(Ordering::SeqCst);
             assert!((1..8).contains(&syncs), "{syncs} syncs for 8 who waited");
-            assert!(held(&GROUPS).get(&key).is_none(), "nobody waits, nothing is kept");
+            assert!(held(&GROUPS).get(&key).is_none(), "no state is kept without waiters");
         }
     }
 }

@@ -363,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_comes_back_after_a_power_cut_only_with_its_directory() -> io::Result<()> {
+    fn entry_survives_power_cut_only_with_its_directory() -> io::Result<()> {
         for (is_removal_synced, links) in [(false, 2), (true, 1)] {
             let mut tree = Tree::new();
             let file = tree.add(ROOT, "file", Node::File(Content::default()))?;

@@ -36,7 +36,7 @@ pub(crate) fn repair_if_dirty<F: DomainFile>(
         Ok(was_dirty) => Ok(was_dirty),
         Err(Qcow2Error::Storage(error)) if error.operation == "fsync" => Err(sync_failed(&error)),
         Err(error) => {
-            // No write may reach the storage after the cluster was told that the attempt is over.
+            // No write may reach the storage after the cluster was notified that the attempt is over.
             settle(file)?;
             Err(error.into())
         }

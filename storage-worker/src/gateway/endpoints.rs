@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_member_is_tried_at_once_and_then_with_growing_waits() {
+    fn members_are_tried_immediately_then_with_backoff() {
         let mut endpoints = Endpoints::new(vec!["a:1".into(), "b:1".into(), "c:1".into()]);
         let mut drawn: Vec<String> = (0..3).map(|_| endpoints.draw()).collect();
         drawn.sort();
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_were_learned_are_tried_beside_those_that_were_given() {
+    fn discovered_and_configured_members_are_tried() {
         let mut endpoints = Endpoints::new(vec!["a:1".into()]);
         assert_eq!(endpoints.draw(), "a:1");
         endpoints.learn(vec!["a:1".into(), "b:1".into(), "c:1".into()]);

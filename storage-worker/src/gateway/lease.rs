@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn it_counts_from_when_the_answered_ping_was_sent() {
+    fn lease_starts_when_the_acknowledged_ping_was_sent() {
         let mut lease = lease();
         let sequence = lease.ping(5_000);
         assert!(!lease.holds(10_000));
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_is_counted_once_and_an_unknown_answer_never() {
+    fn duplicate_and_unknown_acks_are_ignored() {
         let mut lease = lease();
         let (early, late) = (lease.ping(2_000), lease.ping(3_000));
         assert!(lease.pong(late));
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_of_an_earlier_connection_do_not_count() {
+    fn acks_from_an_earlier_connection_are_ignored() {
         let mut lease = lease();
         let sequence = lease.ping(5_000);
         lease.reconnected(9_000);

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_last_word_is_repeated_with_its_sequence_until_it_is_forgotten() {
+    fn final_report_is_resent_with_same_sequence_until_forgotten() {
         let outbox = Outbox::default();
         outbox.report("1-2-3", Outcome::Checkpoint(Checkpoint { durable_bytes: 7 }));
         outbox.report("1-2-3", Outcome::Done(Done::default()));
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_member_gets_everything_again() {
+    fn all_reports_are_resent_to_a_new_member() {
         let outbox = Outbox::default();
         outbox.report("1-2-3", Outcome::Done(Done::default()));
         outbox.domain(DomainReport { domain_id: "d".into(), ..DomainReport::default() });

@@ -213,7 +213,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_come_out_of_a_stream_as_they_went_in(
+        fn pieces_round_trip_through_a_stream(
             frames in prop::collection::vec((any::<u64>(), any::<u64>(), prop::collection::vec(any::<u8>(), 0..5000)), 0..8),
         ) {
             check(
@@ -225,7 +225,7 @@ mod tests {
         }
 
         #[test]
-        fn random_bytes_are_no_frame_and_take_no_memory(bytes in prop::collection::vec(any::<u8>(), 1..200)) {
+        fn random_bytes_are_rejected_without_allocating(bytes in prop::collection::vec(any::<u8>(), 1..200)) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let mut reader = bytes.as_slice();
             // Reading must return. Random bytes may or may not decode.
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_that_breaks_inside_a_frame_is_an_error_and_not_an_end() {
+    async fn truncated_frame_is_an_error_not_eof() {
         let mut stream = Vec::new();
         write(&mut stream, &ToChild::Cancel { id: 7 }, Bytes::new()).await.unwrap();
         stream.pop();

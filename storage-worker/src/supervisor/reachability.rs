@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn one_bad_probe_is_an_accident_and_two_are_not() {
+    fn one_failed_probe_is_tolerated_and_two_are_not() {
         let mut seen = Reachability::default();
         assert_eq!(result(&mut seen, good(GIB), 0), Some(true));
         assert_eq!(result(&mut seen, bad(), 1), None);
@@ -133,19 +133,19 @@ mod tests {
     }
 
     #[test]
-    fn a_hang_is_told_at_once() {
+    fn hang_is_reported_immediately() {
         let mut seen = Reachability::default();
         result(&mut seen, good(GIB), 0);
         assert_eq!(result(&mut seen, Probe::Hung { message: String::new() }, 1), Some(false));
     }
 
     #[test]
-    fn a_domain_that_was_never_reachable_is_told_at_once() {
+    fn never_reachable_domain_is_reported_immediately() {
         assert_eq!(result(&mut Reachability::default(), bad(), 0), Some(false));
     }
 
     #[test]
-    fn figures_are_told_when_they_changed_enough_and_not_too_often() {
+    fn usage_reports_are_thresholded_and_rate_limited() {
         let mut seen = Reachability::default();
         result(&mut seen, good(50 * GIB), 0);
         assert_eq!(result(&mut seen, good(50 * GIB - (1 << 20)), 20_000), None);

@@ -81,7 +81,7 @@ enum ConnectionEnd {
     Stopping(DedicatedProcess),
 }
 
-/// Whether a killed process has ended before the attempt was told to stop.
+/// Whether a killed process has ended before the attempt was asked to stop.
 async fn ended_in_time(attempt: &Attempt, process: &IoProcess) -> bool {
     process.kill();
     let _counted = attempt.context.unreaped.count(attempt.task.paths());

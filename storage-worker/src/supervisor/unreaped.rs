@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn too_many_on_the_same_paths_are_waited_for_and_others_are_not() {
+    async fn unreaped_limit_applies_per_path_set() {
         let (unreaped, here, there) = (Unreaped::default(), vec![PathBuf::from("/a")], [PathBuf::from("/b")]);
         let mut counted: Vec<_> = (0..UNREAPED_MAX).map(|_| unreaped.count(here.clone())).collect();
         let mut waiting = Box::pin(unreaped.wait_for_slot(&here));

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_same_files_are_changed_by_one_at_a_time_and_others_meanwhile() {
+    async fn writes_to_the_same_files_are_serialized() {
         let (_left, predecessor) = watch::channel(LeftoverProcesses::default());
         let write_queue = WriteQueue::new(predecessor);
         let first = write_queue.take(place(1), &[]).await;
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_changed_in_place_while_the_predecessor_may_still_write() {
+    async fn in_place_writes_wait_for_the_predecessor() {
         let hung = PathBuf::from("/mnt/nfs1");
         let remains = LeftoverProcesses { groups: 1, paths: [hung.clone()].into(), anywhere: false };
         let (left, predecessor) = watch::channel(remains);

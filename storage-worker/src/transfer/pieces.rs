@@ -69,7 +69,7 @@ mod tests {
     use bytes::Bytes;
 
     #[test]
-    fn split_data_is_the_same_data_at_the_same_places() {
+    fn splitting_preserves_data_and_offsets() {
         let bytes: Vec<u8> = (0..limits::PIECE_BYTES * 2 + 5).map(|n| (n % 251) as u8).collect();
         let mut expected = 4096;
         let mut joined = Vec::new();
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_is_no_piece_is_refused() {
+    fn invalid_piece_message_is_refused() {
         let message = |data: &'static [u8], hole_bytes| v1::Piece { offset: 0, data: data.into(), hole_bytes };
         assert!(piece(message(b"x", 0)).is_ok());
         assert!(piece(message(b"", 7)).is_ok());

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_follows_what_was_done_and_survives_a_reset() {
+    fn rate_tracks_progress_and_survives_a_reset() {
         let board = ProgressBoard::default();
         let row = board.row("1-2-3", 1, 0, "copy");
         let shown = || board.of(["1-2-3".to_owned()]).pop().map(|(_, shown)| shown);

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_right_ticket_for_the_right_purpose_opens_a_door() {
+    fn access_requires_matching_ticket_and_purpose() {
         let tickets = Tickets::default();
         let unknown = || Err("TICKET_UNKNOWN".to_owned());
         let registration = tickets.register("1-2-3", TICKET, Purpose::Upload, vec![]);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_ticket_never_opens_anything() {
+    fn empty_ticket_is_always_refused() {
         let tickets = Tickets::default();
         let _registration = tickets.register("1-2-3", b"", Purpose::Upload, vec![]);
         assert_eq!(outcome(&tickets, Purpose::Upload, b"", "1-2-3"), Err("TICKET_UNKNOWN".into()));

@@ -222,9 +222,9 @@ const CHAINS: [&[Layer]; 4] = [
 ];
 
 #[tokio::test]
-async fn whatever_the_layers_hold_a_guest_sees_the_same_over_either() {
+async fn merge_preserves_guest_content_for_any_layers() {
     let _alone = ALONE.lock().await;
-    if !has_qemu_img("whatever_the_layers_hold_a_guest_sees_the_same_over_either") {
+    if !has_qemu_img("merge_preserves_guest_content_for_any_layers") {
         return;
     }
     let rounds = std::env::var("SDM_MERGE_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(24_u64);
@@ -266,7 +266,7 @@ async fn whatever_the_layers_hold_a_guest_sees_the_same_over_either() {
 }
 
 #[tokio::test]
-async fn what_is_not_of_our_own_making_or_not_alone_is_left_as_it_is() {
+async fn foreign_or_shared_volume_is_not_modified() {
     let _alone = ALONE.lock().await;
     if !has_qemu_img("what_is_not_of_our_own_making_is_left_as_it_is") {
         return;
@@ -403,7 +403,7 @@ fn sound_over(bytes: &[u8], beneath: u128) -> bool {
 }
 
 #[tokio::test]
-async fn a_power_cut_at_any_call_of_the_first_half_leaves_the_same_content_and_it_goes_on() {
+async fn power_cut_in_first_phase_preserves_content_and_resumes() {
     if !has_qemu_img("a_power_cut_at_any_call_of_the_first_half") {
         return;
     }
@@ -438,7 +438,7 @@ async fn a_power_cut_at_any_call_of_the_first_half_leaves_the_same_content_and_i
 }
 
 #[tokio::test]
-async fn a_power_cut_at_any_call_of_the_second_half_leaves_the_old_chain_or_the_new_one() {
+async fn power_cut_in_second_phase_leaves_old_or_new_chain() {
     if !has_qemu_img("a_power_cut_at_any_call_of_the_second_half") {
         return;
     }
@@ -480,7 +480,7 @@ async fn a_power_cut_at_any_call_of_the_second_half_leaves_the_old_chain_or_the_
 }
 
 #[tokio::test]
-async fn a_full_storage_breaks_it_off_and_the_content_stays() {
+async fn full_storage_aborts_merge_and_preserves_content() {
     let layers = CHAINS[3];
     let directory = tempfile::tempdir().expect("a temporary directory");
     if !has_qemu_img("a_full_storage_breaks_it_off") {
@@ -506,8 +506,8 @@ async fn a_full_storage_breaks_it_off_and_the_content_stays() {
 }
 
 #[tokio::test]
-async fn without_room_for_all_of_it_nothing_is_written() {
-    if !has_qemu_img("without_room_for_all_of_it_nothing_is_written") {
+async fn insufficient_space_is_refused_before_writing() {
+    if !has_qemu_img("insufficient_space_is_refused_before_writing") {
         return;
     }
     let (files, layers) = (small_clusters(), CHAINS[0]);
@@ -527,8 +527,8 @@ async fn without_room_for_all_of_it_nothing_is_written() {
 }
 
 #[tokio::test]
-async fn zeros_are_entered_in_batches_too() {
-    if !has_qemu_img("zeros_are_entered_in_batches_too") {
+async fn zero_clusters_are_batched() {
+    if !has_qemu_img("zero_clusters_are_batched") {
         return;
     }
     const LARGE: u64 = 40 << 20;
@@ -556,7 +556,7 @@ async fn zeros_are_entered_in_batches_too() {
 }
 
 #[tokio::test]
-async fn what_refuses_the_second_half_comes_before_the_header_is_changed_and_says_so() {
+async fn second_phase_refusal_precedes_header_change_and_reports_it() {
     if !has_qemu_img("what_refuses_the_second_half_comes_before_the_header_is_changed") {
         return;
     }
@@ -598,7 +598,7 @@ async fn what_refuses_the_second_half_comes_before_the_header_is_changed_and_say
 }
 
 #[tokio::test]
-async fn a_refusal_after_the_header_was_changed_does_not_say_that_it_was_not() {
+async fn refusal_after_header_change_does_not_report_unchanged() {
     if !has_qemu_img("a_refusal_after_the_header_was_changed") {
         return;
     }

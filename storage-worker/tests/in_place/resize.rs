@@ -78,7 +78,7 @@ fn metadata(domain: &DomainRoot) -> VolumeMetadata {
 }
 
 #[tokio::test]
-async fn a_raw_volume_grows_and_never_shrinks_however_late_the_smaller_size_comes() {
+async fn late_smaller_resize_never_shrinks_a_raw_volume() {
     let _alone = ALONE.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = disk(directory.path(), VolumeFormat::Raw, MIB).await;
@@ -114,7 +114,7 @@ async fn a_preallocated_volume_keeps_all_its_blocks_reserved() {
 }
 
 #[tokio::test]
-async fn a_volume_with_two_names_or_another_mark_or_a_user_is_not_changed() {
+async fn linked_foreign_or_open_volume_is_not_resized() {
     let _alone = ALONE.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = disk(directory.path(), VolumeFormat::Raw, MIB).await;
@@ -134,7 +134,7 @@ async fn a_volume_with_two_names_or_another_mark_or_a_user_is_not_changed() {
 }
 
 #[tokio::test]
-async fn a_volume_that_got_a_second_name_after_it_had_grown_still_tells_its_size() {
+async fn volume_linked_after_resize_still_reports_its_size() {
     let _alone = ALONE.lock().await;
     for format in [VolumeFormat::Raw, VolumeFormat::Qcow2] {
         let directory = tempfile::tempdir().expect("a temporary directory");
@@ -165,7 +165,7 @@ fn planted(domain: &DomainRoot, options: &str, bytes: u64) {
 }
 
 #[tokio::test]
-async fn an_image_grows_with_its_tables_and_qemu_finds_it_sound() {
+async fn resized_image_grows_its_tables_and_passes_qemu_check() {
     let _alone = ALONE.lock().await;
     if !has_qemu_img("an_image_grows_with_its_tables") {
         return;
@@ -231,7 +231,7 @@ async fn an_image_with_bitmaps_or_too_small_clusters_does_not_grow() {
 }
 
 #[tokio::test]
-async fn a_projection_writes_what_it_was_told_and_keeps_when_the_volume_was_made() {
+async fn projection_writes_given_values_and_keeps_creation_time() {
     let _alone = ALONE.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = disk(directory.path(), VolumeFormat::Raw, MIB).await;

@@ -188,7 +188,7 @@ async fn snapshots(domain: &DomainRoot, base: VolumeFormat, dice: &mut Dice) -> 
 }
 
 #[tokio::test]
-async fn a_snapshot_links_what_is_frozen_and_adds_a_leaf_that_qemu_opens_over_it() {
+async fn snapshot_links_frozen_volumes_and_adds_a_leaf_that_qemu_opens() {
     if !has_qemu_img("a_snapshot_links_what_is_frozen") {
         return;
     }
@@ -219,7 +219,7 @@ async fn a_snapshot_links_what_is_frozen_and_adds_a_leaf_that_qemu_opens_over_it
 
 /// A resize was abandoned after its worker had grown the file, and the size could not be checked.
 #[tokio::test]
-async fn a_new_layer_is_never_smaller_than_what_lies_beneath() {
+async fn new_layer_is_never_smaller_than_its_parent() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path()).await;
     for (at, base) in [(1, VolumeFormat::Raw), (3, VolumeFormat::Qcow2)] {
@@ -254,7 +254,7 @@ fn merged(chain: &[Layer], number: u128) -> Vec<Layer> {
 }
 
 #[tokio::test]
-async fn every_snapshot_of_a_chain_can_be_merged_into_its_child_and_no_guest_sees_a_difference() {
+async fn merging_any_snapshot_preserves_guest_content() {
     if !has_qemu_img("every_snapshot_of_a_chain_can_be_merged") {
         return;
     }
@@ -316,7 +316,7 @@ async fn every_snapshot_of_a_chain_can_be_merged_into_its_child_and_no_guest_see
 
 /// Flattened disks: several groups of layers become one each, and frozen ones get a copy under another id.
 #[tokio::test]
-async fn layers_are_taken_into_those_above_at_several_places_of_a_chain_at_once() {
+async fn several_ranges_of_a_chain_merge_at_once() {
     if !has_qemu_img("layers_are_taken_into_those_above") {
         return;
     }
@@ -394,7 +394,7 @@ async fn empty_chain(domain: &DomainRoot, placement: u128, sizes: &[u64]) {
 }
 
 #[tokio::test]
-async fn layers_of_unlike_clusters_merge_with_what_shows_from_beneath() {
+async fn layers_with_different_cluster_sizes_merge_with_backing_data() {
     if !has_qemu_img("layers_of_unlike_clusters_merge") {
         return;
     }
@@ -464,7 +464,7 @@ async fn compressed_clusters_of_both_kinds_are_read() {
 }
 
 #[tokio::test]
-async fn explicit_zeros_hide_what_lies_beneath_and_stay_holes_of_a_volume_without_parent() {
+async fn explicit_zeros_mask_backing_data_and_stay_holes_without_a_parent() {
     if !has_qemu_img("explicit_zeros_hide_what_lies_beneath") {
         return;
     }
@@ -494,8 +494,8 @@ async fn explicit_zeros_hide_what_lies_beneath_and_stay_holes_of_a_volume_withou
 }
 
 #[tokio::test]
-async fn a_terabyte_of_nothing_costs_nothing() {
-    if !has_qemu_img("a_terabyte_of_nothing_costs_nothing") {
+async fn empty_terabyte_is_processed_cheaply() {
+    if !has_qemu_img("empty_terabyte_is_processed_cheaply") {
         return;
     }
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -522,7 +522,7 @@ async fn a_terabyte_of_nothing_costs_nothing() {
 }
 
 #[tokio::test]
-async fn what_a_merge_would_lose_is_refused_and_what_is_no_chain_is_refused() {
+async fn lossy_merge_and_invalid_chain_are_refused() {
     if !has_qemu_img("what_a_merge_would_lose_is_refused") {
         return;
     }

@@ -98,7 +98,7 @@ async fn a_copy_has_the_same_bytes_hash_and_holes() {
 }
 
 #[tokio::test]
-async fn a_size_that_is_no_multiple_of_anything_is_kept() {
+async fn unaligned_size_is_preserved() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (source, target) = two_domains(directory.path(), MIB).await;
     std::fs::write(volume(&source, 1), noise(3 * 1024 * 1024 + 4097, 1)).expect("a volume of odd size");
@@ -108,7 +108,7 @@ async fn a_size_that_is_no_multiple_of_anything_is_kept() {
 }
 
 #[tokio::test]
-async fn zeros_that_take_room_take_none_or_the_same_in_the_copy() {
+async fn allocated_zeros_become_holes_or_stay_allocated() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (source, target) = two_domains(directory.path(), 4 * MIB).await;
     let path = volume(&source, 1);
@@ -120,7 +120,7 @@ async fn zeros_that_take_room_take_none_or_the_same_in_the_copy() {
 }
 
 #[tokio::test]
-async fn progress_rises_to_the_end_and_checkpoints_tell_what_is_durable() {
+async fn progress_is_monotonic_and_checkpoints_are_durable() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let bytes = 1100 * MIB;
     let (source, target) = two_domains(directory.path(), bytes).await;
@@ -141,7 +141,7 @@ async fn progress_rises_to_the_end_and_checkpoints_tell_what_is_durable() {
 }
 
 #[tokio::test]
-async fn a_stopped_copy_is_begun_anew_by_the_same_attempt() {
+async fn stopped_copy_is_restarted_by_the_same_attempt() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (source, target) = two_domains(directory.path(), 64 * MIB).await;
     write(&volume(&source, 1), &[(0, 40 << 20)]);
@@ -157,7 +157,7 @@ async fn a_stopped_copy_is_begun_anew_by_the_same_attempt() {
 }
 
 #[tokio::test]
-async fn another_hash_than_recorded_is_refused_and_nothing_is_left() {
+async fn hash_mismatch_is_refused_and_cleaned_up() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (source, target) = two_domains(directory.path(), 2 * MIB).await;
     let mut order = copy_order(&source, 1, &target, 2);
@@ -253,7 +253,7 @@ async fn simulated_bytes(storage: &SimulatedStorage, domain: &DomainRoot, number
 }
 
 #[tokio::test]
-async fn a_full_target_is_refused_with_what_was_missing_and_the_source_is_whole() {
+async fn full_target_reports_missing_space_and_keeps_the_source() {
     let (storage, source, target) = simulated(8 << 20).await;
     storage.set_capacity(11 << 20);
     let order = Order::BuildPlacement(copy_order(&source, 1, &target, 2));
@@ -270,7 +270,7 @@ async fn a_full_target_is_refused_with_what_was_missing_and_the_source_is_whole(
 }
 
 #[tokio::test]
-async fn sick_storage_fails_the_copy_and_a_later_one_succeeds() {
+async fn storage_error_fails_the_copy_and_a_retry_succeeds() {
     for operation in ["read", "write", "fsync"] {
         for calls in [0, 1, 3, 5] {
             let (storage, source, target) = simulated(6 << 20).await;
@@ -298,7 +298,7 @@ impl Drop for Mounted {
 }
 
 #[tokio::test]
-async fn a_real_file_system_that_fills_up_refuses_the_copy_and_has_its_room_back() {
+async fn full_real_file_system_refuses_the_copy_and_space_is_freed() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (source, _) = two_domains(directory.path(), 16 * MIB).await;
     write(&volume(&source, 1), &[(0, 12 << 20)]);
@@ -306,7 +306,7 @@ async fn a_real_file_system_that_fills_up_refuses_the_copy_and_has_its_room_back
     std::fs::create_dir(&path).expect("a directory");
     let mount = std::process::Command::new("mount").args(["-t", "tmpfs", "-o", "size=8m", "none"]).arg(&path).output();
     if !mount.is_ok_and(|output| output.status.success()) {
-        println!("SKIPPED: a_real_file_system_that_fills_up...: mounting a tmpfs needs root");
+        println!("SKIPPED: full_real_file_system_refuses_the_copy...: mounting a tmpfs needs root");
         return;
     }
     let _mounted = Mounted(path.clone());

@@ -38,7 +38,7 @@ const UNITS: usize = 6;
 
 /// A domain whose placement 1 has two volumes, each with data across the borders of units, and holes.
 struct Stage {
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
     domain: DomainRoot,
     volumes: Vec<VolumeSpec>,
 }
@@ -50,7 +50,7 @@ impl Stage {
         done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
         let mut placement = placement(&domain, 1, VolumeFormat::Raw, Some(BYTES as u64));
         placement.volumes.push(VolumeSpec { volume: Uuid::from_u128(0x5002), ..placement.volumes[0].clone() });
-        let stage = Self { _folder: directory, domain, volumes: placement.volumes.clone() };
+        let stage = Self { _dir: directory, domain, volumes: placement.volumes.clone() };
         placed(run(Order::CreateDisk(CreateDisk { placement }), Ports::silent()).await);
         for volume in 0..2 {
             for (at, length) in [(0, 2 * MIB + 100), (BYTES - MIB, MIB)] {
@@ -89,12 +89,12 @@ impl Stage {
 
     /// Leaves only what is durable if the copy dies at the checkpoint after `units` units.
     async fn interrupted_after(&self, units: usize) -> ResumePoint {
-        let (mut ports, clock, told) = (Ports::silent(), AtomicU64::new(0), Arc::new(Mutex::new(Vec::new())));
-        let telling = told.clone();
+        let (mut ports, clock, checkpoints) = (Ports::silent(), AtomicU64::new(0), Arc::new(Mutex::new(Vec::new())));
+        let sink = checkpoints.clone();
         ports.now_ms = Arc::new(move || clock.fetch_add(60_000, Ordering::Relaxed));
-        ports.checkpoint = Arc::new(move |checkpoint| telling.lock().expect("a lock").push(checkpoint));
+        ports.checkpoint = Arc::new(move |checkpoint| sink.lock().expect("a lock").push(checkpoint));
         placed(run(self.order(None), ports).await);
-        let checkpoint = told.lock().expect("a lock").remove(units - 1);
+        let checkpoint = checkpoints.lock().expect("a lock").remove(units - 1);
         let point = checkpoint.resume.expect("a local copy can be resumed");
         std::fs::create_dir(self.dot_directory()).expect("made");
         for (number, spec) in self.volumes.iter().enumerate().take(point.finished.len() + 1) {
@@ -110,7 +110,7 @@ impl Stage {
 }
 
 #[tokio::test]
-async fn from_each_checkpoint_come_the_same_bytes_and_hashes_and_what_is_done_is_not_read_again() {
+async fn resume_from_any_checkpoint_gives_same_result_without_rereading() {
     for units in 1..=2 * UNITS {
         let stage = Stage::new().await;
         let wanted = [0, 1].map(|volume| std::fs::read(stage.path(1, volume)).expect("read"));
@@ -128,19 +128,19 @@ async fn from_each_checkpoint_come_the_same_bytes_and_hashes_and_what_is_done_is
 }
 
 #[tokio::test]
-async fn a_copy_is_not_resumed_where_its_directory_or_its_source_is_not_as_at_the_checkpoint() {
+async fn copy_is_not_resumed_if_target_or_source_changed() {
     let changes: [fn(&Stage) -> std::io::Result<()>; 4] = [
         |stage| std::fs::remove_file(stage.dot_directory().join(stage.volumes[0].volume.to_string())),
         |stage| std::fs::write(stage.dot_directory().join(".sdm"), ""),
         |stage| stage.source(0).write_all_at(b"while nobody held the lock", 0),
         |stage| stage.source(1).set_len(BYTES as u64 + 4096),
     ];
-    for (change, said) in changes.into_iter().zip(["other files", "other files", "its source", "its source"]) {
+    for (change, expected_text) in changes.into_iter().zip(["other files", "other files", "its source", "its source"]) {
         let stage = Stage::new().await;
         let point = stage.interrupted_after(UNITS + 2).await;
         change(&stage).expect("changed");
         let outcome = run(stage.order(Some(point)), Ports::silent()).await;
-        assert!(matches!(&outcome, Outcome::Failed(failure) if failure.message.contains(said)), "{outcome:?}");
+        assert!(matches!(&outcome, Outcome::Failed(failure) if failure.message.contains(expected_text)), "{outcome:?}");
         assert!(!placement_path(&stage.domain, 2).exists());
     }
 }

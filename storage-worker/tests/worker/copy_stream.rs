@@ -129,7 +129,7 @@ fn odd_disk() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_a_guest_wrote_behind_a_rounded_size_is_exported_too() {
+async fn guest_data_in_rounded_tail_is_exported() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     placed(import(&domain, VolumeFormat::Raw, pieces(&odd_disk())).await);
@@ -142,7 +142,7 @@ async fn what_a_guest_wrote_behind_a_rounded_size_is_exported_too() {
 }
 
 #[tokio::test]
-async fn an_imported_raw_disk_is_rounded_and_exported_as_it_came() {
+async fn imported_raw_disk_is_rounded_and_exported_unchanged() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     let disk = odd_disk();
@@ -184,7 +184,7 @@ async fn a_pull_makes_the_same_file_in_another_domain() {
 }
 
 #[tokio::test]
-async fn a_changed_source_is_noticed_before_the_stream_ends() {
+async fn changed_source_is_detected_before_the_stream_ends() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     placed(import(&domain, VolumeFormat::Raw, pieces(&odd_disk())).await);
@@ -199,7 +199,7 @@ async fn a_changed_source_is_noticed_before_the_stream_ends() {
 }
 
 #[tokio::test]
-async fn a_receiver_that_goes_away_ends_the_sending() {
+async fn receiver_disconnect_stops_the_sender() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     placed(import(&domain, VolumeFormat::Raw, pieces(&odd_disk())).await);
@@ -211,7 +211,7 @@ async fn a_receiver_that_goes_away_ends_the_sending() {
 }
 
 #[tokio::test]
-async fn a_stream_that_breaks_its_rules_is_refused_and_leaves_nothing() {
+async fn invalid_stream_is_refused_and_cleaned_up() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     let data = |offset, length| Piece::Data { offset, bytes: Bytes::from(vec![1; length]) };
@@ -241,7 +241,7 @@ async fn a_stream_that_breaks_its_rules_is_refused_and_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_stream_of_another_size_than_was_agreed_is_refused_before_any_of_it_is_written() {
+async fn stream_size_mismatch_is_refused_before_writing() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     for agreed in [1 << 20, 7_000_122, 7_000_124] {
@@ -261,7 +261,7 @@ async fn a_stream_of_another_size_than_was_agreed_is_refused_before_any_of_it_is
 
 /// Sends the first 2 MiB of a terabyte image and waits. The refusal must arrive without more data.
 #[tokio::test]
-async fn a_qcow2_header_is_judged_when_it_is_here_and_not_when_all_is() {
+async fn qcow2_header_is_validated_as_soon_as_it_arrives() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     let header = |fields: &[(usize, &[u8])]| {
@@ -289,7 +289,7 @@ async fn a_qcow2_header_is_judged_when_it_is_here_and_not_when_all_is() {
         (header(huge), Reason::SizeInvalid, "18691697672192"),
         (noise(2 << 20, 9), Reason::Qcow2Invalid, "qcow2"),
     ];
-    for (head, code, said) in cases {
+    for (head, code, expected_text) in cases {
         let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
         let mut ports = Ports::silent();
         ports.incoming = Some(receiver);
@@ -301,7 +301,7 @@ async fn a_qcow2_header_is_judged_when_it_is_here_and_not_when_all_is() {
         }
         let refused = refusal(running.await.expect("it ends"));
         assert_eq!(refused.code, code, "{refused}");
-        assert!(refused.message.contains(said), "{refused}");
+        assert!(refused.message.contains(expected_text), "{refused}");
         drop(sender);
     }
     // A valid image continues past its header.
@@ -323,7 +323,7 @@ async fn a_qcow2_header_is_judged_when_it_is_here_and_not_when_all_is() {
 }
 
 #[tokio::test]
-async fn a_sender_that_goes_away_fails_the_attempt_and_the_next_one_succeeds() {
+async fn sender_disconnect_fails_the_attempt_and_a_retry_succeeds() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     let disk = odd_disk();
@@ -338,8 +338,8 @@ async fn a_sender_that_goes_away_fails_the_attempt_and_the_next_one_succeeds() {
 }
 
 #[tokio::test]
-async fn an_imported_qcow2_is_judged_before_it_is_published() {
-    if !fixture::has_qemu_img("an_imported_qcow2_is_judged_before_it_is_published") {
+async fn imported_qcow2_is_validated_before_publishing() {
+    if !fixture::has_qemu_img("imported_qcow2_is_validated_before_publishing") {
         return;
     }
     let directory = tempfile::tempdir().expect("a temporary directory");

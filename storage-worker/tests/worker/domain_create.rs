@@ -56,7 +56,7 @@ async fn a_new_domain_has_ovirts_layout_and_answers_a_probe() {
 }
 
 #[tokio::test]
-async fn a_repeated_creation_finds_its_domain_made() {
+async fn repeated_creation_is_idempotent() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let order = create_domain(root(directory.path(), 1));
     done(create(&order).await);
@@ -90,7 +90,7 @@ async fn a_path_that_cannot_hold_a_domain_is_refused() {
 }
 
 #[tokio::test]
-async fn a_path_with_anothers_domain_is_refused_and_named() {
+async fn path_with_foreign_domain_is_refused_and_names_it() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let first = root(directory.path(), 1);
     done(create(&create_domain(first.clone())).await);
@@ -107,7 +107,7 @@ async fn a_path_with_anothers_domain_is_refused_and_named() {
 }
 
 #[tokio::test]
-async fn a_probe_believes_only_the_domain_meant() {
+async fn probe_accepts_only_the_expected_domain() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = root(directory.path(), 1);
     done(create(&create_domain(domain.clone())).await);
@@ -130,7 +130,7 @@ async fn a_probe_believes_only_the_domain_meant() {
 }
 
 #[tokio::test]
-async fn whatever_fails_a_power_cut_later_the_step_succeeds() {
+async fn creation_succeeds_after_any_failure_and_power_cut() {
     const EIO: i32 = 5;
     let path = Path::new("/mnt/a");
     let mut interrupted = 0;
@@ -161,7 +161,7 @@ async fn whatever_fails_a_power_cut_later_the_step_succeeds() {
 }
 
 #[tokio::test]
-async fn what_a_failed_creation_left_half_made_is_not_in_the_way_of_the_next() {
+async fn leftovers_of_failed_creation_do_not_block_the_next() {
     const EIO: i32 = 5;
     let path = Path::new("/mnt/a");
     let mut interrupted = 0;
@@ -186,7 +186,7 @@ async fn what_a_failed_creation_left_half_made_is_not_in_the_way_of_the_next() {
 }
 
 #[tokio::test]
-async fn a_creation_that_did_not_win_is_taken_away_by_its_token_only() {
+async fn losing_creation_is_removed_only_by_its_token() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = root(directory.path(), 1);
     done(create(&create_domain(domain.clone())).await);
@@ -216,7 +216,7 @@ async fn a_creation_that_did_not_win_is_taken_away_by_its_token_only() {
 
 /// A domain on unmounted storage still exists, even though the mount point is empty.
 #[tokio::test]
-async fn a_creation_that_did_not_win_is_not_gone_because_its_storage_is_not_mounted() {
+async fn losing_creation_is_not_reported_deleted_while_unmounted() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let order = DeleteDomain {
         domain: root(directory.path(), 1),

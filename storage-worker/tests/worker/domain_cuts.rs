@@ -114,7 +114,7 @@ async fn require_changed(storage: &SimulatedStorage, change: &Change, at: &str) 
 }
 
 #[tokio::test]
-async fn a_power_cut_at_any_call_of_a_change_of_hands_keeps_nobody_from_finishing_it() {
+async fn ownership_change_can_finish_after_a_power_cut_at_any_call() {
     let given_up = Change { order: detach, detached: false, to: domain(), state: DomainState::Released };
     let taken_in = Change { order: attach, detached: true, to: domain(), state: DomainState::Ours };
     let taken_over = Change { order: adopt, detached: false, to: restored(), state: DomainState::Ours };
@@ -166,7 +166,7 @@ async fn leave_claim(storage: &SimulatedStorage, of: &DomainRoot) {
 }
 
 #[tokio::test]
-async fn who_came_second_and_died_takes_its_claim_back_and_nobody_elses() {
+async fn crashed_second_claimant_withdraws_only_its_own_claim() {
     let Order::AttachDomain(attach) = attach(9) else { unreachable!() };
     let attach = Order::AttachDomain(AttachDomain { domain: restored(), ..attach });
     let adopt = Order::AdoptDomain(AdoptDomain { domain: restored(), from: Vec::new(), attempt: "2-9-0".to_owned() });

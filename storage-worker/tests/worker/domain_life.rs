@@ -156,7 +156,7 @@ async fn a_domain_is_renamed_detached_and_attached_by_another_pool_with_its_disk
 }
 
 #[tokio::test]
-async fn a_detach_or_attach_that_was_interrupted_is_finished_by_its_repetition() {
+async fn interrupted_detach_or_attach_is_finished_by_a_retry() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (domain, _) = domain_with_disk(directory.path()).await;
     let text = domain.path.join(domain.domain.to_string()).join("dom_md/metadata");
@@ -181,7 +181,7 @@ fn mark(domain: &DomainRoot) -> String {
 }
 
 #[tokio::test]
-async fn an_attach_that_read_the_catalog_of_an_earlier_detach_is_refused_and_writes_nothing() {
+async fn attach_with_stale_catalog_is_refused_and_writes_nothing() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (domain, _) = domain_with_disk(directory.path()).await;
     done(execute(detach(&domain)).await);
@@ -209,7 +209,7 @@ async fn an_attach_that_read_the_catalog_of_an_earlier_detach_is_refused_and_wri
 }
 
 #[tokio::test]
-async fn a_detach_left_half_done_is_finished_by_another_one_with_its_own_catalog() {
+async fn partial_detach_is_finished_by_another_with_its_own_catalog() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (domain, _) = domain_with_disk(directory.path()).await;
     done(execute(detach(&domain)).await);
@@ -228,7 +228,7 @@ async fn a_detach_left_half_done_is_finished_by_another_one_with_its_own_catalog
 }
 
 #[tokio::test]
-async fn a_free_domain_of_others_is_taken_only_when_that_was_said() {
+async fn unowned_foreign_domain_is_attached_only_on_request() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (domain, _) = domain_with_disk(directory.path()).await;
     done(execute(detach(&domain)).await);
@@ -241,7 +241,7 @@ async fn a_free_domain_of_others_is_taken_only_when_that_was_said() {
 }
 
 #[tokio::test]
-async fn a_format_takes_the_whole_domain_but_nothing_published() {
+async fn format_deletes_the_domain_but_nothing_published() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (domain, disk) = domain_with_disk(directory.path()).await;
     let format = |unknown_names_too| format(&domain, unknown_names_too, false);
@@ -279,7 +279,7 @@ fn format(domain: &DomainRoot, unknown_names_too: bool, emptied: bool) -> Order 
 
 /// The storage may be unmounted or replaced, so an empty directory proves nothing.
 #[tokio::test]
-async fn what_is_not_found_where_a_domain_should_be_is_not_deleted() {
+async fn missing_domain_is_not_reported_deleted() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (domain, disk) = domain_with_disk(directory.path()).await;
     let own = directory.path().join(domain.domain.to_string());
@@ -322,7 +322,7 @@ async fn what_is_not_found_where_a_domain_should_be_is_not_deleted() {
 }
 
 #[tokio::test]
-async fn a_check_finds_what_is_not_as_the_catalog_says() {
+async fn check_finds_differences_from_the_catalog() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (domain, disk) = domain_with_disk(directory.path()).await;
     let expected = ExpectedPlacement {

@@ -66,7 +66,7 @@ fn names(directory: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_new_disk_is_published_whole() {
+async fn new_disk_is_published_complete() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     let order = create_disk(&domain, 1, VolumeFormat::Raw, SIZE + 1);
@@ -91,7 +91,7 @@ async fn a_new_disk_is_published_whole() {
 }
 
 #[tokio::test]
-async fn impossible_disks_are_refused_before_anything_is_made() {
+async fn invalid_disks_are_refused_before_anything_is_created() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     for size in [0, u64::MAX, (16 << 40) + 1] {
@@ -106,10 +106,10 @@ async fn impossible_disks_are_refused_before_anything_is_made() {
 }
 
 #[tokio::test]
-async fn a_deletion_takes_both_names_and_may_be_repeated() {
+async fn deletion_removes_both_names_and_is_idempotent() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = domain_with_disk(directory.path()).await;
-    std::fs::create_dir(images(&domain).join(".sdm-1-1-0")).expect("a second folder of the token");
+    std::fs::create_dir(images(&domain).join(".sdm-1-1-0")).expect("a second directory of the token");
     let order = delete_order(&domain, 1);
     match done(delete(&order).await) {
         Done::Deleted(report) => assert_eq!(report.files, 3),
@@ -123,19 +123,19 @@ async fn a_deletion_takes_both_names_and_may_be_repeated() {
 }
 
 #[tokio::test]
-async fn a_late_publish_meets_a_deletion_on_either_side() {
+async fn late_publish_races_with_deletion_in_either_order() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = domain_with_disk(directory.path()).await;
     // The worker hung before its rename; the deletion runs; then the worker wakes.
     let (dot, published) = (images(&domain).join(".sdm-1-1-0"), placement_path(&domain, 1));
     std::fs::rename(&published, &dot).expect("as if not yet published");
     done(delete(&delete_order(&domain, 1)).await);
-    assert!(std::fs::rename(&dot, &published).is_err(), "the late publish found its folder");
+    assert!(std::fs::rename(&dot, &published).is_err(), "the late publish found its directory");
     assert!(names(&images(&domain)).is_empty());
 }
 
 #[tokio::test]
-async fn a_deletion_leaves_alone_what_another_token_made() {
+async fn deletion_skips_placement_of_another_token() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = domain_with_disk(directory.path()).await;
     let before = names(&placement_path(&domain, 1));
@@ -149,7 +149,7 @@ async fn a_deletion_leaves_alone_what_another_token_made() {
 }
 
 #[tokio::test]
-async fn a_deletion_touches_nothing_beside_an_unknown_name() {
+async fn deletion_touches_nothing_if_an_entry_is_unknown() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = domain_with_disk(directory.path()).await;
     let path = placement_path(&domain, 1);
@@ -182,7 +182,7 @@ async fn a_deletion_touches_nothing_beside_an_unknown_name() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_still_open_elsewhere_is_for_later() {
+async fn file_open_elsewhere_defers_deletion() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = domain_with_disk(directory.path()).await;
     let left = placement_path(&domain, 1).join(".nfs000000000000abcd");
@@ -206,7 +206,7 @@ async fn a_hard_linked_volume_keeps_its_bytes_under_its_other_name() {
 }
 
 #[tokio::test]
-async fn a_planted_link_fifo_or_device_is_named_and_never_opened() {
+async fn planted_link_fifo_or_device_is_reported_and_never_opened() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = domain_with_disk(directory.path()).await;
     let volume = placement_path(&domain, 1).join(fixture::VOLUME.to_string());
@@ -222,7 +222,7 @@ async fn a_planted_link_fifo_or_device_is_named_and_never_opened() {
     for (kind, plant) in plant {
         std::fs::remove_file(&volume).expect("what was there goes");
         if !plant() {
-            println!("SKIPPED: a_planted_link_fifo_or_device_is_named_and_never_opened: {kind} needs root");
+            println!("SKIPPED: planted_link_fifo_or_device_is_reported_and_never_opened: {kind} needs root");
             std::fs::write(&volume, "").expect("something to remove");
             continue;
         }
@@ -243,7 +243,7 @@ async fn a_planted_link_fifo_or_device_is_named_and_never_opened() {
 }
 
 #[tokio::test]
-async fn whatever_fails_a_power_cut_later_the_attempt_succeeds() {
+async fn attempt_succeeds_after_any_failure_and_power_cut() {
     const EIO: i32 = 5;
     let path = Path::new("/mnt/a");
     let domain = root(path, 1);
@@ -278,7 +278,7 @@ async fn whatever_fails_a_power_cut_later_the_attempt_succeeds() {
 }
 
 #[tokio::test]
-async fn a_deletion_interrupted_anywhere_is_finished_by_its_repetition() {
+async fn interrupted_deletion_is_finished_by_a_retry() {
     const EIO: i32 = 5;
     let path = Path::new("/mnt/a");
     let domain = root(path, 1);
@@ -305,7 +305,7 @@ async fn a_deletion_interrupted_anywhere_is_finished_by_its_repetition() {
 }
 
 #[tokio::test]
-async fn a_reader_without_the_token_believes_a_placement_that_derives_its_own_name() {
+async fn reader_without_token_accepts_a_self_consistent_placement() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     let token: Token = "1-5-0".parse().expect("a token");

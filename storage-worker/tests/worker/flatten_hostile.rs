@@ -65,7 +65,7 @@ async fn flatten_file<S: Storage>(
     format: LayerFormat<'_>,
     to_raw: bool,
 ) -> Result<Flattened, FlattenError> {
-    let driver = storage.open_root(directory).await.expect("the folder");
+    let driver = storage.open_root(directory).await.expect("the directory");
     let path = |name: &str| EntryPath::root().join(name).expect("a name");
     let _ = driver.unlink(&path("target")).await;
     let source = Arc::new(driver.open(&path("source"), OpenHow::READ_VOLUME).await.expect("the source"));
@@ -84,7 +84,7 @@ async fn flatten_file<S: Storage>(
 }
 
 #[tokio::test]
-async fn a_spoilt_layer_is_refused_or_read_and_nothing_panics() {
+async fn corrupt_layer_is_refused_or_read_without_panic() {
     if !has_qemu_img("a_spoilt_layer_is_refused_or_read") {
         return;
     }
@@ -132,7 +132,7 @@ async fn a_spoilt_layer_is_refused_or_read_and_nothing_panics() {
 }
 
 #[tokio::test]
-async fn blocks_are_shared_where_the_storage_can_and_the_bytes_are_the_same() {
+async fn blocks_are_shared_where_supported_and_content_matches() {
     let bytes = noise(3 << 20, 9);
     let mut hashes = Vec::new();
     for shares in [false, true] {
@@ -142,7 +142,7 @@ async fn blocks_are_shared_where_the_storage_can_and_the_bytes_are_the_same() {
         if shares {
             storage.share_blocks();
         }
-        let driver = storage.open_root(directory).await.expect("the folder");
+        let driver = storage.open_root(directory).await.expect("the directory");
         let source = EntryPath::root().join("source").expect("a name");
         let file = driver.open(&source, OpenHow::create_volume(MODE)).await.expect("a file");
         file.write_at(&bytes, 0).expect("written");
@@ -184,9 +184,9 @@ impl Drop for Xfs {
 }
 
 #[tokio::test]
-async fn on_a_file_system_that_shares_blocks_a_flatten_takes_little_room() {
+async fn flatten_uses_little_space_with_reflinks() {
     let Some(xfs) = Xfs::new() else {
-        println!("SKIPPED: on_a_file_system_that_shares_blocks: needs root, mkfs.xfs (xfsprogs) and loop mounts");
+        println!("SKIPPED: flatten_uses_little_space_with_reflinks: needs root, mkfs.xfs (xfsprogs) and loop mounts");
         return;
     };
     let path = xfs.path();

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn noops_are_reported_done_also_by_a_worker_that_reaches_no_storage() {
+async fn noops_complete_without_reachable_storage() {
     let cluster = Cluster::new(600_000);
     let coordinators = vec![cluster.member("m1").await];
     let setup = Setup { cluster, coordinators, clock: Arc::new(BootClock), processes: Arc::new(InProcess::default()) };

@@ -145,7 +145,7 @@ async fn content(storage: &SimulatedStorage, domain: &DomainRoot, number: u128) 
 }
 
 #[tokio::test]
-async fn a_power_cut_at_any_call_of_a_build_leaves_it_unpublished_or_whole() {
+async fn power_cut_during_build_leaves_it_unpublished_or_complete() {
     for make in [snapshot, merge, |domain: &DomainRoot, to| create_disk(domain, to, VolumeFormat::Qcow2, MIB)] {
         let (storage, domain) = stage().await;
         let source = content(&storage, &domain, 1).await.expect("the source");
@@ -193,7 +193,7 @@ fn resize(domain: &DomainRoot, bytes: u64) -> Order {
 }
 
 #[tokio::test]
-async fn a_power_cut_at_any_call_of_a_resize_leaves_a_sound_image_of_the_old_or_the_new_size() {
+async fn power_cut_during_resize_leaves_valid_image_of_old_or_new_size() {
     // A header alone; a longer L1 table.
     for bytes in [3 * MIB, 5 << 40] {
         let (storage, domain) = stage().await;
@@ -222,7 +222,7 @@ async fn a_power_cut_at_any_call_of_a_resize_leaves_a_sound_image_of_the_old_or_
 }
 
 #[tokio::test]
-async fn a_sync_that_failed_is_not_believed_by_the_attempt_after_it() {
+async fn failed_sync_is_not_trusted_by_the_next_attempt() {
     for bytes in [3 * MIB, 5 << 40] {
         let mut failed = 0;
         for number in 1.. {
@@ -245,7 +245,7 @@ async fn a_sync_that_failed_is_not_believed_by_the_attempt_after_it() {
 }
 
 #[tokio::test]
-async fn a_volume_that_grew_has_grown_though_there_is_no_room_for_what_is_said_of_it() {
+async fn resize_succeeds_without_space_for_metadata() {
     let (storage, domain) = stage().await;
     // The only name that a resize changes is that of the new `.meta`.
     storage.fail("rename", 0, 28);
@@ -256,7 +256,7 @@ async fn a_volume_that_grew_has_grown_though_there_is_no_room_for_what_is_said_o
 }
 
 #[tokio::test]
-async fn what_an_earlier_attempt_left_is_made_durable_before_a_user_of_the_image_refuses_the_next() {
+async fn earlier_attempt_is_synced_before_an_in_use_refusal() {
     let (storage, domain) = stage().await;
     // As if its process had died before it synced.
     let opened = Domain::open(&storage, &domain).await.expect("it opens");

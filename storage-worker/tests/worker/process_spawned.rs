@@ -79,7 +79,7 @@ async fn an_order_runs_in_another_process_and_its_outcome_comes_back() {
 }
 
 #[tokio::test]
-async fn a_process_that_is_let_go_ends_by_itself_and_is_reaped() {
+async fn released_process_exits_and_is_reaped() {
     let processes = processes();
     let process = IoProcess::new(processes.start(ChildrenLock::default()).await.unwrap());
     let (pid, exit) = (process.pid(), process.exit());
@@ -89,7 +89,7 @@ async fn a_process_that_is_let_go_ends_by_itself_and_is_reaped() {
 }
 
 #[tokio::test]
-async fn a_killed_process_ends_its_orders_when_it_was_reaped() {
+async fn orders_of_a_killed_process_end_after_reaping() {
     let processes = processes();
     let process = IoProcess::new(processes.start(ChildrenLock::default()).await.unwrap());
     stop(&process);
@@ -104,7 +104,7 @@ async fn a_killed_process_ends_its_orders_when_it_was_reaped() {
 }
 
 #[tokio::test]
-async fn many_orders_run_beside_each_other_in_one_process() {
+async fn many_orders_run_concurrently_in_one_process() {
     let processes = processes();
     let process = IoProcess::new(processes.start(ChildrenLock::default()).await.unwrap());
     let mut orders = Vec::new();
@@ -117,7 +117,7 @@ async fn many_orders_run_beside_each_other_in_one_process() {
 }
 
 #[tokio::test]
-async fn a_child_holds_the_directories_lock_as_long_as_it_lives() {
+async fn child_holds_the_directory_lock_until_it_exits() {
     let directory = tempfile::tempdir().unwrap();
     let first = DiskDataDir::open(directory.path()).unwrap();
     let processes = processes();
@@ -152,8 +152,8 @@ fn the_supervisor_itself() {
         process.submit(probe(Path::new("/nowhere"))).await.ended().await;
         // Stopped, it cannot see the end of its pipe: only the kernel can end it.
         stop(&process);
-        let mut told = UnixStream::connect(path).unwrap();
-        std::io::Write::write_all(&mut told, &process.pid().to_le_bytes()).unwrap();
+        let mut pid_socket = UnixStream::connect(path).unwrap();
+        std::io::Write::write_all(&mut pid_socket, &process.pid().to_le_bytes()).unwrap();
         std::future::pending::<()>().await;
     });
 }
@@ -166,7 +166,7 @@ fn pidfd(pid: u32) -> OwnedFd {
 fn the_children_of_a_killed_supervisor_die_with_it() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("told");
-    let told = UnixListener::bind(&path).unwrap();
+    let pid_socket = UnixListener::bind(&path).unwrap();
     let mut supervisor = Command::new("/proc/self/exe")
         .args(test_arguments("the_supervisor_itself"))
         .env(SUPERVISOR, &path)
@@ -174,11 +174,11 @@ fn the_children_of_a_killed_supervisor_die_with_it() {
         .spawn()
         .unwrap();
     let alive = pidfd(supervisor.id());
-    let mut either = [PollFd::new(&told, PollFlags::IN), PollFd::new(&alive, PollFlags::IN)];
+    let mut either = [PollFd::new(&pid_socket, PollFlags::IN), PollFd::new(&alive, PollFlags::IN)];
     rustix::event::poll(&mut either, None).unwrap();
-    assert!(either[1].revents().is_empty(), "the supervisor ended before it told");
+    assert!(either[1].revents().is_empty(), "the supervisor exited before it sent the pid");
     let mut pid = [0; 4];
-    told.accept().unwrap().0.read_exact(&mut pid).unwrap();
+    pid_socket.accept().unwrap().0.read_exact(&mut pid).unwrap();
     let child = pidfd(u32::from_le_bytes(pid));
     supervisor.kill().unwrap();
     supervisor.wait().unwrap();

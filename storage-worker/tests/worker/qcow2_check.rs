@@ -50,8 +50,8 @@ fn convert(directory: &Path, raw: &Path, options: &[&str]) -> PathBuf {
 }
 
 #[test]
-fn whatever_qemu_img_makes_is_taken() {
-    if !has_qemu_img("whatever_qemu_img_makes_is_taken") {
+fn qemu_img_images_are_accepted() {
+    if !has_qemu_img("qemu_img_images_are_accepted") {
         return;
     }
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -91,8 +91,8 @@ fn whatever_qemu_img_makes_is_taken() {
 }
 
 #[test]
-fn images_written_bit_by_bit_are_taken() {
-    if !has_qemu_img("images_written_bit_by_bit_are_taken") {
+fn incrementally_written_images_are_accepted() {
+    if !has_qemu_img("incrementally_written_images_are_accepted") {
         return;
     }
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -110,8 +110,8 @@ fn images_written_bit_by_bit_are_taken() {
 }
 
 #[test]
-fn snapshots_and_bitmaps_are_taken_and_counted() {
-    if !has_qemu_img("snapshots_and_bitmaps_are_taken_and_counted") {
+fn snapshots_and_bitmaps_are_accepted_and_counted() {
+    if !has_qemu_img("snapshots_and_bitmaps_are_accepted_and_counted") {
         return;
     }
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -154,8 +154,8 @@ fn with(bytes: &[u8], at: usize, value: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn an_image_of_more_than_one_file_is_refused() {
-    let Some((directory, _)) = good_image("an_image_of_more_than_one_file_is_refused") else { return };
+fn multi_file_image_is_refused() {
+    let Some((directory, _)) = good_image("multi_file_image_is_refused") else { return };
     let base = directory.path().join("base.qcow2");
     qemu_img(&["create", "-q", "-f", "qcow2", text(&base), "1M"]);
     let overlay = directory.path().join("overlay.qcow2");
@@ -200,7 +200,7 @@ fn an_encrypted_image_is_refused() {
 }
 
 #[test]
-fn nothing_and_noise_are_refused_each_with_its_reason() {
+fn empty_and_random_files_are_refused_with_distinct_reasons() {
     assert_eq!(code(&[]), Some(Reason::ImageEmpty));
     assert_eq!(code(&noise(100_000, 1)), Some(Reason::Qcow2Invalid));
     assert_eq!(code(&[0; 100_000]), Some(Reason::Qcow2Invalid));
@@ -225,7 +225,7 @@ fn a_truncated_image_is_refused_wherever_it_was_cut() {
 
 #[test]
 fn marks_and_features_that_forbid_use_are_refused() {
-    let Some((_folder, good)) = good_image("marks_and_features_that_forbid_use_are_refused") else { return };
+    let Some((_dir, good)) = good_image("marks_and_features_that_forbid_use_are_refused") else { return };
     let incompatible = |bits: u64| with(&good, 72, &bits.to_be_bytes());
     assert_eq!(code(&incompatible(1)), Some(Reason::Qcow2Dirty));
     assert_eq!(code(&incompatible(2)), Some(Reason::Qcow2Corrupt));
@@ -242,7 +242,7 @@ fn marks_and_features_that_forbid_use_are_refused() {
 
 #[test]
 fn tables_outside_the_file_are_refused() {
-    let Some((_folder, good)) = good_image("tables_outside_the_file_are_refused") else { return };
+    let Some((_dir, good)) = good_image("tables_outside_the_file_are_refused") else { return };
     let far = (1_u64 << 40).to_be_bytes();
     let wrapping = (u64::MAX - 0xFFFF).to_be_bytes();
     let (l1, refcounts) = (number(&good, 40) as usize, number(&good, 48) as usize);
@@ -264,9 +264,9 @@ fn tables_outside_the_file_are_refused() {
 }
 
 #[test]
-fn references_that_a_write_would_destroy_are_refused_and_leaks_are_told() {
-    let test = "references_that_a_write_would_destroy_are_refused_and_leaks_are_told";
-    let Some((_folder, good)) = good_image(test) else { return };
+fn unsafe_references_are_refused_and_leaks_are_reported() {
+    let test = "unsafe_references_are_refused_and_leaks_are_reported";
+    let Some((_dir, good)) = good_image(test) else { return };
     let (l1, refcounts) = (number(&good, 40), number(&good, 48));
     let block = number(&good, refcounts as usize) as usize;
     let l2 = (number(&good, l1 as usize) & 0x00FF_FFFF_FFFF_FE00) as usize;
@@ -297,9 +297,9 @@ fn references_that_a_write_would_destroy_are_refused_and_leaks_are_told() {
 }
 
 #[test]
-fn a_refcount_block_that_counts_nothing_of_the_file_is_refused() {
-    let test = "a_refcount_block_that_counts_nothing_of_the_file_is_refused";
-    let Some((_folder, good)) = good_image(test) else { return };
+fn refcount_block_beyond_the_file_range_is_refused() {
+    let test = "refcount_block_beyond_the_file_range_is_refused";
+    let Some((_dir, good)) = good_image(test) else { return };
     let refcounts = number(&good, 48) as usize;
     // Each block counts 2 GiB of the file; the second one is far behind its end.
     let appended = (good.len().next_multiple_of(1 << 16) as u64).to_be_bytes();
@@ -311,8 +311,8 @@ fn a_refcount_block_that_counts_nothing_of_the_file_is_refused() {
 }
 
 #[test]
-fn a_stopped_check_says_so() {
-    let Some((_folder, good)) = good_image("a_stopped_check_says_so") else { return };
+fn stopped_check_reports_the_stop() {
+    let Some((_dir, good)) = good_image("stopped_check_reports_the_stop") else { return };
     let cancel = CancelFlag::new();
     cancel.set();
     assert!(matches!(check(good.as_slice(), &cancel), Err(Qcow2Error::Cancelled)));

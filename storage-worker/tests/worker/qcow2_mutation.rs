@@ -84,7 +84,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_spoilt_image_is_answered(which in any::<usize>(), changes in prop::collection::vec(change(), 1..6)) {
+    fn corrupt_image_does_not_panic(which in any::<usize>(), changes in prop::collection::vec(change(), 1..6)) {
         if IMAGES.is_empty() {
             return Ok(());
         }
@@ -110,7 +110,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_taken_after_a_flip_qemu_does_not_call_corrupt() {
+fn image_accepted_after_bit_flip_is_not_corrupt_for_qemu() {
     if IMAGES.is_empty() {
         return;
     }

@@ -265,7 +265,7 @@ async fn a_placement_is_pulled_from_another_worker() {
 }
 
 #[tokio::test]
-async fn a_broken_upload_begins_again_from_zero() {
+async fn broken_upload_restarts_from_zero() {
     let setup = setup().await;
     let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
@@ -300,7 +300,7 @@ async fn a_broken_upload_begins_again_from_zero() {
 }
 
 #[tokio::test]
-async fn an_upload_that_is_refused_tells_the_sender_and_the_cluster_alike() {
+async fn refused_upload_is_reported_to_sender_and_cluster() {
     let setup = setup().await;
     let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
@@ -327,7 +327,7 @@ async fn an_upload_that_is_refused_tells_the_sender_and_the_cluster_alike() {
 }
 
 #[tokio::test]
-async fn a_wrong_ticket_opens_nothing() {
+async fn wrong_ticket_is_refused() {
     let setup = setup().await;
     let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
@@ -353,7 +353,7 @@ fn send(setup: &Setup, domain: &Domain, made_by: Token, volume: &wire::VolumeRes
 }
 
 #[tokio::test]
-async fn a_reader_that_goes_away_is_no_end_of_an_export() {
+async fn reader_disconnect_does_not_end_an_export() {
     let setup = setup().await;
     let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
@@ -379,7 +379,7 @@ async fn a_reader_that_goes_away_is_no_end_of_an_export() {
 }
 
 #[tokio::test]
-async fn a_domain_that_was_not_wanted_is_deleted_whole() {
+async fn unwanted_domain_is_deleted_completely() {
     let setup = setup().await;
     let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
@@ -396,7 +396,7 @@ async fn a_domain_that_was_not_wanted_is_deleted_whole() {
 }
 
 #[tokio::test]
-async fn a_source_that_cannot_be_reached_fails_the_pull_for_now() {
+async fn unreachable_source_is_a_transient_pull_failure() {
     let cluster = Cluster::new(600_000);
     let coordinators = vec![cluster.member("m1").await];
     let processes = InProcess::default();
@@ -456,7 +456,7 @@ fn endless_backed_image(token: Token) -> impl tokio_stream::Stream<Item = v1::Up
 }
 
 #[tokio::test]
-async fn a_sender_of_an_image_with_a_backing_file_is_told_while_it_sends() {
+async fn image_with_backing_file_is_refused_during_upload() {
     let setup = setup().await;
     let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);

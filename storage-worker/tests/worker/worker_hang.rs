@@ -93,7 +93,7 @@ async fn a_hung_domain_is_unreachable_and_its_neighbour_is_not() {
 }
 
 #[tokio::test]
-async fn processes_that_a_kill_does_not_end_do_not_pile_up() {
+async fn unkillable_processes_do_not_accumulate() {
     let bench = bench().await;
     let cluster = &bench.setup.cluster;
     let directory = tempfile::tempdir().unwrap();
@@ -121,7 +121,7 @@ async fn processes_that_a_kill_does_not_end_do_not_pile_up() {
 }
 
 #[tokio::test]
-async fn a_copy_that_stands_still_is_given_up_even_if_its_process_does_not_end() {
+async fn stalled_copy_is_abandoned_even_if_its_process_hangs() {
     let bench = bench().await;
     let cluster = &bench.setup.cluster;
     let directories = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

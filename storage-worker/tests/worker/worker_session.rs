@@ -141,7 +141,7 @@ fn create_disk(domain: &Domain, token: Token) -> wire::Assignment {
 }
 
 #[tokio::test]
-async fn what_a_newer_set_no_longer_names_is_stopped() {
+async fn attempt_missing_from_newer_set_is_stopped() {
     let bench = bench(&["m1"]).await;
     let _worker = bench.setup.worker("w1", &[]);
     let domain = bench.domain();
@@ -156,11 +156,11 @@ async fn what_a_newer_set_no_longer_names_is_stopped() {
     let mut living = processes.clone();
     living.wait_for(|living| *living == 0).await.unwrap();
     let reported = bench.cluster().reports.borrow().clone();
-    assert!(reported.is_empty(), "nobody asked about them: {reported:?}");
+    assert!(reported.is_empty(), "no set names them: {reported:?}");
 }
 
 #[tokio::test]
-async fn a_worker_that_ends_in_order_says_goodbye_when_nothing_of_it_runs() {
+async fn graceful_shutdown_sends_goodbye_after_all_processes_exit() {
     let bench = bench(&["m1"]).await;
     let worker = bench.setup.worker("w1", &[]);
     let domain = bench.domain();
@@ -173,7 +173,7 @@ async fn a_worker_that_ends_in_order_says_goodbye_when_nothing_of_it_runs() {
 }
 
 #[tokio::test]
-async fn a_worker_whose_process_does_not_end_says_no_goodbye() {
+async fn no_goodbye_while_a_process_is_still_running() {
     let bench = bench(&["m1"]).await;
     let worker = bench.setup.worker("w1", &[]);
     let domain = bench.domain();
@@ -187,7 +187,7 @@ async fn a_worker_whose_process_does_not_end_says_no_goodbye() {
 }
 
 #[tokio::test]
-async fn processes_that_a_kill_does_not_end_are_not_joined_by_ever_more() {
+async fn unkillable_processes_are_limited() {
     const MOST: usize = 8;
     let bench = bench(&["m1"]).await;
     let _worker = bench.setup.worker("w1", &[]);
@@ -220,7 +220,7 @@ fn endless(open: v1::TransferOpen) -> impl tokio_stream::Stream<Item = v1::Uploa
 }
 
 #[tokio::test]
-async fn a_process_that_a_kill_does_not_end_holds_up_nobody_but_its_own_last_word() {
+async fn unkillable_process_delays_only_its_own_final_report() {
     let bench = bench(&["m1"]).await;
     let worker = bench.setup.worker("w1", &[]);
     let domain = bench.domain();
@@ -272,7 +272,7 @@ async fn a_process_that_a_kill_does_not_end_holds_up_nobody_but_its_own_last_wor
 }
 
 #[tokio::test]
-async fn a_set_that_was_overtaken_is_ignored() {
+async fn outdated_set_is_ignored() {
     let bench = bench(&["m1"]).await;
     let _worker = bench.setup.worker("w1", &[]);
     let domain = bench.domain();
@@ -286,7 +286,7 @@ async fn a_set_that_was_overtaken_is_ignored() {
 }
 
 #[tokio::test]
-async fn a_worker_goes_on_with_its_session_at_another_member() {
+async fn session_continues_at_another_member() {
     let bench = bench(&["m1", "m2"]).await;
     let _worker = bench.setup.worker("w1", &[]);
     let domain = bench.domain();
@@ -309,7 +309,7 @@ async fn a_worker_goes_on_with_its_session_at_another_member() {
 }
 
 #[tokio::test]
-async fn a_member_that_acknowledges_nothing_is_left_for_another() {
+async fn worker_fails_over_from_a_member_that_sends_no_acks() {
     let bench = bench(&["m1", "m2"]).await;
     let _worker = bench.setup.worker("w1", &[]);
     seen(&bench.cluster().hellos, "a hello", |hellos| !hellos.is_empty()).await;
@@ -349,7 +349,7 @@ async fn a_report_is_repeated_until_a_set_no_longer_names_it() {
 }
 
 #[tokio::test]
-async fn when_the_lease_ends_everything_stops_and_says_so_when_asked_again() {
+async fn lease_expiry_stops_all_attempts_and_is_reported() {
     let bench = bench(&["m1"]).await;
     let _worker = bench.setup.worker("w1", &[]);
     let domain = bench.domain();
@@ -358,7 +358,7 @@ async fn when_the_lease_ends_everything_stops_and_says_so_when_asked_again() {
     bench.running(2).await;
     bench.cluster().answering.send_replace(false);
     bench.passing_time(bench.running(0)).await;
-    assert!(bench.cluster().reports.borrow().is_empty(), "nothing can be said yet");
+    assert!(bench.cluster().reports.borrow().is_empty(), "nothing can be reported yet");
 
     // The session survived, because a new leader renewed all leases.
     bench.cluster().answering.send_replace(true);
@@ -369,7 +369,7 @@ async fn when_the_lease_ends_everything_stops_and_says_so_when_asked_again() {
 }
 
 #[tokio::test]
-async fn nothing_runs_on_a_set_while_the_lease_does_not_hold() {
+async fn nothing_runs_without_a_valid_lease() {
     let bench = bench(&["m1"]).await;
     let _worker = bench.setup.worker("w1", &[]);
     let domain = bench.domain();
@@ -386,7 +386,7 @@ async fn nothing_runs_on_a_set_while_the_lease_does_not_hold() {
 }
 
 #[tokio::test]
-async fn a_session_that_ended_is_followed_by_a_new_one_and_nothing_goes_on() {
+async fn ended_session_is_replaced_and_no_attempt_continues() {
     let bench = bench(&["m1"]).await;
     let _worker = bench.setup.worker("w1", &[]);
     let domain = bench.domain();
@@ -434,7 +434,7 @@ async fn a_worker_remembers_its_cluster_and_serves_no_other() {
 }
 
 #[tokio::test]
-async fn a_process_that_dies_is_a_failure_of_its_attempt() {
+async fn process_death_fails_its_attempt() {
     let bench = bench(&["m1"]).await;
     let _worker = bench.setup.worker("w1", &[]);
     let domain = bench.domain();
@@ -447,7 +447,7 @@ async fn a_process_that_dies_is_a_failure_of_its_attempt() {
 }
 
 #[tokio::test]
-async fn an_attempt_out_of_reach_is_not_begun() {
+async fn attempt_on_unreachable_storage_is_not_started() {
     let bench = bench(&["m1"]).await;
     let _worker = bench.setup.worker("w1", &[Path::new("/srv/elsewhere")]);
     let domain = bench.domain();
@@ -459,7 +459,7 @@ async fn an_attempt_out_of_reach_is_not_begun() {
 }
 
 #[tokio::test]
-async fn a_source_is_served_only_under_a_living_session() {
+async fn source_is_served_only_with_a_live_session() {
     let bench = bench(&["m1"]).await;
     let worker = bench.setup.worker("w1", &[]);
     let domain = bench.domain();

@@ -91,9 +91,9 @@ impl Cgroup {
 
     /// Freezes or thaws all processes, and waits until that has happened.
     pub fn pause(&self, paused: bool) -> Result<()> {
-        let told = if paused { "1" } else { "0" };
-        self.write("cgroup.freeze", told)?;
-        self.until(&format!("frozen {told}"))
+        let value = if paused { "1" } else { "0" };
+        self.write("cgroup.freeze", value)?;
+        self.until(&format!("frozen {value}"))
     }
 
     /// Kills all processes, including frozen ones, and waits until they have exited.

@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_passes_comes_late_whole_and_in_order() {
+    async fn delayed_data_arrives_complete_and_in_order() {
         let (mut near, from) = tokio::io::duplex(PIECE);
         let (to, mut far) = tokio::io::duplex(PIECE);
         let passed = Arc::new(AtomicU64::new(0));

@@ -19,7 +19,7 @@ use std::time::Instant;
 use std::time::SystemTime;
 use std::time::UNIX_EPOCH;
 
-const CLOCK_SAID_WITHIN: Duration = Duration::from_secs(10);
+const CLOCK_JUMP_TIMEOUT: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -106,10 +106,10 @@ impl Node {
             let now = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())?;
             let output = process.output();
             let shown = output.rsplit(CLOCK_JUMPED).next().and_then(|rest| rest.lines().next()?.parse::<i64>().ok());
-            if shown.is_some_and(|shown| (shown - now - seconds).abs() <= CLOCK_SAID_WITHIN.as_secs().cast_signed()) {
+            if shown.is_some_and(|shown| (shown - now - seconds).abs() <= CLOCK_JUMP_TIMEOUT.as_secs().cast_signed()) {
                 return Ok(());
             }
-            anyhow::ensure!(begun.elapsed() < CLOCK_SAID_WITHIN, "the clock of {} did not jump: {shown:?}", self.name);
+            anyhow::ensure!(begun.elapsed() < CLOCK_JUMP_TIMEOUT, "the clock of {} did not jump: {shown:?}", self.name);
             std::thread::sleep(POLL_INTERVAL);
         }
     }

@@ -225,8 +225,8 @@ impl Testbed<'_> {
         let begun = Instant::now();
         loop {
             for member in members.each() {
-                let told = self.runtime.block_on(verify::status(&member));
-                let named = told.ok().filter(|status| status.has_quorum).map(|status| status.leader);
+                let response = self.runtime.block_on(verify::status(&member));
+                let named = response.ok().filter(|status| status.has_quorum).map(|status| status.leader);
                 if let Some(number) = self.cluster.nodes.iter().position(|node| Some(node.name()) == named.as_deref()) {
                     return Ok(number);
                 }

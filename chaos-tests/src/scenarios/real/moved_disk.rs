@@ -103,15 +103,15 @@ impl MovedDisk {
     /// Compares every byte of the volume with what was written.
     pub async fn compare(&self, members: &mut Endpoints) -> Result<(), String> {
         let path = self.path(members).await?;
-        let told = |error: std::io::Error| format!("{}: {error}", path.display());
-        let file = File::open(&path).map_err(told)?;
-        let length = file.metadata().map_err(told)?.len();
+        let with_path = |error: std::io::Error| format!("{}: {error}", path.display());
+        let file = File::open(&path).map_err(with_path)?;
+        let length = file.metadata().map_err(with_path)?.len();
         if length != BYTES {
             return Err(format!("{} has {length} bytes instead of {BYTES}", path.display()));
         }
         let mut found = vec![0; PIECE];
         for number in 0..PIECES {
-            file.read_exact_at(&mut found, number * PIECE as u64).map_err(told)?;
+            file.read_exact_at(&mut found, number * PIECE as u64).map_err(with_path)?;
             if found != self.piece(number) {
                 return Err(format!("{} differs in MiB {number}", path.display()));
             }

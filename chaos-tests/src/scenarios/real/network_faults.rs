@@ -31,8 +31,8 @@ impl Testbed<'_> {
         self.lan.part(&apart)?;
         self.is_moved(&mut others, id);
         let successor = self.leader(&others)?;
-        if let Ok(told) = self.runtime.block_on(verify::status(&alone)) {
-            anyhow::ensure!(!told.has_quorum || successor == leader, "the partition has no effect: {told:?}");
+        if let Ok(response) = self.runtime.block_on(verify::status(&alone)) {
+            anyhow::ensure!(!response.has_quorum || successor == leader, "the partition has no effect: {response:?}");
         }
         self.check_not_stale(&alone, id);
         self.lan.heal()?;
@@ -113,11 +113,11 @@ impl Testbed<'_> {
             let request = v1::GetTransactionRequest { id: id.to_owned() };
             async move { transactions(channel).get_transaction(request).await }
         };
-        if let Answer::Done(v1::GetTransactionResponse { transaction: Some(told), .. }) =
+        if let Answer::Done(v1::GetTransactionResponse { transaction: Some(response), .. }) =
             self.runtime.block_on(member.try_call(call))
-            && !has_ended(&told)
+            && !has_ended(&response)
         {
-            let what = format!("{} returned a stale transaction: {told:?}", member.address());
+            let what = format!("{} returned a stale transaction: {response:?}", member.address());
             self.history.violated(Guarantee::Linearizable, what);
         }
     }

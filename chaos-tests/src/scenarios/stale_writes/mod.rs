@@ -68,9 +68,9 @@ impl StaleWrites {
                      or --clients"
             );
         }
-        let said = if let_through == 0 { "PASSED" } else { "FAILED" };
+        let verdict = if let_through == 0 { "PASSED" } else { "FAILED" };
         println!(
-            "{said}: {in_time} writes under the lock, {} stale writes ({refused} refused by their tokens, \
+            "{verdict}: {in_time} writes under the lock, {} stale writes ({refused} refused by their tokens, \
                  {let_through} accepted)",
             refused + let_through
         );

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_write_is_refused_by_its_token_and_without_one_it_is_let_through() {
+    fn late_write_is_refused_with_a_token_and_accepted_without() {
         let fenced = Resource::new();
         let (early, late) = (fenced.read("a", Some(1)), fenced.read("a", Some(2)));
         fenced.write("a", late);

@@ -136,12 +136,12 @@ impl DiskClient {
         let asked = Instant::now();
         let end = self.execute(&id, &op).await;
         self.look_for_emptied_trash(&op, &end);
-        let (kind, told) = match &end {
+        let (kind, response) = match &end {
             OpOutcome::Committed => ("ok", "committed".to_owned()),
             OpOutcome::Failed(why) => ("fail", why.clone()),
             OpOutcome::Unknown(why) => ("info", why.clone()),
         };
-        self.history.event(kind, &self.name, op.word(), op.disk(), json!({ "id": id, "told": told }));
+        self.history.event(kind, &self.name, op.word(), op.disk(), json!({ "id": id, "told": response }));
         match end {
             OpOutcome::Unknown(_) => self.history.record().counts.unknown += 1,
             _ => self.history.record().counts.acknowledged += 1,
@@ -224,17 +224,17 @@ impl DiskClient {
     async fn repeat(&mut self, id: &str, op: &Op, known: &KnownTxn) {
         self.history.event("invoke", &self.name, "repeat", op.disk(), json!({ "id": id }));
         let (answer, _) = self.send(id, op).await;
-        let (kind, told) = match &answer {
+        let (kind, response) = match &answer {
             Answer::Unknown(why) => ("info", json!(why)),
             Answer::Done(None) => ("info", json!("response without a transaction")),
             Answer::Refused(refusal) => ("ok", json!({ "id": id, "told": refusal.reason })),
             Answer::Done(Some(txn)) => {
                 let reason = txn.refusal.as_ref().map(|refusal| refusal.reason.as_str()).unwrap_or_default();
-                let told = if txn.phase == "committed" { "committed" } else { reason };
-                ("ok", json!({ "id": id, "told": told, "revision": txn.revision }))
+                let response = if txn.phase == "committed" { "committed" } else { reason };
+                ("ok", json!({ "id": id, "told": response, "revision": txn.revision }))
             }
         };
-        self.history.event(kind, &self.name, "repeat", op.disk(), told);
+        self.history.event(kind, &self.name, "repeat", op.disk(), response);
         self.history.record().counts.compared += 1;
         let same = match &answer {
             Answer::Unknown(_) => true,

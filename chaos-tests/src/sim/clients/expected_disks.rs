@@ -114,16 +114,16 @@ impl Disk {
     }
 
     /// The state after an operation that committed, or that may have.
-    fn after(mut self, op: &Op, is_told: bool) -> ExpectedState {
-        self.is_unsettled |= !is_told;
+    fn after(mut self, op: &Op, is_acknowledged: bool) -> ExpectedState {
+        self.is_unsettled |= !is_acknowledged;
         match op {
             Op::Move { to, .. } => self.domain.clone_from(to),
             Op::Grow { .. } => self.content = self.content.map(|content| content.grown_by(GROWTH_BYTES)),
             Op::Convert { qcow2, .. } => self.qcow2 = Some(*qcow2),
-            Op::Flatten { .. } => (self.is_alone, self.qcow2) = (self.is_alone || is_told, None),
+            Op::Flatten { .. } => (self.is_alone, self.qcow2) = (self.is_alone || is_acknowledged, None),
             Op::Snapshot { name, .. } => {
                 self.qcow2 = None;
-                if is_told {
+                if is_acknowledged {
                     self.snapshots.push((name.clone(), self.content.clone()));
                 }
             }
@@ -131,7 +131,7 @@ impl Disk {
                 self.qcow2 = None;
                 self.snapshots.retain(|(known, _)| known != name);
             }
-            Op::Revert { name, .. } if is_told => {
+            Op::Revert { name, .. } if is_acknowledged => {
                 self.qcow2 = None;
                 let kept = self.snapshots.iter().position(|(known, _)| known == name).map_or(0, |at| at + 1);
                 self.snapshots.truncate(kept);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_is_missed_and_what_was_not_is_not() {
+    fn only_acknowledged_changes_are_required() {
         let (expected_disks, disk) = (ExpectedDisks::default(), "c1.0-1".to_owned());
         expected_disks.learn(&create(&disk), &OpOutcome::Committed);
         expected_disks.learn(&Op::Grow { disk: disk.clone() }, &OpOutcome::Committed);
@@ -192,9 +192,9 @@ mod tests {
         assert_eq!(known.differs(&row("1", "v", DISK_BYTES + GROWTH_BYTES), &[]), None);
         assert!(known.differs(&row("1", "v", DISK_BYTES), &[]).is_some(), "it did not grow");
         let elsewhere = v1::Disk { domain: "b".to_owned(), ..row("1", "v", DISK_BYTES + GROWTH_BYTES) };
-        assert!(known.differs(&elsewhere, &[]).is_some(), "nobody moved it");
+        assert!(known.differs(&elsewhere, &[]).is_some(), "it was never moved");
         let sharer = row("2", "v", DISK_BYTES);
-        assert!(known.differs(&row("1", "v", DISK_BYTES + GROWTH_BYTES), &[sharer]).is_some(), "nobody cloned it");
+        assert!(known.differs(&row("1", "v", DISK_BYTES + GROWTH_BYTES), &[sharer]).is_some(), "it was never cloned");
         expected_disks.learn(&Op::Move { disk: disk.clone(), to: "b".to_owned() }, &OpOutcome::Unknown(String::new()));
         let ExpectedState::There(known) = expected_disks.known(&disk) else { panic!("it is still there") };
         assert_eq!(known.differs(&elsewhere, &[]), None);

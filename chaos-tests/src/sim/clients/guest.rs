@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_guests_wrote_into_each_layer_is_found_and_one_changed_byte_is_seen() {
+    async fn guest_writes_are_found_in_each_layer_and_a_changed_byte_is_detected() {
         let files = SimulatedStorage::new();
         files.mount(Path::new("/d")).unwrap();
         let dir = files.open_root(Path::new("/d")).await.unwrap();

@@ -191,13 +191,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_cluster_is_that_of_the_highest_layer_that_has_it() {
+    async fn cluster_is_read_from_the_highest_layer_that_has_it() {
         let wanted = [[5; 512], [0; 512], [7; 512], [0; 512]].concat();
         assert_eq!(seen(&image_of_four_clusters(0)).await.unwrap(), wanted);
     }
 
     #[tokio::test]
-    async fn what_it_does_not_know_and_what_is_cut_off_are_errors() {
+    async fn unknown_features_and_truncation_are_errors() {
         assert!(seen(&image_of_four_clusters(COMPRESSED)).await.unwrap_err().contains("compressed"));
         let whole = image_of_four_clusters(0);
         assert!(seen(&whole[..1800]).await.unwrap_err().contains("it ends at byte 1800"));

@@ -67,7 +67,7 @@ struct Known {
     holders: BTreeMap<String, Holder>,
     newest: BTreeMap<String, Token>,
     /// The resource of each token, and when its grant arrived.
-    told: BTreeMap<Token, (String, Duration)>,
+    arrivals: BTreeMap<Token, (String, Duration)>,
 }
 
 impl Resources {
@@ -78,12 +78,12 @@ impl Resources {
     /// Records a grant that arrived at `now`. Returns a violation if another client's lease is still valid.
     fn granted(&self, resource: &str, holder: Holder, now: Duration) -> Option<String> {
         self.with(|known| {
-            if known.told.insert(holder.token, (resource.to_owned(), now)).is_some() {
+            if known.arrivals.insert(holder.token, (resource.to_owned(), now)).is_some() {
                 return Some(format!("token {} was granted twice", holder.token));
             }
-            // A response can be so late that its lease has expired and the next holder has already been told.
-            let later = known.told.range(holder.token..).skip(1).filter(|(_, (of, _))| of == resource);
-            if later.map(|(_, (_, told))| *told).min().is_some_and(|first| holder.until <= first) {
+            // A response can be so late that its lease has expired and the next holder has already received its grant.
+            let later = known.arrivals.range(holder.token..).skip(1).filter(|(_, (of, _))| of == resource);
+            if later.map(|(_, (_, arrived))| *arrived).min().is_some_and(|first| holder.until <= first) {
                 return None;
             }
             let before = known.holders.insert(resource.to_owned(), holder.clone());
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_while_anothers_lease_runs_is_seen_and_one_after_it_is_not() {
+    fn grant_during_another_lease_is_detected() {
         let resources = Resources::default();
         assert_eq!(resources.granted("r", holder(0, 1, 5), Duration::from_secs(1)), None);
         assert!(resources.granted("r", holder(1, 2, 9), Duration::from_secs(4)).is_some());
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_that_is_told_after_the_next_is_wrong_only_if_its_lease_ran_then() {
+    fn late_grant_is_a_violation_only_if_its_lease_overlapped() {
         let resources = Resources::default();
         assert_eq!(resources.granted("r", holder(0, 3, 20), Duration::from_secs(9)), None);
         assert_eq!(resources.granted("r", holder(1, 1, 8), Duration::from_secs(11)), None);
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_grant_is_held_against_the_first_that_came_after_it() {
+    fn late_grant_is_checked_against_the_first_later_grant() {
         let resources = Resources::default();
         assert_eq!(resources.granted("r", holder(1, 2, 7), Duration::from_secs(5)), None);
         assert_eq!(resources.granted("r", holder(2, 3, 20), Duration::from_secs(9)), None);
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn the_resource_refuses_what_comes_late() {
+    fn resource_refuses_stale_writes() {
         let (resources, token) = (Resources::default(), |index| Token { epoch: 1, index, ordinal: 0 });
         assert!(resources.write("r", token(4)));
         assert!(resources.write("r", token(6)));

@@ -198,7 +198,7 @@ async fn copy(shared: &Shared, member: &mut Endpoints, disk: &v1::Disk, content:
 async fn take_over(shared: &Shared, member: &mut Endpoints) -> Result<(), String> {
     let begun = tokio::time::Instant::now();
     loop {
-        let told = match member.call(operator::TIMEOUT, reconciled).await.0 {
+        let last_result = match member.call(operator::TIMEOUT, reconciled).await.0 {
             Answer::Done((summary, adopted)) if summary.failed == 0 => {
                 shared.coverage().add("adopted-after-restore", adopted);
                 let call = |channel| async move {
@@ -212,7 +212,7 @@ async fn take_over(shared: &Shared, member: &mut Endpoints) -> Result<(), String
             other => format!("{other:?}"),
         };
         if begun.elapsed() >= TAKEN_OVER_WITHIN {
-            return Err(format!("it did not take over its storage: {told}"));
+            return Err(format!("it did not take over its storage: {last_result}"));
         }
         tokio::time::sleep(TRY_EVERY).await;
     }

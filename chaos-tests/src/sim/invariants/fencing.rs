@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_that_stays_beneath_its_own_names_is_fine() {
+    fn attempt_within_its_own_paths_is_accepted() {
         let changes = [
             Change::Create(path(".sdm-1/v")),
             Change::Write(path(".sdm-1/v")),
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_made_late_only_after_its_own_deletion_has_begun() {
+    fn late_mkdir_is_allowed_only_after_its_deletion_started() {
         let journal = Journal::new(Arc::default());
         let deletion = OrderLabel { kind: DELETE, dots: vec![".sdm-1".into(), ".sdm-9".into()], ..Default::default() };
         journal.note(&builder(".sdm-1", "p1"), Change::Create(path(".sdm-1")));
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_an_attempt_does_elsewhere_is_seen() {
+    fn change_outside_own_paths_is_detected() {
         let by = builder(".sdm-1", "p1");
         for change in [
             Change::Create(path(".sdm-2/v")),
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_through_a_link_and_a_second_publication_are_seen() {
+    fn write_through_a_link_and_second_publish_are_detected() {
         let by = builder(".sdm-1", "p1");
         assert_eq!(broken(&by, &[Change::Link(path(".sdm-1/v")), Change::Write(path(".sdm-1/v"))]), 1);
         let publish = Change::Rename(path(".sdm-1"), path("p1"));
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_attempt_that_writes_in_place_after_a_later_one_is_seen() {
+    fn stale_in_place_write_is_detected() {
         let attempt = |index| OrderLabel {
             in_place: Some(("p1".into(), "v".into())),
             attempt: Some(Token { epoch: 1, index, ordinal: 0 }),
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_merge_in_place_writes_one_volume_and_its_chain_the_header_of_that_one() {
+    fn in_place_merge_writes_one_volume_and_its_chain_order_only_that_header() {
         let merge = OrderLabel { in_place: Some(("p1".into(), "v".into())), judged: true, ..OrderLabel::default() };
         assert_eq!(broken(&merge, &[Change::Write(path("p1/v"))]), 0);
         for change in [

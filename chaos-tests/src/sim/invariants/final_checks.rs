@@ -93,8 +93,8 @@ async fn count_events(shared: &Shared, members: &mut Endpoints) {
             .await?
             .into_inner();
         let mut kinds: BTreeMap<String, u64> = BTreeMap::new();
-        while let Some(said) = stream.message().await? {
-            for event in said.events {
+        while let Some(response) = stream.message().await? {
+            for event in response.events {
                 *kinds.entry(event.kind).or_default() += 1;
             }
         }
@@ -236,8 +236,8 @@ async fn findings(members: &mut Endpoints, domain: &str) -> Result<Vec<v1::Domai
         async move {
             let mut stream = domains(channel).check_domain(request).await?.into_inner();
             let mut findings = Vec::new();
-            while let Some(said) = stream.message().await? {
-                match said.message {
+            while let Some(response) = stream.message().await? {
+                match response.message {
                     // Guests crash on purpose, and an image stays dirty until something needs it clean.
                     Some(v1::check_domain_response::Message::Finding(finding))
                         if finding.reason == Reason::NotClosed => {}

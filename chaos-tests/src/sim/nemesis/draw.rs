@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn in_a_ring_each_member_hears_a_majority_and_no_two_hear_the_same() {
+    fn ring_gives_each_member_a_distinct_majority() {
         for count in RING_MEMBERS..=7 {
             let ring: Vec<String> = (0..count).map(|number| number.to_string()).collect();
             let cut = across_ring(&ring);

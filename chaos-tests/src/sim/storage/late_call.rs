@@ -14,52 +14,52 @@ use std::sync::Arc;
 /// A call that changes the namespace.
 #[derive(Clone, Debug)]
 pub enum NameCall {
-    MakeFolder(EntryPath, u32),
+    MakeDir(EntryPath, u32),
     Rename(EntryPath, EntryPath),
     Link(EntryPath, EntryPath),
     Unlink(EntryPath),
-    RemoveFolder(EntryPath),
+    RemoveDir(EntryPath),
 }
 
 impl NameCall {
     /// The system call's name in errors.
     pub fn word(&self) -> &'static str {
         match self {
-            NameCall::MakeFolder(..) => "mkdir",
+            NameCall::MakeDir(..) => "mkdir",
             NameCall::Rename(..) => "rename",
             NameCall::Link(..) => "link",
             NameCall::Unlink(_) => "unlink",
-            NameCall::RemoveFolder(_) => "rmdir",
+            NameCall::RemoveDir(_) => "rmdir",
         }
     }
 
     pub fn path(&self) -> &EntryPath {
         match self {
-            NameCall::MakeFolder(path, _)
+            NameCall::MakeDir(path, _)
             | NameCall::Rename(path, _)
             | NameCall::Link(path, _)
             | NameCall::Unlink(path)
-            | NameCall::RemoveFolder(path) => path,
+            | NameCall::RemoveDir(path) => path,
         }
     }
 
     /// What it changes when it takes effect, by full paths.
     pub fn change(&self, name: impl Fn(&EntryPath) -> String) -> Change {
         match self {
-            NameCall::MakeFolder(path, _) => Change::Create(name(path)),
+            NameCall::MakeDir(path, _) => Change::Create(name(path)),
             NameCall::Rename(from, to) => Change::Rename(name(from), name(to)),
             NameCall::Link(_, to) => Change::Link(name(to)),
-            NameCall::Unlink(path) | NameCall::RemoveFolder(path) => Change::Remove(name(path)),
+            NameCall::Unlink(path) | NameCall::RemoveDir(path) => Change::Remove(name(path)),
         }
     }
 
     pub async fn execute(&self, driver: &SimulatedDriver) -> Result<(), StorageError> {
         match self {
-            NameCall::MakeFolder(path, mode) => driver.create_directory(path, *mode).await,
+            NameCall::MakeDir(path, mode) => driver.create_directory(path, *mode).await,
             NameCall::Rename(from, to) => driver.rename(from, to).await,
             NameCall::Link(from, to) => driver.link(from, to).await,
             NameCall::Unlink(path) => driver.unlink(path).await,
-            NameCall::RemoveFolder(path) => driver.remove_directory(path).await,
+            NameCall::RemoveDir(path) => driver.remove_directory(path).await,
         }
     }
 }

@@ -361,7 +361,7 @@ impl WatchedDriver {
         if matches!(call, NameCall::Rename(..)) && storage.loses_this_rename() {
             return Ok(());
         }
-        let believes = |nfs: &Nfs| !matches!(call, NameCall::MakeFolder(..)) && nfs.is_cached_missing(worker, &at);
+        let believes = |nfs: &Nfs| !matches!(call, NameCall::MakeDir(..)) && nfs.is_cached_missing(worker, &at);
         if storage.nfs.as_ref().is_some_and(believes) {
             return Err(StorageError::new(call.word(), at, Errno::NOENT.into()));
         }
@@ -428,7 +428,7 @@ impl DomainDriver for WatchedDriver {
     }
 
     async fn create_directory(&self, path: &EntryPath, mode: u32) -> Result<(), StorageError> {
-        self.change(NameCall::MakeFolder(path.clone(), mode)).await
+        self.change(NameCall::MakeDir(path.clone(), mode)).await
     }
 
     async fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<(), StorageError> {
@@ -444,7 +444,7 @@ impl DomainDriver for WatchedDriver {
     }
 
     async fn remove_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
-        self.change(NameCall::RemoveFolder(path.clone())).await
+        self.change(NameCall::RemoveDir(path.clone())).await
     }
 
     async fn list(&self, path: &EntryPath) -> Result<Vec<Entry>, StorageError> {

@@ -133,8 +133,8 @@ impl Nfs {
         }
         *state.counts.entry("nfs-lost-replies").or_default() += 1;
         Some(match call {
-            NameCall::MakeFolder(..) | NameCall::Link(..) => Errno::EXIST,
-            NameCall::Rename(..) | NameCall::Unlink(_) | NameCall::RemoveFolder(_) => Errno::NOENT,
+            NameCall::MakeDir(..) | NameCall::Link(..) => Errno::EXIST,
+            NameCall::Rename(..) | NameCall::Unlink(_) | NameCall::RemoveDir(_) => Errno::NOENT,
         })
     }
 

@@ -115,7 +115,7 @@ mod tests {
     use sdm_state::tables::work::Report;
 
     #[test]
-    fn a_worker_is_given_so_many_deletions_and_no_more() {
+    fn deletions_per_worker_are_limited() {
         let ids = [1, 2].map(|n| WorkerId::from_uuid(uuid::Uuid::from_u128(n)));
         let mut slots = DeletionSlots(BTreeMap::from([(ids[0], 1), (ids[1], 3)]));
         assert!((0..3).all(|_| slots.take(|id| *id == ids[1])));
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_due_is_collected_once() {
+    fn due_garbage_is_collected_once() {
         let mut sample = Sample::with_disk();
         assert_eq!(now(&sample), Plan::default());
         sample.delete("web-01");
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_deletion_is_tried_again_after_its_pause_and_not_before() {
+    fn failed_deletion_is_retried_only_after_backoff() {
         let mut sample = Sample::with_disk();
         sample.delete("web-01");
         sample.collect();
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_reaches_is_left_alone_until_somebody_does() {
+    fn unreachable_garbage_waits_for_worker() {
         let mut sample = Sample::with_disk();
         sample.delete("web-01");
         sample.see("a", "nfs1", Some("gone"));
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_names_of_a_domain_that_never_came_to_be_need_a_worker_for_its_path() {
+    fn garbage_of_uncreated_domain_needs_worker_for_its_path() {
         let mut sample = Sample::new();
         sample.begin_domain("nfs3");
         sample.report(Report::Stopped);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn one_command_asks_for_no_more_than_one_entry_may_do() {
+    fn command_respects_per_entry_limit() {
         let mut sample = Sample::with_disk();
         sample.begin_disk("web-02");
         sample.report(Report::Stopped);

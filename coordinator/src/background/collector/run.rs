@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_guess_runs_on_between_entries_and_starts_anew_with_each_move_of_the_clock() {
+    fn clock_estimate_advances_between_entries_and_resets_on_clock_change() {
         let mut estimate = ClockEstimate::default();
         estimate.update(10_000, 500);
         assert_eq!(estimate.at(700), 10_200);

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn commands_wait_for_room_and_learn_when_the_line_ends() {
+    async fn commands_wait_for_capacity_and_fail_when_stream_ends() {
         let (queue, mut received) = mpsc::channel(QUEUE_MAX);
         let room = Arc::new(Semaphore::new(STREAM_BYTES_MAX));
         let (opened, reached) = (Arc::default(), Arc::default());
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_takes_what_waits_up_to_its_size() {
+    fn message_batches_waiting_commands_up_to_size_limit() {
         let mut table = InFlight::default();
         let (mut unsent, mut answered): (VecDeque<_>, Vec<_>) =
             [10, BATCH_BYTES_MAX, 20, 30].map(waiting).into_iter().unzip();

@@ -99,7 +99,7 @@ pub(crate) async fn run(core: Core) {
 
 /// Keeps a stream to this leader open, and starts an election if the leader is gone. Dropped when the leader changes.
 async fn hold(core: &Core, id: NodeId, node: &MemberNode, last_election: &mut Option<Instant>) {
-    let (mut alone, mut said) = (false, false);
+    let (mut alone, mut logged) = (false, false);
     loop {
         // Only the end of a stream that was open is evidence. Otherwise the leader may just be at another address.
         let had_stream = match core.inner.forwarder.stream_to(&core.inner.peers, id, &node.address) {
@@ -116,7 +116,7 @@ async fn hold(core: &Core, id: NodeId, node: &MemberNode, last_election: &mut Op
         if had_stream && is_gone(core, &node.address).await {
             let asking = if alone { Duration::ZERO } else { ASKING_TIME };
             if is_lost_by_majority(core, id, asking).await {
-                if !std::mem::replace(&mut said, true) {
+                if !std::mem::replace(&mut logged, true) {
                     tracing::info!(leader = node.name, "the leader's process is gone");
                 }
                 *last_election = Some(Instant::now());
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_majority_is_one_of_each_configuration() {
+    fn joint_majority_needs_each_configuration() {
         let set = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<NodeId>>();
         let three = [set(&[1, 2, 3])];
         assert!(!is_majority(&three, &set(&[3])));

@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_placement_is_known_when_its_volumes_are_there_and_missing_otherwise() {
+    fn placement_is_known_if_volumes_exist_and_missing_otherwise() {
         let sample = Sample::with_disk();
         let report = read(&sample, vec![placement(&sample, true)]);
         assert_eq!((report.known, report.missing, report.items.len()), (1, 0, 0));
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_are_marked_by_what_was_seen_of_them_in_any_folder() {
+    fn volumes_are_marked_by_findings_in_any_directory() {
         let sample = Sample::with_disk();
         let disk = sample.disk("web-01");
         let changed = |images: Vec<wire::FoundImage>| {
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_is_larger_than_the_catalog_knows_it_was_grown() {
+    fn volume_larger_than_in_catalog_is_reported_as_grown() {
         let sample = Sample::with_disk();
         let disk = sample.disk("web-01");
         let known = sample.state.volumes.get(&disk.volumes[0]).unwrap();
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_catalog_does_not_know_is_told_apart_and_bounded() {
+    fn unknown_entries_are_classified_and_bounded() {
         let mut sample = Sample::with_disk();
         let known = placement(&sample, true);
         sample.delete("web-01");

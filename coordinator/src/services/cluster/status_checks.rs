@@ -101,7 +101,7 @@ mod tests {
     use crate::test_state::Sample;
 
     #[test]
-    fn a_usual_cluster_has_nothing_to_tell_and_many_of_a_kind_are_counted() {
+    fn healthy_cluster_has_no_findings_and_similar_findings_are_counted() {
         assert_eq!(operator_checks(&Sample::with_disk().state), Vec::new());
         let mut checks = Vec::new();
         push_warnings(

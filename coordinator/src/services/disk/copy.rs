@@ -206,7 +206,7 @@ mod tests {
     use crate::test_state::Sample;
 
     #[test]
-    fn a_clone_is_linked_where_that_costs_its_source_nothing() {
+    fn clone_is_linked_when_source_is_unaffected() {
         let sample = Sample::with_disk();
         let disk = sample.disk("web-01").clone();
         let template = Disk { template: true, ..disk.clone() };

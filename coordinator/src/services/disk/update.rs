@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_size_is_given_once_either_way() {
+    fn size_is_either_absolute_or_relative() {
         assert_eq!(RequestedSize::parse(0, 0).unwrap_err().reason, "SIZE_ZERO");
         assert_eq!(RequestedSize::parse(1, 1).unwrap_err().reason, "SIZE_TWICE");
         assert_eq!(RequestedSize::parse(8192, 0).unwrap().size(4096), Ok(8192));

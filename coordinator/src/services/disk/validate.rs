@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_are_said_not_guessed() {
+    fn format_must_be_explicit() {
         assert_eq!(format_of(v1::DiskFormat::Raw as i32), Ok(Format::Raw));
         assert_eq!(format_of(v1::DiskFormat::Qcow2 as i32), Ok(Format::Qcow2));
         for unknown in [0, 3, -1] {
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_of_nothing_is_refused_and_sizes_are_whole_steps() {
+    fn zero_size_is_refused_and_sizes_are_aligned() {
         assert_eq!(check_size(0).unwrap_err().reason, "SIZE_ZERO");
         assert_eq!(rounded(1), Ok(4096));
         assert_eq!(rounded(8192), Ok(8192));

@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_path_is_refused_for_what_is_wrong_with_it() {
+    fn bad_path_is_refused_with_reason() {
         assert_eq!(check_path("/srv/a"), Ok(()));
         assert!(check_path("srv/a").unwrap_err().message.as_str().contains("absolute"));
         let long = check_path(&"/a".repeat(DOMAIN_PATH_BYTES_MAX)).unwrap_err();

@@ -243,15 +243,15 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_told_with_its_disk_and_what_to_do() {
+    fn finding_names_disk_and_hint() {
         let sample = Sample::with_disk();
-        let told = present_finding(&sample.state, &sample.state, finding(&sample, "PLACEMENT_MISSING")).unwrap();
-        assert_eq!((told.disk.as_str(), told.reason.as_str()), ("web-01", "PLACEMENT_MISSING"));
-        assert!(told.hint.contains("sdm disk delete web-01"), "{}", told.hint);
+        let presented = present_finding(&sample.state, &sample.state, finding(&sample, "PLACEMENT_MISSING")).unwrap();
+        assert_eq!((presented.disk.as_str(), presented.reason.as_str()), ("web-01", "PLACEMENT_MISSING"));
+        assert!(presented.hint.contains("sdm disk delete web-01"), "{}", presented.hint);
     }
 
     #[test]
-    fn what_changed_while_a_worker_looked_is_no_difference() {
+    fn concurrent_change_is_not_a_finding() {
         let mut sample = Sample::with_disk();
         let (before, finding) = (sample.state.clone(), finding(&sample, "PLACEMENT_MISSING"));
         sample.delete("web-01");

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_domain_that_was_given_up_and_says_what_lies_in_it_is_taken_in() {
+    fn only_detached_domain_with_catalog_can_be_attached() {
         let sample = Sample::with_disk();
         let known = sample.domain("nfs1").id;
         assert_eq!(reason(&sample, known, &page(&sample, Found::Ours, "")), "DOMAIN_NOT_DETACHED");

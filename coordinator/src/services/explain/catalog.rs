@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attached_disk_says_who_has_it_and_how_it_is_detached() {
+    fn attached_disk_shows_holder_and_detach_command() {
         let mut sample = Sample::with_disk();
         assert_eq!(explanation(&sample).state, "free");
         attach(&mut sample, None);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_lost_client_leaves_attached_names_the_proof_that_is_wanted() {
+    fn lost_client_attachment_names_required_proof() {
         let mut sample = Sample::with_disk();
         let session = sample.open_client("vm-agent");
         attach(&mut sample, Some(session));
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_several_read_is_locked_by_each_of_them() {
+    fn disk_with_several_readers_shows_each_lock() {
         let mut sample = Sample::with_disk();
         let readers = [sample.begin_export("web-01"), sample.begin_export("web-01")];
         let disk = explanation(&sample);

@@ -138,7 +138,7 @@ mod tests {
     use sdm_state::tables::txn::domain_spec::DomainChange;
 
     #[test]
-    fn a_domain_in_maintenance_says_since_when_by_whom_and_how_that_ends() {
+    fn domain_in_maintenance_shows_start_initiator_and_next_command() {
         let mut sample = Sample::with_disk();
         let domain = sample.domain("nfs1").id;
         assert_eq!(of_domain(&sample.state, domain).state, "reachable");

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn trash_says_how_its_disk_comes_back_and_how_long_it_can() {
+    fn trash_shows_restore_command_and_deadline() {
         let mut sample = Sample::with_disk();
         let id = sample.delete_to_trash("web-01");
         let explanation = of_garbage(&sample.state, id);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn held_garbage_says_who_holds_it_why_and_how_it_is_let_go() {
+    fn held_garbage_shows_holder_reason_and_release_command() {
         let mut sample = Sample::with_disk();
         let id = sample.delete_to_trash("web-01");
         let reason = "the auditors look at it".to_owned();
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_names_the_command_that_carries_it_out_as_long_as_one_does() {
+    fn plan_shows_apply_command_while_applicable() {
         let mut sample = Sample::with_disk();
         let garbage = sample.delete_to_trash("web-01");
         let plan = sample.plan_collection();

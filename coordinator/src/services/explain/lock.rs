@@ -302,7 +302,7 @@ mod tests {
     use sdm_state::tables::txn::Spec;
 
     #[test]
-    fn a_lock_is_told_from_its_transaction_to_the_session_and_on_to_what_it_blocks() {
+    fn lock_shows_transaction_session_and_waiters() {
         let mut sample = Sample::with_disk();
         let mover = sample.begin_move("web-01", "nfs2");
         let waiting = sample.begin_delete("web-01");
@@ -329,11 +329,11 @@ mod tests {
         let explanation = of_lock(&sample.state, lock, sample.state.meta.clock_ms);
         assert_eq!(explanation.state, "stale");
         assert!(explanation.ways_out.iter().any(|suggestion| suggestion.command == format!("sdm txn retry {mover}")));
-        assert!(explanation.not_safe.is_empty(), "nobody writes: {:?}", explanation.not_safe);
+        assert!(explanation.not_safe.is_empty(), "there is no writer: {:?}", explanation.not_safe);
     }
 
     #[test]
-    fn the_lock_of_a_lost_worker_that_may_still_write_in_place_names_the_proof_and_is_not_broken_before() {
+    fn lost_writers_lock_names_proof_required_to_break_it() {
         let mut sample = Sample::with_disk();
         let disk = sample.disk("web-01").id;
         let growing = sample.begin(Spec::ResizeDisk { disk, size: 1 << 40 });
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiting_lock_says_what_is_in_front_and_when_it_gives_up() {
+    fn waiting_lock_shows_blocker_and_deadline() {
         let mut sample = Sample::with_disk();
         sample.begin_move("web-01", "nfs2");
         let waiting = sample.begin_delete("web-01");
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_free_resource_is_said_to_be_free() {
+    fn free_resource_is_reported_as_free() {
         let sample = Sample::with_disk();
         let explanation = of_resource(&sample.state, &Resource::User("x".into()), 0);
         assert_eq!((explanation.state.as_str(), explanation.name.as_str()), ("free", "user/x"));

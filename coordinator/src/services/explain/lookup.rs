@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_is_refused_with_where_it_was_looked_for() {
+    fn unknown_object_refusal_lists_searched_kinds() {
         let sample = Sample::with_disk();
         let refusal = find(&sample.state, "nothing").unwrap_err();
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::NotFound, "NOTHING_KNOWN"));
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_became_garbage_is_found_by_what_it_was_called() {
+    fn garbage_is_found_by_former_name() {
         let mut sample = Sample::with_disk();
         let disk = sample.disk("web-01").clone();
         let trash = sample.delete_to_trash("web-01");
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_is_found_by_its_number_and_the_events_of_that_entry_by_their_noun() {
+    fn number_finds_plan_and_prefix_finds_events() {
         let mut sample = Sample::with_disk();
         sample.delete_to_trash("web-01");
         let plan = sample.plan_collection();

@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_and_ids_are_read_or_refused_with_what_there_is() {
+    fn kinds_and_ids_are_parsed_or_refused_with_valid_values() {
         assert_eq!(kind_of(""), Ok(None));
         assert_eq!(kind_of("orphan"), Ok(Some(Kind::Orphan)));
         assert!(kind_of("junk").unwrap_err().hint.as_str().contains("closed-attempt"));

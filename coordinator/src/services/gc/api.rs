@@ -220,7 +220,7 @@ mod tests {
     use crate::test_state::Sample;
 
     #[test]
-    fn a_run_waits_for_what_is_deleted_already_and_assigns_only_the_rest() {
+    fn run_waits_for_running_deletions_and_assigns_the_rest() {
         let mut sample = Sample::with_disk();
         sample.delete("web-01");
         let all = due(&sample.state, None);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn one_entry_is_never_asked_for_more_than_it_may_do() {
+    fn run_respects_per_entry_limit() {
         let mut sample = Sample::with_disk();
         for round in 0..3 {
             sample.begin_import(&format!("db-{round}"), "nfs1");

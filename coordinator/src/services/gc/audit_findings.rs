@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_attempt_left_that_never_won_is_an_orphan_with_evidence() {
+    fn leftover_of_losing_attempt_is_orphan_with_evidence() {
         let mut sample = Sample::with_disk();
         let before = sample.state.clone();
         let id = sample.begin_disk("web-02");
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn strange_names_are_told_and_never_orphans() {
+    fn foreign_names_are_reported_but_never_orphans() {
         let sample = Sample::with_disk();
         let other = ClusterId::derive("another", &[]);
         let token = Token { epoch: 1, index: 1, ordinal: 9 };
@@ -398,10 +398,10 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_younger_than_what_was_read_is_told_later_and_one_that_nobody_can_place_is_unknown() {
+    fn newer_directory_is_deferred_and_unattributable_one_is_unknown() {
         let sample = Sample::with_disk();
         let state = &sample.state;
-        let told = |token: Token, txn: Option<TxnId>| {
+        let kind_for = |token: Token, txn: Option<TxnId>| {
             let listing = Listing::from([placement(state, token, txn, &[])]);
             let found = compare(state, &sample, &listing, &listing);
             assert!(found.orphans.is_empty());
@@ -411,16 +411,16 @@ mod tests {
         let forgotten = Some(TxnId::derive("long ago", &[]));
         let newer = Token { epoch, index: state.applied_index() + 7, ordinal: 0 };
         for txn in [forgotten, sample.state.txns.values().next().map(|txn| txn.id)] {
-            assert_eq!(told(newer, txn), "later");
+            assert_eq!(kind_for(newer, txn), "later");
         }
         let older = Token { epoch, index: 1, ordinal: 9 };
-        assert_eq!(told(older, forgotten), "unknown", "its outcome can never be known");
-        assert_eq!(told(Token { epoch: epoch + 1, ..older }, forgotten), "unknown");
-        assert_eq!(told(Token { epoch: epoch + 1, ..newer }, forgotten), "unknown");
+        assert_eq!(kind_for(older, forgotten), "unknown", "its outcome can never be known");
+        assert_eq!(kind_for(Token { epoch: epoch + 1, ..older }, forgotten), "unknown");
+        assert_eq!(kind_for(Token { epoch: epoch + 1, ..newer }, forgotten), "unknown");
     }
 
     #[test]
-    fn what_the_catalog_has_and_the_storage_has_not_is_lost_only_if_it_was_never_there() {
+    fn placement_is_lost_only_if_absent_from_every_listing() {
         let mut sample = Sample::with_disk();
         let (name, whole) = web(&sample);
         let empty = Listing::new();

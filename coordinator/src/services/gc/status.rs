@@ -103,7 +103,7 @@ mod tests {
     use crate::test_state::Sample;
 
     #[test]
-    fn each_domain_is_told_with_what_is_in_the_way() {
+    fn each_domain_is_reported_with_its_blockers() {
         let mut sample = Sample::with_disk();
         sample.delete("web-01");
         sample.lose("a");

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_users_are_taken_with_their_modes() {
+    fn user_lock_names_and_modes_are_accepted() {
         let set = lock_set(&[wanted("user/backup/db-1", "X"), wanted("user/a", "IS")]).unwrap();
         let expected = [("backup/db-1", Mode::Exclusive), ("a", Mode::IntentShared)];
         assert_eq!(set, expected.map(|(name, mode)| (Resource::User(name.to_owned()), mode)));
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clients_nonce_is_never_a_workers() {
+    fn client_nonce_never_equals_worker_nonce() {
         assert_eq!(nonce("7").unwrap(), "client/7");
     }
 }

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_noop_locks_names_of_the_bench_only() {
+    fn noop_locks_only_bench_names() {
         assert_eq!(name("user/bench/7").unwrap(), "bench/7");
         assert_eq!(name("bench/a/b").unwrap(), "bench/a/b");
         for text in ["", "user/bench/", "user/a", "disk/bench/7", "bench/a b"] {

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn checkpoints_and_new_holders_are_changes_and_the_mere_passing_of_time_is_none() {
+    fn checkpoints_and_new_holders_are_changes_but_elapsed_time_is_not() {
         let mut sample = Sample::with_disk();
         let mover = sample.begin_move("web-01", "nfs2");
         let deleter = sample.begin_delete("web-01");
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_job_that_runs_on_a_worker_has_progress_to_ask_for() {
+    fn only_running_job_has_progress() {
         let mut sample = Sample::with_disk();
         let mover = sample.begin_move("web-01", "nfs2");
         let token = |sample: &Sample| shown(sample, mover).token(sample.state.txns.get(&mover).unwrap());

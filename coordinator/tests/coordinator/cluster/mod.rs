@@ -126,7 +126,7 @@ pub struct Cluster {
     pub network: SimulatedNetwork,
     /// Declared before the directory, so that the members are dropped first.
     pub members: BTreeMap<String, Running>,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     channels: BTreeMap<String, Channel>,
     /// Raft's timers of members that start from now on.
     pub timing: RaftTiming,
@@ -146,7 +146,7 @@ impl Cluster {
             .try_init();
         Self {
             network: SimulatedNetwork::default(),
-            folder: tempfile::tempdir().unwrap(),
+            dir: tempfile::tempdir().unwrap(),
             members: BTreeMap::new(),
             channels: BTreeMap::new(),
             timing: TIMING,
@@ -167,7 +167,7 @@ impl Cluster {
     }
 
     pub fn data_dir(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     /// The names of the snapshots in a member's data directory.
@@ -296,8 +296,8 @@ fn snapshot_index(name: &str) -> u64 {
 
 /// Waits until the data directory is unlocked. Killing a runtime leaves the log writer's thread running until it
 /// notices that all handles are gone.
-fn wait_unlocked(folder: &Path) {
-    let Ok(lock) = File::open(folder.join("lock")) else { return };
+fn wait_unlocked(dir: &Path) {
+    let Ok(lock) = File::open(dir.join("lock")) else { return };
     lock.lock().unwrap();
 }
 

@@ -107,7 +107,7 @@ impl Scripted {
             match self.next().await {
                 Ok(Some(Out::Assignments(set))) if wanted(&set) => return set,
                 Ok(Some(_)) => {}
-                other => panic!("a set was awaited, the member said {other:?}"),
+                other => panic!("expected an assignment set, got {other:?}"),
             }
         }
     }
@@ -145,7 +145,7 @@ impl Scripted {
     /// Reports success for every assignment, forever. Jobs succeed only while the gate is open.
     pub async fn obey(mut self, mut gate: watch::Receiver<bool>) {
         let mut set = Assignments::default();
-        let mut told = BTreeSet::new();
+        let mut seen = BTreeSet::new();
         let mut looked_at = BTreeSet::new();
         let mut pulse = tokio::time::interval(Duration::from_secs(1));
         loop {
@@ -164,7 +164,7 @@ impl Scripted {
                 looked_at = domains;
             }
             for assignment in set.items.clone() {
-                if (*gate.borrow() || !is_job(&assignment)) && told.insert(assignment.token.clone()) {
+                if (*gate.borrow() || !is_job(&assignment)) && seen.insert(assignment.token.clone()) {
                     self.report(&assignment.token, success(&assignment)).await;
                 }
             }

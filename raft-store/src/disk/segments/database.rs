@@ -47,7 +47,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// Segments in a directory, with one writer.
 #[derive(Debug)]
 pub(in crate::disk) struct SegmentDatabase {
-    folder: PathBuf,
+    dir: PathBuf,
     /// Size at which a segment is full.
     segment_bytes: u64,
     /// Maximum number of pairs that are copied into a new segment.
@@ -90,18 +90,18 @@ impl Writer {
 
 impl SegmentDatabase {
     /// Opens or creates the database. Blocks.
-    pub(in crate::disk) fn open(folder: &Path, lock: Arc<DataDirLock>) -> io::Result<Self> {
-        refuse_sled(folder)?;
-        let numbers = segment::list(folder)?;
+    pub(in crate::disk) fn open(dir: &Path, lock: Arc<DataDirLock>) -> io::Result<Self> {
+        refuse_sled(dir)?;
+        let numbers = segment::list(dir)?;
         for number in &numbers {
-            drop_cached(&segment::path(folder, *number))?;
+            drop_cached(&segment::path(dir, *number))?;
         }
         let Some(newest) = numbers.last().copied() else {
-            return Self::create(folder, lock);
+            return Self::create(dir, lock);
         };
-        let oldest = segment::read_head(folder, newest)?.oldest;
+        let oldest = segment::read_head(dir, newest)?.oldest;
         for number in numbers.iter().filter(|number| **number < oldest) {
-            std::fs::remove_file(segment::path(folder, *number))?;
+            std::fs::remove_file(segment::path(dir, *number))?;
         }
         let needed: Vec<u64> = numbers.into_iter().filter(|number| *number >= oldest).collect();
         if let Some((expected, _)) = (oldest..).zip(&needed).find(|(expected, found)| expected != *found) {
@@ -111,35 +111,29 @@ impl SegmentDatabase {
         let mut last = None;
         let mut follows = None;
         for number in needed {
-            let whole = segment::read(folder, number, follows, number == newest, &mut index)?;
+            let whole = segment::read(dir, number, follows, number == newest, &mut index)?;
             follows = Some(whole.next_record);
             let writer = Writer::at_end_of(number, whole);
             files.insert(number, writer.file.clone());
             last = Some(writer);
         }
-        sync_directory(folder)?;
+        sync_directory(dir)?;
         match last {
-            Some(last) => Ok(Self::new(folder, lock, index, files, last)),
+            Some(last) => Ok(Self::new(dir, lock, index, files, last)),
             None => Err(segment::missing(newest)),
         }
     }
 
-    fn create(folder: &Path, lock: Arc<DataDirLock>) -> io::Result<Self> {
+    fn create(dir: &Path, lock: Arc<DataDirLock>) -> io::Result<Self> {
         let head = Head { number: 1, oldest: 1, first_record: 1, made_bytes: 0, version: VERSION };
-        let writer = Writer::at_end_of(1, segment::create(folder, head, &Batch::default())?);
+        let writer = Writer::at_end_of(1, segment::create(dir, head, &Batch::default())?);
         let files = BTreeMap::from([(1, writer.file.clone())]);
-        Ok(Self::new(folder, lock, Index::new(1), files, writer))
+        Ok(Self::new(dir, lock, Index::new(1), files, writer))
     }
 
-    fn new(
-        folder: &Path,
-        lock: Arc<DataDirLock>,
-        index: Index,
-        files: BTreeMap<u64, Arc<File>>,
-        writer: Writer,
-    ) -> Self {
+    fn new(dir: &Path, lock: Arc<DataDirLock>, index: Index, files: BTreeMap<u64, Arc<File>>, writer: Writer) -> Self {
         SegmentDatabase {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             segment_bytes: SEGMENT_BYTES,
             carried_pairs: CARRIED_PAIRS,
             shared: Mutex::new(Shared { index, files }),
@@ -200,7 +194,7 @@ impl SegmentDatabase {
         let (oldest, first_record) = (oldest.unwrap_or(number), writer.record);
         let head = Head { number, oldest, first_record, made_bytes: 0, version: VERSION };
         failpoint::hit("log.segment.before")?;
-        let begun = Writer::at_end_of(number, segment::create(&self.folder, head, &carried)?);
+        let begun = Writer::at_end_of(number, segment::create(&self.dir, head, &carried)?);
         failpoint::hit("log.segment.after")?;
         let file = begun.file.clone();
         *writer = Writer { buffer: std::mem::take(&mut writer.buffer), failed: true, ..begun };
@@ -223,7 +217,7 @@ impl SegmentDatabase {
             std::mem::replace(&mut shared.files, needed)
         };
         for number in removed.into_keys() {
-            std::fs::remove_file(segment::path(&self.folder, number))?;
+            std::fs::remove_file(segment::path(&self.dir, number))?;
         }
         Ok(())
     }
@@ -238,8 +232,8 @@ fn sync(file: &File) -> io::Result<()> {
 }
 
 /// Development builds stored the log in sled. Such a directory must not be mistaken for an empty log.
-fn refuse_sled(folder: &Path) -> io::Result<()> {
-    if folder.join("db").exists() && folder.join("conf").exists() {
+fn refuse_sled(dir: &Path) -> io::Result<()> {
+    if dir.join("db").exists() && dir.join("conf").exists() {
         return Err(io::Error::new(io::ErrorKind::Unsupported, format!("it is a sled database, {OLD_BUILD}")));
     }
     Ok(())
@@ -318,10 +312,10 @@ mod tests {
 
     type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
-    fn open(folder: &Path) -> io::Result<SegmentDatabase> {
+    fn open(dir: &Path) -> io::Result<SegmentDatabase> {
         let (guard, _) = Closed::pair();
-        let lock = lock_for_test(folder, guard);
-        let log = folder.join("log");
+        let lock = lock_for_test(dir, guard);
+        let log = dir.join("log");
         std::fs::create_dir_all(&log)?;
         let mut database = SegmentDatabase::open(&log, Arc::new(lock))?;
         (database.segment_bytes, database.carried_pairs) = (2_000, 3);
@@ -359,31 +353,31 @@ mod tests {
         }
     }
 
-    fn segments(folder: &Path) -> Vec<u64> {
-        segment::list(&folder.join("log")).expect("listed")
+    fn segments(dir: &Path) -> Vec<u64> {
+        segment::list(&dir.join("log")).expect("listed")
     }
 
     #[test]
-    fn purged_segments_go_and_what_lives_stays_over_any_number_of_starts() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+    fn purge_removes_segments_and_keeps_live_pairs_across_restarts() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let mut expected = Pairs::from([(b"mo".to_vec(), b"owner".to_vec())]);
         let mut first = Batch::default();
         first.put(b"mo".as_slice(), b"owner".as_slice());
-        open(folder.path()).expect("opens").write(&first).expect("written");
+        open(dir.path()).expect("opens").write(&first).expect("written");
         for round in 0..20 {
-            let database = open(folder.path()).expect("opens again");
+            let database = open(dir.path()).expect("opens again");
             assert_eq!(all(&database), expected, "round {round}");
             grow(&database, round * 50, round * 50 + 50, &mut expected);
             assert_eq!(all(&database), expected, "round {round}");
         }
-        let left = segments(folder.path());
+        let left = segments(dir.path());
         assert!(left.len() < 10 && left.first() > Some(&50), "{left:?}");
     }
 
     #[test]
-    fn who_reads_while_segments_begin_and_go_finds_every_pair() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let database = open(folder.path()).expect("opens");
+    fn concurrent_reader_finds_every_pair_during_segment_rotation() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let database = open(dir.path()).expect("opens");
         let mut first = Batch::default();
         first.put(b"mo".as_slice(), b"owner".as_slice());
         database.write(&first).expect("written");
@@ -400,54 +394,54 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_was_not_written_whole_is_removed_and_the_log_goes_on() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+    fn torn_record_is_removed_and_log_continues() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let mut expected = Pairs::new();
-        grow(&open(folder.path()).expect("opens"), 0, 30, &mut expected);
-        let newest = segment::path(&folder.path().join("log"), *segments(folder.path()).last().expect("one"));
+        grow(&open(dir.path()).expect("opens"), 0, 30, &mut expected);
+        let newest = segment::path(&dir.path().join("log"), *segments(dir.path()).last().expect("one"));
         let mut whole = std::fs::read(&newest).expect("readable");
         // Strip the preallocated zeros. The last record ends in a non-zero byte.
         whole.truncate(whole.iter().rposition(|byte| *byte != 0).expect("a record") + 1);
         for torn in [vec![0; 5_000], vec![3; 9], whole[HEAD_TO..HEAD_TO + 20].to_vec()] {
             std::fs::write(&newest, [whole.clone(), torn].concat()).expect("written");
-            assert_eq!(all(&open(folder.path()).expect("opens")), expected);
+            assert_eq!(all(&open(dir.path()).expect("opens")), expected);
             let kept = std::fs::read(&newest).expect("readable");
             assert!(kept.starts_with(&whole) && kept[whole.len()..].iter().all(|byte| *byte == 0));
         }
-        grow(&open(folder.path()).expect("opens"), 30, 60, &mut expected);
-        assert_eq!(all(&open(folder.path()).expect("opens")), expected);
+        grow(&open(dir.path()).expect("opens"), 30, 60, &mut expected);
+        assert_eq!(all(&open(dir.path()).expect("opens")), expected);
     }
 
     const HEAD_TO: usize = super::super::record::HEAD_BYTES;
 
     #[test]
     fn a_segment_of_a_development_build_is_refused_and_left_unchanged() {
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        grow(&open(folder.path()).expect("opens"), 0, 3, &mut Pairs::new());
-        let path = segment::path(&folder.path().join("log"), 1);
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        grow(&open(dir.path()).expect("opens"), 0, 3, &mut Pairs::new());
+        let path = segment::path(&dir.path().join("log"), 1);
         let mut bytes = std::fs::read(&path).expect("readable");
         let head = Head { version: 1, ..Head::read(&bytes).expect("a head") };
         bytes.splice(..HEAD_TO, head.bytes());
         std::fs::write(&path, &bytes).expect("written");
-        let Err(refused) = open(folder.path()) else { panic!("version 1 was opened") };
+        let Err(refused) = open(dir.path()) else { panic!("version 1 was opened") };
         assert!(refused.to_string().contains(&format!("format 1, {OLD_BUILD}")), "{refused}");
         assert_eq!(std::fs::read(&path).expect("readable"), bytes);
     }
 
     #[test]
-    fn damage_in_front_of_a_whole_record_and_missing_segments_are_refused() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+    fn mid_log_damage_and_missing_segments_are_refused() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let mut expected = Pairs::new();
-        grow(&open(folder.path()).expect("opens"), 0, 100, &mut expected);
-        let numbers = segments(folder.path());
+        grow(&open(dir.path()).expect("opens"), 0, 100, &mut expected);
+        let numbers = segments(dir.path());
         assert!(numbers.len() > 2);
         for (at, number) in numbers.iter().enumerate() {
-            let path = segment::path(&folder.path().join("log"), *number);
+            let path = segment::path(&dir.path().join("log"), *number);
             let whole = std::fs::read(&path).expect("readable");
             let mut damaged = whole.clone();
             damaged[HEAD_TO + 20] ^= 1;
             std::fs::write(&path, damaged).expect("written");
-            match open(folder.path()).map(drop) {
+            match open(dir.path()).map(drop) {
                 Err(error) => {
                     let refused = error.to_string();
                     assert!(refused.contains(&format!("{number:010} is damaged at byte {HEAD_TO}")), "{refused}");
@@ -456,18 +450,18 @@ mod tests {
                 Ok(()) => assert_eq!(at + 1, numbers.len()),
             }
             std::fs::remove_file(&path).expect("removed");
-            let opened = open(folder.path());
+            let opened = open(dir.path());
             // Losing the newest segment only rolls the log back, which the witness detects.
             assert!(at + 1 == numbers.len() || opened.is_err(), "{number}");
             std::fs::write(&path, whole).expect("written");
         }
-        assert_eq!(all(&open(folder.path()).expect("opens")), expected);
+        assert_eq!(all(&open(dir.path()).expect("opens")), expected);
     }
 
     #[test]
-    fn after_a_write_that_failed_nothing_is_written_any_more() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let database = open(folder.path()).expect("opens");
+    fn failed_write_blocks_later_writes() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let database = open(dir.path()).expect("opens");
         let mut batch = Batch::default();
         batch.put(vec![1; 40], vec![2]);
         assert!(database.write(&batch).is_err(), "its key is too long");

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_order_as_their_bytes_do() {
+    fn keys_sort_in_byte_order() {
         let texts = ["", "a", "a\0", "a\0\0", "a\0b", "aa", "b", "\u{7f}"];
         let keys: Vec<Key> = texts.iter().map(|text| key(text)).collect();
         assert!(keys.is_sorted() && keys.iter().zip(texts).all(|(key, text)| key.bytes() == text.as_bytes()));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_is_needed_as_long_as_more_than_a_few_pairs_live_in_it() {
+    fn segment_is_needed_while_it_has_many_live_pairs() {
         let mut index = Index::new(5);
         let place = |segment: u32| Place { segment, offset: 30, length: 1 };
         index.put(b"owner", 5, place(0));
@@ -186,6 +186,6 @@ mod tests {
         let from = Bound::Included(key("l"));
         assert_eq!(index.range(from, key("m"), 2).len(), 2);
         assert_eq!(index.range(from, key("l"), 2), []);
-        assert_eq!(index.carried(100).0, None, "everything is written anew");
+        assert_eq!(index.carried(100).0, None, "everything is rewritten");
     }
 }

@@ -65,9 +65,9 @@ impl Head {
 
     pub(super) fn read(bytes: &[u8]) -> Result<Self, Unreadable> {
         let (head, _) = bytes.split_first_chunk::<HEAD_BYTES>().ok_or(Unreadable::Damaged)?;
-        let (said, mut sum) = head.split_at(HEAD_BYTES - 4);
-        let mut rest = said.strip_prefix(MAGIC).ok_or(Unreadable::Damaged)?;
-        if number::<4>(&mut sum) != Some(u64::from(crc32c::crc32c(said))) {
+        let (covered, mut sum) = head.split_at(HEAD_BYTES - 4);
+        let mut rest = covered.strip_prefix(MAGIC).ok_or(Unreadable::Damaged)?;
+        if number::<4>(&mut sum) != Some(u64::from(crc32c::crc32c(covered))) {
             return Err(Unreadable::Damaged);
         }
         let mut next = |of: fn(&mut &[u8]) -> Option<u64>| of(&mut rest).ok_or(Unreadable::Damaged);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_comes_back_as_it_was() {
+    fn record_round_trips() {
         let mut bytes = vec![9; 3];
         put_record(&mut bytes, 4, 17, &batch()).expect("small");
         let record = &bytes[3..];
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_byte_another_place_or_a_missing_end_is_no_record() {
+    fn corrupt_misplaced_or_truncated_record_is_rejected() {
         let mut bytes = Vec::new();
         put_record(&mut bytes, 4, 17, &batch()).expect("small");
         for at in 0..bytes.len() {
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_record_is_found_behind_anything() {
+    fn later_record_is_found_after_arbitrary_bytes() {
         let mut bytes = vec![7; 33];
         put_record(&mut bytes, 4, 19, &batch()).expect("small");
         assert!(has_later_record(&bytes, 4, 18));
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_of_a_newer_version_is_told_from_a_damaged_one() {
+    fn newer_header_is_distinguished_from_damaged_header() {
         let head = Head { number: 8, oldest: 3, first_record: 77, made_bytes: 99, version: VERSION };
         let bytes = head.bytes();
         assert_eq!(bytes.len(), HEAD_BYTES);

@@ -30,17 +30,17 @@ fn name(number: u64) -> String {
     format!("{PREFIX}{number:010}")
 }
 
-pub(super) fn path(folder: &Path, number: u64) -> PathBuf {
-    folder.join(name(number))
+pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
+    dir.join(name(number))
 }
 
 /// Returns all segment numbers in order. Removes an unfinished segment, which contains only copies.
-pub(super) fn list(folder: &Path) -> io::Result<Vec<u64>> {
+pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if name == TEMPORARY {
-            std::fs::remove_file(folder.join(TEMPORARY))?;
+            std::fs::remove_file(dir.join(TEMPORARY))?;
         }
         let number = name.strip_prefix(PREFIX).map(str::parse);
         if let Some(Ok(number)) = number {
@@ -79,7 +79,7 @@ pub(super) fn add_room(bytes: &mut Vec<u8>) {
 }
 
 /// Creates a segment that starts with `carried`, and sets `made_bytes`. It is renamed only once it is durable.
-pub(super) fn create(folder: &Path, head: Head, carried: &Batch) -> io::Result<OpenSegment> {
+pub(super) fn create(dir: &Path, head: Head, carried: &Batch) -> io::Result<OpenSegment> {
     let mut record = Vec::new();
     if !carried.is_empty() {
         put_record(&mut record, head.number, head.first_record, carried)?;
@@ -88,20 +88,20 @@ pub(super) fn create(folder: &Path, head: Head, carried: &Batch) -> io::Result<O
     let mut bytes = Head { made_bytes: end, ..head }.bytes();
     bytes.extend_from_slice(&record);
     add_room(&mut bytes);
-    let temporary = folder.join(TEMPORARY);
+    let temporary = dir.join(TEMPORARY);
     let options = OpenOptions::new().read(true).write(true).create(true).truncate(true).to_owned();
     let mut file = options.open(&temporary)?;
     file.write_all(&bytes)?;
     sync_all(&file)?;
-    std::fs::rename(&temporary, path(folder, head.number))?;
-    sync_directory(folder)?;
+    std::fs::rename(&temporary, path(dir, head.number))?;
+    sync_directory(dir)?;
     let next_record = head.first_record + u64::from(!carried.is_empty());
     Ok(OpenSegment { file, end, room: bytes.len() as u64, next_record })
 }
 
-pub(super) fn read_head(folder: &Path, number: u64) -> io::Result<Head> {
+pub(super) fn read_head(dir: &Path, number: u64) -> io::Result<Head> {
     let mut bytes = Vec::with_capacity(HEAD_BYTES);
-    File::open(path(folder, number))?.take(HEAD_BYTES as u64).read_to_end(&mut bytes)?;
+    File::open(path(dir, number))?.take(HEAD_BYTES as u64).read_to_end(&mut bytes)?;
     let head = Head::read(&bytes).map_err(|why| unreadable(number, 0, &why))?;
     if head.number == number && head.oldest <= number { Ok(head) } else { Err(damaged(number, 0)) }
 }
@@ -119,18 +119,18 @@ pub(super) struct OpenSegment {
 /// Reads a segment into the index. `follows` is the expected number of its first record, if known. Only the newest
 /// segment may end in a torn record, which is truncated.
 pub(super) fn read(
-    folder: &Path,
+    dir: &Path,
     number: u64,
     follows: Option<u64>,
     newest: bool,
     index: &mut Index,
 ) -> io::Result<OpenSegment> {
-    let head = read_head(folder, number)?;
+    let head = read_head(dir, number)?;
     if follows.is_some_and(|follows| follows != head.first_record) {
         // The previous segment is truncated, or this one is stale.
         return Err(damaged(number, 0));
     }
-    let mut file = OpenOptions::new().read(true).write(true).open(path(folder, number))?;
+    let mut file = OpenOptions::new().read(true).write(true).open(path(dir, number))?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
     if (bytes.len() as u64) < head.made_bytes {

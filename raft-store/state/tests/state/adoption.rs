@@ -81,7 +81,7 @@ fn adopt(adoption: DiskAdoption) -> Command {
 }
 
 #[test]
-fn a_placement_that_was_not_chosen_is_held_and_a_repetition_changes_nothing() {
+fn unchosen_placement_is_held_and_adoption_is_idempotent() {
     let mut original = Original::new();
     original.run(Spec::MoveDisk { disk: original.disk, to: original.domains[1] });
     let mut restored = original.restore();
@@ -96,7 +96,7 @@ fn a_placement_that_was_not_chosen_is_held_and_a_repetition_changes_nothing() {
 }
 
 #[test]
-fn a_clone_is_not_adopted_over_a_volume_that_its_source_would_write() {
+fn clone_is_not_adopted_over_writable_source_volume() {
     let mut original = Original::new();
     original.clone_disk(original.disk, "clone");
     let clone = original.world.state.disk_named(&name("clone")).unwrap().id;
@@ -109,7 +109,7 @@ fn a_clone_is_not_adopted_over_a_volume_that_its_source_would_write() {
 }
 
 #[test]
-fn an_adoption_that_breaks_a_rule_of_the_catalog_is_refused() {
+fn adoption_violating_catalog_rules_is_refused() {
     let mut original = Original::new();
     original.run(Spec::CreateSnapshot { disk: original.disk, name: name("s1"), description: String::new() });
     let mut restored = original.restore();
@@ -132,7 +132,7 @@ proptest! {
 
     /// `World::apply` checks every invariant after each adoption.
     #[test]
-    fn adopting_every_disk_in_any_order_gives_the_chains_of_the_lost_cluster(
+    fn adoption_in_any_order_rebuilds_chains(
         steps in prop::collection::vec((0..6_u8, any::<prop::sample::Index>()), 1..14),
         backup_after in 0..6_usize,
         backwards in any::<bool>(),

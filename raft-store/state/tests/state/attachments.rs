@@ -56,7 +56,7 @@ fn scene() -> (World, SessionRef, SessionRef, DiskId) {
 }
 
 #[test]
-fn one_writes_or_many_read() {
+fn allows_one_writer_or_many_readers() {
     let (mut world, _, _, disk) = scene();
     let first = attach(&mut world, disk, "w1", Access::Read, None);
     let second = attach(&mut world, disk, "w2", Access::Read, None);
@@ -77,7 +77,7 @@ fn one_writes_or_many_read() {
 }
 
 #[test]
-fn a_grant_has_a_token_and_tokens_rise() {
+fn grants_have_increasing_tokens() {
     let (mut world, _, _, disk) = scene();
     let mut last = None;
     for _ in 0..3 {
@@ -91,7 +91,7 @@ fn a_grant_has_a_token_and_tokens_rise() {
 }
 
 #[test]
-fn a_write_attachment_ends_the_leafs_hash_and_a_read_attachment_does_not() {
+fn only_write_attachment_clears_leaf_hash() {
     let (mut world, _, _, disk) = scene();
     let hash = |world: &World| {
         let leaf = world.state.disks.get(&disk).unwrap().volumes.last().copied().unwrap();
@@ -105,7 +105,7 @@ fn a_write_attachment_ends_the_leafs_hash_and_a_read_attachment_does_not() {
 }
 
 #[test]
-fn operations_on_an_attached_disk_are_refused_with_who_has_it_and_how_to_end_that() {
+fn operations_on_attached_disk_are_refused_with_holder_and_hint() {
     let (mut world, s1, _, disk) = scene();
     let to = world.state.domain_named(&name("d2")).unwrap().id;
     attach(&mut world, disk, "w2", Access::Write, None);
@@ -129,7 +129,7 @@ fn operations_on_an_attached_disk_are_refused_with_who_has_it_and_how_to_end_tha
 }
 
 #[test]
-fn a_disk_that_is_being_moved_is_attached_only_afterwards() {
+fn attach_waits_for_running_move() {
     let (mut world, s1, s2, disk) = scene();
     let to = world.state.domain_named(&name("d2")).unwrap().id;
     let mover = world.begin(Spec::MoveDisk { disk, to });
@@ -141,7 +141,7 @@ fn a_disk_that_is_being_moved_is_attached_only_afterwards() {
 }
 
 #[test]
-fn hosts_that_are_lost_drained_or_blind_get_nothing() {
+fn lost_drained_or_disconnected_hosts_cannot_attach() {
     let (mut world, s1, s2, disk) = scene();
     let domain = world.state.domain_named(&name("d1")).unwrap().id;
     world.unreach(s1, domain);
@@ -161,7 +161,7 @@ fn hosts_that_are_lost_drained_or_blind_get_nothing() {
 }
 
 #[test]
-fn a_session_that_ends_gives_up_what_it_read_and_leaves_what_it_may_have_written() {
+fn ended_session_releases_read_attachments_and_keeps_write_attachments() {
     let (mut world, _, _, disk) = scene();
     let other = world.state.disk_named(&name("b")).unwrap().id;
     let client = open(&mut world, "agent of host 1");
@@ -178,17 +178,17 @@ fn a_session_that_ends_gives_up_what_it_read_and_leaves_what_it_may_have_written
     let plain = detach(&mut world, disk, None, false);
     assert_eq!(world.refusal_of(plain).reason, "FENCE_REQUIRED");
     let looked = detach(&mut world, disk, Some("w1"), true);
-    assert!(is_committed(&world, looked), "somebody looked at the live host");
+    assert!(is_committed(&world, looked), "an operator checked the live host");
 }
 
 #[test]
-fn the_same_client_gets_its_attachment_back() {
+fn same_client_regains_its_attachment() {
     let (mut world, _, _, disk) = scene();
     let client = open(&mut world, "agent");
     attach(&mut world, disk, "w1", Access::Write, Some(client));
     let token = world.state.attachments_of(disk).next().unwrap().token;
     world.apply(Command::ExpireSessions { sessions: vec![client] });
-    open(&mut world, "somebody else");
+    open(&mut world, "another client");
     assert!(world.state.attachments_of(disk).next().unwrap().is_unfenced());
     let resumed = open(&mut world, "agent");
     let row = world.state.attachments_of(disk).next().unwrap();
@@ -198,7 +198,7 @@ fn the_same_client_gets_its_attachment_back() {
 }
 
 #[test]
-fn a_host_that_started_anew_or_is_confirmed_down_writes_no_more() {
+fn rebooted_or_confirmed_down_host_is_no_longer_a_writer() {
     for reboots in [true, false] {
         let (mut world, s1, _, disk) = scene();
         let client = open(&mut world, "agent");
@@ -225,7 +225,7 @@ fn a_host_that_started_anew_or_is_confirmed_down_writes_no_more() {
 }
 
 #[test]
-fn a_durable_attachment_outlives_every_session_and_the_loss_of_its_host() {
+fn durable_attachment_survives_session_end_and_host_loss() {
     let (mut world, s1, _, disk) = scene();
     attach(&mut world, disk, "w1", Access::Write, None);
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
@@ -234,11 +234,11 @@ fn a_durable_attachment_outlives_every_session_and_the_loss_of_its_host() {
     assert!(!row.is_unfenced());
     world.open_worker("w1", "p2");
     let id = detach(&mut world, disk, None, false);
-    assert!(is_committed(&world, id), "whoever gave it takes it back");
+    assert!(is_committed(&world, id), "the owner may detach it");
 }
 
 #[test]
-fn what_a_lost_host_may_write_is_detached_with_proof_alone() {
+fn detaching_lost_writer_requires_proof() {
     for looked in [true, false] {
         let (mut world, s1, s2, disk) = scene();
         let other = world.state.disk_named(&name("b")).unwrap().id;
@@ -260,14 +260,14 @@ fn what_a_lost_host_may_write_is_detached_with_proof_alone() {
         let id = detach(&mut world, disk, None, looked);
         assert!(is_committed(&world, id), "{:?}", world.phase(id));
         let reader = detach(&mut world, other, None, false);
-        assert!(is_committed(&world, reader), "who reads hurts nobody");
+        assert!(is_committed(&world, reader), "a reader is harmless");
         let next = attach(&mut world, disk, "w2", Access::Write, None);
         assert!(is_committed(&world, next), "{:?} {s2:?}", world.phase(next));
     }
 }
 
 #[test]
-fn only_a_live_session_of_a_client_owns_attachments() {
+fn only_live_client_sessions_own_attachments() {
     let (mut world, s1, _, disk) = scene();
     let id = attach(&mut world, disk, "w1", Access::Read, Some(s1));
     assert_eq!(world.refusal_of(id).reason, "NOT_A_CLIENT");
@@ -278,7 +278,7 @@ fn only_a_live_session_of_a_client_owns_attachments() {
 }
 
 #[test]
-fn what_is_not_attached_or_not_clear_is_not_detached() {
+fn missing_or_ambiguous_attachment_is_not_detached() {
     let (mut world, _, _, disk) = scene();
     let id = detach(&mut world, disk, None, false);
     assert_eq!(world.refusal_of(id).reason, "NOT_ATTACHED");

@@ -85,7 +85,7 @@ fn reboot(world: &mut World, worker: &str, boot: &str) -> SessionRef {
 }
 
 #[test]
-fn both_stages_of_a_clone_become_visible_together_whoever_is_lost_on_the_way() {
+fn clone_stages_commit_atomically_despite_worker_loss() {
     let (mut world, s1, domain, disk) = with_disk(Settings::default());
     let before = row(&world, "a");
     let id = world.begin(clone_of(disk, "b"));
@@ -131,7 +131,7 @@ fn both_stages_of_a_clone_become_visible_together_whoever_is_lost_on_the_way() {
 }
 
 #[test]
-fn a_stage_that_was_built_is_garbage_when_the_next_one_is_refused() {
+fn built_stage_becomes_garbage_when_next_stage_is_refused() {
     let (mut world, s1, _, disk) = with_disk(Settings::default());
     let before = row(&world, "a");
     let id = world.begin(clone_of(disk, "b"));
@@ -148,7 +148,7 @@ fn a_stage_that_was_built_is_garbage_when_the_next_one_is_refused() {
 }
 
 #[test]
-fn a_resize_waits_for_the_fence_of_a_lost_worker_and_an_abort_does_not_release_its_locks() {
+fn resize_keeps_locks_until_lost_worker_is_fenced() {
     let (mut world, s1, domain, disk) = with_disk(Settings::default());
     let first = world.begin(Spec::ResizeDisk { disk, size: 20 << 20 });
     let hung = world.assignments("w1").remove(0);
@@ -157,7 +157,7 @@ fn a_resize_waits_for_the_fence_of_a_lost_worker_and_an_abort_does_not_release_i
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
     assert_eq!(world.state.txns.get(&first).unwrap().phase_name(), "fencing");
     world.pass(3_600_000);
-    assert!(world.assignments("w2").is_empty(), "nobody else touches the file");
+    assert!(world.assignments("w2").is_empty(), "no other worker touches the file");
     world.apply(Command::Abort { txn: first, reason: "enough".into() });
     assert_eq!(world.state.txns.get(&first).unwrap().phase_name(), "fencing");
     let second = world.begin(Spec::ResizeDisk { disk, size: 40 << 20 });
@@ -180,7 +180,7 @@ fn a_resize_waits_for_the_fence_of_a_lost_worker_and_an_abort_does_not_release_i
 }
 
 #[test]
-fn a_leaf_that_superseded_garbage_still_links_is_grown_when_that_is_gone() {
+fn resize_waits_for_garbage_that_links_the_leaf() {
     let (mut world, s1, _, disk) = with_disk(Settings::default());
     let id = world.begin(Spec::ResizeDisk { disk, size: 4 << 20 });
     let refusal = Refusal::new(Class::Precondition, Reason::VolumeShared, "the leaf has 2 links");
@@ -193,7 +193,7 @@ fn a_leaf_that_superseded_garbage_still_links_is_grown_when_that_is_gone() {
 }
 
 #[test]
-fn the_hash_of_a_leaf_is_forgotten_before_a_worker_is_told_to_grow_it() {
+fn leaf_hash_is_cleared_before_resize_is_assigned() {
     let (mut world, _, _, disk) = with_disk(Settings::default());
     let leaf = *row(&world, "a").volumes.last().unwrap();
     assert!(world.state.volumes.get(&leaf).unwrap().blake3.is_some());
@@ -202,19 +202,19 @@ fn the_hash_of_a_leaf_is_forgotten_before_a_worker_is_told_to_grow_it() {
 }
 
 #[test]
-fn what_storage_says_is_written_until_a_worker_confirmed_the_last_word() {
+fn projection_is_rewritten_until_latest_version_is_confirmed() {
     let (mut world, s1, domain, disk) = with_disk(Settings::default());
     world.unreach(s1, domain);
     let id = world.begin(Spec::RenameDisk { disk, name: name("b") });
-    assert!(matches!(world.phase(id), Phase::Committed(_)), "nobody waits for storage");
+    assert!(matches!(world.phase(id), Phase::Committed(_)), "the commit does not wait for storage");
     assert!(world.assignments("w1").is_empty());
     world.reach(s1, domain, 1 << 39);
-    let told = world.assignments("w1").remove(0);
+    let earlier = world.assignments("w1").remove(0);
     world.begin(Spec::DescribeDisk { disk, description: "words".into() });
     // The report covers the original order; the metadata changed later.
-    world.report(s1, told.token, done(&told.order).unwrap());
+    world.report(s1, earlier.token, done(&earlier.order).unwrap());
     let again = world.assignments("w1").remove(0);
-    assert!(again.token > told.token);
+    assert!(again.token > earlier.token);
     let Order::Project { description, disk_description, .. } = &again.order else { panic!("{again:?}") };
     assert_eq!((description.as_str(), disk_description.as_str()), ("b", "words"));
     let failed = Report::Failed { reason: "EIO".into(), message: "no".into(), hint: String::new() };
@@ -230,7 +230,7 @@ fn what_storage_says_is_written_until_a_worker_confirmed_the_last_word() {
 }
 
 #[test]
-fn a_placement_that_is_gone_has_nothing_to_say() {
+fn removed_placement_has_no_projection() {
     let (mut world, s1, domain, disk) = with_disk(Settings::default());
     world.unreach(s1, domain);
     world.begin(Spec::RenameDisk { disk, name: name("b") });
@@ -239,7 +239,7 @@ fn a_placement_that_is_gone_has_nothing_to_say() {
 }
 
 #[test]
-fn a_chain_that_becomes_one_volume_needs_a_worker_at_both_ends_and_bytes_are_pulled() {
+fn collapsing_a_chain_needs_one_worker_but_plain_copy_is_pulled() {
     let (mut world, _, from, disk) = with_disk(Settings::default());
     let (s2, to) = world.with_domain("w2", "d2");
     let converted = world.begin(copy_of(disk, to, Some(Format::Qcow2)));
@@ -264,7 +264,7 @@ fn a_chain_that_becomes_one_volume_needs_a_worker_at_both_ends_and_bytes_are_pul
 }
 
 #[test]
-fn a_chain_has_a_limit_and_says_which_snapshots_could_go() {
+fn chain_limit_refusal_lists_removable_snapshots() {
     let (mut world, s1, _, disk) = with_disk(Settings { chain_max: 3, ..Settings::default() });
     for of in ["s1", "s2"] {
         committed(&mut world, s1, snapshot(disk, of));
@@ -278,7 +278,7 @@ fn a_chain_has_a_limit_and_says_which_snapshots_could_go() {
 }
 
 #[test]
-fn a_merge_needs_the_space_of_what_it_writes_anew() {
+fn merge_needs_space_for_rewritten_data() {
     let (mut world, s1, domain, disk) = with_disk(Settings::default());
     committed(&mut world, s1, snapshot(disk, "s1"));
     let volume = row(&world, "a").volumes[0];
@@ -293,7 +293,7 @@ fn a_merge_needs_the_space_of_what_it_writes_anew() {
 }
 
 #[test]
-fn a_disk_in_the_trash_keeps_its_volumes_as_they_are_and_comes_back() {
+fn trashed_disk_keeps_volumes_and_is_restorable() {
     let (mut world, s1, _, disk) = with_disk(Settings { retention_ms: 600_000, ..Settings::default() });
     committed(&mut world, s1, snapshot(disk, "s1"));
     committed(&mut world, s1, snapshot(disk, "s2"));
@@ -315,7 +315,7 @@ fn a_disk_in_the_trash_keeps_its_volumes_as_they_are_and_comes_back() {
 }
 
 #[test]
-fn what_is_in_the_trash_is_illegal_on_the_storage_until_it_is_back() {
+fn trashed_disk_is_illegal_on_storage_until_restored() {
     let (mut world, s1, _, disk) = with_disk(Settings { retention_ms: 600_000, ..Settings::default() });
     world.pass(1_000);
     world.begin(Spec::DeleteDisk { disk });
@@ -337,7 +337,7 @@ fn what_is_in_the_trash_is_illegal_on_the_storage_until_it_is_back() {
 
 /// A file holds one image. A chain is collapsed only on request, and the result's hash matches no volume.
 #[test]
-fn a_chain_is_exported_as_one_image_and_a_lone_volume_as_it_is() {
+fn chain_exports_as_one_image_and_single_volume_unchanged() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", session, "a", domain);

@@ -77,7 +77,7 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 #[test]
-fn users_find_in_their_disks_what_they_left_there_whatever_happens() {
+fn disk_contents_are_preserved_in_random_histories() {
     let base = Founded::new();
     let histories = number("SDM_HISTORIES").unwrap_or(HISTORIES);
     let first = number("SDM_SEED").unwrap_or(1);
@@ -87,9 +87,9 @@ fn users_find_in_their_disks_what_they_left_there_whatever_happens() {
         let steps = steps_of(seed, STEPS);
         if history.take_all(&steps).is_err() {
             let (left, story, wrong) = shrunk(&base, steps);
-            let told = story.iter().map(|line| line.chars().take(STORY_LINE_MAX).collect::<String>());
-            let told = told.collect::<Vec<_>>().join("\n");
-            panic!("seed {seed}, {left} of its {STEPS} steps:\n{told}\n\n{wrong}");
+            let trace = story.iter().map(|line| line.chars().take(STORY_LINE_MAX).collect::<String>());
+            let trace = trace.collect::<Vec<_>>().join("\n");
+            panic!("seed {seed}, {left} of its {STEPS} steps:\n{trace}\n\n{wrong}");
         }
         entries += history.story.len();
         for (what, times) in history.coverage {

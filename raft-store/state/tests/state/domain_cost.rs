@@ -209,12 +209,12 @@ fn detach_and_attach(filled: &mut Filled) {
 }
 
 #[test]
-fn a_domain_of_ten_thousand_disks_is_detached_and_attached_a_few_rows_with_each_entry() {
+fn large_domain_detach_and_attach_change_few_rows_per_entry() {
     same_cost("detach and attach", detach_and_attach);
 }
 
 #[test]
-fn a_domain_with_more_disks_than_can_leave_with_it_is_not_detached() {
+fn domain_with_too_many_disks_is_not_detached() {
     const MOST: u64 = 100_000;
     let mut filled = Filled::with(MOST + 1);
     let domain = filled.domain;
@@ -229,7 +229,7 @@ fn a_domain_with_more_disks_than_can_leave_with_it_is_not_detached() {
 }
 
 #[test]
-fn a_domain_of_ten_thousand_disks_is_forgotten_a_few_rows_with_each_entry() {
+fn large_domain_forget_changes_few_rows_per_entry() {
     same_cost("forget", |filled| {
         let domain = filled.domain;
         filled.change(DomainChange::Maintenance { domain });
@@ -250,7 +250,7 @@ fn deleted(filled: &mut Filled, retention_ms: u64) {
 }
 
 #[test]
-fn orders_about_garbage_do_not_look_at_all_of_it() {
+fn garbage_commands_do_not_scan_all_garbage() {
     for retention_ms in [0, 86_400_000] {
         let cost = |disks| {
             let mut filled = Filled::with(disks);
@@ -279,7 +279,7 @@ fn orders_about_garbage_do_not_look_at_all_of_it() {
 
 /// Planning examines at most a small multiple of the rows that a plan can hold.
 #[test]
-fn a_plan_looks_at_no_more_of_a_heap_than_it_can_hold_a_few_times() {
+fn gc_plan_scan_is_bounded() {
     let cost = |disks| {
         let mut filled = Filled::with(disks);
         deleted(&mut filled, 0);

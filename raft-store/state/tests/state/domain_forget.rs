@@ -60,7 +60,7 @@ fn attach_again(domain: DomainId) -> DomainChange {
 }
 
 #[test]
-fn a_domain_that_is_used_is_not_forgotten_and_each_blocker_says_what_clears_it() {
+fn forgetting_used_domain_is_refused_with_hint_per_blocker() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", session, "a", domain);
@@ -80,7 +80,7 @@ fn a_domain_that_is_used_is_not_forgotten_and_each_blocker_says_what_clears_it()
 }
 
 #[test]
-fn what_a_lost_storage_held_goes_with_it_and_what_works_there_is_over() {
+fn forget_removes_domain_contents_and_ends_its_transactions() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", session, "a", domain);
@@ -111,8 +111,8 @@ fn what_a_lost_storage_held_goes_with_it_and_what_works_there_is_over() {
     assert!(state.domains.is_empty() && state.locks.is_empty());
     assert!(state.workers.values().all(|worker| worker.domains.is_empty()));
     for token in late {
-        let said = world.report(session, token, Report::Done { volumes: Vec::new(), bytes: 0 });
-        assert!(matches!(&said, Reply::Refused(_)), "{said}");
+        let reply = world.report(session, token, Report::Done { volumes: Vec::new(), bytes: 0 });
+        assert!(matches!(&reply, Reply::Refused(_)), "{reply}");
     }
     // The domain cannot be attached again: its stored catalog may be out of date.
     let refusal = refused(&mut world, attach_again(domain));
@@ -126,7 +126,7 @@ fn what_a_lost_storage_held_goes_with_it_and_what_works_there_is_over() {
 
 /// A real blocker is found even behind more lock holders that end with the domain than a refusal can list.
 #[test]
-fn a_domain_is_not_forgotten_under_what_works_in_it_behind_many_that_would_end_with_it() {
+fn forget_finds_blocker_behind_many_abortable_transactions() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let disks: Vec<_> = (0..10).map(|at| world.add_disk("w1", session, &format!("a{at}"), domain)).collect();
@@ -155,7 +155,7 @@ fn a_domain_is_not_forgotten_under_what_works_in_it_behind_many_that_would_end_w
 }
 
 #[test]
-fn a_large_domain_is_gone_at_once_and_its_rows_leave_a_few_with_each_entry() {
+fn large_domain_disappears_at_once_and_rows_are_removed_gradually() {
     let mut world = World::founded_with(Settings { domain_rows_max: 6, ..Settings::default() });
     let (session, domain) = world.with_domain("w1", "d1");
     let mut disks = Vec::new();
@@ -188,7 +188,7 @@ fn a_large_domain_is_gone_at_once_and_its_rows_leave_a_few_with_each_entry() {
 }
 
 #[test]
-fn a_deleted_domain_whose_folder_is_lost_is_forgotten_by_its_id() {
+fn deleted_domain_with_lost_directory_is_forgotten_by_id() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     committed(&mut world, Spec::Domain(DomainChange::Maintenance { domain }));
@@ -210,12 +210,12 @@ fn a_deleted_domain_whose_folder_is_lost_is_forgotten_by_its_id() {
 }
 
 #[test]
-fn the_folder_of_a_deleted_domain_goes_in_two_attempts_the_first_of_which_leaves_the_proof() {
+fn domain_directory_is_deleted_in_two_attempts_with_mark_last() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     committed(&mut world, Spec::Domain(DomainChange::Maintenance { domain }));
     committed(&mut world, Spec::Domain(DomainChange::Delete { domain }));
-    let id = world.state.garbage.values().next().expect("its folder").id;
+    let id = world.state.garbage.values().next().expect("its directory").id;
     let hash = world.state.garbage.values().next().map(|row| row.content_hash(true));
     world.apply(Command::Collect { garbage: vec![id] });
     let emptied = |world: &World| match &world.assignments("w1")[..] {
@@ -238,32 +238,36 @@ fn the_folder_of_a_deleted_domain_goes_in_two_attempts_the_first_of_which_leaves
 
 /// Creating a domain at a forgotten domain's path is refused with the cause and a hint.
 #[test]
-fn a_path_at_which_a_forgotten_domain_lies_says_how_it_gets_free() {
+fn path_of_forgotten_domain_is_refused_with_hint() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     world.unreach(session, domain);
     committed(&mut world, Spec::Domain(DomainChange::Forget { domain }));
     let create = |name: sdm_proto::names::Name| Spec::CreateDomain { name, path: "/srv/d1".into(), local: true };
-    let said = |text: String| {
+    let refused_with = |text: String| {
         let class = sdm_proto::refusal::Class::Conflict;
         Report::Refused(Refusal::new(class, Reason::DomainPathInUse, text).hint("give each domain a path of its own"))
     };
     let id = world.begin(create(name("again")));
     let [order] = &world.assignments("w1")[..] else { panic!("one step") };
     let token = order.token;
-    world.report(session, token, said(format!("the path `/srv/d1` already holds the domain {domain} of this pool")));
+    world.report(
+        session,
+        token,
+        refused_with(format!("the path `/srv/d1` already holds the domain {domain} of this pool")),
+    );
     let refusal = world.refusal_of(id);
     assert!(refusal.hint.as_str().contains("was forgotten") && refusal.hint.as_str().contains("manually"), "{refusal}");
     assert_eq!(refusal.blockers.len(), 1, "{refusal}");
     // This does not apply to a different domain at that path.
     let id = world.begin(create(name("once-more")));
     let token = world.assignments("w1")[0].token;
-    world.report(session, token, said("the path `/srv/d1` already holds the domain of somebody".into()));
+    world.report(session, token, refused_with("the path `/srv/d1` already holds the domain of somebody".into()));
     assert_eq!(world.refusal_of(id).hint.to_string(), "give each domain a path of its own");
 }
 
 #[test]
-fn a_detach_whose_storage_is_gone_is_refused_at_once_unless_another_worker_may_have_it() {
+fn detach_of_missing_storage_is_refused_unless_another_worker_may_reach_it() {
     for other_reaches in [false, true] {
         let mut world = World::founded();
         let (session, domain) = world.with_domain("w1", "d1");
@@ -288,7 +292,7 @@ fn a_detach_whose_storage_is_gone_is_refused_at_once_unless_another_worker_may_h
 }
 
 #[test]
-fn what_a_domain_in_maintenance_refuses_names_the_way_out_where_its_storage_is_lost() {
+fn maintenance_refusal_has_hint_for_lost_storage() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     committed(&mut world, Spec::Domain(DomainChange::Maintenance { domain }));
@@ -322,7 +326,7 @@ fn forgotten(count: u32) -> Vec<Row> {
 }
 
 #[test]
-fn no_domain_is_forgotten_where_no_more_can_be_remembered_as_such() {
+fn forget_is_refused_when_forgotten_table_is_full() {
     // More than a script could make one by one.
     const MOST: u32 = 10_000;
     let mut world = World::founded();

@@ -104,7 +104,7 @@ fn visible(world: &World) -> usize {
 }
 
 #[test]
-fn a_large_domain_is_detached_and_attached_piece_by_piece_and_seen_whole_or_not_at_all() {
+fn large_domain_is_detached_and_attached_atomically_in_pieces() {
     let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
     let before: Vec<_> = world.state.disks.values().cloned().collect();
     let id = begin_detach(&mut world, domain);
@@ -133,7 +133,7 @@ fn a_large_domain_is_detached_and_attached_piece_by_piece_and_seen_whole_or_not_
 }
 
 #[test]
-fn a_worker_that_dies_between_two_pieces_loses_nothing() {
+fn worker_death_between_pieces_loses_nothing() {
     let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
     let id = begin_detach(&mut world, domain);
     let first = world.assignments("w1").remove(0);
@@ -161,7 +161,7 @@ fn a_worker_that_dies_between_two_pieces_loses_nothing() {
 }
 
 #[test]
-fn a_detach_that_is_aborted_while_a_piece_is_written_leaves_the_domain_where_it_is() {
+fn detach_aborted_during_piece_keeps_domain() {
     let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
     let id = begin_detach(&mut world, domain);
     let first = world.assignments("w1").remove(0);
@@ -177,7 +177,7 @@ fn a_detach_that_is_aborted_while_a_piece_is_written_leaves_the_domain_where_it_
 }
 
 #[test]
-fn a_detach_that_is_aborted_while_its_head_is_written_is_done_all_the_same_and_says_so() {
+fn detach_aborted_during_head_write_still_commits() {
     let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
     let id = begin_detach(&mut world, domain);
     while !matches!(world.assignments("w1")[0].order, Order::DetachDomain { .. }) {
@@ -219,7 +219,7 @@ fn giving_back(world: &World) -> (Token, DomainCatalog) {
 }
 
 #[test]
-fn an_attach_that_is_aborted_between_two_pieces_gives_the_domain_back_and_takes_out_what_had_come() {
+fn attach_aborted_between_pieces_is_rolled_back() {
     let (mut world, session, id, mut written) = half_attached("old-");
     let domain = written[0].domain;
     abort(&mut world, id);
@@ -255,7 +255,7 @@ fn an_attach_that_is_aborted_between_two_pieces_gives_the_domain_back_and_takes_
 }
 
 #[test]
-fn an_attach_that_ends_where_nobody_can_give_the_domain_back_says_so() {
+fn attach_reports_when_domain_cannot_be_released() {
     let says = |world: &World, id: TxnId| {
         let refusal = world.refusal_of(id);
         assert!(refusal.message.as_str().contains("may still name this cluster"), "{refusal}");
@@ -283,7 +283,7 @@ fn an_attach_that_ends_where_nobody_can_give_the_domain_back_says_so() {
 }
 
 #[test]
-fn a_piece_of_another_detach_or_with_a_name_that_is_taken_ends_the_attach() {
+fn foreign_piece_or_taken_name_aborts_attach() {
     type Spoil = fn(&mut DomainCatalog);
     let spoils: [(Spoil, &str); 4] = [
         (|piece| piece.detached_at += 1, "BAD_DOMAIN_CATALOG"),
@@ -313,7 +313,7 @@ fn a_piece_of_another_detach_or_with_a_name_that_is_taken_ends_the_attach() {
 }
 
 #[test]
-fn disks_of_all_pieces_get_the_prefix_and_their_words_are_written_anew() {
+fn disks_of_all_pieces_get_prefix_and_new_projections() {
     let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
     let id = begin_detach(&mut world, domain);
     let written = detach(&mut world, session, id);
@@ -332,7 +332,7 @@ fn disks_of_all_pieces_get_the_prefix_and_their_words_are_written_anew() {
 
 /// A shared volume is stored with the first disk that uses it; later disks refer to it.
 #[test]
-fn linked_clones_may_come_in_other_pieces_than_what_they_share() {
+fn linked_clone_and_base_may_be_in_different_pieces() {
     let mut world = World::founded_with(two_disks_a_piece());
     let (session, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", session, "base", domain);
@@ -367,7 +367,7 @@ fn linked_clones_may_come_in_other_pieces_than_what_they_share() {
 
 /// Each piece travels in one command, and in one frame to an I/O process.
 #[test]
-fn the_heaviest_pieces_fit_one_command_and_one_frame() {
+fn largest_pieces_fit_one_command_and_one_frame() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     for number in 0..120 {
@@ -431,7 +431,7 @@ fn base(contents: &mut DomainContents) -> &mut sdm_state::tables::catalog::Volum
 }
 
 #[test]
-fn a_catalog_that_somebody_wrote_by_hand_keeps_the_rules_of_chains_or_is_refused() {
+fn handwritten_catalog_violating_chain_rules_is_refused() {
     hostile("is broken", |contents| leaf(contents).parent = None);
     hostile("only qcow2 supports that", |contents| leaf(contents).format = Format::Raw);
     hostile("smaller than its backing volume", |contents| leaf(contents).virtual_size = 4096);
@@ -456,7 +456,7 @@ fn a_catalog_that_somebody_wrote_by_hand_keeps_the_rules_of_chains_or_is_refused
 }
 
 #[test]
-fn a_catalog_that_somebody_wrote_by_hand_keeps_the_limits_or_is_refused() {
+fn handwritten_catalog_exceeding_limits_is_refused() {
     hostile("has 0 bytes", |contents| base(contents).virtual_size = 0);
     hostile("the allowed range is", |contents| leaf(contents).virtual_size = u64::MAX);
     hostile("allocated", |contents| leaf(contents).allocated_bytes = u64::MAX);
@@ -471,7 +471,7 @@ fn a_catalog_that_somebody_wrote_by_hand_keeps_the_limits_or_is_refused() {
 }
 
 #[test]
-fn a_catalog_that_somebody_wrote_by_hand_names_nothing_that_is_here_or_will_be() {
+fn handwritten_catalog_colliding_with_existing_or_pending_rows_is_refused() {
     hostile("does not match the name", |contents| contents.placements[0].token.index += 1);
     hostile_to("already in the catalog or in the trash", |contents, trashed| {
         let placement = contents.disks[1].placement;

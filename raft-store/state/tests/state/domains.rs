@@ -54,7 +54,7 @@ fn create(disk: &str, domain: DomainId) -> Spec {
 }
 
 #[test]
-fn in_maintenance_new_work_is_refused_at_once_and_what_runs_finishes() {
+fn maintenance_refuses_new_work_and_lets_running_work_finish() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let running = world.begin(create("a", domain));
@@ -72,7 +72,7 @@ fn in_maintenance_new_work_is_refused_at_once_and_what_runs_finishes() {
 }
 
 #[test]
-fn who_waits_when_maintenance_comes_is_refused_when_it_would_be_granted() {
+fn waiter_is_refused_at_grant_after_maintenance_begins() {
     let mut world = World::founded();
     let (session, from) = world.with_domain("w1", "d1");
     let to = world.add_domain("w1", session, "d2");
@@ -96,7 +96,7 @@ fn who_waits_when_maintenance_comes_is_refused_when_it_would_be_granted() {
 }
 
 #[test]
-fn reading_goes_on_in_maintenance() {
+fn reads_continue_in_maintenance() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", session, "a", domain);
@@ -106,7 +106,7 @@ fn reading_goes_on_in_maintenance() {
 }
 
 #[test]
-fn maintenance_and_activation_may_be_repeated() {
+fn maintenance_and_activation_are_idempotent() {
     let mut world = World::founded();
     let (_, domain) = world.with_domain("w1", "d1");
     committed(&mut world, DomainChange::Activate { domain });
@@ -118,7 +118,7 @@ fn maintenance_and_activation_may_be_repeated() {
 }
 
 #[test]
-fn a_domain_that_nobody_reaches_is_not_activated() {
+fn unreachable_domain_is_not_activated() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     maintain(&mut world, domain);
@@ -128,7 +128,7 @@ fn a_domain_that_nobody_reaches_is_not_activated() {
 }
 
 #[test]
-fn a_rename_is_in_the_catalog_at_once_and_followed_by_the_storage_until_that_is_confirmed() {
+fn rename_commits_at_once_and_is_projected_until_confirmed() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     committed(&mut world, DomainChange::Rename { domain, name: name("fast") });
@@ -151,7 +151,7 @@ fn a_rename_is_in_the_catalog_at_once_and_followed_by_the_storage_until_that_is_
 }
 
 #[test]
-fn a_rename_that_nobody_can_write_yet_waits_for_a_worker() {
+fn rename_projection_waits_for_worker() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     world.apply(Command::ExpireSessions { sessions: vec![session] });
@@ -165,7 +165,7 @@ fn a_rename_that_nobody_can_write_yet_waits_for_a_worker() {
 }
 
 #[test]
-fn names_and_paths_of_domains_are_not_shared() {
+fn domain_names_and_paths_are_unique() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     world.add_domain("w1", session, "d2");
@@ -178,7 +178,7 @@ fn names_and_paths_of_domains_are_not_shared() {
 }
 
 #[test]
-fn a_delete_is_refused_while_anything_names_the_domain_and_each_blocker_says_what_clears_it() {
+fn deleting_referenced_domain_is_refused_with_hint_per_blocker() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let to = world.add_domain("w1", session, "d2");
@@ -218,7 +218,7 @@ fn a_delete_is_refused_while_anything_names_the_domain_and_each_blocker_says_wha
     world.work("w1", session);
     committed(&mut world, DomainChange::Delete { domain });
     assert!(world.state.domains.get(&domain).is_none());
-    let [garbage] = &world.state.garbage.values().cloned().collect::<Vec<_>>()[..] else { panic!("its folder") };
+    let [garbage] = &world.state.garbage.values().cloned().collect::<Vec<_>>()[..] else { panic!("its directory") };
     assert_eq!((garbage.kind, garbage.place.whole_domain), (Kind::Deleted, true));
     world.apply(Command::Collect { garbage: vec![garbage.id] });
     assert!(matches!(&world.assignments("w1")[0].order, Order::FormatDomain { target, .. } if target.domain == domain));
@@ -229,7 +229,7 @@ fn a_delete_is_refused_while_anything_names_the_domain_and_each_blocker_says_wha
 
 /// A move is running: its target cannot be deleted and its source cannot be detached.
 #[test]
-fn neither_end_of_a_running_move_is_deleted_or_detached() {
+fn source_and_target_of_running_move_cannot_be_deleted_or_detached() {
     let mut world = World::founded();
     let (session, from) = world.with_domain("w1", "d1");
     let to = world.add_domain("w1", session, "d2");
@@ -271,7 +271,7 @@ fn attach(catalog: &DomainCatalog, contents: DomainContents) -> DomainChange {
 }
 
 #[test]
-fn a_detached_domain_comes_back_with_its_disks() {
+fn detached_domain_reattaches_with_its_disks() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", session, "a", domain);
@@ -297,7 +297,7 @@ fn attaching() -> (World, sdm_state::command::SessionRef, DomainId, sdm_proto::i
 }
 
 #[test]
-fn an_attach_that_broke_off_and_is_given_up_says_that_the_mark_may_name_this_cluster() {
+fn abandoned_attach_warns_that_mark_may_name_this_cluster() {
     let (mut world, session, domain, id) = attaching();
     let token = world.assignments("w1")[0].token;
     let broke_off = Report::Failed { reason: "IO_FAILED".into(), message: "eio".into(), hint: String::new() };
@@ -315,7 +315,7 @@ fn an_attach_that_broke_off_and_is_given_up_says_that_the_mark_may_name_this_clu
 }
 
 #[test]
-fn an_attach_without_room_says_so_too_and_one_of_anothers_domain_does_not() {
+fn mark_warning_is_given_for_attach_without_room_but_not_for_foreign_domain() {
     for (class, reason, says) in [
         (Class::Exhausted, "NO_SPACE", true),
         (Class::Conflict, "DOMAIN_TAKEN", false),
@@ -332,7 +332,7 @@ fn an_attach_without_room_says_so_too_and_one_of_anothers_domain_does_not() {
 }
 
 #[test]
-fn another_cluster_that_attaches_it_deletes_its_placements_under_the_names_of_their_maker() {
+fn attaching_cluster_deletes_placements_under_creators_names() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     world.add_disk("w1", session, "a", domain);
@@ -357,7 +357,7 @@ fn another_cluster_that_attaches_it_deletes_its_placements_under_the_names_of_th
 }
 
 #[test]
-fn what_clashes_or_contradicts_itself_is_not_attached() {
+fn conflicting_or_inconsistent_catalog_is_not_attached() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let kept = world.add_domain("w1", session, "d2");
@@ -388,7 +388,7 @@ fn committed_by_work(world: &mut World, session: sdm_state::command::SessionRef,
 }
 
 #[test]
-fn a_detach_whose_worker_is_lost_waits_until_that_is_fenced() {
+fn detach_waits_until_lost_worker_is_fenced() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let other = world.open_worker("w2", "p1");
@@ -410,7 +410,7 @@ fn a_detach_whose_worker_is_lost_waits_until_that_is_fenced() {
 
 /// A domain that may be detached must be attachable: its disks travel in one command.
 #[test]
-fn the_largest_domain_that_is_detached_fits_one_command_with_the_longest_names() {
+fn largest_detachable_domain_fits_one_command() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", session, "a", domain);

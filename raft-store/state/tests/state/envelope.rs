@@ -10,7 +10,7 @@ use sdm_state::encoding::envelope::decode_entry;
 use sdm_state::encoding::envelope::encode_entry;
 
 #[test]
-fn a_newer_version_another_kind_and_damage_are_told_apart() {
+fn newer_version_wrong_kind_and_damage_are_distinguished() {
     let entry = Entry { stamp_ms: 5, entropy: [1; 16], command: Command::Tick };
     let good = encode_entry(&entry);
     assert_eq!(decode_entry(&good), Ok(entry));
@@ -33,7 +33,7 @@ fn patched(entry: &Entry, from: &str, to: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_command_or_a_part_of_one_that_this_build_does_not_know_is_named() {
+fn unknown_command_or_field_is_named() {
     let entry = |command| Entry { stamp_ms: 5, entropy: [1; 16], command };
     let newer = patched(&entry(Command::Tick), "Tick", "Tock");
     let unknown = |what: &str| Err(EnvelopeError::Unknown { what: what.to_owned(), version: 1 });
@@ -56,14 +56,14 @@ fn a_command_or_a_part_of_one_that_this_build_does_not_know_is_named() {
 }
 
 #[test]
-fn what_sets_the_level_or_needs_it_is_of_that_version_and_the_rest_of_the_first() {
+fn envelope_version_follows_required_feature_level() {
     let version = |command| encode_entry(&Entry { stamp_ms: 0, entropy: [0; 16], command })[2];
     assert_eq!(version(Command::Tick), 1);
     assert_eq!(version(Command::RaiseFeatureLevel { level: 8 }), 8);
     assert_eq!(
         u16::from(version(Command::RaiseFeatureLevel { level: 900 })),
         VERSION,
-        "what nobody supports stays readable"
+        "an unsupported level stays readable"
     );
     assert_eq!(version(Command::ReportStateHash { member: 1, index: 1, hash: [0; 32] }), 1);
 }

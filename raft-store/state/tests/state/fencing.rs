@@ -70,12 +70,12 @@ pub(crate) fn failed() -> Report {
 }
 
 #[test]
-fn a_lost_worker_keeps_what_it_was_doing_in_place_however_long_it_is_gone() {
+fn lost_worker_keeps_in_place_work_indefinitely() {
     let (mut world, s1, _, disk, id) = growing();
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
     world.pass(24 * 3_600_000);
     assert_eq!(word(&world, id), "fencing");
-    assert!(world.assignments("w2").is_empty(), "nobody else writes before it is fenced");
+    assert!(world.assignments("w2").is_empty(), "no other worker writes before it is fenced");
     assert_eq!(world.state.fencing_txns().count(), 1);
     let delete = world.begin_as(world::request(200), Spec::DeleteDisk { disk }, 0);
     assert!(matches!(delete, Reply::Txn(_)));
@@ -83,7 +83,7 @@ fn a_lost_worker_keeps_what_it_was_doing_in_place_however_long_it_is_gone() {
 }
 
 #[test]
-fn an_abort_takes_effect_only_when_nobody_writes_in_place_any_more() {
+fn abort_waits_until_in_place_writer_stops() {
     let (mut world, s1, _, _, id) = growing();
     world.apply(Command::Abort { txn: id, reason: "no more".into() });
     assert_eq!(word(&world, id), "running", "its worker is still at it");
@@ -97,7 +97,7 @@ fn an_abort_takes_effect_only_when_nobody_writes_in_place_any_more() {
 
 /// An interrupted attempt may have updated `.meta`, which would then show a size that the disk never reached.
 #[test]
-fn what_the_storage_tells_is_written_anew_after_an_abort_of_work_in_place_that_began() {
+fn abort_of_started_in_place_work_rewrites_projection() {
     let (mut world, s1, _, disk, id) = growing();
     let placement = world.state.disks.get(&disk).unwrap().placement;
     world.apply(Command::Abort { txn: id, reason: "no more".into() });
@@ -106,17 +106,17 @@ fn what_the_storage_tells_is_written_anew_after_an_abort_of_work_in_place_that_b
     measured(&mut world, id, 1 << 20);
     assert_eq!(world.refusal_of(id).reason, "ABORTED");
     let assigned = world.assignments("w1").into_iter().chain(world.assignments("w2"));
-    let told: Vec<_> = assigned
+    let projected: Vec<_> = assigned
         .filter_map(|assignment| match assignment.order {
             Order::Project { placement, volumes, .. } => Some((placement, volumes[0].virtual_size)),
             _ => None,
         })
         .collect();
-    assert_eq!(told, [(placement, 1 << 20)]);
+    assert_eq!(projected, [(placement, 1 << 20)]);
 }
 
 #[test]
-fn an_abort_of_work_in_place_that_never_began_has_nothing_to_write_anew() {
+fn abort_of_unstarted_in_place_work_rewrites_nothing() {
     let (mut world, s1, s2, disk, id) = growing();
     world.work("w1", s1);
     assert!(matches!(world.phase(id), Phase::Committed(_)));
@@ -134,7 +134,7 @@ fn an_abort_of_work_in_place_that_never_began_has_nothing_to_write_anew() {
 }
 
 #[test]
-fn what_was_done_in_place_is_committed_although_an_abort_was_asked_for() {
+fn finished_in_place_work_commits_despite_abort_request() {
     let (mut world, s1, _, disk, id) = growing();
     world.apply(Command::Abort { txn: id, reason: "no more".into() });
     world.work("w1", s1);
@@ -144,7 +144,7 @@ fn what_was_done_in_place_is_committed_although_an_abort_was_asked_for() {
 }
 
 #[test]
-fn the_same_worker_back_on_the_same_boot_goes_on_with_the_same_token() {
+fn worker_returning_on_same_boot_keeps_its_token() {
     let (mut world, s1, _, _, id) = growing();
     let token = world.assignments("w1")[0].token;
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
@@ -157,7 +157,7 @@ fn the_same_worker_back_on_the_same_boot_goes_on_with_the_same_token() {
 }
 
 #[test]
-fn what_broke_off_in_place_is_gone_on_with_by_the_same_host_alone() {
+fn interrupted_in_place_work_resumes_only_on_same_host() {
     for report in [Report::Stopped, died()] {
         let (mut world, s1, _, disk, id) = growing();
         let domain = world.state.domain_named(&name("d1")).unwrap().id;
@@ -182,7 +182,7 @@ fn what_broke_off_in_place_is_gone_on_with_by_the_same_host_alone() {
 }
 
 #[test]
-fn what_broke_off_in_place_goes_to_another_host_when_that_one_is_fenced() {
+fn interrupted_in_place_work_moves_to_another_host_after_fencing() {
     for reboots in [true, false] {
         let (mut world, s1, s2, _, id) = growing();
         let token = world.assignments("w1")[0].token;
@@ -213,7 +213,7 @@ pub(crate) fn open_as(world: &mut World, identity: WorkerIdentity) -> Reply {
 }
 
 #[test]
-fn a_worker_comes_from_another_machine_only_when_the_old_one_is_fenced() {
+fn worker_changes_machine_only_after_fencing() {
     for (broke_off, lost_first) in [(true, false), (false, false), (false, true)] {
         let (mut world, s1, s2, _, id) = growing();
         if broke_off {
@@ -246,7 +246,7 @@ fn a_worker_comes_from_another_machine_only_when_the_old_one_is_fenced() {
 }
 
 #[test]
-fn a_worker_with_a_disk_attached_comes_from_another_machine_only_when_the_old_one_is_confirmed_down() {
+fn worker_with_attachment_changes_machine_only_after_confirm_down() {
     let (mut world, s1, _, disk, _) = growing();
     world.work("w1", s1);
     let (worker, access) = (worker_id("w1"), Access::Write);
@@ -262,7 +262,7 @@ fn a_worker_with_a_disk_attached_comes_from_another_machine_only_when_the_old_on
 }
 
 #[test]
-fn a_machine_that_was_started_anew_is_fenced_and_another_worker_goes_on() {
+fn rebooted_machine_is_fenced_and_another_worker_continues() {
     let (mut world, s1, s2, _, id) = growing();
     let old = world.assignments("w1").remove(0);
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
@@ -278,7 +278,7 @@ fn a_machine_that_was_started_anew_is_fenced_and_another_worker_goes_on() {
 }
 
 #[test]
-fn confirming_a_worker_down_needs_its_last_session_and_that_it_is_lost() {
+fn confirm_down_requires_lost_worker_and_its_last_session() {
     let (mut world, s1, _, _, id) = growing();
     assert_eq!(confirm(&mut world, "w1", s1.id).unwrap_err().reason, "WORKER_LIVE");
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
@@ -301,7 +301,7 @@ fn confirming_a_worker_down_needs_its_last_session_and_that_it_is_lost() {
 }
 
 #[test]
-fn a_falsely_confirmed_worker_is_refused_when_it_wakes() {
+fn falsely_confirmed_worker_is_refused_on_return() {
     let (mut world, s1, s2, disk, id) = growing();
     let old = world.assignments("w1").remove(0);
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
@@ -319,10 +319,10 @@ fn a_falsely_confirmed_worker_is_refused_when_it_wakes() {
 }
 
 #[test]
-fn a_second_live_process_under_a_hung_workers_name_is_refused() {
+fn second_process_with_hung_workers_name_is_refused() {
     let (mut world, _, _, _, id) = growing();
     let mut second = identity("w1", "p9");
-    second.id = worker_id("another folder");
+    second.id = worker_id("another directory");
     second.machine_id = "another machine".into();
     let open = OpenSession { owner: SessionOwner::Worker(second), ttl_ms: 10_000, nonce: "second".into() };
     assert_eq!(world.refused(Command::OpenSession(open)).reason, "WORKER_NAME_IN_USE");
@@ -331,12 +331,12 @@ fn a_second_live_process_under_a_hung_workers_name_is_refused() {
 
 /// When a hung worker's lease expires, its name is released but its work is not.
 #[test]
-fn a_second_worker_under_a_hung_ones_name_neither_gets_nor_answers_its_work_in_place() {
+fn namesake_of_hung_worker_cannot_take_or_report_its_in_place_work() {
     let (mut world, s1, _, _, id) = growing();
     let held = world.assignments("w1").remove(0);
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
     let mut second = identity("w1", "p9");
-    second.id = worker_id("another folder");
+    second.id = worker_id("another directory");
     second.machine_id = "another machine".into();
     let open = OpenSession { owner: SessionOwner::Worker(second), ttl_ms: 10_000, nonce: "second".into() };
     let Reply::Session { session: namesake, .. } = world.apply(Command::OpenSession(open)) else {
@@ -346,14 +346,14 @@ fn a_second_worker_under_a_hung_ones_name_neither_gets_nor_answers_its_work_in_p
     world.reach(namesake, domain, 1 << 30);
     world.pass(2_000);
     assert_eq!(word(&world, id), "fencing");
-    let assigned = world.assignments("another folder");
+    let assigned = world.assignments("another directory");
     assert!(assigned.is_empty() && world.assignments("w2").is_empty(), "{assigned:?}");
     assert!(matches!(world.report(namesake, held.token, Report::Stopped), Reply::Refused(_)));
-    assert_eq!(word(&world, id), "fencing", "whoever has the name does not speak for the other");
+    assert_eq!(word(&world, id), "fencing", "a worker with the same name cannot report for it");
 }
 
 #[test]
-fn a_drained_worker_gets_nothing_new_and_finishes_what_it_has() {
+fn drained_worker_finishes_current_work_and_gets_no_more() {
     let mut world = World::founded();
     let (s1, d1) = world.with_domain("w1", "d1");
     let create = |disk: &str| Spec::CreateDisk {
@@ -383,7 +383,7 @@ fn a_drained_worker_gets_nothing_new_and_finishes_what_it_has() {
 }
 
 #[test]
-fn what_waits_for_a_worker_goes_to_one_that_is_undrained() {
+fn waiting_work_is_assigned_after_undrain() {
     let mut world = World::founded();
     let (s1, d1) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", s1, "a", d1);
@@ -399,7 +399,7 @@ fn what_waits_for_a_worker_goes_to_one_that_is_undrained() {
 }
 
 #[test]
-fn a_worker_is_removed_only_when_nothing_names_it() {
+fn only_unreferenced_worker_is_removed() {
     let (mut world, s1, _, disk, id) = growing();
     let remove = WorkerChange::Remove { worker: worker_id("w1") };
     assert_eq!(worker_change(&mut world, remove.clone()).unwrap_err().reason, "WORKER_LIVE");
@@ -438,7 +438,7 @@ fn holds_its_locks(world: &World, id: TxnId) -> bool {
 }
 
 #[test]
-fn what_is_pinned_to_a_host_keeps_its_locks_however_long_that_is_away() {
+fn pinned_transaction_keeps_locks_while_host_is_away() {
     let (mut world, s1, s2, id) = broken_off();
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
     world.pass(24 * 3_600_000);
@@ -451,18 +451,18 @@ fn what_is_pinned_to_a_host_keeps_its_locks_however_long_that_is_away() {
 }
 
 #[test]
-fn once_its_host_is_fenced_it_ends_for_want_of_a_worker_like_any_other() {
+fn pinned_transaction_times_out_without_worker_after_fencing() {
     let (mut world, s1, s2, id) = broken_off();
     world.apply(Command::ExpireSessions { sessions: vec![s1, s2] });
     world.pass(3_600_000);
     confirm(&mut world, "w1", s1.id).unwrap();
-    assert_eq!(world.phase(id), &Phase::Running, "the time to find somebody begins when it may be anybody");
+    assert_eq!(world.phase(id), &Phase::Running, "the worker deadline starts when it is unpinned");
     world.pass(world.state.meta.settings.unassigned_max_ms + 60_000);
     assert_eq!(world.refusal_of(id).reason, "NO_WORKER");
 }
 
 #[test]
-fn an_abort_of_what_is_pinned_takes_effect_when_its_host_is_fenced() {
+fn abort_of_pinned_transaction_takes_effect_after_fencing() {
     let (mut world, s1, _, id) = broken_off();
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
     assert_eq!(world.apply(Command::Abort { txn: id, reason: "no more".into() }), Reply::Txn(id));
@@ -476,7 +476,7 @@ fn an_abort_of_what_is_pinned_takes_effect_when_its_host_is_fenced() {
 }
 
 #[test]
-fn attempts_that_are_used_up_do_not_give_up_the_locks_of_what_is_pinned() {
+fn pinned_transaction_keeps_locks_after_last_attempt() {
     let (mut world, s1, _, id) = broken_off();
     for _ in 0..world.state.meta.settings.attempts_max {
         world.pass(60_000);
@@ -493,7 +493,7 @@ fn attempts_that_are_used_up_do_not_give_up_the_locks_of_what_is_pinned() {
 }
 
 #[test]
-fn a_refusal_that_may_have_come_before_anything_was_made_durable_leaves_it_to_its_host() {
+fn refusal_before_possible_sync_keeps_transaction_pinned() {
     let (mut world, s1, s2, id) = broken_off();
     for reason in ["PLACEMENT_MISSING", "VOLUME_MISSING", "OTHER_CLUSTERS_DOMAIN", "INVALID_ORDER", "EVIDENCE_MISMATCH"]
     {
@@ -514,7 +514,7 @@ fn a_refusal_that_may_have_come_before_anything_was_made_durable_leaves_it_to_it
 }
 
 #[test]
-fn a_first_attempt_that_is_refused_wrote_nothing_and_ends() {
+fn refused_first_attempt_ends_transaction() {
     let (mut world, s1, _, _, id) = growing();
     let token = world.assignments("w1")[0].token;
     let refusal = Refusal::new(sdm_proto::refusal::Class::NotFound, Reason::PlacementMissing, "it is not there");
@@ -524,7 +524,7 @@ fn a_first_attempt_that_is_refused_wrote_nothing_and_ends() {
 }
 
 #[test]
-fn a_refusal_at_the_host_itself_ends_what_is_pinned_there() {
+fn refusal_from_pinned_host_ends_transaction() {
     let (mut world, s1, _, id) = broken_off();
     world.pass(60_000);
     let token = world.assignments("w1")[0].token;
@@ -536,7 +536,7 @@ fn a_refusal_at_the_host_itself_ends_what_is_pinned_there() {
 }
 
 #[test]
-fn a_drain_that_is_asked_again_with_another_reason_has_that_reason() {
+fn repeated_drain_updates_reason() {
     let (mut world, ..) = growing();
     let mut number = 200;
     let mut drain = |reason: &str| {
@@ -567,10 +567,11 @@ fn a_drain_that_is_asked_again_with_another_reason_has_that_reason() {
 }
 
 #[test]
-fn a_disk_whose_file_is_gone_is_refused_with_the_next_commands() {
+fn missing_volume_file_is_refused_with_hint() {
     let (mut world, s1, _, _, id) = growing();
-    let said = Refusal::new(sdm_proto::refusal::Class::Precondition, Reason::VolumeMissing, "the volume is not there");
-    world.report(s1, world.assignments("w1")[0].token, Report::Refused(said.hint("look")));
+    let missing =
+        Refusal::new(sdm_proto::refusal::Class::Precondition, Reason::VolumeMissing, "the volume is not there");
+    world.report(s1, world.assignments("w1")[0].token, Report::Refused(missing.hint("look")));
     let refusal = world.refusal_of(id);
     assert!(
         refusal.hint.as_str().contains("sdm domain check d1") && refusal.hint.as_str().contains("sdm disk delete a"),

@@ -26,7 +26,7 @@ fn found() -> Found {
 }
 
 #[test]
-fn a_filled_state_keeps_every_invariant_and_has_what_was_asked_for() {
+fn filled_state_is_valid_and_has_requested_rows() {
     let fill = Fill { volumes: 205, disks: 20, domains: 3, waiting: 7 };
     let state = fill.state(found()).expect("a state");
     sdm_state::invariants::check(&state).expect("the invariants");
@@ -39,7 +39,7 @@ fn a_filled_state_keeps_every_invariant_and_has_what_was_asked_for() {
 }
 
 #[test]
-fn disks_without_volumes_and_more_than_the_settings_allow_are_refused() {
+fn fill_refuses_disks_without_volumes_and_counts_over_limits() {
     let fill = Fill { volumes: 5, disks: 6, domains: 1, waiting: 0 };
     assert!(matches!(fill.state(found()), Err(FillError::Shape { .. })));
     let fill = Fill { volumes: 2_000_000, disks: 1_000_001, domains: 1, waiting: 0 };

@@ -101,7 +101,7 @@ impl Kept {
 }
 
 #[test]
-fn a_deleted_disk_comes_back_as_it_was_within_its_retention() {
+fn deleted_disk_is_restorable_within_retention() {
     let mut kept = Kept::new();
     let before = kept.world.state.disks.get(&kept.disk).unwrap().clone();
     let volumes: Vec<_> = kept.world.state.volumes.values().cloned().collect();
@@ -119,24 +119,25 @@ fn a_deleted_disk_comes_back_as_it_was_within_its_retention() {
 }
 
 #[test]
-fn a_projection_that_a_worker_writes_when_its_disk_gets_into_the_trash_is_answered_before_the_next_goes_out() {
+fn trashing_waits_for_running_projection_before_next_one() {
     let mut kept = Kept::new();
     kept.world.begin(Spec::RenameDisk { disk: kept.disk, name: name("b") });
-    let told = kept.world.assignments("w1")[0].token;
+    let assigned = kept.world.assignments("w1")[0].token;
     kept.delete();
     kept.world.pass(1000);
-    let tokens = |kept: &Kept| kept.world.assignments("w1").iter().map(|told| told.token).collect::<Vec<_>>();
-    assert_eq!(tokens(&kept), [told], "one writes at a time");
+    let tokens =
+        |kept: &Kept| kept.world.assignments("w1").iter().map(|assignment| assignment.token).collect::<Vec<_>>();
+    assert_eq!(tokens(&kept), [assigned], "one writes at a time");
     let done = Report::Done { volumes: Vec::new(), bytes: 0 };
-    kept.world.report(kept.session, told, done.clone());
+    kept.world.report(kept.session, assigned, done.clone());
     let next = tokens(&kept);
-    assert!(next.len() == 1 && next[0] != told, "what the trash is to say is written now: {next:?}");
+    assert!(next.len() == 1 && next[0] != assigned, "what the trash is to say is written now: {next:?}");
     kept.world.report(kept.session, next[0], done);
     assert!(kept.world.state.projections.is_empty());
 }
 
 #[test]
-fn a_clock_that_jumps_far_ahead_empties_no_trash() {
+fn clock_jump_does_not_empty_trash() {
     let mut kept = Kept::new();
     let trash = kept.delete();
     kept.world.now_ms += 10 * KEPT_MS;
@@ -146,7 +147,7 @@ fn a_clock_that_jumps_far_ahead_empties_no_trash() {
 }
 
 #[test]
-fn a_restore_is_refused_from_the_moment_its_deletion_is_assigned_even_when_that_failed() {
+fn restore_is_refused_once_deletion_was_assigned() {
     let mut kept = Kept::new();
     let trash = kept.delete();
     kept.world.pass(KEPT_MS);
@@ -167,7 +168,7 @@ fn a_restore_is_refused_from_the_moment_its_deletion_is_assigned_even_when_that_
 }
 
 #[test]
-fn a_restore_under_a_taken_name_is_refused_and_works_under_another() {
+fn restore_needs_a_free_name() {
     let mut kept = Kept::new();
     let trash = kept.delete();
     let (session, domain) = (kept.session, kept.domain);
@@ -182,7 +183,7 @@ fn a_restore_under_a_taken_name_is_refused_and_works_under_another() {
 }
 
 #[test]
-fn what_a_move_left_is_never_restorable_and_has_no_retention() {
+fn move_source_is_not_restorable_and_has_no_retention() {
     let mut kept = Kept::new();
     let session = kept.session;
     let to = kept.world.add_domain("w1", session, "d2");
@@ -195,7 +196,7 @@ fn what_a_move_left_is_never_restorable_and_has_no_retention() {
 }
 
 #[test]
-fn without_retention_a_deleted_disk_is_due_at_once_and_cannot_come_back() {
+fn zero_retention_makes_deleted_disk_due_and_unrestorable() {
     let mut kept = Kept::new();
     kept.done(GarbageOrder::SetRetention { domain: kept.domain, retention_ms: None });
     let row = kept.delete();
@@ -218,7 +219,7 @@ fn a_retention_of_more_than_ten_years_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn what_is_held_is_not_collected_until_it_is_given_free() {
+fn held_garbage_is_not_collected_until_released() {
     let mut kept = Kept::new();
     let row = kept.delete();
     let hold = |reason: &str| GarbageOrder::Hold { garbage: row.id, reason: reason.to_owned() };
@@ -239,7 +240,7 @@ fn what_is_held_is_not_collected_until_it_is_given_free() {
 }
 
 #[test]
-fn a_disk_does_not_come_back_onto_volumes_that_are_others_now() {
+fn restore_is_refused_when_volumes_belong_to_another_disk() {
     let mut kept = Kept::new();
     let trash = kept.delete();
     let restore = GarbageOrder::RestoreDisk { garbage: trash.id, name: None };
@@ -255,7 +256,7 @@ fn a_disk_does_not_come_back_onto_volumes_that_are_others_now() {
 }
 
 #[test]
-fn a_purge_deletes_trash_before_its_time_and_nothing_else() {
+fn purge_deletes_only_trash_early() {
     let mut kept = Kept::new();
     let trash = kept.delete();
     kept.done(GarbageOrder::PurgeTrash { garbage: vec![trash.id] });
@@ -269,7 +270,7 @@ fn a_purge_deletes_trash_before_its_time_and_nothing_else() {
 }
 
 #[test]
-fn a_plan_is_carried_out_as_it_was_made_once() {
+fn plan_is_applied_once_as_created() {
     let mut kept = Kept::new();
     let trash = kept.delete();
     assert_eq!(kept.plan(false), kept.world.index);
@@ -287,7 +288,7 @@ fn a_plan_is_carried_out_as_it_was_made_once() {
 }
 
 #[test]
-fn a_plan_whose_rows_changed_is_refused_with_what_changed_and_does_nothing() {
+fn changed_plan_is_refused_and_lists_changes() {
     let mut kept = Kept::new();
     let trash = kept.delete();
     kept.abandoned_attempt();
@@ -304,7 +305,7 @@ fn a_plan_whose_rows_changed_is_refused_with_what_changed_and_does_nothing() {
 }
 
 #[test]
-fn a_plan_notices_what_was_restored_and_not_what_was_deleted_as_it_wants() {
+fn plan_counts_restored_rows_as_changed_but_not_deleted_rows() {
     let mut kept = Kept::new();
     let trash = kept.delete();
     kept.abandoned_attempt();
@@ -338,7 +339,7 @@ fn orphan(token: Token, txn: Option<TxnId>) -> Orphan {
 }
 
 #[test]
-fn only_what_nobody_owns_becomes_garbage() {
+fn only_unowned_directories_become_garbage() {
     let mut kept = Kept::new();
     let disk = kept.world.state.disks.get(&kept.disk).unwrap().clone();
     let won = kept.world.state.placements.get(&disk.placement).unwrap().token;
@@ -372,13 +373,13 @@ fn only_what_nobody_owns_becomes_garbage() {
     assert_eq!(kept.world.state.txns.get(&audit).map(|txn| txn.orphans_adopted()), Some(1));
     let row = kept.only();
     assert_eq!((row.kind, row.made_by), (Kind::Orphan, lost));
-    assert_eq!(row.placement, None, "what a dot name tells is no evidence against a published folder");
+    assert_eq!(row.placement, None, "a dot name is no evidence against a published directory");
     assert_eq!(kept.collect(), [row.id]);
 }
 
 /// The catalog lost the row of a committed placement, for example through a detach and attach.
 #[test]
-fn a_published_folder_is_an_orphan_only_while_its_transaction_says_that_it_lost() {
+fn published_directory_is_orphan_only_if_its_attempt_lost() {
     let mut kept = Kept::new();
     let disk = kept.world.state.disks.get(&kept.disk).unwrap().clone();
     let won = kept.world.state.placements.get(&disk.placement).unwrap().clone();
@@ -387,7 +388,7 @@ fn a_published_folder_is_an_orphan_only_while_its_transaction_says_that_it_lost(
     let forgotten = TxnId::derive("forgotten", &[]);
     let why = kept.world.state.is_orphan(other, Some(forgotten)).unwrap_err();
     assert!(why.contains("has expired"), "{why}");
-    assert_eq!(kept.world.state.is_orphan(other, None), Ok(()), "a dot name is read by nobody");
+    assert_eq!(kept.world.state.is_orphan(other, None), Ok(()), "a dot name has no readers");
     let lost = kept.abandoned_attempt();
     let txn = kept.only().txn;
     kept.collect();
@@ -398,7 +399,7 @@ fn a_published_folder_is_an_orphan_only_while_its_transaction_says_that_it_lost(
 }
 
 #[test]
-fn an_unmarked_name_younger_than_an_open_transaction_may_be_its() {
+fn unmarked_name_may_belong_to_older_open_transaction() {
     let mut kept = Kept::new();
     let open = kept.world.begin(Spec::CreateDisk {
         name: name("c"),
@@ -423,7 +424,7 @@ fn an_unmarked_name_younger_than_an_open_transaction_may_be_its() {
 }
 
 #[test]
-fn where_space_is_short_its_own_closed_attempts_go_before_another_attempt() {
+fn closed_attempts_are_collected_before_retry_when_space_is_low() {
     let mut kept = Kept::new();
     let (session, domain) = (kept.session, kept.domain);
     kept.world.reach(session, domain, 1 << 39);
@@ -455,7 +456,7 @@ fn where_space_is_short_its_own_closed_attempts_go_before_another_attempt() {
 }
 
 #[test]
-fn trash_of_a_restored_cluster_is_held_because_somebody_may_use_the_disk_by_now() {
+fn trash_of_restored_cluster_is_held() {
     let mut kept = Kept::new();
     let trash = kept.delete();
     let restore = RestoreAs {
@@ -469,7 +470,7 @@ fn trash_of_a_restored_cluster_is_held_because_somebody_may_use_the_disk_by_now(
     assert!(row.held.is_some() && !state.is_collectable(row));
     assert!(state.waiting_garbage().places().next().is_none());
     let volumes = &row.trash.as_ref().unwrap().disk.volumes;
-    assert!(volumes.iter().all(|id| !state.volumes.get(id).unwrap().legal), "whether it is there nobody knows");
+    assert!(volumes.iter().all(|id| !state.volumes.get(id).unwrap().legal), "the volumes may be missing");
     assert_eq!(sdm_state::invariants::check(&state), Ok(()));
 
     // An item that was being deleted at backup time is unreferenced in every history.
@@ -509,7 +510,7 @@ fn plan_of(kept: &mut Kept, kind: Option<Kind>) -> sdm_state::tables::gc_plans::
 }
 
 #[test]
-fn a_plan_of_one_kind_finds_it_behind_any_heap_of_another() {
+fn plan_finds_its_kind_behind_many_rows_of_another() {
     let mut kept = heap(20, 0);
     let plan = plan_of(&mut kept, Some(Kind::ClosedAttempt));
     let [item] = &plan.items[..] else { panic!("{plan:?}") };
@@ -518,7 +519,7 @@ fn a_plan_of_one_kind_finds_it_behind_any_heap_of_another() {
 }
 
 #[test]
-fn a_plan_says_when_it_did_not_look_at_all_of_a_heap() {
+fn plan_reports_incomplete_scan() {
     let mut kept = heap(20, 0);
     let plan = plan_of(&mut kept, None);
     assert_eq!((plan.items.len(), plan.left_out, plan.cut), (2, 14, true));
@@ -529,7 +530,7 @@ fn a_plan_says_when_it_did_not_look_at_all_of_a_heap() {
 
 /// Items that are due are planned before items that are almost due, across all domains.
 #[test]
-fn what_is_due_is_planned_before_what_will_be() {
+fn due_garbage_is_planned_first() {
     let mut kept = heap(20, 30_000);
     let plan = plan_of(&mut kept, None);
     let [item] = &plan.items[..] else { panic!("{plan:?}") };

@@ -370,7 +370,7 @@ fn garbage_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
     assert!(world.state.garbage.get(&planned).is_some_and(Garbage::is_deletion_assigned), "the plan names it");
     let orphan = Orphan { token: Token { epoch, index: 2, ordinal: 7 }, txn: None, bytes: 9, evidence: words() };
     order(world, GarbageOrder::AdoptOrphans { domain, orphans: vec![orphan] });
-    assert!(world.state.garbage.values().any(|row| row.kind == Kind::Orphan), "it is nobody's");
+    assert!(world.state.garbage.values().any(|row| row.kind == Kind::Orphan), "it has no owner");
     order(world, GarbageOrder::PlanCollection { domain: None, kind: None, trash: false });
 }
 
@@ -594,7 +594,7 @@ fn every_recorded_snapshot_reads_back_to_the_hash_of_its_log() {
 }
 
 #[test]
-fn settled_recordings_are_those_of_their_release() {
+fn frozen_recordings_match_their_release() {
     for (level, log, hash) in SETTLED {
         let text = read(level, "log.hex");
         assert_eq!(blake3::hash(text.as_bytes()).to_hex().as_str(), log, "the log of level {level} was changed");
@@ -609,28 +609,28 @@ fn every_kind_of_event_is_listed() {
 }
 
 #[test]
-fn the_story_holds_one_of_every_command_spec_and_report() {
+fn recording_covers_every_command_spec_and_report() {
     let entries = story().entries;
-    let (mut told, mut kinds) = (BTreeSet::new(), BTreeSet::new());
+    let (mut covered, mut kinds) = (BTreeSet::new(), BTreeSet::new());
     for entry in &entries {
-        told.insert(variant(&entry.command));
+        covered.insert(variant(&entry.command));
         match &entry.command {
             Command::Begin(begin) => {
                 kinds.insert(begin.spec.kind());
-                told.insert(variant(&begin.spec))
+                covered.insert(variant(&begin.spec))
             }
-            Command::ReportAttempt { report, .. } => told.insert(variant(report)),
+            Command::ReportAttempt { report, .. } => covered.insert(variant(report)),
             _ => false,
         };
     }
     for name in [variants::<Command>(), variants::<Spec>(), variants::<Report>()].concat() {
-        assert!(told.contains(name), "{name} is in no entry of the story: add one at its end");
+        assert!(covered.contains(name), "{name} is in no entry of the story: add one at its end");
     }
     assert_eq!(kinds, Spec::KINDS.into(), "kinds that users may ask for");
 }
 
 #[test]
-fn a_state_comes_back_whole_from_its_rows_and_each_row_counts_for_its_hash() {
+fn state_round_trips_through_rows_and_each_row_affects_hash() {
     let entries = story().entries;
     let mut state = State::default();
     let mut seen = BTreeSet::new();

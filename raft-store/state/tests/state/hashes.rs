@@ -26,7 +26,7 @@ fn verdict(state: &State, voters: &[u64]) -> Verdict {
 }
 
 #[test]
-fn the_minority_has_parted_and_the_majority_goes_on() {
+fn minority_is_diverged_and_majority_continues() {
     let reports = [(1, A), (2, A), (3, B)];
     assert_eq!(verdict(&state(A, &reports), &[1, 2, 3]), Verdict::Agrees);
     let parted = Verdict::Parted(Parted { index: 64, own: B, majority: A, with: vec![1, 2] });
@@ -35,7 +35,7 @@ fn the_minority_has_parted_and_the_majority_goes_on() {
 }
 
 #[test]
-fn without_a_majority_it_is_a_split_until_a_vote_decides_or_a_voter_is_removed() {
+fn split_without_majority_lasts_until_vote_or_voter_removal() {
     let two = state(A, &[(1, A), (2, B)]);
     let Verdict::Split(split) = verdict(&two, &[1, 2]) else { panic!("not split") };
     assert_eq!(split.hashes, BTreeMap::from([(A, vec![1]), (B, vec![2])]));
@@ -46,14 +46,14 @@ fn without_a_majority_it_is_a_split_until_a_vote_decides_or_a_voter_is_removed()
 }
 
 #[test]
-fn who_does_not_vote_decides_nothing_and_may_have_parted_all_the_same() {
+fn learner_can_diverge_but_does_not_decide() {
     let reports = [(1, A), (4, B), (5, B)];
     assert_eq!(verdict(&state(A, &reports), &[1]), Verdict::Agrees);
     assert!(matches!(verdict(&state(B, &reports), &[1]), Verdict::Parted(_)));
 }
 
 #[test]
-fn a_majority_at_a_later_entry_settles_what_was_before_and_a_minority_does_not() {
+fn only_majority_at_later_entry_settles_earlier_points() {
     let with =
         |later: &[(u64, Hash)]| with_rows(&State::default(), &[point(64, A, &[(1, A), (2, B)]), point(128, C, later)]);
     assert!(matches!(verdict(&with(&[(1, C)]), &[1, 2, 3]), Verdict::Split(split) if split.index == 64));
@@ -62,7 +62,7 @@ fn a_majority_at_a_later_entry_settles_what_was_before_and_a_minority_does_not()
 }
 
 #[test]
-fn half_of_the_voters_are_no_majority() {
+fn half_of_voters_is_not_a_majority() {
     let reports = [(1, A), (2, A), (3, B), (4, B)];
     assert!(matches!(verdict(&state(A, &reports), &[1, 2, 3, 4]), Verdict::Split(_)));
 }

@@ -35,7 +35,7 @@ fn scene() -> Scene {
     let s2 = world.open_worker("w2", "p1");
     world.reach(s2, domain, 1 << 30);
     let scene = Scene { world, s1, s2, domain, placement };
-    assert!(scene.told("w1").is_some());
+    assert!(scene.assigned_token("w1").is_some());
     scene
 }
 
@@ -45,7 +45,7 @@ fn done() -> Report {
 
 impl Scene {
     /// Returns the token of the worker's metadata write, if it has one.
-    fn told(&self, worker: &str) -> Option<Token> {
+    fn assigned_token(&self, worker: &str) -> Option<Token> {
         let words = |order: &Order| matches!(order, Order::Project { .. } | Order::RenameDomain { .. });
         self.world.assignments(worker).iter().find(|item| words(&item.order)).map(|item| item.token)
     }
@@ -57,7 +57,7 @@ impl Scene {
 
     #[track_caller]
     fn w2_writes(&mut self) {
-        let token = self.told("w2").expect("w2 is to write it");
+        let token = self.assigned_token("w2").expect("w2 is to write it");
         self.world.report(self.s2, token, done());
     }
 
@@ -74,27 +74,27 @@ impl Scene {
 }
 
 #[test]
-fn what_a_lost_worker_may_still_change_is_written_elsewhere_and_once_more_when_it_is_back() {
+fn projection_is_rewritten_when_lost_writer_returns() {
     let mut scene = scene();
     scene.lose_w1();
     scene.w2_writes();
     assert!(scene.is_pending(), "w1 may still rename an older one over it");
-    assert_eq!((scene.told("w1"), scene.told("w2")), (None, None));
+    assert_eq!((scene.assigned_token("w1"), scene.assigned_token("w2")), (None, None));
     let s1 = scene.world.open_worker("w1", "p2");
     scene.world.reach(s1, scene.domain, 1 << 30);
-    let token = scene.told("w1").expect("its own word settles it");
+    let token = scene.assigned_token("w1").expect("its own word settles it");
     scene.world.report(s1, token, done());
     assert!(!scene.is_pending());
 }
 
 #[test]
-fn what_a_fenced_worker_wrote_last_is_written_over_by_an_attempt_that_began_after_that() {
+fn fenced_workers_write_is_overwritten_by_later_attempt() {
     for (w2_is_done, removed) in [(true, false), (false, false), (true, true)] {
         let mut scene = scene();
         scene.lose_w1();
         if w2_is_done {
             scene.w2_writes();
-            assert_eq!(scene.told("w2"), None);
+            assert_eq!(scene.assigned_token("w2"), None);
         }
         if removed {
             let id = scene.world.begin(Spec::Worker(WorkerChange::Remove { worker: worker_id("w1") }));
@@ -114,22 +114,22 @@ fn what_a_fenced_worker_wrote_last_is_written_over_by_an_attempt_that_began_afte
 }
 
 #[test]
-fn a_worker_that_stays_away_costs_a_look_now_and_then() {
+fn absent_worker_is_rechecked_only_periodically() {
     let mut scene = scene();
     scene.lose_w1();
     for _ in 0..3 {
         scene.w2_writes();
-        assert_eq!(scene.told("w2"), None);
+        assert_eq!(scene.assigned_token("w2"), None);
         let pause = scene.world.state.meta.settings.late_writers_look_ms;
         scene.world.pass(pause - 10);
-        assert_eq!(scene.told("w2"), None, "it is looked at no more often");
+        assert_eq!(scene.assigned_token("w2"), None, "it is looked at no more often");
         scene.world.pass(20);
     }
     assert!(scene.is_pending());
 }
 
 #[test]
-fn a_newer_name_is_written_at_once_whoever_is_late() {
+fn newer_name_is_written_at_once_despite_late_writer() {
     let mut scene = scene();
     scene.lose_w1();
     scene.w2_writes();
@@ -140,26 +140,26 @@ fn a_newer_name_is_written_at_once_whoever_is_late() {
 }
 
 #[test]
-fn a_step_that_hung_at_a_live_worker_is_settled_by_another_one_there() {
+fn hung_step_is_settled_by_next_attempt_on_same_worker() {
     let mut scene = scene();
-    let hung = scene.told("w1").unwrap();
+    let hung = scene.assigned_token("w1").unwrap();
     scene.world.pass(scene.world.state.meta.settings.step_max_ms);
     scene.world.pass(2_000);
     scene.w2_writes();
-    let again = scene.told("w1").expect("attempts on one host take turns, so its word is the last");
+    let again = scene.assigned_token("w1").expect("attempts on one host take turns, so its word is the last");
     assert_ne!(again, hung);
     // The write may fail and be assigned to other workers.
     let failed = Report::Failed { reason: "IO".into(), message: "eio".into(), hint: String::new() };
     scene.world.report(scene.s1, again, failed);
     scene.world.pass(60_000);
     scene.w2_writes();
-    let again = scene.told("w1").expect("and w1 once more");
+    let again = scene.assigned_token("w1").expect("and w1 once more");
     scene.world.report(scene.s1, again, done());
     assert!(!scene.is_pending());
 }
 
 #[test]
-fn a_domains_name_is_written_like_a_disks() {
+fn domain_name_is_projected_like_disk_name() {
     let mut scene = scene();
     scene.world.work("w1", scene.s1);
     let pending = |scene: &Scene| scene.world.state.domains.get(&scene.domain).unwrap().describing.is_some();
@@ -168,24 +168,24 @@ fn a_domains_name_is_written_like_a_disks() {
         scene.world.begin(Spec::Domain(DomainChange::Rename { domain, name: name(to) }));
     };
     rename(&mut scene, "d2");
-    let first = if scene.told("w1").is_some() { "w1" } else { "w2" };
+    let first = if scene.assigned_token("w1").is_some() { "w1" } else { "w2" };
     let (other, session) = if first == "w1" { ("w2", scene.s2) } else { ("w1", scene.s1) };
     // A second rename abandons the attempt that writes the first name.
     rename(&mut scene, "d3");
     for _ in 0..4 {
-        if let Some(token) = scene.told(other) {
+        if let Some(token) = scene.assigned_token(other) {
             scene.world.report(session, token, done());
         }
     }
     assert!(pending(&scene), "{first} may still write the older name");
-    let token = scene.told(first).expect("its word settles it");
+    let token = scene.assigned_token(first).expect("its word settles it");
     let session = if first == "w1" { scene.s1 } else { scene.s2 };
     scene.world.report(session, token, done());
     assert!(!pending(&scene));
 }
 
 #[test]
-fn a_domain_is_not_detached_while_somebody_may_write_there_late_and_the_way_out_is_said() {
+fn detach_is_refused_with_hint_while_late_writer_is_possible() {
     let mut scene = scene();
     scene.lose_w1();
     scene.w2_writes();

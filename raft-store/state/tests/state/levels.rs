@@ -73,7 +73,7 @@ fn the_snapshots_of_a_clones_base_do_not_block_its_revert() {
 }
 
 #[test]
-fn a_hash_is_taken_at_the_first_entry_past_each_interval_and_the_last_few_are_kept() {
+fn state_is_hashed_each_interval_and_recent_hashes_are_kept() {
     let mut world = World::founded_with(Settings { state_hash_every: 4, ..Settings::default() });
     for _ in 0..5 {
         world.apply(Command::Tick);
@@ -113,7 +113,7 @@ fn an_interval_of_zero_disables_hashing() {
 }
 
 #[test]
-fn what_parted_once_differs_in_every_later_hash() {
+fn divergence_persists_in_later_hashes() {
     let mut a = World::founded_with(Settings { state_hash_every: 4, ..Settings::default() });
     let mut b = World::founded_with(Settings { state_hash_every: 4, ..Settings::default() });
     b.apply(Command::AddMember(member("only-here")));
@@ -134,7 +134,7 @@ fn what_parted_once_differs_in_every_later_hash() {
 }
 
 #[test]
-fn reports_are_kept_by_member_for_points_that_there_are() {
+fn hash_reports_are_kept_per_member_for_known_points() {
     let mut world = World::founded_with(Settings { state_hash_every: 16, ..Settings::default() });
     for _ in 0..16 {
         world.apply(Command::Tick);
@@ -154,7 +154,7 @@ fn reports_are_kept_by_member_for_points_that_there_are() {
 }
 
 #[test]
-fn equal_entries_give_equal_points_also_across_a_snapshot() {
+fn equal_entries_give_equal_hashes_across_snapshot() {
     let mut a = World::founded_with(Settings { state_hash_every: 4, ..Settings::default() });
     let mut b = World::founded_with(Settings { state_hash_every: 4, ..Settings::default() });
     for round in 0..20 {

@@ -115,7 +115,7 @@ fn pairs(bare: &mut Bare) {
 }
 
 #[test]
-fn a_pair_costs_the_same_beside_many_sessions_locks_and_waiters_of_other_names() {
+fn acquire_release_cost_is_independent_of_unrelated_locks() {
     let prepare = |bare: &mut Bare, size: usize| {
         for n in 0..size {
             let session = bare.open();
@@ -127,7 +127,7 @@ fn a_pair_costs_the_same_beside_many_sessions_locks_and_waiters_of_other_names()
 }
 
 #[test]
-fn passing_a_lock_on_costs_the_same_with_a_long_queue_as_with_a_short_one() {
+fn handover_cost_is_independent_of_queue_length() {
     let prepare = |bare: &mut Bare, size: usize| {
         for _ in 0..size + HANDED_ON {
             let session = bare.open();
@@ -136,7 +136,7 @@ fn passing_a_lock_on_costs_the_same_with_a_long_queue_as_with_a_short_one() {
     };
     let run = |bare: &mut Bare| {
         for _ in 0..HANDED_ON {
-            let held = bare.state.locks.values().next().expect("somebody holds it").clone();
+            let held = bare.state.locks.values().next().expect("the lock is held").clone();
             let sdm_state::tables::locks::Owner::Session(id) = held.owner else { panic!() };
             assert!(held.granted.is_some());
             bare.release(SessionRef { id, epoch: id }, 2, held.id);
@@ -146,7 +146,7 @@ fn passing_a_lock_on_costs_the_same_with_a_long_queue_as_with_a_short_one() {
 }
 
 #[test]
-fn asking_at_the_end_of_a_long_queue_and_giving_up_costs_the_same_as_at_a_short_one() {
+fn enqueue_and_cancel_cost_is_independent_of_queue_length() {
     let prepare = |bare: &mut Bare, size: usize| {
         for _ in 0..size {
             let session = bare.open();
@@ -165,7 +165,7 @@ fn asking_at_the_end_of_a_long_queue_and_giving_up_costs_the_same_as_at_a_short_
 }
 
 #[test]
-fn sharing_with_many_costs_the_same_as_sharing_with_few() {
+fn shared_lock_cost_is_independent_of_holder_count() {
     let prepare = |bare: &mut Bare, size: usize| {
         let first = bare.open();
         bare.ask(first, 1, &[("disk", Mode::Exclusive)], 0);
@@ -188,7 +188,7 @@ fn sharing_with_many_costs_the_same_as_sharing_with_few() {
 }
 
 #[test]
-fn opening_and_ending_sessions_costs_the_same_beside_many() {
+fn session_open_and_end_cost_is_independent_of_session_count() {
     let prepare = |bare: &mut Bare, size: usize| {
         for n in 0..size {
             let session = bare.open();

@@ -391,7 +391,7 @@ fn histories() -> u32 {
 }
 
 #[test]
-fn the_lock_table_does_what_a_naive_model_does_in_any_history() {
+fn lock_table_matches_naive_model() {
     let config = Config { cases: histories(), failure_persistence: None, ..Config::default() };
     let outcome = TestRunner::new(config).run(&prop::collection::vec(step(), 1..60), |steps| {
         let mut run = Run::new();

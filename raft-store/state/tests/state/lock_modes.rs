@@ -6,7 +6,7 @@ use sdm_state::tables::locks::Mode::IntentShared as IS;
 use sdm_state::tables::locks::Mode::Shared as S;
 
 #[test]
-fn modes_agree_as_in_the_textbook_and_symmetrically() {
+fn mode_compatibility_is_standard_and_symmetric() {
     let agreeing = [(IS, IS), (IS, IX), (IS, S), (IX, IX), (S, S)];
     for a in [IS, IX, S, X] {
         for b in [IS, IX, S, X] {
@@ -17,7 +17,7 @@ fn modes_agree_as_in_the_textbook_and_symmetrically() {
 }
 
 #[test]
-fn a_joined_mode_conflicts_with_whatever_either_conflicted_with() {
+fn joined_mode_has_conflicts_of_both_modes() {
     for a in [IS, IX, S, X] {
         for b in [IS, IX, S, X] {
             for other in [IS, IX, S, X] {

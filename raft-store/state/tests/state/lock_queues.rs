@@ -85,7 +85,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
     #[test]
-    fn queues_answer_as_a_scan_of_the_whole_table_does(
+    fn queues_match_full_table_scan(
         asked in prop::collection::vec(resources(), 1..24),
         released in prop::collection::vec(prop::collection::vec(any::<prop::sample::Index>(), 1..4), 0..40),
     ) {
@@ -128,7 +128,7 @@ proptest! {
 }
 
 #[test]
-fn of_a_queue_that_excludes_itself_one_waiter_is_looked_at() {
+fn exclusive_queue_examines_one_waiter() {
     let mut queues = LockQueues::default();
     for id in 2..10_000 {
         queues.insert(&lock(id, &[("r", Mode::Exclusive)], false));
@@ -138,7 +138,7 @@ fn of_a_queue_that_excludes_itself_one_waiter_is_looked_at() {
 }
 
 #[test]
-fn behind_a_waiter_that_excludes_them_nobody_is_looked_at() {
+fn waiters_behind_conflicting_waiter_are_not_examined() {
     let mut queues = LockQueues::default();
     queues.insert(&lock(2, &[("r", Mode::Exclusive)], false));
     for id in 3..10_000 {
@@ -149,7 +149,7 @@ fn behind_a_waiter_that_excludes_them_nobody_is_looked_at() {
 }
 
 #[test]
-fn who_shares_with_what_was_released_was_not_held_up_by_it_and_is_not_looked_at() {
+fn waiters_compatible_with_released_lock_are_not_examined() {
     let mut queues = LockQueues::default();
     queues.insert(&lock(1, &[("disk", Mode::Exclusive)], true));
     for id in 3..10_000 {

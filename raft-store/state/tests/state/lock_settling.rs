@@ -104,7 +104,7 @@ impl World {
 }
 
 #[test]
-fn each_entry_lets_so_many_through_and_a_tick_is_due_until_all_are() {
+fn grants_per_entry_are_bounded_and_ticks_grant_the_rest() {
     let mut world = World::new();
     let holder = world.ask(&[("r", Mode::Exclusive)], 0);
     let sharers: Vec<_> = (0..3 * SHARE + 5).map(|_| world.ask(&[("r", Mode::Shared)], WAIT_MS)).collect();
@@ -131,7 +131,7 @@ fn each_entry_lets_so_many_through_and_a_tick_is_due_until_all_are() {
 }
 
 #[test]
-fn those_that_wait_for_something_else_too_do_not_keep_the_rest_from_its_turn() {
+fn waiters_blocked_elsewhere_do_not_starve_others() {
     let mut world = World::new();
     let holder = world.ask(&[("r", Mode::Exclusive)], 0);
     let other = world.ask(&[("q", Mode::Exclusive)], 0);
@@ -153,7 +153,7 @@ fn those_that_wait_for_something_else_too_do_not_keep_the_rest_from_its_turn() {
 }
 
 #[test]
-fn whose_turn_had_come_is_let_through_though_its_time_is_over() {
+fn grantable_waiter_is_granted_despite_expired_deadline() {
     let mut world = World::new();
     let holder = world.ask(&[("r", Mode::Exclusive)], 0);
     let sharers: Vec<_> = (0..3 * SHARE).map(|_| world.ask(&[("r", Mode::Shared)], WAIT_MS)).collect();

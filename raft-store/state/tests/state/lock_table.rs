@@ -103,7 +103,7 @@ fn users(name: &str) -> Vec<(Resource, Mode)> {
 }
 
 #[test]
-fn a_session_locks_a_disk_as_an_operation_would_and_transactions_wait_behind_it() {
+fn session_disk_lock_blocks_transactions() {
     let mut scene = Scene::new();
     let (lock, _) = scene.hold_disk();
     let set = &scene.world.state.locks.get(&lock).unwrap().resources;
@@ -118,7 +118,7 @@ fn a_session_locks_a_disk_as_an_operation_would_and_transactions_wait_behind_it(
 }
 
 #[test]
-fn a_reading_session_shares_with_readers_and_keeps_writers_off() {
+fn read_lock_admits_readers_and_blocks_writers() {
     let mut scene = Scene::new();
     let (lock, _) = scene.hold(vec![(Resource::Disk(scene.disk), Mode::Shared)]);
     let set = &scene.world.state.locks.get(&lock).unwrap().resources;
@@ -130,14 +130,14 @@ fn a_reading_session_shares_with_readers_and_keeps_writers_off() {
 }
 
 #[test]
-fn what_is_not_there_or_makes_no_sense_is_not_locked() {
+fn missing_or_invalid_resource_is_not_locked() {
     let mut scene = Scene::new();
-    let nobody = Resource::Disk(DiskId::derive("nobody", &[]));
+    let unknown_disk = Resource::Disk(DiskId::derive("nobody", &[]));
     let of = |reply: Reply| match reply {
         Reply::Refused(refusal) => refusal.reason,
         other => panic!("{other}"),
     };
-    assert_eq!(of(scene.ask(scene.client, vec![(nobody, Mode::Exclusive)], 0)), "DISK_NOT_FOUND");
+    assert_eq!(of(scene.ask(scene.client, vec![(unknown_disk, Mode::Exclusive)], 0)), "DISK_NOT_FOUND");
     let intent = vec![(Resource::Disk(scene.disk), Mode::IntentExclusive)];
     assert_eq!(of(scene.ask(scene.client, intent, 0)), "BAD_MODE");
     let path = vec![(Resource::Name("path//srv".into()), Mode::Exclusive)];
@@ -146,7 +146,7 @@ fn what_is_not_there_or_makes_no_sense_is_not_locked() {
 }
 
 #[test]
-fn a_session_that_waited_for_a_disk_which_moved_away_is_refused_instead_of_granted_half_of_it() {
+fn waiter_is_refused_when_disk_moved_meanwhile() {
     let mut scene = Scene::new();
     scene.world.begin(Spec::MoveDisk { disk: scene.disk, to: scene.to });
     let waiting = scene.ask(scene.client, vec![(Resource::Disk(scene.disk), Mode::Exclusive)], 60_000);
@@ -160,7 +160,7 @@ fn a_session_that_waited_for_a_disk_which_moved_away_is_refused_instead_of_grant
 }
 
 #[test]
-fn a_transaction_under_a_token_takes_no_locks_of_its_own_and_leaves_the_set_to_the_session() {
+fn transaction_under_token_uses_sessions_lock_set() {
     let mut scene = Scene::new();
     let (lock, token) = scene
         .hold(vec![(Resource::Disk(scene.disk), Mode::Exclusive), (Resource::Domain(scene.to), Mode::IntentExclusive)]);
@@ -179,7 +179,7 @@ fn a_transaction_under_a_token_takes_no_locks_of_its_own_and_leaves_the_set_to_t
 }
 
 #[test]
-fn what_the_set_does_not_cover_is_refused_by_name() {
+fn resource_outside_lock_set_is_refused_by_name() {
     let mut scene = Scene::new();
     let (_, token) = scene.hold_disk();
     let id = scene.begin_under(50, Spec::MoveDisk { disk: scene.disk, to: scene.to }, token);
@@ -190,7 +190,7 @@ fn what_the_set_does_not_cover_is_refused_by_name() {
 }
 
 #[test]
-fn under_a_name_of_ones_own_a_transaction_takes_its_own_locks_as_long_as_the_token_is_valid() {
+fn transaction_under_valid_user_lock_takes_its_own_locks() {
     let mut scene = Scene::new();
     let (lock, token) = scene.hold(users("backup"));
     let id = scene.begin_under(50, Spec::ExportDisk { disk: scene.disk }, token);
@@ -216,7 +216,7 @@ fn lose(scene: &mut Scene, lock: u64, way: usize) {
 }
 
 #[test]
-fn what_waited_under_a_name_that_its_client_lost_meanwhile_is_refused_when_its_turn_comes() {
+fn waiting_transaction_is_refused_after_user_lock_is_lost() {
     for way in 0..3 {
         let mut scene = Scene::new();
         let (lock, token) = scene.hold(users("deploy"));
@@ -233,7 +233,7 @@ fn what_waited_under_a_name_that_its_client_lost_meanwhile_is_refused_when_its_t
 }
 
 #[test]
-fn what_is_at_work_under_a_name_that_its_client_lost_meanwhile_does_not_commit() {
+fn running_transaction_does_not_commit_after_user_lock_is_lost() {
     for way in 0..3 {
         let mut scene = Scene::new();
         let (lock, token) = scene.hold(users("deploy"));
@@ -248,7 +248,7 @@ fn what_is_at_work_under_a_name_that_its_client_lost_meanwhile_does_not_commit()
 }
 
 #[test]
-fn what_waited_under_a_name_that_its_client_still_has_goes_on() {
+fn waiting_transaction_proceeds_while_user_lock_is_held() {
     let mut scene = Scene::new();
     let (_, token) = scene.hold(users("deploy"));
     scene.world.begin(Spec::ExportDisk { disk: scene.disk });
@@ -258,7 +258,7 @@ fn what_waited_under_a_name_that_its_client_still_has_goes_on() {
 }
 
 #[test]
-fn a_lock_passes_to_the_transaction_under_it_when_its_session_ends_or_gives_it_back() {
+fn lock_passes_to_transaction_on_session_end_or_release() {
     for closed in [false, true] {
         let mut scene = Scene::new();
         let (lock, token) = scene.hold_disk();
@@ -280,7 +280,7 @@ fn a_lock_passes_to_the_transaction_under_it_when_its_session_ends_or_gives_it_b
 }
 
 #[test]
-fn a_stale_token_opens_nothing() {
+fn stale_token_is_refused() {
     let mut scene = Scene::new();
     let (lock, token) = scene.hold_disk();
     scene.sequence += 1;
@@ -291,7 +291,7 @@ fn a_stale_token_opens_nothing() {
 }
 
 #[test]
-fn a_lock_is_given_back_in_its_sessions_name_only() {
+fn only_owning_session_releases_lock() {
     let mut scene = Scene::new();
     let (lock, _) = scene.hold(users("r"));
     let other = open(&mut scene.world, "bob@host:8");
@@ -309,7 +309,7 @@ fn a_lock_is_given_back_in_its_sessions_name_only() {
 }
 
 #[test]
-fn a_users_lock_is_broken_for_a_reason_and_its_session_learns_it() {
+fn breaking_user_lock_needs_reason_and_notifies_session() {
     let mut scene = Scene::new();
     let (lock, token) = scene.hold(users("r"));
     let other = open(&mut scene.world, "bob@host:8");
@@ -321,9 +321,9 @@ fn a_users_lock_is_broken_for_a_reason_and_its_session_learns_it() {
     assert!(scene.world.state.locks.get(&next).unwrap().granted.is_some_and(|granted| granted.token > token));
     let row = scene.world.state.sessions.get(&scene.client.id).unwrap();
     assert_eq!((row.broken.len(), row.broken[0].lock, row.broken[0].by.as_str()), (1, lock, "op"));
-    let told = scene.world.state.events.values().last().unwrap();
-    assert_eq!((told.kind, told.object.clone()), (Kind::LockBroken, format!("lock/{lock}")));
-    assert!(told.text.as_str().contains("it hangs") && told.text.as_str().contains("user/r"), "{}", told.text);
+    let event = scene.world.state.events.values().last().unwrap();
+    assert_eq!((event.kind, event.object.clone()), (Kind::LockBroken, format!("lock/{lock}")));
+    assert!(event.text.as_str().contains("it hangs") && event.text.as_str().contains("user/r"), "{}", event.text);
     assert_eq!(scene.world.refused(order).reason, "LOCK_NOT_FOUND");
     let sequence = scene.sequence + 1;
     let late = scene.world.refused(Command::ReleaseLocks { session: scene.client, sequence, lock });
@@ -331,7 +331,7 @@ fn a_users_lock_is_broken_for_a_reason_and_its_session_learns_it() {
 }
 
 #[test]
-fn a_sessions_lock_on_the_catalog_is_not_broken_it_ends_with_its_lease() {
+fn session_catalog_lock_cannot_be_broken_and_ends_with_lease() {
     let mut scene = Scene::new();
     let (lock, token) = scene.hold_disk();
     let order = scene.broken(lock);
@@ -345,7 +345,7 @@ fn a_sessions_lock_on_the_catalog_is_not_broken_it_ends_with_its_lease() {
 }
 
 #[test]
-fn a_session_whose_transaction_runs_is_not_robbed_of_the_lock_under_it() {
+fn lock_under_running_transaction_is_not_broken() {
     let mut scene = Scene::new();
     let (lock, token) = scene.hold_disk();
     let txn = scene.begin_under(50, Spec::ExportDisk { disk: scene.disk }, token);
@@ -356,7 +356,7 @@ fn a_session_whose_transaction_runs_is_not_robbed_of_the_lock_under_it() {
 }
 
 #[test]
-fn a_transactions_lock_is_broken_only_when_nobody_may_be_writing_for_it() {
+fn transaction_lock_is_broken_only_without_possible_writer() {
     let mut scene = Scene::new();
     let running = scene.world.begin(Spec::MoveDisk { disk: scene.disk, to: scene.to });
     let waiting = scene.world.begin(Spec::DeleteDisk { disk: scene.disk });
@@ -376,7 +376,7 @@ fn a_transactions_lock_is_broken_only_when_nobody_may_be_writing_for_it() {
 }
 
 #[test]
-fn a_retry_is_tried_at_once_and_whatever_waits_for_something_else_says_for_what() {
+fn retry_runs_at_once_or_names_its_blocker() {
     let mut scene = Scene::new();
     let retry = |txn| Command::RetryTxn { txn, by: "op".into() };
     let id = scene.world.begin(Spec::MoveDisk { disk: scene.disk, to: scene.to });
@@ -398,20 +398,20 @@ fn a_retry_is_tried_at_once_and_whatever_waits_for_something_else_says_for_what(
 }
 
 #[test]
-fn a_retry_without_a_worker_gives_it_time_to_come_back() {
+fn retry_without_worker_restarts_deadline() {
     let mut scene = Scene::new();
     let id = scene.world.begin(Spec::MoveDisk { disk: scene.disk, to: scene.to });
     scene.world.apply(Command::ExpireSessions { sessions: vec![scene.worker] });
     scene.world.pass(500_000);
     scene.world.apply(Command::RetryTxn { txn: id, by: String::new() });
     scene.world.pass(500_000);
-    assert!(matches!(scene.world.phase(id), Phase::Running), "the time to find a worker began anew");
+    assert!(matches!(scene.world.phase(id), Phase::Running), "the worker deadline restarted");
     scene.world.pass(200_000);
     assert_eq!(scene.world.refusal_of(id).reason, "NO_WORKER");
 }
 
 #[test]
-fn events_tell_what_happened_in_order_and_give_way_to_younger_ones() {
+fn events_are_ordered_and_oldest_are_evicted() {
     let mut scene = Scene::new();
     scene.world.begin(Spec::MoveDisk { disk: scene.disk, to: scene.to });
     scene.world.work("w1", scene.worker);
@@ -432,11 +432,11 @@ fn events_tell_what_happened_in_order_and_give_way_to_younger_ones() {
         scene.world.work("w1", scene.worker);
     }
     scene.hold(users("r"));
-    assert_eq!(scene.world.state.events.len(), before, "nothing is told of noops and users' locks");
+    assert_eq!(scene.world.state.events.len(), before, "noops and user locks emit no events");
 }
 
 #[test]
-fn the_ring_is_bounded_and_says_from_where_on_it_is_complete() {
+fn event_ring_is_bounded_and_reports_first_complete_index() {
     let settings = sdm_state::tables::settings::Settings { events_max: 10, ..Default::default() };
     let mut world = World::founded_with(settings);
     let (worker, domain) = world.with_domain("w1", "d1");
@@ -462,22 +462,22 @@ fn the_ring_is_bounded_and_says_from_where_on_it_is_complete() {
 }
 
 #[test]
-fn a_lost_session_is_told_with_what_it_held() {
+fn session_lost_event_lists_held_locks() {
     let mut scene = Scene::new();
     let (lock, _) = scene.hold_disk();
     scene.world.apply(Command::ExpireSessions { sessions: vec![scene.client] });
-    let told = scene.world.state.events.values().last().unwrap();
-    assert_eq!(told.kind, Kind::SessionLost);
+    let event = scene.world.state.events.values().last().unwrap();
+    assert_eq!(event.kind, Kind::SessionLost);
     assert!(
-        told.text.as_str().contains("ann@host:7") && told.text.as_str().contains(&format!("lock {lock}")),
+        event.text.as_str().contains("ann@host:7") && event.text.as_str().contains(&format!("lock {lock}")),
         "{}",
-        told.text
+        event.text
     );
-    assert!(told.text.as_str().contains("disk/a"), "{}", told.text);
+    assert!(event.text.as_str().contains("disk/a"), "{}", event.text);
 }
 
 #[test]
-fn a_dry_run_under_a_token_says_what_the_operation_under_it_would_do() {
+fn dry_run_under_token_matches_real_operation() {
     let mut scene = Scene::new();
     let domain = scene.to;
     scene.world.begin(Spec::Domain(DomainChange::Maintenance { domain }));

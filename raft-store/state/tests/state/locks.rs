@@ -71,7 +71,7 @@ fn without_waiting_the_refusal_names_the_holder() {
 }
 
 #[test]
-fn a_wait_ends_at_its_deadline_and_lets_those_behind_it_through() {
+fn expired_wait_unblocks_later_waiters() {
     let mut world = World::founded();
     let (a, b, c) = (client(&mut world, "a"), client(&mut world, "b"), client(&mut world, "c"));
     let (_, held) = acquired(&mut world, ask(a, 1, &[("r", Mode::Shared)], 0));
@@ -109,7 +109,7 @@ fn tokens_rise_with_every_grant() {
 }
 
 #[test]
-fn a_repeated_request_of_a_session_answers_as_before() {
+fn repeated_session_request_gets_same_reply() {
     let mut world = World::founded();
     let a = client(&mut world, "a");
     let first = acquired(&mut world, ask(a, 1, &[("r", Mode::Exclusive)], 0));
@@ -118,7 +118,7 @@ fn a_repeated_request_of_a_session_answers_as_before() {
 }
 
 #[test]
-fn an_ended_session_releases_what_it_held_and_what_it_waited_for() {
+fn ended_session_releases_held_and_waiting_locks() {
     let mut world = World::founded();
     let (a, b) = (client(&mut world, "a"), client(&mut world, "b"));
     acquired(&mut world, ask(a, 1, &[("r", Mode::Exclusive)], 0));
@@ -132,7 +132,7 @@ fn an_ended_session_releases_what_it_held_and_what_it_waited_for() {
 }
 
 #[test]
-fn an_expiry_of_another_opening_is_void() {
+fn expiry_of_another_session_epoch_is_ignored() {
     let mut world = World::founded();
     let a = client(&mut world, "a");
     world.apply(Command::ExpireSessions { sessions: vec![SessionRef { epoch: a.epoch + 1, ..a }] });
@@ -140,7 +140,7 @@ fn an_expiry_of_another_opening_is_void() {
 }
 
 #[test]
-fn a_second_worker_under_a_live_workers_name_is_refused_and_may_come_when_that_one_is_lost() {
+fn duplicate_worker_name_is_refused_until_first_is_lost() {
     let mut world = World::founded();
     let first = world.open_worker("w1", "p1");
     let mut twin = world::identity("w2", "p1");
@@ -160,7 +160,7 @@ fn a_second_worker_under_a_live_workers_name_is_refused_and_may_come_when_that_o
 }
 
 #[test]
-fn a_release_without_a_lock_gives_up_what_the_request_before_it_got_or_waits_for() {
+fn release_without_lock_id_cancels_previous_request() {
     let mut world = World::founded();
     let (a, b) = (client(&mut world, "a"), client(&mut world, "b"));
     acquired(&mut world, ask(a, 1, &[("r", Mode::Exclusive)], 0));
@@ -176,7 +176,7 @@ fn a_release_without_a_lock_gives_up_what_the_request_before_it_got_or_waits_for
 }
 
 #[test]
-fn a_refusal_of_a_try_names_the_resource_and_whose_session_holds_it() {
+fn try_lock_refusal_names_resource_and_holder() {
     let mut world = World::founded();
     let (a, b) = (client(&mut world, "op@host:7"), client(&mut world, "b"));
     acquired(&mut world, ask(a, 1, &[("r", Mode::Exclusive)], 0));
@@ -188,14 +188,14 @@ fn a_refusal_of_a_try_names_the_resource_and_whose_session_holds_it() {
 }
 
 #[test]
-fn a_workers_session_locks_nothing_of_users() {
+fn worker_session_cannot_take_user_locks() {
     let mut world = World::founded();
     let worker = world.open_worker("w1", "p1");
     assert_eq!(world.refused(ask(worker, 1, &[("r", Mode::Shared)], 0)).reason, "NOT_A_CLIENT");
 }
 
 #[test]
-fn locks_of_sessions_that_end_together_are_granted_in_the_order_of_the_requests() {
+fn waiters_are_granted_in_request_order_when_sessions_end_together() {
     let mut world = World::founded();
     let (a, b, c, d) =
         (client(&mut world, "a"), client(&mut world, "b"), client(&mut world, "c"), client(&mut world, "d"));

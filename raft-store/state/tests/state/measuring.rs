@@ -26,17 +26,19 @@ use world::identity;
 
 /// Reports the disk's size from the assigned worker, which ends the aborted transaction.
 pub(crate) fn measured(world: &mut World, id: TxnId, bytes: u64) {
-    assert_eq!(world.phase(id), &Phase::Running, "nobody knows whether the disk has grown");
+    assert_eq!(world.phase(id), &Phase::Running, "the size of the disk is unknown");
     let workers: Vec<_> =
         world.state.workers.values().filter_map(|row| Some((row.identity.name.to_string(), row.session?))).collect();
     for (worker, session) in workers {
-        for told in world.assignments(&worker) {
-            let Order::Resize { volume, new_size, .. } = &told.order else { continue };
+        for assignment in world.assignments(&worker) {
+            let Order::Resize { volume, new_size, .. } = &assignment.order else { continue };
             assert_eq!(*new_size, volume.virtual_size, "nothing is to be changed");
-            let Some(Report::Done { mut volumes, bytes: moved }) = done(&told.order) else { panic!("{told:?}") };
+            let Some(Report::Done { mut volumes, bytes: moved }) = done(&assignment.order) else {
+                panic!("{assignment:?}")
+            };
             volumes[0].virtual_size = bytes;
             let session = SessionRef { id: session, epoch: session };
-            world.report(session, told.token, Report::Done { volumes, bytes: moved });
+            world.report(session, assignment.token, Report::Done { volumes, bytes: moved });
         }
     }
 }
@@ -44,7 +46,7 @@ pub(crate) fn measured(world: &mut World, id: TxnId, bytes: u64) {
 /// Regression test for simulation seed 232: the worker died after growing the file, and the abort left the old size in
 /// the catalog.
 #[test]
-fn a_disk_that_has_grown_is_larger_whoever_gave_that_up() {
+fn grown_size_is_recorded_however_resize_was_aborted() {
     let (mut world, s1, _, disk, id) = growing();
     world.apply(Command::Abort { txn: id, reason: "no more".into() });
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
@@ -56,7 +58,7 @@ fn a_disk_that_has_grown_is_larger_whoever_gave_that_up() {
 }
 
 #[test]
-fn a_host_that_is_started_anew_tells_how_large_the_disk_is_that_it_was_growing() {
+fn rebooted_host_reports_size_of_disk_it_was_resizing() {
     let (mut world, s1, s2, _, id) = growing();
     world.apply(Command::Abort { txn: id, reason: "no more".into() });
     world.apply(Command::ExpireSessions { sessions: vec![s1, s2] });
@@ -70,7 +72,7 @@ fn a_host_that_is_started_anew_tells_how_large_the_disk_is_that_it_was_growing()
 }
 
 #[test]
-fn nobody_waits_for_the_size_of_a_disk_that_nobody_reaches() {
+fn unreachable_disk_is_not_waited_on_for_size() {
     let (mut world, s1, s2, _, id) = growing();
     world.apply(Command::Abort { txn: id, reason: "no more".into() });
     world.apply(Command::ExpireSessions { sessions: vec![s1, s2] });
@@ -79,18 +81,18 @@ fn nobody_waits_for_the_size_of_a_disk_that_nobody_reaches() {
 }
 
 #[test]
-fn a_growth_that_was_given_up_ends_also_where_its_size_cannot_be_read() {
+fn aborted_resize_ends_even_if_size_is_unreadable() {
     let (mut world, s1, s2, _, id) = growing();
     world.apply(Command::Abort { txn: id, reason: "no more".into() });
     world.report(s1, world.assignments("w1")[0].token, failed());
     // Like a real worker, report no lingering writer: an interrupted read leaves nothing to wait for.
     for _ in 0..world.state.meta.settings.attempts_max + 2 {
         assert_eq!(world.phase(id), &Phase::Running);
-        let (session, told) = match world.assignments("w2").pop() {
-            Some(told) => (s2, told),
+        let (session, assignment) = match world.assignments("w2").pop() {
+            Some(assignment) => (s2, assignment),
             None => (s1, world.assignments("w1").remove(0)),
         };
-        world.report(session, told.token, died());
+        world.report(session, assignment.token, died());
         world.pass(60_000);
     }
     assert_eq!(world.refusal_of(id).reason, "ABORTED");
@@ -98,7 +100,7 @@ fn a_growth_that_was_given_up_ends_also_where_its_size_cannot_be_read() {
 }
 
 #[test]
-fn an_abort_that_is_recorded_twice_is_one() {
+fn repeated_abort_is_idempotent() {
     let (mut world, s1, _, _, id) = growing();
     let abort = || Command::Abort { txn: id, reason: "no more".into() };
     world.apply(abort());
@@ -112,7 +114,7 @@ fn an_abort_that_is_recorded_twice_is_one() {
 
 /// NFS cannot reserve space past the end of a file, so the file grows by whatever space was free.
 #[test]
-fn a_disk_that_has_grown_by_a_part_has_that_size() {
+fn partly_grown_disk_records_measured_size() {
     let (mut world, s1, _, disk, id) = growing();
     world.report(s1, world.assignments("w1")[0].token, failed());
     world.apply(Command::Abort { txn: id, reason: "no more".into() });
@@ -134,7 +136,7 @@ fn out_of_room(world: World) -> (World, DiskId, TxnId) {
 }
 
 #[test]
-fn a_disk_that_took_the_last_room_has_that_size_though_the_next_attempt_is_refused() {
+fn size_is_recorded_when_next_attempt_is_refused_for_space() {
     let (mut world, disk, id) = out_of_room(World::founded());
     measured(&mut world, id, 15 << 20);
     assert_eq!(world.refusal_of(id).reason, "NO_SPACE");

@@ -30,7 +30,7 @@ fn join(world: &mut World, who: &str) -> u64 {
 }
 
 #[test]
-fn an_id_is_never_given_again_and_a_name_is_free_for_a_new_folder() {
+fn member_id_is_never_reused_but_name_is() {
     let mut world = World::founded();
     let first = join(&mut world, "m2");
     for _ in 0..2 {
@@ -43,7 +43,7 @@ fn an_id_is_never_given_again_and_a_name_is_free_for_a_new_folder() {
     assert!(refusal.message.as_str().contains("m2"), "{refusal}");
     let second = join(&mut world, "m2");
     assert!(second > first);
-    assert_eq!(join(&mut world, "m2"), second, "the same folder asks again");
+    assert_eq!(join(&mut world, "m2"), second, "the same data directory asks again");
     let wiped = sdm_state::command::AddMember { incarnation: "another".into(), ..member("m2") };
     let refusal = refused(world.apply(Command::AddMember(wiped)));
     assert_eq!(refusal.reason, "MEMBER_EXISTS");
@@ -54,7 +54,7 @@ fn an_id_is_never_given_again_and_a_name_is_free_for_a_new_folder() {
 }
 
 #[test]
-fn an_announced_name_is_one_address_and_one_role_until_it_joins_or_is_taken_back() {
+fn announced_name_keeps_address_and_role_until_joined_or_withdrawn() {
     let mut world = World::founded();
     for _ in 0..2 {
         assert_eq!(world.apply(announced("m2", "m2:7400", true)), Reply::Done);
@@ -77,7 +77,7 @@ fn an_announced_name_is_one_address_and_one_role_until_it_joins_or_is_taken_back
 }
 
 #[test]
-fn starts_are_counted_up_only_and_a_late_report_moves_no_address() {
+fn start_count_only_rises_and_late_report_keeps_address() {
     let mut world = World::founded();
     let report = |starts, address: &str| Command::ReportStart { id: 1, starts, address: address.to_owned() };
     world.apply(report(3, "new:1"));
@@ -91,7 +91,7 @@ fn starts_are_counted_up_only_and_a_late_report_moves_no_address() {
 }
 
 #[test]
-fn announced_ones_count_and_only_so_many_removed_ones_are_remembered() {
+fn announced_members_count_toward_limit_and_removed_list_is_bounded() {
     let mut world = World::founded();
     let most = world.state.meta.settings.members_max;
     for n in 1..most {

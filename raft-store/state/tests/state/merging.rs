@@ -86,7 +86,7 @@ fn is_as_before(at: &Merging) {
 }
 
 #[test]
-fn the_bytes_go_up_first_and_then_the_chain_is_linked_without_the_snapshot() {
+fn merge_copies_data_up_then_relinks_chain() {
     let mut at = merging();
     let Order::Merge { volumes, settle_only: false, .. } = only(&at.world, "w1").order else { panic!("a merge") };
     assert_eq!(volumes.iter().map(|row| row.id).collect::<Vec<_>>(), at.chain);
@@ -112,12 +112,12 @@ fn the_bytes_go_up_first_and_then_the_chain_is_linked_without_the_snapshot() {
 }
 
 #[test]
-fn an_abort_of_the_first_stage_stops_it_and_waits_until_what_was_written_is_durable() {
+fn abort_of_first_stage_waits_until_writes_are_durable() {
     let mut at = merging();
     assert!(!only(&at.world, "w1").stop);
     at.world.apply(Command::Abort { txn: at.id, reason: "no more".into() });
     let first = only(&at.world, "w1");
-    assert!(first.stop, "its worker is told");
+    assert!(first.stop, "its worker is asked to stop");
     at.world.report(at.s1, first.token, Report::Stopped);
     assert_eq!(word(&at), "running");
     at.world.pass(2_000);
@@ -131,7 +131,7 @@ fn an_abort_of_the_first_stage_stops_it_and_waits_until_what_was_written_is_dura
 }
 
 #[test]
-fn what_is_done_when_an_abort_comes_changes_no_chain() {
+fn stage_finished_during_abort_leaves_chain_unchanged() {
     let mut at = merging();
     at.world.apply(Command::Abort { txn: at.id, reason: "no more".into() });
     at.world.work("w1", at.s1);
@@ -140,7 +140,7 @@ fn what_is_done_when_an_abort_comes_changes_no_chain() {
 }
 
 #[test]
-fn the_second_stage_is_tried_until_it_is_done_whatever_happens() {
+fn second_stage_is_retried_until_done() {
     let mut at = merging();
     at.world.apply(Command::ExpireSessions { sessions: vec![at.s2] });
     at.world.work("w1", at.s1);
@@ -161,11 +161,11 @@ fn the_second_stage_is_tried_until_it_is_done_whatever_happens() {
     at.world.work("w1", at.s1);
     assert!(matches!(at.world.phase(at.id), Phase::Committed(_)), "{:?}", at.world.phase(at.id));
     let closed = at.world.state.garbage.values().filter(|row| row.kind == Kind::ClosedAttempt).count();
-    assert_eq!(closed, 20, "each of them may have built a folder");
+    assert_eq!(closed, 20, "each of them may have built a directory");
 }
 
 #[test]
-fn a_second_stage_that_nobody_was_given_can_be_given_up() {
+fn unassigned_second_stage_can_be_aborted() {
     let mut at = merging();
     at.world.apply(Command::ExpireSessions { sessions: vec![at.s2] });
     at.world.begin(Spec::Worker(WorkerChange::Drain { worker: worker_id("w1") }));
@@ -177,7 +177,7 @@ fn a_second_stage_that_nobody_was_given_can_be_given_up() {
 }
 
 #[test]
-fn no_lock_is_broken_where_there_is_no_way_back() {
+fn lock_is_not_broken_past_point_of_no_return() {
     let mut at = merging();
     at.world.apply(Command::ExpireSessions { sessions: vec![at.s2] });
     at.world.work("w1", at.s1);
@@ -193,7 +193,7 @@ fn no_lock_is_broken_where_there_is_no_way_back() {
 }
 
 #[test]
-fn a_shared_base_that_becomes_illegal_does_not_hold_up_the_second_stage() {
+fn illegal_shared_base_does_not_block_second_stage() {
     let mut world = World::founded();
     let (s1, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", s1, "a", domain);
@@ -218,7 +218,7 @@ fn a_shared_base_that_becomes_illegal_does_not_hold_up_the_second_stage() {
 }
 
 #[test]
-fn a_lost_worker_is_fenced_before_anybody_else_goes_on_in_either_stage() {
+fn lost_worker_is_fenced_before_either_stage_continues() {
     for second in [false, true] {
         let mut at = merging();
         at.world.apply(Command::ExpireSessions { sessions: vec![at.s2] });
@@ -244,7 +244,7 @@ fn a_lost_worker_is_fenced_before_anybody_else_goes_on_in_either_stage() {
 }
 
 #[test]
-fn without_space_for_a_new_file_the_way_in_place_is_named_and_is_refused_without_space_for_the_bytes() {
+fn low_space_suggests_in_place_merge_which_also_checks_space() {
     let mut at = merging();
     at.world.work("w1", at.s1);
     at.world.work("w1", at.s1);
@@ -262,7 +262,7 @@ fn without_space_for_a_new_file_the_way_in_place_is_named_and_is_refused_without
 }
 
 #[test]
-fn an_abort_that_comes_during_a_later_attempt_stops_that_too() {
+fn abort_stops_later_attempt_too() {
     let mut at = merging();
     let first = only(&at.world, "w1").token;
     at.world.report(at.s1, first, died());
@@ -270,9 +270,9 @@ fn an_abort_that_comes_during_a_later_attempt_stops_that_too() {
     let second = only(&at.world, "w1");
     assert!(!second.stop && second.attempt == 2);
     at.world.apply(Command::Abort { txn: at.id, reason: "no more".into() });
-    let told = only(&at.world, "w1");
-    assert!(told.stop, "its worker is told");
-    assert!(matches!(told.order, Order::Merge { settle_only: false, .. }), "what it does is what it was given");
+    let assignment = only(&at.world, "w1");
+    assert!(assignment.stop, "its worker is asked to stop");
+    assert!(matches!(assignment.order, Order::Merge { settle_only: false, .. }), "what it does is what it was given");
     at.world.report(at.s1, second.token, Report::Stopped);
     at.world.pass(10_000);
     let settling = only(&at.world, "w1");
@@ -283,7 +283,7 @@ fn an_abort_that_comes_during_a_later_attempt_stops_that_too() {
 }
 
 #[test]
-fn the_second_stage_ends_where_a_worker_saw_that_it_changed_nothing() {
+fn second_stage_ends_when_worker_reports_no_change() {
     for died_before in [false, true] {
         let mut at = merging();
         at.world.apply(Command::ExpireSessions { sessions: vec![at.s2] });
@@ -303,7 +303,7 @@ fn the_second_stage_ends_where_a_worker_saw_that_it_changed_nothing() {
 }
 
 #[test]
-fn the_second_stage_is_aborted_on_request_where_its_volumes_are_gone() {
+fn second_stage_can_be_aborted_when_volumes_are_missing() {
     for (level, raises) in [(8, false), (7, false), (7, true)] {
         let mut at = merging_in(World::founded_at(level));
         at.world.apply(Command::ExpireSessions { sessions: vec![at.s2] });
@@ -313,7 +313,7 @@ fn the_second_stage_is_aborted_on_request_where_its_volumes_are_gone() {
         assert_eq!(at.world.refused(abort.clone()).reason, "TXN_GOES_FORWARD");
         let missing = Refusal::new(Class::NotFound, Reason::VolumeMissing, "the volume is not in its placement");
         at.world.report(at.s1, token, Report::Refused(missing));
-        assert_eq!(at.world.state.txns.get(&at.id).unwrap().phase, Phase::Running, "nobody said that it is to end");
+        assert_eq!(at.world.state.txns.get(&at.id).unwrap().phase, Phase::Running, "no abort was requested");
         if raises {
             crate::levels::raise(&mut at.world);
         }
@@ -324,7 +324,7 @@ fn the_second_stage_is_aborted_on_request_where_its_volumes_are_gone() {
 }
 
 #[test]
-fn storage_that_is_lost_for_good_ends_either_stage_with_its_domain() {
+fn forgetting_domain_ends_either_stage() {
     for (second, hung, pinned) in [(true, true, false), (true, false, false), (true, false, true), (false, true, false)]
     {
         let mut at = merging();
@@ -369,7 +369,7 @@ fn storage_that_is_lost_for_good_ends_either_stage_with_its_domain() {
 }
 
 #[test]
-fn what_an_abort_ends_does_not_go_with_its_domain() {
+fn abortable_merge_blocks_domain_forget() {
     let mut at = merging();
     at.world.unreach(at.s1, at.domain);
     at.world.unreach(at.s2, at.domain);
@@ -381,7 +381,7 @@ fn what_an_abort_ends_does_not_go_with_its_domain() {
 }
 
 #[test]
-fn what_it_may_take_at_most_is_more_than_any_size_of_clusters_needs() {
+fn space_estimate_covers_every_cluster_size() {
     let at = merging();
     let spec = Spec::DeleteSnapshot { disk: at.disk, volume: at.chain[0], in_place: true };
     let shown = at.world.state.dry_run(&spec, None).expect("allowed");

@@ -85,7 +85,7 @@ struct History {
     /// Requests as they were sent: copies of them may come late.
     sent: Vec<Begin>,
     /// Past assignments.
-    told: Vec<(SessionRef, Assignment)>,
+    past_assignments: Vec<(SessionRef, Assignment)>,
     /// A readable log of the steps.
     story: Vec<String>,
 }
@@ -135,7 +135,7 @@ impl History {
             processes: 0,
             requests: 50,
             sent: Vec::new(),
-            told: Vec::new(),
+            past_assignments: Vec::new(),
             story: Vec::new(),
         }
     }
@@ -160,13 +160,13 @@ impl History {
             model.assign_pending();
         }
         model.learn(state)?;
-        let told = match &reply {
+        let actual = match &reply {
             Reply::Refused(refusal) => Err(refusal.reason.clone()),
             Reply::Collected(tokens) => Ok(tokens.clone()),
             _ => Ok(Vec::new()),
         };
-        if told != expected {
-            return Err(format!("the reply is {told:?}, the model says {expected:?}"));
+        if actual != expected {
+            return Err(format!("the reply is {actual:?}, the model says {expected:?}"));
         }
         model.check(state)?;
         Ok(reply)
@@ -313,7 +313,7 @@ impl History {
             }
             38..=69 => self.report(),
             70..=73 => {
-                let Some((session, assignment)) = self.dice.pick(&self.told.clone()) else { return Ok(()) };
+                let Some((session, assignment)) = self.dice.pick(&self.past_assignments.clone()) else { return Ok(()) };
                 let Some(report) = done(&assignment.order) else { return Ok(()) };
                 self.apply(Command::ReportAttempt { session, token: assignment.token, report }).map(drop)
             }
@@ -378,7 +378,7 @@ impl History {
         let Some(session) = self.model.worker(worker).and_then(|worker| worker.session) else { return Ok(()) };
         let assignments = self.world.assignments(worker);
         let Some(assignment) = self.dice.pick(&assignments) else { return Ok(()) };
-        self.told.push((session, assignment.clone()));
+        self.past_assignments.push((session, assignment.clone()));
         if matches!(assignment.order, Order::Project { .. }) {
             self.model.projections.insert(assignment.token);
         }
@@ -436,7 +436,7 @@ fn step(model: &mut Naive, entry: &Entry, reply: &Reply, state: &sdm_state::Stat
             model.workers.retain(|worker| worker.name != identity.name.as_str());
             model.workers_changed = true;
             let (name, session) = (identity.name.to_string(), Some(*session));
-            model.workers.push(naive::Worker { name, session, reaches: Vec::new(), told: Vec::new() });
+            model.workers.push(naive::Worker { name, session, reaches: Vec::new(), reported: Vec::new() });
             Ok(())
         }
         other => panic!("the model knows no {other:?}"),
@@ -449,7 +449,7 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 #[test]
-fn apply_does_what_a_naive_model_of_the_rules_does() {
+fn apply_matches_naive_model() {
     let base = founded();
     let histories = number("SDM_HISTORIES").unwrap_or(HISTORIES);
     let first = number("SDM_SEED").unwrap_or(1);
@@ -458,8 +458,8 @@ fn apply_does_what_a_naive_model_of_the_rules_does() {
         let mut history = History::new(&base, seed);
         for step in 0..=STEPS {
             if let Err(wrong) = if step == 0 { history.prelude() } else { history.take() } {
-                let told = history.story.iter().map(|line| line.chars().take(STORY_LINE_MAX).collect::<String>());
-                panic!("seed {seed}:\n{}\n\n{wrong}", told.collect::<Vec<_>>().join("\n"));
+                let trace = history.story.iter().map(|line| line.chars().take(STORY_LINE_MAX).collect::<String>());
+                panic!("seed {seed}:\n{}\n\n{wrong}", trace.collect::<Vec<_>>().join("\n"));
             }
         }
         invariants::check(&history.world.state).expect("the invariants at the end");

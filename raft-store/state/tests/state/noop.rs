@@ -38,7 +38,7 @@ fn only_token(world: &World, worker: &str) -> Token {
 }
 
 #[test]
-fn a_noop_is_two_entries_its_begin_and_its_workers_report() {
+fn noop_takes_two_entries() {
     let (mut world, sessions) = with_workers(&["w1"]);
     let before = world.index;
     let txn = world.begin(noop("bench/1"));
@@ -63,7 +63,7 @@ fn noops_go_to_the_least_busy_worker_and_ties_are_broken_by_id() {
 }
 
 #[test]
-fn without_a_live_worker_it_is_refused_at_once() {
+fn noop_without_live_worker_is_refused() {
     let (mut world, sessions) = with_workers(&["w1"]);
     world.apply(Command::ExpireSessions { sessions });
     let txn = world.begin(noop("bench/1"));
@@ -71,7 +71,7 @@ fn without_a_live_worker_it_is_refused_at_once() {
 }
 
 #[test]
-fn a_noop_of_a_lost_worker_goes_to_another_and_the_late_report_is_not_believed() {
+fn noop_of_lost_worker_is_reassigned_and_late_report_is_refused() {
     let (mut world, sessions) = with_workers(&["w1"]);
     let txn = world.begin(noop("bench/1"));
     let lost = only_token(&world, "w1");
@@ -89,7 +89,7 @@ fn a_noop_of_a_lost_worker_goes_to_another_and_the_late_report_is_not_believed()
 }
 
 #[test]
-fn two_noops_of_one_name_follow_each_other() {
+fn noops_with_same_name_run_in_sequence() {
     let (mut world, sessions) = with_workers(&["w1"]);
     let first = world.begin(noop("bench/1"));
     let second = world.begin(noop("bench/1"));
@@ -101,7 +101,7 @@ fn two_noops_of_one_name_follow_each_other() {
 }
 
 #[test]
-fn a_session_that_holds_the_name_is_named_to_a_noop_that_does_not_wait() {
+fn non_waiting_noop_refusal_names_holding_session() {
     let (mut world, _) = with_workers(&["w1"]);
     let open = OpenSession { owner: SessionOwner::Client("op@host".into()), ttl_ms: 10_000, nonce: "n".into() };
     let Reply::Session { session, .. } = world.apply(Command::OpenSession(open)) else { panic!() };
@@ -115,7 +115,7 @@ fn a_session_that_holds_the_name_is_named_to_a_noop_that_does_not_wait() {
 }
 
 #[test]
-fn a_name_that_is_none_is_refused() {
+fn invalid_name_is_refused() {
     let (mut world, _) = with_workers(&["w1"]);
     for (at, name) in ["", "a b", "\u{e4}"].into_iter().enumerate() {
         let id = request(100 + at as u8);
@@ -125,7 +125,7 @@ fn a_name_that_is_none_is_refused() {
 }
 
 #[test]
-fn a_worker_that_refuses_or_fails_ends_it_or_has_it_tried_again() {
+fn worker_refusal_ends_noop_and_failure_retries_it() {
     let (mut world, sessions) = with_workers(&["w1"]);
     let txn = world.begin(noop("bench/1"));
     let token = only_token(&world, "w1");
@@ -140,7 +140,7 @@ fn a_worker_that_refuses_or_fails_ends_it_or_has_it_tried_again() {
 }
 
 #[test]
-fn many_noops_push_no_other_result_out_and_only_the_last_are_kept() {
+fn noop_results_are_bounded_and_evict_no_other_results() {
     let (mut world, sessions) = with_workers(&["w1"]);
     world.begin_as(request(200), Spec::DeleteDisk { disk: sdm_proto::ids::DiskId::default() }, 0);
     assert_eq!(world.refusal_of(request(200)).reason, "DISK_NOT_FOUND");

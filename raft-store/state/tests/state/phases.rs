@@ -54,7 +54,7 @@ impl Scene {
 }
 
 #[test]
-fn waiting_for_locks_ends_by_a_grant_at_its_deadline_and_by_an_abort() {
+fn lock_wait_ends_by_grant_deadline_or_abort() {
     for way in 0..3 {
         let mut scene = scene();
         let holder = scene.world.begin(Spec::ExportDisk { disk: scene.disk });
@@ -81,7 +81,7 @@ fn waiting_for_locks_ends_by_a_grant_at_its_deadline_and_by_an_abort() {
 }
 
 #[test]
-fn running_ends_by_a_report_a_loss_used_up_attempts_and_an_abort() {
+fn running_ends_by_report_loss_attempt_limit_or_abort() {
     let mut done = scene();
     let txn = done.move_it();
     done.world.work("w1", done.worker);
@@ -105,7 +105,7 @@ fn running_ends_by_a_report_a_loss_used_up_attempts_and_an_abort() {
 }
 
 #[test]
-fn a_step_that_hangs_and_storage_that_stays_away_are_given_up() {
+fn hung_step_and_unavailable_storage_time_out() {
     let mut hung = scene();
     let spec = Spec::CreateDisk {
         name: name("b"),
@@ -130,7 +130,7 @@ fn a_step_that_hangs_and_storage_that_stays_away_are_given_up() {
 }
 
 #[test]
-fn without_a_worker_it_ends_by_a_return_a_retry_its_deadline_and_an_abort() {
+fn worker_wait_ends_by_return_retry_deadline_or_abort() {
     let mut back = scene();
     let txn = back.move_it();
     back.world.apply(Command::ExpireSessions { sessions: vec![back.worker] });
@@ -143,11 +143,11 @@ fn without_a_worker_it_ends_by_a_return_a_retry_its_deadline_and_an_abort() {
     back.world.work("w1", again);
     assert!(matches!(back.world.phase(txn), Phase::Committed(_)));
 
-    let mut nobody = scene();
-    let txn = nobody.move_it();
-    nobody.world.apply(Command::ExpireSessions { sessions: vec![nobody.worker] });
-    nobody.world.pass(nobody.world.state.meta.settings.unassigned_max_ms + 60_000);
-    nobody.is_over(txn, "NO_WORKER");
+    let mut no_worker = scene();
+    let txn = no_worker.move_it();
+    no_worker.world.apply(Command::ExpireSessions { sessions: vec![no_worker.worker] });
+    no_worker.world.pass(no_worker.world.state.meta.settings.unassigned_max_ms + 60_000);
+    no_worker.is_over(txn, "NO_WORKER");
 
     let mut unwanted = scene();
     let txn = unwanted.move_it();
@@ -195,7 +195,7 @@ fn too_old(reply: Reply) {
 }
 
 #[test]
-fn a_deletion_repeated_after_its_result_was_forgotten_spares_the_disk_that_has_the_name_now() {
+fn delete_repeated_after_result_expiry_spares_new_disk_with_same_name() {
     let mut scene = scene();
     let id = request_id::issue(scene.world.now_ms, [3; 16]);
     let (now_ms, spec) = (scene.world.now_ms, Spec::DeleteDisk { disk: scene.disk });
@@ -212,7 +212,7 @@ fn a_deletion_repeated_after_its_result_was_forgotten_spares_the_disk_that_has_t
 }
 
 #[test]
-fn a_deletion_that_a_cut_off_member_delivers_late_spares_what_was_made_since() {
+fn delayed_delete_spares_newer_disk() {
     let mut scene = scene();
     let id = TxnId::derive("a plain id", &[]);
     // A member accepted the request just before it was partitioned. The client was refused and tried another member.
@@ -221,11 +221,11 @@ fn a_deletion_that_a_cut_off_member_delivers_late_spares_what_was_made_since() {
     let spec = Spec::DeleteDisk { disk: scene.disk };
     too_old(deliver(&mut scene.world, id, spec, taken_ms, taken_ms + 600_000));
     assert!(scene.world.state.disks.contains(&scene.disk));
-    assert!(!scene.world.state.txns.contains(&id), "nothing is recorded of it: the id may be used anew");
+    assert!(!scene.world.state.txns.contains(&id), "nothing is recorded, so the id may be reused");
 }
 
 #[test]
-fn a_deletion_that_is_delivered_late_and_was_repeated_elsewhere_is_done_once() {
+fn delayed_and_repeated_delete_runs_once() {
     let mut scene = scene();
     let id = TxnId::derive("a plain id", &[]);
     let taken_ms = scene.world.now_ms;

@@ -413,7 +413,7 @@ impl History {
         self.world.report(session, assignment.token, report);
     }
 
-    /// All workers live, everything they are told succeeds, every collector runs: it must end.
+    /// With all workers live, every order succeeding and the collector running, all work must end.
     fn heal(&mut self) {
         for (_, (session, _)) in std::mem::take(&mut self.clients) {
             self.world.apply(Command::CloseSession(session));
@@ -445,7 +445,7 @@ fn cases() -> u32 {
 }
 
 #[test]
-fn the_histories_get_through_every_operation() {
+fn histories_cover_every_operation() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut committed = std::collections::BTreeSet::new();
     let chains = prop::collection::vec(prop_oneof![1 => step(), 9 => chain_step()], 90..120).boxed();
@@ -516,7 +516,7 @@ proptest! {
     }
 
     #[test]
-    fn members_that_apply_the_same_entries_are_equal_also_after_a_snapshot(
+    fn replicas_stay_equal_across_snapshot(
         steps in steps(40),
         cut in 0usize..60,
     ) {
@@ -534,7 +534,7 @@ proptest! {
     }
 
     #[test]
-    fn a_command_from_outside_never_panics_and_survives_its_envelope(stamp_ms in any::<u64>(), index in any::<u64>(), step in any::<u32>()) {
+    fn arbitrary_command_never_panics_and_round_trips(stamp_ms in any::<u64>(), index in any::<u64>(), step in any::<u32>()) {
         let entry = Entry { stamp_ms, entropy: [1; 16], command: Command::RaiseFeatureLevel { level: step } };
         let bytes = sdm_state::encoding::envelope::encode_entry(&entry);
         prop_assert_eq!(sdm_state::encoding::envelope::decode_entry(&bytes), Ok(entry.clone()));

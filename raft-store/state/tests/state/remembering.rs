@@ -50,7 +50,7 @@ fn from_snapshot(state: &State) -> State {
 }
 
 #[test]
-fn a_repetition_after_a_snapshot_is_answered_and_not_done_again() {
+fn request_is_deduplicated_after_snapshot() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let (made, refused) = (create(domain, "a"), create(DomainId::derive("none", &[]), "b"));
@@ -76,7 +76,7 @@ fn a_repetition_after_a_snapshot_is_answered_and_not_done_again() {
 }
 
 #[test]
-fn that_results_were_forgotten_is_remembered_after_a_snapshot() {
+fn result_expiry_survives_snapshot() {
     let mut world = World::founded_with(Settings { finished_txns_max: 3, ..Settings::default() });
     let (session, domain) = world.with_domain("w1", "d1");
     let (made, looked_up) = (create(domain, "a"), world.now_ms);

@@ -119,7 +119,7 @@ fn acquire(world: &mut World, session: SessionRef) -> Reply {
 }
 
 #[test]
-fn a_restored_cluster_is_another_one_in_the_next_epoch_with_nobodys_sessions_and_nothing_in_hand() {
+fn restored_cluster_has_new_id_next_epoch_and_no_sessions_or_work() {
     let mut world = busy();
     let (old, catalog) = (world.state.meta.clone(), (world.state.disks.sum(false), world.state.placements.sum(false)));
     assert!(world.state.open_txns() == 3 && world.state.jobs.len() == 2);
@@ -135,7 +135,7 @@ fn a_restored_cluster_is_another_one_in_the_next_epoch_with_nobodys_sessions_and
 }
 
 #[test]
-fn what_was_open_at_the_backup_is_aborted_and_nothing_it_may_have_made_becomes_garbage() {
+fn open_transactions_are_aborted_without_creating_garbage() {
     let mut world = busy();
     let garbage = world.state.garbage.len();
     let open: Vec<_> = world.state.txns.values().filter(|txn| !txn.phase.is_final()).map(|txn| txn.id).collect();
@@ -150,7 +150,7 @@ fn what_was_open_at_the_backup_is_aborted_and_nothing_it_may_have_made_becomes_g
 }
 
 #[test]
-fn while_suspended_nothing_is_begun_locked_assigned_or_collected() {
+fn suspended_cluster_starts_no_work() {
     let mut world = busy();
     let garbage: Vec<_> = world.state.garbage.values().map(|row| row.id).collect();
     let domain = world.state.domain_named(&name("d1")).expect("d1").id;
@@ -174,7 +174,7 @@ fn while_suspended_nothing_is_begun_locked_assigned_or_collected() {
 }
 
 #[test]
-fn it_is_released_only_when_every_domain_is_adopted_in_its_epoch_or_left_out() {
+fn release_requires_every_domain_adopted_or_excluded() {
     let mut world = World::founded();
     let (session, d1) = world.with_domain("w1", "d1");
     let d2 = world.add_domain("w1", session, "d2");
@@ -193,7 +193,7 @@ fn it_is_released_only_when_every_domain_is_adopted_in_its_epoch_or_left_out() {
 }
 
 #[test]
-fn a_higher_epoch_is_learned_by_every_worker_because_each_has_to_say_hello_again() {
+fn higher_epoch_forces_workers_to_reconnect() {
     let mut world = World::founded();
     world.with_domain("w1", "d1");
     restore(&mut world, 1);
@@ -206,7 +206,7 @@ fn a_higher_epoch_is_learned_by_every_worker_because_each_has_to_say_hello_again
 }
 
 #[test]
-fn names_that_the_old_cluster_made_are_deleted_under_its_names() {
+fn old_clusters_placements_are_deleted_under_its_names() {
     let mut world = busy();
     let old = world.state.cluster_id();
     let disk = world.state.disk_named(&name("a")).expect("a").id;
@@ -232,7 +232,7 @@ fn names_that_the_old_cluster_made_are_deleted_under_its_names() {
 }
 
 #[test]
-fn twins_of_one_backup_share_no_token_name_with_each_other_or_with_their_parent() {
+fn restores_of_one_backup_have_distinct_token_names() {
     let mut parent = World::founded();
     let (session, domain) = parent.with_domain("w1", "d1");
     let backup = parent.state.clone();
@@ -255,7 +255,7 @@ fn twins_of_one_backup_share_no_token_name_with_each_other_or_with_their_parent(
 }
 
 #[test]
-fn disks_whose_bytes_are_gone_are_illegal_until_they_are_found() {
+fn disks_with_missing_data_are_illegal_until_found() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let to = world.add_domain("w1", session, "d2");
@@ -277,7 +277,7 @@ fn disks_whose_bytes_are_gone_are_illegal_until_they_are_found() {
 }
 
 #[test]
-fn a_reading_says_of_volumes_what_it_saw_and_no_more() {
+fn inventory_affects_only_observed_volumes() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", session, "a", domain);
@@ -304,7 +304,7 @@ fn a_reading_says_of_volumes_what_it_saw_and_no_more() {
     assert!(is_legal(&world));
     world.begin(set(false));
     step(&mut world, read(VolumePresence::There));
-    assert!(!is_legal(&world), "what an operator said stands");
+    assert!(!is_legal(&world), "the operator's decision is kept");
     world.begin(set(true));
     // A reading of a directory that no longer belongs to the disk is ignored.
     let old = ReadVolume { placement: PlacementId::default(), volume, sight: VolumePresence::Missing };
@@ -313,7 +313,7 @@ fn a_reading_says_of_volumes_what_it_saw_and_no_more() {
 }
 
 #[test]
-fn what_was_written_and_grown_after_the_backup_is_taken_as_it_is() {
+fn writes_and_growth_after_backup_are_accepted() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let to = world.add_domain("w1", session, "d2");
@@ -398,7 +398,7 @@ fn released_without_it(world: &mut World, domain: DomainId) {
 }
 
 #[test]
-fn a_domain_that_was_leaving_at_the_backup_leaves_after_the_release_and_its_end_stays_what_it_was() {
+fn domain_detaching_at_backup_is_removed_after_release_with_same_outcome() {
     let (mut world, session, domain) = with_seven_disks();
     let (id, _) = written(&mut world, session, domain);
     assert_eq!(world.phase(id), &Phase::Running, "its rows are leaving");
@@ -407,7 +407,7 @@ fn a_domain_that_was_leaving_at_the_backup_leaves_after_the_release_and_its_end_
 }
 
 #[test]
-fn a_domain_that_was_arriving_at_the_backup_leaves_after_the_release() {
+fn domain_attaching_at_backup_is_removed_after_release() {
     let (mut world, session, domain) = with_seven_disks();
     let (_, written) = written(&mut world, session, domain);
     while world.state.domains.contains(&domain) {
@@ -437,7 +437,7 @@ fn a_cluster_that_was_not_restored_has_nothing_to_reconcile() {
 }
 
 #[test]
-fn a_restored_state_reads_back_from_its_rows_and_a_second_restore_remembers_both_ancestors() {
+fn restored_state_round_trips_and_second_restore_keeps_both_ancestors() {
     let mut world = busy();
     let first = world.state.cluster_id();
     restore(&mut world, 1);

@@ -20,81 +20,81 @@ fn check(family: &str) {
 }
 
 #[test]
-fn disks_are_made_named_described_and_moved_with_their_chains() {
+fn disks_script() {
     check("disks");
 }
 
 #[test]
-fn snapshots_are_made_merged_and_gone_back_to() {
+fn snapshots_script() {
     check("snapshots");
 }
 
 #[test]
-fn clones_share_and_copies_do_not() {
+fn clones_script() {
     check("clones");
 }
 
 #[test]
-fn flattened_disks_share_nothing_and_keep_their_snapshots() {
+fn flatten_script() {
     check("flatten");
 }
 
 #[test]
-fn disks_grow_and_change_their_format() {
+fn sizes_and_formats_script() {
     check("sizes_and_formats");
 }
 
 #[test]
-fn volumes_become_illegal_and_words_are_written_anew() {
+fn volumes_script() {
     check("volumes");
 }
 
 #[test]
-fn what_is_aborted_leaves_garbage_alone() {
+fn aborts_script() {
     check("aborts");
 }
 
 #[test]
-fn hosts_have_disks_and_give_them_back() {
+fn attachments_script() {
     check("attachments");
 }
 
 #[test]
-fn workers_are_drained_lost_fenced_and_removed() {
+fn workers_script() {
     check("workers");
 }
 
 #[test]
-fn domains_come_rest_and_go() {
+fn domains_script() {
     check("domains");
 }
 
 #[test]
-fn what_is_deleted_comes_back_or_is_collected_as_planned() {
+fn collections_script() {
     check("collections");
 }
 
 #[test]
-fn lock_sets_queue_are_broken_and_carry_transactions() {
+fn locks_script() {
     check("locks");
 }
 
 #[test]
-fn only_who_holds_a_lock_or_proof_that_he_is_gone_ends_it() {
+fn holders_script() {
     check("holders");
 }
 
 #[test]
-fn what_is_reported_is_held_against_what_was_wanted() {
+fn reports_script() {
     check("reports");
 }
 
 #[test]
-fn requests_wait_are_tried_again_and_come_too_late() {
+fn requests_script() {
     check("requests");
 }
 
 #[test]
-fn what_is_one_too_many_is_refused_until_there_is_room() {
+fn limits_script() {
     check("limits");
 }

@@ -80,7 +80,7 @@ impl Scene {
 }
 
 #[test]
-fn a_flatten_goes_on_as_it_began_when_others_stop_sharing_meanwhile() {
+fn flatten_keeps_its_plan_when_sharing_ends_meanwhile() {
     let mut scene = Scene::new(Settings::default());
     let before = scene.row("a");
     let id = scene.world.begin(Spec::FlattenDisk { disk: scene.disk });
@@ -90,14 +90,14 @@ fn a_flatten_goes_on_as_it_began_when_others_stop_sharing_meanwhile() {
     let clone = scene.row("b").id;
     scene.world.begin(Spec::DeleteDisk { disk: clone });
     let again = scene.world.assignments("w1").into_iter().find(|one| one.token == assignment.token);
-    assert_eq!(again.as_ref(), Some(&assignment), "the worker is told the same");
+    assert_eq!(again.as_ref(), Some(&assignment), "the assignment is unchanged");
     scene.world.report(scene.worker, assignment.token, done(&assignment.order).expect("a report"));
     assert!(matches!(scene.world.phase(id), Phase::Committed(_)), "{:?}", scene.world.phase(id));
     let after = scene.row("a");
     assert_eq!(after.volumes.len(), 2);
     assert_ne!(after.volumes[0], before.volumes[0]);
     assert_eq!(scene.world.state.snapshot_named(&after, &name("s1")).map(|row| row.id), Some(after.volumes[0]));
-    assert!(scene.world.state.volumes.get(&before.volumes[0]).is_none(), "nobody uses it any more");
+    assert!(scene.world.state.volumes.get(&before.volumes[0]).is_none(), "the volume is no longer used");
     // Now it is flat, and a second time does nothing.
     let entries = scene.world.index;
     scene.committed(Spec::FlattenDisk { disk: scene.disk });
@@ -122,7 +122,7 @@ fn an_aborted_flatten_leaves_the_disk_as_it_was() {
 }
 
 #[test]
-fn what_is_shared_with_the_trash_is_not_moved_until_that_is_purged_or_the_disk_is_flat() {
+fn disk_sharing_with_trash_moves_only_after_purge_or_flatten() {
     let mut scene = Scene::new(Settings { retention_ms: 600_000, ..Settings::default() });
     let to = scene.world.add_domain("w1", scene.worker, "d2");
     let clone = scene.row("b").id;
@@ -138,7 +138,7 @@ fn what_is_shared_with_the_trash_is_not_moved_until_that_is_purged_or_the_disk_i
 
 /// Regression test from the simulation: the other directory's metadata still marked the volume as unshared.
 #[test]
-fn a_disk_that_comes_back_has_whoever_shares_its_volumes_say_so_again() {
+fn restoring_disk_reprojects_disks_that_share_its_volumes() {
     let mut scene = Scene::new(Settings { retention_ms: 600_000, ..Settings::default() });
     let (clone, other) = (scene.row("b").id, scene.row("a").placement);
     scene.committed(Spec::DeleteDisk { disk: clone });
@@ -149,7 +149,7 @@ fn a_disk_that_comes_back_has_whoever_shares_its_volumes_say_so_again() {
 }
 
 #[test]
-fn what_is_frozen_is_read_beside_a_writer_and_what_is_written_is_not() {
+fn only_frozen_volumes_are_readable_beside_a_writer() {
     let mut scene = Scene::new(Settings::default());
     let attach =
         AttachmentChange::Attach { disk: scene.disk, worker: worker_id("w1"), access: Access::Write, session: None };
@@ -177,7 +177,7 @@ fn what_is_frozen_is_read_beside_a_writer_and_what_is_written_is_not() {
 }
 
 #[test]
-fn the_second_of_two_who_want_a_name_is_told_the_same_whether_it_waited_or_not() {
+fn name_conflict_refusal_is_same_with_or_without_waiting() {
     let mut scene = Scene::new(Settings::default());
     scene.world.begin(scene.create("wanted"));
     let waited = scene.world.begin(scene.create("wanted"));

@@ -23,12 +23,12 @@ fn failed() -> Report {
 }
 
 #[test]
-fn nothing_is_done_before_the_cluster_is_founded() {
+fn commands_are_refused_before_cluster_is_founded() {
     assert_eq!(World::empty().refused(Command::Tick).reason, "NOT_FOUNDED");
 }
 
 #[test]
-fn a_disk_is_visible_only_after_its_worker_reported_it_whole() {
+fn disk_is_visible_only_after_worker_reports_done() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let id = world.begin(Spec::CreateDisk {
@@ -152,7 +152,7 @@ fn a_report_under_an_ended_session_is_refused() {
 }
 
 #[test]
-fn attempts_pause_longer_each_time_and_end_in_an_abort_that_tells_the_last_error() {
+fn retries_back_off_and_abort_with_last_error() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let id = world.begin(Spec::CreateDisk {
@@ -182,7 +182,7 @@ fn attempts_pause_longer_each_time_and_end_in_an_abort_that_tells_the_last_error
 }
 
 #[test]
-fn a_definite_refusal_aborts_at_once_and_what_was_made_is_garbage() {
+fn definite_refusal_aborts_and_leaves_garbage() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let spec =
@@ -198,7 +198,7 @@ fn a_definite_refusal_aborts_at_once_and_what_was_made_is_garbage() {
 }
 
 #[test]
-fn a_path_that_one_host_lacks_is_tried_at_the_others_then_refused_without_garbage() {
+fn missing_path_is_tried_on_other_hosts_then_refused_without_garbage() {
     let mut world = World::founded();
     let sessions = [("w1", world.open_worker("w1", "p")), ("w2", world.open_worker("w2", "p"))];
     let id = world.begin(Spec::CreateDomain { name: name("d"), path: "/srv/d".into(), local: true });
@@ -214,7 +214,7 @@ fn a_path_that_one_host_lacks_is_tried_at_the_others_then_refused_without_garbag
 }
 
 #[test]
-fn an_import_without_a_sender_ends_and_one_with_a_sender_does_not() {
+fn import_times_out_only_without_sender() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let spec =
@@ -235,7 +235,7 @@ fn an_import_without_a_sender_ends_and_one_with_a_sender_does_not() {
 }
 
 #[test]
-fn space_is_promised_once_and_refused_with_what_is_missing() {
+fn space_is_reserved_once_and_refusal_names_shortfall() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     world.reach(session, domain, 100 << 30);
@@ -269,7 +269,7 @@ fn deleting_takes_one_entry_and_frees_the_name() {
 }
 
 #[test]
-fn a_commit_is_refused_when_the_hash_is_not_the_recorded_one() {
+fn commit_is_refused_on_hash_mismatch() {
     let mut world = World::founded();
     let (session, from) = world.with_domain("w1", "d1");
     let to = world.add_domain("w1", session, "d2");
@@ -284,7 +284,7 @@ fn a_commit_is_refused_when_the_hash_is_not_the_recorded_one() {
 }
 
 #[test]
-fn a_request_is_done_once_whatever_is_repeated_and_another_one_under_its_id_is_refused() {
+fn request_runs_once_and_reused_id_is_refused() {
     let mut world = World::founded();
     let (_, domain) = world.with_domain("w1", "d1");
     let spec = |n| Spec::CreateDisk {
@@ -304,7 +304,7 @@ fn a_request_is_done_once_whatever_is_repeated_and_another_one_under_its_id_is_r
 }
 
 #[test]
-fn a_late_copy_of_a_request_is_refused_and_a_refusal_is_remembered() {
+fn late_duplicate_request_is_refused_and_refusal_is_recorded() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     world.add_disk("w1", session, "a", domain);
@@ -341,7 +341,7 @@ fn a_late_copy_of_a_request_is_refused_and_a_refusal_is_remembered() {
 }
 
 #[test]
-fn an_issued_request_id_is_refused_after_the_window_in_which_results_are_kept() {
+fn issued_request_id_is_refused_after_retention_window() {
     let mut world = World::founded();
     let (_, domain) = world.with_domain("w1", "d1");
     let id = sdm_proto::request_id::issue(world.now_ms, [3; 16]);
@@ -374,7 +374,7 @@ fn the_clock_never_goes_back_and_never_jumps() {
 }
 
 #[test]
-fn an_id_whose_result_was_forgotten_by_number_is_never_done_twice() {
+fn request_with_evicted_result_never_runs_twice() {
     let mut world = World::founded();
     let (_, domain) = world.with_domain("w1", "d1");
     let keep = world.state.meta.settings.finished_txns_max;
@@ -420,7 +420,7 @@ fn an_id_whose_result_was_forgotten_by_number_is_never_done_twice() {
 }
 
 #[test]
-fn a_report_on_a_domain_that_was_held_up_does_not_undo_a_newer_one() {
+fn delayed_domain_report_does_not_override_newer_one() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let sight = world.state.workers.get(&world::worker_id("w1")).unwrap().domains[&domain].clone();
@@ -437,7 +437,7 @@ fn a_report_on_a_domain_that_was_held_up_does_not_undo_a_newer_one() {
 }
 
 #[test]
-fn storage_that_hangs_for_good_loses_its_attempt_and_another_worker_takes_it() {
+fn attempt_on_hung_storage_is_reassigned() {
     let mut world = World::founded();
     let (s1, from) = world.with_domain("w1", "d1");
     let to = world.add_domain("w1", s1, "d2");
@@ -460,7 +460,7 @@ fn storage_that_hangs_for_good_loses_its_attempt_and_another_worker_takes_it() {
 }
 
 #[test]
-fn storage_that_comes_back_keeps_its_attempt() {
+fn recovered_storage_keeps_its_attempt() {
     let mut world = World::founded();
     let (s1, from) = world.with_domain("w1", "d1");
     let to = world.add_domain("w1", s1, "d2");
@@ -474,7 +474,7 @@ fn storage_that_comes_back_keeps_its_attempt() {
 }
 
 #[test]
-fn a_step_that_never_ends_is_given_up() {
+fn endless_step_times_out() {
     let mut world = World::founded();
     let s1 = world.open_worker("w1", "p1");
     let s2 = world.open_worker("w2", "p1");
@@ -486,7 +486,7 @@ fn a_step_that_never_ends_is_given_up() {
 }
 
 #[test]
-fn the_worker_at_which_it_failed_comes_last() {
+fn failed_worker_is_chosen_last() {
     let mut world = World::founded();
     let (s1, domain) = world.with_domain("w1", "d1");
     let s2 = world.open_worker("w2", "p1");
@@ -513,7 +513,7 @@ fn the_worker_at_which_it_failed_comes_last() {
 }
 
 #[test]
-fn an_import_of_another_size_than_announced_is_refused() {
+fn import_with_wrong_size_is_refused() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     let spec =
@@ -538,7 +538,7 @@ fn a_refusal_names_a_few_of_many_blockers() {
 }
 
 #[test]
-fn the_limits_are_those_of_the_first_entry_and_not_of_the_build() {
+fn limits_come_from_first_entry_not_from_build() {
     let mut world = World::empty();
     let settings = sdm_state::tables::settings::Settings { attempts_max: 2, ..Default::default() };
     world.apply(Command::Found(sdm_state::command::Found {

@@ -81,10 +81,10 @@ pub async fn open(disk: &MemberDisk, node_id: u64) -> Result<Opened, OpenError> 
 
 /// Appends entries and returns a receiver for the durability result.
 pub async fn submit(log: &mut LogStore, entries: Vec<LogEntry>) -> oneshot::Receiver<io::Result<()>> {
-    let (done, told) = TypeConfig::oneshot();
+    let (done, flushed) = TypeConfig::oneshot();
     let (bridge, finished) = oneshot::channel();
     log.append(entries, IoFlushed::signal(done)).await.expect("accepted");
-    tokio::spawn(async move { bridge.send(told.await.expect("told")) });
+    tokio::spawn(async move { bridge.send(flushed.await.expect("notified")) });
     finished
 }
 

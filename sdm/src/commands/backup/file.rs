@@ -201,7 +201,7 @@ impl RestoreBackup {
             address: address.clone(),
             sdm_version: env!("CARGO_PKG_VERSION").to_owned(),
         };
-        context.attachment.set(Begun::Folder(self.data_dir.display().to_string()));
+        context.attachment.set(Begun::Directory(self.data_dir.display().to_string()));
         let restored = restore_backup(backup, &self.data_dir, plan).await.map_err(|error| not_restored(&error))?;
         context.printer.print(&RestoredCluster {
             data_dir: self.data_dir.display().to_string(),

@@ -81,11 +81,11 @@ struct Filled {
 impl Report for Filled {
     fn text(&self) -> String {
         let Self { name, listen, volumes, disks, domains, waiting, snapshot_bytes, seconds, .. } = self;
-        let folder = self.data_dir.display();
+        let dir = self.data_dir.display();
         format!(
             "{volumes} volumes in {disks} disks in {domains} domains, {waiting} waiting lock requests: a snapshot of \
              {snapshot_bytes} bytes, in {seconds:.1} s\nstart it: sdm coordinator --name {name} --listen {listen} \
-             --data-dir {folder}\n"
+             --data-dir {dir}\n"
         )
     }
 }
@@ -99,7 +99,7 @@ impl FillBench {
             "this member is for measuring only: its catalog is synthetic and has no storage",
             "never let a worker or another member join its cluster",
         );
-        context.attachment.set(Begun::Folder(self.data_dir.display().to_string()));
+        context.attachment.set(Begun::Directory(self.data_dir.display().to_string()));
         let snapshot_bytes = tokio::select! {
             seeded = self.seed(found.clone(), &listen) => seeded?,
             cancelled = context.cancelled() => return Err(cancelled),
@@ -148,7 +148,7 @@ impl FillBench {
             name: found.member.name.to_string(),
             incarnation: Uuid::try_parse(&found.member.incarnation).unwrap_or_default(),
         };
-        let disk = MemberDisk::open(&self.data_dir).await.map_err(folder_refusal)?;
+        let disk = MemberDisk::open(&self.data_dir).await.map_err(data_dir_refusal)?;
         let closed = disk.closed();
         let made = tokio::task::spawn_blocking(move || fill.state(found)).await;
         let made = made.map_err(|panic| Failure::new(Class::Internal, Reason::FillFailed, panic.to_string()))?;
@@ -170,7 +170,7 @@ fn random_uuid() -> Uuid {
     uuid::Builder::from_random_bytes(rand::random()).into_uuid()
 }
 
-fn folder_refusal(error: OpenDataDirError) -> Refusal {
+fn data_dir_refusal(error: OpenDataDirError) -> Refusal {
     let reason = match error {
         OpenDataDirError::InUse { .. } => Reason::FolderInUse,
         OpenDataDirError::Foreign { .. } => Reason::FolderNotEmpty,

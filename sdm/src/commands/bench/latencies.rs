@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_falls_into_a_bucket_that_ends_at_most_a_thousandth_above_it() {
+    fn bucket_error_is_at_most_one_thousandth() {
         for us in (0..20_000).chain([1 << 20, (1 << 20) + 777, 59_999_999, 1 << 40]) {
             let top = top_of(bucket_of(us));
             assert!(top >= us && top - us <= us / 1000, "{us} is counted as {top}");
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_those_of_the_sorted_values() {
+    fn quantiles_match_the_sorted_values() {
         let (mut all, mut half) = (Latencies::default(), Latencies::default());
         assert_eq!((all.quantile_us(500), all.max_us()), (0, 0));
         for us in 1..=1000 {

@@ -161,8 +161,8 @@ pub fn end(context: &Context, finished: &Finished) -> Result<ExitCode, Failure> 
 pub fn end_with(context: &Context, finished: &Finished, printed: &impl Report) -> Result<ExitCode, Failure> {
     let Finished { report, cut } = finished;
     if report.ops == 0 && cut.is_none() {
-        let said = report.first_error.as_deref().unwrap_or("none finished in time");
-        let message = format!("no operation succeeded in {} s: {said}", report.seconds);
+        let cause = report.first_error.as_deref().unwrap_or("none finished in time");
+        let message = format!("no operation succeeded in {} s: {cause}", report.seconds);
         return Err(Failure::new(Class::Aborted, Reason::NothingDone, message));
     }
     context.printer.print(printed)?;
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_not_finished_after_the_end_is_given_up_and_counted() {
+    async fn unfinished_operations_are_abandoned_and_counted() {
         let interrupted = Failure::new(Class::Unavailable, Reason::Interrupted, "").ending(ExitCode::Interrupted);
         let finished = cut_when_stuck(interrupted, Duration::from_millis(50)).await;
         assert_eq!((finished.report.ops, finished.report.errors_by_reason["UNFINISHED"]), (0, 1));
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn when_the_commands_time_is_over_nothing_is_waited_for_and_the_figures_are_told() {
+    async fn command_timeout_reports_results_without_waiting() {
         let over = Failure::new(Class::Timeout, Reason::TimedOut, "timed out after 1s");
         let finished = cut_when_stuck(over, Duration::from_secs(3600)).await;
         assert_eq!(finished.report.errors_by_reason["UNFINISHED"], 1);

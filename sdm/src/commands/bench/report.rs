@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_of_no_time_has_no_rate() {
+    fn zero_duration_run_has_no_rate() {
         assert_eq!(Tally::default().report(1, Duration::ZERO).ops_per_sec, 0.0);
     }
 }

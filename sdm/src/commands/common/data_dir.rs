@@ -35,7 +35,7 @@ mod tests {
     }
 
     #[test]
-    fn permission_is_told_from_everything_else_at_any_depth() {
+    fn permission_error_is_detected_at_any_depth() {
         let class = |kind: io::ErrorKind| data_dir_error_class(&Wrapped { source: kind.into() });
         assert_eq!(class(io::ErrorKind::PermissionDenied), Class::Denied);
         assert_eq!(class(io::ErrorKind::NotADirectory), Class::Precondition);

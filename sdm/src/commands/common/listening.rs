@@ -63,14 +63,14 @@ mod tests {
     }
 
     #[test]
-    fn loopback_needs_nothing() {
+    fn loopback_needs_no_secret() {
         for address in ["127.0.0.1:0", "127.9.9.9:7400", "[::1]:7400"] {
             assert_eq!(outcome(address, false, false), Ok(()), "{address}");
         }
     }
 
     #[test]
-    fn whatever_is_open_needs_a_secret() {
+    fn non_loopback_address_needs_a_secret() {
         for address in ["0.0.0.0:7400", "[::]:7400", "10.0.0.1:7400", "[::ffff:10.0.0.1]:7400"] {
             assert_eq!(outcome(address, true, false), Err("SECRET_REQUIRED".into()), "{address}");
             assert_eq!(outcome(address, true, true), Ok(()), "{address}");
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_needs_an_address_to_tell_others() {
+    fn wildcard_needs_an_advertised_address() {
         for address in ["0.0.0.0:7400", "[::]:7400"] {
             assert_eq!(outcome(address, false, true), Err("ADVERTISE_REQUIRED".into()), "{address}");
         }

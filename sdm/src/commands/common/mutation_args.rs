@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_carries_what_was_given_and_draws_what_was_not() {
+    fn header_uses_given_values_and_generates_the_rest() {
         let header = Mutation::default().header().unwrap();
         assert!(parse_request_id(&header.request_id).is_ok());
         assert_eq!((header.lock_wait_ms, header.no_wait_lock), (0, false));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_of_no_time_means_not_to_wait() {
+    fn zero_wait_means_no_wait() {
         let mutation = Mutation { wait_lock: Some("0s".into()), ..Default::default() };
         assert!(mutation.header().unwrap().no_wait_lock);
     }

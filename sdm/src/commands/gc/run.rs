@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_deleted_is_named_with_the_cause() {
+    fn undeletable_garbage_is_listed_with_the_cause() {
         let failure = failing(&[item(3, "a", "stale file handle")]);
         assert_eq!((failure.refusal.reason.as_str(), failure.exit_code.number()), ("COLLECTION_FAILED", 8));
         assert!(failure.refusal.blockers[0].description.as_str().contains("stale file handle"));

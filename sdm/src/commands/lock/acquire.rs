@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resource_may_have_a_mode_of_its_own() {
+    fn resource_may_override_the_mode() {
         let wanted = |text: &str| {
             let wanted = wanted_of(text, LockMode::Exclusive).unwrap();
             (wanted.resource, wanted.mode)

@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_that_is_not_there_or_no_program_ends_as_with_env() {
+    fn missing_or_non_executable_command_exits_like_env() {
         let failure = not_run(OsStr::new("nothing"), &io::Error::from(io::ErrorKind::NotFound));
         assert_eq!(failure.exit_code.number(), 127);
         let failure = not_run(OsStr::new("/etc/passwd"), &io::Error::from(io::ErrorKind::PermissionDenied));

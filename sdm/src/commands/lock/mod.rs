@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_is_named_by_its_id_its_token_or_what_it_locks() {
+    fn lock_is_selected_by_id_token_or_resource() {
         let object = |what: &str| object_of(what).unwrap();
         assert_eq!(object("812"), "lock/812");
         assert_eq!(object("1-812-0"), "lock/1-812-0");

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parent_of_a_process_is_read_behind_its_name() {
+    fn parent_pid_is_parsed_after_the_process_name() {
         let own = getpid().as_raw_nonzero().get();
         let mut child = std::process::Command::new("sleep").arg("1000").spawn().expect("a child");
         assert_eq!(parent(i32::try_from(child.id()).expect("a pid")), Some(own));

@@ -155,19 +155,19 @@ impl Started {
                 Some(status) => break status,
                 None if self.begun.elapsed() > COMMAND_PATIENCE => {
                     _ = self.child.kill();
-                    let (stdout, stderr) = self.said();
+                    let (stdout, stderr) = self.read_output();
                     panic!("{}: hangs\n{stdout}{stderr}", self.line);
                 }
                 None => std::thread::sleep(LOOK_INTERVAL),
             }
         };
         let took = self.begun.elapsed();
-        let (stdout, stderr) = self.said();
+        let (stdout, stderr) = self.read_output();
         let line = std::mem::take(&mut self.line);
         Finished { line, code: code_of(status), stdout, stderr, took }
     }
 
-    fn said(&mut self) -> (String, String) {
+    fn read_output(&mut self) -> (String, String) {
         let read = |pipe: &mut Option<JoinHandle<String>>| pipe.take().and_then(|pipe| pipe.join().ok());
         (read(&mut self.stdout).unwrap_or_default(), read(&mut self.stderr).unwrap_or_default())
     }

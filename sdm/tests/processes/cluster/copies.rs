@@ -48,7 +48,7 @@ impl Held {
 #[derive(Clone, Copy)]
 pub struct Place<'a> {
     pub domain: &'a str,
-    pub folder: &'a Path,
+    pub dir: &'a Path,
 }
 
 /// Starts a move and pauses its copy on `worker`. A move that completes first is reversed and retried. Also returns the
@@ -58,7 +58,7 @@ pub fn hold_move(cluster: &Cluster, sdm: &Sdm, worker: &str, disk: &str, from: &
     for _ in 0..TRIES {
         let id = request_id(sdm);
         let begin = || sdm.start(&["disk", "move", disk, "--to", to.domain, "--request-id", &id]);
-        if let Some(held) = hold_in_the_middle(cluster, worker, to.folder, begin) {
+        if let Some(held) = hold_in_the_middle(cluster, worker, to.dir, begin) {
             let (txn, _) = story(sdm, &id);
             assert_eq!((&txn["phase"], &txn["attempt"]["worker"]), (&"running".into(), &worker.into()), "{txn}");
             return (id, held);
@@ -75,7 +75,7 @@ pub fn hold_import(cluster: &Cluster, worker: &str, file: &Path, name: &str, to:
     for _ in 0..TRIES {
         let id = request_id(&sdm);
         let begin = || sdm.start(&import_line(file, name, to.domain, &id));
-        if let Some(held) = hold_in_the_middle(cluster, worker, to.folder, begin) {
+        if let Some(held) = hold_in_the_middle(cluster, worker, to.dir, begin) {
             return (id, held);
         }
         sdm.done(&["disk", "delete", name]);
@@ -90,12 +90,12 @@ pub fn import_line<'a>(file: &'a Path, name: &'a str, domain: &'a str, id: &'a s
 
 /// Starts an export into an empty directory and pauses the command midway. Also returns the destination path.
 #[track_caller]
-pub fn hold_export(sdm: &Sdm, disk: &str, folder: &Path) -> (Started, Stopped, PathBuf) {
+pub fn hold_export(sdm: &Sdm, disk: &str, dir: &Path) -> (Started, Stopped, PathBuf) {
     for number in 0..TRIES {
-        let file = folder.join(format!("{disk}-{number}"));
+        let file = dir.join(format!("{disk}-{number}"));
         let mut command = sdm.start(&["disk", "export", disk, text(&file)]);
         while command.is_running() {
-            if has_bytes(folder) && !file.exists() {
+            if has_bytes(dir) && !file.exists() {
                 let stopped = Stopped::new(vec![command.pid()]);
                 if !file.exists() {
                     return (command, stopped, file);
@@ -160,12 +160,12 @@ fn holds_bytes(domain: &Path, name: &str) -> bool {
 }
 
 /// Whether any file in a directory has allocated data.
-pub fn has_bytes(folder: &Path) -> bool {
-    any_has_bytes(folder, |_| true)
+pub fn has_bytes(dir: &Path) -> bool {
+    any_has_bytes(dir, |_| true)
 }
 
-fn any_has_bytes(folder: &Path, counts: impl Fn(&str) -> bool) -> bool {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok);
+fn any_has_bytes(dir: &Path, counts: impl Fn(&str) -> bool) -> bool {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
     entries
         .filter(|entry| entry.file_name().to_str().is_some_and(&counts))
         .any(|entry| entry.metadata().is_ok_and(|file| file.blocks() > 0))

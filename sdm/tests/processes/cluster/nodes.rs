@@ -46,7 +46,7 @@ struct Node {
     arguments: Vec<String>,
     process: Option<Process>,
     /// Length of the log before the current process started.
-    said_before: usize,
+    log_offset: usize,
 }
 
 impl Cluster {
@@ -75,8 +75,8 @@ impl Cluster {
     /// Sets up a cluster without starting its processes.
     pub fn prepare(shape: &Shape) -> Self {
         let scratch = Scratch::new("cluster");
-        for folder in ["logs", "shelf-1", "shelf-2"] {
-            scratch.folder(folder);
+        for dir in ["logs", "shelf-1", "shelf-2"] {
+            scratch.dir(dir);
         }
         let secret = shape.secret.then(|| {
             let path = scratch.join("secret");
@@ -114,8 +114,8 @@ impl Cluster {
     }
 
     fn arguments_of(&self, role: &str, name: &str) -> Vec<String> {
-        let folder = self.scratch.join(name);
-        let fixed = [role, "--name", name, "--listen", &self.address(), "--data-dir", text(&folder)];
+        let dir = self.scratch.join(name);
+        let fixed = [role, "--name", name, "--listen", &self.address(), "--data-dir", text(&dir)];
         let mut arguments: Vec<String> = fixed.map(str::to_owned).to_vec();
         arguments.push("--die-with-parent".to_owned());
         if let Some(secret) = self.new_secret.as_ref().or(self.secret.as_ref()) {
@@ -125,7 +125,7 @@ impl Cluster {
     }
 
     fn add(&mut self, name: &str, arguments: Vec<String>) {
-        let node = Node { address: self.address(), arguments, process: None, said_before: 0 };
+        let node = Node { address: self.address(), arguments, process: None, log_offset: 0 };
         self.nodes.insert(name.to_owned(), node);
     }
 
@@ -148,7 +148,7 @@ impl Cluster {
         let members: Vec<_> = self.member_names().iter().map(|name| self.nodes[name].address.clone()).collect();
         arguments.extend(["--coordinators".to_owned(), members.join(",")]);
         if !reach.is_empty() {
-            let prefixes: Vec<_> = reach.iter().map(|folder| text(&self.scratch.join(folder)).to_owned()).collect();
+            let prefixes: Vec<_> = reach.iter().map(|dir| text(&self.scratch.join(dir)).to_owned()).collect();
             arguments.extend(["--reach".to_owned(), prefixes.join(",")]);
         }
         arguments
@@ -229,7 +229,7 @@ impl Cluster {
         let log = self.log_of(name);
         let node = self.nodes.get_mut(name).unwrap_or_else(|| panic!("there is no {name}"));
         assert!(node.process.is_none(), "{name} runs already");
-        node.said_before = std::fs::read_to_string(&log).map_or(0, |said| said.len());
+        node.log_offset = std::fs::read_to_string(&log).map_or(0, |log_text| log_text.len());
         let mut command = self.binary.as_deref().map_or_else(program, Command::new);
         command.args(&node.arguments).env("RUST_LOG", "info,openraft=warn");
         node.process = Some(Process::start(name, command, &log));
@@ -264,7 +264,7 @@ impl Cluster {
     }
 
     /// A node's log output.
-    pub fn said(&self, name: &str) -> String {
+    pub fn read_log(&self, name: &str) -> String {
         std::fs::read_to_string(self.log_of(name)).unwrap_or_default()
     }
 
@@ -356,9 +356,9 @@ impl Cluster {
     /// previous session and its reachability. Any session is accepted for a worker that this cluster does not run.
     fn is_session_of_now(&self, name: &str, worker: &Value) -> bool {
         let Some(node) = self.nodes.get(name).filter(|node| node.process.is_some()) else { return true };
-        let said = self.said(name);
-        let mut welcomes = said
-            .get(node.said_before..)
+        let log_text = self.read_log(name);
+        let mut welcomes = log_text
+            .get(node.log_offset..)
             .unwrap_or_default()
             .lines()
             .filter(|line| line.contains(": connected to a member ") || line.contains(RELEASED_WELCOME));
@@ -372,7 +372,7 @@ impl Cluster {
     /// Creates a directory and a domain with this name. Returns the domain's directory.
     #[track_caller]
     pub fn make_domain(&self, name: &str) -> PathBuf {
-        let path = self.scratch.folder(name);
+        let path = self.scratch.dir(name);
         self.make_domain_at(name, &path)
     }
 
@@ -400,10 +400,10 @@ impl Cluster {
     }
 
     /// Asserts that no process or child process has panicked.
-    pub fn nobody_panicked(&self) {
+    pub fn assert_no_panics(&self) {
         for name in self.nodes.keys() {
-            let said = self.said(name);
-            if let Some(panicked) = said.lines().find(|line| line.contains("panicked at")) {
+            let log_text = self.read_log(name);
+            if let Some(panicked) = log_text.lines().find(|line| line.contains("panicked at")) {
                 self.tell_logs();
                 panic!("{name} panicked: {panicked}");
             }
@@ -411,7 +411,7 @@ impl Cluster {
     }
 
     /// Checks that no process was ended by a signal that no test sent.
-    fn nobody_crashed(&mut self) {
+    fn assert_no_crashes(&mut self) {
         for (name, node) in &mut self.nodes {
             let ended = node.process.as_mut().and_then(Process::has_ended);
             assert!(ended.is_none_or(|status| status.code().is_some()), "{name} crashed: {ended:?}");
@@ -421,8 +421,8 @@ impl Cluster {
     /// Prints the end of every log to stderr.
     pub fn tell_logs(&self) {
         for name in self.nodes.keys() {
-            let said = self.said(name);
-            let lines: Vec<&str> = said.lines().collect();
+            let log_text = self.read_log(name);
+            let lines: Vec<&str> = log_text.lines().collect();
             let shown = lines.get(lines.len().saturating_sub(LINES_SHOWN)..).unwrap_or_default();
             eprintln!("---- {name}, the last {} lines of {}\n{}", shown.len(), lines.len(), shown.join("\n"));
         }
@@ -434,8 +434,8 @@ impl Drop for Cluster {
         if std::thread::panicking() {
             self.tell_logs();
         } else {
-            self.nobody_panicked();
-            self.nobody_crashed();
+            self.assert_no_panics();
+            self.assert_no_crashes();
         }
         for node in self.nodes.values_mut() {
             node.process = None;

@@ -57,7 +57,7 @@ impl Drop for Shared {
         if std::thread::panicking() {
             cluster.tell_logs();
         } else {
-            cluster.nobody_panicked();
+            cluster.assert_no_panics();
         }
     }
 }

@@ -37,8 +37,8 @@ pub fn request_id(sdm: &Sdm) -> String {
 pub fn story(sdm: &Sdm, id: &str) -> (Value, Vec<String>) {
     let txn = sdm.done(&["txn", "show", id]);
     let history = txn["history"].as_array().unwrap_or_else(|| panic!("no history in {txn}"));
-    let told = history.iter().map(|event| text_of(event, "text").to_owned()).collect();
-    (txn, told)
+    let history_lines = history.iter().map(|event| text_of(event, "text").to_owned()).collect();
+    (txn, history_lines)
 }
 
 /// Checks that nothing is open: no lock, no transaction, no job.

@@ -50,7 +50,7 @@ fn illegal_disks(site: &Site) -> Vec<String> {
 }
 
 #[test]
-fn attach_makes_every_disk_illegal_that_differs_from_the_catalog() {
+fn attach_marks_disks_that_differ_from_the_catalog_illegal() {
     let Some(site) = Site::start() else { return };
     let [snapshot, deleted, grown, merging, written, _] =
         ["snapshot", "deleted", "grown", "merging", "written", "untouched"].map(|disk| {
@@ -98,7 +98,7 @@ fn attach_makes_every_disk_illegal_that_differs_from_the_catalog() {
 }
 
 #[test]
-fn the_advice_after_a_foreign_merge_is_to_import_and_not_to_delete_or_repair() {
+fn hint_after_foreign_merge_advises_import_not_delete_or_repair() {
     let Some(site) = Site::start() else { return };
     site.import("vm", "compat=1.1");
     site.done("snapshot create vm first");

@@ -100,7 +100,7 @@ impl Process {
     }
 
     /// The process's log output.
-    pub fn said(&self) -> String {
+    pub fn read_log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 }

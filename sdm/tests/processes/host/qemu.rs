@@ -12,7 +12,9 @@ pub fn open_in_qemu(image: &Path, options: &[&str], log: &Path) -> Process {
     command.args(["-oL", "qemu-io"]).args(options).args(["-c", "read 0 512", "-c", "sleep 300000", text(image)]);
     _ = std::fs::remove_file(log);
     let qemu = Process::start("qemu-io", command, log);
-    until("qemu-io has opened the image", || if qemu.said().contains("read 512") { Ok(()) } else { Err(qemu.said()) });
+    until("qemu-io has opened the image", || {
+        if qemu.read_log().contains("read 512") { Ok(()) } else { Err(qemu.read_log()) }
+    });
     qemu
 }
 

@@ -34,7 +34,7 @@ impl Scratch {
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{}-{number}", std::process::id()));
         std::fs::create_dir_all(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        let path = path.canonicalize().expect("a folder just made has a path");
+        let path = path.canonicalize().expect("a new directory has a path");
         let janitor = std::env::var_os(KEEP).is_none().then(|| janitor(&path));
         Self { path, janitor }
     }
@@ -48,7 +48,7 @@ impl Scratch {
     }
 
     /// Returns a subdirectory, creating it if needed.
-    pub fn folder(&self, name: &str) -> PathBuf {
+    pub fn dir(&self, name: &str) -> PathBuf {
         let path = self.join(name);
         std::fs::create_dir_all(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         path

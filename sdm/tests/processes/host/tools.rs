@@ -44,7 +44,7 @@ fn missing(need: &Need) -> Option<String> {
 fn find(name: &str) -> Option<std::path::PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let admin = ["/usr/sbin", "/sbin", "/usr/local/sbin"].map(std::path::PathBuf::from);
-    std::env::split_paths(&path).chain(admin).map(|folder| folder.join(name)).find(|file| file.is_file())
+    std::env::split_paths(&path).chain(admin).map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
 /// Runs a tool that may fail.

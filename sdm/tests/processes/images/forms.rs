@@ -45,7 +45,7 @@ impl Images {
     /// Builds all forms.
     pub fn make() -> Self {
         let scratch = Scratch::new("images");
-        let tree = scratch.folder("tree");
+        let tree = scratch.dir("tree");
         tree::make(&tree).expect("the tree is made");
         let raw = scratch.join("raw");
         let file = File::create_new(&raw).expect("the file is new");
@@ -126,8 +126,8 @@ fn check_file_system(form: &Form, exported: &Path, work: &Path) {
         &converted
     };
     let checked = try_run("e2fsck", &["-fn", text(raw)]);
-    let said = String::from_utf8_lossy(&checked.stdout).into_owned();
-    assert!(checked.status.success(), "{}: {said}", form.name);
+    let output = String::from_utf8_lossy(&checked.stdout).into_owned();
+    assert!(checked.status.success(), "{}: {output}", form.name);
     if raw == converted {
         std::fs::remove_file(&converted).expect("it was just made");
     }

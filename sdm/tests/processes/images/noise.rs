@@ -9,17 +9,17 @@ use std::path::PathBuf;
 const MIB: u64 = 1 << 20;
 
 /// Creates a file of `mib` MiB whose contents depend on its name.
-pub fn noise(folder: &Path, name: &str, mib: u64) -> PathBuf {
-    write(folder, name, mib, 1)
+pub fn noise(dir: &Path, name: &str, mib: u64) -> PathBuf {
+    write(dir, name, mib, 1)
 }
 
 /// Like `noise`, but every other MiB is a hole, so that a copy allocates space incrementally.
-pub fn noise_with_holes(folder: &Path, name: &str, mib: u64) -> PathBuf {
-    write(folder, name, mib, 2)
+pub fn noise_with_holes(dir: &Path, name: &str, mib: u64) -> PathBuf {
+    write(dir, name, mib, 2)
 }
 
-fn write(folder: &Path, name: &str, mib: u64, step: usize) -> PathBuf {
-    let path = folder.join(name);
+fn write(dir: &Path, name: &str, mib: u64, step: usize) -> PathBuf {
+    let path = dir.join(name);
     let file = File::create_new(&path).unwrap_or_else(|error| panic!("{}: {error}", text(&path)));
     file.set_len(mib * MIB).expect("it gets its size");
     let mut noise = blake3::Hasher::new().update(name.as_bytes()).finalize_xof();

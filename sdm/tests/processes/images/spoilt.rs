@@ -21,18 +21,18 @@ const BACKING: &[&str] = &["QCOW2_BACKING_FILE"];
 const DATA_FILE: &[&str] = &["QCOW2_DATA_FILE"];
 const OUTSIDE: &[&str] = &["QCOW2_TRUNCATED"];
 
-/// Creates all files in `folder`, next to a file that some of them refer to and that must never be read.
-pub fn spoilt_images(folder: &Path) -> Vec<Spoilt> {
-    let secret = folder.join("secret.raw");
+/// Creates all files in `dir`, next to a file that some of them refer to and that must never be read.
+pub fn spoilt_images(dir: &Path) -> Vec<Spoilt> {
+    let secret = dir.join("secret.raw");
     std::fs::write(&secret, b"the host's own file ".repeat(60_000)).expect("the file is written");
     let mut all = Vec::new();
     for (name, backing) in names_of(&secret, "itself-backed.qcow2") {
-        let file = folder.join(format!("{name}-backed.qcow2"));
+        let file = dir.join(format!("{name}-backed.qcow2"));
         run("qemu-img", &["create", "-q", "-u", "-f", "qcow2", "-F", "raw", "-b", &backing, text(&file), "1M"]);
         all.push(Spoilt { name: format!("{name}-backed"), file, reasons: BACKING, mentions: "backing".to_owned() });
     }
     for (name, data) in names_of(&secret, "itself-data.qcow2") {
-        let file = folder.join(format!("{name}-data.qcow2"));
+        let file = dir.join(format!("{name}-data.qcow2"));
         with_data_file(&file, &data);
         all.push(Spoilt {
             name: format!("{name}-data"),
@@ -41,7 +41,7 @@ pub fn spoilt_images(folder: &Path) -> Vec<Spoilt> {
             mentions: "another file".to_owned(),
         });
     }
-    let encrypted = folder.join("encrypted.qcow2");
+    let encrypted = dir.join("encrypted.qcow2");
     let options = "encrypt.format=luks,encrypt.key-secret=key,encrypt.iter-time=10";
     let key = "secret,id=key,data=abc";
     run("qemu-img", &["create", "-q", "--object", key, "-f", "qcow2", "-o", options, text(&encrypted), "1M"]);
@@ -51,7 +51,7 @@ pub fn spoilt_images(folder: &Path) -> Vec<Spoilt> {
         reasons: &["QCOW2_ENCRYPTED"],
         mentions: "encrypted".to_owned(),
     });
-    all.extend(broken(folder));
+    all.extend(broken(dir));
     all
 }
 
@@ -69,8 +69,8 @@ fn names_of(file: &Path, own: &'static str) -> [(&'static str, String); 4] {
 /// Creates an image with an external data file, then replaces that file's name in the header with `data`.
 fn with_data_file(image: &Path, data: &str) {
     // Use a name at least as long as `data`, so that it can be overwritten in place.
-    let folder = image.parent().expect("it lies in a folder");
-    let place = format!("{}/", text(folder));
+    let dir = image.parent().expect("it has a parent directory");
+    let place = format!("{}/", text(dir));
     let own = format!("{place}{}", "d".repeat(data.len().saturating_sub(place.len()).max(1)));
     run("qemu-img", &["create", "-q", "-f", "qcow2", "-o", &format!("data_file={own}"), text(image), "1M"]);
     let mut bytes = std::fs::read(image).expect("the image is read");
@@ -85,12 +85,12 @@ fn with_data_file(image: &Path, data: &str) {
     _ = std::fs::remove_file(own);
 }
 
-fn broken(folder: &Path) -> Vec<Spoilt> {
-    let raw = folder.join("content.raw");
+fn broken(dir: &Path) -> Vec<Spoilt> {
+    let raw = dir.join("content.raw");
     let mut noise = vec![0; 3 << 20];
     blake3::Hasher::new().update(b"content").finalize_xof().fill(&mut noise);
     std::fs::write(&raw, noise).expect("the content is written");
-    let good = folder.join("good.qcow2");
+    let good = dir.join("good.qcow2");
     run("qemu-img", &["convert", "-f", "raw", "-O", "qcow2", text(&raw), text(&good)]);
     let good = std::fs::read(good).expect("the image is read");
     let far = (1_u64 << 40).to_be_bytes();
@@ -116,7 +116,7 @@ fn broken(folder: &Path) -> Vec<Spoilt> {
         ("snapshots-outside", with(60, &[&1_u32.to_be_bytes()[..], &far].concat()), OUTSIDE, "outside the file"),
     ];
     let write = |(name, bytes, reasons, mentions): (&str, Vec<u8>, _, &str)| {
-        let file = folder.join(name);
+        let file = dir.join(name);
         std::fs::write(&file, bytes).expect("the image is written");
         Spoilt { name: name.to_owned(), file, reasons, mentions: mentions.to_owned() }
     };

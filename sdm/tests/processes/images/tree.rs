@@ -27,9 +27,9 @@ pub fn make(root: &Path) -> io::Result<()> {
     io::copy(&mut program, &mut File::create(root.join("bin/sdm"))?)?;
     make_sparse(&root.join("sparse.dat"))?;
     for number in 0..SMALL_FILES {
-        let folder = root.join(format!("small/{:02}", number % 50));
-        std::fs::create_dir_all(&folder)?;
-        std::fs::write(folder.join(format!("{number}.txt")), format!("{number}\n").repeat(number % 90))?;
+        let dir = root.join(format!("small/{:02}", number % 50));
+        std::fs::create_dir_all(&dir)?;
+        std::fs::write(dir.join(format!("{number}.txt")), format!("{number}\n").repeat(number % 90))?;
     }
     std::fs::write(root.join("Ä name with ünïcode and spaces"), "text\n")?;
     symlink("bin/sdm", root.join("link"))?;

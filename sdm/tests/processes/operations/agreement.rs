@@ -56,14 +56,14 @@ impl World {
         self.check_spare();
         self.check_trash();
         let trash: BTreeSet<&str> = self.trash.values().map(|kept| kept.placement.as_str()).collect();
-        for (number, _, folder) in &self.catalogued() {
-            let mut images = ovirt::read_images(folder);
+        for (number, _, dir) in &self.catalogued() {
+            let mut images = ovirt::read_images(dir);
             images.retain(|image| !trash.contains(image.name.as_str()));
-            ovirt::nothing_is_left_over(folder);
+            ovirt::nothing_is_left_over(dir);
             let here: Vec<_> = disks.iter().filter(|(name, _)| self.model[*name].domain == *number).collect();
             let placements: BTreeSet<&str> = here.iter().map(|(_, disk)| text_of(disk, "placement_id")).collect();
             let found: BTreeSet<&str> = images.iter().map(|image| image.name.as_str()).collect();
-            assert_eq!(found, placements, "folders in {}, and placements in the catalog", folder.display());
+            assert_eq!(found, placements, "directories in {}, and placements in the catalog", dir.display());
             for (name, disk) in here {
                 let image = images.iter().find(|image| image.name == text_of(disk, "placement_id"));
                 check_image(name, disk, image.expect("it was just compared"));
@@ -109,8 +109,9 @@ impl World {
             return;
         }
         let compared = crate::host::try_run("qemu-img", &["compare", "-f", format, "-F", "raw", path, text(content)]);
-        let told = String::from_utf8_lossy(&compared.stdout).into_owned() + &String::from_utf8_lossy(&compared.stderr);
-        assert!(compared.status.success(), "{what} is not what was written: {told}");
+        let output =
+            String::from_utf8_lossy(&compared.stdout).into_owned() + &String::from_utf8_lossy(&compared.stderr);
+        assert!(compared.status.success(), "{what} is not what was written: {output}");
         self.compared.borrow_mut().insert(asked);
     }
 }

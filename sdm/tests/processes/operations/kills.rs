@@ -231,13 +231,13 @@ impl Entries {
             let channel = tonic::transport::Endpoint::new(endpoint).expect("an address").connect_lazy();
             let mut client = EventServiceClient::new(channel);
             let once = v1::WatchEventsRequest { since_index: None, kind: String::new(), once: true };
-            let mut past = client.watch_events(once).await.expect("events are told").into_inner();
+            let mut past = client.watch_events(once).await.expect("events are streamed").into_inner();
             let mut now = 0;
-            while let Some(told) = past.message().await.expect("events are told") {
-                now = told.index;
+            while let Some(response) = past.message().await.expect("events are streamed") {
+                now = response.index;
             }
             let request = v1::WatchEventsRequest { since_index: Some(now), kind: String::new(), once: false };
-            client.watch_events(request).await.expect("events are told").into_inner()
+            client.watch_events(request).await.expect("events are streamed").into_inner()
         });
         Self { runtime, stream, seen: Vec::new() }
     }
@@ -262,12 +262,12 @@ impl Entries {
 
     /// Reads the next event. Returns false if none arrives by the deadline.
     fn next(&mut self, deadline: Instant) -> bool {
-        let told = self.runtime.block_on(async {
+        let response = self.runtime.block_on(async {
             let wait = deadline.saturating_duration_since(Instant::now());
             tokio::time::timeout(wait, self.stream.message()).await
         });
-        let Ok(Ok(Some(told))) = told else { return false };
-        for event in told.events {
+        let Ok(Ok(Some(response))) = response else { return false };
+        for event in response.events {
             let ours = ["txn-", "attempt-", "disk-", "placement-", "garbage-", "domain-", "attachment-"];
             if ours.iter().any(|kind| event.kind.starts_with(kind)) && self.seen.last() != Some(&event.index) {
                 self.seen.push(event.index);

@@ -36,7 +36,7 @@ impl Stands {
 #[derive(Debug)]
 pub struct Spare {
     pub name: String,
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     pub stands: Stands,
     /// Whether trash retention is disabled for the domain.
     keeps_nothing: bool,
@@ -58,16 +58,16 @@ pub struct InTrash {
 }
 
 /// The path to which a lost domain's directory is moved.
-fn away(folder: &Path) -> PathBuf {
-    folder.with_extension("away")
+fn away(dir: &Path) -> PathBuf {
+    dir.with_extension("away")
 }
 
 impl World {
     /// Number, name and directory of each domain that is both in the catalog and on storage.
     pub fn catalogued(&self) -> Vec<(usize, String, PathBuf)> {
-        let usual = self.domains.iter().cloned().enumerate().map(|(number, (name, folder))| (number, name, folder));
+        let usual = self.domains.iter().cloned().enumerate().map(|(number, (name, dir))| (number, name, dir));
         let spare = self.spare.as_ref().filter(|spare| spare.stands.has_disks());
-        usual.chain(spare.map(|spare| (SPARE, spare.name.clone(), spare.folder.clone()))).collect()
+        usual.chain(spare.map(|spare| (SPARE, spare.name.clone(), spare.dir.clone()))).collect()
     }
 
     /// The spare domain, which must exist.
@@ -87,14 +87,14 @@ impl World {
             (Stands::Active, Stands::Maintained) => self.spare_verb("maintenance"),
             (Stands::Maintained, Stands::Active) => self.spare_verb("activate"),
             (Stands::Detached, Stands::Active | Stands::Maintained) => {
-                self.sdm.done(&["domain", "attach", text(&self.spare().folder), "--local"]);
+                self.sdm.done(&["domain", "attach", text(&self.spare().dir), "--local"]);
                 self.spare_is_attached();
                 self.await_spare();
                 self.spare_stands(disk, wanted);
             }
             (Stands::Lost, Stands::Active | Stands::Maintained | Stands::Detached) => {
-                let folder = &self.spare().folder;
-                std::fs::rename(away(folder), folder).expect("it is there again");
+                let dir = &self.spare().dir;
+                std::fs::rename(away(dir), dir).expect("it is there again");
                 self.spare_is_attached();
                 self.await_spare();
                 self.spare_stands(disk, wanted);
@@ -126,9 +126,9 @@ impl World {
     fn lose_spare(&mut self) {
         // Collect garbage first, because an unreachable domain is not collected.
         self.settle();
-        let Spare { name, folder, .. } = self.spare();
-        std::fs::rename(folder, away(folder)).expect("it is taken away");
-        until("nobody reaches the spare domain", || {
+        let Spare { name, dir, .. } = self.spare();
+        std::fs::rename(dir, away(dir)).expect("it is taken away");
+        until("the spare domain is unreachable", || {
             let shown = self.sdm.done(&["domain", "show", name]);
             if shown["state"] == "unreachable" { Ok(()) } else { Err(shown.to_string()) }
         });
@@ -142,7 +142,7 @@ impl World {
 
     fn make_spare(&mut self, disk: &str) -> Stands {
         let name = Self::spare_name(disk);
-        let path = self.folder(&name);
+        let path = self.dir(&name);
         self.sdm.done(&["domain", "create", &name, "--path", text(&path), "--local"]);
         self.spare_is_made(disk);
         Stands::Active
@@ -153,9 +153,9 @@ impl World {
     pub fn spare_is_made(&mut self, disk: &str) {
         let name = Self::spare_name(disk);
         let made = self.sdm.done(&["domain", "show", &name]);
-        let folder = self.folder_of(&name).join(text_of(&made, "id"));
+        let dir = self.dir_of(&name).join(text_of(&made, "id"));
         let (stands, stash) = (Stands::Active, BTreeMap::new());
-        self.spare = Some(Spare { name, folder, stands, keeps_nothing: false, stash });
+        self.spare = Some(Spare { name, dir, stands, keeps_nothing: false, stash });
         self.await_spare();
     }
 
@@ -243,7 +243,7 @@ impl World {
         let shown = self.sdm.run(&["domain", "show", &spare.name]);
         if spare.stands == Stands::Detached {
             assert_eq!(shown.code, 3, "a detached domain is unknown: {shown:?}");
-            assert!(spare.folder.join("images").is_dir(), "its disks stay where they are");
+            assert!(spare.dir.join("images").is_dir(), "its disks stay where they are");
             return;
         }
         let shown = shown.result();
@@ -253,7 +253,7 @@ impl World {
         }
         assert_eq!(shown["maintenance"].is_object(), spare.stands == Stands::Maintained, "{shown}");
         assert_eq!(shown["retention_is_own"], spare.keeps_nothing, "{shown}");
-        let metadata = std::fs::read_to_string(spare.folder.join("dom_md/metadata")).expect("it has metadata");
+        let metadata = std::fs::read_to_string(spare.dir.join("dom_md/metadata")).expect("it has metadata");
         let described = format!("DESCRIPTION={}", spare.name);
         assert!(metadata.lines().any(|line| line == described), "no {described} in {metadata}");
     }

@@ -614,7 +614,7 @@ pub const OPERATIONS: &[Operation] = &[
             in_spare(world, disk);
             world.spare_stands(disk, Stands::Detached);
         },
-        line: |world, _| line(&["domain", "attach", World::text(&world.spare().folder), "--local"]),
+        line: |world, _| line(&["domain", "attach", World::text(&world.spare().dir), "--local"]),
         done: |world, _| world.spare_is_attached(),
         waits: false,
         in_place: false,
@@ -645,11 +645,11 @@ pub const OPERATIONS: &[Operation] = &[
         name: "domain create",
         prepare: |world, disk| {
             world.no_spare(disk);
-            world.folder(&World::spare_name(disk));
+            world.dir(&World::spare_name(disk));
         },
         line: |world, disk| {
             let name = World::spare_name(disk);
-            line(&["domain", "create", &name, "--path", World::text(&world.folder_of(&name)), "--local"])
+            line(&["domain", "create", &name, "--path", World::text(&world.dir_of(&name)), "--local"])
         },
         done: |world, disk| world.spare_is_made(disk),
         waits: true,

@@ -53,8 +53,8 @@ impl World {
     pub fn new(cluster: &Cluster, name: &str) -> Self {
         let domain = |number: u32| {
             let name = format!("{name}-{number}");
-            let folder = cluster.make_domain(&name);
-            (name, folder)
+            let dir = cluster.make_domain(&name);
+            (name, dir)
         };
         let domains = [domain(1), domain(2)];
         for (domain, _) in &domains {
@@ -83,12 +83,12 @@ impl World {
     }
 
     /// Creates a directory.
-    pub fn folder(&self, name: &str) -> PathBuf {
-        self.scratch.folder(name)
+    pub fn dir(&self, name: &str) -> PathBuf {
+        self.scratch.dir(name)
     }
 
     /// The path of the directory with this name.
-    pub fn folder_of(&self, name: &str) -> PathBuf {
+    pub fn dir_of(&self, name: &str) -> PathBuf {
         self.scratch.join(name)
     }
 

@@ -37,30 +37,30 @@ const DOMAIN_KEYS: [&str; 16] = [
 
 /// Reads a domain, asserts everything that oVirt relies on, and returns its volumes.
 #[track_caller]
-pub fn read_domain(folder: &Path) -> Vec<FoundVolume> {
-    read_images(folder).into_iter().flat_map(|image| image.chain).collect()
+pub fn read_domain(dir: &Path) -> Vec<FoundVolume> {
+    read_images(dir).into_iter().flat_map(|image| image.chain).collect()
 }
 
 /// Like `read_domain`, but returns the images.
 #[track_caller]
-pub fn read_images(folder: &Path) -> Vec<FoundImage> {
-    let id = folder.file_name().and_then(|name| name.to_str()).expect("the folder has a name");
+pub fn read_images(dir: &Path) -> Vec<FoundImage> {
+    let id = dir.file_name().and_then(|name| name.to_str()).expect("the directory has a name");
     assert!(is_uuid(id), "{id} is no name of a domain");
-    let keys = domain_keys(folder);
+    let keys = domain_keys(dir);
     let expect = |key: &str, value: &str| assert_eq!(keys[key], value, "{key} of {id}");
     expect("SDUUID", id);
     expect("VERSION", "5");
     expect("TYPE", "LOCALFS");
     expect("CLASS", "Data");
     expect("ROLE", "Regular");
-    expect("REMOTE_PATH", text(folder.parent().expect("it lies in a folder")));
+    expect("REMOTE_PATH", text(dir.parent().expect("it has a parent directory")));
     assert!(is_uuid(&keys["POOL_UUID"]), "POOL_UUID is {:?}", keys["POOL_UUID"]);
     for (file, bytes) in [("inbox", 16 << 20), ("outbox", 16 << 20), ("ids", 0), ("leases", 0)] {
-        let length = std::fs::metadata(folder.join("dom_md").join(file)).expect("vdsm wants it").len();
+        let length = std::fs::metadata(dir.join("dom_md").join(file)).expect("vdsm wants it").len();
         assert_eq!(length, bytes, "length of {file}");
     }
-    let visible = visible_names(&folder.join("images"));
-    let images: Vec<_> = visible.iter().map(|image| read_image(&folder.join("images").join(image), id)).collect();
+    let visible = visible_names(&dir.join("images"));
+    let images: Vec<_> = visible.iter().map(|image| read_image(&dir.join("images").join(image), id)).collect();
     check_sharing(&images);
     images
 }
@@ -86,16 +86,16 @@ fn check_sharing(images: &[FoundImage]) {
 
 /// Asserts that a fully collected domain has no images without volumes, and no dot names except sdm's marks.
 #[track_caller]
-pub fn nothing_is_left_over(folder: &Path) {
-    let hidden: Vec<_> = all_names(&folder.join("images")).into_iter().filter(|name| name.starts_with('.')).collect();
-    assert!(hidden.is_empty(), "left over in {}: {hidden:?}", folder.display());
-    for name in all_names(folder.parent().expect("it lies in a folder")) {
+pub fn nothing_is_left_over(dir: &Path) {
+    let hidden: Vec<_> = all_names(&dir.join("images")).into_iter().filter(|name| name.starts_with('.')).collect();
+    assert!(hidden.is_empty(), "left over in {}: {hidden:?}", dir.display());
+    for name in all_names(dir.parent().expect("it has a parent directory")) {
         assert!(!name.starts_with(".sdm"), "left over beside the domain: {name}");
     }
 }
 
-fn domain_keys(folder: &Path) -> BTreeMap<String, String> {
-    let content = std::fs::read_to_string(folder.join("dom_md/metadata")).expect("metadata is text");
+fn domain_keys(dir: &Path) -> BTreeMap<String, String> {
+    let content = std::fs::read_to_string(dir.join("dom_md/metadata")).expect("metadata is text");
     let lines: Vec<&str> = content.lines().collect();
     let (sum, others): (Vec<&str>, Vec<&str>) = lines.iter().partition(|line| line.starts_with("_SHA_CKSUM="));
     assert_eq!(sum, [format!("_SHA_CKSUM={}", sha1(&others.concat()))], "checksum of {content}");

@@ -20,23 +20,23 @@ const MARK: &str = ".sdm";
 
 /// Reads an image directory, and asserts that it contains exactly one chain of volumes.
 #[track_caller]
-pub fn read_image(folder: &Path, domain: &str) -> FoundImage {
-    let image = folder.file_name().and_then(|name| name.to_str()).expect("it has a name").to_owned();
+pub fn read_image(dir: &Path, domain: &str) -> FoundImage {
+    let image = dir.file_name().and_then(|name| name.to_str()).expect("it has a name").to_owned();
     assert!(is_uuid(&image), "{image} is no name of an image");
     let mut volumes = Vec::new();
-    for name in all_names(folder) {
+    for name in all_names(dir) {
         if name == MARK {
             continue;
         }
         let Some(volume) = name.strip_suffix(".meta") else {
             assert!(is_uuid(&name), "{image}/{name} is no name of a volume");
-            assert!(folder.join(format!("{name}.meta")).is_file(), "{image}/{name} has no .meta: vdsm thinks it new");
+            assert!(dir.join(format!("{name}.meta")).is_file(), "{image}/{name} has no .meta: vdsm thinks it new");
             continue;
         };
         assert!(is_uuid(volume), "{image}/{name} is of no volume");
-        let keys = volume_keys(&folder.join(&name));
+        let keys = volume_keys(&dir.join(&name));
         assert_eq!((keys["DOMAIN"].as_str(), keys["IMAGE"].as_str()), (domain, image.as_str()), "of {name}");
-        let found = FoundVolume { image: image.clone(), name: volume.to_owned(), file: folder.join(volume), keys };
+        let found = FoundVolume { image: image.clone(), name: volume.to_owned(), file: dir.join(volume), keys };
         found.check_file();
         volumes.push(found);
     }

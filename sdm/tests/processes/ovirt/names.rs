@@ -3,15 +3,15 @@
 use std::path::Path;
 
 /// The names that a glob matches.
-pub fn visible_names(folder: &Path) -> Vec<String> {
-    all_names(folder).into_iter().filter(|name| !name.starts_with('.')).collect()
+pub fn visible_names(dir: &Path) -> Vec<String> {
+    all_names(dir).into_iter().filter(|name| !name.starts_with('.')).collect()
 }
 
 /// All names, sorted.
-pub fn all_names(folder: &Path) -> Vec<String> {
-    let entries = std::fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+pub fn all_names(dir: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     let mut names: Vec<String> = entries
-        .map(|entry| entry.expect("a folder can be listed").file_name().into_string().expect("names are text"))
+        .map(|entry| entry.expect("a directory can be listed").file_name().into_string().expect("names are text"))
         .collect();
     names.sort();
     names

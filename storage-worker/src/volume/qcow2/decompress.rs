@@ -69,7 +69,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_answered(bytes in prop::collection::vec(any::<u8>(), 0..600), zstd in any::<bool>()) {
+        fn arbitrary_input_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..600), zstd in any::<bool>()) {
             let mut cluster = vec![0; 4096];
             let mut stored = if zstd { ZSTD_MAGIC.to_le_bytes().to_vec() } else { Vec::new() };
             stored.extend(bytes);
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_wants_gigabytes_is_refused_before_it_gets_them() {
+    fn oversized_frame_is_refused_before_allocating() {
         let mut frame = ZSTD_MAGIC.to_le_bytes().to_vec();
         frame.extend([0, 0xF8, 1, 0, 0]);
         assert!(zstd_window(&frame).is_some_and(|window| window > 1 << 40));

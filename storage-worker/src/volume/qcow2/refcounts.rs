@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refcount_that_was_set_is_read_back_and_its_neighbours_stay() {
+    fn setting_a_refcount_preserves_its_neighbors() {
         for order in 0..=6 {
             let mut block = vec![0xFF; 64];
             let neighbours = (refcount(&block, 2, order), refcount(&block, 4, order));

@@ -68,7 +68,7 @@ pub struct Cluster {
     pub domains: watch::Sender<BTreeMap<(String, String), wire::DomainReport>>,
     /// Hellos that members got: member, hello.
     pub hellos: watch::Sender<Vec<(String, wire::Hello)>>,
-    /// Workers that said goodbye, by name.
+    /// Workers that sent a goodbye, by name.
     pub goodbyes: watch::Sender<Vec<String>>,
     /// Pings that were answered.
     pub pongs: watch::Sender<u64>,

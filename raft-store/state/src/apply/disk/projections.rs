@@ -28,11 +28,11 @@ const TARGET_MISSING: [Reason; 3] = [Reason::DomainMissing, Reason::PlacementMis
 impl State {
     /// Commits a metadata-only transaction in the entry that begins it.
     pub(in crate::apply) fn commit_metadata_change(&mut self, turn: &mut ApplyContext, mut txn: Txn) {
-        let (disk, said) = match txn.spec.clone() {
+        let (disk, summary) = match txn.spec.clone() {
             Spec::RenameDisk { disk, name } => {
-                let said = format!("the disk was renamed to {name}");
+                let summary = format!("the disk was renamed to {name}");
                 self.change_disk(turn, disk, |row| row.name = name);
-                (disk, said)
+                (disk, summary)
             }
             Spec::DescribeDisk { disk, description } => {
                 self.change_disk(turn, disk, |row| row.description = description);
@@ -56,7 +56,10 @@ impl State {
             volumes: row.map(|row| row.volumes.clone()).unwrap_or_default(),
             ..Outcome::default()
         };
-        self.note(&mut txn, format!("committed: {said}; a worker updates the metadata on storage in the background"));
+        self.note(
+            &mut txn,
+            format!("committed: {summary}; a worker updates the metadata on storage in the background"),
+        );
         self.end(turn, txn, Phase::Committed(outcome));
     }
 
@@ -68,10 +71,10 @@ impl State {
         self.project(turn, placement);
     }
 
-    fn set_legality(&mut self, turn: &mut ApplyContext, id: VolumeId, legal: bool, said_by: &Txn) {
+    fn set_legality(&mut self, turn: &mut ApplyContext, id: VolumeId, legal: bool, request: &Txn) {
         let Some(row) = self.volumes.get(&id).cloned() else { return };
-        let by = if said_by.initiator.is_empty() { "an operator" } else { &said_by.initiator };
-        self.put_legality(row, legal, by, IllegalReason::from(said_by.reason.clone()));
+        let by = if request.initiator.is_empty() { "an operator" } else { &request.initiator };
+        self.put_legality(row, legal, by, IllegalReason::from(request.reason.clone()));
         let users: Vec<PlacementId> =
             self.users_of(id).filter_map(|disk| self.disks.get(&disk)).map(|disk| disk.placement).collect();
         for placement in users {

@@ -83,8 +83,8 @@ impl State {
     fn admit_worker(&mut self, turn: &mut ApplyContext, identity: &WorkerIdentity) -> Result<(), Refusal> {
         let clash = self.workers.values().filter(|other| other.is_live()).find(|other| {
             let same_name = other.identity.name == identity.name && other.identity.id != identity.id;
-            let copied_folder = other.identity.id == identity.id && other.identity.machine_id != identity.machine_id;
-            same_name || copied_folder
+            let copied_dir = other.identity.id == identity.id && other.identity.machine_id != identity.machine_id;
+            same_name || copied_dir
         });
         if let Some(other) = clash {
             let message = format!(

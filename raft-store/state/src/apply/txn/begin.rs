@@ -395,11 +395,11 @@ impl State {
             }
             other => {
                 let cause = other.err();
-                let said = cause.as_ref().map_or_else(
+                let detail = cause.as_ref().map_or_else(
                     || "the transaction now needs different locks".to_owned(),
                     |cause| cause.message.to_string(),
                 );
-                let mut refusal = changed(said);
+                let mut refusal = changed(detail);
                 if let Some(cause) = cause.filter(|cause| !cause.hint.is_empty()) {
                     #[expect(clippy::disallowed_methods, reason = "the search only shortens a hint")]
                     let again =

@@ -395,7 +395,7 @@ impl State {
         let trash = self.trashed(&disk, retention);
         let mut outcome = Outcome { domain, disk: Some(id), volumes: disk.volumes.clone(), ..Outcome::default() };
         if let Some(placement) = self.placements.get(&disk.placement).cloned() {
-            let told = self
+            let in_flight = self
                 .projections
                 .get(&placement.id)
                 .filter(|row| row.work.attempt.is_some() || !row.work.late.is_empty())
@@ -407,8 +407,8 @@ impl State {
                 self.put_garbage(row.clone());
                 // Two attempts would write the same files, so the next starts only after this one reports or is
                 // abandoned.
-                if let Some(told) = told {
-                    self.put_projection(told);
+                if let Some(in_flight) = in_flight {
+                    self.put_projection(in_flight);
                 }
                 self.project_trash(&row);
             }

@@ -89,8 +89,8 @@ impl State {
     fn with_forgotten_domain_hint(&self, txn: &Txn, refusal: Refusal) -> Refusal {
         let Spec::CreateDomain { path, .. } = &txn.spec else { return refusal };
         #[expect(clippy::disallowed_methods, reason = "the search only selects a hint")]
-        let told = |id: DomainId| refusal.message.as_str().contains(&id.to_string());
-        let Some(row) = self.forgotten.values().find(|row| row.path == *path && told(row.domain)) else {
+        let is_mentioned = |id: DomainId| refusal.message.as_str().contains(&id.to_string());
+        let Some(row) = self.forgotten.values().find(|row| row.path == *path && is_mentioned(row.domain)) else {
             return refusal;
         };
         let seconds = self.meta.clock_ms.saturating_sub(row.at_ms) / 1000;
@@ -109,7 +109,7 @@ impl State {
         owner: Owner,
         worker: WorkerId,
         reason: &str,
-        said: &str,
+        message: &str,
     ) -> Option<Refusal> {
         // An earlier attempt may have marked the domain released. In that case, wait for the storage.
         let is_first = self.work_of(owner).is_some_and(|work| work.pinned.is_none() && work.attempts <= 1);
@@ -122,7 +122,7 @@ impl State {
         if self.workers.values().any(|row| row.identity.id != worker && row.reaches(*domain)) {
             return None;
         }
-        Some(Refusal::new(Class::Precondition, Reason::DomainMissing, said).hint(format!(
+        Some(Refusal::new(Class::Precondition, Reason::DomainMissing, message).hint(format!(
             "remount the storage, then repeat under a new request id; if it is permanently lost: sdm domain \
                  forget {name} --confirm {name} --reason TEXT"
         )))

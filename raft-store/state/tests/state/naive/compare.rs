@@ -145,7 +145,7 @@ fn shown_work(state: &State, id: TxnId) -> Option<&work::Work> {
 }
 
 fn take(attempt: &mut Attempt, shown: Option<&work::Attempt>, state: &State) -> Result<(), String> {
-    let shown = shown.ok_or("nobody was told to do what somebody could")?;
+    let shown = shown.ok_or("no assignment, although a worker is available")?;
     attempt.token = shown.token;
     attempt.worker = state.worker_label(shown.worker);
     attempt.source = shown.source_worker.map(|worker| state.worker_label(worker));

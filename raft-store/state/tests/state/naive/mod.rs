@@ -51,7 +51,7 @@ pub struct Worker {
     pub session: Option<SessionRef>,
     pub reaches: Vec<DomainId>,
     /// Domains that the worker reported on, including unreachable ones.
-    pub told: Vec<DomainId>,
+    pub reported: Vec<DomainId>,
 }
 
 #[derive(Clone, Debug)]
@@ -142,7 +142,7 @@ pub struct Garbage {
 pub struct Plan {
     pub id: u64,
     pub until: u64,
-    /// What each row said: its id, its placement, whether it was held (never), when it was due.
+    /// The fields of each row: its id, its placement, whether it was held (never), when it was due.
     pub rows: Vec<(Token, PlacementId, u64)>,
     pub applied: bool,
 }

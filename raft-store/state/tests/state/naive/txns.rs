@@ -345,7 +345,7 @@ impl Naive {
         let Some(at) = self.workers.iter().position(|worker| worker.session == Some(session)) else { return };
         self.workers[at].session = None;
         self.workers[at].reaches.clear();
-        self.workers[at].told.clear();
+        self.workers[at].reported.clear();
         self.workers_changed = true;
         let name = self.workers[at].name.clone();
         let has =

@@ -63,7 +63,7 @@ pub struct Away {
     pub disks: BTreeMap<DiskId, BookDisk>,
     pub retention_ms: Option<u64>,
     /// A failed attach reported that the domain's mark may name this cluster.
-    pub told_of_mark: bool,
+    pub warned_of_mark: bool,
 }
 
 /// A disk's attachment to a host.

@@ -18,9 +18,9 @@ use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::txn::Spec;
 use std::collections::BTreeSet;
 
-type Told = Result<(), String>;
+type Checked = Result<(), String>;
 
-fn same<T: PartialEq + std::fmt::Debug>(what: &str, book: &T, state: &T) -> Told {
+fn same<T: PartialEq + std::fmt::Debug>(what: &str, book: &T, state: &T) -> Checked {
     if book == state { Ok(()) } else { Err(format!("{what}: the book has {book:?}, the state {state:?}")) }
 }
 
@@ -35,7 +35,7 @@ fn is_rebased_early(state: &State, disk: &Disk, volume: &Volume, backing: Option
 
 impl Book {
     /// Checks everything that users can see.
-    pub fn check(&mut self, state: &State, storage: &Storage) -> Told {
+    pub fn check(&mut self, state: &State, storage: &Storage) -> Checked {
         let ids: BTreeSet<DiskId> = state.disks.values().map(|disk| disk.id).collect();
         same("disks", &self.disks.keys().copied().collect(), &ids)?;
         for disk in state.disks.values() {
@@ -54,20 +54,20 @@ impl Book {
         storage: &Storage,
         (disk, placement): (&Disk, &Placement),
         row: &BookDisk,
-    ) -> Told {
+    ) -> Checked {
         let what = |word: &str| format!("{word} of disk {}", row.name);
         same(&what("name"), &row.name.as_str(), &disk.name.as_str())?;
         same(&what("words"), &row.about, &disk.description)?;
         same(&what("domain"), &row.domain, &placement.domain)?;
         same(&what("template"), &row.template, &disk.template)?;
-        let folder = placement.id.to_string();
-        if storage.folder(placement.domain, &folder).is_none_or(|folder| folder.made_by != placement.token) {
-            return Err(format!("disk {} is in the catalog, and its folder is not on the storage", row.name));
+        let dir = placement.id.to_string();
+        if storage.dir(placement.domain, &dir).is_none_or(|dir| dir.made_by != placement.token) {
+            return Err(format!("disk {} is in the catalog, but its directory is not on the storage", row.name));
         }
         for id in &disk.volumes {
             let volume = state.volumes.get(id).ok_or("a volume has no row")?;
             same(&what("legality"), &!self.illegal.contains(id), &volume.legal)?;
-            let file = storage.file(placement.domain, &folder, *id).ok_or_else(|| what("a missing file"))?;
+            let file = storage.file(placement.domain, &dir, *id).ok_or_else(|| what("a missing file"))?;
             let backed = file.backing == volume.parent || is_rebased_early(state, disk, volume, file.backing);
             let fits = file.format == volume.format && backed && file.size >= volume.virtual_size;
             if !fits {
@@ -82,10 +82,10 @@ impl Book {
         same(&what("content"), &row.blocks, &seen(storage, placement, leaf.id, row.size)?)?;
         let names = |names: Vec<(String, u64)>| names;
         let book = names(row.shots.iter().map(|shot| (shot.name.clone(), shot.size)).collect());
-        let told = state
+        let actual = state
             .snapshots_of(disk)
             .filter_map(|volume| Some((volume.snapshot.as_ref()?.name.to_string(), volume.virtual_size)));
-        same(&what("snapshots"), &book, &names(told.collect()))?;
+        same(&what("snapshots"), &book, &names(actual.collect()))?;
         for shot in &row.shots {
             let seen = seen(storage, placement, shot.volume, shot.size)?;
             same(&what(&format!("snapshot {}", shot.name)), &shot.blocks, &seen)?;
@@ -93,14 +93,14 @@ impl Book {
         Ok(())
     }
 
-    fn check_domains(&self, state: &State) -> Told {
+    fn check_domains(&self, state: &State) -> Checked {
         let book: BTreeSet<_> = self.domains.iter().map(|(id, row)| (*id, row.name.clone(), row.active)).collect();
-        let told = state.domains.values().map(|row| (row.id, row.name.to_string(), row.state.is_active())).collect();
-        same("domains", &book, &told)
+        let actual = state.domains.values().map(|row| (row.id, row.name.to_string(), row.state.is_active())).collect();
+        same("domains", &book, &actual)
     }
 
-    fn check_hosts(&self, state: &State) -> Told {
-        let told: Vec<Attached> = state
+    fn check_hosts(&self, state: &State) -> Checked {
+        let actual: Vec<Attached> = state
             .attachments
             .values()
             .map(|at| Attached {
@@ -120,20 +120,20 @@ impl Book {
             rows.sort_by_key(|at| (at.disk, at.host));
             rows
         };
-        same("attachments", &sorted(self.attached.clone()), &sorted(told))?;
+        same("attachments", &sorted(self.attached.clone()), &sorted(actual))?;
         for (at, name) in WORKERS.iter().enumerate() {
             let row = state.workers.get(&world::worker_id(name));
-            let told =
+            let actual =
                 (row.is_some(), row.is_some_and(|row| row.is_live()), row.is_some_and(|row| row.draining.is_some()));
             let host = &self.hosts[at];
-            same(&format!("worker {name}"), &(host.known, host.live, host.drained), &told)?;
+            same(&format!("worker {name}"), &(host.known, host.live, host.drained), &actual)?;
         }
         Ok(())
     }
 
     /// Checks that trash is restorable until its deletion is assigned, and that no deletion is assigned early or during
     /// a hold.
-    fn check_trash(&mut self, state: &State, storage: &Storage) -> Told {
+    fn check_trash(&mut self, state: &State, storage: &Storage) -> Checked {
         let now = state.meta.clock_ms;
         let mut gone = Vec::new();
         for (id, trash) in &mut self.trash {
@@ -169,8 +169,8 @@ impl Book {
             self.trash.remove(&id);
         }
         let known: BTreeSet<_> = self.trash.keys().copied().collect();
-        let told = state.garbage.values().filter(|row| row.trash.is_some()).map(|row| row.id).collect();
-        same("trash", &known, &told)?;
+        let actual = state.garbage.values().filter(|row| row.trash.is_some()).map(|row| row.id).collect();
+        same("trash", &known, &actual)?;
         let held = state.garbage.values().filter(|row| row.held.is_some()).map(|row| row.id).collect();
         self.held.retain(|id| state.garbage.contains(id));
         same("what is held", &self.held, &held)

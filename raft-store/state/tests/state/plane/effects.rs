@@ -38,7 +38,7 @@ pub fn host_of(worker: WorkerId) -> usize {
     WORKERS.iter().position(|name| world::worker_id(name) == worker).unwrap_or_default()
 }
 
-type Told = Result<(), String>;
+type Checked = Result<(), String>;
 
 impl Moment<'_> {
     /// How large the disk is that was made.
@@ -51,8 +51,8 @@ impl Moment<'_> {
     fn seen_before(&self, disk: DiskId, volume: VolumeId) -> Result<(Blocks, u64), String> {
         let row = self.before.disks.get(&disk).ok_or("the disk was not there")?;
         let placement = self.before.placements.get(&row.placement).ok_or("it lay nowhere")?;
-        let folder = placement.id.to_string();
-        let seen = self.storage.seen(placement.domain, &folder, volume).ok_or("its bytes are gone")?;
+        let dir = placement.id.to_string();
+        let seen = self.storage.seen(placement.domain, &dir, volume).ok_or("its bytes are gone")?;
         let size = self.before.volumes.get(&volume).map(|row| row.virtual_size).ok_or("no such volume")?;
         Ok((seen, size))
     }
@@ -64,7 +64,7 @@ impl Book {
     }
 
     /// Records a committed operation.
-    pub fn done(&mut self, spec: &Spec, outcome: &Outcome, moment: &Moment<'_>) -> Told {
+    pub fn done(&mut self, spec: &Spec, outcome: &Outcome, moment: &Moment<'_>) -> Checked {
         match spec {
             Spec::CreateDomain { name, path, .. } => {
                 let id = outcome.domain.ok_or("no domain was made")?;
@@ -136,7 +136,7 @@ impl Book {
         Ok(())
     }
 
-    fn put_new(&mut self, outcome: &Outcome, disk: BookDisk) -> Told {
+    fn put_new(&mut self, outcome: &Outcome, disk: BookDisk) -> Checked {
         let id = outcome.disk.ok_or("no disk was made")?;
         let known = self.disks.contains_key(&id) || self.trash.values().any(|trash| trash.id == id);
         if known {
@@ -157,7 +157,7 @@ impl Book {
         }
     }
 
-    fn deleted(&mut self, id: DiskId, moment: &Moment<'_>) -> Told {
+    fn deleted(&mut self, id: DiskId, moment: &Moment<'_>) -> Checked {
         let disk = self.disks.remove(&id).ok_or("there was none")?;
         if self.attached.iter().any(|at| at.disk == id) {
             return Err(format!("disk {} was deleted while a host has it", disk.name));
@@ -177,7 +177,7 @@ impl Book {
         Ok(())
     }
 
-    fn reverted(&mut self, id: DiskId, volume: VolumeId, moment: &Moment<'_>) -> Told {
+    fn reverted(&mut self, id: DiskId, volume: VolumeId, moment: &Moment<'_>) -> Checked {
         let (blocks, size) = self.content(id, Some(volume), moment)?;
         let chain = moment.before.disks.get(&id).map(|row| row.volumes.clone()).unwrap_or_default();
         let place = |volume: VolumeId| chain.iter().position(|known| *known == volume);
@@ -187,7 +187,7 @@ impl Book {
         Ok(())
     }
 
-    fn domain_changed(&mut self, change: &DomainChange, moment: &Moment<'_>) -> Told {
+    fn domain_changed(&mut self, change: &DomainChange, moment: &Moment<'_>) -> Checked {
         let id = change.domain();
         match change {
             DomainChange::Maintenance { .. } => self.domains.get_mut(&id).ok_or("no domain")?.active = false,
@@ -210,7 +210,7 @@ impl Book {
                     catalog,
                     disks: disks.collect(),
                     retention_ms: row.retention_ms,
-                    told_of_mark: false,
+                    warned_of_mark: false,
                 };
                 self.disks.retain(|_, disk| !here(disk));
                 self.away.insert(id, away);
@@ -225,7 +225,7 @@ impl Book {
         Ok(())
     }
 
-    fn attached_domain(&mut self, attach: &AttachDomain) -> Told {
+    fn attached_domain(&mut self, attach: &AttachDomain) -> Checked {
         let away = self.away.remove(&attach.domain).ok_or("it was not away")?;
         self.stale.push((attach.domain, away.clone()));
         let (name, path) = (attach.name.to_string(), attach.path.clone());
@@ -238,7 +238,7 @@ impl Book {
         Ok(())
     }
 
-    fn attachment_changed(&mut self, change: &AttachmentChange) -> Told {
+    fn attachment_changed(&mut self, change: &AttachmentChange) -> Checked {
         match change {
             AttachmentChange::Attach { disk, worker, access, session } => {
                 let write = *access == Access::Write;
@@ -275,7 +275,7 @@ impl Book {
         }
     }
 
-    fn garbage_ordered(&mut self, order: &GarbageOrder, moment: &Moment<'_>) -> Told {
+    fn garbage_ordered(&mut self, order: &GarbageOrder, moment: &Moment<'_>) -> Checked {
         match order {
             GarbageOrder::RestoreDisk { garbage, name } => {
                 let trash = self.trash.remove(garbage).ok_or("what was restored was not in the trash")?;

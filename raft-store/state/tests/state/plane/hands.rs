@@ -3,8 +3,8 @@
 
 use super::storage::BLOCK;
 use super::storage::Blocks;
+use super::storage::Directory;
 use super::storage::File;
-use super::storage::Folder;
 use super::storage::Storage;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -88,7 +88,8 @@ pub fn do_order(storage: &mut Storage, assignment: &Assignment, reach: Reach, se
         Order::Resize { target, placement, made_by, volume, new_size } => {
             match grow(storage, target.domain, (*placement, *made_by), volume, *new_size) {
                 Err("linked") => {
-                    let refusal = Refusal::new(Class::Precondition, Reason::VolumeShared, "an older folder links it");
+                    let refusal =
+                        Refusal::new(Class::Precondition, Reason::VolumeShared, "an older directory links it");
                     return Some(Report::Refused(refusal));
                 }
                 grown => grown,
@@ -136,8 +137,8 @@ pub fn failed(why: &str) -> Report {
     Report::Failed { reason: "IO_FAILED".into(), message: why.into(), hint: String::new() }
 }
 
-fn result(storage: &Storage, domain: DomainId, folder: &str, row: &Volume) -> Result<VolumeResult, &'static str> {
-    let file = storage.file(domain, folder, row.id).ok_or("a file is missing")?;
+fn result(storage: &Storage, domain: DomainId, dir: &str, row: &Volume) -> Result<VolumeResult, &'static str> {
+    let file = storage.file(domain, dir, row.id).ok_or("a file is missing")?;
     Ok(VolumeResult {
         volume: row.id,
         virtual_size: file.size,
@@ -158,8 +159,8 @@ fn publish(
     let words = words_of(&new.description, &new.disk_description, rows);
     let place = storage.open(new.target.domain)?;
     let name = if own.reach == Reach::End { new.placement.to_string() } else { new.dot_name.clone() };
-    place.folders.remove(&new.dot_name);
-    place.folders.entry(name.clone()).or_insert(Folder { made_by: own.token, txn: own.txn, files, words });
+    place.dirs.remove(&new.dot_name);
+    place.dirs.entry(name.clone()).or_insert(Directory { made_by: own.token, txn: own.txn, files, words });
     rows.iter().map(|row| result(storage, new.target.domain, &name, row)).collect()
 }
 
@@ -173,7 +174,7 @@ fn build(
     storage.open(new.target.domain)?;
     let from = source.map(|source| source_of(storage, source.placement, &source.source)).transpose()?;
     let number = |id: &VolumeId| {
-        from.as_ref().and_then(|folder: &Folder| folder.files.get(id)).copied().ok_or("the source lacks a file")
+        from.as_ref().and_then(|dir: &Directory| dir.files.get(id)).copied().ok_or("the source lacks a file")
     };
     let mut files = BTreeMap::new();
     for layer in layers {
@@ -212,14 +213,14 @@ fn build(
 }
 
 /// Returns the source directory. Its contents are the same whether it is read locally or served.
-fn source_of(storage: &mut Storage, placement: PlacementId, source: &CopySource) -> Result<Folder, &'static str> {
+fn source_of(storage: &mut Storage, placement: PlacementId, source: &CopySource) -> Result<Directory, &'static str> {
     let name = placement.to_string();
-    let ours = |place: &&super::storage::Place| place.given_up.is_none() && place.folders.contains_key(&name);
+    let ours = |place: &&super::storage::Place| place.given_up.is_none() && place.dirs.contains_key(&name);
     let place = match source {
         CopySource::Local(target) => storage.domains.get(&target.domain).filter(ours),
         CopySource::Pull { .. } => storage.domains.values().find(ours),
     };
-    place.and_then(|place| place.folders.get(&name)).cloned().ok_or("the source is not there")
+    place.and_then(|place| place.dirs.get(&name)).cloned().ok_or("the source is not there")
 }
 
 fn copy(
@@ -247,7 +248,7 @@ fn receive(
     sent: Option<&Blocks>,
 ) -> Result<Vec<VolumeResult>, &'static str> {
     storage.open(new.target.domain)?;
-    let blocks = sent.cloned().ok_or("nobody sends it")?;
+    let blocks = sent.cloned().ok_or("there is no sender")?;
     let file = storage.add(File { format: row.format, size: row.file_size, backing: None, blocks });
     // The virtual size is known only after the data has arrived.
     let row = Volume { virtual_size: row.file_size, ..row.clone() };
@@ -263,8 +264,8 @@ fn grow(
 ) -> Result<Vec<VolumeResult>, &'static str> {
     let name = placement.to_string();
     let place = storage.open(domain)?;
-    let folder = place.folders.get(&name).filter(|folder| folder.made_by == made_by).ok_or("another folder")?;
-    let number = *folder.files.get(&row.id).ok_or("the file is missing")?;
+    let dir = place.dirs.get(&name).filter(|dir| dir.made_by == made_by).ok_or("another directory")?;
+    let number = *dir.files.get(&row.id).ok_or("the file is missing")?;
     if storage.links(number) > 1 {
         return Err("linked");
     }
@@ -283,9 +284,9 @@ fn merge(
 ) -> Result<Vec<VolumeResult>, &'static str> {
     let name = placement.to_string();
     let place = storage.open(domain)?;
-    let folder = place.folders.get(&name).filter(|folder| folder.made_by == made_by).ok_or("another folder")?;
+    let dir = place.dirs.get(&name).filter(|dir| dir.made_by == made_by).ok_or("another directory")?;
     let [.., base, top] = volumes else { return Err("two volumes are merged") };
-    let number = |row: &Volume| folder.files.get(&row.id).copied().ok_or("the file is missing");
+    let number = |row: &Volume| dir.files.get(&row.id).copied().ok_or("the file is missing");
     let (base, child) = (number(base)?, number(top)?);
     if !settle_only {
         let blocks = storage.flattened(&[&storage.files[base], &storage.files[child]]);
@@ -301,8 +302,8 @@ fn project(
     words: String,
 ) -> Result<Vec<VolumeResult>, &'static str> {
     let place = storage.open(domain)?;
-    let folder = place.folders.get_mut(&placement.to_string()).filter(|folder| folder.made_by == made_by);
-    folder.ok_or("another folder")?.words = words;
+    let dir = place.dirs.get_mut(&placement.to_string()).filter(|dir| dir.made_by == made_by);
+    dir.ok_or("another directory")?.words = words;
     Ok(Vec::new())
 }
 
@@ -317,10 +318,10 @@ fn delete(
         return Ok(Vec::new());
     }
     let place = storage.open(domain)?;
-    place.folders.remove(dot_name);
+    place.dirs.remove(dot_name);
     let name = placement.map(|id| id.to_string()).unwrap_or_default();
-    if place.folders.get(&name).is_some_and(|folder| folder.made_by == made_by) {
-        place.folders.remove(&name);
+    if place.dirs.get(&name).is_some_and(|dir| dir.made_by == made_by) {
+        place.dirs.remove(&name);
     }
     Ok(Vec::new())
 }

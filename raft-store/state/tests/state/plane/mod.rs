@@ -38,7 +38,7 @@ use sdm_state::tables::workers::WorkerChange;
 use sdm_state::tables::workers::WorkerIdentity;
 use std::collections::BTreeMap;
 use storage::Blocks;
-use storage::Folder;
+use storage::Directory;
 use storage::Storage;
 
 pub const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
@@ -148,7 +148,7 @@ pub struct History {
     pub coverage: Coverage,
 }
 
-type Told<T = ()> = Result<T, String>;
+type Checked<T = ()> = Result<T, String>;
 
 impl History {
     pub fn new(base: &Founded) -> Self {
@@ -172,7 +172,7 @@ impl History {
     }
 
     /// Runs the steps, each seeded by its own number, and then heals everything.
-    pub fn take_all(&mut self, steps: &[u64]) -> Told {
+    pub fn take_all(&mut self, steps: &[u64]) -> Checked {
         self.dice = Dice(steps.first().copied().unwrap_or_default());
         self.prelude()?;
         for step in steps {
@@ -187,7 +187,7 @@ impl History {
     }
 
     /// Applies one entry and checks the result.
-    fn apply(&mut self, command: Command) -> Told<Reply> {
+    fn apply(&mut self, command: Command) -> Checked<Reply> {
         self.story.push(format!("{:>7} ms  {command:?}", self.now_ms));
         self.index += 1;
         let entropy = [u8::try_from(self.index % 251).unwrap_or_default(); 16];
@@ -243,7 +243,7 @@ impl History {
     }
 
     /// Processes the transactions that ended with this entry, in request order.
-    fn outcomes(&mut self, before: &State) -> Told {
+    fn outcomes(&mut self, before: &State) -> Checked {
         let after = self.state.clone();
         let mut rows: Vec<_> = after.txns.values().collect();
         rows.sort_by_key(|txn| txn.began_index);
@@ -281,14 +281,14 @@ impl History {
 
     /// A file keeps the size that a failed resize gave it; data past the catalog's size is not read. A failed attach
     /// must report if it marked the domain on storage.
-    fn not_done(&mut self, spec: &Spec, phase: &Phase) -> Told {
+    fn not_done(&mut self, spec: &Spec, phase: &Phase) -> Checked {
         if let (Spec::Domain(DomainChange::Attach(attach)), Phase::Aborted(refusal)) = (spec, phase)
             && let Some(away) = self.book.away.get_mut(&attach.domain)
         {
             let taken = self.storage.domains.get(&attach.domain).is_some_and(|place| place.given_up.is_none());
-            away.told_of_mark |= refusal.message.as_str().contains("may still name this cluster");
-            if taken && !away.told_of_mark {
-                return Err(format!("domain {} was taken, and nobody is told: {refusal}", attach.name));
+            away.warned_of_mark |= refusal.message.as_str().contains("may still name this cluster");
+            if taken && !away.warned_of_mark {
+                return Err(format!("domain {} was taken without a warning: {refusal}", attach.name));
             }
         }
         if let Spec::ResizeDisk { disk, size } = spec
@@ -310,8 +310,8 @@ impl History {
             }
             let file = self.state.disks.get(&guest.0).and_then(|disk| {
                 let placement = self.state.placements.get(&disk.placement)?;
-                let folder = self.storage.folder(placement.domain, &placement.id.to_string())?;
-                folder.files.get(disk.volumes.last()?).copied()
+                let dir = self.storage.dir(placement.domain, &placement.id.to_string())?;
+                dir.files.get(disk.volumes.last()?).copied()
             });
             if let Some(file) = file {
                 self.guests.insert(guest, file);
@@ -324,7 +324,7 @@ impl History {
         }
     }
 
-    fn begin(&mut self, spec: Spec) -> Told<TxnId> {
+    fn begin(&mut self, spec: Spec) -> Checked<TxnId> {
         // If more transactions ended in one millisecond than are kept, the newest could be pruned at once. Prevent
         // that.
         let ended_now = self.state.txns.values().filter(|txn| txn.finished_ms == self.now_ms).count();
@@ -375,7 +375,7 @@ impl History {
         Ok(id)
     }
 
-    fn arrive(&mut self, at: usize, rebooted: bool) -> Told {
+    fn arrive(&mut self, at: usize, rebooted: bool) -> Checked {
         let machine = &mut self.machines[at];
         machine.process += 1;
         machine.boot += u32::from(rebooted);
@@ -402,7 +402,7 @@ impl History {
 
     /// Reboots all hosts, completes all orders and runs all collectors. Everything must end, and the storage must match
     /// the catalog exactly.
-    fn heal(&mut self) -> Told {
+    fn heal(&mut self) -> Checked {
         for client in self.clients.clone() {
             self.apply(Command::CloseSession(client))?;
         }
@@ -447,7 +447,7 @@ impl History {
         Err(format!("it does not end: {open:?}; garbage {:?}", self.state.garbage.values().collect::<Vec<_>>()))
     }
 
-    fn do_all(&mut self, at: usize) -> Told {
+    fn do_all(&mut self, at: usize) -> Checked {
         let Some(session) = self.machines[at].session else { return Ok(()) };
         self.look_around(at, session)?;
         for assignment in self.state.assignments(crate::world::worker_id(WORKERS[at]), 256) {
@@ -459,14 +459,14 @@ impl History {
 
     /// Whether it is no longer known if the attempt that made this directory committed. Such a directory is reported
     /// but never deleted.
-    fn may_have_won(&self, folder: &Folder) -> bool {
-        match self.state.txns.get(&folder.txn) {
+    fn may_have_won(&self, dir: &Directory) -> bool {
+        match self.state.txns.get(&dir.txn) {
             None => true,
             Some(txn) => matches!(txn.spec, Spec::CloneLinked { snapshot: None, .. }),
         }
     }
 
-    fn nothing_is_left(&self) -> Told {
+    fn nothing_is_left(&self) -> Checked {
         let state = &self.state;
         invariants::check(state).map_err(|wrong| wrong.join("; "))?;
         if !state.locks.is_empty() || !state.jobs.is_empty() {
@@ -476,34 +476,31 @@ impl History {
             if let Some(away) = self.book.away.get(id) {
                 // Late attempts may have left files behind; the next cluster to attach the domain audits it.
                 let kept =
-                    away.catalog.contents.placements.iter().all(|row| place.folders.contains_key(&row.id.to_string()));
-                if !kept || (place.given_up.is_none() && !away.told_of_mark) {
+                    away.catalog.contents.placements.iter().all(|row| place.dirs.contains_key(&row.id.to_string()));
+                if !kept || (place.given_up.is_none() && !away.warned_of_mark) {
                     return Err(format!("detached domain {} is not whole", place.name));
                 }
                 continue;
             }
             let Some(domain) = state.domains.get(id) else {
-                return Err(format!("a folder of domain {} is on the storage that nobody knows", place.name));
+                return Err(format!("domain {} has an unknown directory on the storage", place.name));
             };
             if place.given_up.is_some() || place.name != domain.name.as_str() {
                 return Err(format!("domain {} is {place:?} on the storage", domain.name));
             }
-            for (name, folder) in &place.folders {
+            for (name, dir) in &place.dirs {
                 let row = state.placements.values().find(|row| row.id.to_string() == *name);
                 let disk = row.and_then(|row| state.disks.get(&row.disk));
                 let Some(disk) = disk else {
-                    if self.may_have_won(folder) {
+                    if self.may_have_won(dir) {
                         continue;
                     }
-                    return Err(format!(
-                        "folder {name} made by {} is on the storage that nobody knows",
-                        folder.made_by
-                    ));
+                    return Err(format!("unknown directory {name} made by {} is on the storage", dir.made_by));
                 };
                 let volumes: Vec<_> = disk.volumes.iter().filter_map(|id| state.volumes.get(id)).cloned().collect();
                 let words = hands::words_of(disk.name.as_str(), &disk.description, &volumes);
-                if folder.words != words {
-                    return Err(format!("beside disk {} stands: {}; it should be: {words}", disk.name, folder.words));
+                if dir.words != words {
+                    return Err(format!("beside disk {} stands: {}; it should be: {words}", disk.name, dir.words));
                 }
             }
         }

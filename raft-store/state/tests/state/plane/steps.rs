@@ -1,8 +1,8 @@
 //! Generates the random steps of a history, both valid and invalid, from each step's seed.
 
+use super::Checked;
 use super::Hanging;
 use super::History;
-use super::Told;
 use super::WORKERS;
 use super::book::Away;
 use super::hands::Reach;
@@ -10,7 +10,7 @@ use super::hands::failed;
 use super::hands::guest_writes;
 use super::hands::hash_of;
 use super::storage::BLOCK;
-use super::storage::Folder;
+use super::storage::Directory;
 use crate::world;
 use crate::world::name;
 use sdm_proto::ids::DiskId;
@@ -49,7 +49,7 @@ const BLOCKS_MAX: u64 = 7;
 
 impl History {
     /// Sets up the workers and disks that most histories begin with.
-    pub(super) fn prelude(&mut self) -> Told {
+    pub(super) fn prelude(&mut self) -> Checked {
         self.arrive(0, false)?;
         self.arrive(1, false)?;
         for number in 0..2 {
@@ -65,7 +65,7 @@ impl History {
         usize::try_from(self.dice.below(3)).unwrap_or_default()
     }
 
-    pub(super) fn take(&mut self) -> Told {
+    pub(super) fn take(&mut self) -> Checked {
         // Time advances in a separate entry, so that its effects are seen before the next command.
         if self.dice.chance(25) {
             let most = [50, 900, 4_000, 30_000, 110_000][usize::try_from(self.dice.below(5)).unwrap_or(0)];
@@ -89,7 +89,7 @@ impl History {
                 let (at, rebooted) = (self.at(), self.dice.chance(30));
                 self.machine_starts(at, rebooted)
             }
-            73..=76 => self.somebody_is_lost(),
+            73..=76 => self.lose_session(),
             77..=79 => self.late_hands(),
             80..=82 => {
                 let Some((session, token, report)) = self.dice.pick(&self.reported.clone()) else { return Ok(()) };
@@ -108,7 +108,7 @@ impl History {
     }
 
     /// Usually completes pending work at once, so that histories make progress.
-    fn often_done(&mut self) -> Told {
+    fn often_done(&mut self) -> Checked {
         if self.dice.chance(70) {
             for at in 0..WORKERS.len() {
                 self.do_all(at)?;
@@ -117,7 +117,7 @@ impl History {
         Ok(())
     }
 
-    fn machine_starts(&mut self, at: usize, rebooted: bool) -> Told {
+    fn machine_starts(&mut self, at: usize, rebooted: bool) -> Checked {
         if rebooted {
             self.hanging.retain(|hanging| hanging.host != at);
         } else {
@@ -128,7 +128,7 @@ impl History {
     }
 
     /// All domains but one are reached, another one each time.
-    pub(super) fn look_around(&mut self, _at: usize, session: SessionRef) -> Told {
+    pub(super) fn look_around(&mut self, _at: usize, session: SessionRef) -> Checked {
         let beyond = self.dice.below(8);
         let domains: Vec<DomainId> = self.state.domains.values().map(|domain| domain.id).collect();
         let sight = |domain: &DomainId| DomainProbe {
@@ -364,7 +364,7 @@ impl History {
     }
 
     /// Lets a worker execute part of an order, report on it, or do neither.
-    fn work(&mut self) -> Told {
+    fn work(&mut self) -> Checked {
         let at = self.at();
         let Some(session) = self.machines[at].session else { return Ok(()) };
         let Some(assignment) = self.dice.pick(&self.state.assignments(world::worker_id(WORKERS[at]), 256)) else {
@@ -418,7 +418,7 @@ impl History {
     }
 
     /// Resumes a hung order, regardless of what has happened since.
-    fn late_hands(&mut self) -> Told {
+    fn late_hands(&mut self) -> Checked {
         let Some(late) = self.dice.pick(&self.hanging.clone()) else { return Ok(()) };
         let machine = &self.machines[late.host];
         if machine.boot != late.boot || (late.in_place && machine.process != late.process) {
@@ -440,7 +440,7 @@ impl History {
     }
 
     /// Writes as a guest. If no disk is attached, attaches one, writes and detaches it.
-    fn guest_writes(&mut self) -> Told {
+    fn guest_writes(&mut self) -> Checked {
         if self.guests.is_empty() {
             let (disk, worker) = (self.disk(), self.worker());
             let access = Access::Write;
@@ -453,7 +453,7 @@ impl History {
         self.guest_writes_once()
     }
 
-    fn guest_writes_once(&mut self) -> Told {
+    fn guest_writes_once(&mut self) -> Checked {
         let guests: Vec<_> = self.guests.iter().map(|(guest, file)| (*guest, *file)).collect();
         let Some(((disk, at), file)) = self.dice.pick(&guests) else { return Ok(()) };
         let host = &self.book.hosts[at];
@@ -471,7 +471,7 @@ impl History {
         self.book.check(&self.state, &self.storage)
     }
 
-    fn somebody_is_lost(&mut self) -> Told {
+    fn lose_session(&mut self) -> Checked {
         let workers = self.machines.iter().filter_map(|machine| machine.session);
         let mut live: Vec<SessionRef> = workers.collect();
         live.extend(self.clients.iter().copied());
@@ -482,13 +482,13 @@ impl History {
     }
 
     /// Opens a session for a new client, or for one that reconnects with its nonce.
-    fn client_opens(&mut self) -> Told {
+    fn client_opens(&mut self) -> Checked {
         let nonce = format!("client {}", self.dice.below(3));
         let open = OpenSession { owner: SessionOwner::Client("guest".into()), ttl_ms: 10_000, nonce };
         self.apply(Command::OpenSession(open)).map(drop)
     }
 
-    fn copy_of_a_request(&mut self) -> Told {
+    fn copy_of_a_request(&mut self) -> Checked {
         let sent: Vec<_> = self.book.asked.values().map(|asked| asked.begin.clone()).collect();
         let Some(mut begin) = self.dice.pick(&sent) else { return Ok(()) };
         if self.dice.chance(10) {
@@ -497,7 +497,7 @@ impl History {
         self.apply(Command::Begin(begin)).map(drop)
     }
 
-    fn operator_meddles(&mut self) -> Told {
+    fn operator_meddles(&mut self) -> Checked {
         let open: Vec<_> = self.state.txns.values().filter(|txn| !txn.phase.is_final()).map(|txn| txn.id).collect();
         let all: Vec<_> = self.book.asked.keys().copied().collect();
         let from = if self.dice.chance(70) { open } else { all };
@@ -510,20 +510,20 @@ impl History {
 
     /// Reports every directory of a domain as an orphan, including live ones, and sometimes omits the mark. Only
     /// unowned directories may be deleted.
-    fn audit(&mut self) -> Told {
+    fn audit(&mut self) -> Checked {
         let (domain, marked) = (self.domain(), self.dice.chance(80));
         self.audit_of(domain, marked)
     }
 
-    pub(super) fn audit_of(&mut self, domain: DomainId, marked: bool) -> Told {
+    pub(super) fn audit_of(&mut self, domain: DomainId, marked: bool) -> Checked {
         let Some(place) = self.storage.domains.get(&domain) else { return Ok(()) };
-        let orphan = |folder: &Folder| Orphan {
-            token: folder.made_by,
-            txn: marked.then_some(folder.txn),
+        let orphan = |dir: &Directory| Orphan {
+            token: dir.made_by,
+            txn: marked.then_some(dir.txn),
             bytes: BLOCK,
             evidence: "it lies there".into(),
         };
-        let orphans: Vec<Orphan> = place.folders.values().map(orphan).collect();
+        let orphans: Vec<Orphan> = place.dirs.values().map(orphan).collect();
         if orphans.is_empty() {
             return Ok(());
         }

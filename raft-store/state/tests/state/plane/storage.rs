@@ -30,7 +30,7 @@ pub struct File {
 
 /// A directory that is published or still being built.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Folder {
+pub struct Directory {
     /// What its mark says.
     pub made_by: Token,
     pub txn: TxnId,
@@ -46,7 +46,7 @@ pub struct Place {
     pub name: String,
     /// Set while no cluster has it.
     pub given_up: Option<DomainCatalog>,
-    pub folders: BTreeMap<String, Folder>,
+    pub dirs: BTreeMap<String, Directory>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -64,8 +64,8 @@ impl Storage {
         self.domains.get_mut(&id).filter(|place| place.given_up.is_none()).ok_or("this is not our domain")
     }
 
-    pub fn folder(&self, domain: DomainId, name: &str) -> Option<&Folder> {
-        self.domains.get(&domain)?.folders.get(name)
+    pub fn dir(&self, domain: DomainId, name: &str) -> Option<&Directory> {
+        self.domains.get(&domain)?.dirs.get(name)
     }
 
     pub fn add(&mut self, file: File) -> usize {
@@ -75,20 +75,20 @@ impl Storage {
 
     /// Counts the directories that link a file.
     pub fn links(&self, file: usize) -> usize {
-        let folders = self.domains.values().flat_map(|place| place.folders.values());
-        folders.flat_map(|folder| folder.files.values()).filter(|number| **number == file).count()
+        let dirs = self.domains.values().flat_map(|place| place.dirs.values());
+        dirs.flat_map(|dir| dir.files.values()).filter(|number| **number == file).count()
     }
 
-    pub fn file(&self, domain: DomainId, folder: &str, volume: VolumeId) -> Option<&File> {
-        self.files.get(*self.folder(domain, folder)?.files.get(&volume)?)
+    pub fn file(&self, domain: DomainId, dir: &str, volume: VolumeId) -> Option<&File> {
+        self.files.get(*self.dir(domain, dir)?.files.get(&volume)?)
     }
 
     /// What a guest sees through a volume: holes and zeroes are the same to it. None where a file is missing.
-    pub fn seen(&self, domain: DomainId, folder: &str, volume: VolumeId) -> Option<Blocks> {
-        let top = self.file(domain, folder, volume)?;
+    pub fn seen(&self, domain: DomainId, dir: &str, volume: VolumeId) -> Option<Blocks> {
+        let top = self.file(domain, dir, volume)?;
         let mut seen = Blocks::new();
         for block in 0..top.size / BLOCK {
-            let write = self.block(domain, folder, top, block)?;
+            let write = self.block(domain, dir, top, block)?;
             if write != 0 {
                 seen.insert(block, write);
             }
@@ -96,7 +96,7 @@ impl Storage {
         Some(seen)
     }
 
-    fn block(&self, domain: DomainId, folder: &str, top: &File, block: u64) -> Option<Write> {
+    fn block(&self, domain: DomainId, dir: &str, top: &File, block: u64) -> Option<Write> {
         let mut file = top;
         loop {
             if block >= file.size / BLOCK {
@@ -106,7 +106,7 @@ impl Storage {
                 return Some(*write);
             }
             let Some(beneath) = file.backing else { return Some(0) };
-            file = self.file(domain, folder, beneath)?;
+            file = self.file(domain, dir, beneath)?;
         }
     }
 

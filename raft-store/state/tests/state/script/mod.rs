@@ -224,10 +224,10 @@ impl Script {
     }
 
     fn work_once(&mut self, out: &mut String) -> bool {
-        let told = self.operators.workers.iter().find_map(|(worker, session)| {
+        let assigned = self.operators.workers.iter().find_map(|(worker, session)| {
             Some((worker.clone(), *session, self.world.assignments(worker).into_iter().next()?))
         });
-        let Some((worker, session, assignment)) = told else { return false };
+        let Some((worker, session, assignment)) = assigned else { return false };
         let words = self.order_words(&assignment);
         let whose = if self.operators.workers.len() > 1 { format!(" to {worker}") } else { String::new() };
         _ = writeln!(out, "  order{whose}: {words}");

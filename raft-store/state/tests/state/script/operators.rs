@@ -95,7 +95,7 @@ impl Script {
                 let session = self.operators.clients.get(client).map(|(session, _)| *session);
                 let reply = match (self.world.state.check_release(lock, session), session) {
                     (Ok(()), Some(session)) => self.world.apply(Command::ReleaseLockOf { session, lock }),
-                    (refused, _) => Reply::Refused(refused.expect_err("nobody's name")),
+                    (refused, _) => Reply::Refused(refused.expect_err("an unknown name")),
                 };
                 self.say(&reply, &mut out);
             }

@@ -62,12 +62,12 @@ impl Script {
 
     /// The worker reports another size or hash than it was to make.
     fn lie_once(&mut self, about: &str) {
-        let told = self
+        let assigned = self
             .operators
             .workers
             .iter()
             .find_map(|(worker, session)| Some((*session, self.world.assignments(worker).into_iter().next()?)));
-        let Some((session, assignment)) = told else { return };
+        let Some((session, assignment)) = assigned else { return };
         let Some(Report::Done { mut volumes, bytes }) = done(&assignment.order) else { panic!("{assignment:?}") };
         for volume in &mut volumes {
             match about {
@@ -81,11 +81,11 @@ impl Script {
 
     /// Makes the worker fail its current order.
     fn fail_once(&mut self, message: &str) {
-        let told =
+        let assigned =
             self.operators.workers.iter().find_map(|(worker, session)| {
                 Some((*session, self.world.assignments(worker).into_iter().next()?.token))
             });
-        let (session, token) = told.expect("an assignment");
+        let (session, token) = assigned.expect("an assignment");
         let report = Report::Failed { reason: "IO".to_owned(), message: message.to_owned(), hint: String::new() };
         self.world.report(session, token, report);
     }

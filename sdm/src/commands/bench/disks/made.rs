@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_asked_for_is_remembered_and_in_doubt_until_it_is_there() {
+    fn requested_disk_is_tracked_as_uncertain_until_confirmed() {
         let made = RequestedDisks::default();
         made.clone().begun("a", "1");
         made.begun("b", "2");
