@@ -20,7 +20,7 @@ use crate::lifecycle::tasks::Tasks;
 use crate::server;
 use crate::server::readiness::ReadinessGate;
 use crate::server::readiness::Stage;
-use futures_util::future::BoxFuture;
+use futures_util::future::LocalBoxFuture;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
 use sdm_proto::net;
@@ -59,9 +59,9 @@ pub async fn run_with(
 #[inline(never)]
 fn run_boxed<'a>(
     config: MemberConfig,
-    shutdown: BoxFuture<'a, ()>,
-    ready: Box<dyn FnOnce(Core) + Send + 'a>,
-) -> BoxFuture<'a, Result<(), MemberError>> {
+    shutdown: LocalBoxFuture<'a, ()>,
+    ready: Box<dyn FnOnce(Core) + 'a>,
+) -> LocalBoxFuture<'a, Result<(), MemberError>> {
     Box::pin(async move {
         let disk = match &config.disk {
             Some(disk) => disk.clone(),
@@ -85,8 +85,8 @@ async fn wait_released(closed: Closed) {
 async fn run_on(
     config: MemberConfig,
     disk: MemberDisk,
-    shutdown: impl Future<Output = ()> + Send,
-    ready: impl FnOnce(Core) + Send,
+    shutdown: impl Future<Output = ()>,
+    ready: impl FnOnce(Core),
 ) -> Result<(), MemberError> {
     let setup_marker = SetupMarker::of(&disk);
     let known = IdentityFile::of(&disk).read().await?;
@@ -229,7 +229,7 @@ impl Member {
         &mut self,
         known: Option<Identity>,
         pending: Option<SetupStep>,
-        ready: impl FnOnce(Core) + Send,
+        ready: impl FnOnce(Core),
     ) -> Result<(), MemberError> {
         let own = OwnIdentity::default();
         let peers = Peers::new(self.config.transport.clone(), self.config.secret.clone(), own.clone());
