@@ -103,6 +103,7 @@ impl Sample {
             file_size: 1 << 20,
             allocated_bytes: 1 << 20,
             blake3: Some([7; 32]),
+            digest: None,
         }]);
     }
 

@@ -4,6 +4,7 @@
 //! - `ids`, `names`, `token`, `request_id`: identifiers and fencing tokens.
 //! - `refusal`, `reason`, `text`: errors, their stable codes, and display text.
 //! - `limits`: sizes and timeouts that several crates must agree on.
+//! - `digest`: the checksum of volumes.
 //! - `failpoint`: fault injection for tests.
 //!
 //! With the feature `grpc`:
@@ -17,6 +18,7 @@
 
 #[cfg(feature = "grpc")]
 pub mod auth;
+pub mod digest;
 pub mod failpoint;
 pub mod ids;
 pub mod limits;

@@ -80,7 +80,7 @@ fn life(domain: &DomainRoot) -> [Order; 6] {
     let format = VolumeFormat::Raw;
     let at = LocalPlacement { domain: domain.clone(), placement: Uuid::from_u128(0xF000_0001), token: "1-1-0".into() };
     let build = |to, layer| {
-        let volumes = vec![SourceVolume { volume: VOLUME, format, expected_hash: None }];
+        let volumes = vec![SourceVolume { volume: VOLUME, format, recorded: Default::default() }];
         Order::BuildChain(BuildChain {
             placement: fixture::placement(domain, to, format, Some(2 * BYTES)),
             source: Some(SourceChain { at: at.clone(), volumes }),

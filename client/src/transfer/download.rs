@@ -1,5 +1,7 @@
 //! Receives an image from the worker that runs an export, and verifies its size and hash.
 
+use super::Checksums;
+use super::Hashing;
 use super::LogicalHash;
 use super::exchange::Counters;
 use super::exchange::StreamError;
@@ -35,27 +37,29 @@ pub struct Downloaded<S> {
     pub sink: S,
     /// The size in bytes.
     pub bytes: u64,
-    /// The hash of the content, with holes as zeros.
-    pub hash: blake3::Hash,
+    /// The checksums of the content.
+    pub hash: Checksums,
 }
 
 pub(super) async fn download<S: ImageSink>(
     link: Link,
     transfer: v1::Transfer,
     create: impl FnOnce(u64) -> Result<S, Error> + Send + 'static,
+    hashing: Hashing,
     counters: Arc<Counters>,
 ) -> Result<Downloaded<S>, StreamError> {
     counters.done.store(0, Ordering::Relaxed);
-    let request = v1::DownloadRequest { ticket: transfer.ticket, token: transfer.token };
+    let digest_only = hashing == Hashing::DigestOnly;
+    let request = v1::DownloadRequest { ticket: transfer.ticket, token: transfer.token, digest_only };
     let mut stream = services::transfers(link).download(request).await?.into_inner();
-    let size = match stream.message().await?.and_then(|response| response.message) {
-        Some(Message::Open(open)) => open.file_size,
+    let (size, hashing) = match stream.message().await?.and_then(|response| response.message) {
+        Some(Message::Open(open)) => (open.file_size, if open.digest_only { hashing } else { Hashing::WithBlake3 }),
         Some(_) => return Err(invalid("the header is missing").into()),
         None => return Err(StreamError::Broken("the worker closed the stream without sending data".to_owned())),
     };
     counters.total.store(size, Ordering::Relaxed);
     let (messages, queue) = mpsc::channel(PIECES_AHEAD);
-    let writer = tokio::task::spawn_blocking(move || write_from(queue, create(size)?, size, &counters));
+    let writer = tokio::task::spawn_blocking(move || write_from(queue, create(size)?, size, hashing, &counters));
     let received = receive(&mut stream, messages).await;
     // A write error also stops the receiver, so it takes precedence.
     match writer.await.map_err(|error| task_failed("file writer", &error))?? {
@@ -82,9 +86,10 @@ fn write_from<S: ImageSink>(
     mut queue: mpsc::Receiver<Message>,
     mut sink: S,
     size: u64,
+    hashing: Hashing,
     counters: &Counters,
 ) -> Result<Option<Downloaded<S>>, Error> {
-    let mut hash = LogicalHash::default();
+    let mut hash = LogicalHash::new(hashing);
     let end_of = |offset: u64, length: u64| {
         let end = offset.checked_add(length).filter(|end| *end <= size);
         end.ok_or_else(|| invalid(format!("{length} bytes at offset {offset} exceed the size of {size}")))
@@ -112,15 +117,15 @@ fn write_from<S: ImageSink>(
     Ok(None)
 }
 
-fn verify(mut hash: LogicalHash, size: u64, end: &v1::TransferEnd) -> Result<blake3::Hash, Error> {
+fn verify(mut hash: LogicalHash, size: u64, end: &v1::TransferEnd) -> Result<Checksums, Error> {
     if end.file_size != size {
         let message = format!("the worker announced {size} bytes and sent {}", end.file_size);
         return Err(Error::protocol(Reason::TransferDamaged, message));
     }
     hash.hole_until(size).map_err(invalid)?;
     let hash = hash.finish();
-    if hash.as_bytes().as_slice() != &*end.blake3 {
-        let message = format!("the received data has BLAKE3 {}, which differs from the worker's hash", hash.to_hex());
+    if hash.matches(&end.blake3, &end.digest) != Some(true) {
+        let message = format!("the received data has {hash}, which differs from the worker's checksum");
         return Err(Error::protocol(Reason::TransferDamaged, message));
     }
     Ok(hash)

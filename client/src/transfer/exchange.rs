@@ -3,6 +3,7 @@
 
 use super::ContentHash;
 use super::Downloaded;
+use super::Hashing;
 use super::ImageSink;
 use super::SourceFile;
 use super::download::download;
@@ -68,12 +69,13 @@ pub async fn import(
     cluster: &Cluster,
     txn: v1::Transaction,
     source: Arc<SourceFile>,
+    hashing: Hashing,
     observe: impl FnMut(TransferEvent<'_>),
 ) -> Result<(v1::Transaction, Option<ContentHash>), Error> {
     let counters = Arc::new(Counters { done: 0.into(), total: source.size().into() });
     let start = |transfer: v1::Transfer| {
         let (link, source, counters) = (cluster.worker(&transfer.address), Arc::clone(&source), Arc::clone(&counters));
-        async move { upload(link?, transfer, source, counters).await }
+        async move { upload(link?, transfer, source, hashing, counters).await }
     };
     run(cluster, txn, &counters, start, observe).await
 }
@@ -87,12 +89,13 @@ pub async fn export<S: ImageSink>(
     cluster: &Cluster,
     txn: v1::Transaction,
     create: impl FnOnce(u64) -> Result<S, Error> + Clone + Send + 'static,
+    hashing: Hashing,
     observe: impl FnMut(TransferEvent<'_>),
 ) -> Result<(v1::Transaction, Option<Downloaded<S>>), Error> {
     let counters = Arc::new(Counters::default());
     let start = |transfer: v1::Transfer| {
         let (link, create, counters) = (cluster.worker(&transfer.address), create.clone(), Arc::clone(&counters));
-        async move { download(link?, transfer, create, counters).await }
+        async move { download(link?, transfer, create, hashing, counters).await }
     };
     run(cluster, txn, &counters, start, observe).await
 }

@@ -1,34 +1,77 @@
-//! Computes the BLAKE3 hash of sparse content, with holes as zeros.
+//! Computes the checksums of sparse content.
+
+use sdm_proto::digest::Digester;
+use sdm_proto::wire::v1;
+use std::fmt;
 
 /// Zeros to hash for holes. Large enough that the call's overhead does not count.
 const ZEROS: &[u8] = &[0; 64 << 10];
 
-/// An incremental hash of sparse content.
-#[derive(Default)]
-pub struct LogicalHash {
-    hasher: blake3::Hasher,
-    position: u64,
-}
-
 /// Raw volumes are stored as multiples of this.
 const STORED_MULTIPLE_BYTES: u64 = 4096;
 
-/// The hashes of a complete file.
+/// Which checksums a transfer computes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hashing {
+    /// Only the block digest, which skips holes. BLAKE3 is still computed for a worker that has no digests.
+    DigestOnly,
+    /// Also plain BLAKE3, which takes 0.2 s per GiB of holes.
+    WithBlake3,
+}
+
+/// An incremental hash of sparse content.
+pub struct LogicalHash {
+    digester: Digester,
+    blake3: Option<blake3::Hasher>,
+    position: u64,
+}
+
+/// The checksums of some content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Checksums {
+    /// The block digest.
+    pub digest: blake3::Hash,
+    /// What `b3sum` prints, if it was computed.
+    pub blake3: Option<blake3::Hash>,
+}
+
+impl Checksums {
+    /// Compares with the checksums in a message, of which either may be empty. `None` if no kind is on both sides.
+    pub(super) fn matches(&self, blake3: &[u8], digest: &[u8]) -> Option<bool> {
+        let equals = |own: Option<blake3::Hash>, other: &[u8]| Some(own.filter(|_| !other.is_empty())? == *other);
+        [equals(self.blake3, blake3), equals(Some(self.digest), digest)].into_iter().flatten().reduce(|a, b| a && b)
+    }
+}
+
+impl fmt::Display for Checksums {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "digest {}", self.digest)?;
+        self.blake3.map_or(Ok(()), |blake3| write!(f, ", BLAKE3 {blake3}"))
+    }
+}
+
+/// The checksums of a complete file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ContentHash {
     /// The length in bytes.
     pub bytes: u64,
-    /// The hash of the content.
-    pub file: blake3::Hash,
-    /// The hash of the content padded with zeros to a multiple of 4 KiB, as a raw volume stores it.
-    pub padded: blake3::Hash,
+    /// The checksums of the content.
+    pub file: Checksums,
+    /// The checksums of the content padded with zeros to a multiple of 4 KiB, as a raw volume stores it.
+    pub padded: Checksums,
 }
 
 impl ContentHash {
-    /// Returns whether a volume with this hexadecimal hash holds this content.
+    /// Like [`Checksums::matches`], for the content with or without its padding.
+    pub(super) fn matches(&self, blake3: &[u8], digest: &[u8]) -> Option<bool> {
+        Some(self.file.matches(blake3, digest)? || self.padded.matches(blake3, digest)?)
+    }
+
+    /// Returns whether a transaction imported or exported this content, or `None` if its checksums cannot be compared.
     #[must_use]
-    pub fn is_stored_as(&self, blake3: &str) -> bool {
-        [self.file, self.padded].iter().any(|hash| hash.to_hex().as_str() == blake3)
+    pub fn is_content_of(&self, outcome: &v1::Outcome) -> Option<bool> {
+        let bytes = |hex: &str| blake3::Hash::from_hex(hex).map(|hash| hash.as_bytes().to_vec()).unwrap_or_default();
+        self.matches(&bytes(&outcome.blake3), &bytes(&outcome.digest))
     }
 }
 
@@ -41,10 +84,20 @@ pub struct OutOfOrder {
 }
 
 impl LogicalHash {
+    /// Starts at offset 0.
+    #[must_use]
+    pub fn new(hashing: Hashing) -> Self {
+        let blake3 = (hashing == Hashing::WithBlake3).then(blake3::Hasher::new);
+        Self { digester: Digester::default(), blake3, position: 0 }
+    }
+
     /// Adds `bytes` at `offset`. A gap before them is a hole.
     pub fn data(&mut self, offset: u64, bytes: &[u8]) -> Result<(), OutOfOrder> {
         self.hole_until(offset)?;
-        self.hasher.update(bytes);
+        self.digester.update(offset, bytes);
+        if let Some(hasher) = &mut self.blake3 {
+            hasher.update(bytes);
+        }
         self.position += bytes.len() as u64;
         Ok(())
     }
@@ -53,9 +106,9 @@ impl LogicalHash {
     pub fn hole_until(&mut self, offset: u64) -> Result<(), OutOfOrder> {
         let position = self.position;
         let mut left = offset.checked_sub(position).ok_or(OutOfOrder { offset, position })?;
-        while left > 0 {
+        while let Some(hasher) = self.blake3.as_mut().filter(|_| left > 0) {
             let part = usize::try_from(left).unwrap_or(usize::MAX).min(ZEROS.len());
-            self.hasher.update(ZEROS.get(..part).unwrap_or(ZEROS));
+            hasher.update(ZEROS.get(..part).unwrap_or(ZEROS));
             left -= part as u64;
         }
         self.position = offset;
@@ -68,55 +121,63 @@ impl LogicalHash {
         self.position
     }
 
-    /// Returns the hashes of the complete content.
+    /// Returns the checksums of the complete content.
     pub fn finish_content(mut self) -> Result<ContentHash, OutOfOrder> {
         let (bytes, file) = (self.position, self.finish());
         self.hole_until(bytes.checked_next_multiple_of(STORED_MULTIPLE_BYTES).unwrap_or(bytes))?;
         Ok(ContentHash { bytes, file, padded: self.finish() })
     }
 
-    /// Returns the hash of the bytes added so far.
+    /// Returns the checksums of the bytes added so far.
     #[must_use]
-    pub fn finish(&self) -> blake3::Hash {
-        self.hasher.finalize()
+    pub fn finish(&self) -> Checksums {
+        Checksums {
+            digest: self.digester.finish(self.position),
+            blake3: self.blake3.as_ref().map(blake3::Hasher::finalize),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use sdm_proto::digest::digest;
+
+    fn checksums(content: &[u8]) -> Checksums {
+        Checksums { digest: digest(content), blake3: Some(blake3::hash(content)) }
+    }
 
     #[test]
-    fn holes_hash_as_zeros_for_any_chunking() {
+    fn holes_count_as_zeros() {
         let mut content = vec![0_u8; 200_000];
         content[5..8].copy_from_slice(b"abc");
         content[150_000..150_002].copy_from_slice(b"xy");
-        let mut hash = LogicalHash::default();
+        let mut hash = LogicalHash::new(Hashing::WithBlake3);
         hash.data(5, b"ab").unwrap();
         hash.data(7, b"c").unwrap();
         hash.hole_until(100_000).unwrap();
         hash.data(150_000, b"xy").unwrap();
         hash.hole_until(200_000).unwrap();
         assert_eq!(hash.position(), 200_000);
-        assert_eq!(hash.finish(), blake3::hash(&content));
+        assert_eq!(hash.finish(), checksums(&content));
     }
 
     #[test]
-    fn unaligned_content_has_second_padded_hash() {
-        let mut hash = LogicalHash::default();
+    fn content_of_odd_length_matches_with_or_without_padding() {
+        let mut hash = LogicalHash::new(Hashing::WithBlake3);
         hash.data(0, &[7; 5000]).unwrap();
         let content = hash.finish_content().unwrap();
         let padded: Vec<u8> = [vec![7; 5000], vec![0; 3192]].concat();
-        assert_eq!(
-            (content.bytes, content.file, content.padded),
-            (5000, blake3::hash(&[7; 5000]), blake3::hash(&padded))
-        );
-        assert!(content.is_stored_as(content.padded.to_hex().as_str()) && !content.is_stored_as(""));
+        assert_eq!((content.bytes, content.file, content.padded), (5000, checksums(&[7; 5000]), checksums(&padded)));
+        let outcome = |file: &[u8]| v1::Outcome { digest: digest(file).to_string(), ..Default::default() };
+        assert_eq!(content.is_content_of(&outcome(&padded)), Some(true));
+        assert_eq!(content.is_content_of(&outcome(b"other")), Some(false));
+        assert_eq!(content.is_content_of(&v1::Outcome::default()), None);
     }
 
     #[test]
-    fn backward_piece_is_refused() {
-        let mut hash = LogicalHash::default();
+    fn piece_before_current_position_is_refused() {
+        let mut hash = LogicalHash::new(Hashing::DigestOnly);
         hash.data(0, b"abc").unwrap();
         assert_eq!(hash.data(2, b"x"), Err(OutOfOrder { offset: 2, position: 3 }));
         assert!(hash.hole_until(1).is_err());

@@ -1,6 +1,7 @@
 //! Reads the file of an import as data and holes. The worker, not the client, validates the content.
 
 use super::ContentHash;
+use super::Hashing;
 use super::LogicalHash;
 use crate::Error;
 use bytes::Bytes;
@@ -84,8 +85,8 @@ impl SourceFile {
     }
 
     /// Passes each part to `take` until it returns false. Fails if the file changes. Blocks.
-    pub(super) fn read(&self, mut take: impl FnMut(Part) -> bool) -> Result<(), Error> {
-        let mut hash = LogicalHash::default();
+    pub(super) fn read(&self, hashing: Hashing, mut take: impl FnMut(Part) -> bool) -> Result<(), Error> {
+        let mut hash = LogicalHash::new(hashing);
         let mut position = 0;
         while position < self.size {
             let (data, hole) = self.next_extent(position)?;
@@ -110,9 +111,9 @@ impl SourceFile {
     }
 
     /// Reads the file and returns its hashes. Fails if the file changes. Blocks.
-    pub fn content_hash(&self) -> Result<ContentHash, Error> {
+    pub fn content_hash(&self, hashing: Hashing) -> Result<ContentHash, Error> {
         let mut whole = None;
-        self.read(|part| {
+        self.read(hashing, |part| {
             if let Part::End(hash) = part {
                 whole = Some(hash);
             }
@@ -224,7 +225,7 @@ mod tests {
 
     fn parts_of(source: &SourceFile) -> Result<Vec<Part>, Error> {
         let mut parts = Vec::new();
-        source.read(|part| {
+        source.read(Hashing::WithBlake3, |part| {
             parts.push(part);
             true
         })?;
@@ -257,7 +258,7 @@ mod tests {
                     content[usize::try_from(at).unwrap()..][..bytes.len()].copy_from_slice(bytes);
                     at += bytes.len() as u64;
                 }
-                Part::End(hash) => assert_eq!(hash.file, blake3::hash(&std::fs::read(&path).unwrap())),
+                Part::End(hash) => assert_eq!(hash.file.blake3, Some(blake3::hash(&std::fs::read(&path).unwrap()))),
             }
         }
         assert_eq!(at, 10 << 20);
@@ -274,7 +275,7 @@ mod tests {
             let source = SourceFile::open(&path).unwrap();
             let writer = File::options().write(true).open(&path).unwrap();
             let mut written = false;
-            let result = source.read(|_| {
+            let result = source.read(Hashing::WithBlake3, |_| {
                 if !written {
                     writer.write_all_at(&[2], if grow { 5000 } else { 0 }).unwrap();
                     // The kernel's clock for mtime ticks in milliseconds; a set time is exact.
@@ -294,7 +295,7 @@ mod tests {
         std::fs::write(&path, vec![1; 2 * limits::PIECE_BYTES]).unwrap();
         let source = SourceFile::open(&path).unwrap();
         let writer = File::options().write(true).open(&path).unwrap();
-        let result = source.read(|_| writer.set_len(100).is_ok());
+        let result = source.read(Hashing::WithBlake3, |_| writer.set_len(100).is_ok());
         assert_eq!(reason(result), "FILE_CHANGED");
     }
 

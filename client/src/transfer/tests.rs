@@ -1,5 +1,6 @@
 //! Tests uploads and downloads against a mock worker: the content arrives intact, and failures are classified.
 
+use super::Hashing;
 use super::ImageSink;
 use super::SourceFile;
 use super::download::download;
@@ -78,12 +79,23 @@ impl TransferService for Worker {
                     assert_eq!(end.file_size, received.len() as u64);
                     let hash = blake3::hash(&received);
                     assert_eq!(end.blake3.as_ref(), hash.as_bytes());
-                    return Ok(Response::new(v1::UploadResponse { blake3: hash.as_bytes().to_vec().into() }));
+                    return Ok(Response::new(v1::UploadResponse {
+                        blake3: hash.as_bytes().to_vec().into(),
+                        ..Default::default()
+                    }));
                 }
                 None => {}
             }
         }
         Err(Status::cancelled("the stream ended before the file did"))
+    }
+
+    /// Answers as the first release does.
+    async fn get_transfer_features(
+        &self,
+        _: Request<v1::GetTransferFeaturesRequest>,
+    ) -> Result<Response<v1::GetTransferFeaturesResponse>, Status> {
+        Err(Status::unimplemented(""))
     }
 
     type DownloadStream = BoxStream<'static, Result<v1::DownloadResponse, Status>>;
@@ -130,8 +142,8 @@ async fn upload_preserves_data_and_holes() {
     let source = Arc::new(SourceFile::open(&dir.path().join("disk")).unwrap());
     let (link, received) = worker(Behaviour::Take).await;
     let counters: Arc<Counters> = Arc::default();
-    let hash = upload(link, transfer(), source, Arc::clone(&counters)).await.unwrap();
-    assert_eq!(hash.file, blake3::hash(&content));
+    let hash = upload(link, transfer(), source, Hashing::DigestOnly, Arc::clone(&counters)).await.unwrap();
+    assert_eq!(hash.file.blake3, Some(blake3::hash(&content)), "this worker has no digests");
     assert_eq!(*received.lock().unwrap(), content);
     assert_eq!(counters.done.load(std::sync::atomic::Ordering::Relaxed), 6 << 20);
 }
@@ -143,10 +155,10 @@ async fn worker_refusal_is_distinguished_from_broken_stream() {
     let source = Arc::new(SourceFile::open(&dir.path().join("disk")).unwrap());
     let refusal = Refusal::new(Class::Invalid, Reason::Qcow2Encrypted, "the image is encrypted");
     let (link, _) = worker(Behaviour::Refuse(refusal)).await;
-    let error = upload(link, transfer(), Arc::clone(&source), Arc::default()).await.unwrap_err();
+    let error = upload(link, transfer(), Arc::clone(&source), Hashing::DigestOnly, Arc::default()).await.unwrap_err();
     assert!(matches!(error, StreamError::Refused(refusal) if refusal.reason == Reason::Qcow2Encrypted));
     let (link, _) = worker(Behaviour::BreakOff).await;
-    let error = upload(link, transfer(), source, Arc::default()).await.unwrap_err();
+    let error = upload(link, transfer(), source, Hashing::DigestOnly, Arc::default()).await.unwrap_err();
     assert!(matches!(error, StreamError::Broken(_)), "{error:?}");
 }
 
@@ -158,7 +170,7 @@ async fn changed_file_aborts_upload_without_end_message() {
     let source = Arc::new(SourceFile::open(&path).unwrap());
     File::options().write(true).open(&path).unwrap().set_len(2 << 20).unwrap();
     let (link, _) = worker(Behaviour::Take).await;
-    let error = upload(link, transfer(), source, Arc::default()).await.unwrap_err();
+    let error = upload(link, transfer(), source, Hashing::DigestOnly, Arc::default()).await.unwrap_err();
     assert!(matches!(error, StreamError::Fatal(error) if error.refusal.reason == "FILE_CHANGED"));
 }
 
@@ -169,7 +181,7 @@ fn stream_of(content: &[u8], hash: blake3::Hash) -> Vec<Down> {
         Down::Open(v1::TransferOpen { file_size: size, ..Default::default() }),
         Down::Piece(v1::Piece { offset: 0, data: content[..half].to_vec().into(), hole_bytes: 0 }),
         Down::Piece(v1::Piece { offset: half as u64, hole_bytes: size - half as u64, ..Default::default() }),
-        Down::End(v1::TransferEnd { file_size: size, blake3: hash.as_bytes().to_vec().into() }),
+        Down::End(v1::TransferEnd { file_size: size, blake3: hash.as_bytes().to_vec().into(), ..Default::default() }),
     ]
 }
 
@@ -191,7 +203,11 @@ async fn downloaded(messages: Vec<Down>, dir: &Path) -> Result<(), StreamError> 
         file.as_file().set_len(size).unwrap();
         Ok(file)
     };
-    download(link, transfer(), create, Arc::default()).await?.sink.persist(dir.join("out")).unwrap();
+    download(link, transfer(), create, Hashing::DigestOnly, Arc::default())
+        .await?
+        .sink
+        .persist(dir.join("out"))
+        .unwrap();
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Sends a file to the worker that runs an import.
 
 use super::ContentHash;
+use super::Hashing;
 use super::SourceFile;
 use super::exchange::Counters;
 use super::exchange::StreamError;
@@ -27,18 +28,25 @@ pub(super) async fn upload(
     link: Link,
     transfer: v1::Transfer,
     source: Arc<SourceFile>,
+    hashing: Hashing,
     counters: Arc<Counters>,
 ) -> Result<ContentHash, StreamError> {
     counters.done.store(0, Ordering::Relaxed);
+    let mut client = services::transfers(link).max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
+    let digest_only = hashing == Hashing::DigestOnly
+        && match client.get_transfer_features(v1::GetTransferFeaturesRequest {}).await {
+            Err(status) if status.code() == tonic::Code::Unimplemented => false,
+            features => features?.into_inner().digest_only,
+        };
     let (pieces, stream) = mpsc::channel(PIECES_AHEAD);
     let open = v1::TransferOpen {
         ticket: transfer.ticket,
         token: transfer.token,
         file_size: source.size(),
         allocated_bytes: source.allocated_bytes(),
+        digest_only,
     };
     let mut reader = tokio::task::spawn_blocking(move || read_into(&source, open, &pieces, &counters.done));
-    let mut client = services::transfers(link).max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
     let call = client.upload(ReceiverStream::new(stream));
     tokio::pin!(call);
     let reader_failed = |error| task_failed("file reader", &error);
@@ -55,11 +63,9 @@ pub(super) async fn upload(
     let response = response?.into_inner();
     match sent {
         // The worker pads a raw file to a multiple of 4 KiB.
-        Some(hash) if [hash.file, hash.padded].iter().any(|own| own.as_bytes().as_slice() == &*response.blake3) => {
-            Ok(hash)
-        }
+        Some(hash) if hash.matches(&response.blake3, &response.digest) == Some(true) => Ok(hash),
         Some(hash) => {
-            let message = format!("the sent data has BLAKE3 {}, which differs from the worker's hash", hash.file);
+            let message = format!("the sent data has {}, which differs from the worker's checksum", hash.file);
             Err(Error::protocol(Reason::TransferDamaged, message).into())
         }
         None => Err(StreamError::Broken("the worker closed the stream before the end of the file".to_owned())),
@@ -74,11 +80,12 @@ fn read_into(
     done: &AtomicU64,
 ) -> Result<Option<ContentHash>, Error> {
     let send = |message| pieces.blocking_send(v1::UploadRequest { message: Some(message) }).is_ok();
+    let hashing = if open.digest_only { Hashing::DigestOnly } else { Hashing::WithBlake3 };
     if !send(Message::Open(open)) {
         return Ok(None);
     }
     let mut sent = None;
-    source.read(|part| {
+    source.read(hashing, |part| {
         let (message, position) = match part {
             Part::Data(offset, data) => {
                 let position = offset + data.len() as u64;
@@ -89,8 +96,9 @@ fn read_into(
                 (Message::Piece(piece), offset + hole_bytes)
             }
             Part::End(hash) => {
-                let blake3 = bytes::Bytes::copy_from_slice(hash.file.as_bytes());
-                let accepted = send(Message::End(v1::TransferEnd { file_size: source.size(), blake3 }));
+                let [blake3, digest] = [hash.file.blake3, Some(hash.file.digest)]
+                    .map(|hash| hash.map(|hash| hash.as_bytes().to_vec().into()).unwrap_or_default());
+                let accepted = send(Message::End(v1::TransferEnd { file_size: source.size(), blake3, digest }));
                 sent = accepted.then_some(hash);
                 return accepted;
             }

@@ -430,7 +430,7 @@ impl Connection {
         let message = Assignments {
             epoch: state.meta.epoch,
             applied_index: state.applied_index(),
-            items: set.assignments.iter().map(orders::assignment).collect(),
+            items: set.assignments.iter().map(|item| orders::assignment(item, state.meta.feature_level)).collect(),
             domains: state.domains_to_probe(self.worker).iter().map(orders::domain).collect(),
         };
         tracing::debug!(worker = %self.worker, index = message.applied_index, items = message.items.len(), "sending assignments");

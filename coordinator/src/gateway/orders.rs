@@ -12,14 +12,16 @@ use sdm_state::assignments::Layer;
 use sdm_state::assignments::NewPlacement;
 use sdm_state::assignments::Order;
 use sdm_state::assignments::Target;
+use sdm_state::feature_level::DIGEST_LEVEL;
 use sdm_state::tables::catalog::Volume;
 
-pub(super) fn assignment(assignment: &Assignment) -> v1::Assignment {
+pub(super) fn assignment(assignment: &Assignment, feature_level: u32) -> v1::Assignment {
     v1::Assignment {
         token: assignment.token.to_string(),
         transaction_id: assignment.txn.to_string(),
         attempt: assignment.attempt,
         stop: assignment.stop,
+        digest_only: feature_level >= DIGEST_LEVEL,
         order: Some(order(&assignment.order)),
     }
 }
@@ -249,6 +251,7 @@ fn volume(volume: &Volume) -> v1::VolumeSpec {
         allocated_bytes: volume.allocated_bytes,
         parent_id: volume.parent.map(|parent| parent.to_string()).unwrap_or_default(),
         blake3: volume.blake3.map(|hash| hash.to_vec()).unwrap_or_default().into(),
+        digest: volume.digest.map(|hash| hash.to_vec()).unwrap_or_default().into(),
         preallocated: volume.preallocated,
         illegal: !volume.legal,
     }
@@ -262,7 +265,7 @@ mod tests {
     use sdm_state::tables::txn::Spec;
 
     fn orders(sample: &Sample, worker: WorkerId) -> Vec<v1::Assignment> {
-        sample.state.assignments(worker, 10).iter().map(assignment).collect()
+        sample.state.assignments(worker, 10).iter().map(|item| assignment(item, DIGEST_LEVEL)).collect()
     }
 
     fn only(sample: &Sample, label: &str) -> (v1::Assignment, WireOrder) {

@@ -39,7 +39,7 @@ pub(super) enum BadReport {
     Empty(Token),
     #[error("{what}: {source}")]
     Id { what: &'static str, source: sdm_proto::ids::NotAnId },
-    #[error("a BLAKE3 hash must be 32 bytes long, not {0}")]
+    #[error("a checksum must be 32 bytes long, not {0}")]
     Hash(usize),
     #[error("the report lists {0} volumes, but the limit is {VOLUMES_MAX}")]
     TooManyVolumes(usize),
@@ -133,14 +133,15 @@ pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadRepor
 }
 
 fn volume(result: v1::VolumeResult) -> Result<VolumeResult, BadReport> {
-    let blake3 = match result.blake3.as_ref() {
-        [] => None,
-        bytes => Some(<[u8; 32]>::try_from(bytes).map_err(|_| BadReport::Hash(bytes.len()))?),
+    let checksum = |bytes: &[u8]| match bytes {
+        [] => Ok(None),
+        bytes => <[u8; 32]>::try_from(bytes).map(Some).map_err(|_| BadReport::Hash(bytes.len())),
     };
+    let (blake3, digest) = (checksum(&result.blake3)?, checksum(&result.digest)?);
     let volume =
         result.volume_id.parse().map_err(|source| BadReport::Id { what: "invalid volume id in a report", source })?;
     let v1::VolumeResult { virtual_size, file_size, allocated_bytes, .. } = result;
-    Ok(VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3 })
+    Ok(VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3, digest })
 }
 
 fn bounded(refusal: Refusal) -> Refusal {
@@ -197,6 +198,7 @@ mod tests {
                     file_size: volume.file_size,
                     allocated_bytes: volume.allocated_bytes,
                     blake3: volume.blake3.map(|hash| hash.to_vec()).unwrap_or_default().into(),
+                    digest: volume.digest.map(|hash| hash.to_vec()).unwrap_or_default().into(),
                 });
                 Outcome::Done(v1::Done { volumes: volumes.collect(), bytes, ..v1::Done::default() })
             }
@@ -219,6 +221,7 @@ mod tests {
             file_size: 8192,
             allocated_bytes: 4096,
             blake3,
+            digest: blake3.map(|_: [u8; 32]| [8; 32]),
         };
         let refusal = Refusal::new(Class::Exhausted, Reason::NoSpace, "4096 bytes are missing")
             .hint("free some")
@@ -250,6 +253,7 @@ mod tests {
         let short = v1::VolumeResult {
             volume_id: VolumeId::default().to_string(),
             blake3: vec![1; 31].into(),
+            digest: Default::default(),
             ..Default::default()
         };
         assert_eq!(done(short), Err(BadReport::Hash(31)));

@@ -88,6 +88,7 @@ fn present_outcome(outcome: &Outcome) -> v1::Outcome {
         volume_ids: outcome.volumes.iter().map(ToString::to_string).collect(),
         bytes: outcome.bytes,
         blake3: hex(outcome.blake3),
+        digest: hex(outcome.digest),
         trash_id: outcome.trash.map(|id| id.to_string()).unwrap_or_default(),
         kept_ms: outcome.kept_ms.unwrap_or_default(),
     }

@@ -31,6 +31,7 @@ pub(super) fn volume_at(state: &State, volume: &Volume, directory: &str) -> v1::
         parent_id: volume.parent.map(|parent| parent.to_string()).unwrap_or_default(),
         legal: volume.legal,
         blake3: hex(volume.blake3),
+        digest: hex(volume.digest),
         path: if directory.is_empty() { String::new() } else { format!("{directory}/{}", volume.id) },
         preallocated: volume.preallocated,
         role: role(state, volume).to_owned(),

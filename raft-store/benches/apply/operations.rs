@@ -168,6 +168,7 @@ impl Operations {
             file_size: 10 << 30,
             allocated_bytes: 1 << 20,
             blake3: self.state.volumes.get(volume).and_then(|known| known.blake3),
+            digest: self.state.volumes.get(volume).and_then(|known| known.digest),
         };
         let volumes = volumes.map(|all| all.iter().map(result).collect()).unwrap_or_default();
         let worker = WorkerId::derive("bench", &[]);

@@ -366,12 +366,12 @@ impl State {
         let txn = self.txns.get(&self.jobs.get(&job)?.txn)?;
         if let Some((disk, volume)) = hashed_volume(self, txn) {
             let placement = self.placements.get(&self.disks.get(&disk)?.placement)?;
-            let blake3 = volume.blake3.filter(|_| !matches!(txn.spec, Spec::AcceptVolume { .. }));
+            let is_accepted = matches!(txn.spec, Spec::AcceptVolume { .. });
             return Some(Order::Hash {
                 target: self.target(placement.domain)?,
                 placement: placement.id,
                 made_by: placement.token,
-                volume: Volume { blake3, ..volume.clone() },
+                volume: if is_accepted { volume.clone().without_checksums() } else { volume.clone() },
             });
         }
         match &txn.spec {
@@ -388,6 +388,7 @@ impl State {
                     allocated_bytes: *allocated_bytes,
                     legal: true,
                     blake3: None,
+                    digest: None,
                     preallocated: false,
                     snapshot: None,
                     barred: None,

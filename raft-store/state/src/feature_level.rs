@@ -19,6 +19,9 @@ pub const FEATURE_LEVEL_MIN: u32 = 7;
 /// repaired, merges in place verify their target, and volumes can be accepted and disks adopted.
 pub(crate) const GUEST_DATA_LEVEL: u32 = 8;
 
+/// The level from which volumes record a block digest.
+pub const DIGEST_LEVEL: u32 = 8;
+
 impl Command {
     /// The lowest feature level that accepts this command.
     #[must_use]

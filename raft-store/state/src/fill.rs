@@ -154,6 +154,7 @@ fn put_disk(state: &mut State, number: u64, domain: DomainId, volumes: u64) -> R
             allocated_bytes: ALLOCATED_BYTES,
             legal: true,
             blake3: Some(*blake3::hash(volume.bytes()).as_bytes()),
+            digest: None,
             preallocated: false,
             snapshot: None,
             barred: None,

@@ -143,7 +143,7 @@ impl Report for DiskView {
             "SNAPSHOT",
             "STATE",
             "PARENT",
-            "BLAKE3",
+            "DIGEST",
         ]);
         for volume in &self.volumes {
             table.row([
@@ -156,7 +156,7 @@ impl Report for DiskView {
                 or_dash(volume.snapshot.as_deref().unwrap_or_default()),
                 if volume.legal { "legal" } else { "illegal" }.to_owned(),
                 or_dash(volume.parent_id.as_deref().unwrap_or_default()),
-                or_dash(volume.blake3.as_deref().unwrap_or_default()),
+                or_dash(volume.digest.as_deref().unwrap_or_default()),
             ]);
         }
         fields_text(&fields) + &table.render()

@@ -141,6 +141,7 @@ pub struct OutcomeView {
     pub volume_ids: Vec<String>,
     pub bytes: u64,
     pub blake3: Option<String>,
+    pub digest: Option<String>,
     /// Token of the attachment that was granted or removed.
     pub attachment: Option<String>,
     /// The worker whose state changed.
@@ -241,6 +242,7 @@ impl From<v1::Outcome> for OutcomeView {
             volume_ids: outcome.volume_ids,
             bytes: outcome.bytes,
             blake3: some(outcome.blake3),
+            digest: some(outcome.digest),
             trash_id: some(outcome.trash_id),
             kept_ms: outcome.kept_ms,
             attachment: outcome.attachment.map(AttachmentView::token_text),

@@ -92,6 +92,7 @@ impl TransactionDetail {
             ("domain", &outcome.domain_id),
             ("disk", &outcome.disk_id),
             ("placement", &outcome.placement_id),
+            ("digest", &outcome.digest),
             ("BLAKE3", &outcome.blake3),
             ("attachment", &outcome.attachment),
             ("worker", &outcome.worker_id),

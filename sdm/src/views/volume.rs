@@ -19,6 +19,7 @@ pub struct VolumeView {
     pub(super) parent_id: Option<String>,
     pub(super) legal: bool,
     pub(super) blake3: Option<String>,
+    pub(super) digest: Option<String>,
     pub(super) path: String,
     pub(super) preallocated: bool,
     /// leaf, internal or shared.
@@ -78,6 +79,7 @@ impl From<v1::Volume> for VolumeView {
             parent_id: some(volume.parent_id),
             legal: volume.legal,
             blake3: some(volume.blake3),
+            digest: some(volume.digest),
             path: volume.path,
             preallocated: volume.preallocated,
             role: volume.role,
@@ -139,6 +141,7 @@ impl Report for VolumeDetail {
             ),
             ("parent", or_dash(volume.parent_id.as_deref().unwrap_or_default())),
             ("created by", volume.made_by.as_ref().map_or_else(|| "-".to_owned(), ReferenceView::label)),
+            ("digest", or_dash(volume.digest.as_deref().unwrap_or_default())),
             ("blake3", or_dash(volume.blake3.as_deref().unwrap_or_default())),
         ];
         let mut table = Table::new(&["DISK", "DOMAIN", "OVIRT METADATA", "PATH"]);

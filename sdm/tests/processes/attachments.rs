@@ -50,7 +50,9 @@ fn attached_disk_refuses_data_operations_until_detached() {
     }
     sdm.refused(&["disk", "attach", "web-01", "--host", "host-1"]).says(4, "ALREADY_ATTACHED", &["host-1"]);
     let shown = sdm.done(&["disk", "show", "web-01"]);
-    assert_eq!(shown["volumes"][0]["blake3"], Value::Null, "a guest may have written: {shown}");
+    for checksum in ["blake3", "digest"] {
+        assert_eq!(shown["volumes"][0][checksum], Value::Null, "a guest may have written: {shown}");
+    }
     let listed = sdm.done(&["disk", "attachments", "web-01"]);
     assert_eq!(listed["items"].as_array().map(Vec::len), Some(1), "{listed}");
     sdm.done(&["disk", "detach", "web-01", "--host", "host-1"]);

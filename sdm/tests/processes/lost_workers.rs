@@ -139,16 +139,16 @@ fn move_resumes_from_checkpoint_after_io_process_is_killed() {
     let cluster = Cluster::start(&Shape::usual());
     let (_, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
     let sdm = cluster.sdm();
-    // A checkpoint is due after each GiB, of holes too.
-    sdm.done(&["disk", "create", "long", "--domain", "shelf-1", "--size", "6GiB", "--format", "raw"]);
+    // A checkpoint is due after each GiB of data.
+    sdm.done(&["disk", "create", "long", "--domain", "shelf-1", "--size", "4GiB", "--format", "raw"]);
     let volume = || {
         let disk = sdm.done(&["disk", "show", "long"]);
         File::options().read(true).write(true).open(text_of(&disk["volumes"][0], "path")).expect("a volume")
     };
-    let pieces: Vec<_> = (0..12_u8).map(|number| (u64::from(number) << 29, vec![number + 1; 2 << 20])).collect();
-    for (at, bytes) in &pieces {
-        volume().write_all_at(bytes, *at).expect("written");
-    }
+    let pieces = || (0..224_u8).map(|number| (u64::from(number) << 24, vec![number + 1; 8 << 20]));
+    let file = volume();
+    pieces().for_each(|(at, bytes)| file.write_all_at(&bytes, at).expect("written"));
+    drop(file);
     let (id, held) = hold_move(&cluster, &sdm, "host-1", "long", "shelf-1", Place { domain: "shelf-2", dir: &to });
     let [copying] = held.stopped.pids()[..] else { panic!("one process copies") };
     let command = held.go_on();
@@ -176,10 +176,11 @@ fn move_resumes_from_checkpoint_after_io_process_is_killed() {
     );
     // Moving the disk back verifies the hash that the two processes computed together.
     sdm.done(&["disk", "move", "long", "--to", "shelf-1"]);
-    for (at, bytes) in &pieces {
+    let file = volume();
+    for (at, bytes) in pieces() {
         let mut found = vec![0; bytes.len()];
-        volume().read_exact_at(&mut found, *at).expect("read");
-        assert!(found == *bytes, "at byte {at}");
+        file.read_exact_at(&mut found, at).expect("read");
+        assert!(found == bytes, "at byte {at}");
     }
     nothing_is_open(&sdm);
 }

@@ -77,11 +77,13 @@ impl AssignmentReader<'_> {
 
     pub(crate) fn task(&self, assignment: &wire::Assignment) -> Result<Task, InvalidAssignment> {
         let order = assignment.order.as_ref().ok_or_else(|| missing("an order type that this version supports"))?;
+        let mut converted = self.order(assignment, order)?;
+        converted.set_digest_only(assignment.digest_only);
         Ok(Task {
             token: assignment.token.clone(),
             attempt: assignment.attempt,
             total_bytes: total_bytes(order),
-            order: self.order(assignment, order)?,
+            order: converted,
             stream: stream(order),
         })
     }
@@ -219,7 +221,7 @@ impl AssignmentReader<'_> {
             placement: id(&order.placement_id, "placement")?,
             token: order.made_by_token.clone(),
         };
-        Ok(HashVolume { at, volume: source_volume(spec)?, parent: parent(spec)? })
+        Ok(HashVolume { at, volume: source_volume(spec)?, parent: parent(spec)?, digest_only: false })
     }
 
     pub(crate) fn placement(

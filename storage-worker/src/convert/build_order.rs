@@ -4,7 +4,7 @@ use super::assignment::AssignmentReader;
 use super::assignment::InvalidAssignment;
 use super::assignment::id;
 use super::assignment::missing;
-use super::volume_spec::hash;
+use super::volume_spec::checksums;
 use super::volume_spec::layer_source;
 use super::volume_spec::layer_spec;
 use super::volume_spec::source_volume;
@@ -114,7 +114,7 @@ fn pulled(
                 ));
             }
         }
-        spec.expected_hash = hash(from)?;
+        spec.verification = checksums(from)?.into();
     }
     Ok(Order::BuildPlacement(BuildPlacement { placement, source: Source::PullCopy, resume: None }))
 }

@@ -107,12 +107,14 @@ fn is_raw(order: &Order, volume: uuid::Uuid) -> bool {
 fn volume(order: &Order, report: order::VolumeReport) -> wire::VolumeResult {
     // The cluster keeps a raw volume's size before rounding; `file_size` is the rounded one.
     let true_bytes = report.true_bytes.filter(|_| is_raw(order, report.volume));
+    let [blake3, digest] = report.checksums().to_wire();
     wire::VolumeResult {
         volume_id: report.volume.to_string(),
         virtual_size: true_bytes.unwrap_or(report.virtual_bytes),
         file_size: report.file_bytes,
         allocated_bytes: report.allocated_bytes,
-        blake3: report.hash.map(|hash| hash.0.to_vec().into()).unwrap_or_default(),
+        blake3,
+        digest,
     }
 }
 

@@ -4,8 +4,8 @@ use super::assignment::InvalidAssignment;
 use super::assignment::id;
 use super::assignment::missing;
 use crate::order;
+use crate::order::Checksums;
 use crate::order::ExpectedPlacement;
-use crate::order::FileHash;
 use crate::order::LayerSource;
 use crate::order::SentVolume;
 use crate::order::SourceVolume;
@@ -82,7 +82,7 @@ fn volume_spec(
         true_bytes: true_bytes(spec)?,
         preallocated: spec.preallocated,
         illegal: spec.illegal,
-        expected_hash: hash(spec)?,
+        verification: checksums(spec)?.into(),
         announced_bytes: None,
     })
 }
@@ -95,13 +95,9 @@ pub(crate) fn format(spec: &wire::VolumeSpec) -> Result<VolumeFormat, InvalidAss
     }
 }
 
-pub(crate) fn hash(spec: &wire::VolumeSpec) -> Result<Option<FileHash>, InvalidAssignment> {
-    if spec.blake3.is_empty() {
-        return Ok(None);
-    }
-    let bytes = <[u8; 32]>::try_from(spec.blake3.as_ref())
-        .map_err(|_| InvalidAssignment("a hash is not 32 bytes".to_owned()))?;
-    Ok(Some(FileHash(bytes)))
+pub(crate) fn checksums(spec: &wire::VolumeSpec) -> Result<Checksums, InvalidAssignment> {
+    Checksums::from_wire(&spec.blake3, &spec.digest)
+        .ok_or_else(|| InvalidAssignment("a hash is not 32 bytes".to_owned()))
 }
 
 /// The virtual size in bytes. The cluster keeps a raw volume's size before rounding.
@@ -120,9 +116,9 @@ pub(crate) fn true_bytes(spec: &wire::VolumeSpec) -> Result<Option<u64>, Invalid
 }
 
 pub(crate) fn sent_volume(spec: &wire::VolumeSpec) -> Result<SentVolume, InvalidAssignment> {
-    Ok(SentVolume { volume: id(&spec.volume_id, "volume")?, true_bytes: None, expected_hash: hash(spec)? })
+    Ok(SentVolume { volume: id(&spec.volume_id, "volume")?, true_bytes: None, verification: checksums(spec)?.into() })
 }
 
 pub(crate) fn source_volume(spec: &wire::VolumeSpec) -> Result<SourceVolume, InvalidAssignment> {
-    Ok(SourceVolume { volume: id(&spec.volume_id, "volume")?, format: format(spec)?, expected_hash: hash(spec)? })
+    Ok(SourceVolume { volume: id(&spec.volume_id, "volume")?, format: format(spec)?, recorded: checksums(spec)? })
 }

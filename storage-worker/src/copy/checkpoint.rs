@@ -8,7 +8,7 @@ use crate::order::Prefix;
 
 use super::CopyPorts;
 
-/// A resumed copy repeats at most about this many bytes.
+/// A resumed copy repeats at most about this many bytes of data.
 const CHECKPOINT_BYTES: u64 = 1 << 30;
 /// A resumed copy repeats at most about this much time.
 const CHECKPOINT_INTERVAL_MS: u64 = 30_000;
@@ -21,26 +21,28 @@ pub(super) struct Checkpoints<'p> {
 }
 
 impl<'p> Checkpoints<'p> {
-    pub fn new(ports: CopyPorts<'p>, durable_bytes: u64) -> Self {
-        Self { ports, last_bytes: durable_bytes, last_ms: (ports.now_ms)() }
+    pub fn new(ports: CopyPorts<'p>, data_bytes: u64) -> Self {
+        Self { ports, last_bytes: data_bytes, last_ms: (ports.now_ms)() }
     }
 
-    /// Records that everything below `done_bytes` is written. If a checkpoint is due, syncs and reports it.
+    /// Records that everything below `done_bytes` is written, of which `data_bytes` are not holes. If a checkpoint is
+    /// due, syncs and reports it.
     pub fn note<F: DomainFile>(
         &mut self,
         target: &F,
         done_bytes: u64,
+        data_bytes: u64,
         prefix: impl FnOnce() -> Option<Prefix>,
     ) -> Result<(), StorageError> {
         let now_ms = (self.ports.now_ms)();
-        let is_due = done_bytes.saturating_sub(self.last_bytes) >= CHECKPOINT_BYTES
+        let is_due = data_bytes.saturating_sub(self.last_bytes) >= CHECKPOINT_BYTES
             || now_ms.saturating_sub(self.last_ms) >= CHECKPOINT_INTERVAL_MS;
         if is_due {
             if !failpoint::skips("plant.checkpoint-sync") {
                 target.sync()?;
             }
             (self.ports.checkpoint)(done_bytes, prefix());
-            self.last_bytes = done_bytes;
+            self.last_bytes = data_bytes;
             // Read the clock again, because the sync may have been slow.
             self.last_ms = (self.ports.now_ms)();
         }

@@ -3,6 +3,7 @@
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
 use crate::order::FileHash;
+use crate::order::Mismatch;
 
 /// Why a copy did not complete. The target is then unusable beyond its last checkpoint.
 #[derive(Debug, thiserror::Error)]
@@ -51,6 +52,12 @@ pub enum CopyError {
     ThreadLost,
     #[error("the copy was stopped")]
     Cancelled,
+}
+
+impl From<Mismatch> for CopyError {
+    fn from(Mismatch { expected, found }: Mismatch) -> Self {
+        Self::HashMismatch { expected, found }
+    }
 }
 
 impl CopyError {

@@ -1,57 +1,75 @@
 //! Hashes a file without copying it. Holes are not read.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::BufferPool;
 use super::CopyError;
+use super::FileHasher;
+use super::Hashing;
 use super::Pipeline;
-use super::TreeHash;
-use super::hash_unit;
+use super::UNIT_BYTES;
+use super::UnitHashes;
 use super::local::read_unit;
 use super::units::Units;
-use super::units::UnitsError;
 use crate::driver::DomainFile;
 use crate::order::CancelFlag;
-use crate::order::FileHash;
+use crate::order::Checksums;
+use crate::order::Verification;
 
-/// Returns the hash of a file. `progress` gets the bytes done and the total after each unit.
+/// Verifies a file and returns its checksums. `progress` gets the bytes done and the total after each unit.
 ///
 /// # Errors
-/// The file cannot be read, or `cancel` was set.
-pub async fn hash_file<F: DomainFile>(
+/// The file cannot be read or does not match, or `cancel` was set.
+pub async fn verify_file<F: DomainFile>(
     file: &Arc<F>,
+    verification: Verification,
     threads: usize,
     cancel: &CancelFlag,
     progress: impl Fn(u64, u64),
-) -> Result<FileHash, CopyError> {
+) -> Result<Checksums, CopyError> {
     // The hole map is only accurate for synced data.
     file.sync().map_err(CopyError::Source)?;
     let bytes = file.stat().map_err(CopyError::Source)?.bytes;
-    let mut units = Units::new(file.clone(), bytes).map_err(CopyError::Source)?;
-    let (mut tree, mut pipeline, pool) = (TreeHash::new(bytes), Pipeline::new(threads), BufferPool::default());
+    let hashing = Hashing::of_file(bytes, verification.needs_blake3());
+    let mut hasher = FileHasher::new(hashing);
+    let take = |unit: UnitHashes| {
+        hasher.add(unit);
+        progress(((unit.index + 1) * UNIT_BYTES as u64).min(bytes), bytes);
+    };
+    hash_range(file, hashing, 0..bytes, threads, &BufferPool::default(), cancel, take).await?;
+    Ok(hasher.finish()?.1.verify(verification.recorded)?)
+}
+
+/// Passes the hashes of the units in `range` to `take`, in order. The rest of the file counts as zeros.
+pub(crate) async fn hash_range<F: DomainFile>(
+    file: &Arc<F>,
+    hashing: Hashing,
+    range: Range<u64>,
+    threads: usize,
+    pool: &BufferPool,
+    cancel: &CancelFlag,
+    mut take: impl FnMut(UnitHashes),
+) -> Result<(), CopyError> {
+    let mut units = Units::new(file.clone(), hashing.file_bytes, range, hashing.blake3)?;
+    let mut pipeline = Pipeline::new(threads);
     loop {
         while !pipeline.is_full() {
             if cancel.is_set() {
                 return Err(CopyError::Cancelled);
             }
-            let next = units.next(|_| Ok(()));
-            let next = next.map_err(|(UnitsError::Map(error) | UnitsError::OnRun(error))| CopyError::Source(error));
-            let Some(unit) = next? else { break };
+            let Some(unit) = units.next(|_| Ok(()))? else { break };
             let (file, pool) = (file.clone(), pool.clone());
             pipeline.push(move || {
                 if unit.data.is_empty() {
-                    return Ok((hash_unit(&[], unit.index, bytes), unit));
+                    return Ok(hashing.unit(unit.index, &[]));
                 }
                 let mut buffer = pool.take();
                 read_unit(file.as_ref(), buffer.bytes_mut(), &unit)?;
-                let data = buffer.bytes().get(..unit.length).unwrap_or_default();
-                Ok::<_, CopyError>((hash_unit(data, unit.index, bytes), unit))
+                Ok::<_, CopyError>(hashing.unit(unit.index, buffer.bytes().get(..unit.length).unwrap_or_default()))
             });
         }
-        let Some(hashed) = pipeline.next().await? else { break };
-        let (hash, unit) = hashed?;
-        tree.add(unit.index, hash);
-        progress(unit.start + unit.length as u64, bytes);
+        let Some(hashes) = pipeline.next().await? else { return Ok(()) };
+        take(hashes?);
     }
-    tree.finish().ok_or(CopyError::ThreadLost)
 }

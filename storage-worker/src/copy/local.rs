@@ -3,33 +3,43 @@
 use std::sync::Arc;
 
 use crate::driver::DomainFile;
-use crate::order::FileHash;
+use crate::order::Checksums;
+use crate::order::Prefix;
+use crate::order::Verification;
 
 use super::CopyError;
 use super::CopyPorts;
-use super::TreeHash;
+use super::FileHasher;
+use super::Hashing;
 use super::UNIT_BYTES;
+use super::UnitHashes;
 use super::buffer::BufferPool;
 use super::checkpoint::Checkpoints;
 use super::is_zero;
 use super::pipeline::Pipeline;
-use super::tree_hash::UnitHash;
-use super::tree_hash::hash_unit;
 use super::units::Unit;
 use super::units::Units;
-use super::units::UnitsError;
 use super::units::data_bytes;
-use crate::order::Prefix;
+use super::verify_file;
+
+/// The most that one reflink call shares, so that a fragmented file reports progress and can be cancelled.
+const CLONE_BYTES: u64 = 1 << 30;
+
+#[derive(Debug, Clone, Copy)]
+pub struct CopyOptions {
+    pub verification: Verification,
+    /// A preallocated target must not share blocks, because a write to a shared block needs new space.
+    pub may_share_blocks: bool,
+    /// Threads that read, hash and write.
+    pub threads: usize,
+}
 
 /// A finished copy: durable, except for the target's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Copied {
     /// Size of both files.
     pub bytes: u64,
-    /// Bytes of data that were read; the rest is holes.
-    pub data_bytes: u64,
-    /// Hash of what was read.
-    pub hash: FileHash,
+    pub checksums: Checksums,
 }
 
 /// Copies `source` to `target`, which is new and empty or holds the prefix `done`. On a resume, the caller must know
@@ -37,60 +47,82 @@ pub struct Copied {
 ///
 /// # Errors
 /// See [`CopyError`]. No thread touches either file after it returned.
-pub async fn copy_file<S: DomainFile, T: DomainFile>(
-    source: Arc<S>,
-    target: Arc<T>,
+pub async fn copy_file<F: DomainFile>(
+    source: Arc<F>,
+    target: Arc<F>,
     done: Option<&Prefix>,
-    expected: Option<FileHash>,
-    threads: usize,
+    options: CopyOptions,
     ports: CopyPorts<'_>,
 ) -> Result<Copied, CopyError> {
+    let CopyOptions { verification, may_share_blocks, threads } = options;
     // The hole map is only accurate for synced data.
     source.sync().map_err(CopyError::Source)?;
     let bytes = source.stat().map_err(CopyError::Source)?.bytes;
-    let done = done.cloned().unwrap_or_default();
     let data_total = data_bytes(source.as_ref(), || (ports.progress)(0, bytes)).map_err(CopyError::Source)?;
     // Writes that extend a file are serialized, so set the size first.
     target.extend_to(bytes).map_err(|error| CopyError::target(error, data_total))?;
-    let mut units = Units::after(source.clone(), bytes, done.units).map_err(CopyError::Source)?;
-    let mut tree = TreeHash::resume(bytes, &done.subtrees);
-    let mut checkpoints = Checkpoints::new(ports, done.units.saturating_mul(UNIT_BYTES as u64));
+    if may_share_blocks && done.is_none() && share_blocks(source.as_ref(), target.as_ref(), bytes, ports)? {
+        target.sync().map_err(|error| CopyError::target(error, 0))?;
+        // No byte was moved, so reading the file serves only to verify a recorded checksum.
+        let checksums = match verification.recorded.is_known() || verification.needs_blake3() {
+            true => verify_file(&target, verification, threads, ports.cancel, ports.progress).await?,
+            false => Checksums::default(),
+        };
+        return Ok(Copied { bytes, checksums });
+    }
+    let done = done.cloned().unwrap_or_default();
+    let hashing = Hashing::of_file(bytes, verification.needs_blake3());
+    let mut units =
+        Units::new(source.clone(), bytes, done.units.saturating_mul(UNIT_BYTES as u64)..bytes, hashing.blake3)?;
+    let mut hasher = FileHasher::resume(hashing, &done);
+    let mut checkpoints = Checkpoints::new(ports, done.data_bytes);
     let mut data_done = done.data_bytes;
     let mut pipeline = Pipeline::new(threads);
     let pool = BufferPool::default();
-    let mut is_fed = false;
     loop {
-        while !is_fed && !pipeline.is_full() {
+        let missing = data_total.saturating_sub(data_done);
+        while !pipeline.is_full() {
             if ports.cancel.is_set() {
                 return Err(CopyError::Cancelled);
             }
-            let unit = units.next(|run| target.allocate(run.clone())).map_err(|error| match error {
-                UnitsError::Map(error) => CopyError::Source(error),
-                UnitsError::OnRun(error) => CopyError::target(error, data_total.saturating_sub(data_done)),
-            })?;
-            let Some(unit) = unit else {
-                is_fed = true;
-                break;
-            };
+            let unit =
+                units.next(|run| target.allocate(run.clone()).map_err(|error| CopyError::target(error, missing)));
+            let Some(unit) = unit? else { break };
             let (source, target, pool) = (source.clone(), target.clone(), pool.clone());
-            pipeline.push(move || copy_unit(source.as_ref(), target.as_ref(), &pool, unit, bytes));
+            pipeline.push(move || copy_unit(source.as_ref(), target.as_ref(), &pool, unit, hashing));
         }
         let Some(result) = pipeline.next().await? else { break };
-        let (unit, hash) = result.map_err(|failed| failed.into_error(data_total.saturating_sub(data_done)))?;
-        tree.add(unit.index, hash);
+        let (unit, hashes) = result.map_err(|failed| failed.into_error(missing))?;
+        hasher.add(hashes);
         data_done = data_done.saturating_add(unit.data.iter().map(|run| run.len() as u64).sum());
         let end = unit.start + unit.length as u64;
         (ports.progress)(end, bytes);
-        let prefix = || Some(Prefix { units: unit.index + 1, data_bytes: data_done, subtrees: tree.subtrees() });
-        checkpoints.note(target.as_ref(), end, prefix).map_err(CopyError::Target)?;
+        let prefix = || Some(hasher.prefix(unit.index + 1, data_done));
+        checkpoints.note(target.as_ref(), end, data_done, prefix).map_err(CopyError::Target)?;
     }
     drop(pipeline);
+    (ports.progress)(bytes, bytes);
     target.sync().map_err(|error| CopyError::target(error, 0))?;
-    let hash = tree.finish().ok_or(CopyError::ThreadLost)?;
-    match expected {
-        Some(expected) if expected != hash => Err(CopyError::HashMismatch { expected, found: hash }),
-        _ => Ok(Copied { bytes, data_bytes: data_done, hash }),
+    Ok(Copied { bytes, checksums: hasher.finish()?.1.verify(verification.recorded)? })
+}
+
+/// Reflinks all data. Returns `false` if the file system refuses; the target then holds only bytes of the source.
+fn share_blocks<F: DomainFile>(source: &F, target: &F, bytes: u64, ports: CopyPorts<'_>) -> Result<bool, CopyError> {
+    let mut at = 0;
+    while let Some(run) = source.next_data(at).map_err(CopyError::Source)? {
+        if ports.cancel.is_set() {
+            return Err(CopyError::Cancelled);
+        }
+        let start = run.start - run.start % UNIT_BYTES as u64;
+        at = start.saturating_add(CLONE_BYTES).min(bytes);
+        if run.start >= at
+            || !target.clone_from(source, start, at - start, start).map_err(|error| CopyError::target(error, 0))?
+        {
+            return Ok(false);
+        }
+        (ports.progress)(0, bytes);
     }
+    Ok(at > 0)
 }
 
 /// Why a unit failed. The caller, which collects the results, adds the number of missing bytes.
@@ -114,10 +146,10 @@ fn copy_unit<S: DomainFile, T: DomainFile>(
     target: &T,
     pool: &BufferPool,
     unit: Unit,
-    bytes: u64,
-) -> Result<(Unit, UnitHash), UnitFailed> {
+    hashing: Hashing,
+) -> Result<(Unit, UnitHashes), UnitFailed> {
     if unit.data.is_empty() {
-        let hash = hash_unit(&[], unit.index, bytes);
+        let hash = hashing.unit(unit.index, &[]);
         return Ok((unit, hash));
     }
     let mut buffer = pool.take();
@@ -130,7 +162,7 @@ fn copy_unit<S: DomainFile, T: DomainFile>(
             target.write_at(run_bytes, unit.start + run.start as u64).map_err(UnitFailed::Write)?;
         }
     }
-    let hash = hash_unit(data, unit.index, bytes);
+    let hash = hashing.unit(unit.index, data);
     Ok((unit, hash))
 }
 

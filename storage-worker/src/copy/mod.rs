@@ -9,11 +9,13 @@
 //!
 //! - `local`: [`copy_file`], with both ends on this host.
 //! - `send`, `receive`: the two halves of a copy, with a bounded stream of pieces between them.
-//! - `hash`, `tree_hash`: parallel BLAKE3.
+//! - `hash`: verifies a file without copying it.
+//! - `checksum`, `tree_hash`: the block digest and BLAKE3, computed in parallel.
 //! - `units`, `buffer`, `pipeline`, `checkpoint`, `error`: the parts that these share.
 
 mod buffer;
 mod checkpoint;
+mod checksum;
 mod error;
 mod hash;
 mod local;
@@ -24,8 +26,9 @@ mod tree_hash;
 mod units;
 
 pub use error::CopyError;
-pub use hash::hash_file;
+pub use hash::verify_file;
 pub use local::Copied;
+pub use local::CopyOptions;
 pub use local::copy_file;
 pub use receive::HeadGate;
 pub use receive::ReceiveOptions;
@@ -38,12 +41,17 @@ pub use tree_hash::TreeHash;
 
 pub(crate) use buffer::Buffer;
 pub(crate) use buffer::BufferPool;
+pub(crate) use checksum::BlockHashes;
+pub(crate) use checksum::FileHasher;
+pub(crate) use checksum::Hashing;
+pub(crate) use checksum::UnitHashes;
+pub(crate) use checksum::hash_blocks;
+pub(crate) use hash::hash_range;
 pub(crate) use pipeline::Pipeline;
 pub(crate) use send::PieceStream;
 pub(crate) use send::ReadUnit;
 pub(crate) use tree_hash::UnitHash;
 pub(crate) use tree_hash::hash_unit;
-pub(crate) use tree_hash::unit_count;
 
 use std::ops::Range;
 

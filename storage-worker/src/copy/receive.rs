@@ -7,22 +7,23 @@ use tokio::sync::mpsc;
 
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
-use crate::order::FileHash;
+use crate::order::Checksums;
 use crate::order::PIECE_BYTES_MAX;
 use crate::order::Piece;
+use crate::order::Verification;
 
 use super::CopyError;
 use super::CopyPorts;
-use super::TreeHash;
+use super::FileHasher;
+use super::Hashing;
 use super::UNIT_BYTES;
+use super::UnitHashes;
 use super::buffer::Buffer;
 use super::buffer::BufferPool;
 use super::checkpoint::Checkpoints;
 use super::local::UnitFailed;
 use super::nonzero_runs;
 use super::pipeline::Pipeline;
-use super::tree_hash::UnitHash;
-use super::tree_hash::hash_unit;
 
 /// Inspects a stream's first bytes, so that an unwanted image is refused early.
 #[derive(Clone, Copy)]
@@ -81,8 +82,8 @@ pub struct ReceiveOptions<'g> {
     /// The exact size that the stream must announce, if any.
     pub bytes: Option<u64>,
     pub head: Option<HeadGate<'g>>,
-    /// The hash that the whole file must have.
-    pub expected: Option<FileHash>,
+    /// Applies to the whole file.
+    pub verification: Verification,
     /// Threads that hash and write.
     pub threads: usize,
 }
@@ -93,7 +94,7 @@ pub struct Received {
     pub bytes: u64,
     /// Size of the file, after rounding.
     pub file_bytes: u64,
-    pub hash: FileHash,
+    pub checksums: Checksums,
 }
 
 /// Writes the next volume of a stream to `target`, a new and empty file.
@@ -106,21 +107,23 @@ pub async fn receive_file<T: DomainFile>(
     incoming: &mut mpsc::Receiver<Piece>,
     ports: CopyPorts<'_>,
 ) -> Result<Received, CopyError> {
-    let bytes = open(receiving, incoming, ports).await?;
+    let (bytes, digest_only) = open(receiving, incoming, ports).await?;
     let file_bytes = bytes.next_multiple_of(receiving.round_to.max(1));
     target.extend_to(file_bytes).map_err(|error| CopyError::target(error, bytes))?;
+    let blake3 = !digest_only || receiving.verification.needs_blake3();
+    let hashing = Hashing { file_bytes, stream_bytes: bytes, blake3 };
     let mut writing = UnitWriter {
         target,
         ports,
         bytes,
-        file_bytes,
+        hashing,
         received: 0,
+        data_bytes: 0,
         unit: 0,
         filling: None,
         pipeline: Pipeline::new(receiving.threads),
         pool: BufferPool::default(),
-        stream_tree: TreeHash::new(bytes),
-        file_tree: TreeHash::new(file_bytes),
+        hasher: FileHasher::new(hashing),
         checkpoints: Checkpoints::new(ports, 0),
         head: receiving.head.map(|gate| Head::new(gate, bytes)),
     };
@@ -149,7 +152,10 @@ pub async fn receive_file<T: DomainFile>(
             }
         }
     };
-    writing.finish(stated, receiving.expected).await
+    if (if digest_only { stated.digest } else { stated.blake3 }).is_none() {
+        return Err(CopyError::Stream("the stream ended without its checksum".to_owned()));
+    }
+    writing.finish(stated, receiving.verification.recorded).await
 }
 
 /// A closed channel means a lost sender, unless the order was cancelled.
@@ -157,11 +163,12 @@ fn gone(ports: CopyPorts<'_>, at: u64, bytes: u64) -> CopyError {
     if ports.cancel.is_set() { CopyError::Cancelled } else { CopyError::SenderGone { at, bytes } }
 }
 
+/// Returns the size that the stream announces, and whether it is `digest_only`.
 async fn open(
     receiving: ReceiveOptions<'_>,
     incoming: &mut mpsc::Receiver<Piece>,
     ports: CopyPorts<'_>,
-) -> Result<u64, CopyError> {
+) -> Result<(u64, bool), CopyError> {
     match incoming.recv().await {
         None => Err(gone(ports, 0, 0)),
         Some(Piece::Open { ordinal, .. }) if ordinal != receiving.ordinal => {
@@ -171,9 +178,9 @@ async fn open(
         Some(Piece::Open { bytes, .. }) if bytes > receiving.bytes_max => {
             Err(CopyError::TooLarge { bytes, limit: receiving.bytes_max })
         }
-        Some(Piece::Open { bytes, .. }) => match receiving.bytes {
+        Some(Piece::Open { bytes, digest_only, .. }) => match receiving.bytes {
             Some(expected) if expected != bytes => Err(CopyError::OtherSize { expected, found: bytes }),
-            _ => Ok(bytes),
+            _ => Ok((bytes, digest_only)),
         },
         Some(_) => Err(CopyError::Stream("a piece arrived before its volume was opened".to_owned())),
     }
@@ -185,26 +192,21 @@ struct UnitBuffer {
     data: Vec<Range<usize>>,
 }
 
-struct Written {
-    index: u64,
-    stream_hash: UnitHash,
-    file_hash: UnitHash,
-}
-
 struct UnitWriter<'p, T> {
     target: Arc<T>,
     ports: CopyPorts<'p>,
     bytes: u64,
-    file_bytes: u64,
+    hashing: Hashing,
     /// Everything below this offset has arrived, as data or as a hole.
     received: u64,
+    /// How much of it was data.
+    data_bytes: u64,
     /// The unit being filled. All earlier units have been submitted.
     unit: u64,
     filling: Option<UnitBuffer>,
-    pipeline: Pipeline<Result<Written, UnitFailed>>,
+    pipeline: Pipeline<Result<UnitHashes, UnitFailed>>,
     pool: BufferPool,
-    stream_tree: TreeHash,
-    file_tree: TreeHash,
+    hasher: FileHasher,
     checkpoints: Checkpoints<'p>,
     /// `None` once the gate has decided.
     head: Option<Head<'p>>,
@@ -271,12 +273,17 @@ impl<T: DomainFile> UnitWriter<'_, T> {
             rest = after;
         }
         self.received = at;
+        self.data_bytes += piece.len() as u64;
         Ok(())
     }
 
     /// Submits all units below `index`.
     async fn advance_to(&mut self, index: u64) -> Result<(), CopyError> {
         while self.unit < index {
+            if self.filling.is_none() && !self.hashing.blake3 {
+                self.unit = index;
+                break;
+            }
             self.submit_unit().await?;
         }
         Ok(())
@@ -290,8 +297,8 @@ impl<T: DomainFile> UnitWriter<'_, T> {
             self.take_result().await?;
         }
         let (target, filling, index) = (self.target.clone(), self.filling.take(), self.unit);
-        let (bytes, file_bytes) = (self.bytes, self.file_bytes);
-        self.pipeline.push(move || hash_and_write(target.as_ref(), filling, index, bytes, file_bytes));
+        let hashing = self.hashing;
+        self.pipeline.push(move || hash_and_write(target.as_ref(), filling, index, hashing));
         self.unit += 1;
         Ok(())
     }
@@ -301,29 +308,25 @@ impl<T: DomainFile> UnitWriter<'_, T> {
         let Some(result) = self.pipeline.next().await? else { return Ok(false) };
         let missing = self.bytes.saturating_sub(self.received);
         let written = result.map_err(|failed| failed.into_error(missing))?;
-        self.stream_tree.add(written.index, written.stream_hash);
-        self.file_tree.add(written.index, written.file_hash);
+        self.hasher.add(written);
         let done = ((written.index + 1) * UNIT_BYTES as u64).min(self.bytes);
         (self.ports.progress)(done, self.bytes);
-        self.checkpoints.note(self.target.as_ref(), done, || None).map_err(CopyError::Target)?;
+        self.checkpoints.note(self.target.as_ref(), done, self.data_bytes, || None).map_err(CopyError::Target)?;
         Ok(true)
     }
 
-    async fn finish(mut self, stated: FileHash, expected: Option<FileHash>) -> Result<Received, CopyError> {
-        self.advance_to(super::tree_hash::unit_count(self.file_bytes)).await?;
+    async fn finish(mut self, stated: Checksums, recorded: Checksums) -> Result<Received, CopyError> {
+        let (bytes, file_bytes) = (self.bytes, self.hashing.file_bytes);
+        self.advance_to(super::tree_hash::unit_count(file_bytes)).await?;
         while self.take_result().await? {}
-        let Self { target, pipeline, stream_tree, file_tree, bytes, file_bytes, .. } = self;
+        (self.ports.progress)(bytes, bytes);
+        let Self { target, pipeline, hasher, .. } = self;
         drop(pipeline);
-        let found = stream_tree.finish().ok_or(CopyError::ThreadLost)?;
-        if found != stated {
-            return Err(CopyError::HashMismatch { expected: stated, found });
-        }
-        let hash = file_tree.finish().ok_or(CopyError::ThreadLost)?;
-        if let Some(expected) = expected.filter(|expected| *expected != hash) {
-            return Err(CopyError::HashMismatch { expected, found: hash });
-        }
+        let (stream, file) = hasher.finish()?;
+        stream.verify(stated)?;
+        let checksums = file.verify(recorded)?;
         target.sync().map_err(|error| CopyError::target(error, 0))?;
-        Ok(Received { bytes, file_bytes, hash })
+        Ok(Received { bytes, file_bytes, checksums })
     }
 }
 
@@ -331,17 +334,11 @@ fn hash_and_write<T: DomainFile>(
     target: &T,
     filling: Option<UnitBuffer>,
     index: u64,
-    bytes: u64,
-    file_bytes: u64,
-) -> Result<Written, UnitFailed> {
+    hashing: Hashing,
+) -> Result<UnitHashes, UnitFailed> {
     let start = index * UNIT_BYTES as u64;
-    let length = usize::try_from(file_bytes.saturating_sub(start)).unwrap_or(UNIT_BYTES).min(UNIT_BYTES);
-    let hashes = |data: &[u8]| {
-        let stream_hash = hash_unit(data, index, bytes);
-        let file_hash = if bytes == file_bytes { stream_hash } else { hash_unit(data, index, file_bytes) };
-        Written { index, stream_hash, file_hash }
-    };
-    let Some(UnitBuffer { mut buffer, data }) = filling else { return Ok(hashes(&[])) };
+    let length = usize::try_from(hashing.file_bytes.saturating_sub(start)).unwrap_or(UNIT_BYTES).min(UNIT_BYTES);
+    let Some(UnitBuffer { mut buffer, data }) = filling else { return Ok(hashing.unit(index, &[])) };
     let mut filled = 0;
     for run in &data {
         buffer.bytes_mut().get_mut(filled..run.start).unwrap_or_default().fill(0);
@@ -353,7 +350,7 @@ fn hash_and_write<T: DomainFile>(
         let offset = start + run.start as u64;
         target.write_at(unit.get(run).unwrap_or_default(), offset).map_err(UnitFailed::Write)?;
     }
-    Ok(hashes(unit))
+    Ok(hashing.unit(index, unit))
 }
 
 /// Aligns runs for O_DIRECT and merges adjacent ones. The buffer holds zeros around them.

@@ -7,6 +7,7 @@ use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
 
+use super::CopyError;
 use super::UNIT_BYTES;
 use super::tree_hash::unit_count;
 
@@ -25,7 +26,10 @@ pub(super) struct Unit {
 pub(super) struct Units<F> {
     file: Arc<F>,
     bytes: u64,
+    /// Data at and after this offset is ignored.
+    end: u64,
     next: u64,
+    visits_holes: bool,
     /// The current or next run of data; `None` after the last one.
     run: Option<Range<u64>>,
 }
@@ -42,14 +46,11 @@ pub(super) fn data_bytes<F: DomainFile>(file: &F, at_each: impl Fn()) -> Result<
 }
 
 impl<F: DomainFile> Units<F> {
-    pub fn new(file: Arc<F>, bytes: u64) -> Result<Self, StorageError> {
-        Self::after(file, bytes, 0)
-    }
-
-    /// Leaves out the first `done` units.
-    pub fn after(file: Arc<F>, bytes: u64, done: u64) -> Result<Self, StorageError> {
-        let mut units = Self { file, bytes, next: done, run: None };
-        units.run = units.run_from(done.saturating_mul(UNIT_BYTES as u64))?;
+    /// Walks the data in `range` of a file of `bytes` bytes. Units without data are skipped unless `visits_holes`.
+    pub fn new(file: Arc<F>, bytes: u64, range: Range<u64>, visits_holes: bool) -> Result<Self, CopyError> {
+        let (end, next) = (range.end.min(bytes), range.start / UNIT_BYTES as u64);
+        let mut units = Self { file, bytes, end, next, visits_holes, run: None };
+        units.run = units.run_from(range.start).map_err(CopyError::Source)?;
         Ok(units)
     }
 
@@ -58,15 +59,19 @@ impl<F: DomainFile> Units<F> {
         let alignment = DIRECT_ALIGNMENT as u64;
         let Some(run) = self.file.next_data(offset)? else { return Ok(None) };
         let start = run.start - run.start % alignment;
-        let end = run.end.next_multiple_of(alignment).min(self.bytes);
+        let end = run.end.next_multiple_of(alignment).min(self.end);
         Ok(Some(start.max(offset)..end).filter(|run| !run.is_empty()))
     }
 
     /// Returns the next unit. Each run of data that starts in the unit is passed to `on_run` in full.
     pub fn next(
         &mut self,
-        mut on_run: impl FnMut(&Range<u64>) -> Result<(), StorageError>,
-    ) -> Result<Option<Unit>, UnitsError> {
+        mut on_run: impl FnMut(&Range<u64>) -> Result<(), CopyError>,
+    ) -> Result<Option<Unit>, CopyError> {
+        if !self.visits_holes {
+            let Some(run) = &self.run else { return Ok(None) };
+            self.next = self.next.max(run.start / UNIT_BYTES as u64);
+        }
         if self.next >= unit_count(self.bytes) {
             return Ok(None);
         }
@@ -76,24 +81,18 @@ impl<F: DomainFile> Units<F> {
         let mut data = Vec::new();
         while let Some(run) = self.run.clone().filter(|run| run.start < end) {
             if run.start >= start {
-                on_run(&run).map_err(UnitsError::OnRun)?;
+                on_run(&run)?;
             }
             let part = run.start.max(start)..run.end.min(end);
             data.push(to_usize(part.start - start)..to_usize(part.end - start));
             if run.end > end {
                 break;
             }
-            self.run = self.run_from(run.end).map_err(UnitsError::Map)?;
+            self.run = self.run_from(run.end).map_err(CopyError::Source)?;
         }
         self.next += 1;
         Ok(Some(Unit { index, start, length: to_usize(end - start), data }))
     }
-}
-
-#[derive(Debug)]
-pub(super) enum UnitsError {
-    Map(StorageError),
-    OnRun(StorageError),
 }
 
 /// Offsets within a unit fit.

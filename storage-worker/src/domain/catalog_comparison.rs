@@ -49,6 +49,8 @@ struct CatalogVolume {
     file_size: u64,
     legal: bool,
     blake3: Option<IgnoredAny>,
+    #[serde(default)]
+    digest: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -128,7 +130,7 @@ fn compare_volume(row: &CatalogVolume, file: &FoundVolume, is_leaf: bool) -> Opt
         return Some((FindingReason::SizeWrong, format!("has a virtual size of {size} bytes, not {recorded}")));
     }
     // Only a volume with a recorded hash has an exact file size in the catalog.
-    (row.blake3.is_some() && file.file_bytes != row.file_size).then(|| {
+    ((row.blake3.is_some() || row.digest.is_some()) && file.file_bytes != row.file_size).then(|| {
         (
             FindingReason::HashWrong,
             format!("was written: its file has {} bytes, not {}", file.file_bytes, row.file_size),

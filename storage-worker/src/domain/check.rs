@@ -1,8 +1,10 @@
 //! Compares placements on storage with the catalog. Read-only.
 
+use std::sync::Arc;
 use uuid::Uuid;
 
-use crate::copy::UNIT_BYTES;
+use crate::copy::CopyError;
+use crate::copy::verify_file;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::EntryKind;
@@ -10,11 +12,11 @@ use crate::driver::ImageUsers;
 use crate::driver::StorageErrorKind;
 use crate::order::CheckPlacements;
 use crate::order::ExpectedPlacement;
-use crate::order::FileHash;
 use crate::order::Finding;
 use crate::order::FindingReason;
 use crate::order::Ports;
 use crate::order::Progress;
+use crate::order::Verification;
 use crate::order::VolumeFormat;
 use crate::order::VolumeSpec;
 use crate::volume::RAW_ALIGNMENT;
@@ -167,13 +169,22 @@ impl<D: DomainDriver> Check<'_, D> {
             let words = format!("its virtual size is {seen} bytes instead of {wanted} bytes");
             self.find(Some(spec.volume), FindingReason::SizeWrong, words);
         }
-        let Some(hash) = spec.expected_hash.filter(|_| self.order.hashes) else { return Ok(()) };
-        match self.hash_of(&file, bytes)? {
-            Some(found) if found != hash => {
-                let words = format!("its hash is {found}, not {hash}");
-                self.find(Some(spec.volume), FindingReason::HashWrong, words);
+        let recorded = spec.verification.recorded;
+        if !self.order.hashes || !recorded.is_known() {
+            return Ok(());
+        }
+        let (ports, before) = (self.ports, *self.hashed);
+        let progress =
+            |done: u64, _| (ports.progress)(Progress { done_bytes: before.saturating_add(done), total_bytes: 0 });
+        let (verification, threads) = (Verification { recorded, digest_only: true }, self.domain.driver().io_threads());
+        *self.hashed = before.saturating_add(bytes);
+        match verify_file(&Arc::new(file), verification, threads, &ports.cancel, progress).await {
+            Ok(_) | Err(CopyError::Cancelled) => {}
+            Err(CopyError::HashMismatch { expected, found }) => {
+                self.find(Some(spec.volume), FindingReason::HashWrong, format!("its hash is {found}, not {expected}"));
             }
-            _ => {}
+            Err(CopyError::Source(error)) => return Err(error.into()),
+            Err(error) => self.find(Some(spec.volume), FindingReason::Unreadable, error.to_string()),
         }
         Ok(())
     }
@@ -224,27 +235,5 @@ impl<D: DomainDriver> Check<'_, D> {
             self.find(Some(spec.volume), FindingReason::MetadataWrong, words);
         }
         Ok(())
-    }
-
-    /// Returns `None` if the check was cancelled.
-    fn hash_of<F: DomainFile>(&mut self, file: &F, bytes: u64) -> Result<Option<FileHash>, DomainError> {
-        let mut hasher = blake3::Hasher::new();
-        let mut buffer = vec![0; UNIT_BYTES];
-        let mut at = 0;
-        while at < bytes {
-            if self.ports.cancel.is_set() {
-                return Ok(None);
-            }
-            let wanted = usize::try_from(bytes - at).unwrap_or(UNIT_BYTES).min(UNIT_BYTES);
-            let read = file.read_at(buffer.get_mut(..wanted).unwrap_or_default(), at)?;
-            hasher.update(buffer.get(..read).unwrap_or_default());
-            if read < wanted {
-                break;
-            }
-            at += read as u64;
-            *self.hashed += read as u64;
-            (self.ports.progress)(Progress { done_bytes: *self.hashed, total_bytes: 0 });
-        }
-        Ok(Some(hasher.finalize().into()))
     }
 }

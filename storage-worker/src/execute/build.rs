@@ -21,7 +21,7 @@ use crate::driver::DomainFile;
 use crate::driver::Storage;
 use crate::order::BuildPlacement;
 use crate::order::Checkpoint;
-use crate::order::FileHash;
+use crate::order::Checksums;
 use crate::order::Ports;
 use crate::order::Prefix;
 use crate::order::Progress;
@@ -135,7 +135,7 @@ async fn receive_volumes<D: DomainDriver>(
             bytes_max: VOLUME_BYTES_MAX,
             bytes: spec.announced_bytes,
             head: is_judged.then_some(HeadGate { bytes: qcow2::HEAD_BYTES, is_wanted: &is_wanted }),
-            expected: spec.expected_hash,
+            verification: spec.verification,
             threads: domain.driver().io_threads(),
         };
         let copy_ports = CopyPorts {
@@ -160,10 +160,11 @@ async fn receive_volumes<D: DomainDriver>(
         } else {
             spec.true_bytes
         };
-        let mut made = report(spec, target.as_ref(), true_bytes, received.hash, facts)?;
+        let mut made = report(spec, target.as_ref(), true_bytes, received.checksums, facts)?;
         if order.source == Source::PullCopy {
             let heartbeat = || progress(received.bytes, received.bytes);
-            made = prepare_template(attempt, spec, spec.expected_hash.is_some(), made, ports, heartbeat).await?;
+            made =
+                prepare_template(attempt, spec, spec.verification.recorded.is_known(), made, ports, heartbeat).await?;
         }
         reports.push(made);
     }
@@ -174,7 +175,7 @@ pub(crate) fn report<F: DomainFile>(
     spec: &VolumeSpec,
     file: &F,
     true_bytes: Option<u64>,
-    hash: FileHash,
+    checksums: Checksums,
     qcow2: Option<Qcow2Facts>,
 ) -> Result<VolumeReport, OrderError> {
     let stat = file.stat()?;
@@ -190,7 +191,8 @@ pub(crate) fn report<F: DomainFile>(
         allocated_bytes: stat.allocated_bytes,
         virtual_bytes,
         true_bytes,
-        hash: Some(hash),
+        hash: checksums.blake3,
+        digest: checksums.digest,
         qcow2,
     })
 }

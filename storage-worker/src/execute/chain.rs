@@ -20,6 +20,7 @@ use super::run::finish;
 use super::run::open_volume;
 use super::run::validate_placement;
 use super::verify::verify_source;
+use crate::copy::CopyOptions;
 use crate::copy::CopyPorts;
 use crate::copy::copy_file;
 use crate::domain::Attempt;
@@ -38,6 +39,7 @@ use crate::order::LayerSource;
 use crate::order::Ports;
 use crate::order::SourceChain;
 use crate::order::SourceVolume;
+use crate::order::Verification;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
@@ -113,7 +115,7 @@ async fn finish_rebased<D: DomainDriver>(
     let rebased = async {
         let BuiltVolumes { mut reports, unsynced } = made?;
         for report in reports.iter_mut().filter(|report| report.volume == volume) {
-            report.hash = None;
+            (report.hash, report.digest) = (None, None);
         }
         attempt.complete(&reports, unsynced).await?;
         rebase_in_attempt(&attempt, order, volume).await?;
@@ -367,7 +369,8 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
             virtual_bytes: spec.virtual_bytes.unwrap_or(open.stat.bytes),
             true_bytes: spec.true_bytes,
             // A link is the same file, so the recorded hash still holds.
-            hash: known.expected_hash,
+            hash: known.recorded.blake3,
+            digest: known.recorded.digest,
             qcow2: None,
         })
     }
@@ -390,17 +393,20 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
             cancel: &self.ports.cancel,
             now_ms: self.ports.now_ms.as_ref(),
         };
-        let threads = self.domain.driver().io_threads();
-        let copied =
-            copy_file(open.file.clone(), target.clone(), None, known.expected_hash, threads, copy_ports).await?;
+        let options = CopyOptions {
+            verification: Verification { recorded: known.recorded, ..spec.verification },
+            may_share_blocks: !spec.preallocated,
+            threads: self.domain.driver().io_threads(),
+        };
+        let copied = copy_file(open.file.clone(), target.clone(), None, options, copy_ports).await?;
         advance.add(copied.bytes);
-        let report = report(spec, target.as_ref(), spec.true_bytes, copied.hash, None)?;
+        let report = report(spec, target.as_ref(), spec.true_bytes, copied.checksums, None)?;
         // A copy under the same id stands in for a hard link and must keep its bytes.
         if spec.volume == volume {
             return Ok(report);
         }
         let heartbeat = || progress(copied.bytes, copied.bytes);
-        prepare_template(self.attempt, spec, known.expected_hash.is_some(), report, self.ports, heartbeat).await
+        prepare_template(self.attempt, spec, known.recorded.is_known(), report, self.ports, heartbeat).await
     }
 
     async fn flatten(
@@ -426,10 +432,12 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
                 builder.beneath(file, format, cancel)?;
             } else {
                 builder.flattened(file, format, cancel)?;
+                builder.expect_digest(known.recorded.digest);
             }
             below = Some(known.volume.to_string());
         }
-        let chain = builder.finish(beneath);
+        let mut chain = builder.finish(beneath);
+        chain.blake3 = !spec.verification.digest_only;
         let asked = spec.virtual_bytes.unwrap_or(chain.virtual_bytes());
         require_size(asked)?;
         let granularity = if spec.format == VolumeFormat::Raw { RAW_ALIGNMENT } else { 512 };
@@ -444,7 +452,10 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         let (progress, threads) = (advance.progress(), self.domain.driver().io_threads());
         for volume in volumes {
             let (known, open) = sources.get(*volume)?;
-            verify_source(&open.file, known, threads, self.ports, || progress(0, virtual_bytes)).await?;
+            // The flatten verifies digests while it reads, but BLAKE3 needs a pass of its own.
+            if known.recorded.digest.is_none() {
+                verify_source(&open.file, known, threads, self.ports, || progress(0, virtual_bytes)).await?;
+            }
         }
         let target = new_volume(self.attempt, spec, self.ports, &progress).await?;
         let ports = FlattenPorts { progress: &progress, cancel: &self.ports.cancel };
@@ -460,7 +471,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         advance.add(virtual_bytes);
         let true_bytes = spec.true_bytes.or(Some(asked).filter(|asked| *asked != virtual_bytes));
         let spec = VolumeSpec { virtual_bytes: Some(virtual_bytes), ..spec.clone() };
-        report(&spec, target.as_ref(), true_bytes, written.hash, None)
+        report(&spec, target.as_ref(), true_bytes, written.checksums, None)
     }
 
     /// Returns how many source layers are below the flattened ones, and verifies that the target has the same lower
@@ -528,6 +539,7 @@ pub(crate) fn fresh_volume<F: DomainFile>(
         virtual_bytes,
         true_bytes: Some(asked).filter(|asked| *asked != virtual_bytes),
         hash: None,
+        digest: None,
         qcow2: None,
     })
 }

@@ -191,6 +191,9 @@ impl From<CopyError> for OrderError {
     }
 }
 
+/// The hint for a source volume that does not match its recorded checksum.
+pub(super) const VOLUME_CHANGED: &str = "the file was changed outside sdm, or the storage is damaged";
+
 impl From<FlattenError> for OrderError {
     fn from(error: FlattenError) -> Self {
         let message = chain(&error);
@@ -206,6 +209,7 @@ impl From<FlattenError> for OrderError {
                 hint: "free some space there (`sdm gc run`); nothing was written".to_owned(),
                 missing_bytes: Some(needed.saturating_sub(free)),
             }),
+            FlattenError::Changed { .. } => refused(Reason::HashMismatch, message, VOLUME_CHANGED),
             FlattenError::Order(_) => refused(Reason::InvalidOrder, message, ""),
         }
     }

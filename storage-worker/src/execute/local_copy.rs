@@ -12,6 +12,7 @@ use super::chain::BuiltVolumes;
 use super::classify_error::OrderError;
 use super::run::finish;
 use super::run::open_volume;
+use crate::copy::CopyOptions;
 use crate::copy::CopyPorts;
 use crate::copy::copy_file;
 use crate::domain::Attempt;
@@ -122,11 +123,11 @@ async fn copy_volumes<D: DomainDriver>(
             cancel: &ports.cancel,
             now_ms: ports.now_ms.as_ref(),
         };
-        let threads = domain.driver().io_threads();
-        let copied =
-            copy_file(source.clone(), target.clone(), done.take(), spec.expected_hash, threads, copy_ports).await?;
+        let (verification, threads) = (spec.verification, domain.driver().io_threads());
+        let options = CopyOptions { verification, may_share_blocks: !spec.preallocated, threads };
+        let copied = copy_file(source.clone(), target.clone(), done.take(), options, copy_ports).await?;
         advance.add(copied.bytes);
-        reports.push(report(spec, target.as_ref(), spec.true_bytes, copied.hash, None)?);
+        reports.push(report(spec, target.as_ref(), spec.true_bytes, copied.checksums, None)?);
     }
     Ok(reports)
 }

@@ -144,6 +144,7 @@ fn report<F: DomainFile>(file: &F, volume: Uuid) -> Result<PlacementReport, Orde
             virtual_bytes,
             true_bytes: None,
             hash: None,
+            digest: None,
             qcow2: None,
         }],
     })

@@ -8,11 +8,12 @@ use super::classify_error::OrderError;
 use super::resize::open_to_change;
 use super::resize::settle;
 use super::resize::sync_failed;
-use crate::copy::hash_file;
+use crate::copy::verify_file;
 use crate::domain::Attempt;
 use crate::domain::Domain;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
+use crate::order::Checksums;
 use crate::order::Ports;
 use crate::order::SourceChain;
 use crate::order::VolumeFormat;
@@ -76,7 +77,10 @@ pub(crate) async fn prepare_template<D: DomainDriver>(
         return Ok(report);
     }
     // The copy verified the source. The repaired file's own hash would look like a mismatch to the cluster.
-    let hash = if source_has_hash { None } else { Some(hash_file(&file, 1, &ports.cancel, |_, _| heartbeat()).await?) };
+    let Checksums { blake3: hash, digest } = match source_has_hash {
+        true => Checksums::default(),
+        false => verify_file(&file, spec.verification, 1, &ports.cancel, |_, _| heartbeat()).await?,
+    };
     let stat = file.stat()?;
-    Ok(VolumeReport { file_bytes: stat.bytes, allocated_bytes: stat.allocated_bytes, hash, ..report })
+    Ok(VolumeReport { file_bytes: stat.bytes, allocated_bytes: stat.allocated_bytes, hash, digest, ..report })
 }

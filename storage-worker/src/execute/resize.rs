@@ -85,6 +85,7 @@ pub(crate) async fn resize_volume<S: Storage>(
             virtual_bytes,
             true_bytes: is_rounded.then_some(order.virtual_bytes),
             hash: None,
+            digest: None,
             qcow2: None,
         }],
     })

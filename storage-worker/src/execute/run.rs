@@ -243,7 +243,7 @@ async fn send_placement<S: Storage>(
         let sending = SendOptions {
             ordinal,
             true_bytes: sent.true_bytes,
-            expected: sent.expected_hash,
+            verification: sent.verification,
             threads: domain.driver().io_threads(),
         };
         let (progress, checkpoint) = (advance.progress(), |_, _| {});
@@ -262,7 +262,8 @@ async fn send_placement<S: Storage>(
             allocated_bytes: stat.allocated_bytes,
             virtual_bytes: known.map_or(answer.file_bytes, |known| known.virtual_bytes),
             true_bytes: sent.true_bytes,
-            hash: Some(answer.hash),
+            hash: answer.checksums.blake3,
+            digest: answer.checksums.digest,
             qcow2: known.and_then(|known| known.qcow2.clone()),
         });
     }
@@ -283,16 +284,20 @@ async fn send_chain<D: DomainDriver>(
     let mut below: Option<String> = None;
     for known in &order.flattened {
         let file = open_volume(domain, order.placement, known.volume).await?;
-        verify_source(&file, known, domain.driver().io_threads(), ports, || {}).await?;
+        if known.recorded.digest.is_none() {
+            verify_source(&file, known, domain.driver().io_threads(), ports, || {}).await?;
+        }
         let format = match known.format {
             VolumeFormat::Raw => LayerFormat::Raw,
             VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing: below.as_deref() },
         };
         // The source stays, so its bitmaps and internal snapshots are not lost and need no refusal.
         builder.beneath(file, format, &ports.cancel)?;
+        builder.expect_digest(known.recorded.digest);
         below = Some(known.volume.to_string());
     }
-    let chain = builder.finish(0);
+    let mut chain = builder.finish(0);
+    chain.blake3 = !sent.verification.digest_only;
     let advance = ProgressTracker::new(ports, chain.virtual_bytes());
     let progress = advance.progress();
     let flatten_ports = FlattenPorts { progress: &progress, cancel: &ports.cancel };
@@ -304,7 +309,8 @@ async fn send_chain<D: DomainDriver>(
             allocated_bytes: 0,
             virtual_bytes: answer.file_bytes,
             true_bytes: None,
-            hash: Some(answer.hash),
+            hash: answer.checksums.blake3,
+            digest: answer.checksums.digest,
             qcow2: None,
         }],
     })

@@ -6,18 +6,21 @@ use uuid::Uuid;
 
 use super::build::ProgressTracker;
 use super::classify_error::OrderError;
+use super::classify_error::VOLUME_CHANGED;
 use super::classify_error::refused;
 use super::run::open_volume;
-use crate::copy::hash_file;
+use crate::copy::CopyError;
+use crate::copy::verify_file;
 use crate::domain::Domain;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::Storage;
-use crate::order::FileHash;
+use crate::order::Checksums;
 use crate::order::HashVolume;
 use crate::order::PlacementReport;
 use crate::order::Ports;
 use crate::order::SourceVolume;
+use crate::order::Verification;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
 use crate::volume::qcow2;
@@ -25,10 +28,23 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::FileImage;
 use sdm_proto::reason::Reason;
 
-fn require_recorded(known: &SourceVolume, found: FileHash) -> Result<(), OrderError> {
-    let Some(expected) = known.expected_hash.filter(|expected| *expected != found) else { return Ok(()) };
-    let message = format!("volume {} has the hash {found}, but {expected} was recorded", known.volume);
-    Err(refused(Reason::HashMismatch, message, "the file was changed outside sdm, or the storage is damaged"))
+async fn verify_volume<F: DomainFile>(
+    file: &Arc<F>,
+    known: &SourceVolume,
+    digest_only: bool,
+    threads: usize,
+    ports: &Ports,
+    progress: impl Fn(u64, u64),
+) -> Result<Checksums, OrderError> {
+    match verify_file(file, Verification { recorded: known.recorded, digest_only }, threads, &ports.cancel, progress)
+        .await
+    {
+        Err(CopyError::HashMismatch { expected, found }) => {
+            let message = format!("volume {} has the hash {found}, but {expected} was recorded", known.volume);
+            Err(refused(Reason::HashMismatch, message, VOLUME_CHANGED))
+        }
+        verified => Ok(verified?),
+    }
 }
 
 /// Verifies a volume whose data is about to be rewritten into another file, which would hide a mismatch for good.
@@ -40,10 +56,10 @@ pub(crate) async fn verify_source<F: DomainFile>(
     ports: &Ports,
     heartbeat: impl Fn(),
 ) -> Result<(), OrderError> {
-    if known.expected_hash.is_none() {
-        return Ok(());
+    if known.recorded.is_known() {
+        verify_volume(file, known, true, threads, ports, |_, _| heartbeat()).await?;
     }
-    require_recorded(known, hash_file(file, threads, &ports.cancel, |_, _| heartbeat()).await?)
+    Ok(())
 }
 
 pub(crate) async fn hash_volume<S: Storage>(
@@ -51,7 +67,7 @@ pub(crate) async fn hash_volume<S: Storage>(
     order: &HashVolume,
     ports: &Ports,
 ) -> Result<PlacementReport, OrderError> {
-    let HashVolume { at, volume: known, parent } = order;
+    let HashVolume { at, volume: known, parent, digest_only } = order;
     let domain = Domain::open(storage, &at.domain).await?;
     domain.require_placement(at.placement, &at.token).await?;
     let file = open_volume(&domain, at.placement, known.volume).await?;
@@ -66,8 +82,7 @@ pub(crate) async fn hash_volume<S: Storage>(
         }
     };
     let progress = ProgressTracker::new(ports, stat.bytes).progress();
-    let hash = hash_file(&file, domain.driver().io_threads(), &ports.cancel, progress).await?;
-    require_recorded(known, hash)?;
+    let checksums = verify_volume(&file, known, *digest_only, domain.driver().io_threads(), ports, progress).await?;
     Ok(PlacementReport {
         volumes: vec![VolumeReport {
             volume: known.volume,
@@ -75,7 +90,8 @@ pub(crate) async fn hash_volume<S: Storage>(
             allocated_bytes: stat.allocated_bytes,
             virtual_bytes,
             true_bytes: None,
-            hash: Some(hash),
+            hash: checksums.blake3,
+            digest: checksums.digest,
             qcow2: None,
         }],
     })

@@ -4,8 +4,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::copy::CopyError;
+use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 use crate::order::CancelFlag;
+use crate::order::FileHash;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::Compression;
@@ -41,7 +43,9 @@ pub(super) enum Piece {
 #[derive(Debug)]
 pub(super) struct LayerBytes<F> {
     pub file: Arc<F>,
-    file_bytes: u64,
+    pub file_bytes: u64,
+    /// The digest that the flatten verifies.
+    pub digest: Option<FileHash>,
     compression: Compression,
     cluster_bytes: usize,
 }
@@ -126,9 +130,16 @@ impl<F: DomainFile> ChainBuilder<F> {
                 (header.virtual_bytes, Mapping::Qcow2(Box::new(Map::new(header))))
             }
         };
-        self.bytes.push(LayerBytes { file: file.clone(), file_bytes, compression, cluster_bytes });
+        self.bytes.push(LayerBytes { file: file.clone(), file_bytes, digest: None, compression, cluster_bytes });
         self.layers.push(Layer { file, file_bytes, virtual_bytes, mapping });
         Ok(())
+    }
+
+    /// Has the flatten verify the file of the layer that was added last.
+    pub fn expect_digest(&mut self, digest: Option<FileHash>) {
+        if let Some(layer) = self.bytes.last_mut() {
+            layer.digest = digest;
+        }
     }
 
     pub fn len(&self) -> usize {
@@ -142,7 +153,7 @@ impl<F: DomainFile> ChainBuilder<F> {
     /// The chain; its first `beneath` layers stay.
     #[must_use]
     pub fn finish(self, beneath: usize) -> Chain<F> {
-        Chain { layers: self.layers, bytes: Arc::new(self.bytes), beneath }
+        Chain { layers: self.layers, bytes: Arc::new(self.bytes), beneath, blake3: true }
     }
 }
 
@@ -179,6 +190,8 @@ pub struct Chain<F> {
     bytes: Arc<Vec<LayerBytes<F>>>,
     /// How many of them stay beneath the target.
     beneath: usize,
+    /// Whether the BLAKE3 of the result is computed, in addition to its digest.
+    pub blake3: bool,
 }
 
 impl<F: DomainFile> Chain<F> {
@@ -275,21 +288,50 @@ impl<F: DomainFile> LayerBytes<F> {
         Ok(())
     }
 
-    /// Fills `buffer` from a compressed cluster.
-    pub fn decompress(&self, buffer: &mut [u8], host: u64, stored: u64, within: u64) -> Result<(), FlattenError> {
-        let stored = stored.min(self.file_bytes.saturating_sub(host));
-        let mut compressed = vec![0; usize::try_from(stored).unwrap_or(0)];
-        self.read(&mut compressed, host)?;
-        let mut cluster = vec![0; self.cluster_bytes];
-        let is_sound = qcow2::decompress(self.compression, &compressed, &mut cluster);
-        let within = usize::try_from(within).unwrap_or(usize::MAX);
-        let part = within.checked_add(buffer.len()).and_then(|end| cluster.get(within..end)).filter(|_| is_sound);
-        match part {
-            Some(part) => {
-                buffer.copy_from_slice(part);
-                Ok(())
-            }
-            None => Err(FlattenError::of_layer(self.file.entry(), qcow2::Qcow2Error::Compressed { offset: host })),
-        }
+    /// Reads compressed clusters with one aligned call, which bypasses the page cache.
+    pub fn read_compressed(&self, range: Range<u64>) -> Result<CompressedRun, FlattenError> {
+        let start = range.start - range.start % DIRECT_ALIGNMENT as u64;
+        let end = range.end.next_multiple_of(DIRECT_ALIGNMENT as u64).min(self.file_bytes);
+        let length = usize::try_from(end.saturating_sub(start)).unwrap_or(0);
+        let mut memory = vec![0; length + DIRECT_ALIGNMENT];
+        let skew = memory.as_ptr().align_offset(DIRECT_ALIGNMENT).min(DIRECT_ALIGNMENT);
+        memory.truncate(skew + length);
+        self.read(memory.get_mut(skew..).unwrap_or_default(), start)?;
+        Ok(CompressedRun { start, memory, skew })
     }
+
+    /// Fills `buffer` from the compressed cluster at `host`, starting `within` bytes into the cluster.
+    pub fn decompress(
+        &self,
+        buffer: &mut [u8],
+        run: &CompressedRun,
+        host: Range<u64>,
+        within: u64,
+    ) -> Result<(), FlattenError> {
+        let place = |offset: u64| {
+            usize::try_from(offset.saturating_sub(run.start)).unwrap_or(usize::MAX).saturating_add(run.skew)
+        };
+        let stored = run.memory.get(place(host.start)..place(host.end).min(run.memory.len())).unwrap_or_default();
+        let is_valid = if buffer.len() == self.cluster_bytes {
+            qcow2::decompress(self.compression, stored, buffer)
+        } else {
+            let mut cluster = vec![0; self.cluster_bytes];
+            let is_valid = qcow2::decompress(self.compression, stored, &mut cluster);
+            let part =
+                cluster.get(usize::try_from(within).unwrap_or(usize::MAX)..).and_then(|rest| rest.get(..buffer.len()));
+            part.map(|part| buffer.copy_from_slice(part)).is_some() && is_valid
+        };
+        let invalid =
+            || FlattenError::of_layer(self.file.entry(), qcow2::Qcow2Error::Compressed { offset: host.start });
+        is_valid.then_some(()).ok_or_else(invalid)
+    }
+}
+
+/// Bytes of a layer's file that hold compressed clusters.
+#[derive(Debug, Default)]
+pub(super) struct CompressedRun {
+    /// The offset in the file of `memory[skew]`.
+    start: u64,
+    memory: Vec<u8>,
+    skew: usize,
 }

@@ -2,6 +2,7 @@
 
 use crate::copy::CopyError;
 use crate::driver::StorageError;
+use crate::order::FileHash;
 use crate::volume::qcow2::Qcow2Error;
 
 /// Why a flatten or merge failed. A flatten's target is then unusable.
@@ -14,6 +15,8 @@ pub enum FlattenError {
         #[source]
         source: Qcow2Error,
     },
+    #[error("volume `{entry}` has the hash {found}, but {expected} was recorded")]
+    Changed { entry: String, expected: FileHash, found: FileHash },
     /// Reading, writing or hashing failed, or the order was cancelled.
     #[error(transparent)]
     Copy(#[from] CopyError),

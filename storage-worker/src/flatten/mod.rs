@@ -1,8 +1,8 @@
 //! Reads several layers of a chain as one and writes a new image. Merges, collapses and format conversions use it.
 //!
 //! ```text
-//!  layers ──► plan a MiB of the guest ──┬► read, decompress, find zeros ─┐      ┌► hash, write ─┐
-//!  (tables)   (one thread)              └► read, decompress, find zeros ─┴► pack└► hash, write ─┴─► header last
+//!  layers ──► plan a MiB of the guest ──┬► read, decompress, hash ─┐      ┌► write ─┐
+//!  (tables)   (one thread)              └► read, decompress, hash ─┴► pack└► write ─┴─► header last
 //! ```
 //! The topmost layer that holds a cluster, as data or as zeros, wins. A cluster that no layer holds stays unallocated,
 //! and explicit zeros over a backing file stay explicit. Memory use is bounded by the units in flight, whatever the
@@ -11,6 +11,7 @@
 //! - `chain`, `view`: open and check the layers, and look up guest addresses.
 //! - `plan`, `units`: plan and read one unit.
 //! - `raw_target`, `qcow2_target`, `stream`, `sender`: write or send the result.
+//! - `source_check`: verifies the layers in the same pass.
 //! - `error`: [`FlattenError`].
 
 mod chain;
@@ -19,6 +20,7 @@ mod plan;
 mod qcow2_target;
 mod raw_target;
 mod sender;
+mod source_check;
 mod stream;
 mod units;
 mod view;
@@ -33,7 +35,7 @@ pub use raw_target::flatten_to_raw;
 pub use sender::send_flattened;
 
 use crate::order::CancelFlag;
-use crate::order::FileHash;
+use crate::order::Checksums;
 
 /// The callbacks of a running flatten.
 #[derive(Clone, Copy)]
@@ -48,5 +50,5 @@ pub struct FlattenPorts<'p> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flattened {
     pub file_bytes: u64,
-    pub hash: FileHash,
+    pub checksums: Checksums,
 }

@@ -9,8 +9,9 @@ use super::Chain;
 use super::FlattenError;
 use super::chain::Piece;
 
-/// Granularity of the target: its clusters, and the least that becomes a hole in a raw one.
-pub(super) const GRAIN_BYTES: usize = 64 * 1024;
+/// Granularity of the target: its clusters, and the least that becomes a hole in a raw one. It equals the block of the
+/// digest, so a grain has one hash in the source and in the target.
+pub(super) const GRAIN_BYTES: usize = sdm_proto::digest::BLOCK_BYTES;
 
 /// Grains of a unit.
 pub(super) const GRAINS: usize = UNIT_BYTES / GRAIN_BYTES;
@@ -73,6 +74,16 @@ impl<F: DomainFile> Planner<F> {
             }
         }
         Ok(None)
+    }
+
+    /// Like `next`, but if the result needs BLAKE3, also returns the units that hold nothing.
+    pub fn next_of_raw(&mut self) -> Result<Option<UnitPlan>, FlattenError> {
+        let start = self.next;
+        if !self.chain.blake3 || start >= self.virtual_bytes {
+            return self.next();
+        }
+        self.next += UNIT_BYTES as u64;
+        self.unit(start).map(Some)
     }
 
     /// Plans the unit at `start`, even if it is empty.

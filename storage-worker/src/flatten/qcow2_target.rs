@@ -19,6 +19,7 @@ use super::Flattened;
 use super::plan::GRAIN_BYTES;
 use super::plan::Grain;
 use super::plan::Planner;
+use super::source_check::SourceCheck;
 use super::stream::Stream;
 use super::units::UnitRead;
 use super::units::Zeros;
@@ -43,9 +44,10 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
     }
     let (layers, pool) = (chain.bytes(), BufferPool::default());
     let zeros = if backing.is_some() { Zeros::Zero } else { Zeros::Unallocated };
+    let (mut sources, blake3) = (SourceCheck::new(layers.clone(), virtual_bytes, threads, ports), chain.blake3);
     let mut planner = Planner::new(chain, virtual_bytes);
     let mut reading: Pipeline<Result<UnitRead, FlattenError>> = Pipeline::new(threads);
-    let mut image = Image::new(Stream::new(target, layers.clone(), threads), virtual_bytes).await?;
+    let mut image = Image::new(Stream::new(target, layers.clone(), threads, blake3), virtual_bytes).await?;
     let mut is_planned = false;
     loop {
         while !is_planned && !reading.is_full() {
@@ -62,9 +64,11 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
         let Some(read) = reading.next().await? else { break };
         let read = read?;
         image.take(&read).await?;
+        sources.add(&read).await?;
         (ports.progress)(read.plan.start + read.plan.length as u64, virtual_bytes);
     }
     drop(reading);
+    sources.finish().await?;
     (ports.progress)(planner.position(), virtual_bytes);
     image.finish(backing).await
 }
@@ -77,13 +81,12 @@ struct Image<F> {
 impl<F: DomainFile> Image<F> {
     async fn new(mut stream: Stream<F>, virtual_bytes: u64) -> Result<Self, FlattenError> {
         // Reserve space for the header.
-        stream.append(&[], None).await?;
+        stream.append(&[]).await?;
         Ok(Self { stream, layout: NewImage::new(virtual_bytes) })
     }
 
     /// Appends a unit. Units must arrive in ascending guest order.
     async fn take(&mut self, read: &UnitRead) -> Result<(), FlattenError> {
-        let origins: Vec<_> = read.origins().collect();
         for (number, grain) in read.plan.grains.iter().enumerate() {
             let at = number * GRAIN_BYTES;
             let guest = read.plan.start + at as u64;
@@ -98,10 +101,8 @@ impl<F: DomainFile> Image<F> {
                 self.layout.zero(guest);
                 continue;
             }
-            let bytes = read.grain(number);
-            let from = origins.iter().find(|origin| origin.range.start <= at && at + GRAIN_BYTES <= origin.range.end);
-            let from = from.map(|origin| (origin.layer, origin.offset + (at - origin.range.start) as u64));
-            let offset = self.stream.append(bytes, from).await?;
+            let hash = read.blocks.get(number).copied().flatten();
+            let offset = self.stream.append_hashed(read.grain(number), hash, read.origin_of(number)).await?;
             self.layout.data(guest, offset);
         }
         Ok(())
@@ -115,7 +116,7 @@ impl<F: DomainFile> Image<F> {
         let l1_offset = self.stream.append_table(&self.layout.l1()).await?;
         let refcounts = NewImage::refcounts(self.stream.position());
         for block in refcounts.blocks() {
-            self.stream.append(&block, None).await?;
+            self.stream.append(&block).await?;
         }
         let table_offset = self.stream.append_table(refcounts.table()).await?;
         let header = self.layout.header(l1_offset, table_offset, refcounts.table_clusters(), backing);

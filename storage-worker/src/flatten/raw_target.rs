@@ -4,12 +4,9 @@ use std::sync::Arc;
 
 use crate::copy::BufferPool;
 use crate::copy::CopyError;
+use crate::copy::FileHasher;
+use crate::copy::Hashing;
 use crate::copy::Pipeline;
-use crate::copy::TreeHash;
-use crate::copy::UNIT_BYTES;
-use crate::copy::UnitHash;
-use crate::copy::hash_unit;
-use crate::copy::unit_count;
 use crate::driver::DomainFile;
 
 use super::Chain;
@@ -20,6 +17,7 @@ use super::chain::LayerBytes;
 use super::plan::GRAIN_BYTES;
 use super::plan::Grain;
 use super::plan::Planner;
+use super::source_check::SourceCheck;
 use super::stream::Sharing;
 use super::stream::write_run;
 use super::units::Origin;
@@ -48,81 +46,35 @@ pub async fn flatten_to_raw<F: DomainFile>(
     if is_reserved {
         sharing.refuse();
     }
-    let mut writing = UnitWriter {
-        planner: Planner::new(chain, bytes),
-        pipeline: Pipeline::new(threads),
-        tree: TreeHash::new(bytes),
-        hashed: 0,
-        bytes,
-        ports,
-    };
-    let pool = BufferPool::default();
+    let hashing = Hashing::of_file(bytes, chain.blake3);
+    let mut sources = SourceCheck::new(layers.clone(), bytes, threads, ports);
+    let (mut planner, mut hasher) = (Planner::new(chain, bytes), FileHasher::new(hashing));
+    let (mut pipeline, pool) = (Pipeline::new(threads), BufferPool::default());
     loop {
-        if ports.cancel.is_set() {
-            return Err(CopyError::Cancelled.into());
-        }
-        let Some(plan) = writing.planner.next()? else { break };
-        writing.hash_holes(plan.start / UNIT_BYTES as u64).await?;
-        writing.make_room().await?;
-        let (layers, target, pool, sharing) = (layers.clone(), target.clone(), pool.clone(), sharing.clone());
-        writing.hashed += 1;
-        writing.pipeline.push(move || {
-            let read = read_unit(&layers, &pool, plan, Zeros::Unallocated)?;
-            write_unit(target.as_ref(), &layers, &read, &sharing)
-                .map_err(|error| FlattenError::target(error, bytes.saturating_sub(read.plan.start)))?;
-            let index = read.plan.start / UNIT_BYTES as u64;
-            Ok((index, hash_unit(read.buffer.bytes().get(..read.plan.length).unwrap_or_default(), index, bytes)))
-        });
-    }
-    writing.hash_holes(unit_count(bytes)).await?;
-    while writing.take_result().await? {}
-    let UnitWriter { pipeline, tree, .. } = writing;
-    drop(pipeline);
-    target.sync().map_err(|error| FlattenError::target(error, 0))?;
-    Ok(Flattened { file_bytes: bytes, hash: tree.finish().ok_or(CopyError::ThreadLost)? })
-}
-
-struct UnitWriter<'p, F> {
-    planner: Planner<F>,
-    pipeline: Pipeline<Result<(u64, UnitHash), FlattenError>>,
-    tree: TreeHash,
-    /// All earlier units have been submitted.
-    hashed: u64,
-    bytes: u64,
-    ports: FlattenPorts<'p>,
-}
-
-impl<F: DomainFile> UnitWriter<'_, F> {
-    /// Submits the empty units below `index`, because the hash includes their zeros.
-    async fn hash_holes(&mut self, index: u64) -> Result<(), FlattenError> {
-        while self.hashed < index {
-            if self.ports.cancel.is_set() {
+        while !pipeline.is_full() {
+            if ports.cancel.is_set() {
                 return Err(CopyError::Cancelled.into());
             }
-            self.make_room().await?;
-            let (unit, bytes) = (self.hashed, self.bytes);
-            self.pipeline.push(move || Ok((unit, hash_unit(&[], unit, bytes))));
-            self.hashed += 1;
+            let Some(plan) = planner.next_of_raw()? else { break };
+            let (layers, target, pool, sharing) = (layers.clone(), target.clone(), pool.clone(), sharing.clone());
+            pipeline.push(move || {
+                let read = read_unit(&layers, &pool, plan, Zeros::Unallocated)?;
+                write_unit(target.as_ref(), &layers, &read, &sharing)
+                    .map_err(|error| FlattenError::target(error, bytes.saturating_sub(read.plan.start)))?;
+                Ok::<_, FlattenError>((read.hashes(hashing), read))
+            });
         }
-        Ok(())
+        let Some(written) = pipeline.next().await? else { break };
+        let (hashes, read) = written?;
+        hasher.add(hashes);
+        sources.add(&read).await?;
+        (ports.progress)(read.plan.start + read.plan.length as u64, bytes);
     }
-
-    async fn make_room(&mut self) -> Result<(), FlattenError> {
-        while self.pipeline.is_full() {
-            self.take_result().await?;
-        }
-        Ok(())
-    }
-
-    /// Returns `false` if no result is pending.
-    async fn take_result(&mut self) -> Result<bool, FlattenError> {
-        let Some(result) = self.pipeline.next().await? else { return Ok(false) };
-        let (index, hash) = result?;
-        self.tree.add(index, hash);
-        let done = ((index + 1) * UNIT_BYTES as u64).min(self.bytes);
-        (self.ports.progress)(done, self.bytes);
-        Ok(true)
-    }
+    drop(pipeline);
+    sources.finish().await?;
+    (ports.progress)(bytes, bytes);
+    target.sync().map_err(|error| FlattenError::target(error, 0))?;
+    Ok(Flattened { file_bytes: bytes, checksums: hasher.finish()?.1 })
 }
 
 /// Writes or reflinks the grains that hold data.

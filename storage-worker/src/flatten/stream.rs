@@ -1,6 +1,9 @@
 //! Writes a new file sequentially in units of 1 MiB, which several threads hash and write. The first unit is held back,
 //! because its header is known last.
 
+use sdm_proto::digest::DigestTree;
+use sdm_proto::digest::NodeHash;
+use sdm_proto::digest::hash_block;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -17,6 +20,7 @@ use crate::copy::hash_unit;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
+use crate::order::Checksums;
 
 use super::FlattenError;
 use super::Flattened;
@@ -101,8 +105,10 @@ pub(super) struct Stream<F> {
     layers: Arc<Vec<LayerBytes<F>>>,
     sharing: Sharing,
     pool: BufferPool,
-    pipeline: Pipeline<Result<(u64, UnitHash), StorageError>>,
-    tree: TreeHash,
+    pipeline: Pipeline<Result<(u64, Option<UnitHash>), StorageError>>,
+    digest: DigestTree,
+    /// Set if BLAKE3 is computed.
+    tree: Option<TreeHash>,
     /// All earlier units have been submitted, except the first.
     index: u64,
     filling: UnitBuffer,
@@ -110,7 +116,7 @@ pub(super) struct Stream<F> {
 }
 
 impl<F: DomainFile> Stream<F> {
-    pub fn new(target: Arc<F>, layers: Arc<Vec<LayerBytes<F>>>, threads: usize) -> Self {
+    pub fn new(target: Arc<F>, layers: Arc<Vec<LayerBytes<F>>>, threads: usize, blake3: bool) -> Self {
         let pool = BufferPool::default();
         let filling = UnitBuffer { buffer: pool.take(), filled: 0, origins: Vec::new() };
         Self {
@@ -119,7 +125,8 @@ impl<F: DomainFile> Stream<F> {
             sharing: Sharing::default(),
             pool,
             pipeline: Pipeline::new(threads),
-            tree: TreeHash::new(ENDLESS),
+            digest: DigestTree::default(),
+            tree: blake3.then(|| TreeHash::new(ENDLESS)),
             index: 0,
             filling,
             first: None,
@@ -130,13 +137,23 @@ impl<F: DomainFile> Stream<F> {
         self.index * UNIT_BYTES as u64 + self.filling.filled as u64
     }
 
-    /// Appends one grain, padded with zeros, and returns its offset. `from` is the layer and offset that store these
-    /// bytes verbatim.
-    pub async fn append(&mut self, bytes: &[u8], from: Option<(usize, u64)>) -> Result<u64, FlattenError> {
+    /// Appends one grain, padded with zeros, and returns its offset.
+    pub async fn append(&mut self, bytes: &[u8]) -> Result<u64, FlattenError> {
+        self.append_hashed(bytes, hash_block(bytes), None).await
+    }
+
+    /// Like `append`, with the grain's hash. `from` is the layer and offset that store these bytes verbatim.
+    pub async fn append_hashed(
+        &mut self,
+        bytes: &[u8],
+        hash: Option<NodeHash>,
+        from: Option<(usize, u64)>,
+    ) -> Result<u64, FlattenError> {
         if self.filling.filled >= UNIT_BYTES {
             self.submit_unit().await?;
         }
         let offset = self.position();
+        self.digest.add(offset / GRAIN_BYTES as u64, hash);
         let start = self.filling.filled;
         let place = self.filling.buffer.bytes_mut().get_mut(start..start + GRAIN_BYTES).unwrap_or_default();
         let (head, tail) = place.split_at_mut(bytes.len().min(place.len()));
@@ -164,7 +181,7 @@ impl<F: DomainFile> Stream<F> {
         let mut first = None;
         for part in table.chunks(GRAIN_BYTES / 8) {
             let bytes: Vec<u8> = part.iter().flat_map(|number| number.to_be_bytes()).collect();
-            let offset = self.append(&bytes, None).await?;
+            let offset = self.append(&bytes).await?;
             first.get_or_insert(offset);
         }
         Ok(first.unwrap_or_else(|| self.position()))
@@ -188,12 +205,13 @@ impl<F: DomainFile> Stream<F> {
 
     fn push(&mut self, index: u64, filling: UnitBuffer, file_bytes: u64) {
         let (target, layers, sharing) = (self.target.clone(), self.layers.clone(), self.sharing.clone());
+        let blake3 = self.tree.is_some();
         self.pipeline.push(move || {
             let UnitBuffer { buffer, filled, origins } = filling;
             let unit = buffer.bytes().get(..filled).unwrap_or_default();
             let base = index * UNIT_BYTES as u64;
             write_run(target.as_ref(), &layers, unit, 0..filled, base, &origins, &sharing)?;
-            Ok((index, hash_unit(unit, index, file_bytes)))
+            Ok((index, blake3.then(|| hash_unit(unit, index, file_bytes))))
         });
     }
 
@@ -201,7 +219,9 @@ impl<F: DomainFile> Stream<F> {
     async fn take_result(&mut self) -> Result<bool, FlattenError> {
         let Some(result) = self.pipeline.next().await? else { return Ok(false) };
         let (index, hash) = result.map_err(|error| FlattenError::target(error, UNIT_BYTES as u64))?;
-        self.tree.add(index, hash);
+        if let Some((tree, hash)) = self.tree.as_mut().zip(hash) {
+            tree.add(index, hash);
+        }
         Ok(true)
     }
 
@@ -221,7 +241,7 @@ impl<F: DomainFile> Stream<F> {
         while self.take_result().await? {}
         let head = first.buffer.bytes_mut().get_mut(..header.len()).unwrap_or_default();
         head.copy_from_slice(header.get(..head.len()).unwrap_or_default());
-        let Self { target, mut tree, layers, sharing, pipeline, .. } = self;
+        let Self { target, mut digest, tree, layers, sharing, pipeline, .. } = self;
         drop(pipeline);
         let failed = |error| FlattenError::target(error, 0);
         let unit = first.buffer.bytes().get(..first.filled).unwrap_or_default();
@@ -230,10 +250,15 @@ impl<F: DomainFile> Stream<F> {
         target.sync().map_err(failed)?;
         target.write_at(unit.get(..GRAIN_BYTES).unwrap_or_default(), 0).map_err(failed)?;
         target.sync().map_err(failed)?;
-        // The root merge involves the first unit, and is known only now that the size is final.
-        tree.set_bytes(file_bytes);
-        tree.add(0, hash_unit(unit, 0, file_bytes));
         debug_assert!(index == 0 || file_bytes > UNIT_BYTES as u64);
-        Ok(Flattened { file_bytes, hash: tree.finish().ok_or(CopyError::ThreadLost)? })
+        digest.add(0, hash_block(header));
+        let blake3 = tree.map(|mut tree| {
+            // The root merge involves the first unit, and is known only now that the size is final.
+            tree.set_bytes(file_bytes);
+            tree.add(0, hash_unit(unit, 0, file_bytes));
+            tree.finish().ok_or(CopyError::ThreadLost)
+        });
+        let checksums = Checksums { blake3: blake3.transpose()?, digest: Some(digest.finish(file_bytes).into()) };
+        Ok(Flattened { file_bytes, checksums })
     }
 }

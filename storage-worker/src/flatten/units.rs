@@ -1,15 +1,20 @@
-//! Reads and decompresses a planned unit, and finds the grains that hold only zeros.
+//! Reads, decompresses and hashes a planned unit, and finds the grains that hold only zeros.
 
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::copy::BlockHashes;
 use crate::copy::Buffer;
 use crate::copy::BufferPool;
-use crate::copy::is_zero;
+use crate::copy::Hashing;
+use crate::copy::UNIT_BYTES;
+use crate::copy::UnitHashes;
+use crate::copy::hash_blocks;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 
 use super::FlattenError;
+use super::chain::CompressedRun;
 use super::chain::LayerBytes;
 use super::chain::Piece;
 use super::plan::GRAIN_BYTES;
@@ -29,6 +34,8 @@ pub(super) struct Origin {
 pub(super) struct UnitRead {
     pub plan: UnitPlan,
     pub buffer: Buffer,
+    /// The hash of each grain.
+    pub blocks: BlockHashes,
 }
 
 impl UnitRead {
@@ -36,6 +43,25 @@ impl UnitRead {
     pub fn grain(&self, number: usize) -> &[u8] {
         let end = ((number + 1) * GRAIN_BYTES).min(self.plan.length);
         self.buffer.bytes().get(number * GRAIN_BYTES..end).unwrap_or_default()
+    }
+
+    pub fn index(&self) -> u64 {
+        self.plan.start / UNIT_BYTES as u64
+    }
+
+    pub fn hashes(&self, hashing: Hashing) -> UnitHashes {
+        hashing.unit_of_blocks(
+            self.index(),
+            self.buffer.bytes().get(..self.plan.length).unwrap_or_default(),
+            self.blocks,
+        )
+    }
+
+    /// The layer and the offset that store a whole grain verbatim.
+    pub fn origin_of(&self, number: usize) -> Option<(usize, u64)> {
+        let at = number * GRAIN_BYTES;
+        let origin = self.origins().find(|origin| origin.range.start <= at && at + GRAIN_BYTES <= origin.range.end)?;
+        Some((origin.layer, origin.offset + (at - origin.range.start) as u64))
     }
 
     /// The ranges that are stored verbatim in a layer's file.
@@ -65,26 +91,47 @@ pub(super) fn read_unit<F: DomainFile>(
     let mut buffer = pool.take();
     let bytes = buffer.bytes_mut();
     let mut filled = 0;
-    for (range, piece) in &plan.reads {
+    // The last run of compressed clusters that was read, and the number of the first read after it.
+    let (mut run, mut run_end) = (CompressedRun::default(), 0);
+    for (number, (range, piece)) in plan.reads.iter().enumerate() {
         bytes.get_mut(filled..range.start).unwrap_or_default().fill(0);
         filled = range.end;
         let part = bytes.get_mut(range.clone()).unwrap_or_default();
         match *piece {
             Piece::Data { layer, offset } => read_data(layers, layer, part, offset)?,
             Piece::Compressed { layer, host, stored, within } => {
-                layer_of(layers, layer)?.decompress(part, host, stored, within)?;
+                if number >= run_end {
+                    let (span, count) = compressed_span(layer, host, plan.reads.get(number..).unwrap_or_default());
+                    (run, run_end) = (layer_of(layers, layer)?.read_compressed(span)?, number + count);
+                }
+                layer_of(layers, layer)?.decompress(part, &run, host..host + stored, within)?;
             }
             Piece::Unallocated | Piece::Zero => part.fill(0),
         }
     }
     bytes.get_mut(filled..).unwrap_or_default().fill(0);
-    for (number, grain) in plan.grains.iter_mut().enumerate().filter(|(_, grain)| **grain == Grain::Data) {
-        let end = ((number + 1) * GRAIN_BYTES).min(plan.length);
-        if is_zero(bytes.get(number * GRAIN_BYTES..end).unwrap_or_default()) {
+    let blocks = hash_blocks(bytes.get(..plan.length).unwrap_or_default());
+    for (grain, hash) in plan.grains.iter_mut().zip(blocks) {
+        if *grain == Grain::Data && hash.is_none() {
             *grain = if zeros == Zeros::Zero { Grain::Zero } else { Grain::Unallocated };
         }
     }
-    Ok(UnitRead { plan, buffer })
+    Ok(UnitRead { plan, buffer, blocks })
+}
+
+/// The bytes from `start` on that hold the first reads, which are adjacent compressed clusters of `layer`, and the
+/// number of those reads.
+fn compressed_span(layer: usize, start: u64, reads: &[(Range<usize>, Piece)]) -> (Range<u64>, usize) {
+    let (mut end, mut count) = (start, 0);
+    for (_, piece) in reads {
+        let Piece::Compressed { layer: same, host, stored, .. } = *piece else { break };
+        if same != layer || !(start..=end + DIRECT_ALIGNMENT as u64).contains(&host) || end - start >= UNIT_BYTES as u64
+        {
+            break;
+        }
+        (end, count) = (end.max(host + stored), count + 1);
+    }
+    (start..end, count)
 }
 
 fn layer_of<F>(layers: &Arc<Vec<LayerBytes<F>>>, number: usize) -> Result<&LayerBytes<F>, FlattenError> {

@@ -55,7 +55,8 @@ impl<F: DomainFile> Chain<F> {
                 Piece::Unallocated | Piece::Zero => part.fill(0),
                 Piece::Data { layer, offset } => read_layer(layer_of(layer)?, part, offset)?,
                 Piece::Compressed { layer, host, stored, within } => {
-                    layer_of(layer)?.decompress(part, host, stored, within)?;
+                    let (layer, host) = (layer_of(layer)?, host..host + stored);
+                    layer.decompress(part, &layer.read_compressed(host.clone())?, host, within)?;
                 }
             }
             done += length;

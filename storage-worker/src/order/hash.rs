@@ -1,5 +1,5 @@
-//! The hash of a volume's file: BLAKE3 of all its bytes, with holes read as zeros. Two qcow2 files with the same guest
-//! data can have different hashes.
+//! The checksums of a volume's file: its block digest, and its plain BLAKE3. Two qcow2 files with the same guest data
+//! can have different checksums.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,9 +9,83 @@ use serde::Deserializer;
 use serde::Serialize;
 use serde::Serializer;
 
-/// BLAKE3 of a file's bytes, equal to what `b3sum FILE` prints. Serialized as 64 hex digits.
+/// A checksum of either kind. Serialized as 64 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FileHash(pub [u8; 32]);
+
+/// The known checksums of one file.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checksums {
+    /// What `b3sum FILE` prints. It takes time for holes too.
+    pub blake3: Option<FileHash>,
+    pub digest: Option<FileHash>,
+}
+
+/// A checksum that differs from the expected one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mismatch {
+    pub expected: FileHash,
+    pub found: FileHash,
+}
+
+impl Checksums {
+    /// Reads two wire fields, each empty or 32 bytes long.
+    pub(crate) fn from_wire(blake3: &[u8], digest: &[u8]) -> Option<Self> {
+        let read =
+            |bytes: &[u8]| if bytes.is_empty() { Some(None) } else { Some(Some(FileHash(bytes.try_into().ok()?))) };
+        Some(Self { blake3: read(blake3)?, digest: read(digest)? })
+    }
+
+    /// The wire fields `blake3` and `digest`.
+    pub(crate) fn to_wire(self) -> [bytes::Bytes; 2] {
+        [self.blake3, self.digest].map(|hash| hash.map(|hash| hash.0.to_vec().into()).unwrap_or_default())
+    }
+
+    pub fn is_known(&self) -> bool {
+        self.blake3.or(self.digest).is_some()
+    }
+
+    /// Compares the kinds that both sides have, and returns everything that is then known about the file.
+    pub(crate) fn verify(self, expected: Self) -> Result<Self, Mismatch> {
+        let mut pairs = [expected.digest.zip(self.digest), expected.blake3.zip(self.blake3)].into_iter().flatten();
+        match pairs.find(|(expected, found)| expected != found) {
+            Some((expected, found)) => Err(Mismatch { expected, found }),
+            None => Ok(Self { blake3: self.blake3.or(expected.blake3), digest: self.digest.or(expected.digest) }),
+        }
+    }
+}
+
+impl From<blake3::Hash> for Checksums {
+    fn from(blake3: blake3::Hash) -> Self {
+        Self { blake3: Some(blake3.into()), digest: None }
+    }
+}
+
+/// What an order verifies and computes when it reads a file. It always computes the digest.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verification {
+    /// The checksums that the file must have.
+    pub recorded: Checksums,
+    /// Neither the cluster nor a peer needs BLAKE3.
+    pub digest_only: bool,
+}
+
+impl Verification {
+    /// Whether BLAKE3 is the only recorded checksum, as in volumes that the first release wrote.
+    pub(crate) fn has_only_blake3(&self) -> bool {
+        self.recorded.blake3.is_some() && self.recorded.digest.is_none()
+    }
+
+    pub(crate) fn needs_blake3(&self) -> bool {
+        !self.digest_only || self.has_only_blake3()
+    }
+}
+
+impl From<Checksums> for Verification {
+    fn from(recorded: Checksums) -> Self {
+        Self { recorded, digest_only: false }
+    }
+}
 
 /// The text is not 64 hex digits.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

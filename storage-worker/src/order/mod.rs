@@ -14,7 +14,10 @@ mod placement;
 mod ports;
 
 pub use domain::*;
+pub use hash::Checksums;
 pub use hash::FileHash;
+pub use hash::Mismatch;
+pub use hash::Verification;
 pub use outcome::*;
 pub use piece::PIECE_BYTES_MAX;
 pub use piece::Piece;
@@ -79,6 +82,19 @@ impl Order {
             Self::AttachDomain(order) => &order.domain,
             Self::FormatDomain(order) => &order.domain,
             Self::CheckPlacements(order) => &order.domain,
+        }
+    }
+
+    /// Sets whether the order may omit BLAKE3. See [`Verification`].
+    pub fn set_digest_only(&mut self, digest_only: bool) {
+        let set = |verification: &mut Verification| verification.digest_only = digest_only;
+        match self {
+            Self::BuildPlacement(BuildPlacement { placement, .. }) | Self::BuildChain(BuildChain { placement, .. }) => {
+                placement.volumes.iter_mut().for_each(|spec| set(&mut spec.verification));
+            }
+            Self::SendPlacement(order) => order.volumes.iter_mut().for_each(|sent| set(&mut sent.verification)),
+            Self::HashVolume(order) => order.digest_only = digest_only,
+            _ => {}
         }
     }
 

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
+use super::Checksums;
 use super::FileHash;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -247,10 +248,19 @@ pub struct VolumeReport {
     pub virtual_bytes: u64,
     /// For a raw volume that was rounded up: its size before.
     pub true_bytes: Option<u64>,
-    /// Hash of its file. None for a volume that was created empty.
+    /// BLAKE3 of its file, if known.
     pub hash: Option<FileHash>,
+    /// The block digest of its file, if known. Marks of the first release lack it.
+    #[serde(default)]
+    pub digest: Option<FileHash>,
     /// What the check of a qcow2 file found. None for raw, and where the bytes were not checked.
     pub qcow2: Option<Qcow2Facts>,
+}
+
+impl VolumeReport {
+    pub fn checksums(&self) -> Checksums {
+        Checksums { blake3: self.hash, digest: self.digest }
+    }
 }
 
 /// What the full check of a qcow2 file found.

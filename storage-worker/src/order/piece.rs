@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::FileHash;
+use super::Checksums;
 
 /// Most bytes that one `Data` carries: large enough for O_DIRECT to run at full speed, small enough to hold a few
 /// of them for each stream and to stay well below gRPC's 4 MiB messages.
@@ -20,6 +20,8 @@ pub enum Piece {
         ordinal: u32,
         /// The volume's size, sent first so that the file's size is set before data is written.
         bytes: u64,
+        /// Whether `End` has a digest. Otherwise it has a BLAKE3.
+        digest_only: bool,
     },
     /// Bytes at an offset. Never empty, at most [`PIECE_BYTES_MAX`].
     Data {
@@ -37,7 +39,7 @@ pub enum Piece {
     End {
         /// As in `Open`.
         bytes: u64,
-        /// BLAKE3 of those bytes, holes as zeros, as the sender read them.
-        hash: FileHash,
+        /// The checksums of those bytes, as the sender read them.
+        hash: Checksums,
     },
 }

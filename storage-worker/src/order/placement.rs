@@ -4,9 +4,10 @@ use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
+use super::Checksums;
 use super::DomainRoot;
-use super::FileHash;
 use super::ResumePoint;
+use super::Verification;
 
 /// The names and volumes of a placement to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,8 +70,7 @@ pub struct VolumeSpec {
     pub preallocated: bool,
     /// LEGALITY=ILLEGAL.
     pub illegal: bool,
-    /// The file hash that the source must have, where one is known.
-    pub expected_hash: Option<FileHash>,
+    pub verification: Verification,
     /// For an import: the size that the stream must announce, because space was reserved for exactly this size.
     pub announced_bytes: Option<u64>,
 }
@@ -114,6 +114,8 @@ pub struct HashVolume {
     pub volume: SourceVolume,
     /// The backing file that its header must name.
     pub parent: Option<Uuid>,
+    /// See [`Verification`].
+    pub digest_only: bool,
 }
 
 /// A published placement in a domain that this host reaches, and the chain in it.
@@ -131,8 +133,8 @@ pub struct SourceVolume {
     pub volume: Uuid,
     /// Its format. Never probed.
     pub format: VolumeFormat,
-    /// The hash that its file must have, where one is known.
-    pub expected_hash: Option<FileHash>,
+    /// The checksums that its file must have.
+    pub recorded: Checksums,
 }
 
 /// The source of one volume of a new chain.
@@ -251,8 +253,8 @@ pub struct SentVolume {
     pub volume: Uuid,
     /// Limits the bytes sent, so that an export returns a raw volume at its size before rounding.
     pub true_bytes: Option<u64>,
-    /// The hash that the whole file must have, where one is known.
-    pub expected_hash: Option<FileHash>,
+    /// Applies to the whole file.
+    pub verification: Verification,
 }
 
 /// Deletes what one token created: first the dot name, then the published name. Idempotent.

@@ -1,5 +1,6 @@
 //! The channels between a running order and its caller: progress, checkpoints, cancellation and streams.
 
+use sdm_proto::digest::DigestTree;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
@@ -51,6 +52,8 @@ pub struct Prefix {
     pub(crate) units: u64,
     /// Bytes of data in those units; the rest is holes.
     pub(crate) data_bytes: u64,
+    pub(crate) digest: DigestTree,
+    /// Empty unless BLAKE3 is computed.
     pub(crate) subtrees: Vec<Subtree>,
 }
 

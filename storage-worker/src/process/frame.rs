@@ -2,7 +2,7 @@
 //! Both ends are the same binary, so the format has no version.
 
 use crate::order::Checkpoint;
-use crate::order::FileHash;
+use crate::order::Checksums;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::PIECE_BYTES_MAX;
@@ -69,10 +69,10 @@ impl OrderState {
 /// A piece without its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum PieceHeader {
-    Open { ordinal: u32, bytes: u64 },
+    Open { ordinal: u32, bytes: u64, digest_only: bool },
     Data { offset: u64 },
     Hole { offset: u64, length: u64 },
-    End { bytes: u64, hash: FileHash },
+    End { bytes: u64, hash: Checksums },
 }
 
 /// A frame from the supervisor.
@@ -116,7 +116,9 @@ pub(super) enum FromChild {
 /// Splits a piece into its header and its payload.
 pub(super) fn part(piece: Piece) -> (PieceHeader, Bytes) {
     match piece {
-        Piece::Open { ordinal, bytes } => (PieceHeader::Open { ordinal, bytes }, Bytes::new()),
+        Piece::Open { ordinal, bytes, digest_only } => {
+            (PieceHeader::Open { ordinal, bytes, digest_only }, Bytes::new())
+        }
         Piece::Data { offset, bytes } => (PieceHeader::Data { offset }, bytes),
         Piece::Hole { offset, length } => (PieceHeader::Hole { offset, length }, Bytes::new()),
         Piece::End { bytes, hash } => (PieceHeader::End { bytes, hash }, Bytes::new()),
@@ -126,7 +128,7 @@ pub(super) fn part(piece: Piece) -> (PieceHeader, Bytes) {
 /// The inverse of `part`.
 pub(super) fn join(header: PieceHeader, payload: Bytes) -> Piece {
     match header {
-        PieceHeader::Open { ordinal, bytes } => Piece::Open { ordinal, bytes },
+        PieceHeader::Open { ordinal, bytes, digest_only } => Piece::Open { ordinal, bytes, digest_only },
         PieceHeader::Data { offset } => Piece::Data { offset, bytes: payload },
         PieceHeader::Hole { offset, length } => Piece::Hole { offset, length },
         PieceHeader::End { bytes, hash } => Piece::End { bytes, hash },

@@ -8,7 +8,7 @@ use super::attempt::DriveEnd;
 use crate::convert::report;
 use crate::convert::task::PullSource;
 use crate::order;
-use crate::order::FileHash;
+use crate::order::Checksums;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::Piece;
@@ -94,7 +94,7 @@ async fn ended_in_time(attempt: &Attempt, process: &IoProcess) -> bool {
 /// Builds a placement from a client's upload.
 pub(super) async fn receive(attempt: &Attempt, order: Order, ticket: &[u8], row: &ProgressRow) {
     let mut registration = attempt.context.tickets.register(&attempt.task.token, ticket, Purpose::Upload, Vec::new());
-    let mut over: Option<Result<FileHash, Refusal>> = None;
+    let mut over: Option<Result<Checksums, Refusal>> = None;
     loop {
         let peer = tokio::select! {
             peer = registration.peers.recv() => peer,
@@ -140,11 +140,11 @@ pub(super) async fn receive(attempt: &Attempt, order: Order, ticket: &[u8], row:
 }
 
 /// The sender's result: the hash that it sent, now verified, or the volume's hash if an earlier sender completed it.
-fn sender_result(answer: &Answer, sent: Option<FileHash>) -> Result<FileHash, Refusal> {
+fn sender_result(answer: &Answer, sent: Option<Checksums>) -> Result<Checksums, Refusal> {
     match answer {
         Answer::Done(done) => {
-            let volume = || done.volumes.last().and_then(|volume| <[u8; 32]>::try_from(volume.blake3.as_ref()).ok());
-            Ok(sent.unwrap_or_else(|| FileHash(volume().unwrap_or_default())))
+            let volume = || done.volumes.last().and_then(|volume| Checksums::from_wire(&volume.blake3, &volume.digest));
+            Ok(sent.or_else(volume).unwrap_or_default())
         }
         answer => Err(report::as_refusal(answer)),
     }
@@ -154,7 +154,7 @@ async fn receive_from_sender(
     attempt: &Attempt,
     order: &Order,
     mut pieces: mpsc::Receiver<Piece>,
-    sent: &mut Option<FileHash>,
+    sent: &mut Option<Checksums>,
     row: &ProgressRow,
 ) -> ConnectionEnd {
     let mut own = match attempt.start(order.clone()).await {
@@ -185,7 +185,7 @@ enum UploadEnd {
     Broken,
 }
 
-async fn feed(pieces: &mut mpsc::Receiver<Piece>, to: &PieceSender, sent: &mut Option<FileHash>) -> UploadEnd {
+async fn feed(pieces: &mut mpsc::Receiver<Piece>, to: &PieceSender, sent: &mut Option<Checksums>) -> UploadEnd {
     while let Some(piece) = pieces.recv().await {
         if let Piece::End { hash, .. } = &piece {
             *sent = Some(*hash);
@@ -268,8 +268,12 @@ pub(super) async fn serve(attempt: &Attempt, order: Order, ticket: &[u8], volume
 }
 
 async fn send_to_reader(attempt: &Attempt, order: &Order, reader: Reader, row: &ProgressRow) -> ConnectionEnd {
-    let Reader { pieces: to, finished } = reader;
-    let DedicatedProcess { process, order: mut running } = match attempt.start(order.clone()).await {
+    let Reader { pieces: to, finished, digest_only } = reader;
+    let mut for_reader = order.clone();
+    if !digest_only {
+        for_reader.set_digest_only(false);
+    }
+    let DedicatedProcess { process, order: mut running } = match attempt.start(for_reader).await {
         Ok(own) => own,
         Err(answer) => {
             let _ = to.send(Err(report::as_refusal(&answer))).await;

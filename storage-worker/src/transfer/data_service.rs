@@ -45,12 +45,12 @@ impl WorkerDataService for WorkerData {
 
     async fn pull(&self, request: Request<PullRequest>) -> Result<Response<Self::PullStream>, Status> {
         // Both workers have their assignments from one attempt, so they know the same token and ticket.
-        let PullRequest { token, ticket } = request.into_inner();
+        let PullRequest { token, ticket, digest_only } = request.into_inner();
         let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
         let (finish, finished) = oneshot::channel();
         let volumes = self
             .tickets
-            .connect(Purpose::Pull, &ticket, &token, Peer::Reader(Reader { pieces: to, finished }))
+            .connect(Purpose::Pull, &ticket, &token, Peer::Reader(Reader { pieces: to, finished, digest_only }))
             .map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(ReaderStream::new(pieces, finish, move |piece| message(piece, &volumes))))
     }
@@ -91,9 +91,9 @@ impl WorkerDataService for WorkerData {
 
 fn message(piece: Piece, volumes: &[String]) -> PullResponse {
     let message = match pieces::on_wire(piece) {
-        OnWire::Open { ordinal, bytes } => {
+        OnWire::Open { ordinal, bytes, digest_only } => {
             let volume_id = usize::try_from(ordinal).ok().and_then(|n| volumes.get(n)).cloned().unwrap_or_default();
-            pull_response::Message::Volume(PullVolume { volume_id, file_size: bytes })
+            pull_response::Message::Volume(PullVolume { volume_id, file_size: bytes, digest_only })
         }
         OnWire::Piece(piece) => pull_response::Message::Piece(piece),
         OnWire::End(end) => pull_response::Message::End(end),

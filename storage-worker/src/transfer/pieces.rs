@@ -1,7 +1,7 @@
 //! Converts pieces to and from wire messages without copying their bytes. Each message is validated alone; the receiver
 //! validates the sequence.
 
-use crate::order::FileHash;
+use crate::order::Checksums;
 use crate::order::PIECE_BYTES_MAX;
 use crate::order::Piece;
 use sdm_proto::limits;
@@ -27,26 +27,29 @@ pub(super) fn piece(piece: v1::Piece) -> Result<Piece, Refusal> {
 }
 
 pub(super) fn end(end: &v1::TransferEnd) -> Result<Piece, Refusal> {
-    let hash = <[u8; 32]>::try_from(end.blake3.as_ref())
-        .map_err(|_| invalid(format!("the hash has {} bytes instead of 32", end.blake3.len())))?;
-    Ok(Piece::End { bytes: end.file_size, hash: FileHash(hash) })
+    let hash =
+        Checksums::from_wire(&end.blake3, &end.digest).ok_or_else(|| invalid("a checksum is not 32 bytes long"))?;
+    Ok(Piece::End { bytes: end.file_size, hash })
 }
 
 /// A piece of data or a hole, and the end of a volume, for the wire.
 pub(super) enum OnWire {
-    Open { ordinal: u32, bytes: u64 },
+    Open { ordinal: u32, bytes: u64, digest_only: bool },
     Piece(v1::Piece),
     End(v1::TransferEnd),
 }
 
 pub(super) fn on_wire(piece: Piece) -> OnWire {
     match piece {
-        Piece::Open { ordinal, bytes } => OnWire::Open { ordinal, bytes },
+        Piece::Open { ordinal, bytes, digest_only } => OnWire::Open { ordinal, bytes, digest_only },
         Piece::Data { offset, bytes } => OnWire::Piece(v1::Piece { offset, data: bytes, hole_bytes: 0 }),
         Piece::Hole { offset, length } => {
             OnWire::Piece(v1::Piece { offset, hole_bytes: length, ..v1::Piece::default() })
         }
-        Piece::End { bytes, hash } => OnWire::End(v1::TransferEnd { file_size: bytes, blake3: hash.0.to_vec().into() }),
+        Piece::End { bytes, hash } => {
+            let [blake3, digest] = hash.to_wire();
+            OnWire::End(v1::TransferEnd { file_size: bytes, blake3, digest })
+        }
     }
 }
 
@@ -92,6 +95,8 @@ mod tests {
         assert!(piece(message(b"x", 7)).is_err());
         let large = v1::Piece { offset: 0, data: vec![0; PIECE_BYTES_MAX + 1].into(), hole_bytes: 0 };
         assert!(piece(large).is_err());
-        assert!(end(&v1::TransferEnd { file_size: 1, blake3: Bytes::from_static(b"short") }).is_err());
+        assert!(
+            end(&v1::TransferEnd { file_size: 1, blake3: Bytes::from_static(b"short"), digest: Bytes::new() }).is_err()
+        );
     }
 }

@@ -68,7 +68,7 @@ impl PullClient {
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
         let give_up_ms = self.clock.now_ms() + OPEN_PATIENCE_MS;
         loop {
-            let request = PullRequest { token: token.to_owned(), ticket: ticket.to_vec().into() };
+            let request = PullRequest { token: token.to_owned(), ticket: ticket.to_vec().into(), digest_only: true };
             let opened = tokio::time::timeout(limits::CALL_TIMEOUT, client.pull(request))
                 .await
                 .unwrap_or_else(|_| Err(Status::unavailable("the request timed out")));
@@ -109,7 +109,7 @@ impl PullClient {
                         return Err(pieces::invalid(format!("unexpected volume {}", volume.volume_id)));
                     }
                     let ordinal = u32::try_from(complete).unwrap_or(u32::MAX);
-                    Piece::Open { ordinal, bytes: volume.file_size }
+                    Piece::Open { ordinal, bytes: volume.file_size, digest_only: volume.digest_only }
                 }
                 Some(pull_response::Message::Piece(piece)) => pieces::piece(piece)?,
                 Some(pull_response::Message::End(end)) => {

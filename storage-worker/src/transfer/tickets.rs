@@ -1,7 +1,7 @@
 //! Matches incoming streams to attempts by ticket. Tickets are secrets: they are compared in constant time and never
 //! logged.
 
-use crate::order::FileHash;
+use crate::order::Checksums;
 use crate::order::Piece;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -36,7 +36,7 @@ pub(crate) enum Purpose {
 pub(crate) struct Sender {
     /// Closed before `End` if the sender disconnects.
     pub pieces: mpsc::Receiver<Piece>,
-    pub answer: oneshot::Sender<Result<FileHash, Refusal>>,
+    pub answer: oneshot::Sender<Result<Checksums, Refusal>>,
 }
 
 /// A client or worker that reads.
@@ -46,6 +46,8 @@ pub(crate) struct Reader {
     pub pieces: mpsc::Sender<Result<Piece, Refusal>>,
     /// Completes when the reader has consumed everything, and fails if it disconnects earlier.
     pub finished: oneshot::Receiver<()>,
+    /// The reader verifies the digest, and needs no BLAKE3.
+    pub digest_only: bool,
 }
 
 /// A client or worker that has connected to an attempt.

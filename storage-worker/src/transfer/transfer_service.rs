@@ -17,6 +17,8 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::v1::DownloadRequest;
 use sdm_proto::wire::v1::DownloadResponse;
+use sdm_proto::wire::v1::GetTransferFeaturesRequest;
+use sdm_proto::wire::v1::GetTransferFeaturesResponse;
 use sdm_proto::wire::v1::TransferOpen;
 use sdm_proto::wire::v1::UploadRequest;
 use sdm_proto::wire::v1::UploadResponse;
@@ -77,7 +79,7 @@ impl TransferService for Transfers {
         let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
         let (answer, mut answered) = oneshot::channel();
         // An empty channel has room for one.
-        let _ = to.try_send(Piece::Open { ordinal: 0, bytes: open.file_size });
+        let _ = to.try_send(Piece::Open { ordinal: 0, bytes: open.file_size, digest_only: open.digest_only });
         self.tickets
             .connect(Purpose::Upload, &open.ticket, &open.token, Peer::Sender(Sender { pieces, answer }))
             .map_err(|refusal| to_status(&refusal))?;
@@ -89,17 +91,25 @@ impl TransferService for Transfers {
             }
         };
         let hash = answer.unwrap_or_else(|_| Err(moved())).map_err(|refusal| to_status(&refusal))?;
-        Ok(Response::new(UploadResponse { blake3: hash.0.to_vec().into() }))
+        let [blake3, digest] = hash.to_wire();
+        Ok(Response::new(UploadResponse { blake3, digest }))
+    }
+
+    async fn get_transfer_features(
+        &self,
+        _: Request<GetTransferFeaturesRequest>,
+    ) -> Result<Response<GetTransferFeaturesResponse>, Status> {
+        Ok(Response::new(GetTransferFeaturesResponse { digest_only: true }))
     }
 
     type DownloadStream = ReaderStream<DownloadResponse>;
 
     async fn download(&self, request: Request<DownloadRequest>) -> Result<Response<Self::DownloadStream>, Status> {
-        let DownloadRequest { ticket, token } = request.into_inner();
+        let DownloadRequest { ticket, token, digest_only } = request.into_inner();
         let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
         let (finish, finished) = oneshot::channel();
         self.tickets
-            .connect(Purpose::Download, &ticket, &token, Peer::Reader(Reader { pieces: to, finished }))
+            .connect(Purpose::Download, &ticket, &token, Peer::Reader(Reader { pieces: to, finished, digest_only }))
             .map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(ReaderStream::new(pieces, finish, message)))
     }
@@ -107,8 +117,8 @@ impl TransferService for Transfers {
 
 fn message(piece: Piece) -> DownloadResponse {
     let message = match pieces::on_wire(piece) {
-        OnWire::Open { bytes, .. } => {
-            download_response::Message::Open(TransferOpen { file_size: bytes, ..TransferOpen::default() })
+        OnWire::Open { bytes, digest_only, .. } => {
+            download_response::Message::Open(TransferOpen { file_size: bytes, digest_only, ..TransferOpen::default() })
         }
         OnWire::Piece(piece) => download_response::Message::Piece(piece),
         OnWire::End(end) => download_response::Message::End(end),

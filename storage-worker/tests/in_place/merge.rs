@@ -68,7 +68,11 @@ fn specs(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Vec<VolumeSpec> {
 }
 
 fn sources(layers: &[Layer]) -> Vec<SourceVolume> {
-    let of = |(number, format): &Layer| SourceVolume { volume: volume(*number), format: *format, expected_hash: None };
+    let of = |(number, format): &Layer| SourceVolume {
+        volume: volume(*number),
+        format: *format,
+        recorded: Default::default(),
+    };
     layers.iter().map(of).collect()
 }
 

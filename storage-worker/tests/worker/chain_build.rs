@@ -22,7 +22,6 @@ use sdm_storage_worker::domain::VolumeMetadata;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::DomainRoot;
-use sdm_storage_worker::order::FileHash;
 use sdm_storage_worker::order::LayerSource;
 use sdm_storage_worker::order::LocalPlacement;
 use sdm_storage_worker::order::Order;
@@ -58,7 +57,7 @@ fn specs(layers: &[Layer]) -> Vec<VolumeSpec> {
             true_bytes: None,
             preallocated: false,
             illegal: false,
-            expected_hash: None,
+            verification: Default::default(),
             announced_bytes: None,
         };
         parent = Some(volume(*number));
@@ -84,7 +83,7 @@ fn order(domain: &DomainRoot, to: u128, layers: &[Layer], source: Option<(u128, 
                 .map(|(number, format, ..)| SourceVolume {
                     volume: volume(*number),
                     format: *format,
-                    expected_hash: None,
+                    recorded: Default::default(),
                 })
                 .collect(),
         }),
@@ -285,7 +284,7 @@ async fn merging_any_snapshot_preserves_guest_content() {
                 same(&views[usize::try_from(*n).expect("small") - 1], &image, format);
                 if *n == number + 1 {
                     let bytes = std::fs::read(&image).expect("the image");
-                    assert_eq!(report.volumes[index].hash, Some(FileHash::from(blake3::hash(&bytes))));
+                    assert_eq!(report.volumes[index].checksums(), crate::fixture::checksums(&bytes));
                     assert_eq!(metadata(&domain, to, *n).parent, (number > 1).then(|| volume(number - 1)));
                     let info = qemu_img(&["info", "--output=json", text(&image)]);
                     assert_eq!(info.contains("backing-filename\""), number > 1, "{info}");
@@ -301,7 +300,7 @@ async fn merging_any_snapshot_preserves_guest_content() {
             let report = placed(execute(order(&domain, to, &layers, Some((5, &chain)))).await);
             let image = file(&domain, to, 50);
             let bytes = std::fs::read(&image).expect("the image");
-            assert_eq!(report.volumes[0].hash, Some(FileHash::from(blake3::hash(&bytes))));
+            assert_eq!(report.volumes[0].checksums(), crate::fixture::checksums(&bytes));
             if format == VolumeFormat::Qcow2 {
                 sound(&image);
                 same(&views[4], &image, name);

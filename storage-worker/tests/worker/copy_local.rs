@@ -10,6 +10,8 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 
 use crate::fixture;
 use crate::fixture::copy_order;
@@ -122,7 +124,7 @@ async fn allocated_zeros_become_holes_or_stay_allocated() {
 #[tokio::test]
 async fn progress_is_monotonic_and_checkpoints_are_durable() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let bytes = 1100 * MIB;
+    let bytes = 11 * MIB;
     let (source, target) = two_domains(directory.path(), bytes).await;
     write(&volume(&source, 1), &[(5 * MIB, 100_000)]);
     let (seen, durable) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(Vec::new())));
@@ -130,13 +132,15 @@ async fn progress_is_monotonic_and_checkpoints_are_durable() {
     let (progress, checkpoints) = (seen.clone(), durable.clone());
     ports.progress = Arc::new(move |step| progress.lock().expect("a lock").push(step));
     ports.checkpoint = Arc::new(move |step| checkpoints.lock().expect("a lock").push(step));
+    let clock = AtomicU64::new(0);
+    ports.now_ms = Arc::new(move || clock.fetch_add(20_000, Ordering::Relaxed));
     placed(run(Order::BuildPlacement(copy_order(&source, 1, &target, 2)), ports).await);
     let seen = seen.lock().expect("a lock");
-    assert!(seen.windows(2).all(|pair| pair[0].done_bytes < pair[1].done_bytes));
+    assert!(seen.windows(2).all(|pair| pair[0].done_bytes <= pair[1].done_bytes));
     assert!(seen.iter().all(|step| step.total_bytes == bytes));
     assert_eq!(seen.last().map(|step| step.done_bytes), Some(bytes));
     let durable = durable.lock().expect("a lock");
-    assert!(!durable.is_empty(), "a GiB passed without a checkpoint");
+    assert!(!durable.is_empty(), "minutes passed without a checkpoint");
     assert!(durable.iter().all(|point| point.volume == fixture::VOLUME && point.durable_bytes <= bytes));
 }
 
@@ -161,7 +165,7 @@ async fn hash_mismatch_is_refused_and_cleaned_up() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (source, target) = two_domains(directory.path(), 2 * MIB).await;
     let mut order = copy_order(&source, 1, &target, 2);
-    order.placement.volumes[0].expected_hash = Some(FileHash([7; 32]));
+    order.placement.volumes[0].verification.recorded = blake3::hash(b"other").into();
     let refused = refusal(run(Order::BuildPlacement(order), Ports::silent()).await);
     assert_eq!(refused.code, Reason::HashMismatch);
     assert_eq!(std::fs::read_dir(images(&target)).expect("a directory").count(), 0);
@@ -234,7 +238,7 @@ async fn simulated(data: usize) -> (SimulatedStorage, DomainRoot, DomainRoot) {
 async fn send_pieces(sender: &tokio::sync::mpsc::Sender<sdm_storage_worker::order::Piece>, bytes: &[u8]) {
     use sdm_storage_worker::order::Piece;
     let total = bytes.len() as u64;
-    sender.send(Piece::Open { ordinal: 0, bytes: total }).await.expect("room");
+    sender.send(Piece::Open { ordinal: 0, bytes: total, digest_only: false }).await.expect("room");
     for (index, part) in bytes.chunks(MIB as usize).enumerate() {
         let piece = Piece::Data { offset: index as u64 * MIB, bytes: part.to_vec().into() };
         sender.send(piece).await.expect("room");

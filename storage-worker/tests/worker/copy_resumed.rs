@@ -122,7 +122,7 @@ async fn resume_from_any_checkpoint_gives_same_result_without_rereading() {
         let report = placed(run(stage.order(Some(point)), Ports::silent()).await);
         for (volume, wanted) in wanted.iter().enumerate() {
             assert!(std::fs::read(stage.path(2, volume)).expect("read") == *wanted, "{volume} after {units}");
-            assert_eq!(report.volumes[volume].hash, Some(blake3::hash(wanted).into()), "{volume} after {units}");
+            assert_eq!(report.volumes[volume].checksums(), crate::fixture::checksums(wanted), "{volume} after {units}");
         }
     }
 }

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::BuildPlacement;
+use sdm_storage_worker::order::Checksums;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::FileHash;
 use sdm_storage_worker::order::Order;
@@ -69,7 +70,7 @@ async fn import_order(order: Order, pieces: Vec<Piece>) -> Outcome {
 
 /// The pieces of a file, in an odd size that respects no boundary.
 fn pieces(bytes: &[u8]) -> Vec<Piece> {
-    let mut pieces = vec![Piece::Open { ordinal: 0, bytes: bytes.len() as u64 }];
+    let mut pieces = vec![Piece::Open { ordinal: 0, bytes: bytes.len() as u64, digest_only: false }];
     for (index, part) in bytes.chunks(300_001).enumerate() {
         let offset = index as u64 * 300_001;
         pieces.push(if part.iter().all(|byte| *byte == 0) {
@@ -82,12 +83,16 @@ fn pieces(bytes: &[u8]) -> Vec<Piece> {
     pieces
 }
 
-fn send_order(domain: &DomainRoot, number: u128, true_bytes: Option<u64>, hash: Option<FileHash>) -> Order {
+fn send_order(domain: &DomainRoot, number: u128, true_bytes: Option<u64>, blake3: Option<FileHash>) -> Order {
     Order::SendPlacement(SendPlacement {
         domain: domain.clone(),
         placement: Uuid::from_u128(0xF000_0000 + number),
         token: format!("1-{number}-0"),
-        volumes: vec![SentVolume { volume: fixture::VOLUME, true_bytes, expected_hash: hash }],
+        volumes: vec![SentVolume {
+            volume: fixture::VOLUME,
+            true_bytes,
+            verification: Checksums { blake3, digest: None }.into(),
+        }],
         flattened: Vec::new(),
     })
 }
@@ -114,7 +119,7 @@ async fn export(order: Order) -> (PlacementReport, Vec<u8>) {
             Piece::End { hash, .. } => ends.push(hash),
         }
     }
-    assert_eq!(ends, [FileHash::from(blake3::hash(&bytes))]);
+    assert_eq!(ends, [fixture::checksums(&bytes)]);
     (placed(running.await.expect("it ends")), bytes)
 }
 
@@ -215,11 +220,11 @@ async fn invalid_stream_is_refused_and_cleaned_up() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     let data = |offset, length| Piece::Data { offset, bytes: Bytes::from(vec![1; length]) };
-    let open = |bytes| Piece::Open { ordinal: 0, bytes };
-    let end = |bytes| Piece::End { bytes, hash: FileHash([0; 32]) };
+    let open = |bytes| Piece::Open { ordinal: 0, bytes, digest_only: false };
+    let end = |bytes| Piece::End { bytes, hash: blake3::hash(b"other").into() };
     let cases = [
         ("data first", vec![data(0, 10)], Reason::StreamInvalid),
-        ("wrong ordinal", vec![Piece::Open { ordinal: 1, bytes: 5 }], Reason::StreamInvalid),
+        ("wrong ordinal", vec![Piece::Open { ordinal: 1, bytes: 5, digest_only: false }], Reason::StreamInvalid),
         ("nothing", vec![open(0)], Reason::ImageEmpty),
         ("too much", vec![open(u64::MAX)], Reason::SizeInvalid),
         ("overlap", vec![open(100), data(0, 50), data(49, 10)], Reason::StreamInvalid),
@@ -294,7 +299,7 @@ async fn qcow2_header_is_validated_as_soon_as_it_arrives() {
         let mut ports = Ports::silent();
         ports.incoming = Some(receiver);
         let running = tokio::spawn(run(build(&domain, 1, VolumeFormat::Qcow2, Source::Import), ports));
-        sender.send(Piece::Open { ordinal: 0, bytes: 1 << 40 }).await.expect("it is taken");
+        sender.send(Piece::Open { ordinal: 0, bytes: 1 << 40, digest_only: false }).await.expect("it is taken");
         for (index, part) in head.chunks(1 << 19).enumerate() {
             let offset = (index as u64) << 19;
             sender.send(Piece::Data { offset, bytes: Bytes::copy_from_slice(part) }).await.expect("it is taken");
@@ -309,7 +314,7 @@ async fn qcow2_header_is_validated_as_soon_as_it_arrives() {
     let mut ports = Ports::silent();
     ports.incoming = Some(receiver);
     let running = tokio::spawn(run(build(&domain, 1, VolumeFormat::Qcow2, Source::Import), ports));
-    sender.send(Piece::Open { ordinal: 0, bytes: 1 << 40 }).await.expect("it is taken");
+    sender.send(Piece::Open { ordinal: 0, bytes: 1 << 40, digest_only: false }).await.expect("it is taken");
     for (index, part) in header(&[]).chunks(1 << 19).enumerate() {
         let offset = (index as u64) << 19;
         sender.send(Piece::Data { offset, bytes: Bytes::copy_from_slice(part) }).await.expect("it is taken");

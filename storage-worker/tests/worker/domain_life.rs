@@ -346,7 +346,7 @@ async fn check_finds_differences_from_the_catalog() {
     larger.volumes[0].virtual_bytes = Some(2 * MIB);
     assert_eq!(check(&larger, false).await, [FindingReason::SizeWrong, FindingReason::MetadataWrong]);
     let mut hashed = expected.clone();
-    hashed.volumes[0].expected_hash = Some(sdm_storage_worker::order::FileHash([7; 32]));
+    hashed.volumes[0].verification.recorded = blake3::hash(b"other").into();
     assert_eq!(check(&hashed, true).await, [FindingReason::HashWrong]);
     let place = images(&domain).join(disk.placement.to_string());
     std::fs::remove_file(place.join(format!("{VOLUME}.meta"))).expect("gone");

@@ -11,6 +11,10 @@ use crate::fixture::noise;
 use crate::fixture::qemu_img;
 use crate::fixture::text;
 use crate::fixture::tool;
+use sdm_storage_worker::copy::CopyError;
+use sdm_storage_worker::copy::CopyOptions;
+use sdm_storage_worker::copy::CopyPorts;
+use sdm_storage_worker::copy::copy_file;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
@@ -26,6 +30,8 @@ use sdm_storage_worker::flatten::LayerFormat;
 use sdm_storage_worker::flatten::flatten_to_qcow2;
 use sdm_storage_worker::flatten::flatten_to_raw;
 use sdm_storage_worker::order::CancelFlag;
+use sdm_storage_worker::order::Checksums;
+use sdm_storage_worker::order::Verification;
 
 const MODE: u32 = 0o660;
 
@@ -119,7 +125,7 @@ async fn corrupt_layer_is_refused_or_read_without_panic() {
             Ok(written) => {
                 read += 1;
                 let target = std::fs::read(directory.path().join("target")).expect("the target");
-                assert_eq!(written.hash, blake3::hash(&target).into(), "round {round}");
+                assert_eq!(written.checksums, crate::fixture::checksums(&target), "round {round}");
                 if !to_raw {
                     qemu_img(&["check", "-q", "-f", "qcow2", text(&directory.path().join("target"))]);
                 }
@@ -148,11 +154,11 @@ async fn blocks_are_shared_where_supported_and_content_matches() {
         file.write_at(&bytes, 0).expect("written");
         for to_raw in [true, false] {
             let written = flatten_file(&storage, directory, LayerFormat::Raw, to_raw).await.expect("flattened");
-            hashes.push(written.hash);
+            hashes.push(written.checksums);
         }
     }
     assert_eq!(hashes[..2], hashes[2..]);
-    assert_eq!(hashes[0], blake3::hash(&bytes).into());
+    assert_eq!(hashes[0], crate::fixture::checksums(&bytes));
 }
 
 /// A loop-mounted XFS, which shares blocks; unmounted when dropped.
@@ -200,7 +206,7 @@ async fn flatten_uses_little_space_with_reflinks() {
         let before = free();
         let written = flatten_file(&FileStorage, &path, LayerFormat::Raw, to_raw).await.expect("flattened");
         let target = path.join("target");
-        assert_eq!(written.hash, blake3::hash(&std::fs::read(&target).expect("the target")).into());
+        assert_eq!(written.checksums, crate::fixture::checksums(&std::fs::read(&target).expect("the target")));
         if has_qemu_img("on_a_file_system_that_shares_blocks") && !to_raw {
             qemu_img(&["check", "-q", "-f", "qcow2", text(&target)]);
             qemu_img(&["compare", "-f", "raw", "-F", "qcow2", text(&path.join("source")), text(&target)]);
@@ -208,4 +214,37 @@ async fn flatten_uses_little_space_with_reflinks() {
         let taken = before.saturating_sub(free());
         assert!(taken < 16 << 20, "{taken} bytes were taken for 64 MiB that could be shared (raw: {to_raw})");
     }
+}
+
+#[tokio::test]
+async fn copy_shares_blocks_unless_preallocated_and_still_verifies() {
+    let Some(xfs) = Xfs::new() else {
+        println!("SKIPPED: copy_shares_blocks: needs root, mkfs.xfs (xfsprogs) and loop mounts");
+        return;
+    };
+    let (path, bytes) = (xfs.path(), noise((32 << 20) + 512, 5));
+    std::fs::write(path.join("source"), &bytes).expect("written");
+    tool("sync", &["-f", text(&path.join("source"))]);
+    let driver = FileStorage.open_root(&path).await.expect("a root");
+    let free = || rustix::fs::statvfs(&path).map(|found| found.f_bfree * found.f_frsize).expect("statvfs");
+    let copy = async |name: &str, recorded: Checksums, may_share_blocks| {
+        let open = async |name: &str, how| {
+            Arc::new(driver.open(&EntryPath::parse(name).expect("a name"), how).await.expect("opened"))
+        };
+        let (source, target) =
+            (open("source", OpenHow::READ_VOLUME).await, open(name, OpenHow::create_volume(0o600)).await);
+        let options =
+            CopyOptions { verification: Verification { recorded, digest_only: true }, may_share_blocks, threads: 2 };
+        let (before, cancel) = (free(), CancelFlag::new());
+        let ports = CopyPorts { progress: &|_, _| {}, checkpoint: &|_, _| {}, cancel: &cancel, now_ms: &|| 0 };
+        let copied = copy_file(source, target, None, options, ports).await?;
+        assert!(std::fs::read(path.join(name)).expect("read") == bytes, "{name}");
+        Ok::<_, CopyError>((copied.checksums, before.saturating_sub(free()) < 1 << 20))
+    };
+    let recorded = crate::fixture::checksums(&bytes);
+    assert_eq!(copy("shared", recorded, true).await.expect("copied"), (recorded, true));
+    assert_eq!(copy("preallocated", recorded, false).await.expect("copied"), (recorded, false));
+    assert_eq!(copy("unknown", Checksums::default(), true).await.expect("copied"), (Checksums::default(), true));
+    let changed = copy("changed", crate::fixture::checksums(b"other"), true).await;
+    assert!(matches!(changed, Err(CopyError::HashMismatch { .. })), "{changed:?}");
 }

@@ -93,7 +93,7 @@ fn build(domain: &DomainRoot, to: u128, from: [LayerSource; 2], source: Option<u
 }
 
 fn source_chain(domain: &DomainRoot, from: u128) -> SourceChain {
-    let volume = |volume| SourceVolume { volume, format: VolumeFormat::Qcow2, expected_hash: None };
+    let volume = |volume| SourceVolume { volume, format: VolumeFormat::Qcow2, recorded: Default::default() };
     SourceChain {
         at: LocalPlacement {
             domain: domain.clone(),

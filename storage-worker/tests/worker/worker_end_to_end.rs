@@ -59,6 +59,7 @@ fn data(bytes: &[u8], offset: usize, length: usize) -> v1::UploadRequest {
 
 fn open(bytes: &[u8], token: Token) -> v1::UploadRequest {
     message(upload_request::Message::Open(v1::TransferOpen {
+        digest_only: false,
         ticket: TICKET.into(),
         token: token.to_string(),
         file_size: bytes.len() as u64,
@@ -68,7 +69,11 @@ fn open(bytes: &[u8], token: Token) -> v1::UploadRequest {
 
 fn upload(bytes: &[u8], token: Token) -> Vec<v1::UploadRequest> {
     let hole = v1::Piece { offset: MIB as u64, data: Bytes::new(), hole_bytes: MIB as u64 };
-    let end = v1::TransferEnd { file_size: bytes.len() as u64, blake3: blake3::hash(bytes).as_bytes().to_vec().into() };
+    let end = v1::TransferEnd {
+        file_size: bytes.len() as u64,
+        blake3: blake3::hash(bytes).as_bytes().to_vec().into(),
+        ..Default::default()
+    };
     vec![
         open(bytes, token),
         data(bytes, 0, MIB / 2),
@@ -95,7 +100,11 @@ fn large_content() -> Vec<u8> {
 }
 
 fn large_upload(bytes: &[u8], token: Token) -> Vec<v1::UploadRequest> {
-    let end = v1::TransferEnd { file_size: bytes.len() as u64, blake3: blake3::hash(bytes).as_bytes().to_vec().into() };
+    let end = v1::TransferEnd {
+        file_size: bytes.len() as u64,
+        blake3: blake3::hash(bytes).as_bytes().to_vec().into(),
+        ..Default::default()
+    };
     let pieces = (0..bytes.len()).step_by(MIB).map(|offset| data(bytes, offset, MIB));
     let end = message(upload_request::Message::End(end));
     std::iter::once(open(bytes, token)).chain(pieces).chain(std::iter::once(end)).collect()
@@ -141,7 +150,8 @@ fn spec(volume: &wire::VolumeResult) -> wire::VolumeSpec {
 
 /// Downloads the volume for a ticket.
 async fn download(setup: &Setup, worker: &Worker, token: Token) -> Result<Vec<u8>, Status> {
-    let request = v1::DownloadRequest { ticket: Bytes::from_static(TICKET), token: token.to_string() };
+    let request =
+        v1::DownloadRequest { ticket: Bytes::from_static(TICKET), token: token.to_string(), digest_only: false };
     let mut stream = setup.cluster.transfers(&worker.address).download(request).await?.into_inner();
     let mut bytes = Vec::new();
     let mut end = None;
@@ -361,7 +371,8 @@ async fn reader_disconnect_does_not_end_an_export() {
     let (made_by, volume) = import_as(&setup, &worker, &domain, &large_content(), large_upload).await;
     let token = setup.cluster.token();
     setup.cluster.assign("w1", vec![send(&setup, &domain, made_by, &volume, token)], vec![domain.target()]);
-    let request = || v1::DownloadRequest { ticket: Bytes::from_static(TICKET), token: token.to_string() };
+    let request =
+        || v1::DownloadRequest { ticket: Bytes::from_static(TICKET), token: token.to_string(), digest_only: false };
     let mut client = setup.cluster.transfers(&worker.address);
     // A reader that reads nothing and disconnects.
     let stream = loop {
@@ -437,6 +448,7 @@ async fn unreachable_source_is_a_transient_pull_failure() {
 /// An endless image whose header names a backing file.
 fn endless_backed_image(token: Token) -> impl tokio_stream::Stream<Item = v1::UploadRequest> + Send + 'static {
     let open = upload_request::Message::Open(v1::TransferOpen {
+        digest_only: false,
         ticket: TICKET.into(),
         token: token.to_string(),
         file_size: 1 << 40,

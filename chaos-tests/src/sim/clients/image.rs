@@ -35,13 +35,13 @@ pub async fn open(files: &SimulatedStorage, volume: &v1::Volume, how: OpenHow) -
     dir.open(&name, how).await.map_err(|error| error.to_string())
 }
 
-/// The BLAKE3 of a volume's file, in hex.
-pub async fn hash_of(files: &SimulatedStorage, volume: &v1::Volume) -> Result<String, String> {
+/// The BLAKE3 and the digest of a volume's file, in hex.
+pub async fn hash_of(files: &SimulatedStorage, volume: &v1::Volume) -> Result<[String; 2], String> {
     let file = open(files, volume, OpenHow::READ).await?;
     let length = file.stat().map_err(|error| error.to_string())?.bytes;
     let mut bytes = vec![0; usize::try_from(length).map_err(|error| error.to_string())?];
     exactly(&file, 0, &mut bytes)?;
-    Ok(blake3::hash(&bytes).to_hex().to_string())
+    Ok([blake3::hash(&bytes), sdm_proto::digest::digest(&bytes)].map(|hash| hash.to_string()))
 }
 
 /// All bytes that a guest sees through this chain, which starts at the root.

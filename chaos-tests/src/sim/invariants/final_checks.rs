@@ -197,12 +197,16 @@ async fn no_locks(shared: &Shared, members: &mut Endpoints) {
 
 /// Verifies every volume hash in the catalog against the storage.
 async fn hashes(shared: &Shared, listed: &[v1::Disk]) {
-    for volume in listed.iter().flat_map(|disk| &disk.volumes).filter(|volume| !volume.blake3.is_empty()) {
+    for volume in listed.iter().flat_map(|disk| &disk.volumes) {
+        let recorded = [&volume.blake3, &volume.digest];
+        if recorded.iter().all(|hash| hash.is_empty()) {
+            continue;
+        }
         shared.coverage().count("hashes-compared");
         match image::hash_of(&shared.storage.files, volume).await {
-            Ok(found) if found == volume.blake3 => {}
+            Ok(found) if found.iter().zip(recorded).all(|(found, hash)| hash.is_empty() || found == hash) => {}
             Ok(found) => {
-                let what = format!("{} has hash {found}, but the catalog says {}", volume.path, volume.blake3);
+                let what = format!("{} has the checksums {found:?}, but the catalog says {recorded:?}", volume.path);
                 shared.violated(Guarantee::Kept, what);
             }
             Err(why) => shared.violated(Guarantee::Kept, format!("{}: {why}", volume.path)),

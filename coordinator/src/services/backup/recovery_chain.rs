@@ -126,6 +126,7 @@ fn volume_row(state: &State, disk: DiskId, found: &wire::FoundVolume) -> Result<
         allocated_bytes: found.allocated_bytes,
         legal: true,
         blake3: None,
+        digest: None,
         preallocated: found.preallocated,
         snapshot: known.and_then(|row| row.snapshot.clone()),
         barred: None,

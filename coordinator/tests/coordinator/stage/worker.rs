@@ -239,5 +239,6 @@ fn built(spec: &VolumeSpec) -> VolumeResult {
         file_size: spec.virtual_size.max(spec.file_size),
         allocated_bytes: 4096,
         blake3: vec![7; 32].into(),
+        digest: vec![8; 32].into(),
     }
 }

@@ -1,5 +1,6 @@
 //! The only functions that change rows. Each updates the indexes and emits events. Callers validate the change.
 
+use crate::feature_level::DIGEST_LEVEL;
 use crate::index::changed_rows::Touched;
 use crate::index::deadlines;
 use crate::index::volume_users::VolumeUser;
@@ -170,7 +171,9 @@ impl State {
         self.disks.remove(&id);
     }
 
-    pub(crate) fn put_volume(&mut self, volume: Volume) {
+    pub(crate) fn put_volume(&mut self, mut volume: Volume) {
+        // An older member would drop the field, and its rows would differ.
+        volume.digest = volume.digest.filter(|_| self.meta.feature_level >= DIGEST_LEVEL);
         let hash = hash_of(&volume.id, &volume);
         self.put_hashed_volume(volume, hash);
     }

@@ -117,6 +117,7 @@ pub(crate) fn planned_volume(id: VolumeId, disk: DiskId, format: Format, virtual
         allocated_bytes: 0,
         legal: true,
         blake3: None,
+        digest: None,
         preallocated: false,
         snapshot: None,
         barred: None,

@@ -1,5 +1,6 @@
 //! The catalog: domains, disks, volumes and placements. It is authoritative; the storage only holds the data.
 
+use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
@@ -159,6 +160,9 @@ pub struct Volume {
     pub legal: bool,
     /// BLAKE3 of the file's bytes; valid until the next writable attachment.
     pub blake3: Option<[u8; 32]>,
+    /// The block digest of the same bytes, from feature level 8 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest: Option<[u8; 32]>,
     /// Whether all blocks are allocated and stay allocated.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preallocated: bool,
@@ -168,6 +172,32 @@ pub struct Volume {
     /// Who marked the volume illegal, and why. `None` if it is legal or was marked below feature level 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub barred: Option<Box<IllegalMark>>,
+}
+
+impl Volume {
+    /// Whether a checksum of the file is recorded.
+    #[must_use]
+    pub fn has_checksum(&self) -> bool {
+        self.blake3.or(self.digest).is_some()
+    }
+
+    /// The row of a file that is about to change.
+    #[must_use]
+    pub fn without_checksums(self) -> Self {
+        Self { blake3: None, digest: None, ..self }
+    }
+
+    /// Whether a worker found a checksum that differs from the recorded one.
+    pub(crate) fn differs_from(&self, result: &VolumeResult) -> bool {
+        let pairs = [self.blake3.zip(result.blake3), self.digest.zip(result.digest)];
+        pairs.into_iter().flatten().any(|(recorded, found)| recorded != found)
+    }
+
+    /// Records the checksums that a worker computed.
+    pub(crate) fn record_checksums(&mut self, result: &VolumeResult) {
+        self.blake3 = result.blake3.or(self.blake3);
+        self.digest = result.digest.or(self.digest);
+    }
 }
 
 /// Why a volume may not be used.

@@ -154,4 +154,7 @@ pub struct VolumeResult {
     pub allocated_bytes: u64,
     /// BLAKE3 of the file, if all of it was read.
     pub blake3: Option<[u8; 32]>,
+    /// The block digest of the same bytes, from feature level 8 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest: Option<[u8; 32]>,
 }

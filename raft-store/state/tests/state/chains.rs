@@ -358,7 +358,8 @@ fn chain_exports_as_one_image_and_single_volume_unchanged() {
             })
             .expect("it is sent");
         let (virtual_size, file_size, allocated_bytes) = (1 << 20, 1 << 20, 0);
-        let volumes = vec![VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3: Some(hash) }];
+        let volumes =
+            vec![VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3: Some(hash), digest: None }];
         world.report(session, token, Report::Done { volumes, bytes: 1 << 20 });
         (world.phase(id).clone(), volume, layers)
     };

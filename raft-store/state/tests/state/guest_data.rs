@@ -155,7 +155,14 @@ fn an_accepted_volume_takes_the_measured_hash_and_only_a_leaf_grows() {
         let txn = scene.world.begin(Spec::AcceptVolume { disk: scene.disk, volume });
         let step = scene.step(txn);
         assert!(matches!(step.order, Order::Hash { volume, .. } if volume.blake3.is_none()));
-        let found = VolumeResult { volume, virtual_size, file_size: 5, allocated_bytes: 4, blake3: Some([3; 32]) };
+        let found = VolumeResult {
+            volume,
+            virtual_size,
+            file_size: 5,
+            allocated_bytes: 4,
+            blake3: Some([3; 32]),
+            digest: None,
+        };
         scene.world.report(scene.worker, step.token, Report::Done { volumes: vec![found], bytes: 5 });
         let row = scene.volume(volume);
         (scene.world.phase(txn).word(), row.blake3 == Some([3; 32]), row.virtual_size)
@@ -163,6 +170,24 @@ fn an_accepted_volume_takes_the_measured_hash_and_only_a_leaf_grows() {
     assert_eq!(accept(base, 4096), ("aborted", false, 1 << 20));
     assert_eq!(accept(base, 2 << 20), ("committed", true, 1 << 20));
     assert_eq!(accept(leaf, 2 << 20), ("committed", true, 2 << 20));
+}
+
+#[test]
+fn digests_are_recorded_from_level_8_and_verified() {
+    for (level, recorded) in [(7, None), (8, Some([5; 32]))] {
+        let mut scene = Scene::at_level(level);
+        let leaf = scene.volume(scene.chain()[0]).clone();
+        let mut export = |blake3, digest| {
+            let txn = scene.world.begin(Spec::ExportDisk { disk: scene.disk });
+            let Volume { id: volume, virtual_size, file_size, allocated_bytes, .. } = leaf;
+            let volumes = vec![VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3, digest }];
+            let token = scene.step(txn).token;
+            scene.world.report(scene.worker, token, Report::Done { volumes, bytes: 5 });
+            (scene.world.phase(txn).word(), scene.volume(volume).digest)
+        };
+        assert_eq!(export(leaf.blake3, Some([5; 32])), ("committed", recorded));
+        assert_eq!(export(None, Some([6; 32])), (if level == 8 { "aborted" } else { "committed" }, recorded));
+    }
 }
 
 #[test]

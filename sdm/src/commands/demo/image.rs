@@ -1,6 +1,7 @@
 //! Generates the demo's disk: a reproducible raw image with data and holes.
 
 use crate::output::Failure;
+use sdm_client::transfer::Hashing;
 use sdm_client::transfer::LogicalHash;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -19,7 +20,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Image {
-    /// BLAKE3 hash of the whole image.
+    /// The digest of the whole image.
     pub hash: blake3::Hash,
     /// Bytes that are not holes.
     pub data_bytes: u64,
@@ -36,7 +37,7 @@ pub fn make(path: &Path, size: u64) -> Result<Image, Failure> {
 fn write(path: &Path, size: u64) -> io::Result<Image> {
     let file = File::create_new(path)?;
     file.set_len(size)?;
-    let mut hash = LogicalHash::default();
+    let mut hash = LogicalHash::new(Hashing::DigestOnly);
     let mut data_bytes = 0;
     // The data is incompressible and the same on every machine.
     let mut noise = blake3::Hasher::new().update(b"sdm demo").finalize_xof();
@@ -56,7 +57,7 @@ fn write(path: &Path, size: u64) -> io::Result<Image> {
     }
     hash.hole_until(size).map_err(io::Error::other)?;
     file.sync_all()?;
-    Ok(Image { hash: hash.finish(), data_bytes })
+    Ok(Image { hash: hash.finish().digest, data_bytes })
 }
 
 #[cfg(test)]
@@ -71,7 +72,7 @@ mod tests {
         let size = 5 * EXTENT_BYTES + 4096;
         let image = make(&path, size).unwrap();
         let bytes = std::fs::read(&path).unwrap();
-        assert_eq!(image.hash, blake3::hash(&bytes));
+        assert_eq!(image.hash, sdm_proto::digest::digest(&bytes));
         assert_eq!(image.data_bytes, 4 * EXTENT_BYTES + 4096);
         assert!(std::fs::metadata(&path).unwrap().blocks() * 512 < size);
     }

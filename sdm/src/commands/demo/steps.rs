@@ -142,7 +142,7 @@ async fn make_image(demo: &mut DemoCluster, size: u64) -> Result<Image, Failure>
     demo.step(&format!("Generate a sparse disk image of {}.", bytes_text(size)));
     let path = demo.path("image.raw");
     let image = blocking(move || image::make(&path, size)).await?;
-    demo.result(&format!("{} of data; BLAKE3 {}", bytes_text(image.data_bytes), image.hash.to_hex()));
+    demo.result(&format!("{} of data; digest {}", bytes_text(image.data_bytes), image.hash.to_hex()));
     Ok(image)
 }
 
@@ -156,7 +156,7 @@ async fn import(demo: &mut DemoCluster, image: &Image) -> Result<(), Failure> {
     let path = demo.path("image.raw");
     demo.command(&format!("disk import {} --name {DISK} --domain shelf-1 --format raw", path.display()));
     let imported = ImportDisk::raw(path, DISK, "shelf-1").import(&demo.context).await?.unwrap_or_default();
-    let hash = imported.transaction.outcome.map(|outcome| outcome.blake3).unwrap_or_default();
+    let hash = imported.transaction.outcome.map(|outcome| outcome.digest).unwrap_or_default();
     expect("the import's hash", &hash, image.hash.to_hex().as_str())
 }
 
@@ -184,8 +184,8 @@ fn check_move(demo: &mut DemoCluster, image: &Image, moved: &v1::Transaction) ->
     demo.step("Check the move. One log entry switched the disk to the copy and marked the source as garbage.");
     demo.result(&format!("for its history, run: sdm txn show {}", moved.id));
     let outcome = moved.outcome.clone().unwrap_or_default();
-    expect("the move's hash", &outcome.blake3, image.hash.to_hex().as_str())?;
-    demo.result(&format!("BLAKE3 of the copy matches: {}", outcome.blake3));
+    expect("the move's hash", &outcome.digest, image.hash.to_hex().as_str())?;
+    demo.result(&format!("the digest of the copy matches: {}", outcome.digest));
     Ok(())
 }
 
@@ -195,7 +195,7 @@ async fn export(demo: &mut DemoCluster, image: &Image) -> Result<(), Failure> {
     demo.command(&format!("disk export {DISK} {}", path.display()));
     let exported = ExportDisk::of(DISK, path.clone()).export(&demo.context).await?;
     let Some(exported) = exported else { return Ok(()) };
-    expect("the export's hash", exported.hash.to_hex().as_str(), image.hash.to_hex().as_str())?;
+    expect("the export's hash", exported.hash.digest.to_hex().as_str(), image.hash.to_hex().as_str())?;
     let original = demo.path("image.raw");
     let same = blocking(move || files_are_equal(&original, &path)).await?;
     if !same {

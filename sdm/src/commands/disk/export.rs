@@ -2,6 +2,7 @@
 //! verified and synced.
 
 use super::copies::reference_or_none;
+use super::hashing::HashingArgs;
 use crate::commands::common::Mutation;
 use crate::commands::common::submit::begin;
 use crate::commands::common::submit::require_level;
@@ -18,7 +19,9 @@ use crate::transfer::show_transfer;
 use crate::values::parse_reference;
 use crate::views::TransactionView;
 use clap::Args;
+use sdm_client::transfer::Checksums;
 use sdm_client::transfer::Downloaded;
+use sdm_client::transfer::Hashing;
 use sdm_client::transfer::SourceFile;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -54,6 +57,8 @@ pub struct ExportDisk {
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
+    hashing: HashingArgs,
+    #[command(flatten)]
     mutation: Mutation,
 }
 
@@ -61,8 +66,8 @@ pub struct ExportDisk {
 pub struct Exported {
     transaction: v1::Transaction,
     bytes: u64,
-    /// BLAKE3 of the exported bytes.
-    pub hash: blake3::Hash,
+    /// The checksums of the exported bytes.
+    pub hash: Checksums,
 }
 
 #[derive(Serialize)]
@@ -70,12 +75,14 @@ struct ExportResult {
     transaction: TransactionView,
     file: String,
     bytes: u64,
-    blake3: String,
+    /// Null with `--no-blake3`.
+    blake3: Option<String>,
+    digest: String,
 }
 
 impl Report for ExportResult {
     fn text(&self) -> String {
-        format!("exported to {}: {} (BLAKE3 {})\n", self.file, bytes_text(self.bytes), self.blake3)
+        format!("exported to {}: {} (digest {})\n", self.file, bytes_text(self.bytes), self.digest)
     }
 }
 
@@ -84,7 +91,15 @@ impl ExportDisk {
     #[must_use]
     pub fn of(disk: &str, file: PathBuf) -> Self {
         let (disk, mutation) = (disk.to_owned(), Mutation::default());
-        Self { disk, file, snapshot: None, collapse: false, overwrite: false, mutation }
+        Self {
+            disk,
+            file,
+            snapshot: None,
+            collapse: false,
+            overwrite: false,
+            hashing: HashingArgs::default(),
+            mutation,
+        }
     }
 
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
@@ -93,7 +108,8 @@ impl ExportDisk {
             transaction: exported.transaction.into(),
             file: self.file.display().to_string(),
             bytes: exported.bytes,
-            blake3: exported.hash.to_hex().to_string(),
+            blake3: exported.hash.blake3.map(|hash| hash.to_string()),
+            digest: exported.hash.digest.to_string(),
         })
     }
 
@@ -103,13 +119,13 @@ impl ExportDisk {
         let id = header.request_id.clone();
         let disk = parse_reference("DISK", &self.disk)?;
         if let Some(txn) = self.completed(context, &id).await {
-            return self.repeat(txn).await.map(Some);
+            return self.repeat(context, txn).await.map(Some);
         }
         let target = match TargetPath::new(&self.file, self.overwrite, &id, &context.parts) {
             Ok(target) => target,
             // The existing file may be the result of this same request, published a moment ago.
             Err(failure) => match self.completed(context, &id).await {
-                Some(txn) => return self.repeat(txn).await.map(Some),
+                Some(txn) => return self.repeat(context, txn).await.map(Some),
                 None => return Err(failure.into()),
             },
         };
@@ -131,9 +147,11 @@ impl ExportDisk {
         let finishing = "all bytes received; the worker is closing the export";
         let progress = show_transfer(&format!("export {}", self.disk), finishing, context.printer.format);
         let create = move |size| target.create(size);
-        let (txn, received) = sdm_client::transfer::export(&context.cluster, txn, create, progress).await?;
+        let (txn, received) =
+            sdm_client::transfer::export(&context.cluster, txn, create, self.hashing.hashing(context), progress)
+                .await?;
         // Another command with the same request id received the data.
-        let Some(Downloaded { sink: part, bytes, hash }) = received else { return self.repeat(txn).await };
+        let Some(Downloaded { sink: part, bytes, hash }) = received else { return self.repeat(context, txn).await };
         let published = tokio::task::spawn_blocking(move || part.publish()).await;
         published.map_err(|error| Failure::new(Class::Internal, Reason::ExportFailed, error.to_string()))??;
         Ok(Exported { transaction: txn, bytes, hash })
@@ -149,13 +167,16 @@ impl ExportDisk {
     }
 
     /// Handles a repeated request. The data is not sent again, so FILE must already hold it.
-    async fn repeat(&self, transaction: v1::Transaction) -> Result<Exported, Failure> {
-        let expected = transaction.outcome.as_ref().map(|outcome| outcome.blake3.clone()).unwrap_or_default();
+    async fn repeat(&self, context: &Context, transaction: v1::Transaction) -> Result<Exported, Failure> {
+        let outcome = transaction.outcome.clone().unwrap_or_default();
+        let hashing = if outcome.digest.is_empty() { Hashing::WithBlake3 } else { self.hashing.hashing(context) };
         self.wait_for_other_writer(&transaction.id).await;
         let path = self.file.clone();
-        let hashed = tokio::task::spawn_blocking(move || hash_of(&path)).await;
+        let hashed = tokio::task::spawn_blocking(move || SourceFile::open(&path)?.content_hash(hashing)).await;
         match hashed {
-            Ok(Ok((bytes, hash))) if hash.to_hex().as_str() == expected => Ok(Exported { transaction, bytes, hash }),
+            Ok(Ok(content)) if content.is_content_of(&outcome) == Some(true) => {
+                Ok(Exported { transaction, bytes: content.bytes, hash: content.file })
+            }
             _ => Err(self.already_exported(&transaction.id)),
         }
     }
@@ -182,9 +203,4 @@ impl ExportDisk {
             .hint("export again, without --request-id or with a new one");
         Failure::from(refusal).of_request(id)
     }
-}
-
-fn hash_of(path: &std::path::Path) -> Result<(u64, blake3::Hash), Failure> {
-    let content = SourceFile::open(path)?.content_hash()?;
-    Ok((content.bytes, content.file))
 }

@@ -1,6 +1,7 @@
 //! `sdm disk import`: reads a local file and streams it to the worker that builds the disk.
 
 use super::format::DiskFormat;
+use super::hashing::HashingArgs;
 use super::result::DiskResult;
 use super::result::Verb;
 use crate::commands::common::Mutation;
@@ -54,6 +55,8 @@ pub struct ImportDisk {
     #[arg(long, short = 'U')]
     force_share: bool,
     #[command(flatten)]
+    hashing: HashingArgs,
+    #[command(flatten)]
     mutation: Mutation,
 }
 
@@ -69,12 +72,26 @@ fn is_lower_layer(file: &Path) -> bool {
     siblings.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|end| end == "meta")).any(is_child)
 }
 
+/// The checksums of the volume that a committed import stored, for messages.
+fn stored_checksums(txn: &v1::Transaction) -> String {
+    let kinds = txn.outcome.iter().flat_map(|outcome| [("digest", &outcome.digest), ("BLAKE3", &outcome.blake3)]);
+    kinds.filter(|(_, hex)| !hex.is_empty()).map(|(kind, hex)| format!("{kind} {hex}")).collect::<Vec<_>>().join(", ")
+}
+
 impl ImportDisk {
     /// An import of a raw file, with default options.
     #[must_use]
     pub fn raw(file: PathBuf, name: &str, domain: &str) -> Self {
         let (name, domain, mutation) = (name.to_owned(), domain.to_owned(), Mutation::default());
-        Self { file, name, domain, format: DiskFormat::Raw, force_share: false, mutation }
+        Self {
+            file,
+            name,
+            domain,
+            format: DiskFormat::Raw,
+            force_share: false,
+            hashing: HashingArgs::default(),
+            mutation,
+        }
     }
 
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
@@ -158,7 +175,9 @@ impl ImportDisk {
     ) -> Result<Imported, Failure> {
         let finishing = "all bytes sent; the worker is verifying and publishing them";
         let progress = show_transfer(&format!("import {}", self.name), finishing, context.printer.format);
-        let (transaction, sent) = sdm_client::transfer::import(&context.cluster, txn, source, progress).await?;
+        let (transaction, sent) =
+            sdm_client::transfer::import(&context.cluster, txn, source, self.hashing.hashing(context), progress)
+                .await?;
         match &sent {
             Some(content) => self.require_same(&transaction, content)?,
             None => self.warn_file_not_read(context, &transaction),
@@ -168,10 +187,10 @@ impl ImportDisk {
 
     /// Warns that the request had already completed, so FILE was not read and may differ from the disk.
     fn warn_file_not_read(&self, context: &Context, txn: &v1::Transaction) {
-        let stored = txn.outcome.as_ref().map(|outcome| outcome.blake3.as_str()).unwrap_or_default();
+        let stored = stored_checksums(txn);
         let what = format!(
             "request {} had already completed, so {} was not read; disk {} holds the data sent earlier \
-                 (BLAKE3 {stored})",
+                 ({stored})",
             txn.id,
             self.file.display(),
             self.name
@@ -182,17 +201,17 @@ impl ImportDisk {
 
     /// Fails if another command with the same request id sent different content.
     fn require_same(&self, txn: &v1::Transaction, content: &ContentHash) -> Result<(), Failure> {
-        let stored = txn.outcome.as_ref().map(|outcome| outcome.blake3.as_str()).unwrap_or_default();
-        if stored.is_empty() || content.is_stored_as(stored) {
+        if txn.outcome.as_ref().and_then(|outcome| content.is_content_of(outcome)) != Some(false) {
             return Ok(());
         }
+        let stored = stored_checksums(txn);
         let message = format!(
-            "request {} was completed by another command with different content: disk {} has BLAKE3 \
+            "request {} was completed by another command with different content: disk {} has \
                  {stored}, but {} has {}",
             txn.id,
             self.name,
             self.file.display(),
-            content.file.to_hex()
+            content.file
         );
         let hint = "import this file under another name, without --request-id";
         let refusal = Refusal::new(Class::Conflict, Reason::ContentDiffers, message).hint(hint);
@@ -219,18 +238,18 @@ mod tests {
     fn different_content_under_one_request_id_is_a_conflict() {
         let import = ImportDisk::raw("second.img".into(), "web-01", "nfs1");
         let content = |bytes: &[u8]| {
-            let hash = blake3::hash(bytes);
+            let hash = sdm_client::transfer::Checksums { digest: sdm_proto::digest::digest(bytes), blake3: None };
             ContentHash { bytes: bytes.len() as u64, file: hash, padded: hash }
         };
         let (first, second) = (content(b"the first"), content(b"the second"));
-        let outcome = v1::Outcome { blake3: first.file.to_hex().to_string(), ..Default::default() };
+        let outcome = v1::Outcome { digest: first.file.digest.to_string(), ..Default::default() };
         let txn = v1::Transaction { id: "the request".into(), outcome: Some(outcome), ..Default::default() };
         assert!(import.require_same(&txn, &first).is_ok());
         let failure = import.require_same(&txn, &second).expect_err("another content");
         let refusal = &failure.refusal;
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Conflict, "CONTENT_DIFFERS"));
         for hash in [first, second] {
-            assert!(refusal.message.as_str().contains(hash.file.to_hex().as_str()), "{refusal}");
+            assert!(refusal.message.as_str().contains(hash.file.digest.to_hex().as_str()), "{refusal}");
         }
         assert!(refusal.hint.as_str().contains("another name"), "{refusal}");
     }

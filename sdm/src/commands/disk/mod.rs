@@ -10,6 +10,7 @@ mod copies;
 mod create;
 mod export;
 mod format;
+mod hashing;
 mod import;
 mod moves;
 mod result;

@@ -36,6 +36,8 @@ pub struct DiskResult {
     clone_reason: Option<String>,
     /// Length and hash of the imported file; null if no file was read.
     file_bytes: Option<u64>,
+    file_digest: Option<String>,
+    /// Also null with `--no-blake3`.
     file_blake3: Option<String>,
 }
 
@@ -55,6 +57,7 @@ impl DiskResult {
             clone_kind: None,
             clone_reason: None,
             file_bytes: None,
+            file_digest: None,
             file_blake3: None,
         }
     }
@@ -71,21 +74,22 @@ impl DiskResult {
     #[must_use]
     pub fn of_file(mut self, content: Option<ContentHash>) -> Self {
         self.file_bytes = content.map(|content| content.bytes);
-        self.file_blake3 = content.map(|content| content.file.to_hex().to_string());
+        self.file_digest = content.map(|content| content.file.digest.to_string());
+        self.file_blake3 = content.and_then(|content| content.file.blake3).map(|hash| hash.to_string());
         self
     }
 
     /// Returns the text for the file's hash, and a note with the stored hash if the file was padded.
     fn imported(&self) -> (String, String) {
-        let stored = self.transaction.outcome.as_ref().and_then(|outcome| outcome.blake3.as_deref());
-        match (self.file_blake3.as_deref(), stored) {
+        let stored = self.transaction.outcome.as_ref().and_then(|outcome| outcome.digest.as_deref());
+        match (self.file_digest.as_deref(), stored) {
             (Some(file), Some(stored)) if file != stored => {
                 let bytes = self.file_bytes.unwrap_or_default();
                 let padded = format!(
                     "the file's {bytes} bytes were padded with zeros to a multiple of 4 KiB; the stored \
-                         volume has BLAKE3 {stored}\n"
+                         volume has digest {stored}\n"
                 );
-                (format!(", verified by BLAKE3 {file}"), padded)
+                (format!(", verified by digest {file}"), padded)
             }
             _ => (self.verified(), String::new()),
         }
@@ -106,9 +110,10 @@ impl DiskResult {
 
     fn verified(&self) -> String {
         let Some(outcome) = &self.transaction.outcome else { return String::new() };
-        match &outcome.blake3 {
-            Some(hash) => format!(", verified by BLAKE3 {hash}"),
-            None => String::new(),
+        match (&outcome.digest, &outcome.blake3) {
+            (Some(digest), _) => format!(", verified by digest {digest}"),
+            (None, Some(hash)) => format!(", verified by BLAKE3 {hash}"),
+            (None, None) => String::new(),
         }
     }
 }

@@ -46,7 +46,7 @@ fn no_merge_or_conversion_replaces_a_mismatch_with_a_fresh_hash() {
     site.refused(&format!("volume accept {}", text_of(&recorded, "id"))).says(2, "REASON_MISSING", &[]);
     let accepted = accept(&site, &recorded);
     let (txn, history) = story(&site.sdm, text_of(&accepted["transaction"], "id"));
-    let hashes = [text_of(&recorded, "blake3").to_owned(), text_of(&site.volumes("vm")[0], "blake3").to_owned()];
+    let hashes = [text_of(&recorded, "digest").to_owned(), text_of(&site.volumes("vm")[0], "digest").to_owned()];
     assert!(history.iter().any(|line| hashes.iter().all(|hash| line.contains(hash))), "{history:?}");
     assert_eq!((text_of(&txn, "kind"), text_of(&txn, "reason")), ("volume-accept", "on-purpose"));
     site.done("domain check fast --hash");

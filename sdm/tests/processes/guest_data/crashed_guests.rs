@@ -82,7 +82,7 @@ fn a_repair_does_not_leave_the_hash_that_a_move_recorded() {
     site.import("vm", "lazy_refcounts=on");
     crash(&site, "vm");
     site.done("disk move vm --to bulk");
-    assert!(site.volumes("vm")[0]["blake3"].is_string());
+    assert!(site.volumes("vm")[0]["digest"].is_string());
     // No worker reaches both domains, so the template's bytes are pulled.
     site.done("template make vm base --to fast");
     site.done("snapshot create vm first");

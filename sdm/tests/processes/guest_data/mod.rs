@@ -9,6 +9,7 @@
 mod changed_volumes;
 mod crashed_guests;
 mod detached_domains;
+mod digests;
 mod restored_clusters;
 mod running_guests;
 

@@ -101,6 +101,17 @@ impl Comparison {
     }
 }
 
+/// A volume's `blake3` is null when it is unknown, and only imports and exports still compute it (docs/digest.md).
+fn forget_blake3(recorded: &mut Value) {
+    for list in ["/output/volumes", "/output/disk/volumes"] {
+        let volumes = recorded.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
+        volumes.filter_map(|volume| volume.get_mut("blake3")).for_each(|hash| *hash = Value::Null);
+    }
+    if let Some(hash) = recorded.pointer_mut("/output/transaction/outcome/blake3") {
+        *hash = Value::Null;
+    }
+}
+
 /// Runs the commands of `answers/{name}.jsonl` in order, and reports all differences together.
 pub fn replay(sdm: &Sdm, name: &str, comparison: Comparison) {
     let lines = std::fs::read_to_string(format!("{ROOT}/answers/{name}.jsonl")).expect("the answers are recorded");
@@ -111,6 +122,11 @@ pub fn replay(sdm: &Sdm, name: &str, comparison: Comparison) {
         if text_of(&recorded, "command").starts_with("offline replay") && recorded["code"] == 0 {
             // The release's hash covers its wording. Text with a space is compared by type alone.
             recorded["output"]["state_hash"] = json!("any hash");
+        }
+        let is_transfer =
+            ["disk import", "disk export"].iter().any(|verb| text_of(&recorded, "command").starts_with(verb));
+        if comparison == Comparison::NewObjects && !is_transfer {
+            forget_blake3(&mut recorded);
         }
         let command = text_of(&recorded, "command").replace(RECORDED_MEMBER, &sdm.endpoints.join(","));
         let finished = sdm.run(&command.split(' ').collect::<Vec<_>>());

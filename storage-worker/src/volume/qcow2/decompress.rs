@@ -1,63 +1,54 @@
 //! Decompresses clusters. The input is untrusted: any bytes yield either a cluster or an error.
 
-use std::io::Read;
+use std::cell::RefCell;
 
-use miniz_oxide::inflate::TINFLStatus;
-use miniz_oxide::inflate::core::DecompressorOxide;
-use miniz_oxide::inflate::core::decompress as inflate;
-use miniz_oxide::inflate::core::inflate_flags::TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF;
-use ruzstd::decoding::StreamingDecoder;
+use flate2::Decompress;
+use flate2::FlushDecompress;
+use zstd_safe::DCtx;
+use zstd_safe::DParameter;
+use zstd_safe::InBuffer;
+use zstd_safe::OutBuffer;
+use zstd_safe::ResetDirective;
 
 use super::Compression;
 
-const ZSTD_MAGIC: u32 = 0xFD2F_B528;
+/// A frame may claim a window of 8 MiB, four times the largest cluster. The decoder allocates the window.
+const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 
-/// The largest accepted zstd window, which is the default limit of zstd's own decoder.
-const ZSTD_WINDOW_BYTES_MAX: u64 = 8 << 20;
+thread_local! {
+    // Setting up a decoder costs as much as decoding a small cluster.
+    static INFLATE: RefCell<Decompress> = RefCell::new(Decompress::new(false));
+    static ZSTD: RefCell<DCtx<'static>> = RefCell::new(DCtx::create());
+}
 
 /// Decompresses one cluster, ignoring trailing bytes. Returns `false` if the input is invalid.
 #[must_use]
 pub fn decompress(compression: Compression, stored: &[u8], cluster: &mut [u8]) -> bool {
     match compression {
-        Compression::Zlib => {
-            let flags = TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF;
-            let (status, _, written) = inflate(&mut DecompressorOxide::new(), stored, cluster, 0, flags);
+        Compression::Zlib => INFLATE.with_borrow_mut(|decoder| {
+            decoder.reset(false);
             // QEMU also accepts a stream that continues past the cluster.
-            matches!(status, TINFLStatus::Done | TINFLStatus::HasMoreOutput) && written == cluster.len()
-        }
-        Compression::Zstd => {
-            if zstd_window(stored).is_none_or(|window| window > ZSTD_WINDOW_BYTES_MAX) {
-                return false;
-            }
-            StreamingDecoder::new(stored).is_ok_and(|mut decoder| decoder.read_exact(cluster).is_ok())
-        }
+            decoder.decompress(stored, cluster, FlushDecompress::Finish).is_ok()
+                && decoder.total_out() == cluster.len() as u64
+        }),
+        Compression::Zstd => ZSTD.with_borrow_mut(|decoder| zstd(decoder, stored, cluster).unwrap_or(false)),
     }
 }
 
-/// The window size in a zstd frame header; `None` if the header is invalid.
-fn zstd_window(frame: &[u8]) -> Option<u64> {
-    let (magic, rest) = frame.split_first_chunk::<4>()?;
-    if u32::from_le_bytes(*magic) != ZSTD_MAGIC {
-        return None;
-    }
-    let (descriptor, rest) = rest.split_first()?;
-    let is_single_segment = descriptor >> 5 & 1 == 1;
-    if !is_single_segment {
-        let window = rest.first()?;
-        let base = 1_u64 << (10 + (window >> 3));
-        return Some(base + base / 8 * u64::from(window & 7));
-    }
-    let dictionary_bytes = [0, 1, 2, 4].get(usize::from(descriptor & 3)).copied()?;
-    let content = rest.get(dictionary_bytes..)?;
-    let number = |width: usize| {
-        let bytes = content.get(..width)?;
-        Some(bytes.iter().rev().fold(0_u64, |sum, byte| sum << 8 | u64::from(*byte)))
-    };
-    match descriptor >> 6 {
-        0 => number(1),
-        1 => Some(number(2)? + 256),
-        2 => number(4),
-        _ => number(8),
+/// Like QEMU, accepts several frames, of which the last must end with the cluster.
+fn zstd(decoder: &mut DCtx<'_>, stored: &[u8], cluster: &mut [u8]) -> Result<bool, zstd_safe::ErrorCode> {
+    decoder.reset(ResetDirective::SessionOnly)?;
+    decoder.set_parameter(DParameter::WindowLogMax(ZSTD_WINDOW_LOG_MAX))?;
+    let (mut input, mut output) = (InBuffer::around(stored), OutBuffer::around(cluster));
+    loop {
+        let before = (input.pos(), output.pos());
+        let is_frame_complete = decoder.decompress_stream(&mut output, &mut input)? == 0;
+        if output.pos() == output.capacity() {
+            return Ok(is_frame_complete);
+        }
+        if (input.pos(), output.pos()) == before {
+            return Ok(false);
+        }
     }
 }
 
@@ -66,6 +57,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    const ZSTD_MAGIC: u32 = 0xFD2F_B528;
 
     proptest! {
         #[test]
@@ -82,7 +75,6 @@ mod tests {
     fn oversized_frame_is_refused_before_allocating() {
         let mut frame = ZSTD_MAGIC.to_le_bytes().to_vec();
         frame.extend([0, 0xF8, 1, 0, 0]);
-        assert!(zstd_window(&frame).is_some_and(|window| window > 1 << 40));
         assert!(!decompress(Compression::Zstd, &frame, &mut [0; 512]));
     }
 }

@@ -425,6 +425,7 @@ impl Domain {
 /// An assignment under this token.
 pub fn assignment(token: Token, order: wire::assignment::Order) -> wire::Assignment {
     wire::Assignment {
+        digest_only: false,
         token: token.to_string(),
         transaction_id: Uuid::from_u128(u128::from(token.index)).to_string(),
         attempt: 1,

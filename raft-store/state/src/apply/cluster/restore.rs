@@ -136,8 +136,8 @@ impl State {
 
     /// Guest writes and in-place merges after the backup may have changed any volume.
     fn forget_hashes(&mut self) {
-        for row in self.volumes.values().filter(|row| row.blake3.is_some()).cloned().collect::<Vec<_>>() {
-            self.put_volume(Volume { blake3: None, ..row });
+        for row in self.volumes.values().filter(|row| row.has_checksum()).cloned().collect::<Vec<_>>() {
+            self.put_volume(row.without_checksums());
         }
     }
 

@@ -42,9 +42,9 @@ impl State {
         let Some(disk) = self.disks.get(&id).cloned() else { return Outcome::default() };
         for result in results {
             let Some(row) = self.volumes.get(&result.volume).cloned() else { continue };
-            let (old, new) = (hash_text(row.blake3), hash_text(result.blake3));
+            let (old, new) = (hash_text(row.digest.or(row.blake3)), hash_text(result.digest.or(result.blake3)));
             self.note(txn, format!("volume {}: replaced the recorded hash {old} with {new}", row.id));
-            let VolumeResult { virtual_size: found, file_size, allocated_bytes, blake3, .. } = *result;
+            let VolumeResult { virtual_size: found, file_size, allocated_bytes, blake3, digest, .. } = *result;
             // A raw file is padded to whole blocks, and the padding is not growth.
             let block = if row.format == Format::Raw { RAW_BLOCK_BYTES } else { 1 };
             let found = found - found % block;
@@ -52,7 +52,7 @@ impl State {
             let is_leaf = !disk.template && disk.volumes.last() == Some(&row.id);
             let has_grown = is_leaf && found > row.virtual_size.next_multiple_of(block);
             let virtual_size = if has_grown { found } else { row.virtual_size };
-            self.put_volume(Volume { virtual_size, file_size, allocated_bytes, blake3, ..row });
+            self.put_volume(Volume { virtual_size, file_size, allocated_bytes, blake3, digest, ..row });
             if has_grown {
                 self.note(txn, format!("the disk has grown to {virtual_size} bytes"));
                 self.project(turn, disk.placement);

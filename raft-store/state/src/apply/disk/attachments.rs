@@ -72,9 +72,8 @@ impl State {
         });
         // Guest writes invalidate the recorded hash.
         let leaf = leaf.filter(|_| access == Access::Write).and_then(|id| self.volumes.get(&id)).cloned();
-        if let Some(mut volume) = leaf.filter(|volume| volume.blake3.is_some()) {
-            volume.blake3 = None;
-            self.put_volume(volume);
+        if let Some(volume) = leaf.filter(|volume| volume.has_checksum()) {
+            self.put_volume(volume.without_checksums());
         }
         let domain = Some(domain);
         Ok(Outcome { disk: Some(disk), domain, attachment: Some(token), worker: Some(worker), ..Outcome::default() })

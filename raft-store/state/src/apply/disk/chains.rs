@@ -94,10 +94,7 @@ impl State {
                 From::Bytes(volume) => Some(volume),
                 From::Fresh | From::Flatten(_) => None,
             };
-            let known = source.and_then(|id| self.volumes.get(&id)).and_then(|row| row.blake3);
-            if let (Some(known), Some(seen), Some(id)) = (known, result.blake3, source)
-                && known != seen
-            {
+            if let Some(id) = source.filter(|id| self.volumes.get(id).is_some_and(|row| row.differs_from(result))) {
                 let message = format!("volume {id} does not match its recorded hash");
                 return Err(Refusal::new(Class::Internal, Reason::HashMismatch, message)
                     .hint("the volume's data changed on storage; the source was not modified"));
@@ -157,7 +154,7 @@ impl State {
             if !matches!(layer.from, From::Link) {
                 row.virtual_size = result.virtual_size;
             }
-            row.blake3 = result.blake3.or(row.blake3);
+            row.record_checksums(result);
             self.put_volume(row);
         }
         let volumes: Vec<VolumeId> = blueprint.layers.iter().map(|layer| layer.volume.id).collect();

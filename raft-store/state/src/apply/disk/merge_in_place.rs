@@ -237,7 +237,7 @@ impl State {
             let Some(mut row) = self.volumes.get(&result.volume).cloned() else { continue };
             row.file_size = result.file_size;
             row.allocated_bytes = result.allocated_bytes;
-            row.blake3 = None;
+            row = row.without_checksums();
             self.put_volume(row);
         }
         if let Some(ending) = txn.ending.take() {

@@ -102,9 +102,8 @@ impl State {
             Spec::DeleteSnapshot { disk, volume, in_place: true } => self.child_in_chain(disk, volume),
             _ => None,
         };
-        if let Some(mut row) = written.filter(|row| row.blake3.is_some()).cloned() {
-            row.blake3 = None;
-            self.put_volume(row);
+        if let Some(row) = written.filter(|row| row.has_checksum()).cloned() {
+            self.put_volume(row.without_checksums());
         }
     }
 
@@ -168,7 +167,7 @@ impl State {
             row.virtual_size = exact.unwrap_or(result.virtual_size);
             row.file_size = result.file_size;
             row.allocated_bytes = result.allocated_bytes;
-            row.blake3 = None;
+            row = row.without_checksums();
             self.put_volume(row);
         }
         let Some(disk) = self.disks.get(&id) else { return Outcome::default() };

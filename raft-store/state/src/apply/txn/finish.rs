@@ -3,6 +3,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::disk::acceptance::check_not_shrunk;
+use crate::feature_level::DIGEST_LEVEL;
 use crate::feature_level::GUEST_DATA_LEVEL;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
@@ -194,17 +195,31 @@ impl State {
             }
             Spec::MoveDisk { disk, to } => self.commit_move(turn, id, attempt, disk, to, volumes),
             Spec::ExportDisk { disk } | Spec::ExportChain { disk, .. } => {
+                self.record_digests(volumes);
                 Outcome { disk: Some(disk), ..Outcome::default() }
             }
             Spec::Noop { .. } => Outcome::default(),
             _ => return,
         };
         let blake3 = volumes.last().and_then(|volume| volume.blake3);
-        let outcome = Outcome { bytes, blake3, ..outcome };
+        let digest =
+            volumes.last().and_then(|volume| volume.digest).filter(|_| self.meta.feature_level >= DIGEST_LEVEL);
+        let outcome = Outcome { bytes, blake3, digest, ..outcome };
         // The committed attempt is no longer assigned, and its output must not become garbage.
         self.clear_attempt(&mut txn);
         self.note(&mut txn, format!("committed attempt {} ({})", attempt.number, attempt.token));
         self.end(turn, txn, Phase::Committed(outcome));
+    }
+
+    /// Records the digests of volumes whose recorded BLAKE3 a worker has verified, so that the next read skips holes.
+    fn record_digests(&mut self, results: &[VolumeResult]) {
+        for result in results.iter().filter(|result| result.blake3.is_some() && result.digest.is_some()) {
+            let row =
+                self.volumes.get(&result.volume).filter(|row| row.blake3 == result.blake3 && row.digest.is_none());
+            if let Some(row) = row.filter(|_| self.meta.feature_level >= DIGEST_LEVEL) {
+                self.put_volume(Volume { digest: result.digest, ..row.clone() });
+            }
+        }
     }
 
     fn clear_attempt(&mut self, txn: &mut Txn) {
@@ -251,10 +266,7 @@ impl State {
             return Ok(());
         }
         for result in volumes {
-            let known = self.volumes.get(&result.volume).and_then(|volume| volume.blake3);
-            if let (Some(known), Some(seen)) = (known, result.blake3)
-                && known != seen
-            {
+            if self.volumes.get(&result.volume).is_some_and(|row| row.differs_from(result)) {
                 let message = format!("volume {} does not match its recorded hash", result.volume);
                 return Err(Refusal::new(Class::Internal, Reason::HashMismatch, message)
                     .hint("its data changed on the storage; this transaction did not modify the source"));
@@ -327,6 +339,7 @@ impl State {
                 allocated_bytes: result.allocated_bytes,
                 legal: true,
                 blake3: result.blake3,
+                digest: result.digest,
                 preallocated: false,
                 snapshot: None,
                 barred: None,
@@ -370,7 +383,7 @@ impl State {
             let Some(mut volume) = self.volumes.get(&result.volume).cloned() else { continue };
             volume.file_size = result.file_size;
             volume.allocated_bytes = result.allocated_bytes;
-            volume.blake3 = result.blake3.or(volume.blake3);
+            volume.record_checksums(result);
             self.put_volume(volume);
         }
         disk.placement = placement;

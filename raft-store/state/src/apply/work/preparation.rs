@@ -17,7 +17,7 @@ use sdm_proto::refusal::Refusal;
 /// The preparation with which a transaction starts.
 pub(in crate::apply) fn first_preparation(state: &State, txn: &Txn) -> Option<Preparation> {
     let Spec::DeleteSnapshot { disk, volume, in_place: true } = txn.spec else { return None };
-    let has_hash = state.child_in_chain(disk, volume)?.blake3.is_some();
+    let has_hash = state.child_in_chain(disk, volume)?.has_checksum();
     (has_hash && state.meta.feature_level >= GUEST_DATA_LEVEL).then_some(Preparation::VerifyHash)
 }
 
@@ -58,7 +58,7 @@ impl State {
         let Some(mut txn) = self.txns.get(&id).cloned() else { return false };
         txn.preparation = Some(Preparation::RepairRefcounts);
         self.note(&mut txn, format!("volume {} was not closed properly; rebuilding its refcounts first", leaf.id));
-        self.put_volume(Volume { blake3: None, ..leaf });
+        self.put_volume(leaf.without_checksums());
         self.put_txn(txn);
         self.assign(turn, Owner::Step(id));
         true

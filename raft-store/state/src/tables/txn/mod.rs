@@ -341,6 +341,9 @@ pub struct Outcome {
     pub bytes: u64,
     /// BLAKE3 of the leaf's file.
     pub blake3: Option<[u8; 32]>,
+    /// The block digest of the same bytes, from feature level 8 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest: Option<[u8; 32]>,
     /// The attachment that was granted or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attachment: Option<Token>,

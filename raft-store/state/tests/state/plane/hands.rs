@@ -145,6 +145,7 @@ fn result(storage: &Storage, domain: DomainId, dir: &str, row: &Volume) -> Resul
         file_size: file.size,
         allocated_bytes: file.blocks.len() as u64 * BLOCK,
         blake3: Some(storage.hash(file)),
+        digest: None,
     })
 }
 

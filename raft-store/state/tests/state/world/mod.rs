@@ -267,6 +267,7 @@ pub fn done(order: &Order) -> Option<Report> {
         file_size: 1 << 20,
         allocated_bytes: 1 << 19,
         blake3: Some([7; 32]),
+        digest: None,
     };
     let volumes = match order {
         Order::CreateDisk { volumes, .. } | Order::Copy { volumes, .. } => volumes.iter().map(result).collect(),
@@ -308,7 +309,14 @@ fn built(layer: &Layer, source: Option<&BuildSource>) -> VolumeResult {
         From::Flatten(_) => (1 << 20, Some([8; 32])),
     };
     let file_size = if layer.from == From::Link { row.file_size } else { row.virtual_size };
-    VolumeResult { volume: row.id, virtual_size: row.virtual_size, file_size, allocated_bytes, blake3 }
+    VolumeResult {
+        volume: row.id,
+        virtual_size: row.virtual_size,
+        file_size,
+        allocated_bytes,
+        blake3,
+        digest: row.digest,
+    }
 }
 
 /// How often indexes are compared with the rows. The check is as slow as reading a snapshot, and a wrong index stays

@@ -1,0 +1,217 @@
+//! Compares the data operations with `qemu-img convert` and `nbdcopy`, and prints one table. The two sides alternate,
+//! because disk speed drifts within minutes. As root, the benchmark drops the caches before each run.
+//!
+//! ```sh
+//! cargo bench -p sdm --bench data    # SDM_BENCH_BYTES, SDM_BENCH_ROUNDS; SDM_BENCH_SHAPES=import,move selects rows
+//! ```
+
+#[path = "../tests/processes/cluster/mod.rs"]
+mod cluster;
+#[path = "../tests/processes/host/mod.rs"]
+mod host;
+
+use cluster::Cluster;
+use cluster::Shape;
+use cluster::text_of;
+use host::run;
+use host::text;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::Instant;
+
+const MIB: u64 = 1 << 20;
+
+fn number(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+}
+
+fn is_selected(row: &str) -> bool {
+    std::env::var("SDM_BENCH_SHAPES").map_or(true, |rows| rows.split(',').any(|word| row.contains(word)))
+}
+
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+/// Returns the seconds that `work` takes with cold caches.
+fn time(work: impl FnOnce()) -> f64 {
+    run("sync", &[]);
+    // Without root, the caches stay warm for both sides.
+    let _ = std::fs::write("/proc/sys/vm/drop_caches", "3");
+    let begun = Instant::now();
+    work();
+    begun.elapsed().as_secs_f64()
+}
+
+/// A raw image with `run` bytes of data at every multiple of `step`. Only the bits in `mask` are random.
+#[derive(Clone, Copy)]
+struct Image {
+    bytes: u64,
+    run: u64,
+    step: u64,
+    mask: u8,
+}
+
+impl Image {
+    fn write(self, path: &Path) {
+        let file = File::create(path).expect("an image");
+        file.set_len(self.bytes).expect("its size");
+        let mut data = vec![0; self.run as usize];
+        for at in (0..=self.bytes - self.run).step_by(self.step as usize) {
+            blake3::Hasher::new().update(&at.to_le_bytes()).finalize_xof().fill(&mut data);
+            data.iter_mut().for_each(|byte| *byte &= self.mask);
+            file.write_all_at(&data, at).expect("its data");
+        }
+    }
+}
+
+/// One worker reaches the domains `left`, `right` and `xfs`, and another one reaches `far`.
+struct Bench {
+    cluster: Cluster,
+}
+
+impl Bench {
+    fn path(&self, name: &str) -> String {
+        text(&self.cluster.path(name)).to_owned()
+    }
+
+    fn sdm(&self, line: &str) -> serde_json::Value {
+        self.cluster.sdm().done(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    fn delete(&self, disk: &str) {
+        self.sdm(&format!("disk delete {disk}"));
+        self.sdm("gc run");
+    }
+
+    /// Makes the disk `d`, from the raw file `image` or from its conversion to qcow2 with these options.
+    fn make_disk(&self, image: Image, domain: &str, qcow2: Option<&[&str]>) {
+        let (raw, converted) = (self.path("image"), self.path("image.qcow2"));
+        image.write(raw.as_ref());
+        if let Some(options) = qcow2 {
+            run("qemu-img", &[&["convert", "-f", "raw", "-O", "qcow2"], options, &[&raw, &converted]].concat());
+            std::fs::rename(&converted, &raw).expect("renamed");
+        }
+        let format = if qcow2.is_some() { "qcow2" } else { "raw" };
+        self.sdm(&format!("disk import {raw} --name d --domain {domain} --format {format} --no-blake3"));
+    }
+
+    /// Prints the row of `line`, which runs on the disk `d`. `undo` runs after each round, and `peer` gets the volume's
+    /// format and path, and the path to write.
+    fn compare(&self, row: &str, target: f64, line: &str, undo: impl Fn(), peer: impl Fn(&str, &str, &str)) {
+        let (mut ours, mut theirs, output) = (Vec::new(), Vec::new(), self.path("peer"));
+        for _ in 0..number("SDM_BENCH_ROUNDS", 7) {
+            let volume = self.sdm("disk show d")["volumes"][0].clone();
+            theirs.push(time(|| {
+                peer(text_of(&volume, "format"), text_of(&volume, "path"), &output);
+                File::open(&output).and_then(|file| file.sync_all()).expect("a durable copy");
+            }));
+            std::fs::remove_file(&output).expect("the copy");
+            ours.push(time(|| drop(self.sdm(line))));
+            undo();
+        }
+        let ratio = median(ours.iter().zip(&theirs).map(|(own, peer)| own / peer).collect());
+        println!("| {row} | {:.2} s | {:.2} s | {ratio:.2} | {target} |", median(ours), median(theirs));
+        self.delete("d");
+    }
+
+    /// A row for `disk copy` to the format `to`.
+    fn copy(&self, row: &str, target: f64, image: Image, qcow2: Option<&[&str]>, to: &'static str) {
+        if is_selected(row) {
+            self.make_disk(image, "left", qcow2);
+            self.compare(row, target, &format!("disk copy d new --format {to}"), || self.delete("new"), qemu_img(to));
+        }
+    }
+
+    /// A row for `disk move` to the domain `to`.
+    fn move_to(&self, row: &str, target: f64, image: Image, to: &str, peer: impl Fn(&str, &str, &str)) {
+        if is_selected(row) {
+            self.make_disk(image, "left", None);
+            let undo = || ["disk move d --to left", "gc run"].into_iter().for_each(|line| drop(self.sdm(line)));
+            self.compare(row, target, &format!("disk move d --to {to}"), undo, peer);
+        }
+    }
+
+    /// Clones a disk inside a domain on a loop-mounted XFS.
+    fn clone_on_xfs(&self, image: Image) {
+        let (device, mount) = (self.path("xfs.img"), self.cluster.scratch().dir("xfs"));
+        File::create(&device).and_then(|file| file.set_len(2 * image.bytes + 512 * MIB)).expect("a device");
+        let succeeds = |program, arguments: &[&str]| {
+            Command::new(program).args(arguments).status().is_ok_and(|status| status.success())
+        };
+        if !succeeds("mkfs.xfs", &["-q", &device]) || !succeeds("mount", &["-o", "loop", &device, text(&mount)]) {
+            return println!("SKIPPED: the clone on XFS needs root, mkfs.xfs (xfsprogs) and loop mounts");
+        }
+        self.cluster.make_domain_at("xfs", &mount);
+        self.make_disk(image, "xfs", None);
+        let free = || rustix::fs::statvfs(&mount).map(|found| found.f_bfree * found.f_frsize).expect("statvfs");
+        let before = free();
+        let clone = |round| time(|| drop(self.sdm(&format!("disk copy d clone{round}"))));
+        let rounds = number("SDM_BENCH_ROUNDS", 7);
+        let (seconds, used) = (median((0..rounds).map(clone).collect()), before.saturating_sub(free()) / rounds);
+        println!("| full clone on XFS | {seconds:.2} s, {} KiB used | | | under 1 s |", used >> 10);
+        run("umount", &["--lazy", text(&mount)]);
+    }
+}
+
+fn qemu_img(to: &'static str) -> impl Fn(&str, &str, &str) {
+    move |from, source, target| {
+        run(
+            "qemu-img",
+            &["convert", "-f", from, "-O", to, "-W", "-m", "16", "-t", "none", "-T", "none", source, target],
+        );
+    }
+}
+
+fn nbdcopy(from: &str, source: &str, target: &str) {
+    run(
+        "nbdcopy",
+        &["--flush", "--", "[", "qemu-nbd", "-r", "-e", "8", "--cache=none", "-f", from, source, "]", target],
+    );
+}
+
+fn main() {
+    let is_installed = |program| Command::new(program).arg("--version").output().is_ok();
+    if !is_installed("qemu-img") {
+        return println!("SKIPPED: this benchmark compares with qemu-img (Debian package qemu-utils)");
+    }
+    let shape = Shape::usual().hosts(&[("host-1", &["left", "right", "xfs"]), ("host-2", &["far"])]);
+    let bench = Bench { cluster: Cluster::start(&shape) };
+    for domain in ["left", "right", "far"] {
+        bench.cluster.make_domain(domain);
+    }
+    let half = Image { bytes: number("SDM_BENCH_BYTES", 2 << 30), run: 16 * MIB, step: 32 * MIB, mask: 0xFF };
+    let compressible = Image { mask: 0x0F, ..half };
+    // The largest file of ext4 is just under 16 TiB.
+    let sparse = |bytes: u64| Image { bytes: bytes - MIB, run: MIB, step: bytes / 64, mask: 0xFF };
+    println!("| operation | sdm | peer | median ratio | target |\n|---|---|---|---|---|");
+    bench.copy("copy of 256 GiB with 64 MiB of data", 1.5, sparse(256 << 30), None, "raw");
+    bench.copy("copy of 16 TiB with 64 MiB of data", 1.5, sparse(16 << 40), None, "raw");
+    bench.copy("zstd qcow2 to raw", 0.6, compressible, Some(&["-W", "-c", "-o", "compression_type=zstd"]), "raw");
+    bench.copy("zlib qcow2 to raw", 0.6, compressible, Some(&["-W", "-c"]), "raw");
+    bench.copy("plain qcow2 to raw", 0.9, half, Some(&[]), "raw");
+    bench.copy("raw to qcow2", 0.9, half, None, "qcow2");
+    if is_selected("import") {
+        bench.make_disk(half, "left", None);
+        let line = format!("disk import {} --name new --domain left --format raw --no-blake3", bench.path("image"));
+        bench.compare("import", 1.0, &line, || bench.delete("new"), qemu_img("raw"));
+    }
+    if is_selected("export") {
+        bench.make_disk(half, "left", None);
+        let file = bench.path("exported");
+        let undo = || std::fs::remove_file(&file).expect("the export");
+        bench.compare("export", 1.0, &format!("disk export d {file} --no-blake3"), undo, qemu_img("raw"));
+    }
+    bench.move_to("move of twice the size", 0.9, Image { bytes: 2 * half.bytes, ..half }, "right", qemu_img("raw"));
+    if is_installed("nbdcopy") {
+        bench.move_to("between two workers, against nbdcopy", 0.8, half, "far", nbdcopy);
+    } else {
+        println!("SKIPPED: the move between two workers compares with nbdcopy (Debian package libnbd-bin)");
+    }
+    if is_selected("full clone on XFS") {
+        bench.clone_on_xfs(half);
+    }
+}

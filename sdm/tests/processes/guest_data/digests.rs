@@ -1,0 +1,75 @@
+//! Digests skip holes, and every operation records the digest of the file that it wrote.
+
+use super::Site;
+use super::path_of;
+use crate::cluster::Shape;
+use crate::cluster::text_of;
+use crate::host::run;
+use crate::host::text;
+use sdm_proto::digest::Digester;
+use sdm_proto::digest::digest;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+/// Hashing these holes would take half an hour, far beyond the timeout of a command.
+const HUGE_BYTES: u64 = 8 << 40;
+
+#[test]
+fn no_operation_reads_or_hashes_holes() {
+    let shape = Shape::smallest().hosts(&[("host-1", &["fast"]), ("host-2", &["bulk"])]);
+    let Some(site) = Site::of_shape(&shape) else { return };
+    let (image, mut expected) = (site.cluster.path("image"), Digester::default());
+    let file = File::create_new(&image).unwrap();
+    file.set_len(HUGE_BYTES).unwrap();
+    for offset in [70_000, 5 << 40, HUGE_BYTES - (9 << 20)] {
+        file.write_all_at(&[7; 100_000], offset).unwrap();
+        expected.update(offset, &[7; 100_000]);
+    }
+    let expected = expected.finish(HUGE_BYTES).to_string();
+    let imported = site.done(&format!("disk import {} --name vm --domain fast --format raw --no-blake3", text(&image)));
+    assert_eq!((text_of(&imported, "file_digest"), imported["file_blake3"].is_null()), (expected.as_str(), true));
+    for line in [
+        "disk move vm --to bulk",
+        "disk copy vm copy",
+        "disk convert vm --format qcow2",
+        "snapshot create vm first",
+        "disk copy vm raw --collapse --format raw",
+        "domain check bulk --hash",
+    ] {
+        site.done(line);
+    }
+    let exported = site.cluster.path("exported");
+    for disk in ["copy", "raw", "vm --collapse"] {
+        let export = site.done(&format!("disk export {disk} {} --overwrite --no-blake3", text(&exported)));
+        assert_eq!(text_of(&export, "digest"), expected, "{disk}");
+        run("qemu-img", &["compare", "-f", "raw", "-F", "raw", text(&image), text(&exported)]);
+    }
+    assert_eq!(text_of(&site.volumes("raw")[0], "digest"), expected);
+}
+
+#[test]
+fn conversions_verify_sources_of_any_layout_and_record_the_digest_of_the_result() {
+    let Some(site) = Site::start() else { return };
+    // The clusters are allocated out of guest order, and one is compressed.
+    let writes = ["write -P 2 40M 3M", "write -P 3 9M 5M", "write -c -P 4 20M 2M", "write -P 5 4100k 4k"];
+    for (number, options) in
+        ["cluster_size=4k", "compression_type=zstd", "cluster_size=2M", "extended_l2=on"].iter().enumerate()
+    {
+        let disk = format!("vm{number}");
+        site.import(&disk, options);
+        site.guest(&disk, &writes);
+        site.done(&format!("disk move {disk} --to bulk"));
+        let source = site.leaf(&disk);
+        for format in ["raw", "qcow2"] {
+            site.done(&format!("disk copy {disk} {disk}-{format} --collapse --format {format}"));
+            let copy = site.volumes(&format!("{disk}-{format}")).remove(0);
+            assert_eq!(text_of(&copy, "digest"), digest(&std::fs::read(path_of(&copy)).unwrap()).to_string());
+            run("qemu-img", &["compare", "-f", "qcow2", "-F", format, text(&source), text_of(&copy, "path")]);
+        }
+        for change in ["write -P 9 41M 512", "write -P 9 10M 512"] {
+            site.done(&format!("volume accept {} --reason test", text_of(&site.volumes(&disk)[0], "id")));
+            run("qemu-io", &["-f", "qcow2", "-c", change, text(&source)]);
+            site.refused(&format!("disk convert {disk} --format raw")).says(5, "HASH_MISMATCH", &[]);
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Verifies the digests of the source layers in the pass that flattens them.
+//!
+//! A grain that is stored verbatim is a block of its layer's file, and is hashed for the target anyway. Only the rest of
+//! the file is read here: its tables, compressed and hidden clusters, and clusters that are stored out of guest order.
+
+use std::sync::Arc;
+
+use sdm_proto::digest::BLOCK_BYTES;
+use sdm_proto::digest::DigestTree;
+
+use super::FlattenError;
+use super::FlattenPorts;
+use super::chain::LayerBytes;
+use super::units::UnitRead;
+use crate::copy::BufferPool;
+use crate::copy::Hashing;
+use crate::copy::UNIT_BYTES;
+use crate::copy::UnitHashes;
+use crate::copy::hash_range;
+use crate::driver::DomainFile;
+
+/// Shorter ranges are read without starting threads.
+const THREADED_BYTES_MIN: u64 = 4 * UNIT_BYTES as u64;
+
+pub(super) struct SourceCheck<'p, F> {
+    layers: Arc<Vec<LayerBytes<F>>>,
+    /// For each layer: the offset below which its file is hashed, and the hashes.
+    hashed: Vec<(u64, DigestTree)>,
+    pool: BufferPool,
+    threads: usize,
+    ports: FlattenPorts<'p>,
+    /// The flatten's progress, which is repeated as a heartbeat.
+    progress: (u64, u64),
+}
+
+impl<'p, F: DomainFile> SourceCheck<'p, F> {
+    pub fn new(layers: Arc<Vec<LayerBytes<F>>>, virtual_bytes: u64, threads: usize, ports: FlattenPorts<'p>) -> Self {
+        let hashed = vec![Default::default(); layers.len()];
+        Self { layers, hashed, pool: BufferPool::default(), threads, ports, progress: (0, virtual_bytes) }
+    }
+
+    /// Takes the units in guest order.
+    pub async fn add(&mut self, read: &UnitRead) -> Result<(), FlattenError> {
+        self.progress.0 = read.plan.start;
+        for (number, hash) in read.blocks.iter().enumerate() {
+            let Some((layer, offset)) = read.origin_of(number) else { continue };
+            if offset.is_multiple_of(BLOCK_BYTES as u64)
+                && let Some((position, tree)) = self.advance(layer, offset).await?
+            {
+                tree.add(offset / BLOCK_BYTES as u64, *hash);
+                *position += BLOCK_BYTES as u64;
+            }
+        }
+        Ok(())
+    }
+
+    /// Hashes a layer's file up to `end`. Returns `None` if it is hashed further already, or has no recorded digest.
+    async fn advance(&mut self, number: usize, end: u64) -> Result<Option<&mut (u64, DigestTree)>, FlattenError> {
+        let layer = self.layers.get(number).filter(|layer| layer.digest.is_some());
+        let Some((layer, hashed)) = layer.zip(self.hashed.get_mut(number).filter(|hashed| hashed.0 <= end)) else {
+            return Ok(None);
+        };
+        let range = std::mem::replace(&mut hashed.0, end)..end;
+        if !range.is_empty() {
+            let threads = if range.end - range.start < THREADED_BYTES_MIN { 1 } else { self.threads };
+            let (ports, (done, total)) = (self.ports, self.progress);
+            let take = |unit: UnitHashes| {
+                unit.add_blocks_to(&mut hashed.1);
+                (ports.progress)(done, total);
+            };
+            let hashing = Hashing::of_file(layer.file_bytes, false);
+            hash_range(&layer.file, hashing, range, threads, &self.pool, ports.cancel, take).await?;
+        }
+        Ok(Some(hashed))
+    }
+
+    /// Hashes the rest of each layer and compares the digests.
+    pub async fn finish(mut self) -> Result<(), FlattenError> {
+        for (number, layer) in self.layers.clone().iter().enumerate() {
+            let Some(expected) = layer.digest else { continue };
+            self.advance(number, layer.file_bytes).await?;
+            let found = self.hashed.get(number).map(|(_, tree)| tree.finish(layer.file_bytes).into());
+            if let Some(found) = found.filter(|found| *found != expected) {
+                return Err(FlattenError::Changed { entry: layer.file.entry().to_owned(), expected, found });
+            }
+        }
+        Ok(())
+    }
+}
