@@ -145,7 +145,7 @@ pub enum Reason {
     BadPath,
     /// The value is not the number of a collection plan.
     BadPlan,
-    /// Only raw volumes can be preallocated.
+    /// A preallocated qcow2 volume needs feature level 8 and upgraded workers.
     BadPreallocation,
     /// The reason for the lock contains a control character.
     BadReason,

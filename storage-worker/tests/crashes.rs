@@ -83,7 +83,7 @@ fn life(domain: &DomainRoot) -> [Order; 6] {
         let volumes = vec![SourceVolume { volume: VOLUME, format, recorded: Default::default() }];
         Order::BuildChain(BuildChain {
             placement: fixture::placement(domain, to, format, Some(2 * BYTES)),
-            source: Some(SourceChain { at: at.clone(), volumes }),
+            source: Some(SourceChain { at: at.clone(), volumes, foreign: Vec::new() }),
             layers: vec![layer],
             rebase: None,
             repair: None,

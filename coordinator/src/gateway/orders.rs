@@ -198,7 +198,8 @@ fn build_source(source: &BuildSource) -> v1::BuildSource {
         }
     };
     let volumes = source.volumes.iter().map(volume).collect();
-    v1::BuildSource { placement_id: source.placement.to_string(), volumes, domain, pull }
+    let foreign_volume_ids = source.foreign.iter().map(ToString::to_string).collect();
+    v1::BuildSource { placement_id: source.placement.to_string(), volumes, domain, pull, foreign_volume_ids }
 }
 
 /// A volume's place in its chain.

@@ -213,6 +213,8 @@ pub struct BuildSource {
     pub placement: PlacementId,
     /// The source chain, root first.
     pub volumes: Vec<Volume>,
+    /// The volumes of the chain that another disk made, such as a clone's template.
+    pub foreign: Vec<VolumeId>,
     pub source: CopySource,
 }
 
@@ -461,13 +463,14 @@ impl State {
             let target = self.target(from.domain)?;
             let pulls = attempt.source_worker.is_some();
             let wanted = |row: &Volume| blueprint.layers.iter().any(|layer| layer.from == From::Bytes(row.id));
+            let foreign = from.volumes.iter().filter(|row| row.disk != blueprint.disk).map(|row| row.id).collect();
             let volumes = from.volumes.into_iter().filter(|row| !pulls || wanted(row)).collect();
             if worker != attempt.worker {
                 let ticket = attempt.ticket.clone();
                 return Some(Order::ServeSource { source: target, placement: from.placement, volumes, ticket });
             }
             let placement = from.placement;
-            source = Some(BuildSource { placement, volumes, source: self.copy_source(attempt, target)? });
+            source = Some(BuildSource { placement, volumes, foreign, source: self.copy_source(attempt, target)? });
         }
         let new = NewPlacement {
             disk_description: blueprint.description,

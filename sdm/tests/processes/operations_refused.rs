@@ -63,11 +63,6 @@ fn operations_invalid_for_a_disk_or_chain_are_refused_by_reason() {
     );
     sdm.refused(&["disk", "convert", "refused-a", "--format", "raw"]).says(5, "HAS_SNAPSHOTS", &["refused-a"]);
     sdm.refused(&["disk", "convert", "refused-plain", "--format", "qcow2"]).says(5, "ALREADY_SO", &["refused-plain"]);
-    sdm.refused(&["disk", "convert", "refused-plain", "--format", "qcow2", "--preallocate"]).says(
-        2,
-        "BAD_PREALLOCATION",
-        &["qcow2"],
-    );
     sdm.refused(&["disk", "move", "refused-a", "--to", &first]).says(5, "ALREADY_THERE", &["refused-a"]);
     sdm.refused(&["disk", "clone", "refused-a", "refused-b", "--snapshot", "three"]).says(
         3,
@@ -306,7 +301,6 @@ fn invalid_raw_api_requests_are_refused() {
             (create("", 4096, 1), "BAD_NAME"),
             (create("a/b", 4096, 1), "BAD_NAME"),
             (create("0f0f0f0f-1111-4222-8333-444444444444", 4096, 1), "BAD_NAME"),
-            (v1::CreateDiskRequest { preallocate: true, ..create("c", 4096, 2) }, "BAD_PREALLOCATION"),
             (
                 v1::CreateDiskRequest { description: "a\nVOLTYPE=LEAF".into(), ..create("c", 4096, 1) },
                 "BAD_DESCRIPTION",

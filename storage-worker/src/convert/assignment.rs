@@ -401,7 +401,9 @@ pub(crate) mod tests {
 
     #[test]
     fn in_place_order_carries_creator_and_writer() {
-        let Order::ResizeVolume(read_resize) = step(WireOrder::Resize(resize())) else { panic!("a resize") };
+        let order = read(Some(WireOrder::Resize(resize()))).unwrap().order;
+        assert!(!order.is_short(), "preallocation may have to write every block");
+        let Order::ResizeVolume(read_resize) = order else { panic!("a resize") };
         assert_eq!((read_resize.token.as_str(), read_resize.attempt.as_str()), ("3-2-0", "3-7-0"));
         assert_eq!((read_resize.virtual_bytes, read_resize.preallocated), (9000, true));
         assert_eq!(read_resize.parent, Uuid::try_parse(ID).ok());

@@ -92,6 +92,7 @@ impl AssignmentReader<'_> {
                 token: String::new(),
             },
             volumes: source.volumes.iter().map(source_volume).collect::<Result<_, _>>()?,
+            foreign: source.foreign_volume_ids.iter().map(|volume| id(volume, "volume")).collect::<Result<_, _>>()?,
         })
     }
 }
@@ -168,7 +169,7 @@ pub(crate) mod tests {
             placement_id: ID.into(),
             volumes: vec![volume("raw", 5000)],
             domain: domain("/a"),
-            pull: None,
+            ..Default::default()
         };
         wire::BuildOrder { target: Some(target), source: Some(source), layers, ..Default::default() }
     }

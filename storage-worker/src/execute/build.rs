@@ -7,6 +7,7 @@ use super::chain::BuiltVolumes;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::local_copy::copy_placement;
+use super::properties::reserve_qcow2;
 use super::repair::prepare_template;
 use super::run::finish;
 use super::run::validate_placement;
@@ -150,6 +151,7 @@ async fn receive_volumes<D: DomainDriver>(
         }
         let received = received?;
         advance.add(received.bytes);
+        reserve_qcow2(target.as_ref(), spec, 0, ports, |_| progress(received.bytes, received.bytes))?;
         // An imported image is fully checked before it is published.
         let facts = match spec.format {
             VolumeFormat::Qcow2 if is_judged => Some(qcow2::check(&FileImage::new(target.as_ref())?, &ports.cancel)?),

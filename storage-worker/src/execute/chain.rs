@@ -14,6 +14,9 @@ use super::classify_error::require_size;
 use super::merge::format_name;
 use super::merge::rebase_in_attempt;
 use super::merge::refused_to_rebase;
+use super::properties::merged_bitmaps;
+use super::properties::reserve_qcow2;
+use super::properties::reserved_file_bytes;
 use super::repair::prepare_template;
 use super::repair::repair_source;
 use super::run::finish;
@@ -23,6 +26,7 @@ use super::verify::verify_source;
 use crate::copy::CopyOptions;
 use crate::copy::CopyPorts;
 use crate::copy::copy_file;
+use crate::copy::verify_file;
 use crate::domain::Attempt;
 use crate::domain::Domain;
 use crate::driver::DomainDriver;
@@ -48,8 +52,10 @@ use crate::volume::create_raw;
 use crate::volume::create_raw_preallocated;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::BackingFile;
+use crate::volume::qcow2::BitmapSet;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Header;
+use crate::volume::qcow2::LayerBitmaps;
 use crate::volume::qcow2::check_layer;
 use crate::volume::qcow2::create_empty;
 use sdm_proto::reason::Reason;
@@ -178,6 +184,8 @@ struct Sources<'o, F> {
     chain: &'o SourceChain,
     /// In the chain's order. A volume that no layer needs is opened only if the new placement supersedes it.
     files: Vec<Option<OpenVolume<F>>>,
+    /// Whether the new placement replaces this one, so that whatever it does not take over is lost.
+    is_superseded: bool,
 }
 
 impl<'o, F: DomainFile> Sources<'o, F> {
@@ -211,7 +219,7 @@ impl<'o, F: DomainFile> Sources<'o, F> {
                 }
             }
         }
-        let sources = Self { chain, files };
+        let sources = Self { chain, files, is_superseded };
         if is_superseded {
             sources.check_frozen_leaf(order, ports)?;
         }
@@ -228,6 +236,19 @@ impl<'o, F: DomainFile> Sources<'o, F> {
             check_layer(&FileImage::new(self.get(leaf.volume)?.1.file.as_ref())?, backing, &ports.cancel)?;
         }
         Ok(())
+    }
+
+    /// Gives a new volume the bitmaps of its parent, if that was the disk's leaf until now. A clone is another disk,
+    /// and a revert undoes writes without a record, so both need a full backup.
+    fn pass_on_bitmaps(&self, spec: &VolumeSpec, file: &F, ports: &Ports) -> Result<(), OrderError> {
+        let Some((leaf, beneath)) = self.chain.volumes.split_last() else { return Ok(()) };
+        if !self.is_superseded || spec.parent != Some(leaf.volume) || leaf.format != VolumeFormat::Qcow2 {
+            return Ok(());
+        }
+        let below = beneath.last().map(|known| known.volume.to_string());
+        let backing = below.as_deref().map_or(Backing::None, Backing::Named);
+        let frozen = LayerBitmaps::read(self.get(leaf.volume)?.1.file.as_ref(), backing)?;
+        Ok(BitmapSet::inherited(&frozen).store(file, Backing::Named(&leaf.volume.to_string()), &ports.cancel)?)
     }
 
     fn position(&self, volume: Uuid) -> Result<usize, OrderError> {
@@ -331,11 +352,15 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
     ) -> Result<VolumeReport, OrderError> {
         let file = self.attempt.create_empty_volume(spec.volume).await?;
         let seen = self.backing_virtual_bytes(index)?;
-        let is_cut = spec.virtual_bytes.is_some_and(|asked| seen > asked.next_multiple_of(RAW_ALIGNMENT));
+        let is_cut = spec.virtual_bytes.is_some_and(|asked| seen > asked);
         let spec = VolumeSpec { virtual_bytes: if is_cut { Some(seen) } else { spec.virtual_bytes }, ..spec.clone() };
         let report = fresh_volume(&file, &spec, self.backing(index).as_ref(), self.ports, advance)?;
+        if let Some(sources) = self.sources {
+            sources.pass_on_bitmaps(&spec, &file, self.ports)?;
+        }
+        let stat = file.stat()?;
         made.unsynced.push(file);
-        Ok(report)
+        Ok(VolumeReport { file_bytes: stat.bytes, allocated_bytes: stat.allocated_bytes, ..report })
     }
 
     /// The actual virtual size of the linked parent, or 0 if it is not linked. It can exceed the catalog's size after
@@ -400,6 +425,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         };
         let copied = copy_file(open.file.clone(), target.clone(), None, options, copy_ports).await?;
         advance.add(copied.bytes);
+        reserve_qcow2(target.as_ref(), spec, 0, self.ports, |_| progress(copied.bytes, copied.bytes))?;
         let report = report(spec, target.as_ref(), spec.true_bytes, copied.checksums, None)?;
         // A copy under the same id stands in for a hard link and must keep its bytes.
         if spec.volume == volume {
@@ -420,15 +446,16 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         let beneath = self.beneath(index, volumes, sources)?;
         let mut builder = ChainBuilder::default();
         let taken = sources.chain.volumes.iter().take(beneath + volumes.len()).enumerate();
-        let mut below: Option<String> = None;
+        let (mut below, mut layers) = (None::<String>, Vec::new());
         for (position, known) in taken {
             let (_, open) = sources.get(known.volume)?;
+            layers.push((known, open.file.as_ref()));
             let format = match known.format {
                 VolumeFormat::Raw => LayerFormat::Raw,
                 VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing: below.as_deref() },
             };
             let (file, cancel) = (open.file.clone(), &self.ports.cancel);
-            if position < beneath {
+            if position < beneath || !sources.is_superseded || sources.chain.foreign.contains(&known.volume) {
                 builder.beneath(file, format, cancel)?;
             } else {
                 builder.flattened(file, format, cancel)?;
@@ -438,6 +465,11 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         }
         let mut chain = builder.finish(beneath);
         chain.blake3 = !spec.verification.digest_only;
+        // A copy is another disk, which has no backups yet.
+        let bitmaps = merged_bitmaps(if sources.is_superseded { layers.as_slice() } else { &[] }, beneath)?;
+        if spec.format == VolumeFormat::Raw {
+            bitmaps.require_empty()?;
+        }
         let asked = spec.virtual_bytes.unwrap_or(chain.virtual_bytes());
         require_size(asked)?;
         let granularity = if spec.format == VolumeFormat::Raw { RAW_ALIGNMENT } else { 512 };
@@ -449,6 +481,8 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
             );
             return Err(refused(Reason::SizeInvalid, message, "a copy must be at least as large as its source"));
         }
+        let is_reserved_qcow2 = spec.preallocated && spec.format == VolumeFormat::Qcow2;
+        let reserved = if is_reserved_qcow2 { reserved_file_bytes(virtual_bytes)? } else { 0 };
         let (progress, threads) = (advance.progress(), self.domain.driver().io_threads());
         for volume in volumes {
             let (known, open) = sources.get(*volume)?;
@@ -469,9 +503,20 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
             }
         };
         advance.add(virtual_bytes);
+        let mut checksums = written.checksums;
+        if is_reserved_qcow2 || !bitmaps.is_empty() {
+            let heartbeat = || progress(virtual_bytes, virtual_bytes);
+            let parent = spec.parent.map(|parent| parent.to_string());
+            let file = self.attempt.change_volume(spec.volume).await?;
+            bitmaps.store(&file, parent.as_deref().map_or(Backing::None, Backing::Named), &self.ports.cancel)?;
+            reserve_qcow2(&file, spec, reserved, self.ports, |_| heartbeat())?;
+            let verification = Verification { recorded: Default::default(), ..spec.verification };
+            checksums =
+                verify_file(&Arc::new(file), verification, threads, &self.ports.cancel, |_, _| heartbeat()).await?;
+        }
         let true_bytes = spec.true_bytes.or(Some(asked).filter(|asked| *asked != virtual_bytes));
         let spec = VolumeSpec { virtual_bytes: Some(virtual_bytes), ..spec.clone() };
-        report(&spec, target.as_ref(), true_bytes, written.checksums, None)
+        report(&spec, target.as_ref(), true_bytes, checksums, None)
     }
 
     /// Returns how many source layers are below the flattened ones, and verifies that the target has the same lower
@@ -520,15 +565,13 @@ pub(crate) fn fresh_volume<F: DomainFile>(
             let made = create_raw_preallocated(file, asked, &ports.cancel, |done| progress(done, total))?;
             made.ok_or(OrderError::Stopped)?
         }
-        (VolumeFormat::Qcow2, false) => {
+        (VolumeFormat::Qcow2, preallocated) => {
             // Sectors are the least that a guest can address.
             let bytes = asked.next_multiple_of(512);
+            let (reserved, progress) = (if preallocated { reserved_file_bytes(bytes)? } else { 0 }, advance.progress());
             create_empty(file, bytes, backing)?;
+            reserve_qcow2(file, spec, reserved, ports, |done| progress(done, reserved))?;
             bytes
-        }
-        (VolumeFormat::Qcow2, true) => {
-            let hint = "use the raw format for a preallocated disk, or omit preallocation";
-            return Err(refused(Reason::InvalidOrder, "preallocated qcow2 volumes are not supported", hint));
         }
     };
     let stat = file.stat()?;

@@ -10,6 +10,7 @@ use super::build::new_volume;
 use super::build::report;
 use super::chain::BuiltVolumes;
 use super::classify_error::OrderError;
+use super::properties::reserve_qcow2;
 use super::run::finish;
 use super::run::open_volume;
 use crate::copy::CopyOptions;
@@ -127,6 +128,7 @@ async fn copy_volumes<D: DomainDriver>(
         let options = CopyOptions { verification, may_share_blocks: !spec.preallocated, threads };
         let copied = copy_file(source.clone(), target.clone(), done.take(), options, copy_ports).await?;
         advance.add(copied.bytes);
+        reserve_qcow2(target.as_ref(), spec, 0, ports, |_| progress(copied.bytes, copied.bytes))?;
         reports.push(report(spec, target.as_ref(), spec.true_bytes, copied.checksums, None)?);
     }
     Ok(reports)

@@ -6,7 +6,9 @@ use uuid::Uuid;
 use super::build::ProgressTracker;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
+use super::properties::merged_bitmaps;
 use super::repair::repair_if_dirty;
+use super::resize::in_place_error;
 use super::resize::open_to_change;
 use super::resize::require_single_link;
 use super::resize::settle;
@@ -76,7 +78,7 @@ pub(crate) async fn merge_in_place<S: Storage>(
         // The rebase cannot be undone, so check that it will succeed before writing anything.
         let below = beneath.last().map(|known| backing_file(known.volume, known.format));
         qcow2::check_rebase(&file, Backing::Named(&gone.volume.to_string()), below.as_ref())?;
-        let merged = merge_into(&domain, order.placement, (beneath, gone), &file, child.volume, ports).await;
+        let merged = merge_into(&domain, order.placement, (beneath, gone), (child, &file), ports).await;
         if merged.is_err() {
             // No write may reach the storage after the error has been reported.
             settle(&file)?;
@@ -101,14 +103,14 @@ async fn merge_into<D: DomainDriver>(
     domain: &Domain<D>,
     placement: Uuid,
     (beneath, gone): (&[SourceVolume], &SourceVolume),
-    child: &D::File,
-    volume: Uuid,
+    (known_child, child): (&SourceVolume, &D::File),
     ports: &Ports,
 ) -> Result<(), OrderError> {
     let mut builder = ChainBuilder::default();
-    let mut below: Option<String> = None;
+    let (mut below, mut files) = (None::<String>, Vec::new());
     for known in beneath.iter().chain([gone]) {
         let file = open_volume(domain, placement, known.volume).await?;
+        files.push((known, file.clone()));
         let format = match known.format {
             VolumeFormat::Raw => LayerFormat::Raw,
             VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing: below.as_deref() },
@@ -122,13 +124,19 @@ async fn merge_into<D: DomainDriver>(
         }
         below = Some(known.volume.to_string());
     }
-    let reader = domain.open_volume(placement, volume).await?;
+    let layers: Vec<_> =
+        files.iter().map(|(known, file)| (*known, file.as_ref())).chain([(known_child, child)]).collect();
+    let bitmaps = merged_bitmaps(&layers, beneath.len())?;
+    let reader = domain.open_volume(placement, known_child.volume).await?;
     let chain = builder.finish(beneath.len());
     let advance = ProgressTracker::new(ports, chain.virtual_bytes());
     let progress = advance.progress();
     let free_bytes = domain.driver().space().await.map_err(DomainError::Storage)?.free_bytes;
     let ports = MergePorts { progress: &progress, cancel: &ports.cancel, free_bytes };
-    Ok(pull(chain, child, &reader, &gone.volume.to_string(), ports)?)
+    let backing = gone.volume.to_string();
+    pull(chain, child, &reader, &backing, ports)?;
+    // The united bitmaps are also right while the parent is still there, so the merge can be aborted or repeated.
+    bitmaps.store(child, Backing::Named(&backing), ports.cancel).map_err(in_place_error)
 }
 
 fn report<F: DomainFile>(file: &F, volume: Uuid) -> Result<PlacementReport, OrderError> {

@@ -3,6 +3,7 @@
 //! - `run`: dispatches on the order type; creates empty disks and sends placements.
 //! - `build`, `local_copy`, `chain`: build a placement from a stream, from a local placement, or layer by layer.
 //! - `resize`, `merge`, `repair`: change published volumes in place.
+//! - `properties`: dirty bitmaps and preallocation of new volumes.
 //! - `verify`: checks volumes against their recorded hashes.
 //! - `classify_error`: maps errors to refusals and failures.
 
@@ -11,6 +12,7 @@ mod chain;
 mod classify_error;
 mod local_copy;
 mod merge;
+mod properties;
 mod repair;
 mod resize;
 mod run;

@@ -2,9 +2,11 @@
 
 use uuid::Uuid;
 
+use super::build::ProgressTracker;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
+use super::properties::reserved_file_bytes;
 use super::repair::repair_if_dirty;
 use crate::domain::Domain;
 use crate::domain::DomainError;
@@ -22,6 +24,7 @@ use crate::order::ResizeVolume;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
 use crate::volume::RAW_ALIGNMENT;
+use crate::volume::extend_reserved;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::Qcow2Error;
@@ -45,19 +48,8 @@ pub(crate) async fn resize_volume<S: Storage>(
         return Err(shared);
     }
     let grown = match order.format {
-        VolumeFormat::Raw => grow_raw(&file, order),
-        VolumeFormat::Qcow2 => {
-            // An attempt that only reads the size is not fenced, so it must not write.
-            if !is_large_enough(&file, order)? {
-                repair_if_dirty(&file, order.parent, ports)?;
-            }
-            let parent = order.parent.map(|parent| parent.to_string());
-            let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
-            qcow2::grow(&file, backing, wanted_bytes(order), &ports.cancel).map_err(|error| match error {
-                Qcow2Error::Storage(error) if error.operation == "fsync" => sync_failed(&error),
-                error => error.into(),
-            })
-        }
+        VolumeFormat::Raw => grow_raw(&file, order, ports),
+        VolumeFormat::Qcow2 => grow_qcow2(&file, order, ports),
     };
     if grown.is_err() {
         // No write may reach the storage after the error has been reported.
@@ -89,6 +81,28 @@ pub(crate) async fn resize_volume<S: Storage>(
             qcow2: None,
         }],
     })
+}
+
+fn grow_qcow2<F: DomainFile>(file: &F, order: &ResizeVolume, ports: &Ports) -> Result<u64, OrderError> {
+    // An attempt that only reads the size is not fenced, so it must not write.
+    if !is_large_enough(file, order)? {
+        repair_if_dirty(file, order.parent, ports)?;
+        // Reserve first, so that a full file system leaves the virtual size unchanged.
+        if order.preallocated && !reserve(file, reserved_file_bytes(wanted_bytes(order))?, ports)? {
+            return Err(OrderError::Stopped);
+        }
+    }
+    let parent = order.parent.map(|parent| parent.to_string());
+    let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
+    qcow2::grow(file, backing, wanted_bytes(order), &ports.cancel).map_err(in_place_error)
+}
+
+/// Classifies the error of a change in place. After a failed sync the state on the storage is unknown.
+pub(crate) fn in_place_error(error: Qcow2Error) -> OrderError {
+    match error {
+        Qcow2Error::Storage(error) if error.operation == "fsync" => sync_failed(&error),
+        error => error.into(),
+    }
 }
 
 /// The size that was asked for, rounded up as its format stores it.
@@ -171,18 +185,31 @@ fn classify_grow_error<F: DomainFile>(file: &F, before: u64, error: StorageError
     }
 }
 
-/// Extends a raw file with a call that cannot truncate, because a hung call may take effect after a later resize. For a
-/// sparse volume only the last block is allocated.
-fn grow_raw<F: DomainFile>(file: &F, order: &ResizeVolume) -> Result<u64, OrderError> {
+/// Extends the file and reserves its new blocks, by writing zeros if necessary.
+fn reserve<F: DomainFile>(file: &F, bytes: u64, ports: &Ports) -> Result<bool, StorageError> {
+    let progress = ProgressTracker::new(ports, bytes).progress();
+    extend_reserved(file, bytes, &ports.cancel, |done| progress(done, bytes))
+}
+
+/// Extends a sparse file, and allocates only its last block.
+fn extend_sparse<F: DomainFile>(file: &F, present: u64, bytes: u64) -> Result<(), StorageError> {
+    if file.grow(bytes.saturating_sub(RAW_ALIGNMENT).max(present)..bytes)? || file.stat()?.bytes >= bytes {
+        return Ok(());
+    }
+    // Without `fallocate` only a write extends a file and cannot cut it. Fencing keeps it from landing on guest data.
+    file.write_at(&[0], bytes - 1)
+}
+
+/// Extends a raw file with calls that cannot truncate, because a hung call may take effect after a later resize.
+fn grow_raw<F: DomainFile>(file: &F, order: &ResizeVolume, ports: &Ports) -> Result<u64, OrderError> {
     let wanted = wanted_bytes(order);
     let present = file.stat()?.bytes;
     if present < wanted {
-        let from = if order.preallocated { present } else { wanted.saturating_sub(RAW_ALIGNMENT).max(present) };
-        let grown = file.grow(from..wanted).map_err(|error| classify_grow_error(file, present, error))?;
-        if !grown {
-            let message = "the file system cannot extend a file without the risk of truncating it".to_owned();
-            let hint = "mount NFS with version 4.2 or later, or copy the disk to another domain with the new size";
-            return Err(refused(Reason::StorageUnsupported, message, hint));
+        let failed = |error| classify_grow_error(file, present, error);
+        if !order.preallocated {
+            extend_sparse(file, present, wanted).map_err(failed)?;
+        } else if !reserve(file, wanted, ports).map_err(failed)? {
+            return Err(OrderError::Stopped);
         }
     }
     // Sync even if the file was long enough, because the process that extended it may have died before its sync.

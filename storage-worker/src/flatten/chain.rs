@@ -91,13 +91,13 @@ enum Part {
 }
 
 impl<F: DomainFile> ChainBuilder<F> {
-    /// Adds a layer that stays beneath the target.
+    /// Adds a layer whose file is kept: it stays beneath the target, or another disk goes on using it.
     pub fn beneath(&mut self, file: Arc<F>, format: LayerFormat<'_>, cancel: &CancelFlag) -> Result<(), FlattenError> {
         self.add(file, format, Part::Beneath, cancel)
     }
 
-    /// Adds a layer to flatten. Refuses an invalid image, and one with bitmaps or internal snapshots, which the result
-    /// would lose.
+    /// Adds a layer to flatten. Refuses an invalid image, and one with internal snapshots, which the result would
+    /// lose.
     pub fn flattened(
         &mut self,
         file: Arc<F>,
@@ -168,12 +168,6 @@ fn checked_header<F: DomainFile>(
     let layer = |error| FlattenError::of_layer(file.entry(), error);
     let image = FileImage::new(file).map_err(CopyError::Source)?;
     let (header, facts) = qcow2::check_layer_for_reading(&image, backing, cancel).map_err(layer)?;
-    if part == Part::Flattened && facts.bitmaps > 0 {
-        return Err(layer(qcow2::Qcow2Error::WouldBeLost {
-            what: qcow2::counted(facts.bitmaps, "dirty bitmap"),
-            hint: "remove them with `qemu-img bitmap --remove FILE NAME` if no backup needs them",
-        }));
-    }
     if part == Part::Flattened && facts.snapshots > 0 {
         return Err(layer(qcow2::Qcow2Error::WouldBeLost {
             what: qcow2::counted(facts.snapshots, "internal snapshot"),

@@ -103,6 +103,7 @@ impl Order {
         match self {
             // Preallocation may have to write every block.
             Self::CreateDisk(order) => order.placement.volumes.iter().all(|spec| !spec.preallocated),
+            Self::ResizeVolume(order) => !order.preallocated,
             Self::BuildChain(order) => {
                 let is_short = |(layer, spec): (&LayerSource, &VolumeSpec)| match layer {
                     LayerSource::Link => true,

@@ -125,6 +125,8 @@ pub struct SourceChain {
     pub at: LocalPlacement,
     /// Its volumes, base first, as the catalog has them.
     pub volumes: Vec<SourceVolume>,
+    /// Those of its volumes that another disk made. Their internal snapshots are not this disk's to keep.
+    pub foreign: Vec<Uuid>,
 }
 
 /// A volume of a source chain.

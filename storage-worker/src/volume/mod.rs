@@ -1,9 +1,13 @@
 //! Volume formats: `raw`, and [`qcow2`] as far as sdm must check, create and change it. A format is never probed: it
-//! comes from the catalog.
+//! comes from the catalog. `preallocation` reserves blocks for both.
 
+mod preallocation;
 pub mod qcow2;
 mod raw;
 
+pub use preallocation::extend_reserved;
+pub use preallocation::preallocated_qcow2_bytes;
+pub use preallocation::reserve_all;
 pub use raw::create_raw;
 pub use raw::create_raw_preallocated;
 

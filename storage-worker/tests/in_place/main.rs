@@ -1,9 +1,10 @@
-//! Tests in-place changes (`merge`, `repair`, `resize`) on real files, verified with QEMU's tools. They are a separate
+//! Tests in-place changes (`merge`, `properties`, `repair`, `resize`) on real files, verified with QEMU's tools. They are a separate
 //! binary because of the locks that they take: see [`ALONE`].
 
 #[path = "../worker/fixture/mod.rs"]
 mod fixture;
 mod merge;
+mod properties;
 mod repair;
 mod resize;
 

@@ -51,7 +51,7 @@ type Layer = (u128, VolumeFormat);
 
 const SIZE: u64 = 4 << 20;
 
-fn volume(number: u128) -> Uuid {
+pub fn volume(number: u128) -> Uuid {
     Uuid::from_u128(0x7000 + number)
 }
 
@@ -82,7 +82,7 @@ fn source_chain(domain: &DomainRoot, from: u128, layers: &[Layer]) -> SourceChai
         placement: Uuid::from_u128(0xF000_0000 + from),
         token: format!("1-{from}-0"),
     };
-    SourceChain { at, volumes: sources(layers) }
+    SourceChain { at, volumes: sources(layers), foreign: Vec::new() }
 }
 
 /// Placement 1, all layers empty.
@@ -98,7 +98,7 @@ fn fresh(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Order {
     })
 }
 
-fn merge(domain: &DomainRoot, layers: &[Layer]) -> MergeInPlace {
+pub fn merge(domain: &DomainRoot, layers: &[Layer]) -> MergeInPlace {
     MergeInPlace {
         domain: domain.clone(),
         placement: Uuid::from_u128(0xF000_0001),
@@ -207,7 +207,7 @@ fn image(directory: &Path, number: u128) -> PathBuf {
     directory.join(volume(number).to_string())
 }
 
-async fn new_domain<S: Storage>(storage: &S, path: &Path) -> DomainRoot {
+pub async fn new_domain<S: Storage>(storage: &S, path: &Path) -> DomainRoot {
     let domain = root(path, 1);
     done(run_on(storage, Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
     domain
@@ -338,7 +338,7 @@ fn use_leaf(storage: &SimulatedStorage, domain: &DomainRoot) {
 }
 
 /// A simulated storage with a chain that QEMU made.
-async fn stage(files: &[(u128, Vec<u8>)], layers: &[Layer]) -> (SimulatedStorage, DomainRoot) {
+pub async fn stage(files: &[(u128, Vec<u8>)], layers: &[Layer]) -> (SimulatedStorage, DomainRoot) {
     let storage = SimulatedStorage::new();
     storage.mount(Path::new("/srv")).expect("a mount");
     let domain = new_domain(&storage, Path::new("/srv")).await;
@@ -356,7 +356,7 @@ async fn stage(files: &[(u128, Vec<u8>)], layers: &[Layer]) -> (SimulatedStorage
     (storage, domain)
 }
 
-async fn file_of(storage: &SimulatedStorage, domain: &DomainRoot, from: u128, number: u128) -> Vec<u8> {
+pub async fn file_of(storage: &SimulatedStorage, domain: &DomainRoot, from: u128, number: u128) -> Vec<u8> {
     let driver = Domain::open(storage, domain).await.expect("the domain").driver().clone();
     let path = format!("images/{}/{}", Uuid::from_u128(0xF000_0000 + from), volume(number));
     let file = driver.open(&EntryPath::parse(&path).expect("a path"), OpenHow::READ).await.expect("a file");

@@ -47,7 +47,7 @@ async fn disk(path: &Path, format: VolumeFormat, bytes: u64) -> DomainRoot {
     domain
 }
 
-fn resize(domain: &DomainRoot, format: VolumeFormat, bytes: u64) -> ResizeVolume {
+pub fn resize(domain: &DomainRoot, format: VolumeFormat, bytes: u64) -> ResizeVolume {
     ResizeVolume {
         domain: domain.clone(),
         placement: Uuid::from_u128(0xF000_0001),
@@ -61,7 +61,7 @@ fn resize(domain: &DomainRoot, format: VolumeFormat, bytes: u64) -> ResizeVolume
     }
 }
 
-fn resized(outcome: Outcome) -> PlacementReport {
+pub fn resized(outcome: Outcome) -> PlacementReport {
     match done(outcome) {
         Done::Resized(report) => report,
         other => panic!("not resized: {other:?}"),
@@ -211,9 +211,9 @@ async fn resized_image_grows_its_tables_and_passes_qemu_check() {
 }
 
 #[tokio::test]
-async fn an_image_with_bitmaps_or_too_small_clusters_does_not_grow() {
+async fn an_image_with_too_small_clusters_does_not_grow() {
     let _alone = ALONE.lock().await;
-    if !has_qemu_img("an_image_with_bitmaps_does_not_grow") {
+    if !has_qemu_img("an_image_with_too_small_clusters_does_not_grow") {
         return;
     }
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -224,10 +224,6 @@ async fn an_image_with_bitmaps_or_too_small_clusters_does_not_grow() {
     let refused = refusal(execute(Order::ResizeVolume(order)).await);
     assert_eq!(refused.code, Reason::Qcow2Unsupported, "{refused}");
     assert_eq!(std::fs::read(file(&domain)).expect("read"), before);
-    planted(&domain, "cluster_size=64k", MIB);
-    qemu_img(&["bitmap", "--add", text(&file(&domain)), "backup"]);
-    let refused = refusal(execute(Order::ResizeVolume(resize(&domain, VolumeFormat::Qcow2, 2 * MIB))).await);
-    assert!(refused.message.contains("1 dirty bitmap "), "{refused}");
 }
 
 #[tokio::test]

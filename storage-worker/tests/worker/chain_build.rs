@@ -86,6 +86,7 @@ fn order(domain: &DomainRoot, to: u128, layers: &[Layer], source: Option<(u128, 
                     recorded: Default::default(),
                 })
                 .collect(),
+            foreign: Vec::new(),
         }),
         layers: layers.iter().map(|(.., from)| from.clone()).collect(),
         rebase: None,
@@ -521,8 +522,8 @@ async fn empty_terabyte_is_processed_cheaply() {
 }
 
 #[tokio::test]
-async fn lossy_merge_and_invalid_chain_are_refused() {
-    if !has_qemu_img("what_a_merge_would_lose_is_refused") {
+async fn invalid_chain_is_refused() {
+    if !has_qemu_img("invalid_chain_is_refused") {
         return;
     }
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -535,15 +536,6 @@ async fn lossy_merge_and_invalid_chain_are_refused() {
     ];
     let whole = || LayerSource::Flatten { volumes: vec![volume(1), volume(2)] };
     let merge = |to| order(&domain, to, &[(2, VolumeFormat::Qcow2, 2 * MIB, whole())], Some((1, &source)));
-    qemu_img(&["bitmap", "--add", text(&file(&domain, 1, 2)), "backup"]);
-    let refused = refusal(execute(merge(2)).await);
-    assert_eq!(refused.code, Reason::Qcow2Unsupported);
-    assert!(refused.message.contains("1 dirty bitmap,") && refused.hint.contains("qemu-img bitmap"), "{refused}");
-    qemu_img(&["bitmap", "--remove", text(&file(&domain, 1, 2)), "backup"]);
-    qemu_img(&["snapshot", "-c", "inner", text(&file(&domain, 1, 1))]);
-    let refused = refusal(execute(merge(2)).await);
-    assert!(refused.message.contains("1 internal snapshot,"), "{refused}");
-    qemu_img(&["snapshot", "-d", "inner", text(&file(&domain, 1, 1))]);
     // The header names a wrong backing file. The refusal reports the name, and the file is not opened.
     qemu_img(&["rebase", "-u", "-b", "/etc/shadow", "-F", "raw", text(&file(&domain, 1, 2))]);
     let refused = refusal(execute(merge(2)).await);

@@ -95,6 +95,7 @@ fn build(domain: &DomainRoot, to: u128, from: [LayerSource; 2], source: Option<u
 fn source_chain(domain: &DomainRoot, from: u128) -> SourceChain {
     let volume = |volume| SourceVolume { volume, format: VolumeFormat::Qcow2, recorded: Default::default() };
     SourceChain {
+        foreign: Vec::new(),
         at: LocalPlacement {
             domain: domain.clone(),
             placement: Uuid::from_u128(0xF000_0000 + from),

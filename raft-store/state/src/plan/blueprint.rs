@@ -10,6 +10,7 @@ use crate::tables::catalog::Format;
 use crate::tables::catalog::RAW_BLOCK_BYTES;
 use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
+use crate::tables::txn::Inheritance;
 use crate::tables::txn::Marker;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -73,7 +74,7 @@ impl Blueprint {
         let source = |id: &VolumeId| self.source.as_ref().and_then(|source| source.volume(*id));
         let data = match &layer.from {
             From::Link => return 0,
-            From::Fresh if row.preallocated => return row.virtual_size,
+            From::Fresh if row.preallocated => row.virtual_size,
             From::Fresh => return 0,
             From::Bytes(id) => {
                 return source(id).map_or(0, |v| if reserve { v.allocated_bytes } else { v.file_size });
@@ -83,11 +84,11 @@ impl Blueprint {
                 allocated.fold(0, u64::saturating_add).min(row.virtual_size)
             }
         };
+        let held = if row.preallocated { row.virtual_size } else { data };
         match row.format {
             _ if !reserve => data,
-            Format::Raw if row.preallocated => row.virtual_size,
-            Format::Raw => data,
-            Format::Qcow2 => data.saturating_add(data / QCOW2_SHARE).saturating_add(QCOW2_FIXED_BYTES),
+            Format::Raw => held,
+            Format::Qcow2 => held.saturating_add(held / QCOW2_SHARE).saturating_add(QCOW2_FIXED_BYTES),
         }
     }
 }
@@ -100,13 +101,35 @@ pub(crate) fn size_for(format: Format, bytes: u64) -> u64 {
     }
 }
 
+/// A volume that is to show the guest what `from` shows. Only a raw file is padded, so a qcow2 size needs no rounding.
+pub(crate) fn derived_volume(txn: &Txn, id: VolumeId, disk: DiskId, format: Format, from: &Volume) -> Volume {
+    let row = planned_volume(id, disk, format, from.virtual_size);
+    let is_exact = txn.inheritance.is_some() && from.format == Format::Qcow2;
+    if is_exact { Volume { virtual_size: from.virtual_size, ..row } } else { row }
+}
+
+/// How a transaction that begins now derives its volumes.
+pub(crate) fn inheritance(state: &State, spec: &Spec) -> Option<Inheritance> {
+    let derives = matches!(
+        spec,
+        Spec::CopyDisk { .. }
+            | Spec::CloneLinked { .. }
+            | Spec::ConvertDisk { .. }
+            | Spec::FlattenDisk { .. }
+            | Spec::CreateSnapshot { .. }
+            | Spec::DeleteSnapshot { .. }
+            | Spec::RevertSnapshot { .. }
+    );
+    (derives && !state.is_level_7()).then_some(Inheritance::Full)
+}
+
 /// A layer that hard-links the volume's existing file.
 pub(crate) fn linked(volume: &Volume) -> Layer {
     Layer { volume: volume.clone(), from: From::Link }
 }
 
 /// A volume that is still to be made.
-pub(crate) fn planned_volume(id: VolumeId, disk: DiskId, format: Format, virtual_size: u64) -> Volume {
+fn planned_volume(id: VolumeId, disk: DiskId, format: Format, virtual_size: u64) -> Volume {
     Volume {
         id,
         disk,
@@ -125,9 +148,9 @@ pub(crate) fn planned_volume(id: VolumeId, disk: DiskId, format: Format, virtual
 }
 
 /// The new leaf over a chain.
-fn leaf_over(chain: &[Volume], id: VolumeId, disk: DiskId) -> Option<Layer> {
+fn leaf_over(txn: &Txn, chain: &[Volume], id: VolumeId, disk: DiskId) -> Option<Layer> {
     let parent = chain.last()?;
-    let row = planned_volume(id, disk, Format::Qcow2, parent.virtual_size);
+    let row = derived_volume(txn, id, disk, Format::Qcow2, parent);
     Some(Layer { volume: Volume { parent: Some(parent.id), ..row }, from: From::Fresh })
 }
 
@@ -249,7 +272,7 @@ impl State {
             Spec::CloneLinked { disk, snapshot, name, description } => {
                 let source = self.disks.get(disk)?;
                 if txn.stage + 1 < self.stages(&txn.spec) {
-                    return self.with_new_leaf(source, None, new_volume);
+                    return self.with_new_leaf(txn, source, None, new_volume);
                 }
                 let clone = Disk {
                     id: marker.disk?,
@@ -259,7 +282,7 @@ impl State {
                     ..source.clone()
                 };
                 let placed = self.source_of(source)?;
-                self.built_over(&clone, placed, *snapshot, new_volume)
+                self.built_over(txn, &clone, placed, *snapshot, new_volume)
             }
             Spec::ConvertDisk { disk, format, preallocated } => {
                 let disk = self.disks.get(disk)?;
@@ -268,7 +291,7 @@ impl State {
                 let volume = Volume {
                     preallocated: *preallocated,
                     snapshot: old.snapshot.clone(),
-                    ..planned_volume(old.id, old.disk, *format, old.virtual_size)
+                    ..derived_volume(txn, old.id, old.disk, *format, old)
                 };
                 let layers = vec![Layer { volume, from: From::Flatten(vec![old.id]) }];
                 Some(of_disk(disk, source, layers))
@@ -277,7 +300,7 @@ impl State {
             Spec::FlattenDisk { disk } if !self.flattens_nothing(txn) => {
                 let disk = self.disks.get(disk)?;
                 let source = self.source_of(disk)?;
-                let layers = flattened(disk, &source.volumes, marker)?;
+                let layers = flattened(txn, disk, &source.volumes, marker)?;
                 Some(of_disk(disk, source, layers))
             }
             Spec::CreateSnapshot { disk, name, description } => {
@@ -288,12 +311,12 @@ impl State {
                     created_ms: self.meta.clock_ms,
                     txn: txn.id,
                 };
-                self.with_new_leaf(disk, Some(snapshot), new_volume)
+                self.with_new_leaf(txn, disk, Some(snapshot), new_volume)
             }
             Spec::DeleteSnapshot { disk, volume, in_place: false } => {
                 let disk = self.disks.get(disk)?;
                 let source = self.source_of(disk)?;
-                let layers = merged(&source.volumes, *volume)?;
+                let layers = merged(txn, &source.volumes, *volume)?;
                 Some(of_disk(disk, source, layers))
             }
             Spec::DeleteSnapshot { disk, volume, in_place: true } if txn.stage > 0 => {
@@ -304,15 +327,15 @@ impl State {
             }
             Spec::RevertSnapshot { disk, volume, .. } => {
                 let disk = self.disks.get(disk)?;
-                self.built_over(disk, self.source_of(disk)?, Some(*volume), new_volume)
+                self.built_over(txn, disk, self.source_of(disk)?, Some(*volume), new_volume)
             }
             _ => None,
         }
     }
 
     /// Freezes the disk's chain and adds a new leaf.
-    fn with_new_leaf(&self, disk: &Disk, snapshot: Option<Snapshot>, leaf: VolumeId) -> Option<Blueprint> {
-        let mut blueprint = self.built_over(disk, self.source_of(disk)?, None, leaf)?;
+    fn with_new_leaf(&self, txn: &Txn, disk: &Disk, snapshot: Option<Snapshot>, leaf: VolumeId) -> Option<Blueprint> {
+        let mut blueprint = self.built_over(txn, disk, self.source_of(disk)?, None, leaf)?;
         if snapshot.is_some() {
             let frozen = blueprint.layers.iter_mut().rev().nth(1)?;
             frozen.volume.snapshot = snapshot;
@@ -321,10 +344,17 @@ impl State {
     }
 
     /// A disk that shares the source chain up to `last` and has a new leaf on top.
-    fn built_over(&self, disk: &Disk, source: Source, last: Option<VolumeId>, leaf: VolumeId) -> Option<Blueprint> {
+    fn built_over(
+        &self,
+        txn: &Txn,
+        disk: &Disk,
+        source: Source,
+        last: Option<VolumeId>,
+        leaf: VolumeId,
+    ) -> Option<Blueprint> {
         let chain = up_to(source.volumes.clone(), last)?;
         let mut layers: Vec<Layer> = chain.iter().map(linked).collect();
-        layers.push(leaf_over(&chain, leaf, disk.id)?);
+        layers.push(leaf_over(txn, &chain, leaf, disk.id)?);
         Some(of_disk(disk, source, layers))
     }
 
@@ -341,7 +371,7 @@ impl State {
         let as_it_is = chain.len() == 1 && seen.format == format && (seen.preallocated || !*preallocated);
         let from =
             if as_it_is { From::Bytes(seen.id) } else { From::Flatten(chain.iter().map(|row| row.id).collect()) };
-        let row = planned_volume(new_volume, new_disk, format, seen.virtual_size);
+        let row = derived_volume(txn, new_volume, new_disk, format, seen);
         Some(Blueprint {
             disk: new_disk,
             name: name.clone(),
@@ -366,22 +396,37 @@ fn of_disk(disk: &Disk, source: Source, layers: Vec<Layer>) -> Blueprint {
     }
 }
 
-/// The chain with a volume merged into its child. The child keeps its id, format and virtual size, so the layers above
-/// stay valid.
-fn merged(chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
+/// The chain with a volume merged into its child. The child keeps its id and virtual size, so the layers above stay
+/// valid. At the root, the result is again what the disk was before its first snapshot: raw, preallocated or both.
+fn merged(txn: &Txn, chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
     let at = chain.iter().position(|row| row.id == gone)?;
     let (base, child) = (chain.get(at)?, chain.get(at + 1)?);
+    let inheritance = txn.inheritance.filter(|_| base.disk == child.disk);
+    // Padding a raw file would change the size that the guest sees.
+    let is_raw = inheritance == Some(Inheritance::Full)
+        && base.format == Format::Raw
+        && child.virtual_size.is_multiple_of(RAW_BLOCK_BYTES);
+    let rewritten = |row: &Volume, format| Volume {
+        parent: row.parent,
+        legal: row.legal,
+        barred: row.barred.clone(),
+        snapshot: row.snapshot.clone(),
+        ..derived_volume(txn, row.id, row.disk, format, row)
+    };
     let volume = Volume {
         parent: base.parent,
-        legal: child.legal,
-        barred: child.barred.clone(),
-        snapshot: child.snapshot.clone(),
-        ..planned_volume(child.id, child.disk, child.format, child.virtual_size)
+        preallocated: inheritance.is_some() && base.preallocated,
+        ..rewritten(child, if is_raw { Format::Raw } else { child.format })
     };
-    let beneath = chain.iter().take(at).map(linked);
-    let above = chain.iter().skip(at + 2).map(linked);
-    let new = Layer { volume, from: From::Flatten(vec![base.id, child.id]) };
-    Some(beneath.chain(std::iter::once(new)).chain(above).collect())
+    let mut layers: Vec<Layer> = chain.iter().take(at).map(linked).collect();
+    layers.push(Layer { volume, from: From::Flatten(vec![base.id, child.id]) });
+    let mut above = chain.iter().skip(at + 2);
+    // A header records its backing file's format, and the old placement still needs the old header.
+    if is_raw && let Some(next) = above.next() {
+        layers.push(Layer { volume: rewritten(next, next.format), from: From::Flatten(vec![next.id]) });
+    }
+    layers.extend(above.map(linked));
+    Some(layers)
 }
 
 /// The chain without a volume that was already merged into its child. The child takes over its parent.

@@ -21,12 +21,12 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// Only raw files can be preallocated: qcow2 would still allocate tables on the guest's first writes.
-pub(super) fn check_preallocated(format: Format, preallocated: bool) -> Result<(), Refusal> {
-    if preallocated && format != Format::Raw {
-        let message = format!("a {} volume cannot be preallocated", format.word());
+/// At level 7 only raw files can be preallocated.
+pub(super) fn check_preallocated(state: &State, format: Format, preallocated: bool) -> Result<(), Refusal> {
+    if preallocated && format != Format::Raw && state.is_level_7() {
+        let message = format!("a {} volume cannot be preallocated below feature level 8", format.word());
         return Err(Refusal::new(Class::Invalid, Reason::BadPreallocation, message)
-            .hint("use the raw format: --format raw --preallocate"));
+            .hint("upgrade all members, or use the raw format: --format raw --preallocate"));
     }
     Ok(())
 }
@@ -97,7 +97,7 @@ impl State {
             return Err(Refusal::new(Class::Precondition, Reason::ChainNotCollapsed, message).hint(hint));
         }
         let own = snapshot.or_else(|| disk.volumes.last().copied()).and_then(|id| self.volumes.get(&id));
-        check_preallocated(format.or_else(|| own.map(|row| row.format)).unwrap_or(Format::Raw), *preallocated)?;
+        check_preallocated(self, format.or_else(|| own.map(|row| row.format)).unwrap_or(Format::Raw), *preallocated)?;
         let mut locks = vec![
             (Resource::Domain(from.id), Mode::IntentExclusive),
             (Resource::Domain(to.id), Mode::IntentExclusive),
@@ -196,7 +196,7 @@ impl State {
     pub(super) fn plan_convert(&self, disk: DiskId, format: Format, preallocated: bool) -> Result<Plan, Refusal> {
         let (disk, domain) = self.changeable_disk(disk, "convert")?;
         self.refuse_illegal(disk)?;
-        check_preallocated(format, preallocated)?;
+        check_preallocated(self, format, preallocated)?;
         if disk.volumes.len() > 1 {
             return Err(self.not_one_volume(disk, format));
         }

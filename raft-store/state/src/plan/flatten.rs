@@ -11,8 +11,8 @@
 use crate::assignments::From;
 use crate::assignments::Layer;
 use crate::index::volume_users::VolumeUser;
+use crate::plan::blueprint::derived_volume;
 use crate::plan::blueprint::linked;
-use crate::plan::blueprint::planned_volume;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Volume;
@@ -70,7 +70,7 @@ impl State {
 }
 
 /// Computes the flattened layers from the current chain and the ids in the marker.
-pub(crate) fn flattened(disk: &Disk, chain: &[Volume], marker: &Marker) -> Option<Vec<Layer>> {
+pub(crate) fn flattened(txn: &Txn, disk: &Disk, chain: &[Volume], marker: &Marker) -> Option<Vec<Layer>> {
     let mut layers: Vec<Layer> = Vec::new();
     // Volumes to merge into the next kept layer.
     let mut group: Vec<&Volume> = Vec::new();
@@ -81,20 +81,20 @@ pub(crate) fn flattened(disk: &Disk, chain: &[Volume], marker: &Marker) -> Optio
         }
         let id = *marker.volumes.get(layers.len())?;
         let parent = layers.last().map(|layer| layer.volume.id);
-        layers.push(kept_layer(&group, row, id, parent));
+        layers.push(kept_layer(txn, &group, row, id, parent));
         group.clear();
     }
     (group.is_empty() && layers.len() == marker.volumes.len()).then_some(layers)
 }
 
 /// The layer that replaces `top` and the dropped volumes below it.
-fn kept_layer(group: &[&Volume], top: &Volume, id: VolumeId, parent: Option<VolumeId>) -> Layer {
+fn kept_layer(txn: &Txn, group: &[&Volume], top: &Volume, id: VolumeId, parent: Option<VolumeId>) -> Layer {
     // A qcow2 header names its backing volume by id, so the file can be reused while that id is unchanged.
     let as_it_is = group.len() == 1 && top.parent == parent;
     if as_it_is && id == top.id {
         return linked(top);
     }
-    let row = planned_volume(id, top.disk, top.format, top.virtual_size);
+    let row = derived_volume(txn, id, top.disk, top.format, top);
     let (snapshot, barred) = (top.snapshot.clone(), top.barred.clone());
     let volume = Volume { parent, legal: top.legal, snapshot, barred, ..row };
     let from =

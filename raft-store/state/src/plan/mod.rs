@@ -93,7 +93,7 @@ impl State {
             Spec::CreateDomain { name, path, local } => self.plan_create_domain(name, path, *local),
             Spec::CreateDisk { name, domain, size, format, preallocated, description } => {
                 self.check_size(*size)?;
-                clones::check_preallocated(*format, *preallocated)?;
+                clones::check_preallocated(self, *format, *preallocated)?;
                 snapshots::check_description(description)?;
                 self.plan_new_disk("create", name, *domain)
             }

@@ -204,3 +204,40 @@ fn a_deletion_names_the_volumes_of_its_placement_and_which_of_them_are_live() {
     });
     assert_eq!(lists.collect::<Vec<_>>(), [(vec![base], vec![base]), (vec![base, leaf], vec![base])]);
 }
+
+/// A raw disk with one snapshot, and the running transaction that deletes it.
+fn deleting_a_raw_base(level: u32) -> (Scene, TxnId) {
+    let mut scene = Scene::at_level(level);
+    scene.commit(scene.snapshot("first"));
+    let txn = scene.world.begin(Spec::DeleteSnapshot { disk: scene.disk, volume: scene.chain()[0], in_place: false });
+    (scene, txn)
+}
+
+#[test]
+fn a_merge_into_a_raw_base_is_raw_unless_a_worker_refuses_that() {
+    for (level, refusals, format) in [(8, 0, "raw"), (8, 1, "qcow2"), (7, 0, "qcow2")] {
+        let (mut scene, txn) = deleting_a_raw_base(level);
+        (0..refusals).for_each(|_| scene.refuse(txn, "QCOW2_UNSUPPORTED"));
+        scene.succeed(txn);
+        assert_eq!((scene.chain().len(), scene.volume(scene.chain()[0]).format.word()), (1, format));
+    }
+    let (mut scene, txn) = deleting_a_raw_base(8);
+    (0..2).for_each(|_| scene.refuse(txn, "QCOW2_UNSUPPORTED"));
+    assert!(matches!(scene.world.phase(txn), Phase::Aborted(_)));
+}
+
+#[test]
+fn a_merge_commits_the_format_that_it_ordered_if_the_level_rises_meanwhile() {
+    let (mut scene, txn) = deleting_a_raw_base(7);
+    scene.world.state.meta.feature_level = 8;
+    scene.succeed(txn);
+    assert_eq!(scene.volume(scene.chain()[0]).format.word(), "qcow2");
+}
+
+#[test]
+fn qcow2_is_not_preallocated_at_level_7() {
+    let mut scene = Scene::at_level(7);
+    let format = sdm_state::tables::catalog::Format::Qcow2;
+    let txn = scene.world.begin(Spec::ConvertDisk { disk: scene.disk, format, preallocated: true });
+    assert!(matches!(scene.world.phase(txn), Phase::Refused(refusal) if refusal.reason == "BAD_PREALLOCATION"));
+}

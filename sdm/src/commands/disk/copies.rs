@@ -31,7 +31,7 @@ pub struct CopyDisk {
     /// Format of the new disk [default: the source's format]
     #[arg(long, value_enum)]
     format: Option<DiskFormat>,
-    /// Allocate all blocks (raw only)
+    /// Allocate all blocks
     #[arg(long)]
     preallocate: bool,
     /// Copy this snapshot (name or id) instead of the current content
@@ -82,7 +82,7 @@ pub struct ConvertDisk {
     /// New format
     #[arg(long, value_enum)]
     format: DiskFormat,
-    /// Allocate all blocks (raw only)
+    /// Allocate all blocks
     #[arg(long)]
     preallocate: bool,
     #[command(flatten)]

@@ -28,7 +28,7 @@ pub struct CreateDisk {
     /// Format of the new disk
     #[arg(long, value_enum, default_value = "raw")]
     format: DiskFormat,
-    /// Allocate all blocks (raw only)
+    /// Allocate all blocks
     #[arg(long)]
     preallocate: bool,
     /// One-line description

@@ -77,18 +77,17 @@ fn a_disk_can_be_moved_after_its_hint_to_remove_a_bitmap_was_followed() {
     run("qemu-img", &["create", "-q", "-f", "qcow2", text(&file), "64M"]);
     run("qemu-img", &["bitmap", "--add", text(&file), "backup-1"]);
     site.done(&format!("disk import {} --name vm --domain fast --format qcow2", text(&file)));
-    site.done("snapshot create vm first");
     // An export loses nothing, because the disk keeps its bitmap.
     site.done(&format!("disk export vm {} --collapse", text(&site.cluster.path("exported"))));
 
-    let refused = site.refused("snapshot delete vm first");
+    let refused = site.refused("disk convert vm --format raw");
     let hint = refused.hint();
     assert!(hint.contains("qemu-img bitmap --remove") && hint.contains("sdm volume accept"), "{hint}");
     let base = site.volumes("vm").remove(0);
     run("qemu-img", &["bitmap", "--remove", text_of(&base, "path"), "backup-1"]);
     accept(&site, &base);
     site.done("disk move vm --to bulk");
-    site.done("snapshot delete vm first");
+    site.done("disk convert vm --format raw");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! - `changed_volumes`: a volume is modified outside sdm.
 //! - `crashed_guests`: QEMU crashes and leaves a dirty image.
 //! - `detached_domains`: oVirt uses a detached domain.
+//! - `properties`: bitmaps, preallocation, format and size across changes of a chain.
 //! - `restored_clusters`: disks change after the backup from which the cluster is restored.
 //! - `running_guests`: QEMU has a volume open.
 
@@ -10,6 +11,7 @@ mod changed_volumes;
 mod crashed_guests;
 mod detached_domains;
 mod digests;
+mod properties;
 mod restored_clusters;
 mod running_guests;
 
@@ -41,12 +43,13 @@ impl Site {
 
     fn of_shape(shape: &Shape) -> Option<Self> {
         let test = std::thread::current().name().unwrap_or_default().to_owned();
-        ready(&test, &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("stdbuf")]).then(|| {
-            let cluster = Cluster::start(shape);
-            let fast = cluster.make_domain("fast");
-            cluster.make_domain("bulk");
-            Self { sdm: cluster.sdm(), cluster, fast }
-        })
+        ready(&test, &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("qemu-nbd"), Need::Tool("stdbuf")])
+            .then(|| {
+                let cluster = Cluster::start(shape);
+                let fast = cluster.make_domain("fast");
+                cluster.make_domain("bulk");
+                Self { sdm: cluster.sdm(), cluster, fast }
+            })
     }
 
     /// Runs a command line whose words are separated by spaces.

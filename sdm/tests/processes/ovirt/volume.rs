@@ -80,7 +80,6 @@ impl FoundVolume {
         if self.keys["TYPE"] == "PREALLOCATED" {
             let allocated = metadata.blocks() * 512;
             assert!(allocated >= cap, "{name} says PREALLOCATED and has {allocated} bytes of {cap}");
-            assert_eq!(self.format(), "raw", "{name}: oVirt preallocates raw volumes only");
         }
     }
 

@@ -23,7 +23,6 @@ use super::tables::COPIED;
 use super::tables::OFFSET_MASK;
 use crate::driver::DomainFile;
 use crate::order::CancelFlag;
-use crate::order::Qcow2Facts;
 
 /// The only width of refcounts in images created by sdm: 16 bits.
 const REFCOUNT_ORDER: u32 = 4;
@@ -56,8 +55,8 @@ impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
     /// Requires a valid image that sdm created.
     pub fn new(file: &'f F, backing: Backing<'_>, cancel: &CancelFlag) -> Result<Self, Qcow2Error> {
         let image = FileImage::new(file)?;
-        let (header, facts, usage) = count_layer(&image, backing, cancel)?;
-        refuse(&header, &facts)?;
+        let (header, _, usage) = count_layer(&image, backing, cancel)?;
+        refuse(&header)?;
         let l1_bytes = usize::try_from(u64::from(header.l1_entries) * 8).unwrap_or(0);
         let l1 = read_bytes(&image, header.l1_offset, l1_bytes)?;
         let l1: Vec<u64> = l1.chunks_exact(8).filter_map(|entry| u64_at(entry, 0)).collect();
@@ -213,7 +212,7 @@ impl<'f, F: DomainFile> ClusterAllocator<'f, F> {
 }
 
 /// Refuses features that sdm's own images do not have.
-fn refuse(header: &Header, facts: &Qcow2Facts) -> Result<(), Qcow2Error> {
+fn refuse(header: &Header) -> Result<(), Qcow2Error> {
     let what = if header.version != 3 {
         format!("version {}", header.version)
     } else if header.refcount_order != REFCOUNT_ORDER {
@@ -222,8 +221,6 @@ fn refuse(header: &Header, facts: &Qcow2Facts) -> Result<(), Qcow2Error> {
         "subclusters".to_owned()
     } else if header.snapshots > 0 {
         counted(header.snapshots, "internal snapshot")
-    } else if facts.bitmaps > 0 {
-        counted(facts.bitmaps, "dirty bitmap")
     } else {
         return Ok(());
     };

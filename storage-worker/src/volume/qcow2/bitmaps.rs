@@ -1,12 +1,10 @@
-//! Checks persistent bitmaps: their directory, tables and data clusters.
+//! Parses and checks persistent bitmaps: their directory, tables and data clusters.
 
 use super::Header;
 use super::Qcow2Error;
 use super::be::u16_at;
 use super::be::u32_at;
 use super::be::u64_at;
-use super::cluster_usage::ClusterUsage;
-use super::extensions::BitmapsExtension;
 use super::image::Image;
 use super::image::each_entry;
 use super::image::read_bytes;
@@ -17,58 +15,83 @@ const BITMAPS_MAX: u32 = 65535;
 const DIRECTORY_BYTES_MAX: u64 = 64 << 20;
 const TABLE_ENTRIES_MAX: u32 = 0x800_0000;
 
-const OFFSET_MASK: u64 = 0x00FF_FFFF_FFFF_FE00;
-const ALL_ONES: u64 = 1;
+pub(super) const OFFSET_MASK: u64 = 0x00FF_FFFF_FFFF_FE00;
+pub(super) const ALL_ONES: u64 = 1;
 
-/// Claims everything that bitmaps use.
-pub(super) fn claim_bitmaps<I: Image + ?Sized>(
-    image: &I,
-    header: &Header,
-    bitmaps: &BitmapsExtension,
-    usage: &mut ClusterUsage,
-) -> Result<(), Qcow2Error> {
-    let (offset, length) = (bitmaps.directory_offset, bitmaps.directory_bytes);
-    if bitmaps.count > BITMAPS_MAX || length > DIRECTORY_BYTES_MAX {
-        return Err(Qcow2Error::Unsupported(format!("a directory of {} bitmaps", bitmaps.count)));
-    }
-    header.table("the bitmap directory", offset, length, image.bytes())?;
-    usage.claim("the bitmap directory", offset, length, 1)?;
-    let directory = read_bytes(image, offset, usize::try_from(length).unwrap_or(0))?;
-    let mut rest = directory.as_slice();
-    for _ in 0..bitmaps.count {
-        let cut = || Qcow2Error::Invalid("the bitmap directory is shorter than its entries".to_owned());
-        let table_offset = u64_at(rest, 0).ok_or_else(cut)?;
-        let entries = u32_at(rest, 8).ok_or_else(cut)?;
-        let name_bytes = usize::from(u16_at(rest, 18).ok_or_else(cut)?);
-        let extra_bytes = usize::try_from(u32_at(rest, 20).ok_or_else(cut)?).unwrap_or(usize::MAX);
-        let length = ENTRY_BYTES.saturating_add(name_bytes).saturating_add(extra_bytes);
-        rest = length.checked_next_multiple_of(8).and_then(|length| rest.get(length..)).ok_or_else(cut)?;
-        claim_table(image, header, table_offset, entries, usage)?;
+pub(super) const IN_USE: u32 = 1;
+/// QEMU calls this flag `auto`.
+pub(super) const ENABLED: u32 = 1 << 1;
+/// The only type of bitmap.
+pub(super) const DIRTY_TRACKING: u8 = 1;
+
+/// An entry of the bitmap directory.
+#[derive(Debug)]
+pub(super) struct Bitmap {
+    pub name: Vec<u8>,
+    pub is_enabled: bool,
+    /// Whether the bits can be trusted: QEMU saved them, and the entry has a form that QEMU would load.
+    pub is_consistent: bool,
+    /// log2 of the guest bytes per bit, 9..=31.
+    pub granularity_bits: u8,
+    pub table_offset: u64,
+    entries: u32,
+}
+
+pub(super) fn require_limits(count: u32, directory_bytes: u64) -> Result<(), Qcow2Error> {
+    if count > BITMAPS_MAX || directory_bytes > DIRECTORY_BYTES_MAX {
+        return Err(Qcow2Error::Unsupported(format!("a directory of {count} bitmaps")));
     }
     Ok(())
 }
 
-fn claim_table<I: Image + ?Sized>(
+pub(super) fn read_directory<I: Image + ?Sized>(image: &I, header: &Header) -> Result<Vec<Bitmap>, Qcow2Error> {
+    let Some(bitmaps) = &header.bitmaps else { return Ok(Vec::new()) };
+    let (offset, length) = (bitmaps.directory_offset, bitmaps.directory_bytes);
+    require_limits(bitmaps.count, length)?;
+    header.table("the bitmap directory", offset, length, image.bytes())?;
+    let directory = read_bytes(image, offset, usize::try_from(length).unwrap_or(0))?;
+    let mut rest = directory.as_slice();
+    let cut = || Qcow2Error::Invalid("the bitmap directory is shorter than its entries".to_owned());
+    (0..bitmaps.count).map(|_| take_entry(&mut rest, header).ok_or_else(cut)).collect()
+}
+
+fn take_entry(rest: &mut &[u8], header: &Header) -> Option<Bitmap> {
+    let (table_offset, entries, flags) = (u64_at(rest, 0)?, u32_at(rest, 8)?, u32_at(rest, 12)?);
+    let (kind, stated_bits) = (*rest.get(16)?, *rest.get(17)?);
+    let name_at = ENTRY_BYTES.checked_add(usize::try_from(u32_at(rest, 20)?).ok()?)?;
+    let end = name_at.checked_add(usize::from(u16_at(rest, 18)?))?;
+    let name = rest.get(name_at..end)?.to_vec();
+    *rest = rest.get(end.checked_next_multiple_of(8)?..)?;
+    let granularity_bits = stated_bits.clamp(9, 31);
+    let is_consistent = flags & !ENABLED == 0
+        && (kind, stated_bits, name_at) == (DIRTY_TRACKING, granularity_bits, ENTRY_BYTES)
+        && u64::from(entries) == header.virtual_bytes.div_ceil((header.cluster_bytes() * 8) << granularity_bits);
+    Some(Bitmap { name, is_enabled: flags & ENABLED != 0, is_consistent, granularity_bits, table_offset, entries })
+}
+
+/// Calls `each` with the name, offset and length of everything that the image's bitmaps use.
+pub(super) fn each_structure<I: Image + ?Sized>(
     image: &I,
     header: &Header,
-    offset: u64,
-    entries: u32,
-    usage: &mut ClusterUsage,
+    each: &mut impl FnMut(&'static str, u64, u64) -> Result<(), Qcow2Error>,
 ) -> Result<(), Qcow2Error> {
-    if entries == 0 {
-        return Ok(());
-    }
-    if entries > TABLE_ENTRIES_MAX {
-        return Err(Qcow2Error::Unsupported(format!("a bitmap table of {entries} entries")));
-    }
-    header.table("a bitmap table", offset, u64::from(entries) * 8, image.bytes())?;
-    usage.claim("a bitmap table", offset, u64::from(entries) * 8, 1)?;
-    each_entry(image, offset, u64::from(entries), |_, entry| {
-        let cluster = entry & OFFSET_MASK;
-        let reserved = entry & !OFFSET_MASK;
-        if reserved & !ALL_ONES != 0 || (cluster != 0 && reserved != 0) {
-            return Err(Qcow2Error::Invalid(format!("the bitmap entry {entry:#x} has reserved bits set")));
+    let Some(extension) = &header.bitmaps else { return Ok(()) };
+    let directory = read_directory(image, header)?;
+    each("the bitmap directory", extension.directory_offset, extension.directory_bytes)?;
+    for Bitmap { table_offset, entries, .. } in directory.into_iter().filter(|bitmap| bitmap.entries > 0) {
+        if entries > TABLE_ENTRIES_MAX {
+            return Err(Qcow2Error::Unsupported(format!("a bitmap table of {entries} entries")));
         }
-        if cluster == 0 { Ok(()) } else { usage.claim("a bitmap's cluster", cluster, header.cluster_bytes(), 1) }
-    })
+        header.table("a bitmap table", table_offset, u64::from(entries) * 8, image.bytes())?;
+        each("a bitmap table", table_offset, u64::from(entries) * 8)?;
+        each_entry(image, table_offset, u64::from(entries), |_, entry| {
+            let cluster = entry & OFFSET_MASK;
+            let reserved = entry & !OFFSET_MASK;
+            if reserved & !ALL_ONES != 0 || (cluster != 0 && reserved != 0) {
+                return Err(Qcow2Error::Invalid(format!("the bitmap entry {entry:#x} has reserved bits set")));
+            }
+            if cluster == 0 { Ok(()) } else { each("a bitmap's cluster", cluster, header.cluster_bytes()) }
+        })?;
+    }
+    Ok(())
 }

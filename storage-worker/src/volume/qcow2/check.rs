@@ -3,7 +3,7 @@
 use super::Backing;
 use super::Header;
 use super::Qcow2Error;
-use super::bitmaps::claim_bitmaps;
+use super::bitmaps::each_structure;
 use super::cluster_usage::ClusterUsage;
 use super::image::Image;
 use super::refcounts::RefcountBlock;
@@ -87,9 +87,7 @@ pub(super) fn count_references<I: Image + ?Sized>(
     let active = L1Table { offset: header.l1_offset, entries: header.l1_entries };
     usage.claim("the L1 table", active.offset, u64::from(active.entries) * 8, 1)?;
     let snapshots = claim_snapshots(image, header, &mut usage)?;
-    if let Some(bitmaps) = &header.bitmaps {
-        claim_bitmaps(image, header, bitmaps, &mut usage)?;
-    }
+    each_structure(image, header, &mut |what, offset, length| usage.claim(what, offset, length, 1))?;
     let mut l2_tables = L2Tables::new();
     for l1 in snapshots.iter().chain([&active]) {
         if cancel.is_set() {

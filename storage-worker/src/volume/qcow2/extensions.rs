@@ -7,7 +7,7 @@ use super::image::Image;
 use super::image::read_bytes;
 
 const END: u32 = 0;
-const BITMAPS: u32 = 0x2385_2875;
+pub(super) const BITMAPS: u32 = 0x2385_2875;
 const ENCRYPTION: u32 = 0x0537_BE77;
 const DATA_FILE_NAME: u32 = 0x4441_5441;
 

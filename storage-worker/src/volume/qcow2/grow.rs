@@ -1,9 +1,10 @@
 //! Grows an image's virtual size in place, with a new L1 table if the old one is too short.
 //!
 //! ```text
+//!  longer copies of the dirty bitmaps, if there are any
 //!  new L1 table, new refcount blocks (all behind the file's old end), refcounts of the new clusters ──► sync
 //!  entries of the refcount table that lead to new blocks                                            ──► sync
-//!  the header's first sector: size, L1 table, refcount table                                        ──► sync
+//!  the header's first sector: size, L1 table, refcount table, bitmap directory                      ──► sync
 //!  refcounts of what was replaced                                                                   ──► sync
 //! ```
 //! A power failure before the header write leaves the old image with leaked clusters; one after it leaves the new
@@ -14,11 +15,15 @@ use super::FileImage;
 use super::Header;
 use super::Qcow2Error;
 use super::be::u64_at;
-use super::check::check_layer;
+use super::bitmap_set::BitmapSet;
+use super::bitmap_set::LayerBitmaps;
+use super::bitmap_writer::free_bitmaps;
+use super::check::count_layer;
 use super::counted;
 use super::header::L1_BYTES_MAX;
 use super::header::REFCOUNT_TABLE_BYTES_MAX;
 use super::image::read_bytes;
+use super::rebase::replace_header;
 use super::refcounts::set_refcount;
 use crate::driver::DomainFile;
 use crate::driver::chain;
@@ -44,16 +49,22 @@ pub fn grow<F: DomainFile>(
     cancel: &CancelFlag,
 ) -> Result<u64, Qcow2Error> {
     let image = FileImage::new(file)?;
-    let (header, facts) = check_layer(&image, backing, cancel)?;
+    let (mut header, _, usage) = count_layer(&image, backing, cancel)?;
     if header.virtual_bytes >= virtual_bytes {
         // What an earlier call wrote may not be durable.
         file.sync()?;
         return Ok(header.virtual_bytes);
     }
-    refuse(&header, facts.bitmaps, virtual_bytes)?;
+    refuse(&header, virtual_bytes)?;
+    // QEMU does not open an image whose bitmaps were made for another size.
+    let own = BitmapSet::merged(&[], &[LayerBitmaps::read(file, backing)?]);
+    let mut bitmaps = None;
+    if !own.is_empty() {
+        require_unchanged(file, &header)?;
+        bitmaps = Some(own.append(file, &mut header, usage.end_of_used(), virtual_bytes, cancel)?);
+    }
     let needed = virtual_bytes.div_ceil(header.l2_covers());
-    let mut changed = header.clone();
-    changed.virtual_bytes = virtual_bytes;
+    let mut changed = Header { virtual_bytes, bitmaps, ..header.clone() };
     if needed > u64::from(header.l1_entries) {
         let plan = Plan::new(file, &header, needed)?;
         require_unchanged(file, &header)?;
@@ -64,10 +75,14 @@ pub fn grow<F: DomainFile>(
         plan.enter(&mut changed);
     }
     file.sync()?;
-    write_header(file, &header, &changed)?;
+    if own.is_empty() {
+        write_header(file, &header, &changed)?;
+    } else {
+        replace_header(file, &header, &changed)?;
+    }
     file.sync()?;
     // The image has grown, even if freeing the replaced clusters fails.
-    if let Err(error) = free_replaced(file, &header, &changed) {
+    if let Err(error) = free_replaced(file, &header, &changed).and_then(|()| free_bitmaps(file, &header, &changed)) {
         tracing::warn!(
             volume = file.entry(),
             error = chain(&error),
@@ -78,15 +93,9 @@ pub fn grow<F: DomainFile>(
     Ok(virtual_bytes)
 }
 
-fn refuse(header: &Header, bitmaps: u32, virtual_bytes: u64) -> Result<(), Qcow2Error> {
+fn refuse(header: &Header, virtual_bytes: u64) -> Result<(), Qcow2Error> {
     if virtual_bytes > VOLUME_BYTES_MAX {
         return Err(Qcow2Error::TooLarge { bytes: virtual_bytes, limit: VOLUME_BYTES_MAX });
-    }
-    if bitmaps > 0 {
-        return Err(Qcow2Error::WouldBeLost {
-            what: format!("{} for its current size", counted(bitmaps, "dirty bitmap")),
-            hint: "remove them with `qemu-img bitmap --remove FILE NAME` if no backup needs them",
-        });
     }
     if header.version == 2 && header.snapshots > 0 {
         return Err(Qcow2Error::WouldBeLost {
@@ -276,7 +285,7 @@ pub(super) fn require_unchanged<F: DomainFile>(file: &F, known: &Header) -> Resu
 }
 
 /// Writes the virtual size and the table locations into the header sector.
-fn put_sizes(sector: &mut [u8], header: &Header) {
+pub(super) fn put_sizes(sector: &mut [u8], header: &Header) {
     let mut put = |at: usize, bytes: &[u8]| {
         if let Some(place) = sector.get_mut(at..at + bytes.len()) {
             place.copy_from_slice(bytes);

@@ -5,6 +5,7 @@
 //! - `map`, `decompress`: locate and decode guest data.
 //! - `create`, `new_image`, `encode`: write new images.
 //! - `grow`, `allocate`, `refcount_growth`, `rebase`, `repair`: change an image in place.
+//! - `bitmap_set`, `bitmap_writer`: choose and write the dirty bitmaps of a new, merged or grown layer.
 //! - `image`, `be`, `error`: shared helpers.
 //!
 //! ```text
@@ -17,6 +18,8 @@
 
 mod allocate;
 mod be;
+mod bitmap_set;
+mod bitmap_writer;
 mod bitmaps;
 mod check;
 mod cluster_usage;
@@ -38,6 +41,8 @@ mod snapshots;
 mod tables;
 
 pub use allocate::ClusterAllocator;
+pub use bitmap_set::BitmapSet;
+pub use bitmap_set::LayerBitmaps;
 pub use check::check;
 pub use check::check_layer;
 pub use check::check_layer_for_reading;

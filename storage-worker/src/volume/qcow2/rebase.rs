@@ -1,7 +1,7 @@
-//! Changes or removes an image's backing file by rewriting the header's first sector.
+//! Changes an image's backing file or its bitmap directory by rewriting the header's first sector.
 //!
 //! The caller must ensure that the guest data is the same with either backing file. A sector write is atomic, so a
-//! power failure leaves the old name or the new one.
+//! power failure leaves the old header or the new one. QEMU's table of feature names is dropped to make everything fit.
 
 use super::Backing;
 use super::FileImage;
@@ -11,7 +11,11 @@ use super::be::u32_at;
 use super::be::u64_at;
 use super::encode::BACKING_FORMAT;
 use super::encode::BackingFile;
+use super::extensions::BITMAPS;
 use super::grow::SECTOR_BYTES;
+use super::grow::put_sizes;
+use super::grow::require_unchanged;
+use super::header::AUTOCLEAR_BITMAPS;
 use super::image::read_bytes;
 use crate::driver::DomainFile;
 
@@ -22,8 +26,6 @@ const HEADER_LENGTH_AT: usize = 100;
 
 /// Names of features, for messages of programs that do not know them.
 const FEATURE_NAMES: u32 = 0x6803_F857;
-/// The bitmaps extension. It is stale here, because an image with valid bitmaps was already refused.
-const STALE_BITMAPS: u32 = 0x2385_2875;
 
 /// Changes the backing file from `from` to `to`. Returns `false` if it already is `to`.
 ///
@@ -68,32 +70,50 @@ fn new_sector<F: DomainFile>(
         return header.require_clean().map(|_| None);
     }
     let header = Header::read_layer(&image, from)?.require_clean()?;
-    if header.version != 3 || header.bitmaps.is_some() || header.snapshots > 0 {
-        let text = "changing the backing file of a version 2 image, or of an image with bitmaps or internal snapshots,";
+    if header.version != 3 || header.snapshots > 0 {
+        let text = "changing the backing file of a version 2 image, or of an image with internal snapshots,";
         return Err(Qcow2Error::Unsupported(text.to_owned()));
     }
-    sector(&image, &header, to).map(Some)
+    let header = Header { backing: to.map(|backing| backing.name.clone()), ..header };
+    sector(&image, &header, to.map(|backing| backing.format)).map(Some)
 }
 
+/// Replaces the header's sizes, tables and bitmap directory at once, if the old header is unchanged.
+pub(super) fn replace_header<F: DomainFile>(file: &F, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
+    let sector = sector(&FileImage::new(file)?, new, None)?;
+    require_unchanged(file, old)?;
+    Ok(file.write_at(&sector, 0)?)
+}
+
+/// Refuses a header that `replace_header` cannot rewrite, and writes nothing.
+pub(super) fn check_replace_header<F: DomainFile>(file: &F, header: &Header) -> Result<(), Qcow2Error> {
+    sector(&FileImage::new(file)?, header, None).map(drop)
+}
+
+/// Encodes `header` over the stored one. The backing file's format is kept unless `format` gives a new one.
 fn sector<F: DomainFile>(
     image: &FileImage<'_, F>,
     header: &Header,
-    to: Option<&BackingFile>,
+    format: Option<&str>,
 ) -> Result<Vec<u8>, Qcow2Error> {
     let too_long = || Qcow2Error::Unsupported("a header that does not fit into one sector".to_owned());
     let old = read_bytes(image, 0, usize::try_from(header.cluster_bytes()).unwrap_or(0))?;
     let length = u32_at(&old, HEADER_LENGTH_AT).and_then(|length| usize::try_from(length).ok()).unwrap_or(usize::MAX);
-    refuse_unknown_extensions(&old, length)?;
+    let stored_format = backing_format(&old, length)?;
     let mut sector = old.get(..length).ok_or_else(too_long)?.to_vec();
-    if let Some(backing) = to {
+    if let Some(format) = format.map(str::as_bytes).or(stored_format).filter(|_| header.backing.is_some()) {
         sector.extend(BACKING_FORMAT.to_be_bytes().iter().skip(4));
-        sector.extend(u32::try_from(backing.format.len()).unwrap_or(0).to_be_bytes());
-        sector.extend(backing.format.as_bytes());
+        sector.extend(u32::try_from(format.len()).unwrap_or(0).to_be_bytes());
+        sector.extend(format);
         sector.resize(sector.len().next_multiple_of(8), 0);
     }
+    if let Some(bitmaps) = &header.bitmaps {
+        sector.extend([BITMAPS, 24, bitmaps.count, 0].into_iter().flat_map(u32::to_be_bytes));
+        sector.extend([bitmaps.directory_bytes, bitmaps.directory_offset].into_iter().flat_map(u64::to_be_bytes));
+    }
     sector.extend([0; 8]); // no more extensions
-    let name_at = if to.is_some() { sector.len() as u64 } else { 0 };
-    let name = to.map_or("", |backing| backing.name.as_str());
+    let name_at = if header.backing.is_some() { sector.len() as u64 } else { 0 };
+    let name = header.backing.as_deref().unwrap_or_default();
     sector.extend(name.as_bytes());
     if sector.len() > SECTOR_BYTES {
         return Err(too_long());
@@ -107,22 +127,27 @@ fn sector<F: DomainFile>(
     put(BACKING_OFFSET_AT, &name_at.to_be_bytes());
     put(BACKING_LENGTH_AT, &u32::try_from(name.len()).unwrap_or(0).to_be_bytes());
     // A writer must clear the autoclear features that it does not know.
-    put(AUTOCLEAR_AT, &0_u64.to_be_bytes());
+    put(AUTOCLEAR_AT, &if header.bitmaps.is_some() { AUTOCLEAR_BITMAPS } else { 0 }.to_be_bytes());
+    put_sizes(&mut sector, header);
     Ok(sector)
 }
 
-/// A rebase drops all extensions, so refuse any that is not known to be dispensable.
-fn refuse_unknown_extensions(header: &[u8], length: usize) -> Result<(), Qcow2Error> {
-    let mut at = length;
+/// Returns the backing format among the stored extensions. Refuses an unknown extension, which would be dropped.
+fn backing_format(header: &[u8], length: usize) -> Result<Option<&[u8]>, Qcow2Error> {
+    let (mut at, mut format) = (length, None);
     while let Some(kind) = u32_at(header, at).filter(|kind| *kind != 0) {
-        if u64::from(kind) != BACKING_FORMAT && kind != FEATURE_NAMES && kind != STALE_BITMAPS {
+        if u64::from(kind) != BACKING_FORMAT && kind != FEATURE_NAMES && kind != BITMAPS {
             return Err(Qcow2Error::Unsupported(format!(
-                "changing the backing file of an image with the header extension {kind:#x}"
+                "changing the backing file or the bitmaps of an image with the header extension {kind:#x}"
             )));
         }
         let bytes = u64_at(header, at).map_or(0, |both| both & u64::from(u32::MAX));
-        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX).checked_next_multiple_of(8);
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+        if u64::from(kind) == BACKING_FORMAT {
+            format = header.get(at + 8..).and_then(|content| content.get(..bytes));
+        }
+        let bytes = bytes.checked_next_multiple_of(8);
         at = bytes.and_then(|bytes| at.checked_add(8)?.checked_add(bytes)).unwrap_or(usize::MAX);
     }
-    Ok(())
+    Ok(format)
 }

@@ -8,20 +8,24 @@ use crate::index::volume_users::VolumeUser;
 use crate::plan::blueprint::Blueprint;
 use crate::state::State;
 use crate::tables::catalog::Disk;
+use crate::tables::catalog::Format;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::garbage::Garbage;
 use crate::tables::garbage::Kind;
 use crate::tables::garbage::Place;
 use crate::tables::txn::Built;
+use crate::tables::txn::Inheritance;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
+use crate::tables::work::Owner;
 use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -52,6 +56,24 @@ impl State {
         txn.step = None;
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage);
         self.start_stage(turn, txn);
+    }
+
+    /// Repeats a snapshot's deletion with a qcow2 result if the worker refused the raw one. Only a worker can see that
+    /// a layer has dirty bitmaps. Returns whether it did.
+    pub(in crate::apply) fn retry_as_qcow2(&mut self, turn: &mut ApplyContext, id: TxnId, refusal: &Refusal) -> bool {
+        let Some(txn) = self.txns.get(&id).filter(|_| refusal.reason == Reason::Qcow2Unsupported) else { return false };
+        let (Spec::DeleteSnapshot { in_place: false, .. }, Some(job)) = (&txn.spec, txn.job) else { return false };
+        let layers = self.blueprint(txn).map(|blueprint| blueprint.layers).unwrap_or_default();
+        if !layers.iter().any(|layer| layer.volume.format == Format::Raw && layer.from != From::Link) {
+            return false;
+        }
+        self.close_attempt(turn, Owner::Job(job), &refusal.message.to_string(), true);
+        let Some(mut txn) = self.txns.get(&id).cloned() else { return false };
+        self.remove_job(job);
+        (txn.job, txn.inheritance) = (None, Some(Inheritance::Qcow2Only));
+        self.note(&mut txn, format!("the merged volume will be qcow2 instead of raw: {}", refusal.message));
+        self.start_stage(turn, txn);
+        true
     }
 
     /// Turns the output of an aborted transaction's earlier stages into garbage.
@@ -106,6 +128,13 @@ impl State {
                     result.volume, result.virtual_size, layer.volume.virtual_size
                 );
                 return Err(Refusal::new(Class::Internal, Reason::WrongSize, message));
+            }
+            // A worker of the first release writes an ordinary qcow2 image and says nothing.
+            let is_reserved = layer.volume.preallocated && layer.volume.format == Format::Qcow2 && source.is_none();
+            if is_reserved && result.file_size < result.virtual_size && !self.is_level_7() {
+                let message = format!("the worker did not preallocate the qcow2 volume {}", result.volume);
+                return Err(Refusal::new(Class::Unsupported, Reason::BadPreallocation, message)
+                    .hint("upgrade the workers (sdm worker list), then retry with a new request id"));
             }
         }
         Ok(())

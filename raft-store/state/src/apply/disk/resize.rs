@@ -89,8 +89,8 @@ impl State {
         let row = self.disks.get(&disk);
         let Some(domain) = row.and_then(|row| self.domain_of(row)) else { return Shape::Instant };
         let leaf = self.chain(disk).last();
-        // Only a preallocated raw file needs space now; others grow when a guest writes.
-        let preallocated = leaf.filter(|leaf| leaf.preallocated && leaf.format == Format::Raw);
+        // Only a preallocated file needs space now; others grow when a guest writes.
+        let preallocated = leaf.filter(|leaf| leaf.preallocated && (leaf.format == Format::Raw || !self.is_level_7()));
         let more_bytes = preallocated.map_or(0, |leaf| size.saturating_sub(leaf.virtual_size));
         Shape::InPlace { domain: domain.id, more_bytes, builds: false }
     }

@@ -5,6 +5,7 @@ use crate::apply::ApplyContext;
 use crate::apply::work::preparation::first_preparation;
 use crate::command::Begin;
 use crate::plan::Plan;
+use crate::plan::blueprint::inheritance;
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
@@ -121,6 +122,7 @@ impl State {
             measures: false,
             handover: None,
             preparation: None,
+            inheritance: inheritance(self, &begin.spec),
         }
     }
 

@@ -301,7 +301,7 @@ impl State {
         if refusal.reason == Reason::NotRebased {
             return self.abort_without_fencing(turn, txn, refusal.clone());
         }
-        if self.start_repair(turn, txn, refusal) {
+        if self.start_repair(turn, txn, refusal) || self.retry_as_qcow2(turn, txn, refusal) {
             return;
         }
         let domain_path = self.txns.get(&txn).is_some_and(|txn| matches!(txn.spec, Spec::CreateDomain { .. }));

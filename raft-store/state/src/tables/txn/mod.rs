@@ -400,6 +400,16 @@ pub enum Preparation {
     RepairRefcounts,
 }
 
+/// How a transaction derives new volumes from old ones. It is fixed at the beginning, because the order and the commit
+/// must agree even if the feature level rises between them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Inheritance {
+    /// They keep the exact size. A merge at the root keeps preallocation and the raw format.
+    Full,
+    /// Like `Full`, but a merge writes qcow2, because a worker found something that raw cannot hold.
+    Qcow2Only,
+}
+
 /// Something that happened to a transaction.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
@@ -519,6 +529,9 @@ pub struct Txn {
     /// How many orphans an audit turned into garbage. Recorded from level 8 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_orphans: Option<u64>,
+    /// Set from level 8 on, if the transaction builds on existing volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inheritance: Option<Inheritance>,
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]

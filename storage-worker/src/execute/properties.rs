@@ -1,0 +1,60 @@
+//! Gives a qcow2 volume the properties that copying guest data does not carry: dirty bitmaps and preallocation.
+
+use super::classify_error::OrderError;
+use super::classify_error::refused;
+use crate::driver::DomainFile;
+use crate::order::Ports;
+use crate::order::SourceVolume;
+use crate::order::VolumeFormat;
+use crate::order::VolumeSpec;
+use crate::volume::VOLUME_BYTES_MAX;
+use crate::volume::preallocated_qcow2_bytes;
+use crate::volume::qcow2::Backing;
+use crate::volume::qcow2::BitmapSet;
+use crate::volume::qcow2::LayerBitmaps;
+use crate::volume::reserve_all;
+use sdm_proto::reason::Reason;
+
+/// The bitmaps of the layer that replaces all of a chain's `layers` but the first `beneath`.
+pub(crate) fn merged_bitmaps<'f, F: DomainFile>(
+    layers: &[(&SourceVolume, &'f F)],
+    beneath: usize,
+) -> Result<BitmapSet<'f, F>, OrderError> {
+    let (mut kept, mut merged, mut below) = (Vec::new(), Vec::new(), None::<String>);
+    for (position, (known, file)) in layers.iter().enumerate() {
+        if known.format == VolumeFormat::Qcow2 {
+            let found = LayerBitmaps::read(*file, below.as_deref().map_or(Backing::None, Backing::Named))?;
+            if position < beneath { kept.push(found) } else { merged.push(found) }
+        }
+        below = Some(known.volume.to_string());
+    }
+    Ok(BitmapSet::merged(&kept, &merged))
+}
+
+/// The file size of a preallocated qcow2 volume, if a file may be that large.
+pub(crate) fn reserved_file_bytes(virtual_bytes: u64) -> Result<u64, OrderError> {
+    let bytes = preallocated_qcow2_bytes(virtual_bytes);
+    if bytes > VOLUME_BYTES_MAX {
+        let message = format!("a preallocated qcow2 file would have {bytes} bytes; the limit is {VOLUME_BYTES_MAX}");
+        return Err(refused(Reason::SizeInvalid, message, "specify a smaller size, or use the raw format"));
+    }
+    Ok(bytes)
+}
+
+/// Reserves the blocks of a new volume if it is preallocated qcow2, and extends its file to at least `bytes`. A byte
+/// copy passes 0, because it must keep its length. Raw volumes are reserved before they are written.
+pub(crate) fn reserve_qcow2<F: DomainFile>(
+    file: &F,
+    spec: &VolumeSpec,
+    bytes: u64,
+    ports: &Ports,
+    progress: impl Fn(u64),
+) -> Result<(), OrderError> {
+    if !spec.preallocated || spec.format != VolumeFormat::Qcow2 {
+        return Ok(());
+    }
+    if !reserve_all(file, bytes, &ports.cancel, progress)? {
+        return Err(OrderError::Stopped);
+    }
+    Ok(file.sync()?)
+}

@@ -1,0 +1,76 @@
+//! Reserves the blocks of a file that already has content, also on storage without `fallocate`.
+//!
+//! A preallocated qcow2 volume is, as in oVirt, an ordinary image in a file that is long enough for all of its clusters.
+//! QEMU always takes the first free cluster, so it fills the reserved blocks before it extends the file.
+
+use crate::copy::is_zero;
+use crate::driver::DIRECT_ALIGNMENT;
+use crate::driver::DomainFile;
+use crate::driver::StorageError;
+use crate::order::CancelFlag;
+
+/// Cancellation is checked between writes of this size.
+const PIECE_BYTES: u64 = 4 << 20;
+
+/// The file size of a preallocated qcow2 volume. The cluster reserves the same allowance for tables.
+#[must_use]
+pub fn preallocated_qcow2_bytes(virtual_bytes: u64) -> u64 {
+    (virtual_bytes + virtual_bytes / 4096 + (1 << 20)).next_multiple_of(64 << 10)
+}
+
+fn piece(from: u64, end: u64) -> Vec<u8> {
+    vec![0; usize::try_from((end - from).min(PIECE_BYTES)).unwrap_or(0)]
+}
+
+/// Extends a file to at least `bytes` and reserves the new blocks. Never truncates. Returns `false` if cancelled.
+pub fn extend_reserved<F: DomainFile>(
+    file: &F,
+    bytes: u64,
+    cancel: &CancelFlag,
+    progress: impl Fn(u64),
+) -> Result<bool, StorageError> {
+    let mut end = file.stat()?.bytes;
+    if end >= bytes || file.grow(end..bytes)? {
+        return Ok(true);
+    }
+    while end < bytes {
+        if cancel.is_set() {
+            return Ok(false);
+        }
+        let zeros = piece(end, bytes);
+        file.write_at(&zeros, end)?;
+        // Ask again, so that a process that was paused does not overwrite what another one has added.
+        end = file.stat()?.bytes.max(end + zeros.len() as u64);
+        progress(end.min(bytes));
+    }
+    Ok(true)
+}
+
+/// Reserves every block of an unpublished file and extends it to at least `bytes`, without changing its content.
+/// Returns `false` if cancelled.
+pub fn reserve_all<F: DomainFile>(
+    file: &F,
+    bytes: u64,
+    cancel: &CancelFlag,
+    progress: impl Fn(u64),
+) -> Result<bool, StorageError> {
+    let present = file.stat()?.bytes;
+    if file.grow(0..present.max(bytes))? {
+        return Ok(true);
+    }
+    // Such storage has no hole map either, so whatever could be a hole is written again.
+    let mut at = 0;
+    while at < present {
+        if cancel.is_set() {
+            return Ok(false);
+        }
+        let mut content = piece(at, present);
+        let read = file.read_at(&mut content, at)?;
+        if content.chunks(DIRECT_ALIGNMENT).any(is_zero) {
+            file.write_at(content.get(..read).unwrap_or_default(), at)?;
+        }
+        at += content.len() as u64;
+        progress(at);
+    }
+    extend_reserved(file, bytes, cancel, progress)
+}

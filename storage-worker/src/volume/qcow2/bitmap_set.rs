@@ -1,0 +1,136 @@
+//! Decides which dirty bitmaps a new or merged layer gets.
+//!
+//! A bitmap is good for an incremental backup only if it is enabled and consistent in the leaf and in every layer down
+//! to where it began. A change to the chain must neither break such a bitmap nor make a broken one look good.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+use super::Backing;
+use super::FileImage;
+use super::Header;
+use super::Qcow2Error;
+use super::bitmaps::Bitmap;
+use super::bitmaps::read_directory;
+use crate::driver::DomainFile;
+
+/// The bitmaps that one image holds.
+#[derive(Debug)]
+pub struct LayerBitmaps<'f, F> {
+    file: &'f F,
+    header: Header,
+    by_name: BTreeMap<Vec<u8>, Bitmap>,
+}
+
+impl<'f, F: DomainFile> LayerBitmaps<'f, F> {
+    pub fn read(file: &'f F, backing: Backing<'_>) -> Result<Self, Qcow2Error> {
+        let image = FileImage::new(file)?;
+        let header = Header::read_layer(&image, backing)?;
+        let by_name = read_directory(&image, &header)?.into_iter().map(|found| (found.name.clone(), found)).collect();
+        Ok(Self { file, header, by_name })
+    }
+}
+
+/// A stored bitmap whose bits go into a planned one.
+#[derive(Debug)]
+pub(super) struct BitSource<'f, F> {
+    pub file: &'f F,
+    pub header: Header,
+    pub table_offset: u64,
+    pub granularity_bits: u8,
+}
+
+/// A bitmap to write. Its bits are the union of its sources.
+#[derive(Debug)]
+pub(super) struct PlannedBitmap<'f, F> {
+    pub name: Vec<u8>,
+    pub is_enabled: bool,
+    pub is_consistent: bool,
+    pub granularity_bits: u8,
+    pub sources: Vec<BitSource<'f, F>>,
+}
+
+impl<F> PlannedBitmap<'_, F> {
+    fn empty_like(bitmap: &Bitmap) -> Self {
+        Self {
+            name: bitmap.name.clone(),
+            is_enabled: bitmap.is_enabled,
+            is_consistent: bitmap.is_consistent,
+            granularity_bits: bitmap.granularity_bits,
+            sources: Vec::new(),
+        }
+    }
+}
+
+/// The bitmaps that an image is to get.
+#[derive(Debug)]
+pub struct BitmapSet<'f, F> {
+    pub(super) planned: Vec<PlannedBitmap<'f, F>>,
+}
+
+impl<'f, F: DomainFile> BitmapSet<'f, F> {
+    /// The bitmaps of a new leaf: an empty one for each bitmap that records the writes to its parent.
+    #[must_use]
+    pub fn inherited(parent: &LayerBitmaps<'f, F>) -> Self {
+        let recording = parent.by_name.values().filter(|bitmap| bitmap.is_enabled && bitmap.is_consistent);
+        Self { planned: recording.map(PlannedBitmap::empty_like).collect() }
+    }
+
+    /// The bitmaps of the layer that replaces `merged` and lies over `beneath`. Both lists are base first.
+    #[must_use]
+    pub fn merged(beneath: &[LayerBitmaps<'f, F>], merged: &[LayerBitmaps<'f, F>]) -> Self {
+        let names: BTreeSet<&Vec<u8>> = merged.iter().flat_map(|layer| layer.by_name.keys()).collect();
+        Self { planned: names.into_iter().filter_map(|name| merge(name, beneath, merged)).collect() }
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.planned.is_empty()
+    }
+
+    /// Refuses to write the layer in a format that has no bitmaps.
+    pub fn require_empty(&self) -> Result<(), Qcow2Error> {
+        if self.is_empty() {
+            return Ok(());
+        }
+        Err(Qcow2Error::WouldBeLost {
+            what: super::counted(u32::try_from(self.planned.len()).unwrap_or(u32::MAX), "dirty bitmap"),
+            hint: "remove them with `qemu-img bitmap --remove FILE NAME` if no backup needs them",
+        })
+    }
+}
+
+fn merge<'f, F>(
+    name: &[u8],
+    beneath: &[LayerBitmaps<'f, F>],
+    merged: &[LayerBitmaps<'f, F>],
+) -> Option<PlannedBitmap<'f, F>> {
+    let has = |layer: &LayerBitmaps<'f, F>| layer.by_name.contains_key(name);
+    let (below, holders) = merged.split_at_checked(merged.iter().position(has)?)?;
+    let top = holders.iter().rev().find_map(|layer| layer.by_name.get(name))?;
+    // A disabled bitmap has a fixed content. Any other that the top layer lacks was removed there, or missed writes.
+    let is_fixed = !top.is_enabled && top.is_consistent;
+    if !is_fixed && !holders.last().is_some_and(has) {
+        return None;
+    }
+    let mut planned = PlannedBitmap::empty_like(top);
+    // The merge would hide a gap, so the bitmap is marked as inconsistent instead.
+    let mut has_gap = !below.is_empty() && beneath.iter().any(has);
+    for layer in holders {
+        let found = layer.by_name.get(name);
+        has_gap |= !found.is_some_and(|bitmap| bitmap.is_enabled);
+        let Some(bitmap) = found else { continue };
+        planned.is_consistent &= bitmap.is_consistent;
+        planned.sources.push(BitSource {
+            file: layer.file,
+            header: layer.header.clone(),
+            table_offset: bitmap.table_offset,
+            granularity_bits: bitmap.granularity_bits,
+        });
+    }
+    planned.is_consistent &= !(has_gap && top.is_enabled);
+    if !planned.is_consistent {
+        planned.sources.clear();
+    }
+    Some(planned)
+}
