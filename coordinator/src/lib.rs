@@ -17,7 +17,7 @@
 //! - `config`, `error`: settings and exit errors.
 //! - `consensus`: [`Core`], the handle for proposals, reads and session leases.
 //! - `raft`, `membership`: Raft RPCs and membership changes.
-//! - `background`: periodic tasks.
+//! - `background`: periodic tasks. As an exception, `leaf_sizes` imports `request`.
 //! - `present`: converts state rows to API messages.
 //! - `request`: helpers that the request handlers share.
 //! - `gateway`: the streams to workers.

@@ -239,6 +239,8 @@ pub enum Reason {
     DomainInUse,
     /// Reconciliation skipped a domain that was being attached or removed when the backup was taken.
     DomainLeftOut,
+    /// The status check found less than 10 % of a domain's file system free.
+    DomainLowSpace,
     /// The status check found a domain in maintenance.
     DomainMaintenance,
     /// The path exists, but the domain is not there.
@@ -247,6 +249,8 @@ pub enum Reason {
     DomainNotDetached,
     /// The domain does not exist.
     DomainNotFound,
+    /// The status check found that guests can write more to a domain's disks than its file system has free.
+    DomainOvercommitted,
     /// The path already contains another domain of this pool.
     DomainPathInUse,
     /// Another domain in the catalog already has this path.

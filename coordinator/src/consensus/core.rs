@@ -31,6 +31,7 @@ use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::Touched;
 use sdm_state::command::SessionRef;
+use sdm_state::space::DomainTotals;
 use std::ops::Deref;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -97,6 +98,8 @@ pub(crate) struct Inner {
     pub reads: Coalescer<(), LogId>,
     pub renewals: Coalescer<Vec<SessionRef>, Renewal>,
     pub reachability: Reachability,
+    /// The last sums of `background::domain_totals`.
+    pub domain_totals: watch::Sender<Arc<DomainTotals>>,
     pub local: LocalIdentity,
     pub membership: tokio::sync::Mutex<()>,
     pub stop_reason: StopReason,

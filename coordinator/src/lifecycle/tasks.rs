@@ -1,6 +1,8 @@
 //! Starts and stops Raft together with the background tasks.
 
 use crate::background::collector::Collector;
+use crate::background::domain_totals;
+use crate::background::leaf_sizes;
 use crate::background::timekeeper;
 use crate::background::version_report;
 use crate::config::MemberConfig;
@@ -42,6 +44,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic_health::server::HealthReporter;
@@ -105,6 +108,7 @@ impl Tasks {
                 reads,
                 renewals,
                 reachability: Reachability::default(),
+                domain_totals: watch::Sender::default(),
                 local,
                 membership: tokio::sync::Mutex::default(),
                 stop_reason: StopReason::default(),
@@ -128,6 +132,8 @@ impl Tasks {
         self.loops.spawn(server::health::run(self.core.clone(), health));
         self.loops.spawn(version_report::run(self.core.clone()));
         self.loops.spawn(Collector::new(self.core.clone()).run());
+        self.loops.spawn(leaf_sizes::run(self.core.clone()));
+        self.loops.spawn(domain_totals::run(self.core.clone()));
         self.loops.spawn(membership::reconciler::run(self.core.clone()));
         let core = self.core.clone();
         self.loops.spawn(async move {

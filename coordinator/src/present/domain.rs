@@ -1,11 +1,13 @@
-//! Converts a storage domain to its API message: state, workers, disk count and free space.
+//! Converts a storage domain to its API message: state, workers, disk count and space.
 
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::space::DomainTotals;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::DomainState;
 
-pub(crate) fn domain(state: &State, domain: &Domain, now_ms: u64) -> v1::Domain {
+pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_ms: u64) -> v1::Domain {
+    let totals = totals.get(&domain.id).copied().unwrap_or_default();
     let reaching = || state.workers_reaching(domain.id);
     let workers: Vec<String> = reaching().map(|worker| worker.identity.name.to_string()).collect();
     // Any worker's figures will do: workers on one file system differ only by writes in progress.
@@ -25,6 +27,8 @@ pub(crate) fn domain(state: &State, domain: &Domain, now_ms: u64) -> v1::Domain 
             .filter(|sight| sight.seen_ms > 0)
             .map_or(0, |sight| now_ms.saturating_sub(sight.seen_ms).max(1)),
         reserved_bytes: state.promised_bytes(domain.id),
+        provisioned_bytes: totals.provisioned_bytes,
+        allocated_bytes: totals.allocated_bytes,
         disks: state.disks_in(domain.id),
         workers,
         created_by: domain.created_by.to_string(),
@@ -81,7 +85,7 @@ mod tests {
     use crate::test_state::Sample;
 
     fn shown(sample: &Sample, name: &str) -> v1::Domain {
-        domain(&sample.state, sample.domain(name), sample.state.meta.clock_ms + 7_000)
+        domain(&sample.state, sample.domain(name), &DomainTotals::new(), sample.state.meta.clock_ms + 7_000)
     }
 
     #[test]

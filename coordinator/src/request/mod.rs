@@ -4,9 +4,10 @@
 //! - `mutation`: request ids, idempotent retries and dry runs.
 //! - `resolve`: looks up names and ids.
 //! - `page`: pagination.
-//! - `progress`, `worker_call`: direct calls to workers.
+//! - `measure`, `progress`, `worker_call`: direct calls to workers.
 
 pub(crate) mod call;
+pub(crate) mod measure;
 pub(crate) mod mutation;
 pub(crate) mod page;
 pub(crate) mod progress;

@@ -4,6 +4,7 @@
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::measure;
 use crate::request::resolve;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
@@ -126,6 +127,7 @@ impl Mutation {
             let plan = state.dry_run(&spec, self.under)?;
             return Ok(MutationResult { transaction: None, plan: Some(present::dry_run(state, plan)) });
         }
+        measure::before_transaction(core, state, &spec, self.under).await;
         tracing::info!(txn = %id, kind = spec.kind(), initiator = self.initiator, "proposing a transaction");
         let begin = self.command(state, id, spec);
         let answered = call.propose(Command::Begin(begin)).await?;

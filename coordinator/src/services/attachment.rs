@@ -4,6 +4,7 @@ use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use crate::request::call::answer;
+use crate::request::measure;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
@@ -101,6 +102,11 @@ impl AttachmentApi {
         }
         let begun = mutation.begin(&self.core, meant);
         let MutationResult { transaction, plan } = begun.await?;
+        if transaction.is_some()
+            && let Ok(disk) = resolve::disk(&view.state, &request.disk)
+        {
+            measure::after_guest(&self.core, disk.id).await;
+        }
         Ok(v1::DetachDiskResponse { transaction, plan })
     }
 

@@ -16,6 +16,8 @@ use sdm_proto::wire::internal::v1::GetProgressRequest;
 use sdm_proto::wire::internal::v1::GetProgressResponse;
 use sdm_proto::wire::internal::v1::InspectDomainRequest;
 use sdm_proto::wire::internal::v1::InspectDomainResponse;
+use sdm_proto::wire::internal::v1::MeasureLeavesRequest;
+use sdm_proto::wire::internal::v1::MeasureLeavesResponse;
 use sdm_proto::wire::internal::v1::PullRequest;
 use sdm_proto::wire::internal::v1::PullResponse;
 use sdm_proto::wire::internal::v1::assignment::Order;
@@ -60,6 +62,13 @@ impl WorkerDataService for Detached {
     }
 
     async fn adopt_domain(&self, _: Request<AdoptDomainRequest>) -> Result<Response<AdoptDomainResponse>, Status> {
+        Err(Status::unimplemented("not on this stage"))
+    }
+
+    async fn measure_leaves(
+        &self,
+        _: Request<MeasureLeavesRequest>,
+    ) -> Result<Response<MeasureLeavesResponse>, Status> {
         Err(Status::unimplemented("not on this stage"))
     }
 

@@ -1,5 +1,6 @@
 //! Log entries and their commands. A command is a request; `apply` decides whether it takes effect.
 
+use crate::measurement::Measurement;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::members::AnnouncedMember;
@@ -100,6 +101,8 @@ pub enum Command {
     Collect { garbage: Vec<Token> },
     /// A step in reconciling a restored cluster with its storage.
     Reconcile(Reconcile),
+    /// Records the sizes that a worker found for leaves that guests write or have written.
+    RecordMeasurements { measurements: Vec<Measurement> },
 }
 
 /// The bootstrap parameters of a cluster.
@@ -236,6 +239,7 @@ impl Command {
             Self::RetryTxn { .. } => "retry-txn",
             Self::Collect { .. } => "collect",
             Self::Reconcile(_) => "reconcile",
+            Self::RecordMeasurements { .. } => "record-measurements",
         }
     }
 }

@@ -16,7 +16,8 @@ use sdm_proto::refusal::Refusal;
 pub const FEATURE_LEVEL_MIN: u32 = 7;
 
 /// The level that protects guest data against changes made outside sdm: garbage lists its volumes, dirty images are
-/// repaired, merges in place verify their target, and volumes can be accepted and disks adopted.
+/// repaired, merges in place verify their target, volumes can be accepted and disks adopted, and the catalog follows
+/// the sizes of leaves that guests write.
 pub(crate) const GUEST_DATA_LEVEL: u32 = 8;
 
 /// The level from which volumes record a block digest.
@@ -27,7 +28,7 @@ impl Command {
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         match self {
-            Self::Reconcile(Reconcile::AdoptDisk(_)) => GUEST_DATA_LEVEL,
+            Self::Reconcile(Reconcile::AdoptDisk(_)) | Self::RecordMeasurements { .. } => GUEST_DATA_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::AcceptVolume { .. }) => GUEST_DATA_LEVEL,
             _ => FEATURE_LEVEL_MIN,
         }

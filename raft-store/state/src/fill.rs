@@ -172,6 +172,7 @@ fn put_disk(state: &mut State, number: u64, domain: DomainId, volumes: u64) -> R
         created_ms: state.meta.clock_ms,
         description: String::new(),
         template: false,
+        unmeasured_since: None,
     });
     Ok(())
 }

@@ -4,6 +4,7 @@
 //! - `state`, `tables`, `index`: the rows and the indexes derived from them.
 //! - `command`, `reply`, `apply`: the input, the output and the state machine.
 //! - `plan`, `assignments`: planned work, and the orders for workers.
+//! - `measurement`, `space`: the leaves whose sizes guests may have changed, and the sums of sizes per domain.
 //! - `dry_run`, `remedies`: previews of commands, and suggested fixes.
 //! - `encoding`, `feature_level`: the stored format and version compatibility.
 //! - `invariants`, `fill`: consistency checks, and large states for benchmarks.
@@ -19,9 +20,11 @@ pub mod feature_level;
 pub mod fill;
 pub mod index;
 pub mod invariants;
+pub mod measurement;
 mod plan;
 pub mod remedies;
 pub mod reply;
+pub mod space;
 mod state;
 pub mod tables;
 

@@ -29,6 +29,10 @@ pub struct DomainView {
     pub space_age_ms: Option<u64>,
     /// Bytes reserved for running jobs.
     pub reserved_bytes: u64,
+    /// The sum of the virtual sizes of its disks and templates.
+    pub provisioned_bytes: u64,
+    /// The space that their volumes take, as last measured.
+    pub allocated_bytes: u64,
     pub disks: u64,
     /// Live workers that can access the domain.
     pub workers: Vec<String>,
@@ -66,6 +70,8 @@ impl From<v1::Domain> for DomainView {
             free_bytes: domain.free_bytes,
             space_age_ms: Some(domain.space_age_ms).filter(|age| *age > 0),
             reserved_bytes: domain.reserved_bytes,
+            provisioned_bytes: domain.provisioned_bytes,
+            allocated_bytes: domain.allocated_bytes,
             disks: domain.disks,
             workers: domain.workers,
             created_by: domain.created_by,
@@ -112,8 +118,19 @@ impl DomainView {
 }
 
 impl Row for DomainView {
-    const HEADINGS: &'static [&'static str] =
-        &["NAME", "TYPE", "STATE", ">FREE", ">TOTAL", ">DISKS", "WORKERS", "PATH", "DETAILS"];
+    const HEADINGS: &'static [&'static str] = &[
+        "NAME",
+        "TYPE",
+        "STATE",
+        ">PROVISIONED",
+        ">ALLOCATED",
+        ">FREE",
+        ">TOTAL",
+        ">DISKS",
+        "WORKERS",
+        "PATH",
+        "DETAILS",
+    ];
     const EMPTY_TEXT: &'static str = "No storage domains found. Create one with: sdm domain create NAME --path PATH";
 
     fn cells(&self) -> Vec<String> {
@@ -121,6 +138,8 @@ impl Row for DomainView {
             self.name.clone(),
             self.r#type.clone(),
             self.state.clone(),
+            bytes_text(self.provisioned_bytes),
+            bytes_text(self.allocated_bytes),
             self.free_text(),
             self.total_text(),
             self.disks.to_string(),
@@ -139,6 +158,8 @@ impl Fields for DomainView {
             ("type", self.r#type.clone()),
             ("path", format!("{}{}", self.path, if self.local { "   (local: no mount point needed)" } else { "" })),
             ("state", format!("{}   {}", self.state, self.why())),
+            ("provisioned", bytes_text(self.provisioned_bytes)),
+            ("allocated", bytes_text(self.allocated_bytes)),
             ("free", format!("{} of {}{}", self.free_text(), self.total_text(), self.age_text())),
             ("reserved", bytes_text(self.reserved_bytes)),
             ("disks", self.disks.to_string()),

@@ -88,6 +88,7 @@ fn done_of(order: &Order, done: order::Done) -> wire::Done {
         | order::Done::Adopted
         | order::Done::Projected
         | order::Done::DomainChanged
+        | order::Done::Measured(_)
         | order::Done::Checked(_) => wire::Done::default(),
     }
 }

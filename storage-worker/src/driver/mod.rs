@@ -197,6 +197,8 @@ impl OpenHow {
     pub const READ: Self = Self { access: Access::Read, caching: Caching::Buffered };
     /// Read a volume's bytes.
     pub const READ_VOLUME: Self = Self { access: Access::Read, caching: Caching::DirectIfPossible };
+    /// Read a few bytes of a volume that a guest may be writing. A cached copy could be stale.
+    pub const READ_LIVE_VOLUME: Self = Self { access: Access::Read, caching: Caching::ReadPastCache };
 
     /// Change a volume in place by small writes.
     pub const CHANGE_VOLUME: Self = Self { access: Access::Change, caching: Caching::ReadPastCache };

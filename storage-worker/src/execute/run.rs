@@ -29,6 +29,7 @@ use crate::domain::delete_placement;
 use crate::domain::detach_domain;
 use crate::domain::format_domain;
 use crate::domain::inspect_domain;
+use crate::domain::measure_leaves;
 use crate::domain::project_placement;
 use crate::domain::read_catalog_piece;
 use crate::domain::rename_domain;
@@ -98,6 +99,7 @@ pub async fn run_on<S: Storage>(storage: &S, order: Order, mut ports: Ports) -> 
         Order::AttachDomain(order) => changed(attach_domain(storage, order).await),
         Order::FormatDomain(order) => format_domain(storage, order).await.map(Done::Deleted).map_err(Into::into),
         Order::CheckPlacements(order) => check_expected(storage, order, &ports).await,
+        Order::MeasureLeaves(order) => measure_leaves(storage, order).await.map(Done::Measured).map_err(Into::into),
     };
     match done {
         Ok(done) => Outcome::Done(done),

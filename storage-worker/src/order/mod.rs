@@ -55,6 +55,7 @@ pub enum Order {
     AttachDomain(AttachDomain),
     FormatDomain(FormatDomain),
     CheckPlacements(CheckPlacements),
+    MeasureLeaves(MeasureLeaves),
 }
 
 impl Order {
@@ -82,6 +83,7 @@ impl Order {
             Self::AttachDomain(order) => &order.domain,
             Self::FormatDomain(order) => &order.domain,
             Self::CheckPlacements(order) => &order.domain,
+            Self::MeasureLeaves(order) => &order.domain,
         }
     }
 

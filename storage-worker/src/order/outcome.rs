@@ -53,6 +53,17 @@ pub enum Done {
     CatalogRead(String, Vec<Finding>),
     /// The differences from the catalog.
     Checked(Vec<Finding>),
+    /// The sizes of the leaves that could be read.
+    Measured(Vec<LeafSizes>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeafSizes {
+    pub volume: Uuid,
+    /// 0 if a qcow2 volume has no qcow2 header.
+    pub virtual_bytes: u64,
+    pub file_bytes: u64,
+    pub allocated_bytes: u64,
 }
 
 /// The ownership of an inspected domain.

@@ -303,3 +303,17 @@ pub struct ExpectedPlacement {
     /// Its volumes, base first.
     pub volumes: Vec<VolumeSpec>,
 }
+
+/// Reads the sizes of volumes that guests may be writing. Read-only.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MeasureLeaves {
+    pub domain: DomainRoot,
+    pub leaves: Vec<LeafFile>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeafFile {
+    pub placement: Uuid,
+    pub volume: Uuid,
+    pub format: VolumeFormat,
+}

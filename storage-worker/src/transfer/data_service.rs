@@ -21,6 +21,8 @@ use sdm_proto::wire::internal::v1::GetProgressRequest;
 use sdm_proto::wire::internal::v1::GetProgressResponse;
 use sdm_proto::wire::internal::v1::InspectDomainRequest;
 use sdm_proto::wire::internal::v1::InspectDomainResponse;
+use sdm_proto::wire::internal::v1::MeasureLeavesRequest;
+use sdm_proto::wire::internal::v1::MeasureLeavesResponse;
 use sdm_proto::wire::internal::v1::PullRequest;
 use sdm_proto::wire::internal::v1::PullResponse;
 use sdm_proto::wire::internal::v1::PullVolume;
@@ -77,6 +79,14 @@ impl WorkerDataService for WorkerData {
         request: Request<AdoptDomainRequest>,
     ) -> Result<Response<AdoptDomainResponse>, Status> {
         let answer = self.inspector.adopt(request.into_inner()).await;
+        answer.map(Response::new).map_err(|refusal| to_status(&refusal))
+    }
+
+    async fn measure_leaves(
+        &self,
+        request: Request<MeasureLeavesRequest>,
+    ) -> Result<Response<MeasureLeavesResponse>, Status> {
+        let answer = self.inspector.measure(request.into_inner()).await;
         answer.map(Response::new).map_err(|refusal| to_status(&refusal))
     }
 

@@ -1,6 +1,6 @@
-//! Inspects, checks and adopts domains on a member's request, each in its own I/O process because the storage may hang.
-//! These calls need no session or token: reads change nothing, and the domain's mark refuses a late adoption by an
-//! earlier epoch.
+//! Inspects, checks, measures and adopts domains on a member's request, each in its own I/O process because the storage
+//! may hang. These calls need no session or token: reads change nothing, and the domain's mark refuses a late adoption
+//! by an earlier epoch.
 
 use crate::convert::AllowedPaths;
 use crate::convert::InvalidAssignment;
@@ -17,6 +17,9 @@ use crate::order::FoundImage;
 use crate::order::FoundKind;
 use crate::order::FoundVolume;
 use crate::order::InspectDomain;
+use crate::order::LeafFile;
+use crate::order::LeafSizes;
+use crate::order::MeasureLeaves;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::VolumeFormat;
@@ -101,11 +104,7 @@ impl Inspector {
     ) -> Result<wire::CheckPlacementsResponse, Refusal> {
         let cluster = id(&request.cluster_id, "cluster")?;
         let domain = self.root(request.domain.as_ref(), &request.pool_id, cluster, request.epoch)?;
-        if request.placements.len() > PLACEMENTS_MAX {
-            let message =
-                format!("the request has {} placements, but the limit is {PLACEMENTS_MAX}", request.placements.len());
-            return Err(Refusal::new(Class::Invalid, Reason::BadRequest, message));
-        }
+        check_count(request.placements.len())?;
         let placements = request.placements.iter().map(expected_placement);
         let placements = placements
             .collect::<Result<_, _>>()
@@ -115,6 +114,20 @@ impl Inspector {
             Done::Checked(findings) => {
                 Ok(wire::CheckPlacementsResponse { findings: findings.into_iter().map(finding).collect() })
             }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(super) async fn measure(
+        &self,
+        request: wire::MeasureLeavesRequest,
+    ) -> Result<wire::MeasureLeavesResponse, Refusal> {
+        let cluster = id(&request.cluster_id, "cluster")?;
+        let domain = self.root(request.domain.as_ref(), &request.pool_id, cluster, request.epoch)?;
+        check_count(request.leaves.len())?;
+        let leaves = request.leaves.iter().map(leaf_file).collect::<Result<_, _>>()?;
+        match self.run(Order::MeasureLeaves(MeasureLeaves { domain, leaves })).await? {
+            Done::Measured(found) => Ok(wire::MeasureLeavesResponse { leaves: found.iter().map(leaf_sizes).collect() }),
             other => Err(unexpected(&other)),
         }
     }
@@ -195,6 +208,28 @@ impl Inspector {
                     .hint("check the worker's log and retry"))
             }
         }
+    }
+}
+
+fn check_count(placements: usize) -> Result<(), Refusal> {
+    if placements > PLACEMENTS_MAX {
+        let message = format!("the request has {placements} placements, but the limit is {PLACEMENTS_MAX}");
+        return Err(Refusal::new(Class::Invalid, Reason::BadRequest, message));
+    }
+    Ok(())
+}
+
+fn leaf_file(leaf: &wire::LeafFile) -> Result<LeafFile, Refusal> {
+    let format = if leaf.qcow2 { VolumeFormat::Qcow2 } else { VolumeFormat::Raw };
+    Ok(LeafFile { placement: id(&leaf.placement_id, "placement")?, volume: id(&leaf.volume_id, "volume")?, format })
+}
+
+fn leaf_sizes(sizes: &LeafSizes) -> wire::LeafSizes {
+    wire::LeafSizes {
+        volume_id: sizes.volume.to_string(),
+        virtual_size: sizes.virtual_bytes,
+        file_size: sizes.file_bytes,
+        allocated_bytes: sizes.allocated_bytes,
     }
 }
 

@@ -83,6 +83,7 @@ impl OrderLabel {
             | Order::SendPlacement(_)
             | Order::InspectDomain(_)
             | Order::CheckPlacements(_)
+            | Order::MeasureLeaves(_)
             | Order::HashVolume(_)
             | Order::ReadCatalog(_) => Self { kind: "read", ..base },
             // These write the domain's own files and no placements.

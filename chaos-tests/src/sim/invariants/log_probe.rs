@@ -15,7 +15,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 /// Each value of the `event` field, with its coverage point.
-const EVENTS: [(&str, &str); 9] = [
+const EVENTS: [(&str, &str); 10] = [
     ("snapshot_taken", "snapshots-taken"),
     (SENDING, "snapshots-sent"),
     (VOTED, "votes-given"),
@@ -25,13 +25,14 @@ const EVENTS: [(&str, &str); 9] = [
     ("removal_finished", "removals-finished-by-another"),
     ("feature_level_raising", "levels-raised"),
     ("snapshot_write_failed", "snapshots-not-written"),
+    ("leaves_measured", "leaves-measured"),
 ];
 
 const SENDING: &str = "snapshot_sending";
 const VOTED: &str = "vote_granted";
 
-/// The only module that logs one of these events at debug level.
-const GATEWAY: &str = "sdm_coordinator::gateway::connection";
+/// The modules that log one of these events at debug level.
+const DEBUG_TARGETS: [&str; 2] = ["sdm_coordinator::gateway::connection", "sdm_coordinator::request::measure"];
 
 static STATE: Mutex<ProbeState> = Mutex::new(ProbeState { counts: BTreeMap::new(), receiver: None, votes: Vec::new() });
 
@@ -64,7 +65,7 @@ pub fn take_votes() -> Vec<Vote> {
 
 pub fn listens_to(metadata: &Metadata<'_>) -> bool {
     let level = metadata.level();
-    metadata.target().starts_with("sdm_") && (*level <= Level::INFO || metadata.target() == GATEWAY)
+    metadata.target().starts_with("sdm_") && (*level <= Level::INFO || DEBUG_TARGETS.contains(&metadata.target()))
 }
 
 pub struct LogProbe;

@@ -96,6 +96,7 @@ pub(crate) fn disk_rows(
             created_ms: state.meta.clock_ms,
             description: top.disk_description.clone(),
             template: top.role == "SHARED",
+            unmeasured_since: None,
         },
     };
     Ok((disk, volumes))

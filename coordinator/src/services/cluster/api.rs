@@ -1,5 +1,6 @@
 //! The `ClusterService` handlers. Status also answers without a quorum, and then reports that it may be stale.
 
+use crate::background::domain_totals;
 use crate::background::version_report;
 use crate::consensus::core::Core;
 use crate::consensus::divergence;
@@ -9,6 +10,7 @@ use crate::consensus::reachability::PING_TIME;
 use crate::consensus::reachability::Ping;
 use crate::membership;
 use crate::request::page::Page;
+use crate::services::cluster::space_checks::space_checks;
 use crate::services::cluster::status_checks::operator_checks;
 use crate::services::member;
 use openraft::async_runtime::WatchReceiver;
@@ -59,6 +61,7 @@ impl ClusterService for ClusterApi {
         let members = members(core, &leadership, &view, &pings);
         let mut checks = checks(&leadership, has_quorum, &members, &view.state, core.member_name().as_str());
         state_checks(&view, &mut checks);
+        checks.extend(space_checks(&view.state, &domain_totals::recent(core, &view.state)));
         let meta = &view.state.meta;
         Ok(Response::new(v1::GetStatusResponse {
             cluster_id: meta.cluster_id.map(|id| id.to_string()).unwrap_or_default(),

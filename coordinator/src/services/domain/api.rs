@@ -1,5 +1,6 @@
 //! The `DomainService` handlers.
 
+use crate::background::domain_totals;
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
@@ -82,7 +83,8 @@ impl DomainApi {
     async fn get(&self, request: v1::GetDomainRequest) -> Result<v1::GetDomainResponse, Refusal> {
         let view = Call::begin(&self.core).read().await?;
         let domain = resolve::domain(&view.state, &request.domain)?;
-        let domain = Some(present::domain(&view.state, domain, self.core.display_clock_ms(&view.state)));
+        let totals = domain_totals::recent(&self.core, &view.state);
+        let domain = Some(present::domain(&view.state, domain, &totals, self.core.display_clock_ms(&view.state)));
         Ok(v1::GetDomainResponse { domain, revision: view.state.applied_index() })
     }
 
@@ -93,7 +95,8 @@ impl DomainApi {
         let rows = state.domains.from_key(&page.first_key()).map(|(id, row)| (*id, row));
         let (rows, next) = page.take(rows, state.applied_index());
         let now_ms = self.core.display_clock_ms(state);
-        let items = rows.into_iter().map(|row| present::domain(state, row, now_ms)).collect();
+        let totals = domain_totals::recent(&self.core, state);
+        let items = rows.into_iter().map(|row| present::domain(state, row, &totals, now_ms)).collect();
         Ok(v1::ListDomainsResponse { items, page: Some(next) })
     }
 }

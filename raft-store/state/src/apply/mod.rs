@@ -23,6 +23,7 @@ pub use cluster::restore::RestoreAs;
 pub(crate) use work::preparation::hashed_volume;
 pub(crate) use work::preparation::repaired_volume;
 
+use crate::apply::disk::measurements::record_measurements;
 use crate::command::Command;
 use crate::command::Entry;
 use crate::reply::Reply;
@@ -115,6 +116,7 @@ impl State {
             Command::RetryTxn { txn, by } => self.request_retry(turn, *txn, by),
             Command::Collect { garbage } => self.collect(turn, garbage),
             Command::Reconcile(step) => self.reconcile(turn, step),
+            Command::RecordMeasurements { measurements } => record_measurements(self, turn, measurements),
         };
         outcome.unwrap_or_else(Reply::Refused)
     }

@@ -158,6 +158,11 @@ impl State {
             self.index.disk_names.remove(&old.name);
         }
         self.index.disk_names.insert(disk.name.clone(), disk.id);
+        if disk.unmeasured_since.is_some() {
+            self.index.unmeasured_disks.insert(disk.id);
+        } else {
+            self.index.unmeasured_disks.remove(&disk.id);
+        }
         self.disks.put(disk.id, disk);
     }
 
@@ -165,6 +170,7 @@ impl State {
         if let Some(disk) = self.disks.get(&id) {
             let name = disk.name.clone();
             self.index.disk_names.remove(&name);
+            self.index.unmeasured_disks.remove(&id);
             self.index.volume_users.change(VolumeUser::Disk(id), &disk.volumes, &[]);
             self.emit_disk_gone_event(&name, id);
         }

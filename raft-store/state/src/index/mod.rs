@@ -70,6 +70,8 @@ pub(crate) struct Index {
     /// Lock sets that are held.
     pub locks_held: usize,
     pub illegal_volumes: imbl::OrdSet<VolumeId>,
+    /// Disks that have not been measured since a write attachment ended.
+    pub unmeasured_disks: imbl::OrdSet<DiskId>,
     /// Rows changed by the current or last entry.
     pub touched: Vec<Touched>,
     pub txns_by_age: imbl::OrdMap<u64, TxnId>,

@@ -193,6 +193,12 @@ impl State {
         let Some(old) = self.attachments.get(&token).cloned() else { return };
         self.unindex_attachment(token);
         self.attachments.remove(&token);
+        if old.access == Access::Write
+            && !self.is_level_7()
+            && let Some(disk) = self.disks.get(&old.disk).cloned()
+        {
+            self.put_disk(Disk { unmeasured_since: Some(self.meta.applied_index), ..disk });
+        }
         let text = format!("detached from host {}", self.worker_label(old.worker));
         self.emit_event(Kind::Detached, self.disk_object(old.disk), None, text);
     }
@@ -233,7 +239,7 @@ impl State {
         self.emit_event(Kind::Attached, self.disk_object(attachment.disk), Some(attachment.txn), text);
     }
 
-    fn disk_object(&self, disk: DiskId) -> String {
+    pub(crate) fn disk_object(&self, disk: DiskId) -> String {
         self.disks.get(&disk).map_or_else(|| format!("disk/{disk}"), |row| format!("disk/{}", row.name))
     }
 

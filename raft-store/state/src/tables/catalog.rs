@@ -119,6 +119,9 @@ pub struct Disk {
     /// Permanently read-only, including the leaf: a base for linked clones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub template: bool,
+    /// The entry in which a write attachment ended, until the leaf has been measured again. Set from level 8 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmeasured_since: Option<u64>,
 }
 
 /// Format of a volume's file.

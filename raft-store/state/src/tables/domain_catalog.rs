@@ -142,7 +142,8 @@ impl State {
             contents.placements.push(placement);
             // The details of an illegal volume use this cluster's clock, so they are not exported.
             contents.volumes.extend(volumes.into_iter().map(|volume| Volume { barred: None, ..volume.clone() }));
-            contents.disks.push(disk.clone());
+            // A log index means nothing to another cluster, which may also be at level 7.
+            contents.disks.push(Disk { unmeasured_since: None, ..disk.clone() });
         }
         (contents, None)
     }

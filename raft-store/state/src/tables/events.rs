@@ -305,6 +305,7 @@ impl State {
             Some(old) if old.placement != disk.placement => {
                 (Kind::DiskChanged, format!("moved to placement {}", disk.placement))
             }
+            Some(old) if old.unmeasured_since != disk.unmeasured_since => return,
             Some(_) => (Kind::DiskChanged, "changed".to_owned()),
         };
         self.emit_event(kind, named("disk", &disk.name), None, text);

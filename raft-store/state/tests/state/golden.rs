@@ -25,6 +25,8 @@ use sdm_state::command::Under;
 use sdm_state::encoding::envelope::decode_entry;
 use sdm_state::encoding::envelope::encode_entry;
 use sdm_state::feature_level::FEATURE_LEVEL_MIN;
+use sdm_state::measurement::Measurement;
+use sdm_state::measurement::leaf_to_measure;
 use sdm_state::reply::Reply;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
@@ -319,6 +321,7 @@ fn care(world: &mut World, worker: SessionRef, domain: DomainId) {
 
     let disk = world.add_disk("w1", worker, "attached", domain);
     let other = world.add_disk("w1", worker, "read", domain);
+    let written = world.add_disk("w1", worker, "written", domain);
     let open = OpenSession { owner: SessionOwner::Client("vm".into()), ttl_ms: 5_000, nonce: "n-vm".into() };
     let Reply::Session { session, .. } = world.apply(Command::OpenSession(open)) else { panic!() };
     let attach = |disk, access, session| {
@@ -327,6 +330,11 @@ fn care(world: &mut World, worker: SessionRef, domain: DomainId) {
     };
     world.begin(attach(disk, Access::Write, Some(session)));
     world.begin(attach(other, Access::Read, None));
+    world.begin(attach(written, Access::Write, None));
+    let leaf = leaf_to_measure(&world.state, written).expect("it is attached");
+    let grown = Measurement { leaf, virtual_size: 2 << 20, file_size: 2 << 20, allocated_bytes: 4096 };
+    world.apply(Command::RecordMeasurements { measurements: vec![grown] });
+    world.begin(Spec::Attachment(AttachmentChange::Detach { disk: written, worker: None, stopped: false }));
     world.apply(Command::ExpireSessions { sessions: vec![session] });
     let detach = |stopped| Spec::Attachment(AttachmentChange::Detach { disk, worker: None, stopped });
     world.begin(detach(false));

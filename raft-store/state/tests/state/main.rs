@@ -18,6 +18,7 @@ mod fill;
 mod garbage;
 mod golden;
 mod guest_data;
+mod guest_sizes;
 mod hashes;
 mod late_writers;
 mod levels;

@@ -3,7 +3,9 @@
 //! - `changed_volumes`: a volume is modified outside sdm.
 //! - `crashed_guests`: QEMU crashes and leaves a dirty image.
 //! - `detached_domains`: oVirt uses a detached domain.
+//! - `digests`: checksums skip holes and follow each operation.
 //! - `properties`: bitmaps, preallocation, format and size across changes of a chain.
+//! - `guest_sizes`: a guest changes a leaf's allocation, and QEMU grows it.
 //! - `restored_clusters`: disks change after the backup from which the cluster is restored.
 //! - `running_guests`: QEMU has a volume open.
 
@@ -12,6 +14,7 @@ mod crashed_guests;
 mod detached_domains;
 mod digests;
 mod properties;
+mod guest_sizes;
 mod restored_clusters;
 mod running_guests;
 

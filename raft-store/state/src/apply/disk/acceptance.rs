@@ -1,9 +1,8 @@
 //! Commits `sdm volume accept`: the catalog takes the hash and the size that a worker measured.
 
 use crate::apply::ApplyContext;
+use crate::measurement::grown_size;
 use crate::state::State;
-use crate::tables::catalog::Format;
-use crate::tables::catalog::RAW_BLOCK_BYTES;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Txn;
@@ -45,13 +44,10 @@ impl State {
             let (old, new) = (hash_text(row.digest.or(row.blake3)), hash_text(result.digest.or(result.blake3)));
             self.note(txn, format!("volume {}: replaced the recorded hash {old} with {new}", row.id));
             let VolumeResult { virtual_size: found, file_size, allocated_bytes, blake3, digest, .. } = *result;
-            // A raw file is padded to whole blocks, and the padding is not growth.
-            let block = if row.format == Format::Raw { RAW_BLOCK_BYTES } else { 1 };
-            let found = found - found % block;
             // Only a leaf may grow: a layer must not be larger than the layer above it.
             let is_leaf = !disk.template && disk.volumes.last() == Some(&row.id);
-            let has_grown = is_leaf && found > row.virtual_size.next_multiple_of(block);
-            let virtual_size = if has_grown { found } else { row.virtual_size };
+            let grown = grown_size(&row, found).filter(|_| is_leaf);
+            let (has_grown, virtual_size) = (grown.is_some(), grown.unwrap_or(row.virtual_size));
             self.put_volume(Volume { virtual_size, file_size, allocated_bytes, blake3, digest, ..row });
             if has_grown {
                 self.note(txn, format!("the disk has grown to {virtual_size} bytes"));

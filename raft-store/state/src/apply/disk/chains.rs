@@ -202,6 +202,7 @@ impl State {
                 created_ms: self.meta.clock_ms,
                 description: blueprint.description.clone(),
                 template: blueprint.template,
+                unmeasured_since: None,
             },
         };
         let is_new = !self.disks.contains(&disk);

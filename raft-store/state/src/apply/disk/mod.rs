@@ -3,6 +3,7 @@
 //! - `acceptance`: records a volume's measured hash and size.
 //! - `attachments`: attaches and detaches disks.
 //! - `chains`: commits placements that were built layer by layer.
+//! - `measurements`: records the sizes of leaves that guests write.
 //! - `merge_in_place`: deletes a snapshot without a new file.
 //! - `projections`: metadata changes and their `.meta` updates.
 //! - `resize`: grows a disk in place.
@@ -10,6 +11,7 @@
 pub(crate) mod acceptance;
 pub(crate) mod attachments;
 pub(crate) mod chains;
+pub(crate) mod measurements;
 pub(crate) mod merge_in_place;
 pub(crate) mod projections;
 pub(crate) mod resize;

@@ -357,6 +357,7 @@ impl State {
             created_ms: self.meta.clock_ms,
             description: String::new(),
             template: false,
+            unmeasured_since: None,
         });
         Outcome {
             domain: Some(domain),

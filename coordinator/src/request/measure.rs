@@ -1,0 +1,99 @@
+//! Has workers measure the leaves that guests write, and proposes the results. No request fails because a measurement
+//! does: the state remembers the disk, and `background::leaf_sizes` tries again.
+
+use crate::consensus::core::Core;
+use crate::request::call::Call;
+use crate::request::worker_call;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::internal::v1 as wire;
+use sdm_state::Command;
+use sdm_state::State;
+use sdm_state::command::Under;
+use sdm_state::measurement::Leaf;
+use sdm_state::measurement::Measurement;
+use sdm_state::measurement::has_unmeasured_disks;
+use sdm_state::measurement::is_worth_recording;
+use sdm_state::measurement::leaf_to_measure;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::locks::Resource;
+use sdm_state::tables::txn::Spec;
+use std::time::Duration;
+
+/// How long a request waits for a measurement. With the lock test of a detach, it stays below a client's call timeout.
+const REQUEST_WAIT: Duration = Duration::from_secs(3);
+
+/// The worker to ask. The guest's host sees its writes first. Otherwise each `round` picks another worker, so that a
+/// faulty one does not block the leaf.
+pub(crate) fn worker_for(state: &State, leaf: &Leaf, round: usize) -> Option<WorkerId> {
+    let host = leaf.writer.filter(|id| state.workers.get(id).is_some_and(|host| host.reaches(leaf.domain)));
+    host.or_else(|| {
+        let turn = round.checked_rem(state.workers_reaching(leaf.domain).count())?;
+        state.workers_reaching(leaf.domain).nth(turn).map(|worker| worker.identity.id)
+    })
+}
+
+/// Measures leaves of one domain on one worker, and records what has changed in at most one log entry.
+pub(crate) async fn measure(core: &Core, worker: WorkerId, leaves: &[Leaf]) -> Result<(), Refusal> {
+    let Some((address, request)) = request(&core.view().state, worker, leaves) else { return Ok(()) };
+    let call = async |mut client: worker_call::WorkerClient| client.measure_leaves(request).await;
+    let found = worker_call::ask(core, worker, &address, call).await?.leaves;
+    let measurement = |leaf: &Leaf| {
+        let id = leaf.volume.to_string();
+        let &wire::LeafSizes { virtual_size, file_size, allocated_bytes, .. } =
+            found.iter().find(|sizes| sizes.volume_id == id)?;
+        Some(Measurement { leaf: *leaf, virtual_size, file_size, allocated_bytes })
+    };
+    let mut measurements: Vec<Measurement> = leaves.iter().filter_map(measurement).collect();
+    let view = core.view();
+    measurements.retain(|measurement| is_worth_recording(&view.state, measurement));
+    if !measurements.is_empty() {
+        let count = measurements.len();
+        Call::begin(core).propose(Command::RecordMeasurements { measurements }).await?;
+        tracing::debug!(event = "leaves_measured", %worker, count, "recorded the sizes of leaves");
+    }
+    Ok(())
+}
+
+fn request(state: &State, worker: WorkerId, leaves: &[Leaf]) -> Option<(String, wire::MeasureLeavesRequest)> {
+    let domain = state.domains.get(&leaves.first()?.domain)?;
+    let file = |leaf: &Leaf| wire::LeafFile {
+        placement_id: leaf.placement.to_string(),
+        volume_id: leaf.volume.to_string(),
+        qcow2: leaf.format == Format::Qcow2,
+    };
+    let request = wire::MeasureLeavesRequest {
+        domain: Some(worker_call::target(domain)),
+        pool_id: state.meta.pool_id.to_string(),
+        cluster_id: state.cluster_id().to_string(),
+        epoch: domain.adopted_epoch.unwrap_or(state.meta.epoch),
+        leaves: leaves.iter().map(file).collect(),
+    };
+    Some((state.workers.get(&worker)?.identity.address.clone(), request))
+}
+
+/// Measures the disk if that has not happened since its write attachment ended.
+pub(crate) async fn after_guest(core: &Core, disk: DiskId) {
+    let view = core.view();
+    let Some(leaf) = leaf_to_measure(&view.state, disk).filter(|leaf| leaf.writer.is_none()) else { return };
+    let Some(worker) = worker_for(&view.state, &leaf, 0) else { return };
+    let result = tokio::time::timeout(REQUEST_WAIT, Box::pin(measure(core, worker, &[leaf]))).await;
+    if !matches!(result, Ok(Ok(()))) {
+        tracing::warn!(%disk, %worker, ?result, "could not measure the disk; continuing with the request");
+    }
+}
+
+/// Makes up for a missed measurement before a transaction plans with the disk's sizes.
+pub(crate) async fn before_transaction(core: &Core, state: &State, spec: &Spec, under: Option<Under>) {
+    // These need no sizes, and already wait for a lock test while the storage hangs.
+    if !has_unmeasured_disks(state) || matches!(spec, Spec::Attachment(_) | Spec::DeleteDisk { .. }) {
+        return;
+    }
+    let Ok(plan) = state.dry_run(spec, under) else { return };
+    for resource in plan.locks.into_keys() {
+        if let Resource::Disk(disk) = resource {
+            after_guest(core, disk).await;
+        }
+    }
+}

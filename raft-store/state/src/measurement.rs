@@ -1,0 +1,123 @@
+//! Decides which leaves need measuring, and which measurements the catalog takes. A guest changes a leaf's allocation,
+//! and QEMU can grow it, so a leaf is measured while its disk is attached for writing and once more afterwards.
+//!
+//! A measurement changes nothing on the storage, so it needs no attempt: any member asks a worker and proposes the result.
+
+use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::catalog::Format;
+use crate::tables::catalog::RAW_BLOCK_BYTES;
+use crate::tables::catalog::Volume;
+use crate::tables::locks::Owner;
+use crate::tables::locks::Resource;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::ids::WorkerId;
+use serde::Deserialize;
+use serde::Serialize;
+use std::collections::BTreeSet;
+
+/// The smallest change of allocation that is worth a log entry while the guest runs.
+const CHANGE_BYTES_MIN: u64 = 16 << 20;
+
+/// A leaf that needs measuring, as the catalog has it. Its measurement is void once any of these fields has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Leaf {
+    pub disk: DiskId,
+    pub domain: DomainId,
+    pub placement: PlacementId,
+    pub volume: VolumeId,
+    pub format: Format,
+    pub virtual_size: u64,
+    /// The host that has the disk attached for writing, or `None` if that attachment has ended.
+    pub writer: Option<WorkerId>,
+    /// The entry in which the attachment began, or ended if it has.
+    pub since_index: u64,
+}
+
+/// The sizes that a worker found for a leaf.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Measurement {
+    pub leaf: Leaf,
+    /// The size that a guest sees, or 0 if the file does not state one.
+    pub virtual_size: u64,
+    pub file_size: u64,
+    pub allocated_bytes: u64,
+}
+
+/// The disk's leaf, if it needs measuring and its sizes may be changed now.
+#[must_use]
+pub fn leaf_to_measure(state: &State, id: DiskId) -> Option<Leaf> {
+    let disk = state.disks.get(&id)?;
+    let domain = state.domain_of(disk)?;
+    let attachment = state.attachments_of(id).find(|attachment| attachment.access == Access::Write);
+    let since_index = attachment.map(|attachment| attachment.token.index).or(disk.unmeasured_since)?;
+    if state.is_level_7() || state.is_suspended() || domain.state.is_hidden() || is_in_transaction(state, id, domain.id)
+    {
+        return None;
+    }
+    let Volume { id: volume, format, virtual_size, .. } = *state.volumes.get(disk.volumes.last()?)?;
+    let writer = attachment.map(|attachment| attachment.worker);
+    Some(Leaf {
+        disk: id,
+        domain: domain.id,
+        placement: disk.placement,
+        volume,
+        format,
+        virtual_size,
+        writer,
+        since_index,
+    })
+}
+
+/// Whether a running transaction has locked the disk or its whole domain. Its orders derive from the rows, which
+/// therefore must not change.
+fn is_in_transaction(state: &State, disk: DiskId, domain: DomainId) -> bool {
+    let queues = &state.index.lock_queues;
+    let locks = queues.at(&Resource::Disk(disk));
+    let mut held = locks.iter().filter_map(|id| state.locks.get(id)).filter(|lock| lock.granted.is_some());
+    queues.is_held_exclusively(&Resource::Domain(domain))
+        || held.any(|lock| matches!(lock.owner, Owner::Txn(_)) || lock.txn.is_some())
+}
+
+/// All leaves that need measuring, by rising disk id.
+#[must_use]
+pub fn leaves_to_measure(state: &State) -> Vec<Leaf> {
+    let attached = state.attachments.values().map(|attachment| attachment.disk);
+    let disks: BTreeSet<DiskId> = attached.chain(state.index.unmeasured_disks.iter().copied()).collect();
+    disks.into_iter().filter_map(|disk| leaf_to_measure(state, disk)).collect()
+}
+
+/// Whether any disk has not been measured since its write attachment ended.
+#[must_use]
+pub fn has_unmeasured_disks(state: &State) -> bool {
+    !state.index.unmeasured_disks.is_empty()
+}
+
+/// The volume's new virtual size, if `found` means that it has grown.
+pub(crate) fn grown_size(volume: &Volume, found: u64) -> Option<u64> {
+    // A raw file is padded to whole blocks, and the padding is not growth.
+    let block = if volume.format == Format::Raw { RAW_BLOCK_BYTES } else { 1 };
+    Some(found - found % block).filter(|found| *found > volume.virtual_size.next_multiple_of(block))
+}
+
+/// The leaf's row with the measured sizes, or `None` if the measurement is void.
+pub(crate) fn measured_volume(state: &State, measurement: &Measurement) -> Option<Volume> {
+    let Measurement { leaf, virtual_size: found, file_size, allocated_bytes } = *measurement;
+    let row = state.volumes.get(&leaf.volume).filter(|_| leaf_to_measure(state, leaf.disk) == Some(leaf))?;
+    // A leaf that has shrunk keeps its recorded size, so that checks report the loss.
+    let grown = grown_size(row, found).filter(|size| *size <= state.meta.settings.disk_bytes_max);
+    Some(Volume { virtual_size: grown.unwrap_or(row.virtual_size), file_size, allocated_bytes, ..row.clone() })
+}
+
+/// Whether to propose a measurement: it is the last one of an attachment, or it differs enough from the catalog.
+#[must_use]
+pub fn is_worth_recording(state: &State, measurement: &Measurement) -> bool {
+    let Some(new) = measured_volume(state, measurement) else { return false };
+    let differs = |old: &Volume| {
+        old.virtual_size != new.virtual_size || old.allocated_bytes.abs_diff(new.allocated_bytes) >= CHANGE_BYTES_MIN
+    };
+    measurement.leaf.writer.is_none() || state.volumes.get(&new.id).is_some_and(differs)
+}

@@ -1,0 +1,200 @@
+//! How the catalog follows the sizes of leaves that guests write, and the sums of sizes per domain.
+
+use crate::world;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_state::Command;
+use sdm_state::Reply;
+use sdm_state::command::OpenSession;
+use sdm_state::command::SessionOwner;
+use sdm_state::command::SessionRef;
+use sdm_state::measurement::Measurement;
+use sdm_state::measurement::is_worth_recording;
+use sdm_state::measurement::leaf_to_measure;
+use sdm_state::measurement::leaves_to_measure;
+use sdm_state::space::DiskTotals;
+use sdm_state::space::domain_totals;
+use sdm_state::tables::attachments::Access;
+use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::workers::WorkerChange;
+use world::World;
+use world::name;
+use world::worker_id;
+
+const MIB: u64 = 1 << 20;
+
+/// A worker `w1`, a domain, and a raw disk of 1 MiB that is half allocated.
+struct Scene {
+    world: World,
+    worker: SessionRef,
+    domain: DomainId,
+    disk: DiskId,
+}
+
+impl Scene {
+    fn at_level(level: u32) -> Self {
+        let mut world = World::founded_at(level);
+        let (worker, domain) = world.with_domain("w1", "d1");
+        let disk = world.add_disk("w1", worker, "vm", domain);
+        Self { world, worker, domain, disk }
+    }
+
+    fn attached() -> Self {
+        let mut scene = Self::at_level(FEATURE_LEVEL_MAX);
+        scene.attach(Access::Write, None);
+        scene
+    }
+
+    fn attach(&mut self, access: Access, session: Option<SessionRef>) {
+        let (disk, worker) = (self.disk, worker_id("w1"));
+        self.world.begin(Spec::Attachment(AttachmentChange::Attach { disk, worker, access, session }));
+    }
+
+    fn detach(&mut self) {
+        self.world.begin(Spec::Attachment(AttachmentChange::Detach { disk: self.disk, worker: None, stopped: false }));
+    }
+
+    fn commit(&mut self, spec: Spec) {
+        let txn = self.world.begin(spec);
+        while !self.world.phase(txn).is_final() {
+            self.world.work("w1", self.worker);
+        }
+        assert_eq!(self.world.phase(txn).word(), "committed");
+    }
+
+    fn measure(&self, virtual_size: u64, allocated_bytes: u64) -> Measurement {
+        let leaf = leaf_to_measure(&self.world.state, self.disk).expect("the leaf needs measuring");
+        Measurement { leaf, virtual_size, file_size: virtual_size, allocated_bytes }
+    }
+
+    /// Returns the leaf's virtual size and allocation afterwards.
+    fn record(&mut self, measurement: Measurement) -> (u64, u64) {
+        assert_eq!(self.world.apply(Command::RecordMeasurements { measurements: vec![measurement] }), Reply::Done);
+        let row = self.world.state.volumes.get(&measurement.leaf.volume).unwrap();
+        (row.virtual_size, row.allocated_bytes)
+    }
+
+    fn is_due(&self) -> bool {
+        !leaves_to_measure(&self.world.state).is_empty()
+    }
+}
+
+#[test]
+fn a_leaf_is_measured_during_a_write_attachment_and_once_afterwards() {
+    let mut scene = Scene::at_level(FEATURE_LEVEL_MAX);
+    scene.attach(Access::Read, None);
+    assert!(!scene.is_due());
+    scene.detach();
+    assert!(!scene.is_due());
+
+    scene.attach(Access::Write, None);
+    let events = scene.world.state.events.len();
+    assert_eq!(scene.record(scene.measure(MIB, 8192)), (MIB, 8192));
+    scene.detach();
+    let events = scene.world.state.events.values().skip(events);
+    assert_eq!(events.filter(|event| event.kind == sdm_state::tables::events::Kind::DiskChanged).count(), 0);
+    assert_eq!(scene.record(scene.measure(MIB, 4096)), (MIB, 4096));
+    assert!(!scene.is_due() && scene.world.state.projections.is_empty());
+}
+
+#[test]
+fn a_leaf_is_measured_after_its_host_was_fenced() {
+    let mut scene = Scene::at_level(FEATURE_LEVEL_MAX);
+    let open = OpenSession { owner: SessionOwner::Client("vm".into()), ttl_ms: 5_000, nonce: "n".into() };
+    let Reply::Session { session, .. } = scene.world.apply(Command::OpenSession(open)) else { panic!("no session") };
+    scene.attach(Access::Write, Some(session));
+    scene.world.apply(Command::ExpireSessions { sessions: vec![session, scene.worker] });
+    scene.world.begin(Spec::Worker(WorkerChange::ConfirmDown { worker: worker_id("w1"), session: scene.worker.id }));
+    assert!(scene.world.state.attachments.is_empty() && scene.is_due());
+}
+
+#[test]
+fn a_leaf_grows_within_the_limit_and_never_shrinks() {
+    let mut scene = Scene::attached();
+    let too_large = scene.world.state.meta.settings.disk_bytes_max + 4096;
+    for size in [0, 4096, MIB + 512, too_large, u64::MAX] {
+        assert_eq!(scene.record(scene.measure(size, 0)), (MIB, 0), "{size}");
+    }
+    assert_eq!(scene.record(scene.measure(2 * MIB, 0)), (2 * MIB, 0));
+    assert_eq!(scene.world.state.projections.len(), 1, "the .meta file gets the new size");
+}
+
+#[test]
+fn small_changes_are_recorded_only_when_the_attachment_ends() {
+    let mut scene = Scene::attached();
+    let is_worth =
+        |scene: &Scene, size, allocated| is_worth_recording(&scene.world.state, &scene.measure(size, allocated));
+    assert!(!is_worth(&scene, MIB, 16 * MIB) && !is_worth(&scene, 4096, MIB));
+    assert!(is_worth(&scene, MIB, 17 * MIB) && is_worth(&scene, 2 * MIB, MIB));
+    scene.detach();
+    assert!(is_worth(&scene, MIB, MIB / 2));
+}
+
+#[test]
+fn a_late_measurement_is_void() {
+    let unchanged = (MIB, MIB / 2);
+    let mut scene = Scene::attached();
+    let during = scene.measure(2 * MIB, 0);
+    scene.detach();
+    assert_eq!(scene.record(during), unchanged, "the guest may have written since");
+
+    let between = scene.measure(2 * MIB, 0);
+    scene.attach(Access::Write, None);
+    scene.detach();
+    assert_eq!(scene.record(between), unchanged, "another guest may have written since");
+
+    let before = scene.measure(2 * MIB, 0);
+    scene.world.begin(Spec::ResizeDisk { disk: scene.disk, size: 4 * MIB });
+    assert_eq!(scene.record(before), unchanged, "a transaction works with the recorded sizes");
+    scene.world.work("w1", scene.worker);
+    assert_eq!(scene.record(before), (4 * MIB, MIB / 2));
+
+    let before = scene.measure(8 * MIB, 0);
+    scene.commit(Spec::CreateSnapshot { disk: scene.disk, name: name("s1"), description: String::new() });
+    assert_eq!(scene.record(before), (4 * MIB, MIB / 2), "the volume is frozen");
+    assert!(scene.is_due());
+}
+
+#[test]
+fn level_7_neither_marks_nor_measures_a_disk() {
+    let late = Scene::attached().measure(MIB, 0);
+    let mut scene = Scene::at_level(7);
+    let row = scene.world.state.disks.get(&scene.disk).cloned();
+    scene.attach(Access::Write, None);
+    assert!(!scene.is_due());
+    assert_eq!(scene.world.refused(Command::RecordMeasurements { measurements: vec![late] }).reason, "FEATURE_LEVEL");
+    scene.detach();
+    assert_eq!(scene.world.state.disks.get(&scene.disk).cloned(), row);
+
+    scene.attach(Access::Write, None);
+    crate::levels::raise(&mut scene.world);
+    assert!(scene.is_due(), "an attachment from before the upgrade is measured");
+}
+
+#[test]
+fn a_shared_volume_counts_once_and_a_template_cannot_fill_up() {
+    let mut scene = Scene::at_level(FEATURE_LEVEL_MAX);
+    scene.commit(Spec::CopyDisk {
+        disk: scene.disk,
+        snapshot: None,
+        name: name("gold"),
+        description: String::new(),
+        to: scene.domain,
+        format: None,
+        preallocated: false,
+        collapse: true,
+        template: true,
+    });
+    let disk = scene.world.state.disk_named(&name("gold")).unwrap().id;
+    for clone in ["one", "two"] {
+        scene.commit(Spec::CloneLinked { disk, snapshot: None, name: name(clone), description: String::new() });
+    }
+    let expected = DiskTotals {
+        provisioned_bytes: 4 * MIB,
+        allocated_bytes: MIB / 2 + MIB / 2 + 2 * 4096,
+        unallocated_bytes: MIB / 2 + 2 * (MIB - 4096),
+    };
+    assert_eq!(domain_totals(&scene.world.state)[&scene.domain], expected);
+}

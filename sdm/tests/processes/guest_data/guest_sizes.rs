@@ -1,0 +1,134 @@
+//! The catalog follows the size and the allocation of a leaf that a guest writes.
+
+use super::Site;
+use crate::cluster::text_of;
+use crate::host::Stopped;
+use crate::host::open_in_qemu;
+use crate::host::run;
+use crate::host::text;
+use crate::host::until;
+use serde_json::Value;
+
+const MIB: u64 = 1 << 20;
+
+fn number(value: &Value, key: &str) -> u64 {
+    value[key].as_u64().unwrap_or_else(|| panic!("{key} is no number in {value}"))
+}
+
+/// The leaf's virtual size and allocation, according to the catalog and to qemu-img.
+fn sizes(site: &Site, disk: &str) -> [(u64, u64); 2] {
+    let leaf = site.volumes(disk).pop().expect("a leaf");
+    let info =
+        run("qemu-img", &["info", "-U", "--output=json", "-f", text_of(&leaf, "format"), text_of(&leaf, "path")]);
+    let info: Value = serde_json::from_str(&info).expect("qemu-img prints JSON");
+    [
+        (number(&leaf, "virtual_size"), number(&leaf, "allocated_bytes")),
+        (number(&info, "virtual-size"), number(&info, "actual-size")),
+    ]
+}
+
+#[test]
+fn a_detach_records_what_the_guest_wrote_and_discarded() {
+    let Some(site) = Site::start() else { return };
+    let reserved = |disk: &str| number(&site.done(&format!("disk move {disk} --to bulk --dry-run")), "reserved_bytes");
+    for format in ["qcow2", "raw"] {
+        site.done(&format!("disk create {format} --domain fast --size 256MiB --format {format}"));
+        site.guest(format, &["write -P 1 0 48M"]);
+        let [catalog, qemu] = sizes(&site, format);
+        assert_eq!(catalog, qemu);
+        assert!(reserved(format) >= 48 * MIB);
+    }
+    site.done("disk attach raw --host host-1");
+    run("qemu-io", &["-f", "raw", "-d", "unmap", "-c", "discard 1M 47M", text(&site.leaf("raw"))]);
+    site.done("disk detach raw");
+    assert!(reserved("raw") < 8 * MIB);
+
+    let domain = site.done("domain show fast");
+    assert_eq!(number(&domain, "provisioned_bytes"), 512 * MIB);
+    assert_eq!(number(&domain, "allocated_bytes"), sizes(&site, "qcow2")[1].1 + sizes(&site, "raw")[1].1);
+}
+
+#[test]
+fn a_disk_that_qemu_grew_gets_its_new_size_and_can_be_merged() {
+    let Some(site) = Site::start() else { return };
+    for (disk, format, how) in [("a", "qcow2", ""), ("b", "raw", ""), ("c", "qcow2", " --in-place")] {
+        site.done(&format!("disk create {disk} --domain fast --size 64MiB --format {format}"));
+        // The first growth is that of the base, and the second that of a layer.
+        site.guest(disk, &["truncate 96M", "write -P 2 90M 1M"]);
+        site.done(&format!("snapshot create {disk} first"));
+        site.guest(disk, &["truncate 128M", "write -P 3 120M 1M"]);
+        site.done("gc run");
+        site.done(&format!("snapshot delete {disk} first{how}"));
+        assert_eq!(sizes(&site, disk).map(|(size, _)| size), [128 * MIB; 2]);
+        site.assert_holds(disk, "2 90M 1M");
+        site.assert_holds(disk, "3 120M 1M");
+        run("qemu-img", &["check", text(&site.leaf(disk))]);
+    }
+    site.done("domain check fast --hash");
+}
+
+#[test]
+fn a_raw_disk_does_not_take_its_size_from_a_header_that_the_guest_wrote() {
+    let Some(site) = Site::start() else { return };
+    let header = site.cluster.path("header");
+    run("qemu-img", &["create", "-q", "-f", "qcow2", text(&header), "1T"]);
+    site.done("disk create vm --domain fast --size 64MiB --format raw");
+    site.guest("vm", &[&format!("write -s {} 0 64k", text(&header))]);
+    assert_eq!(sizes(&site, "vm")[0].0, 64 * MIB);
+}
+
+#[test]
+fn a_detach_completes_without_a_measurement_and_the_next_operation_makes_up_for_it() {
+    let Some(site) = Site::start() else { return };
+    site.done("disk create vm --domain fast --size 64MiB --format qcow2");
+    site.done("disk attach vm --host host-1");
+    run("qemu-io", &["-f", "qcow2", "-c", "truncate 128M", "-c", "write -P 3 120M 1M", text(&site.leaf("vm"))]);
+    let stopped = Stopped::new(vec![site.cluster.pid("host-1")]);
+    site.done("disk detach vm --stopped --reason checked");
+    assert_eq!(sizes(&site, "vm")[0].0, 64 * MIB);
+    stopped.go_on();
+    until("the worker reaches the domain", || match site.sdm.run(&["snapshot", "create", "vm", "first"]) {
+        finished if finished.code == 0 => Ok(()),
+        finished => Err(finished.stderr),
+    });
+    assert_eq!(number(&site.volumes("vm")[0], "virtual_size"), 128 * MIB);
+    site.assert_holds("vm", "3 120M 1M");
+}
+
+/// Takes 30 s, the pause between two rounds of measurements.
+#[test]
+fn a_running_guest_and_a_disk_from_a_lost_host_are_measured_in_the_background() {
+    let Some(mut site) = Site::start() else { return };
+    for disk in ["running", "ended"] {
+        site.done(&format!("disk create {disk} --domain fast --size 64MiB --format qcow2"));
+        site.done(&format!("disk attach {disk} --host host-1"));
+    }
+    run("qemu-io", &["-f", "qcow2", "-c", "write -P 1 0 1M", text(&site.leaf("ended"))]);
+    let options = ["-f", "qcow2", "-c", "truncate 128M", "-c", "write -P 1 0 48M", "-c", "flush"];
+    let mut qemu = open_in_qemu(&site.leaf("running"), &options, &site.cluster.path("qemu.log"));
+    site.cluster.kill("host-1");
+    site.done("disk detach ended --stopped --reason checked");
+    site.cluster.start_node("host-1");
+    until("the catalog has the sizes that qemu-img reports", || {
+        let found = ["running", "ended"].map(|disk| sizes(&site, disk));
+        if found.iter().all(|[catalog, qemu]| catalog == qemu) { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+    let meta = site.leaf("running").with_extension("meta");
+    until("the .meta file has the new size", || {
+        let text = std::fs::read_to_string(&meta).expect("the .meta file is there");
+        if text.contains(&format!("CAP={}", 128 * MIB)) { Ok(()) } else { Err(text) }
+    });
+    assert!(qemu.has_ended().is_none(), "{}", qemu.read_log());
+}
+
+#[test]
+fn status_warns_while_guests_can_write_more_than_is_free() {
+    let Some(site) = Site::start() else { return };
+    let is_overcommitted = || site.done("status")["checks"].to_string().contains("DOMAIN_OVERCOMMITTED");
+    assert!(!is_overcommitted());
+    let size = number(&site.done("domain show fast"), "total_bytes").next_multiple_of(MIB);
+    site.done(&format!("disk create thin --domain fast --size {}MiB --format qcow2", size / MIB));
+    assert!(is_overcommitted());
+    site.done("disk delete thin");
+    assert!(!is_overcommitted());
+}
