@@ -464,7 +464,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
             below = Some(known.volume.to_string());
         }
         let mut chain = builder.finish(beneath);
-        chain.blake3 = !spec.verification.digest_only;
+        (chain.blake3, chain.may_share_blocks) = (!spec.verification.digest_only, !spec.preallocated);
         // A copy is another disk, which has no backups yet.
         let bitmaps = merged_bitmaps(if sources.is_superseded { layers.as_slice() } else { &[] }, beneath)?;
         if spec.format == VolumeFormat::Raw {
@@ -494,9 +494,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         let target = new_volume(self.attempt, spec, self.ports, &progress).await?;
         let ports = FlattenPorts { progress: &progress, cancel: &self.ports.cancel };
         let written = match spec.format {
-            VolumeFormat::Raw => {
-                flatten_to_raw(chain, target.clone(), virtual_bytes, spec.preallocated, threads, ports).await?
-            }
+            VolumeFormat::Raw => flatten_to_raw(chain, target.clone(), virtual_bytes, threads, ports).await?,
             VolumeFormat::Qcow2 => {
                 let backing = self.backing(index);
                 flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), threads, ports).await?

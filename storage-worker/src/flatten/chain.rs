@@ -153,7 +153,7 @@ impl<F: DomainFile> ChainBuilder<F> {
     /// The chain; its first `beneath` layers stay.
     #[must_use]
     pub fn finish(self, beneath: usize) -> Chain<F> {
-        Chain { layers: self.layers, bytes: Arc::new(self.bytes), beneath, blake3: true }
+        Chain { layers: self.layers, bytes: Arc::new(self.bytes), beneath, blake3: true, may_share_blocks: true }
     }
 }
 
@@ -186,6 +186,8 @@ pub struct Chain<F> {
     beneath: usize,
     /// Whether the BLAKE3 of the result is computed, in addition to its digest.
     pub blake3: bool,
+    /// A preallocated target must not share blocks, because a write to a shared block needs new space.
+    pub may_share_blocks: bool,
 }
 
 impl<F: DomainFile> Chain<F> {

@@ -44,10 +44,11 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
     }
     let (layers, pool) = (chain.bytes(), BufferPool::default());
     let zeros = if backing.is_some() { Zeros::Zero } else { Zeros::Unallocated };
-    let (mut sources, blake3) = (SourceCheck::new(layers.clone(), virtual_bytes, threads, ports), chain.blake3);
+    let mut sources = SourceCheck::new(layers.clone(), virtual_bytes, threads, ports);
+    let stream = Stream::new(target, &chain, threads);
     let mut planner = Planner::new(chain, virtual_bytes);
     let mut reading: Pipeline<Result<UnitRead, FlattenError>> = Pipeline::new(threads);
-    let mut image = Image::new(Stream::new(target, layers.clone(), threads, blake3), virtual_bytes).await?;
+    let mut image = Image::new(stream, virtual_bytes).await?;
     let mut is_planned = false;
     loop {
         while !is_planned && !reading.is_full() {

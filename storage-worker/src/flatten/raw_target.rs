@@ -25,8 +25,7 @@ use super::units::UnitRead;
 use super::units::Zeros;
 use super::units::read_unit;
 
-/// Writes the guest data of all layers to `target`, a new and empty file of `bytes` bytes. A preallocated target must
-/// not share blocks, because a write to a shared block needs new space.
+/// Writes the guest data of all layers to `target`, a new and empty file of `bytes` bytes.
 ///
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.
@@ -34,7 +33,6 @@ pub async fn flatten_to_raw<F: DomainFile>(
     chain: Chain<F>,
     target: Arc<F>,
     bytes: u64,
-    is_reserved: bool,
     threads: usize,
     ports: FlattenPorts<'_>,
 ) -> Result<Flattened, FlattenError> {
@@ -42,10 +40,7 @@ pub async fn flatten_to_raw<F: DomainFile>(
         return Err(FlattenError::Order("a raw volume cannot have a backing file".to_owned()));
     }
     target.extend_to(bytes).map_err(|error| FlattenError::target(error, bytes))?;
-    let (layers, sharing) = (chain.bytes(), Sharing::default());
-    if is_reserved {
-        sharing.refuse();
-    }
+    let (layers, sharing) = (chain.bytes(), Sharing::new(chain.may_share_blocks));
     let hashing = Hashing::of_file(bytes, chain.blake3);
     let mut sources = SourceCheck::new(layers.clone(), bytes, threads, ports);
     let (mut planner, mut hasher) = (Planner::new(chain, bytes), FileHasher::new(hashing));

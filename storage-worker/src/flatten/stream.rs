@@ -22,6 +22,7 @@ use crate::driver::DomainFile;
 use crate::driver::StorageError;
 use crate::order::Checksums;
 
+use super::Chain;
 use super::FlattenError;
 use super::Flattened;
 use super::chain::LayerBytes;
@@ -32,15 +33,19 @@ use super::units::Origin;
 const ENDLESS: u64 = u64::MAX / 2;
 
 /// Whether reflinks work between these files: assumed until one fails. Clones share the flag.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(super) struct Sharing(Arc<AtomicBool>);
 
 impl Sharing {
+    pub fn new(is_allowed: bool) -> Self {
+        Self(Arc::new(AtomicBool::new(!is_allowed)))
+    }
+
     fn is_refused(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
-    pub fn refuse(&self) {
+    fn refuse(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
@@ -116,17 +121,17 @@ pub(super) struct Stream<F> {
 }
 
 impl<F: DomainFile> Stream<F> {
-    pub fn new(target: Arc<F>, layers: Arc<Vec<LayerBytes<F>>>, threads: usize, blake3: bool) -> Self {
+    pub fn new(target: Arc<F>, chain: &Chain<F>, threads: usize) -> Self {
         let pool = BufferPool::default();
         let filling = UnitBuffer { buffer: pool.take(), filled: 0, origins: Vec::new() };
         Self {
             target,
-            layers,
-            sharing: Sharing::default(),
+            layers: chain.bytes(),
+            sharing: Sharing::new(chain.may_share_blocks),
             pool,
             pipeline: Pipeline::new(threads),
             digest: DigestTree::default(),
-            tree: blake3.then(|| TreeHash::new(ENDLESS)),
+            tree: chain.blake3.then(|| TreeHash::new(ENDLESS)),
             index: 0,
             filling,
             first: None,

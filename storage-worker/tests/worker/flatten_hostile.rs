@@ -83,7 +83,7 @@ async fn flatten_file<S: Storage>(
     let bytes = chain.virtual_bytes().next_multiple_of(4096);
     let ports = FlattenPorts { progress: &|_, _| {}, cancel: &cancel };
     if to_raw {
-        flatten_to_raw(chain, target, bytes, false, driver.io_threads(), ports).await
+        flatten_to_raw(chain, target, bytes, driver.io_threads(), ports).await
     } else {
         flatten_to_qcow2(chain, target, bytes, None, driver.io_threads(), ports).await
     }

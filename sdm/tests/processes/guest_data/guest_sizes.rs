@@ -132,3 +132,14 @@ fn status_warns_while_guests_can_write_more_than_is_free() {
     site.done("disk delete thin");
     assert!(!is_overcommitted());
 }
+
+#[test]
+fn raw_disk_grown_by_one_sector_keeps_its_tail_through_snapshot_and_merge() {
+    let Some(site) = Site::start() else { return };
+    site.done("disk create vm --domain fast --size 1MiB --format raw");
+    site.guest("vm", &["truncate 1049088", "write -P 8 1M 512"]);
+    for line in ["snapshot create vm first", "snapshot delete vm first"] {
+        site.done(line);
+        site.assert_holds("vm", "8 1M 512");
+    }
+}

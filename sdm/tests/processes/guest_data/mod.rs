@@ -13,8 +13,8 @@ mod changed_volumes;
 mod crashed_guests;
 mod detached_domains;
 mod digests;
-mod properties;
 mod guest_sizes;
+mod properties;
 mod restored_clusters;
 mod running_guests;
 
