@@ -459,8 +459,8 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
                 builder.beneath(file, format, cancel)?;
             } else {
                 builder.flattened(file, format, cancel)?;
-                builder.expect_digest(known.recorded.digest);
             }
+            builder.expect_digest(known.recorded.digest.filter(|_| position >= beneath));
             below = Some(known.volume.to_string());
         }
         let mut chain = builder.finish(beneath);
@@ -470,7 +470,9 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         if spec.format == VolumeFormat::Raw {
             bitmaps.require_empty()?;
         }
-        let asked = spec.virtual_bytes.unwrap_or(chain.virtual_bytes());
+        // The catalog rounds down the size of a raw file that QEMU has grown.
+        let is_rounded_down = |asked: &u64| *asked == chain.virtual_bytes() / RAW_ALIGNMENT * RAW_ALIGNMENT;
+        let asked = spec.virtual_bytes.filter(|asked| !is_rounded_down(asked)).unwrap_or(chain.virtual_bytes());
         require_size(asked)?;
         let granularity = if spec.format == VolumeFormat::Raw { RAW_ALIGNMENT } else { 512 };
         let virtual_bytes = asked.next_multiple_of(granularity);

@@ -9,6 +9,9 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
@@ -194,6 +197,16 @@ impl Volume {
     pub(crate) fn differs_from(&self, result: &VolumeResult) -> bool {
         let pairs = [self.blake3.zip(result.blake3), self.digest.zip(result.digest)];
         pairs.into_iter().flatten().any(|(recorded, found)| recorded != found)
+    }
+
+    /// Refuses the result of a worker of the first release, which reports only BLAKE3, if it could not verify this source.
+    pub(crate) fn require_verified(&self, result: &VolumeResult) -> Result<(), Refusal> {
+        if self.digest.is_none() || self.blake3.is_some() || result.digest.is_some() || result.blake3.is_none() {
+            return Ok(());
+        }
+        let message = format!("the worker is too old to verify the digest of volume {}", self.id);
+        Err(Refusal::new(Class::Precondition, Reason::FeatureLevel, message)
+            .hint("upgrade the workers (sdm worker list), then retry with a new request id"))
     }
 
     /// Records the checksums that a worker computed.

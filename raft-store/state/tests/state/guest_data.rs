@@ -191,6 +191,22 @@ fn digests_are_recorded_from_level_8_and_verified() {
 }
 
 #[test]
+fn an_old_worker_cannot_commit_a_read_of_a_volume_that_has_only_a_digest() {
+    let mut scene = Scene::new();
+    let Volume { id: volume, virtual_size, file_size, allocated_bytes, .. } = *scene.volume(scene.chain()[0]);
+    let (accept, export) = (Spec::AcceptVolume { disk: scene.disk, volume }, Spec::ExportDisk { disk: scene.disk });
+    let mut run = |spec, blake3, digest| {
+        let txn = scene.world.begin(spec);
+        let volumes = vec![VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3, digest }];
+        let token = scene.step(txn).token;
+        scene.world.report(scene.worker, token, Report::Done { volumes, bytes: 5 });
+        scene.world.phase(txn).word()
+    };
+    assert_eq!(run(accept, None, Some([5; 32])), "committed");
+    assert_eq!(run(export, Some([6; 32]), None), "aborted");
+}
+
+#[test]
 fn a_deletion_names_the_volumes_of_its_placement_and_which_of_them_are_live() {
     let mut scene = Scene::new();
     scene.commit(scene.snapshot("s1"));

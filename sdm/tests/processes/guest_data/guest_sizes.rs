@@ -138,6 +138,8 @@ fn raw_disk_grown_by_one_sector_keeps_its_tail_through_snapshot_and_merge() {
     let Some(site) = Site::start() else { return };
     site.done("disk create vm --domain fast --size 1MiB --format raw");
     site.guest("vm", &["truncate 1049088", "write -P 8 1M 512"]);
+    site.done("disk copy vm copy --format qcow2");
+    site.assert_holds("copy", "8 1M 512");
     for line in ["snapshot create vm first", "snapshot delete vm first"] {
         site.done(line);
         site.assert_holds("vm", "8 1M 512");

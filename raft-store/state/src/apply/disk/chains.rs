@@ -43,8 +43,12 @@ impl State {
     ) {
         let (Some(blueprint), Some(marker)) = (self.blueprint(&txn), txn.marker.take()) else { return };
         let placement = attempt.token.placement(self.cluster_id());
-        let built =
-            Built { domain: blueprint.target, placement, token: attempt.token, marker, volumes: volumes.to_vec() };
+        let mut volumes = volumes.to_vec();
+        if self.is_level_7() {
+            // An older member would drop the field.
+            volumes.iter_mut().for_each(|volume| volume.digest = None);
+        }
+        let built = Built { domain: blueprint.target, placement, token: attempt.token, marker, volumes };
         txn.built.push(built);
         txn.stage += 1;
         txn.preparation = None;
@@ -121,6 +125,12 @@ impl State {
                 return Err(Refusal::new(Class::Internal, Reason::HashMismatch, message)
                     .hint("the volume's data changed on storage; the source was not modified"));
             }
+            let flattened = if let From::Flatten(volumes) = &layer.from { volumes.as_slice() } else { &[] };
+            source
+                .iter()
+                .chain(flattened)
+                .filter_map(|id| self.volumes.get(id))
+                .try_for_each(|row| row.require_verified(result))?;
             // A child must not end before its parent, and a guest must not lose the end of its disk.
             if result.virtual_size < layer.volume.virtual_size {
                 let message = format!(

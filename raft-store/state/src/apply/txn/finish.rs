@@ -271,6 +271,7 @@ impl State {
                 return Err(Refusal::new(Class::Internal, Reason::HashMismatch, message)
                     .hint("its data changed on the storage; this transaction did not modify the source"));
             }
+            self.volumes.get(&result.volume).map_or(Ok(()), |row| row.require_verified(result))?;
         }
         Ok(())
     }
