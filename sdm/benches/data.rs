@@ -62,7 +62,9 @@ impl Image {
         let mut data = vec![0; self.run as usize];
         for at in (0..=self.bytes - self.run).step_by(self.step as usize) {
             blake3::Hasher::new().update(&at.to_le_bytes()).finalize_xof().fill(&mut data);
-            data.iter_mut().for_each(|byte| *byte &= self.mask);
+            if self.mask != u8::MAX {
+                data.iter_mut().for_each(|byte| *byte &= self.mask);
+            }
             file.write_all_at(&data, at).expect("its data");
         }
     }

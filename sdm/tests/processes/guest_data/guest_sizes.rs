@@ -62,7 +62,10 @@ fn a_disk_that_qemu_grew_gets_its_new_size_and_can_be_merged() {
         assert_eq!(sizes(&site, disk).map(|(size, _)| size), [128 * MIB; 2]);
         site.assert_holds(disk, "2 90M 1M");
         site.assert_holds(disk, "3 120M 1M");
-        run("qemu-img", &["check", text(&site.leaf(disk))]);
+        assert_eq!(site.volumes(disk)[0]["format"], format);
+        if format == "qcow2" {
+            run("qemu-img", &["check", text(&site.leaf(disk))]);
+        }
     }
     site.done("domain check fast --hash");
 }
