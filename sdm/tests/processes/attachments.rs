@@ -69,10 +69,10 @@ fn readers_share_a_disk_with_read_operations() {
     for host in ["host-1", "host-2"] {
         sdm.done(&["disk", "attach", "web-01", "--host", host, "--read-only"]);
     }
-    sdm.refused(&["disk", "attach", "web-01", "--host", "host-1"]).says(4, "ALREADY_ATTACHED", &["reading"]);
+    sdm.refused(&["disk", "attach", "web-01", "--host", "host-1"]).says(4, "ALREADY_ATTACHED", &["read-only"]);
     sdm.refused(&["disk", "detach", "web-01"]).says(2, "HOST_NEEDED", &["2 hosts"]);
     sdm.done(&["disk", "copy", "web-01", "web-02", "--to", "shelf-2"]);
-    sdm.refused(&["disk", "delete", "web-01"]).says(5, "ATTACHED", &["reading"]);
+    sdm.refused(&["disk", "delete", "web-01"]).says(5, "ATTACHED", &["read-only"]);
     for host in ["host-1", "host-2"] {
         sdm.done(&["disk", "detach", "web-01", "--host", host]);
     }

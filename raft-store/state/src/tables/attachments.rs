@@ -264,15 +264,15 @@ impl State {
         let seconds = self.meta.clock_ms.saturating_sub(attachment.since_ms) / 1000;
         let whose = match &attachment.owner {
             AttachmentOwner::Session { id, .. } => format!("for session {id}"),
-            AttachmentOwner::Durable => "durably".to_owned(),
+            AttachmentOwner::Durable => "persistent".to_owned(),
         };
-        let why = if attachment.why.is_empty() { String::new() } else { format!(" ({})", attachment.why) };
-        let by = if attachment.by.is_empty() { String::new() } else { format!(" by {}", attachment.by) };
+        let why = if attachment.why.is_empty() { String::new() } else { format!(", reason: {}", attachment.why) };
+        let by = if attachment.by.is_empty() { String::new() } else { format!(", by {}", attachment.by) };
         let unfenced = if attachment.is_unfenced() { ", unfenced since that session ended" } else { "" };
         format!(
-            "attached to host {} for {} for {seconds} s, {whose}{by}{why}{unfenced}",
+            "attached to host {} ({}, {whose}{by}, {seconds} s ago{why}{unfenced})",
             self.worker_label(attachment.worker),
-            if attachment.access == Access::Write { "writing" } else { "reading" },
+            if attachment.access == Access::Write { "read-write" } else { "read-only" },
         )
     }
 

@@ -114,7 +114,7 @@ fn operations_on_attached_disk_are_refused_with_holder_and_hint() {
         let refusal = world.refusal_of(id);
         assert_eq!(refusal.reason, "ATTACHED", "{}", spec.kind());
         assert!(
-            refusal.message.as_str().contains("host w2") && refusal.message.as_str().contains("durably"),
+            refusal.message.as_str().contains("host w2") && refusal.message.as_str().contains("persistent"),
             "{refusal}"
         );
         assert!(refusal.hint.as_str().contains("sdm disk detach a --host w2"), "{refusal}");
