@@ -31,7 +31,7 @@ use uuid::Uuid;
 
 const MIB: u64 = 1 << 20;
 
-/// Cuts the power at each call of an order that changes volume 2, which lies over volume 1.
+/// Cuts the power at each call of an order that changes volume 2, which is backed by volume 1.
 async fn cut_at_each_call(order: impl Fn(&DomainRoot) -> Order) {
     let _alone = ALONE.lock().await;
     if !has_qemu_img("bitmaps_survive_power_cuts") {

@@ -76,7 +76,7 @@ impl<'f, F: DomainFile> BitmapSet<'f, F> {
         Self { planned: recording.map(PlannedBitmap::empty_like).collect() }
     }
 
-    /// The bitmaps of the layer that replaces `merged` and lies over `beneath`. Both lists are base first.
+    /// The bitmaps of the layer that replaces `merged` and is backed by `beneath`. Both lists are base first.
     #[must_use]
     pub fn merged(beneath: &[LayerBitmaps<'f, F>], merged: &[LayerBitmaps<'f, F>]) -> Self {
         let names: BTreeSet<&Vec<u8>> = merged.iter().flat_map(|layer| layer.by_name.keys()).collect();
