@@ -1,5 +1,6 @@
 //! Builds a placement layer by layer from hard links, new volumes, byte copies and flattened layers.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use uuid::Uuid;
@@ -251,6 +252,13 @@ impl<'o, F: DomainFile> Sources<'o, F> {
         Ok(BitmapSet::inherited(&frozen).store(file, Backing::Named(&leaf.volume.to_string()), &ports.cancel)?)
     }
 
+    /// The bitmaps of the volume that replaces these layers. A copy is another disk, which has no backups yet.
+    fn merged_bitmaps(&self, replaced: Range<usize>) -> Result<BitmapSet<'_, F>, OrderError> {
+        let layers = self.chain.volumes.iter().zip(&self.files).filter(|_| self.is_superseded);
+        let layers: Vec<_> = layers.map_while(|(known, open)| Some((known, open.as_ref()?.file.as_ref()))).collect();
+        merged_bitmaps(&layers, replaced)
+    }
+
     fn position(&self, volume: Uuid) -> Result<usize, OrderError> {
         position(self.chain, volume)
     }
@@ -446,10 +454,9 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         let beneath = self.beneath(index, volumes, sources)?;
         let mut builder = ChainBuilder::default();
         let taken = sources.chain.volumes.iter().take(beneath + volumes.len()).enumerate();
-        let (mut below, mut layers) = (None::<String>, Vec::new());
+        let mut below = None::<String>;
         for (position, known) in taken {
             let (_, open) = sources.get(known.volume)?;
-            layers.push((known, open.file.as_ref()));
             let format = match known.format {
                 VolumeFormat::Raw => LayerFormat::Raw,
                 VolumeFormat::Qcow2 => LayerFormat::Qcow2 { backing: below.as_deref() },
@@ -465,8 +472,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         }
         let mut chain = builder.finish(beneath);
         (chain.blake3, chain.may_share_blocks) = (!spec.verification.digest_only, !spec.preallocated);
-        // A copy is another disk, which has no backups yet.
-        let bitmaps = merged_bitmaps(if sources.is_superseded { layers.as_slice() } else { &[] }, beneath)?;
+        let bitmaps = sources.merged_bitmaps(beneath..beneath + volumes.len())?;
         if spec.format == VolumeFormat::Raw {
             bitmaps.require_empty()?;
         }

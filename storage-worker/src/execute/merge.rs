@@ -64,7 +64,7 @@ pub(crate) async fn merge_in_place<S: Storage>(
         return Err(invalid(format!("raw volume {} cannot have a backing file", child.volume)));
     }
     let domain = Domain::open(storage, &order.domain).await?;
-    domain.require_placement(order.placement, &order.token).await?;
+    let mark = domain.require_placement(order.placement, &order.token).await?;
     if order.settle_only {
         let file = open_to_change(&domain, order.placement, child.volume).await?;
         return report(&file, child.volume);
@@ -78,7 +78,12 @@ pub(crate) async fn merge_in_place<S: Storage>(
         // The rebase cannot be undone, so check that it will succeed before writing anything.
         let below = beneath.last().map(|known| backing_file(known.volume, known.format));
         qcow2::check_rebase(&file, Backing::Named(&gone.volume.to_string()), below.as_ref())?;
-        let merged = merge_into(&domain, order.placement, (beneath, gone), (child, &file), ports).await;
+        // The order's chain ends with the child. Every volume that has a parent is qcow2.
+        let above = mark.volumes.iter().map(|report| report.volume).skip_while(|id| *id != child.volume).skip(1);
+        let above: Vec<_> = above
+            .map(|volume| SourceVolume { volume, format: VolumeFormat::Qcow2, recorded: Default::default() })
+            .collect();
+        let merged = merge_into(&domain, order.placement, (beneath, gone), (child, &file), &above, ports).await;
         if merged.is_err() {
             // No write may reach the storage after the error has been reported.
             settle(&file)?;
@@ -104,6 +109,7 @@ async fn merge_into<D: DomainDriver>(
     placement: Uuid,
     (beneath, gone): (&[SourceVolume], &SourceVolume),
     (known_child, child): (&SourceVolume, &D::File),
+    above: &[SourceVolume],
     ports: &Ports,
 ) -> Result<(), OrderError> {
     let mut builder = ChainBuilder::default();
@@ -124,9 +130,12 @@ async fn merge_into<D: DomainDriver>(
         }
         below = Some(known.volume.to_string());
     }
-    let layers: Vec<_> =
-        files.iter().map(|(known, file)| (*known, file.as_ref())).chain([(known_child, child)]).collect();
-    let bitmaps = merged_bitmaps(&layers, beneath.len())?;
+    for known in above {
+        files.push((known, open_volume(domain, placement, known.volume).await?));
+    }
+    let mut layers: Vec<_> = files.iter().map(|(known, file)| (*known, file.as_ref())).collect();
+    layers.insert(beneath.len() + 1, (known_child, child));
+    let bitmaps = merged_bitmaps(&layers, beneath.len()..beneath.len() + 2)?;
     let reader = domain.open_volume(placement, known_child.volume).await?;
     let chain = builder.finish(beneath.len());
     let advance = ProgressTracker::new(ports, chain.virtual_bytes());

@@ -1,5 +1,7 @@
 //! Gives a qcow2 volume the properties that copying guest data does not carry: dirty bitmaps and preallocation.
 
+use std::ops::Range;
+
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use crate::driver::DomainFile;
@@ -15,20 +17,24 @@ use crate::volume::qcow2::LayerBitmaps;
 use crate::volume::reserve_all;
 use sdm_proto::reason::Reason;
 
-/// The bitmaps of the layer that replaces all of a chain's `layers` but the first `beneath`.
+/// The bitmaps of the layer that replaces those of a chain's `layers` that are in `replaced`.
 pub(crate) fn merged_bitmaps<'f, F: DomainFile>(
     layers: &[(&SourceVolume, &'f F)],
-    beneath: usize,
+    replaced: Range<usize>,
 ) -> Result<BitmapSet<'f, F>, OrderError> {
-    let (mut kept, mut merged, mut below) = (Vec::new(), Vec::new(), None::<String>);
+    let (mut beneath, mut merged, mut above, mut below) = (Vec::new(), Vec::new(), Vec::new(), None::<String>);
     for (position, (known, file)) in layers.iter().enumerate() {
         if known.format == VolumeFormat::Qcow2 {
             let found = LayerBitmaps::read(*file, below.as_deref().map_or(Backing::None, Backing::Named))?;
-            if position < beneath { kept.push(found) } else { merged.push(found) }
+            match position {
+                _ if position < replaced.start => beneath.push(found),
+                _ if position < replaced.end => merged.push(found),
+                _ => above.push(found),
+            }
         }
         below = Some(known.volume.to_string());
     }
-    Ok(BitmapSet::merged(&kept, &merged))
+    Ok(BitmapSet::merged(&beneath, &merged, &above))
 }
 
 /// The file size of a preallocated qcow2 volume, if a file may be that large.

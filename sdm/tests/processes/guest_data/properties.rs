@@ -129,6 +129,28 @@ fn a_bitmap_that_missed_writes_never_looks_usable() {
 }
 
 #[test]
+fn a_merge_below_the_leaf_keeps_the_gap_of_a_bitmap_that_exists_again() {
+    let Some(site) = Site::start() else { return };
+    for (disk, how) in [("a", ""), ("b", " --in-place")] {
+        site.import(disk, "compat=1.1");
+        for options in [&["--add gap", "--add removed"][..], &["--remove gap", "--remove removed"]] {
+            options.iter().for_each(|options| bitmap(&site, disk, options));
+            site.done(&format!("snapshot create {disk} s{}", site.volumes(disk).len()));
+        }
+        site.done(&format!("snapshot create {disk} s3"));
+        bitmap(&site, disk, "--add gap");
+        site.done("gc run");
+        site.done(&format!("snapshot delete {disk} s1{how}"));
+        let merged = &info(&path_of(&site.volumes(disk)[0]))["format-specific"]["data"]["bitmaps"];
+        assert_eq!(merged, &json!([{"name": "gap", "flags": ["in-use", "auto"], "granularity": 65536}]), "{disk}");
+        for snapshot in ["s2", "s3"] {
+            site.done(&format!("snapshot delete {disk} {snapshot}"));
+        }
+        assert_eq!(bitmaps(&site, disk), json!({"gap": ["in-use", "auto"]}));
+    }
+}
+
+#[test]
 fn bitmaps_and_internal_snapshots_do_not_block_reading() {
     let Some(site) = Site::start() else { return };
     site.import("vm", "compat=1.1");

@@ -76,11 +76,15 @@ impl<'f, F: DomainFile> BitmapSet<'f, F> {
         Self { planned: recording.map(PlannedBitmap::empty_like).collect() }
     }
 
-    /// The bitmaps of the layer that replaces `merged` and is backed by `beneath`. Both lists are base first.
+    /// The bitmaps of the layer that replaces `merged`, between `beneath` and `above`. Each list is base first.
     #[must_use]
-    pub fn merged(beneath: &[LayerBitmaps<'f, F>], merged: &[LayerBitmaps<'f, F>]) -> Self {
+    pub fn merged(
+        beneath: &[LayerBitmaps<'f, F>],
+        merged: &[LayerBitmaps<'f, F>],
+        above: &[LayerBitmaps<'f, F>],
+    ) -> Self {
         let names: BTreeSet<&Vec<u8>> = merged.iter().flat_map(|layer| layer.by_name.keys()).collect();
-        Self { planned: names.into_iter().filter_map(|name| merge(name, beneath, merged)).collect() }
+        Self { planned: names.into_iter().filter_map(|name| merge(name, beneath, merged, above)).collect() }
     }
 
     #[must_use]
@@ -104,13 +108,15 @@ fn merge<'f, F>(
     name: &[u8],
     beneath: &[LayerBitmaps<'f, F>],
     merged: &[LayerBitmaps<'f, F>],
+    above: &[LayerBitmaps<'f, F>],
 ) -> Option<PlannedBitmap<'f, F>> {
     let has = |layer: &LayerBitmaps<'f, F>| layer.by_name.contains_key(name);
     let (below, holders) = merged.split_at_checked(merged.iter().position(has)?)?;
     let top = holders.iter().rev().find_map(|layer| layer.by_name.get(name))?;
     // A disabled bitmap has a fixed content. Any other that the top layer lacks was removed there, or missed writes.
+    // If a layer above has it again, dropping it would make it seem to begin there.
     let is_fixed = !top.is_enabled && top.is_consistent;
-    if !is_fixed && !holders.last().is_some_and(has) {
+    if !is_fixed && !holders.last().is_some_and(has) && !above.iter().any(has) {
         return None;
     }
     let mut planned = PlannedBitmap::empty_like(top);

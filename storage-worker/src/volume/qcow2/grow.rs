@@ -57,7 +57,7 @@ pub fn grow<F: DomainFile>(
     }
     refuse(&header, virtual_bytes)?;
     // QEMU does not open an image whose bitmaps were made for another size.
-    let own = BitmapSet::merged(&[], &[LayerBitmaps::read(file, backing)?]);
+    let own = BitmapSet::merged(&[], &[LayerBitmaps::read(file, backing)?], &[]);
     let mut bitmaps = None;
     if !own.is_empty() {
         require_unchanged(file, &header)?;
