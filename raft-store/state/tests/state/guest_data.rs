@@ -2,43 +2,22 @@
 //! place, accepted volumes, and the volume lists of garbage.
 
 use crate::world;
-use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
-use sdm_state::assignments::Assignment;
 use sdm_state::assignments::Order;
-use sdm_state::command::SessionRef;
 use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
-use world::World;
+use world::Scene;
 use world::name;
 
-/// A worker `w1`, a domain and a disk whose only volume has a hash.
-struct Scene {
-    world: World,
-    worker: SessionRef,
-    disk: DiskId,
-}
-
 impl Scene {
-    fn at_level(level: u32) -> Self {
-        let mut world = World::founded_at(level);
-        let (worker, domain) = world.with_domain("w1", "d1");
-        let disk = world.add_disk("w1", worker, "vm", domain);
-        Self { world, worker, disk }
-    }
-
-    fn new() -> Self {
-        Self::at_level(FEATURE_LEVEL_MAX)
-    }
-
     fn chain(&self) -> Vec<VolumeId> {
         self.world.state.disks.get(&self.disk).unwrap().volumes.clone()
     }
@@ -47,26 +26,9 @@ impl Scene {
         self.world.state.volumes.get(&id).unwrap()
     }
 
-    fn step(&self, txn: TxnId) -> Assignment {
-        self.world.assignments("w1").into_iter().find(|assignment| assignment.txn == txn).expect("an attempt")
-    }
-
     fn refuse(&mut self, txn: TxnId, reason: &str) {
         let refusal = Refusal::new(Class::Precondition, reason.parse().unwrap(), "refused");
         self.world.report(self.worker, self.step(txn).token, Report::Refused(refusal));
-    }
-
-    fn succeed(&mut self, txn: TxnId) {
-        let step = self.step(txn);
-        self.world.report(self.worker, step.token, world::done(&step.order).unwrap());
-    }
-
-    fn commit(&mut self, spec: Spec) {
-        let txn = self.world.begin(spec);
-        while !self.world.phase(txn).is_final() {
-            self.succeed(txn);
-        }
-        assert!(matches!(self.world.phase(txn), Phase::Committed(_)), "{:?}", self.world.phase(txn));
     }
 
     fn snapshot(&self, snapshot: &str) -> Spec {
@@ -256,4 +218,20 @@ fn qcow2_is_not_preallocated_at_level_7() {
     let format = sdm_state::tables::catalog::Format::Qcow2;
     let txn = scene.world.begin(Spec::ConvertDisk { disk: scene.disk, format, preallocated: true });
     assert!(matches!(scene.world.phase(txn), Phase::Refused(refusal) if refusal.reason == "BAD_PREALLOCATION"));
+}
+
+#[test]
+fn a_qcow2_disk_stays_preallocated_only_if_the_worker_reserved_its_growth() {
+    for (file_size, is_preallocated) in [(9 << 20, true), (2 << 20, false)] {
+        let mut scene = Scene::new();
+        let (disk, format) = (scene.disk, sdm_state::tables::catalog::Format::Qcow2);
+        scene.commit(Spec::ConvertDisk { disk, format, preallocated: true });
+        let txn = scene.world.begin(Spec::ResizeDisk { disk, size: 8 << 20 });
+        let step = scene.step(txn);
+        let Some(Report::Done { mut volumes, bytes }) = world::done(&step.order) else { panic!("no report") };
+        volumes[0].file_size = file_size;
+        scene.world.report(scene.worker, step.token, Report::Done { volumes, bytes });
+        let leaf = scene.volume(scene.chain()[0]);
+        assert_eq!((leaf.virtual_size, leaf.preallocated), (8 << 20, is_preallocated));
+    }
 }

@@ -1,8 +1,6 @@
 //! How the catalog follows the sizes of leaves that guests write, and the sums of sizes per domain.
 
 use crate::world;
-use sdm_proto::ids::DiskId;
-use sdm_proto::ids::DomainId;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::command::OpenSession;
@@ -16,33 +14,17 @@ use sdm_state::space::DiskTotals;
 use sdm_state::space::domain_totals;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
-use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::workers::WorkerChange;
-use world::World;
+use world::Scene;
 use world::name;
 use world::worker_id;
 
 const MIB: u64 = 1 << 20;
 
-/// A worker `w1`, a domain, and a raw disk of 1 MiB that is half allocated.
-struct Scene {
-    world: World,
-    worker: SessionRef,
-    domain: DomainId,
-    disk: DiskId,
-}
-
 impl Scene {
-    fn at_level(level: u32) -> Self {
-        let mut world = World::founded_at(level);
-        let (worker, domain) = world.with_domain("w1", "d1");
-        let disk = world.add_disk("w1", worker, "vm", domain);
-        Self { world, worker, domain, disk }
-    }
-
     fn attached() -> Self {
-        let mut scene = Self::at_level(FEATURE_LEVEL_MAX);
+        let mut scene = Self::new();
         scene.attach(Access::Write, None);
         scene
     }
@@ -54,14 +36,6 @@ impl Scene {
 
     fn detach(&mut self) {
         self.world.begin(Spec::Attachment(AttachmentChange::Detach { disk: self.disk, worker: None, stopped: false }));
-    }
-
-    fn commit(&mut self, spec: Spec) {
-        let txn = self.world.begin(spec);
-        while !self.world.phase(txn).is_final() {
-            self.world.work("w1", self.worker);
-        }
-        assert_eq!(self.world.phase(txn).word(), "committed");
     }
 
     fn measure(&self, virtual_size: u64, allocated_bytes: u64) -> Measurement {
@@ -83,7 +57,7 @@ impl Scene {
 
 #[test]
 fn a_leaf_is_measured_during_a_write_attachment_and_once_afterwards() {
-    let mut scene = Scene::at_level(FEATURE_LEVEL_MAX);
+    let mut scene = Scene::new();
     scene.attach(Access::Read, None);
     assert!(!scene.is_due());
     scene.detach();
@@ -101,7 +75,7 @@ fn a_leaf_is_measured_during_a_write_attachment_and_once_afterwards() {
 
 #[test]
 fn a_leaf_is_measured_after_its_host_was_fenced() {
-    let mut scene = Scene::at_level(FEATURE_LEVEL_MAX);
+    let mut scene = Scene::new();
     let open = OpenSession { owner: SessionOwner::Client("vm".into()), ttl_ms: 5_000, nonce: "n".into() };
     let Reply::Session { session, .. } = scene.world.apply(Command::OpenSession(open)) else { panic!("no session") };
     scene.attach(Access::Write, Some(session));
@@ -175,7 +149,7 @@ fn level_7_neither_marks_nor_measures_a_disk() {
 
 #[test]
 fn a_shared_volume_counts_once_and_a_template_cannot_fill_up() {
-    let mut scene = Scene::at_level(FEATURE_LEVEL_MAX);
+    let mut scene = Scene::new();
     scene.commit(Spec::CopyDisk {
         disk: scene.disk,
         snapshot: None,

@@ -4,8 +4,6 @@
 use crate::crafted::Row;
 use crate::crafted::with_rows;
 use crate::world;
-use sdm_proto::ids::DiskId;
-use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -13,7 +11,6 @@ use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::assignments::From;
 use sdm_state::assignments::Order;
-use sdm_state::command::SessionRef;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::catalog::Disk;
@@ -25,25 +22,17 @@ use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::work::Report;
+use world::Scene;
 use world::World;
 use world::done;
 use world::name;
 use world::worker_id;
 
-struct Scene {
-    world: World,
-    worker: SessionRef,
-    domain: DomainId,
-    disk: DiskId,
-}
-
 impl Scene {
     /// A disk with a snapshot, of which there is a linked clone.
-    fn new(settings: Settings) -> Self {
-        let mut world = World::founded_with(settings);
-        let (worker, domain) = world.with_domain("w1", "d1");
-        let disk = world.add_disk("w1", worker, "a", domain);
-        let mut scene = Self { world, worker, domain, disk };
+    fn with_clone(settings: Settings) -> Self {
+        let mut scene = Self::in_world(World::founded_with(settings), "a");
+        let disk = scene.disk;
         scene.committed(Spec::CreateSnapshot { disk, name: name("s1"), description: String::new() });
         let snapshot = Some(scene.row("a").volumes[0]);
         scene.committed(Spec::CloneLinked { disk, snapshot, name: name("b"), description: String::new() });
@@ -81,7 +70,7 @@ impl Scene {
 
 #[test]
 fn flatten_keeps_its_plan_when_sharing_ends_meanwhile() {
-    let mut scene = Scene::new(Settings::default());
+    let mut scene = Scene::with_clone(Settings::default());
     let before = scene.row("a");
     let id = scene.world.begin(Spec::FlattenDisk { disk: scene.disk });
     let assignment = scene.world.assignments("w1").remove(0);
@@ -106,7 +95,7 @@ fn flatten_keeps_its_plan_when_sharing_ends_meanwhile() {
 
 #[test]
 fn an_aborted_flatten_leaves_the_disk_as_it_was() {
-    let mut scene = Scene::new(Settings::default());
+    let mut scene = Scene::with_clone(Settings::default());
     let clone = scene.row("b");
     let id = scene.world.begin(Spec::FlattenDisk { disk: clone.id });
     let token = scene.world.assignments("w1")[0].token;
@@ -123,7 +112,7 @@ fn an_aborted_flatten_leaves_the_disk_as_it_was() {
 
 #[test]
 fn disk_sharing_with_trash_moves_only_after_purge_or_flatten() {
-    let mut scene = Scene::new(Settings { retention_ms: 600_000, ..Settings::default() });
+    let mut scene = Scene::with_clone(Settings { retention_ms: 600_000, ..Settings::default() });
     let to = scene.world.add_domain("w1", scene.worker, "d2");
     let clone = scene.row("b").id;
     scene.committed(Spec::DeleteDisk { disk: clone });
@@ -139,7 +128,7 @@ fn disk_sharing_with_trash_moves_only_after_purge_or_flatten() {
 /// Regression test from the simulation: the other directory's metadata still marked the volume as unshared.
 #[test]
 fn restoring_disk_reprojects_disks_that_share_its_volumes() {
-    let mut scene = Scene::new(Settings { retention_ms: 600_000, ..Settings::default() });
+    let mut scene = Scene::with_clone(Settings { retention_ms: 600_000, ..Settings::default() });
     let (clone, other) = (scene.row("b").id, scene.row("a").placement);
     scene.committed(Spec::DeleteDisk { disk: clone });
     assert!(scene.world.state.projections.is_empty(), "all was written");
@@ -150,7 +139,7 @@ fn restoring_disk_reprojects_disks_that_share_its_volumes() {
 
 #[test]
 fn only_frozen_volumes_are_readable_beside_a_writer() {
-    let mut scene = Scene::new(Settings::default());
+    let mut scene = Scene::with_clone(Settings::default());
     let attach =
         AttachmentChange::Attach { disk: scene.disk, worker: worker_id("w1"), access: Access::Write, session: None };
     scene.committed(Spec::Attachment(attach));
@@ -178,7 +167,7 @@ fn only_frozen_volumes_are_readable_beside_a_writer() {
 
 #[test]
 fn name_conflict_refusal_is_same_with_or_without_waiting() {
-    let mut scene = Scene::new(Settings::default());
+    let mut scene = Scene::with_clone(Settings::default());
     scene.world.begin(scene.create("wanted"));
     let waited = scene.world.begin(scene.create("wanted"));
     assert!(matches!(scene.world.phase(waited), Phase::Waiting { .. }));
@@ -194,7 +183,7 @@ fn name_conflict_refusal_is_same_with_or_without_waiting() {
 /// Clones stay in their source's domain, but a state from an earlier build may hold clones that were moved.
 #[test]
 fn a_domain_whose_volumes_are_shared_elsewhere_is_not_detached() {
-    let mut scene = Scene::new(Settings::default());
+    let mut scene = Scene::with_clone(Settings::default());
     let (_, other) = scene.world.with_domain("w2", "d2");
     scene.committed(Spec::Domain(DomainChange::Maintenance { domain: scene.domain }));
     let state = &scene.world.state;

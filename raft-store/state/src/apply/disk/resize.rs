@@ -123,7 +123,7 @@ impl State {
             .collect();
         let Some(first) = held.first() else { return refusal };
         let hint = format!(
-            "a held, superseded directory still has a hard link to the volume: sdm gc unhold {}; then retry \
+            "an old directory that is on hold still has a hard link to the volume: sdm gc unhold {}; then retry \
                  with a new request id",
             first.id
         );
@@ -165,6 +165,10 @@ impl State {
             let is_rounded = |size: &u64| size.next_multiple_of(RAW_BLOCK_BYTES) == result.virtual_size;
             let exact = wanted.filter(|size| row.format == Format::Raw && is_rounded(size));
             row.virtual_size = exact.unwrap_or(result.virtual_size);
+            // A worker of the first release grows a qcow2 image without reserving the added space.
+            if row.format == Format::Qcow2 && result.file_size < result.virtual_size && !self.is_level_7() {
+                row.preallocated = false;
+            }
             row.file_size = result.file_size;
             row.allocated_bytes = result.allocated_bytes;
             row = row.without_checksums();

@@ -1,5 +1,9 @@
 //! A test cluster that applies entries in order and checks every invariant after each one.
 
+mod scene;
+
+pub use scene::Scene;
+
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
