@@ -48,7 +48,10 @@ fn humanize_count(words: &[&str]) -> Option<(String, usize)> {
         (!rest.starts_with(char::is_alphanumeric)).then(|| rest.to_owned())
     };
     match words {
-        [from, "to", to, unit, ..] => Some((format!("{} to {}{}", many(from)?, many(to)?, after(unit)?), 4)),
+        [from, "to", to, unit, ..] if many(from).or(many(to)).is_some() => {
+            let size = |word: &str| many(word).or_else(|| word.parse::<u64>().ok().map(|count| plural(count, "byte")));
+            Some((format!("{} to {}{}", size(from)?, size(to)?, after(unit)?), 4))
+        }
         [count, unit, ..] => Some((format!("{}{}", many(count)?, after(unit)?), 2)),
         _ => None,
     }
@@ -166,6 +169,9 @@ mod tests {
             ("a disk of 8388608 bytes, 2 volumes\n", "a disk of 8.0 MiB, 2 volumes\n"),
             ("resize from 1073741824 to 2147483648 bytes", "resize from 1.0 GiB to 2.0 GiB"),
             ("up to 10000001 bytes are moved", "up to 9.5 MiB (10000001 bytes) are moved"),
+            ("from 3 to 1048576 bytes", "from 3 bytes to 1.0 MiB"),
+            ("from 1048576 to 1 bytes.", "from 1.0 MiB to 1 byte."),
+            ("from 512 to 4096 bytes", "from 512 to 4096 bytes"),
             ("size   8.0 MiB (8388608 bytes)", "size   8.0 MiB (8388608 bytes)"),
             ("blocks of 4096 bytes; job 8388608 bytes: x", "blocks of 4096 bytes; job 8.0 MiB: x"),
             ("  two  spaces stay\nand 8388608 byteswise", "  two  spaces stay\nand 8388608 byteswise"),
