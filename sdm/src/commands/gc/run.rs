@@ -72,6 +72,11 @@ impl CollectionResult {
     }
 }
 
+/// Such a directory often holds only hard links, so the name of its kind would wrongly suggest that data is lost.
+fn is_old_directory(item: &GarbageView) -> bool {
+    item.kind == "superseded"
+}
+
 impl Report for CollectionResult {
     fn text(&self) -> String {
         if self.items.is_empty() {
@@ -81,7 +86,11 @@ impl Report for CollectionResult {
         let count = plural(self.items.len() as u64, "item");
         let mut text = format!("{verb} {count}, {}\n", bytes_text(self.bytes));
         for item in &self.items {
-            text.push_str(&format!("  {} {} on {}: {}\n", item.kind, item.id, item.domain, item.evidence));
+            let kind = if is_old_directory(item) { "old directory" } else { &item.kind };
+            text.push_str(&format!("  {kind} {} on {}: {}\n", item.id, item.domain, item.evidence));
+        }
+        if self.items.iter().any(is_old_directory) {
+            text.push_str("each disk keeps all of its current volumes in its new directory\n");
         }
         text + &self.held_text()
     }
@@ -212,6 +221,18 @@ mod tests {
         assert!(is_stuck(&item(3, "a", "busy"), false));
         assert!(!is_stuck(&item(0, "", "no live worker reaches domain nfs1"), false));
         assert!(is_stuck(&item(0, "", "no live worker reaches domain nfs1"), true));
+    }
+
+    #[test]
+    fn a_replaced_directory_is_not_described_as_lost_data() {
+        let mut old = item(0, "a", "");
+        (old.id, old.domain) = ("g1".into(), "nfs1".into());
+        (old.kind, old.evidence) = ("superseded".into(), "a snapshot was created".into());
+        let result = CollectionResult { items: vec![old], waited: true, bytes: 0, held: Vec::new(), revision: 1 };
+        let lines = "  old directory g1 on nfs1: a snapshot was created\n\
+                     each disk keeps all of its current volumes in its new directory\n";
+        assert!(result.text().ends_with(lines), "{}", result.text());
+        assert_eq!(serde_json::to_value(&result).unwrap()["items"][0]["kind"], "superseded");
     }
 
     #[test]
