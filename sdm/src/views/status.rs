@@ -37,12 +37,14 @@ pub struct StatusView {
     pub members: Vec<MemberView>,
     /// The failed health checks.
     pub checks: Vec<CheckView>,
+    /// Conditions that can be intended. They do not affect `health`.
+    pub notices: Vec<CheckView>,
     pub counts: CountsView,
     /// Hash of the answering member's state at this revision, in hex.
     pub state_hash: String,
 }
 
-/// A failed health check.
+/// A failed health check, or a notice.
 #[derive(Serialize)]
 pub struct CheckView {
     code: String,
@@ -84,6 +86,7 @@ impl From<v1::GetStatusResponse> for StatusView {
             health,
             members: by_name(status.members),
             checks: status.checks.into_iter().map(CheckView::from).collect(),
+            notices: status.notices.into_iter().map(CheckView::from).collect(),
             counts: status.counts.map(CountsView::from).unwrap_or_default(),
             state_hash: status.state_hash,
         }
@@ -163,7 +166,7 @@ impl StatusView {
             (errors, warnings) => format!("{}, {}", plural(errors, "error"), plural(warnings, "warning")),
         };
         _ = writeln!(text, "health    {}   {checks}", self.health.to_ascii_uppercase());
-        for check in &self.checks {
+        for check in self.checks.iter().chain(&self.notices) {
             let hint = if check.hint.is_empty() { String::new() } else { format!("  -> {}", check.hint) };
             let CheckView { code, severity, message, .. } = check;
             _ = writeln!(text, "          {}", one_line(&format!("{severity:<5}  {code}  {message}{hint}")));

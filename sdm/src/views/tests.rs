@@ -103,6 +103,16 @@ fn status_health_follows_worst_check_and_quorum() {
 }
 
 #[test]
+fn a_notice_is_shown_and_leaves_the_status_healthy() {
+    use crate::output::Report;
+    let notice = v1::HealthCheck { code: "DOMAIN_OVERCOMMITTED".into(), severity: "info".into(), ..Default::default() };
+    let status =
+        StatusView::from(v1::GetStatusResponse { has_quorum: true, notices: vec![notice], ..Default::default() });
+    assert_eq!((status.health, status.check().number()), ("ok", 0));
+    assert!(status.text().contains("info   DOMAIN_OVERCOMMITTED"), "{}", status.text());
+}
+
+#[test]
 fn unreachable_member_is_listed_as_a_normal_row() {
     use crate::output::Report;
     let member = |name: &str, reachable| v1::Member {

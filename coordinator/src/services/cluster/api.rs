@@ -61,7 +61,7 @@ impl ClusterService for ClusterApi {
         let members = members(core, &leadership, &view, &pings);
         let mut checks = checks(&leadership, has_quorum, &members, &view.state, core.member_name().as_str());
         state_checks(&view, &mut checks);
-        checks.extend(space_checks(&view.state, &domain_totals::recent(core, &view.state)));
+        let notices = space_checks(&view.state, &domain_totals::recent(core, &view.state), &mut checks);
         let meta = &view.state.meta;
         Ok(Response::new(v1::GetStatusResponse {
             cluster_id: meta.cluster_id.map(|id| id.to_string()).unwrap_or_default(),
@@ -78,6 +78,7 @@ impl ClusterService for ClusterApi {
             counts: Some(counts(&view.state)),
             members,
             checks,
+            notices,
         }))
     }
 

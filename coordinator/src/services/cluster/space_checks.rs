@@ -1,4 +1,4 @@
-//! Status warnings for low space and overcommit. Domains that share a file system are judged together.
+//! The status warning for low space, and the notice of overcommit. Domains that share a file system are judged together.
 
 use super::status_checks::push_warnings;
 use sdm_proto::ids::WorkerId;
@@ -45,7 +45,13 @@ fn size_text(bytes: u64) -> String {
     format!("{}.{} {name}", bytes / unit, bytes % unit * 10 / unit)
 }
 
-pub(super) fn space_checks(state: &State, totals: &DomainTotals) -> Vec<v1::HealthCheck> {
+/// Adds the warnings to `checks`, and returns the notices. Thin provisioning is normal, so overcommit is no check: clients
+/// of the first release count every check as a warning, whatever its severity.
+pub(super) fn space_checks(
+    state: &State,
+    totals: &DomainTotals,
+    checks: &mut Vec<v1::HealthCheck>,
+) -> Vec<v1::HealthCheck> {
     let (mut low, mut overcommitted) = (Vec::new(), Vec::new());
     for mut found in file_systems(state, totals) {
         found.domains.sort_unstable();
@@ -63,10 +69,10 @@ pub(super) fn space_checks(state: &State, totals: &DomainTotals) -> Vec<v1::Heal
             overcommitted.push((message, HINT.to_owned()));
         }
     }
-    let mut checks = Vec::new();
-    push_warnings(&mut checks, Reason::DomainLowSpace, low);
-    push_warnings(&mut checks, Reason::DomainOvercommitted, overcommitted);
-    checks
+    push_warnings(checks, Reason::DomainLowSpace, low);
+    let mut notices = Vec::new();
+    push_warnings(&mut notices, Reason::DomainOvercommitted, overcommitted);
+    notices.into_iter().map(|notice| v1::HealthCheck { severity: "info".to_owned(), ..notice }).collect()
 }
 
 #[cfg(test)]
@@ -92,10 +98,9 @@ mod tests {
             });
             totals.insert(domain, DiskTotals { unallocated_bytes: 6 << 30, ..DiskTotals::default() });
         }
-        space_checks(&sample.state, &totals)
-            .into_iter()
-            .map(|check| format!("{} {}", check.code, check.message))
-            .collect()
+        let mut checks = Vec::new();
+        let notices = space_checks(&sample.state, &totals, &mut checks);
+        checks.into_iter().chain(notices).map(|check| format!("{} {}", check.code, check.message)).collect()
     }
 
     #[test]

@@ -125,9 +125,13 @@ fn a_running_guest_and_a_disk_from_a_lost_host_are_measured_in_the_background() 
 }
 
 #[test]
-fn status_warns_while_guests_can_write_more_than_is_free() {
+fn status_has_a_notice_and_no_warning_while_guests_can_write_more_than_is_free() {
     let Some(site) = Site::start() else { return };
-    let is_overcommitted = || site.done("status")["checks"].to_string().contains("DOMAIN_OVERCOMMITTED");
+    let is_overcommitted = || {
+        let status = site.done("status");
+        assert!(!status["checks"].to_string().contains("DOMAIN_OVERCOMMITTED"), "{status}");
+        status["notices"][0]["code"] == "DOMAIN_OVERCOMMITTED" && status["notices"][0]["severity"] == "info"
+    };
     assert!(!is_overcommitted());
     let size = number(&site.done("domain show fast"), "total_bytes").next_multiple_of(MIB);
     site.done(&format!("disk create thin --domain fast --size {}MiB --format qcow2", size / MIB));
