@@ -52,8 +52,7 @@ impl DomainMetadata {
             ("TYPE", "LOCALFS".to_owned()),
             ("VERSION", "5".to_owned()),
         ]);
-        let lines: Vec<String> = keys.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        format!("{}\n{CHECKSUM}={}\n", lines.join("\n"), checksum(lines.iter().map(String::as_str)))
+        with_checksum(&keys)
     }
 
     /// Reads the file's text, ours or vdsm's.
@@ -61,16 +60,14 @@ impl DomainMetadata {
     /// # Errors
     /// When the checksum is wrong (a missing one is trusted, as vdsm does) or an id is missing.
     pub fn decode(text: &str) -> Result<Self, InvalidMetadata> {
-        let mut lines: Vec<&str> = text.lines().filter(|line| line.contains('=')).collect();
-        lines.sort_unstable();
-        let keys: BTreeMap<&str, &str> = lines.iter().filter_map(|line| line.split_once('=')).collect();
-        if let Some(stated) = keys.get(CHECKSUM) {
-            let found = checksum(lines.iter().copied().filter(|line| !line.starts_with(CHECKSUM)));
-            if *stated != found {
+        let mut keys = keys_of(text);
+        if let Some(stated) = keys.remove(CHECKSUM) {
+            let found = checksum(&keys);
+            if stated != found {
                 return Err(InvalidMetadata(format!("the checksum is {found}, but the file records {stated}")));
             }
         }
-        let value = |key| keys.get(key).copied().unwrap_or_default();
+        let value = |key| keys.get(key).map_or("", String::as_str);
         let id = |key| Uuid::parse_str(value(key)).ok();
         Ok(Self {
             domain: id("SDUUID").ok_or_else(|| InvalidMetadata("SDUUID is missing or not a UUID".to_owned()))?,
@@ -85,27 +82,33 @@ impl DomainMetadata {
 /// Returns the text with some keys changed. All other keys are kept, including those of other programs.
 pub(super) fn edited(text: &str, changes: &[(&str, String)]) -> Result<String, InvalidMetadata> {
     DomainMetadata::decode(text)?;
-    let mut keys: BTreeMap<&str, String> = text
-        .lines()
-        .filter_map(|line| line.split_once('='))
-        .filter(|(key, _)| *key != CHECKSUM)
-        .map(|(key, value)| (key, value.to_owned()))
-        .collect();
+    let mut keys = keys_of(text);
+    keys.remove(CHECKSUM);
     for (key, value) in changes {
         keys.insert(key, one_line(value, if *key == "DESCRIPTION" { DESCRIPTION_BYTES_MAX } else { usize::MAX }));
     }
-    let lines: Vec<String> = keys.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    Ok(format!("{}\n{CHECKSUM}={}\n", lines.join("\n"), checksum(lines.iter().map(String::as_str))))
+    Ok(with_checksum(&keys))
 }
 
-pub(super) fn value<'t>(text: &'t str, key: &str) -> &'t str {
-    let found = text.lines().filter_map(|line| line.split_once('=')).find(|(known, _)| *known == key);
-    found.map_or("", |(_, value)| value)
+pub(super) fn value(text: &str, key: &str) -> String {
+    keys_of(text).remove(key).unwrap_or_default()
 }
 
-fn checksum<'l>(lines: impl Iterator<Item = &'l str>) -> String {
+/// The last line of a key counts.
+fn keys_of(text: &str) -> BTreeMap<&str, String> {
+    let pairs = text.lines().filter_map(|line| line.trim_end_matches('\r').split_once('='));
+    pairs.map(|(key, value)| (key, value.to_owned())).collect()
+}
+
+fn with_checksum(keys: &BTreeMap<&str, String>) -> String {
+    let lines: String = keys.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
+    format!("{lines}{CHECKSUM}={}\n", checksum(keys))
+}
+
+/// The order is that of the keys, not of the lines: `PV1=` comes before `PV10=`.
+fn checksum(keys: &BTreeMap<&str, String>) -> String {
     let mut hasher = Sha1::new();
-    lines.for_each(|line| hasher.update(line.as_bytes()));
+    keys.iter().for_each(|(key, value)| hasher.update(format!("{key}={value}")));
     hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -146,7 +149,7 @@ mod tests {
     #[test]
     fn the_checksum_is_over_the_sorted_lines_without_newlines() {
         // sha1("A=1B=2")
-        assert_eq!(checksum(["A=1", "B=2"].into_iter()), "427b9406ba3a6c76b80bb671a9e40b8326143378".to_owned());
+        assert_eq!(checksum(&keys_of("B=2\nA=1")), "427b9406ba3a6c76b80bb671a9e40b8326143378".to_owned());
     }
 
     #[test]

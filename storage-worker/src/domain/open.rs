@@ -151,7 +151,7 @@ pub(super) async fn read_owner<D: DomainDriver>(
         Err(error) if is_absent(&error) => None,
         Err(error) => return Err(error),
     };
-    Ok(Some(Owner { metadata, identity, pools: value(&text, "POOL_UUID").to_owned() }))
+    Ok(Some(Owner { metadata, identity, pools: value(&text, "POOL_UUID") }))
 }
 
 fn is_absent(error: &DomainError) -> bool {
