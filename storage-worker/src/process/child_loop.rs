@@ -130,7 +130,15 @@ where
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
         while let Some((header, payload)) = outgoing.recv().await {
-            if frame::write(&mut writer, &header, payload).await.is_err() {
+            let written = match (frame::write(&mut writer, &header, payload).await, header) {
+                // A damaged file in a domain can make an outcome too large. The other orders must still be answered.
+                (Err(error), FromChild::Ended { id, .. }) if error.kind() == io::ErrorKind::InvalidData => {
+                    let outcome = Box::new(failure(format!("the I/O process cannot report its result: {error}")));
+                    frame::write(&mut writer, &FromChild::Ended { id, outcome }, Bytes::new()).await
+                }
+                (written, _) => written,
+            };
+            if written.is_err() {
                 return;
             }
         }
