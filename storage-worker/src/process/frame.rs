@@ -30,7 +30,7 @@ const HEADER_BYTES_MAX: usize = 256 << 10;
 const PREFIX_BYTES: usize = 8;
 
 /// Names an order within one child.
-pub(super) type OrderId = u64;
+pub type OrderId = u64;
 
 /// The progress of a running order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ impl OrderState {
 
 /// A piece without its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum PieceHeader {
+pub enum PieceHeader {
     Open { ordinal: u32, bytes: u64, digest_only: bool },
     Data { offset: u64 },
     Hole { offset: u64, length: u64 },
@@ -77,7 +77,7 @@ pub(super) enum PieceHeader {
 
 /// A frame from the supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum ToChild {
+pub enum ToChild {
     Order {
         id: OrderId,
         order: Box<Order>,
@@ -97,7 +97,7 @@ pub(super) enum ToChild {
 
 /// A frame from the child.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum FromChild {
+pub enum FromChild {
     State {
         id: OrderId,
         state: OrderState,
@@ -147,7 +147,7 @@ fn checked(header: usize, payload: usize) -> io::Result<()> {
 }
 
 /// Writes one frame.
-pub(super) async fn write<W, H>(writer: &mut W, header: &H, payload: Bytes) -> io::Result<()>
+pub async fn write<W, H>(writer: &mut W, header: &H, payload: Bytes) -> io::Result<()>
 where
     W: AsyncWrite + Unpin,
     H: Serialize,
@@ -165,7 +165,7 @@ where
 }
 
 /// Reads one frame; `None` at the stream's end between two frames.
-pub(super) async fn read<R, H>(reader: &mut R) -> io::Result<Option<(H, Bytes)>>
+pub async fn read<R, H>(reader: &mut R) -> io::Result<Option<(H, Bytes)>>
 where
     R: AsyncRead + Unpin,
     H: DeserializeOwned,

@@ -11,11 +11,11 @@
 //! - `spawned`, `in_process`: start real child processes, or tokio tasks for tests.
 //! - `io_process`: the supervisor's side of a child.
 //! - `entry`, `child_loop`: the child's side.
-//! - `frame`: the protocol between the two.
+//! - `frame`: the protocol between the two. It is public for its fuzz target.
 
 mod child_loop;
 mod entry;
-mod frame;
+pub mod frame;
 mod in_process;
 mod io_process;
 mod spawned;

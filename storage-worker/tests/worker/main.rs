@@ -2,6 +2,7 @@
 //!
 //! - `domain_*`, `power_cuts`: domains and placements.
 //! - `copy_*`, `chain_build`, `flatten_hostile`, `qcow2_*`: copies and images.
+//! - `fuzz_*`: the fuzz targets, run on their seeds and on what they found.
 //! - `worker_*`, `process_spawned`, `noop`, `step_rate`: whole workers and I/O processes.
 
 mod chain_build;
@@ -14,6 +15,9 @@ mod domain_life;
 mod domain_placements;
 mod fixture;
 mod flatten_hostile;
+mod fuzz_findings;
+#[path = "../../fuzz/src/targets/mod.rs"]
+mod fuzz_targets;
 mod noop;
 mod power_cuts;
 mod process_spawned;

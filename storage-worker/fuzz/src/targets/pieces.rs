@@ -1,0 +1,133 @@
+//! Feeds `receive_file` a sequence of pieces. It must accept exactly the valid sequences, and write exactly their bytes.
+//!
+//! Each eight bytes of input describe a piece: its kind, flags, and two numbers. `End` gets the right checksums unless
+//! its flags say otherwise.
+
+use std::sync::Arc;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use sdm_storage_worker::copy::CopyPorts;
+use sdm_storage_worker::copy::HeadGate;
+use sdm_storage_worker::copy::ReceiveOptions;
+use sdm_storage_worker::copy::receive_file;
+use sdm_storage_worker::order::CancelFlag;
+use sdm_storage_worker::order::FileHash;
+use sdm_storage_worker::order::PIECE_BYTES_MAX;
+use sdm_storage_worker::order::Piece;
+use sdm_storage_worker::order::Verification;
+
+use crate::fixture::checksums;
+use crate::fixture::noise;
+
+const OPEN: u8 = 0;
+const DATA: u8 = 1;
+const HOLE: u8 = 2;
+const END: u8 = 3;
+
+/// Flags of `Open`.
+const DIGEST_ONLY: u8 = 1;
+/// Flags of `End`.
+const NO_BLAKE3: u8 = 1;
+const NO_DIGEST: u8 = 2;
+const WRONG: u8 = 4;
+
+/// Three units of the copy engine.
+const BYTES_MAX: u64 = 3 << 20;
+const ROUND_TO: usize = 4096;
+const HEAD_BYTES: usize = 600;
+
+/// Noise, with a run of zeros that is long enough to become a hole.
+static PAYLOAD: LazyLock<Bytes> =
+    LazyLock::new(|| [noise(8192, 1), vec![0; 200_000], noise(PIECE_BYTES_MAX, 2)].concat().into());
+
+pub fn seeds() -> Vec<Vec<u8>> {
+    let record = |(kind, flags, first, second): (u8, u8, u32, u32)| {
+        [&[kind, flags], &first.to_le_bytes()[..3], &second.to_le_bytes()[..3]].concat()
+    };
+    let small = [(OPEN, 0, 5000, 0), (DATA, 0, 0, 100), (HOLE, 0, 100, 900), (DATA, 9, 4090, 910), (END, 0, 5000, 0)];
+    let large = [(OPEN, DIGEST_ONLY, 3_000_000, 0), (DATA, 0, 1_000_000, 250_000), (END, NO_BLAKE3, 3_000_000, 0)];
+    [&small[..], &large[..]].map(|pieces| pieces.iter().copied().flat_map(record).collect()).into()
+}
+
+/// The largest numbers stand for those near `u64::MAX`.
+fn number(bytes: &[u8]) -> u64 {
+    let number = u64::from(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]));
+    if number >= 0xFF_0000 { number | !0xFF_FFFF } else { number }
+}
+
+/// Returns the pieces up to the first that ends the volume or is invalid, their bytes, and whether they are a volume.
+fn decode(input: &[u8]) -> (Vec<Piece>, Vec<u8>, bool) {
+    let (mut pieces, mut volume, mut received, mut is_digest_only) = (Vec::new(), Vec::new(), 0, false);
+    for record in input.chunks_exact(8) {
+        let (flags, first, second) = (record[1], number(&record[2..]), number(&record[5..]));
+        let size = volume.len() as u64;
+        let fits = |length: u64| length > 0 && first >= received && first.saturating_add(length) <= size;
+        let (piece, is_valid) = match record[0] % 4 {
+            OPEN => (
+                Piece::Open { ordinal: second as u32, bytes: first, digest_only: flags & DIGEST_ONLY != 0 },
+                pieces.is_empty() && second == 0 && (1..=BYTES_MAX).contains(&first),
+            ),
+            DATA => {
+                let length = second.min(PIECE_BYTES_MAX as u64 + 1);
+                let bytes = PAYLOAD.slice(usize::from(flags)..).slice(..length as usize);
+                (Piece::Data { offset: first, bytes }, fits(length) && length <= PIECE_BYTES_MAX as u64)
+            }
+            HOLE => (Piece::Hole { offset: first, length: second }, fits(second)),
+            _ => {
+                let mut hash = checksums(&volume);
+                let stated = |hash: Option<FileHash>, absent: u8| {
+                    hash.filter(|_| flags & absent == 0)
+                        .map(|hash| if flags & WRONG == 0 { hash } else { FileHash([7; 32]) })
+                };
+                (hash.blake3, hash.digest) = (stated(hash.blake3, NO_BLAKE3), stated(hash.digest, NO_DIGEST));
+                let needed = if is_digest_only { NO_DIGEST } else { NO_BLAKE3 };
+                (Piece::End { bytes: first, hash }, size > 0 && first == size && flags & (needed | WRONG) == 0)
+            }
+        };
+        pieces.push(piece.clone());
+        match piece {
+            _ if !is_valid => break,
+            Piece::Open { digest_only, .. } => (volume, is_digest_only) = (vec![0; first as usize], digest_only),
+            Piece::Data { bytes, .. } => {
+                received = first + bytes.len() as u64;
+                volume[first as usize..received as usize].copy_from_slice(&bytes);
+            }
+            Piece::Hole { .. } => received = first + second,
+            Piece::End { .. } => return (pieces, volume, true),
+        }
+    }
+    (pieces, volume, false)
+}
+
+pub async fn run(input: &[u8]) -> bool {
+    let (pieces, mut volume, is_valid) = decode(input);
+    let (sender, mut incoming) = tokio::sync::mpsc::channel(pieces.len() + 1);
+    pieces.iter().for_each(|piece| sender.try_send(piece.clone()).expect("the channel has room"));
+    drop(sender);
+    let target = Arc::new(super::put(&super::storage(), "volume", &[]).await);
+    let is_wanted = |head: &[u8], bytes: u64| {
+        assert!(bytes == volume.len() as u64 && head == &volume[..volume.len().min(HEAD_BYTES)], "the head differs");
+        true
+    };
+    let options = ReceiveOptions {
+        ordinal: 0,
+        round_to: ROUND_TO as u64,
+        bytes_max: BYTES_MAX,
+        bytes: None,
+        head: Some(HeadGate { bytes: HEAD_BYTES, is_wanted: &is_wanted }),
+        verification: Verification { digest_only: true, ..Default::default() },
+        threads: 1,
+    };
+    let progress = |done, total| assert!(done <= total);
+    let ports = CopyPorts { progress: &progress, checkpoint: &|_, _| {}, cancel: &CancelFlag::new(), now_ms: &|| 0 };
+    let received = receive_file(target.clone(), options, &mut incoming, ports).await;
+    assert_eq!(received.is_ok(), is_valid, "{received:?}");
+    let Ok(received) = received else { return false };
+    volume.resize(volume.len().next_multiple_of(ROUND_TO), 0);
+    assert!(super::content(&target) == volume, "the file differs from the stream");
+    let expected = checksums(&volume);
+    assert_eq!(received.checksums.digest, expected.digest);
+    assert!(received.checksums.blake3.is_none() || received.checksums.blake3 == expected.blake3);
+    true
+}

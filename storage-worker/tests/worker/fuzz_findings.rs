@@ -1,0 +1,86 @@
+//! Runs the fuzz targets on their seeds, and on the inputs that once violated their properties.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sdm_storage_worker::execute::run;
+use sdm_storage_worker::order::InspectDomain;
+use sdm_storage_worker::order::Order;
+use sdm_storage_worker::order::Outcome;
+use sdm_storage_worker::order::Ports;
+use sdm_storage_worker::process::Threads;
+use sdm_storage_worker::process::frame;
+use sdm_storage_worker::process::frame::FromChild;
+use sdm_storage_worker::process::frame::ToChild;
+use sdm_storage_worker::process::serve;
+
+use crate::fixture;
+use crate::fuzz_targets::domain_files;
+use crate::fuzz_targets::frames;
+use crate::fuzz_targets::qcow2;
+use crate::fuzz_targets::volume_meta;
+
+/// A seed that is refused would leave the fuzzer outside the parser.
+#[track_caller]
+fn assert_accepted(seeds: &[Vec<u8>], run: fn(&[u8]) -> bool) {
+    for (number, seed) in seeds.iter().enumerate() {
+        assert!(run(seed), "seed {number} is refused");
+        run(&seed[..seed.len() / 2]);
+    }
+}
+
+#[test]
+fn every_seed_is_accepted() {
+    assert_accepted(&volume_meta::seeds(), volume_meta::run);
+    assert_accepted(&domain_files::seeds(), domain_files::run);
+    assert_accepted(&frames::seeds(), frames::run);
+    if fixture::has_qemu_img("every_seed_is_accepted") {
+        assert_accepted(&qcow2::seeds(), qcow2::run);
+    }
+}
+
+#[test]
+fn a_rename_keeps_metadata_with_unusual_lines_readable() {
+    let metadata = domain_files::seeds().remove(0);
+    let other_id = b"SDUUID=00000000-0000-0000-0000-000000000001\n";
+    for lines in [&b"PV1=a\nPV10=b\n"[..], b"_SHA_CKSUM2=a\n", b"ROLE=Regular\r\r\n"] {
+        assert!(domain_files::run(&[&metadata, lines].concat()), "{}", lines.escape_ascii());
+    }
+    // The last line of a key counts, both when the file is read and when it is rewritten.
+    assert!(!domain_files::run(&[&metadata[..], other_id].concat()));
+    assert!(domain_files::run(&[&metadata[..1], other_id, &metadata[1..]].concat()));
+}
+
+#[tokio::test]
+async fn a_catalog_too_large_for_a_frame_fails_only_its_own_order() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = fixture::root(directory.path(), 1);
+    fixture::done(run(Order::CreateDomain(fixture::create_domain(domain.clone())), Ports::silent()).await);
+    std::fs::write(fixture::images(&domain).with_file_name("dom_md/.sdm-catalog"), [b' '; 300_000]).expect("written");
+    let (mut ours, theirs) = tokio::io::duplex(1 << 16);
+    tokio::spawn(serve(theirs, Arc::new(Threads::default())));
+    let mut outcome_of = async |id, order| {
+        frame::write(&mut ours, &ToChild::Order { id, order: Box::new(order) }, Bytes::new()).await.expect("sent");
+        loop {
+            let next = tokio::time::timeout(std::time::Duration::from_secs(60), frame::read(&mut ours));
+            if let (FromChild::Ended { outcome, .. }, _) =
+                next.await.expect("an answer").expect("read").expect("a frame")
+            {
+                return *outcome;
+            }
+        }
+    };
+    let inspect = InspectDomain {
+        domain: domain.clone(),
+        after: String::new(),
+        free_too: true,
+        volumes: true,
+        compare_catalog: true,
+    };
+    let outcome = outcome_of(1, Order::InspectDomain(inspect)).await;
+    assert!(
+        matches!(&outcome, Outcome::Failed(failure) if failure.message.contains("exceeds the limit")),
+        "{outcome:?}"
+    );
+    fixture::done(outcome_of(2, Order::ProbeDomain(domain)).await);
+}
