@@ -39,6 +39,17 @@ fn every_seed_is_accepted() {
     }
 }
 
+/// QEMU refuses such an image too. A resize freed its bitmap directory, to which the header still referred.
+#[test]
+fn a_bitmaps_extension_without_bitmaps_is_refused() {
+    if fixture::has_qemu_img("a_bitmaps_extension_without_bitmaps_is_refused") {
+        let mut image = qcow2::seeds().remove(0);
+        let extension = image.windows(4).position(|kind| kind == [0x23, 0x85, 0x28, 0x75]).expect("bitmaps");
+        image[extension + 8..extension + 12].fill(0);
+        assert!(!qcow2::run(&image));
+    }
+}
+
 #[test]
 fn a_rename_keeps_metadata_with_unusual_lines_readable() {
     let metadata = domain_files::seeds().remove(0);

@@ -47,6 +47,9 @@ pub(super) fn require_limits(count: u32, directory_bytes: u64) -> Result<(), Qco
 pub(super) fn read_directory<I: Image + ?Sized>(image: &I, header: &Header) -> Result<Vec<Bitmap>, Qcow2Error> {
     let Some(bitmaps) = &header.bitmaps else { return Ok(Vec::new()) };
     let (offset, length) = (bitmaps.directory_offset, bitmaps.directory_bytes);
+    if bitmaps.count == 0 {
+        return Err(Qcow2Error::Invalid("the bitmaps extension lists no bitmaps".to_owned()));
+    }
     require_limits(bitmaps.count, length)?;
     header.table("the bitmap directory", offset, length, image.bytes())?;
     let directory = read_bytes(image, offset, usize::try_from(length).unwrap_or(0))?;
