@@ -85,6 +85,8 @@ pub enum Reason {
     BadChange,
     /// A member's identity check contains inconsistent data.
     BadCheckIn,
+    /// `--checksum` is not a SHA-256 value.
+    BadChecksum,
     /// The clone kind is unknown.
     BadCloneKind,
     /// The value is not a cluster id.
@@ -171,6 +173,8 @@ pub enum Reason {
     BadToken,
     /// The value is not a transaction id.
     BadTransactionId,
+    /// The URL is not valid, or its scheme is neither `http` nor `https`.
+    BadUrl,
     /// The value is not a volume id.
     BadVolumeId,
     /// The demo cannot kill one of its processes.
@@ -193,6 +197,8 @@ pub enum Reason {
     CheckingIn,
     /// The domain check ended before it was complete.
     CheckBrokeOff,
+    /// The source of an import does not have the SHA-256 that `--checksum` gives.
+    ChecksumMismatch,
     /// Some garbage could not be deleted.
     CollectionFailed,
     /// The program to run under the lock was not found.
@@ -207,6 +213,10 @@ pub enum Reason {
     ConfirmationNeeded,
     /// The request id belongs to an import of a file with different contents.
     ContentDiffers,
+    /// qemu-img cannot read or convert the image.
+    ConversionFailed,
+    /// The compressed source of an import is damaged or truncated.
+    DecompressionFailed,
     /// An internal error occurred; report it as a bug.
     Defect,
     /// Deletion of the garbage item has already been assigned to a worker.
@@ -265,6 +275,8 @@ pub enum Reason {
     DomainTooLarge,
     /// No live worker can access the domain.
     DomainUnreachable,
+    /// The server cannot be reached, refuses the request, or does not send the whole file.
+    DownloadFailed,
     /// A member's response lacks the expected result.
     EmptyAnswer,
     /// The file to import is empty.
@@ -281,6 +293,8 @@ pub enum Reason {
     ExportFailed,
     /// The export with this request id has finished, and its data cannot be sent again.
     ExportIsOver,
+    /// The image refers to another file, and the import may not read that file.
+    ExternalReference,
     /// The cluster's feature level is too low for the operation, or a member does not support the level.
     FeatureLevel,
     /// The operation needs proof that a host has stopped writing.
@@ -335,6 +349,8 @@ pub enum Reason {
     IllegalVolumes,
     /// The imported image is empty.
     ImageEmpty,
+    /// The source of an import is an archive or another kind of file that sdm cannot import.
+    ImageUnsupported,
     /// The requested event index is beyond the end of the log.
     IndexInFuture,
     /// The initiator of the request is longer than the limit.
@@ -567,6 +583,8 @@ pub enum Reason {
     Qcow2Truncated,
     /// The qcow2 image uses a feature or size that sdm does not support.
     Qcow2Unsupported,
+    /// The import needs qemu-img, which is not installed on the host that runs the command.
+    QemuImgMissing,
     /// The membership change would leave no majority of reachable voters.
     QuorumWouldBeLost,
     /// The member stopped because of a fatal Raft error.
@@ -659,6 +677,10 @@ pub enum Reason {
     StorageUnsupported,
     /// The messages of a data stream are out of order, overlapping or too large.
     StreamInvalid,
+    /// The transfer has to restart, but its source cannot be read again.
+    StreamLost,
+    /// The worker is too old to import a stream of unknown length.
+    StreamUnsupported,
     /// The cluster was restored from a backup and refuses changes until it is reconciled and released.
     Suspended,
     /// Linked clones still use the template.

@@ -246,6 +246,7 @@ async fn import_returns_worker_and_upload_ticket() {
         format: v1::DiskFormat::Raw as i32,
         file_size: 1 << 20,
         allocated_bytes: 4096,
+        ..Default::default()
     };
     let import =
         async || begun(stage.disks().import_disk(request.clone()).await, |response| response.transaction).unwrap();

@@ -99,7 +99,10 @@ impl State {
                 (step("create an empty volume"), placement(domain, layer, 0), 2)
             }
             Spec::ImportDisk { domain, format, file_size, allocated_bytes, .. } => {
-                let layer = format!("{} volume, {file_size} bytes long", format.word());
+                let layer = match file_size {
+                    0 => format!("{} volume of unknown length", format.word()),
+                    _ => format!("{} volume, {file_size} bytes long", format.word()),
+                };
                 (step("receive, verify and hash the file"), placement(domain, layer, *allocated_bytes), 2)
             }
             Spec::ExportDisk { disk } => {

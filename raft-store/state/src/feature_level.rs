@@ -23,6 +23,9 @@ pub(crate) const GUEST_DATA_LEVEL: u32 = 8;
 /// The level from which volumes record a block digest.
 pub const DIGEST_LEVEL: u32 = 8;
 
+/// The level from which an import may start without knowing the length of its file.
+pub const STREAM_IMPORT_LEVEL: u32 = 8;
+
 impl Command {
     /// The lowest feature level that accepts this command.
     #[must_use]
@@ -30,6 +33,7 @@ impl Command {
         match self {
             Self::Reconcile(Reconcile::AdoptDisk(_)) | Self::RecordMeasurements { .. } => GUEST_DATA_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::AcceptVolume { .. }) => GUEST_DATA_LEVEL,
+            Self::Begin(begin) if matches!(begin.spec, Spec::ImportDisk { file_size: 0, .. }) => STREAM_IMPORT_LEVEL,
             _ => FEATURE_LEVEL_MIN,
         }
     }

@@ -88,6 +88,14 @@ impl FileHasher {
         Self { hashing, digest: done.digest.clone(), blake3 }
     }
 
+    /// Sets the final size of a file that was taken to be longer. Its last unit must not have been hashed yet.
+    pub fn set_size(&mut self, hashing: Hashing) {
+        self.hashing = hashing;
+        let [stream, file] = &mut self.blake3;
+        stream.set_bytes(hashing.stream_bytes);
+        file.set_bytes(hashing.file_bytes);
+    }
+
     pub fn add(&mut self, unit: UnitHashes) {
         unit.add_blocks_to(&mut self.digest);
         for (tree, hash) in self.blake3.iter_mut().zip(unit.blake3.into_iter().flatten()) {

@@ -12,9 +12,9 @@ pub enum CopyError {
     Source(#[source] StorageError),
     #[error("the target cannot be written")]
     Target(#[source] StorageError),
-    #[error("the target has no space left: {missing_bytes} bytes remained to be written")]
+    #[error("the target has no space left{}", remainder_text(*missing_bytes))]
     NoSpace {
-        /// Bytes of data still to be written. For a stream, the rest of the volume.
+        /// Bytes of data still to be written. For a stream, the rest of the volume, or 0 if that is unknown.
         missing_bytes: u64,
         #[source]
         source: StorageError,
@@ -52,6 +52,10 @@ pub enum CopyError {
     ThreadLost,
     #[error("the copy was stopped")]
     Cancelled,
+}
+
+fn remainder_text(bytes: u64) -> String {
+    if bytes == 0 { String::new() } else { format!(": {bytes} bytes remained to be written") }
 }
 
 impl From<Mismatch> for CopyError {

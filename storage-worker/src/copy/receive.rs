@@ -81,6 +81,8 @@ pub struct ReceiveOptions<'g> {
     pub bytes_max: u64,
     /// The exact size that the stream must announce, if any.
     pub bytes: Option<u64>,
+    /// Whether the stream may announce 0 bytes and give its size at its end.
+    pub open_ended: bool,
     pub head: Option<HeadGate<'g>>,
     /// Applies to the whole file.
     pub verification: Verification,
@@ -107,15 +109,19 @@ pub async fn receive_file<T: DomainFile>(
     incoming: &mut mpsc::Receiver<Piece>,
     ports: CopyPorts<'_>,
 ) -> Result<Received, CopyError> {
-    let (bytes, digest_only) = open(receiving, incoming, ports).await?;
-    let file_bytes = bytes.next_multiple_of(receiving.round_to.max(1));
-    target.extend_to(file_bytes).map_err(|error| CopyError::target(error, bytes))?;
+    let (announced, digest_only) = open(receiving, incoming, ports).await?;
+    let rounded = |bytes: u64| bytes.next_multiple_of(receiving.round_to.max(1));
+    target.extend_to(rounded(announced)).map_err(|error| CopyError::target(error, announced))?;
+    // A stream of unknown size counts as the largest volume until it ends.
+    let bytes = if announced == 0 { receiving.bytes_max } else { announced };
+    let file_bytes = rounded(bytes);
     let blake3 = !digest_only || receiving.verification.needs_blake3();
     let hashing = Hashing { file_bytes, stream_bytes: bytes, blake3 };
     let mut writing = UnitWriter {
         target,
         ports,
         bytes,
+        announced,
         hashing,
         received: 0,
         data_bytes: 0,
@@ -131,7 +137,7 @@ pub async fn receive_file<T: DomainFile>(
         if ports.cancel.is_set() {
             return Err(CopyError::Cancelled);
         }
-        let piece = incoming.recv().await.ok_or_else(|| gone(ports, writing.received, bytes))?;
+        let piece = incoming.recv().await.ok_or_else(|| gone(ports, writing.received, announced))?;
         match piece {
             Piece::Data { offset, bytes } => {
                 writing.data(offset, &bytes).await?;
@@ -140,6 +146,10 @@ pub async fn receive_file<T: DomainFile>(
             Piece::Hole { offset, length } => {
                 writing.hole(offset, length).await?;
                 writing.look_at_head(offset, &[])?;
+            }
+            Piece::End { bytes, hash } if announced == 0 => {
+                writing.end_at(bytes, rounded).await?;
+                break hash;
             }
             Piece::End { bytes: stated, hash } if stated == bytes => break hash,
             Piece::End { bytes: stated, .. } => {
@@ -174,7 +184,7 @@ async fn open(
         Some(Piece::Open { ordinal, .. }) if ordinal != receiving.ordinal => {
             Err(CopyError::Stream(format!("received volume {ordinal}, but expected volume {}", receiving.ordinal)))
         }
-        Some(Piece::Open { bytes: 0, .. }) => Err(CopyError::Empty),
+        Some(Piece::Open { bytes: 0, .. }) if !receiving.open_ended => Err(CopyError::Empty),
         Some(Piece::Open { bytes, .. }) if bytes > receiving.bytes_max => {
             Err(CopyError::TooLarge { bytes, limit: receiving.bytes_max })
         }
@@ -196,6 +206,8 @@ struct UnitWriter<'p, T> {
     target: Arc<T>,
     ports: CopyPorts<'p>,
     bytes: u64,
+    /// 0 if the size was unknown at the start.
+    announced: u64,
     hashing: Hashing,
     /// Everything below this offset has arrived, as data or as a hole.
     received: u64,
@@ -235,6 +247,9 @@ impl<T: DomainFile> UnitWriter<'_, T> {
             Some(_) => {
                 Err(CopyError::Stream(format!("offset {offset} arrived out of order, after offset {}", self.received)))
             }
+            None if self.announced == 0 && length > 0 => {
+                Err(CopyError::TooLarge { bytes: offset.saturating_add(length), limit: self.bytes })
+            }
             None => Err(CopyError::Stream(format!(
                 "a piece of {length} bytes at {offset} does not fit into a volume of {} bytes",
                 self.bytes
@@ -242,9 +257,24 @@ impl<T: DomainFile> UnitWriter<'_, T> {
         }
     }
 
+    /// Sets the size of a stream that announced none.
+    async fn end_at(&mut self, bytes: u64, rounded: impl Fn(u64) -> u64) -> Result<(), CopyError> {
+        match bytes.checked_sub(self.received) {
+            _ if bytes == 0 => return Err(CopyError::Empty),
+            Some(0) => {}
+            Some(gap) => self.hole(self.received, gap).await?,
+            None => return Err(CopyError::Stream(format!("the size of {bytes} bytes is less than what arrived"))),
+        }
+        self.bytes = bytes;
+        self.hashing = Hashing { file_bytes: rounded(bytes), stream_bytes: bytes, ..self.hashing };
+        self.hasher.set_size(self.hashing);
+        self.target.extend_to(self.hashing.file_bytes).map_err(|error| CopyError::target(error, 0))
+    }
+
     async fn hole(&mut self, offset: u64, length: u64) -> Result<(), CopyError> {
         let end = self.end_of(offset, length)?;
-        self.advance_to(end / UNIT_BYTES as u64).await?;
+        // The unit of the last byte waits, because its hash depends on whether the stream ends there.
+        self.advance_to((end - 1) / UNIT_BYTES as u64).await?;
         self.received = end;
         Ok(())
     }
@@ -306,11 +336,11 @@ impl<T: DomainFile> UnitWriter<'_, T> {
     /// Returns `false` if no result is pending.
     async fn take_result(&mut self) -> Result<bool, CopyError> {
         let Some(result) = self.pipeline.next().await? else { return Ok(false) };
-        let missing = self.bytes.saturating_sub(self.received);
+        let missing = self.announced.saturating_sub(self.received);
         let written = result.map_err(|failed| failed.into_error(missing))?;
         self.hasher.add(written);
         let done = ((written.index + 1) * UNIT_BYTES as u64).min(self.bytes);
-        (self.ports.progress)(done, self.bytes);
+        (self.ports.progress)(done, self.announced);
         self.checkpoints.note(self.target.as_ref(), done, self.data_bytes, || None).map_err(CopyError::Target)?;
         Ok(true)
     }

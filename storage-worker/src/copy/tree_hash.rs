@@ -71,8 +71,8 @@ impl TreeHash {
         self.subtrees.iter().map(|(place, value)| (*place, *value)).collect()
     }
 
-    /// Sets the final size of a tree that was created for a longer file. The first unit must not have been added yet,
-    /// because it takes part in the root merge.
+    /// Sets the final size of a tree that was created for a longer file. At least one unit must still be missing,
+    /// because the root merge differs from the others.
     pub(crate) fn set_bytes(&mut self, bytes: u64) {
         self.units = unit_count(bytes);
     }

@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use super::chain::BuiltVolumes;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
+use super::free_space::keep_free;
 use super::local_copy::copy_placement;
 use super::properties::reserve_qcow2;
 use super::repair::prepare_template;
@@ -38,6 +39,7 @@ use crate::volume::qcow2;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::HeadImage;
 use sdm_proto::reason::Reason;
+use tokio::sync::watch;
 
 /// Progress of an order over all its volumes.
 pub(crate) struct ProgressTracker {
@@ -135,17 +137,29 @@ async fn receive_volumes<D: DomainDriver>(
             round_to: if is_rounded { RAW_ALIGNMENT } else { 1 },
             bytes_max: VOLUME_BYTES_MAX,
             bytes: spec.announced_bytes,
+            open_ended: is_import && spec.announced_bytes.is_none(),
             head: is_judged.then_some(HeadGate { bytes: qcow2::HEAD_BYTES, is_wanted: &is_wanted }),
             verification: spec.verification,
             threads: domain.driver().io_threads(),
         };
+        let (written, watched) = watch::channel(0);
         let copy_ports = CopyPorts {
-            progress: &progress,
+            progress: &|done, bytes| {
+                progress(done, bytes);
+                // A stream that announces no size has no reservation.
+                if bytes == 0 {
+                    written.send_replace(done);
+                }
+            },
             checkpoint: &checkpoint,
             cancel: &ports.cancel,
             now_ms: ports.now_ms.as_ref(),
         };
-        let received = receive_file(target.clone(), receiving, &mut incoming, copy_ports).await;
+        let received = tokio::select! {
+            biased;
+            error = keep_free(domain.driver(), watched) => return Err(error),
+            received = receive_file(target.clone(), receiving, &mut incoming, copy_ports) => received,
+        };
         if let Some(error) = refused_head.into_inner() {
             return Err(error.into());
         }

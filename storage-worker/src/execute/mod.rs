@@ -5,11 +5,13 @@
 //! - `resize`, `merge`, `repair`: change published volumes in place.
 //! - `properties`: dirty bitmaps and preallocation of new volumes.
 //! - `verify`: checks volumes against their recorded hashes.
+//! - `free_space`: stops an import without a reservation before its domain is full.
 //! - `classify_error`: maps errors to refusals and failures.
 
 mod build;
 mod chain;
 mod classify_error;
+mod free_space;
 mod local_copy;
 mod merge;
 mod properties;

@@ -18,7 +18,8 @@ pub enum Piece {
     Open {
         /// Index into the order's list of volumes.
         ordinal: u32,
-        /// The volume's size, sent first so that the file's size is set before data is written.
+        /// The volume's size, sent first so that the file's size is set before data is written. 0 in an import of
+        /// unknown size.
         bytes: u64,
         /// Whether `End` has a digest. Otherwise it has a BLAKE3.
         digest_only: bool,
@@ -37,7 +38,7 @@ pub enum Piece {
     },
     /// The volume is complete.
     End {
-        /// As in `Open`.
+        /// As in `Open`, if that gave the size.
         bytes: u64,
         /// The checksums of those bytes, as the sender read them.
         hash: Checksums,

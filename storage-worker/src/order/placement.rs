@@ -72,6 +72,7 @@ pub struct VolumeSpec {
     pub illegal: bool,
     pub verification: Verification,
     /// For an import: the size that the stream must announce, because space was reserved for exactly this size.
+    /// Without it, the stream may give its size at its end.
     pub announced_bytes: Option<u64>,
 }
 

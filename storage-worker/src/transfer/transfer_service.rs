@@ -99,7 +99,7 @@ impl TransferService for Transfers {
         &self,
         _: Request<GetTransferFeaturesRequest>,
     ) -> Result<Response<GetTransferFeaturesResponse>, Status> {
-        Ok(Response::new(GetTransferFeaturesResponse { digest_only: true }))
+        Ok(Response::new(GetTransferFeaturesResponse { digest_only: true, size_unknown: true }))
     }
 
     type DownloadStream = ReaderStream<DownloadResponse>;

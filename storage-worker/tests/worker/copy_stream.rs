@@ -225,7 +225,10 @@ async fn invalid_stream_is_refused_and_cleaned_up() {
     let cases = [
         ("data first", vec![data(0, 10)], Reason::StreamInvalid),
         ("wrong ordinal", vec![Piece::Open { ordinal: 1, bytes: 5, digest_only: false }], Reason::StreamInvalid),
-        ("nothing", vec![open(0)], Reason::ImageEmpty),
+        ("nothing", vec![open(0), end(0)], Reason::ImageEmpty),
+        ("too much, unannounced", vec![open(0), data(16 << 40, 1)], Reason::SizeInvalid),
+        ("a late size that is too large", vec![open(0), data(0, 100), end(u64::MAX)], Reason::SizeInvalid),
+        ("a late size that is too small", vec![open(0), data(0, 100), end(99)], Reason::StreamInvalid),
         ("too much", vec![open(u64::MAX)], Reason::SizeInvalid),
         ("overlap", vec![open(100), data(0, 50), data(49, 10)], Reason::StreamInvalid),
         ("backwards", vec![open(100), data(50, 50), data(0, 10)], Reason::StreamInvalid),
@@ -242,6 +245,28 @@ async fn invalid_stream_is_refused_and_cleaned_up() {
         let refused = refusal(import(&domain, VolumeFormat::Raw, pieces).await);
         assert_eq!(refused.code, code, "{what}: {refused}");
         assert_eq!(std::fs::read_dir(images(&domain)).expect("a directory").count(), 0, "{what}");
+    }
+}
+
+#[tokio::test]
+async fn stream_of_unknown_size_gives_the_same_volume() {
+    const MIB: usize = 1 << 20;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
+    let sizes = [1, MIB - 1, MIB, MIB + 1, 2 * MIB, 3 * MIB + 5000, 4 * MIB];
+    for (number, (size, has_tail)) in (1..).zip(sizes.into_iter().flat_map(|size| [(size, false), (size, true)])) {
+        let mut bytes = vec![0; size];
+        bytes[..size.div_ceil(3)].fill(7);
+        bytes[size - 1] |= u8::from(has_tail);
+        let mut sent = pieces(&bytes);
+        sent[0] = Piece::Open { ordinal: 0, bytes: 0, digest_only: false };
+        let placement = placement(&domain, number, VolumeFormat::Raw, None);
+        let order = Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None });
+        let volume = placed(import_order(order, sent).await).volumes.remove(0);
+        bytes.resize(size.next_multiple_of(4096), 0);
+        assert_eq!(volume.hash, Some(blake3::hash(&bytes).into()), "{size}");
+        assert_eq!(volume.true_bytes.unwrap_or(volume.file_bytes), size as u64);
+        assert_eq!(volume.file_bytes, bytes.len() as u64);
     }
 }
 

@@ -48,7 +48,8 @@ impl DiskApi {
     pub(super) async fn import(&self, request: v1::ImportDiskRequest) -> Result<v1::ImportDiskResponse, Refusal> {
         let name = resolve::new_name(&request.name)?;
         let format = format_of(request.format)?;
-        let file_size = check_size(request.file_size)?;
+        let is_stream = request.size_unknown && request.file_size == 0;
+        let file_size = if is_stream { 0 } else { check_size(request.file_size)? };
         // Blocks beyond the file's end are not sent, so no space is needed for them.
         let allocated_bytes = request.allocated_bytes.min(file_size.saturating_add(SIZE_STEP - 1));
         // The allocated size is not hashed: it depends on the sender's file system, and a copy of the file is the same

@@ -98,7 +98,10 @@ impl State {
                 self.plan_new_disk("create", name, *domain)
             }
             Spec::ImportDisk { name, domain, file_size, .. } => {
-                self.check_size(*file_size)?;
+                // The size of a stream is checked at the commit.
+                if *file_size > 0 {
+                    self.check_size(*file_size)?;
+                }
                 self.plan_new_disk("import", name, *domain)
             }
             Spec::ExportDisk { disk } => self.plan_export(*disk, None, false),

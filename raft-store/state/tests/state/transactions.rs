@@ -235,6 +235,29 @@ fn import_times_out_only_without_sender() {
 }
 
 #[test]
+fn import_of_unknown_size_takes_its_size_from_the_worker() {
+    let mut world = World::founded();
+    let (session, domain) = world.with_domain("w1", "d1");
+    let most = world.state.meta.settings.disk_bytes_max;
+    for (disk, size) in [("fits", 5000), ("large", most + 4096)] {
+        let spec = Spec::ImportDisk { name: name(disk), domain, format: Format::Raw, file_size: 0, allocated_bytes: 0 };
+        let id = world.begin(spec);
+        let assignment = world.assignments("w1").remove(0);
+        let Some(Report::Done { mut volumes, bytes }) = done(&assignment.order) else { panic!("a success") };
+        (volumes[0].virtual_size, volumes[0].file_size) = (size, size.next_multiple_of(4096));
+        world.report(session, assignment.token, Report::Done { volumes, bytes });
+        if size > most {
+            assert_eq!(world.refusal_of(id).reason, "SIZE_TOO_LARGE");
+        }
+    }
+    assert_eq!(world.state.volumes.values().map(|volume| volume.virtual_size).collect::<Vec<_>>(), [5000]);
+
+    let spec = Spec::ImportDisk { name: name("a"), domain, format: Format::Raw, file_size: 0, allocated_bytes: 0 };
+    let reply = World::founded_at(7).begin_as(request(1), spec, 0);
+    assert!(matches!(reply, Reply::Refused(refusal) if refusal.reason == "FEATURE_LEVEL"));
+}
+
+#[test]
 fn space_is_reserved_once_and_refusal_names_shortfall() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");

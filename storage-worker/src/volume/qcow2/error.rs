@@ -123,8 +123,12 @@ impl Qcow2Error {
             Self::TooLarge { .. } => "shrink a copy of it first: `qemu-img resize --shrink`",
             Self::Version(_) | Self::Unsupported(_) => "convert it first: `qemu-img convert -O qcow2 OLD NEW`",
             Self::Encrypted(_) => "decrypt it first: `qemu-img convert` with the secret writes a plain copy",
-            Self::DataFile(_) => "make it one file first: `qemu-img convert -O qcow2 OLD NEW`",
-            Self::BackingFile(_) => "collapse the chain first: `qemu-img convert -O qcow2 OLD NEW`",
+            Self::DataFile(_) => {
+                "import it with --with-backing, or make it one file first: `qemu-img convert -O qcow2 OLD NEW`"
+            }
+            Self::BackingFile(_) => {
+                "import it with --with-backing, or collapse the chain first: `qemu-img convert -O qcow2 OLD NEW`"
+            }
             Self::OutsideFile { .. } => {
                 "the file is truncated or was not copied completely; copy it again from its origin"
             }

@@ -286,7 +286,7 @@ impl State {
             let way = "the image declares this size: shrink it in the guest or split it, then import it again";
             return Err(refusal.hint(way));
         }
-        let Spec::ImportDisk { format, file_size, .. } = spec else { return Ok(()) };
+        let Spec::ImportDisk { format, file_size: file_size @ 1.., .. } = spec else { return Ok(()) };
         for volume in volumes {
             // A raw file is padded on storage, so its original length is the virtual size.
             let arrived = if *format == Format::Raw { volume.virtual_size } else { volume.file_size };

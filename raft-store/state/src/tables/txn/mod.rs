@@ -64,7 +64,7 @@ pub enum Spec {
         domain: DomainId,
         /// The file's format.
         format: Format,
-        /// Length of the file.
+        /// Length of the file, or 0 for a stream whose length is known only at its end.
         file_size: u64,
         /// The file's size without holes.
         allocated_bytes: u64,
