@@ -5,7 +5,7 @@ use super::ContentHash;
 use super::Downloaded;
 use super::Hashing;
 use super::ImageSink;
-use super::SourceFile;
+use super::Source;
 use super::download::download;
 use super::upload::upload;
 use crate::Cluster;
@@ -47,7 +47,7 @@ pub enum TransferEvent<'a> {
     Progress {
         /// Bytes transferred, including holes.
         done: u64,
-        /// The size of the image in bytes.
+        /// The size of the image in bytes, or 0 if it is unknown.
         total: u64,
     },
     /// All bytes are transferred, and the worker is completing the transaction.
@@ -68,13 +68,14 @@ pub enum TransferEvent<'a> {
 pub async fn import(
     cluster: &Cluster,
     txn: v1::Transaction,
-    source: Arc<SourceFile>,
+    source: impl Into<Source>,
     hashing: Hashing,
     observe: impl FnMut(TransferEvent<'_>),
 ) -> Result<(v1::Transaction, Option<ContentHash>), Error> {
+    let source = source.into();
     let counters = Arc::new(Counters { done: 0.into(), total: source.size().into() });
     let start = |transfer: v1::Transfer| {
-        let (link, source, counters) = (cluster.worker(&transfer.address), Arc::clone(&source), Arc::clone(&counters));
+        let (link, source, counters) = (cluster.worker(&transfer.address), source.clone(), Arc::clone(&counters));
         async move { upload(link?, transfer, source, hashing, counters).await }
     };
     run(cluster, txn, &counters, start, observe).await
@@ -258,7 +259,7 @@ impl<T: Send + 'static> Streams<T> {
             TransferEvent::Waiting(txn)
         } else if self.result.is_some() || (done >= total && total > 0) {
             TransferEvent::Finishing
-        } else if total == 0 {
+        } else if total == 0 && done == 0 {
             TransferEvent::Connecting
         } else {
             TransferEvent::Progress { done, total }

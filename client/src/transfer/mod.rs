@@ -4,12 +4,15 @@
 //!
 //! - `exchange` watches the transaction and keeps one stream running for its current attempt.
 //! - `upload` and `download` run one stream and verify its hash.
-//! - `source_file` reads a sparse file, and `hash` hashes sparse content.
+//! - `source` is what an import sends: `source_file` reads a sparse file, and `source_stream` any reader.
+//! - `hash` hashes sparse content.
 
 mod download;
 mod exchange;
 mod hash;
+mod source;
 mod source_file;
+mod source_stream;
 #[cfg(test)]
 mod tests;
 mod upload;
@@ -24,4 +27,9 @@ pub use hash::ContentHash;
 pub use hash::Hashing;
 pub use hash::LogicalHash;
 pub use hash::OutOfOrder;
+pub use source::Source;
 pub use source_file::SourceFile;
+pub use source_file::cannot_read;
+pub use source_stream::Reader;
+pub use source_stream::SourceStream;
+pub use source_stream::read_error;

@@ -149,7 +149,8 @@ impl SourceFile {
         }
     }
 
-    fn check_unchanged(&self) -> Result<(), Error> {
+    /// Fails if the length or the modification time has changed since the file was opened.
+    pub fn check_unchanged(&self) -> Result<(), Error> {
         let now = self.file.metadata().map_err(|error| cannot_read(&self.path, &error))?;
         if now.len() != self.size {
             return Err(self.changed(&format!("it had {} bytes, now it has {}", self.size, now.len())));
@@ -175,7 +176,7 @@ impl AsFd for SourceFile {
     }
 }
 
-fn defect(error: super::OutOfOrder) -> Error {
+pub(super) fn defect(error: super::OutOfOrder) -> Error {
     Error::local(Class::Internal, Reason::BadOrder, format!("the file was not read in order: {error}"))
 }
 
@@ -198,7 +199,9 @@ fn regular(path: &Path, metadata: &Metadata) -> Result<(), Error> {
     Err(Refusal::new(Class::Invalid, Reason::NotAFile, message).hint("copy the content to a regular file first").into())
 }
 
-fn cannot_read(path: &Path, error: &io::Error) -> Error {
+/// Returns the error for a file that cannot be opened or read.
+#[must_use]
+pub fn cannot_read(path: &Path, error: &io::Error) -> Error {
     let (class, reason) = match error.kind() {
         io::ErrorKind::NotFound => (Class::NotFound, Reason::FileNotFound),
         io::ErrorKind::PermissionDenied => (Class::Denied, Reason::FileNotReadable),

@@ -3,6 +3,7 @@
 use super::Hashing;
 use super::ImageSink;
 use super::SourceFile;
+use super::SourceStream;
 use super::download::download;
 use super::exchange::Counters;
 use super::exchange::StreamError;
@@ -146,6 +147,18 @@ async fn upload_preserves_data_and_holes() {
     assert_eq!(hash.file.blake3, Some(blake3::hash(&content)), "this worker has no digests");
     assert_eq!(*received.lock().unwrap(), content);
     assert_eq!(counters.done.load(std::sync::atomic::Ordering::Relaxed), 6 << 20);
+}
+
+#[tokio::test]
+async fn old_worker_takes_a_stream_only_if_its_length_is_known() {
+    let content = [vec![0; 1 << 20], vec![7; 600_000]].concat();
+    let stream = || SourceStream::new("standard input", Box::new(std::io::Cursor::new(content.clone())));
+    let (link, received) = worker(Behaviour::Take).await;
+    let error = upload(link.clone(), transfer(), stream(), Hashing::DigestOnly, Arc::default()).await.unwrap_err();
+    assert!(matches!(error, StreamError::Fatal(error) if error.refusal.reason == Reason::StreamUnsupported));
+    let sized = stream().with_size(content.len() as u64, 0);
+    upload(link, transfer(), sized, Hashing::DigestOnly, Arc::default()).await.unwrap();
+    assert_eq!(*received.lock().unwrap(), content);
 }
 
 #[tokio::test]

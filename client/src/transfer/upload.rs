@@ -2,7 +2,7 @@
 
 use super::ContentHash;
 use super::Hashing;
-use super::SourceFile;
+use super::Source;
 use super::exchange::Counters;
 use super::exchange::StreamError;
 use super::exchange::task_failed;
@@ -27,10 +27,16 @@ const PIECES_AHEAD: usize = 4;
 pub(super) async fn upload(
     link: Link,
     transfer: v1::Transfer,
-    source: Arc<SourceFile>,
+    source: impl Into<Source>,
     hashing: Hashing,
     counters: Arc<Counters>,
 ) -> Result<ContentHash, StreamError> {
+    let source = source.into();
+    if let Some(result) = source.exhausted(&transfer.token) {
+        return Ok(result?);
+    }
+    source.require_support(&link).await?;
+    let may_block = matches!(source, Source::Stream(_));
     counters.done.store(0, Ordering::Relaxed);
     let mut client = services::transfers(link).max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
     let digest_only = hashing == Hashing::DigestOnly
@@ -54,7 +60,11 @@ pub(super) async fn upload(
     // resets the stream.
     let (response, sent) = tokio::select! {
         // An early refusal ends the call and closes the channel, which stops the reader.
-        response = &mut call => (response, reader.await.map_err(reader_failed)??),
+        response = &mut call => match response {
+            // The reader of a stream may wait long for its next piece.
+            Err(status) if may_block => return Err(status.into()),
+            response => (response, reader.await.map_err(reader_failed)??),
+        },
         read = &mut reader => {
             let sent = read.map_err(reader_failed)??;
             (call.await, sent)
@@ -74,7 +84,7 @@ pub(super) async fn upload(
 
 /// Reads the file into the channel. Returns `None` if the channel closes first.
 fn read_into(
-    source: &SourceFile,
+    source: &Source,
     open: v1::TransferOpen,
     pieces: &mpsc::Sender<v1::UploadRequest>,
     done: &AtomicU64,
@@ -98,7 +108,7 @@ fn read_into(
             Part::End(hash) => {
                 let [blake3, digest] = [hash.file.blake3, Some(hash.file.digest)]
                     .map(|hash| hash.map(|hash| hash.as_bytes().to_vec().into()).unwrap_or_default());
-                let accepted = send(Message::End(v1::TransferEnd { file_size: source.size(), blake3, digest }));
+                let accepted = send(Message::End(v1::TransferEnd { file_size: hash.bytes, blake3, digest }));
                 sent = accepted.then_some(hash);
                 return accepted;
             }
