@@ -70,6 +70,14 @@ impl Progress {
         }
     }
 
+    /// Shows the progress of a phase whose total is unknown.
+    pub fn count(&mut self, text: &str) {
+        match &self.form {
+            Form::Bar(bar) => bar.set_message(one_line(text)),
+            Form::Lines { .. } | Form::Silent => self.line(text, false),
+        }
+    }
+
     /// Shows a state without byte counts, once per change. An existing bar keeps its position.
     pub fn state(&mut self, text: &str) {
         let changed = self.shown != text;

@@ -1,14 +1,13 @@
 //! The local side of imports, exports and backups. The streams themselves are in `sdm_client::transfer`.
 //!
-//! - `import_source` opens the file to import; `known_image` recognizes its format for a warning.
+//! - `import` opens, decompresses and converts the source of an import.
 //! - `target_file` and `backup_file` write a temporary file and rename it; `part_files` tracks those files.
 //! - `image_locks` checks whether QEMU is using a file.
 //! - `progress` shows the progress of a transfer.
 
 mod backup_file;
 mod image_locks;
-pub mod import_source;
-mod known_image;
+pub mod import;
 mod part_files;
 mod progress;
 mod target_file;

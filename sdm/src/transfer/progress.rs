@@ -2,6 +2,7 @@
 
 use crate::output::Format;
 use crate::output::Progress;
+use crate::output::bytes_text;
 use sdm_client::transfer::TransferEvent;
 use std::time::Instant;
 
@@ -12,6 +13,9 @@ pub fn show_transfer(label: &str, finishing: &'static str, format: Format) -> im
     move |event| match event {
         TransferEvent::Waiting(txn) => progress.state(&format!("{}: {}", txn.phase, txn.phase_reason)),
         TransferEvent::Connecting => progress.state("waiting for the worker"),
+        TransferEvent::Progress { done, total: 0 } => {
+            progress.count(&format!("transfer {}, {}/s", bytes_text(done), bytes_text(rate.per_second(done))));
+        }
         TransferEvent::Progress { done, total } => progress.bytes("transfer", done, total, rate.per_second(done)),
         TransferEvent::Finishing => progress.state(finishing),
         TransferEvent::MemberLost { address, cause } => {

@@ -28,6 +28,7 @@ mod garbage;
 mod guest_data;
 mod host;
 mod images;
+mod imports;
 mod lock_acquire;
 mod lock_table;
 mod long_operations;

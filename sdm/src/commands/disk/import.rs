@@ -1,32 +1,42 @@
-//! `sdm disk import`: reads a local file and streams it to the worker that builds the disk.
+//! `sdm disk import`: reads an image on this host and streams it to the worker that builds the disk.
 
-use super::format::DiskFormat;
 use super::hashing::HashingArgs;
 use super::result::DiskResult;
 use super::result::Verb;
 use crate::commands::common::Mutation;
 use crate::commands::common::submit::begin;
+use crate::commands::common::submit::require_level;
 use crate::commands::txn::transaction_of;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
-use crate::transfer::import_source;
+use crate::output::Progress;
+use crate::output::Report;
+use crate::transfer::import::Checksum;
+use crate::transfer::import::Compression;
+use crate::transfer::import::ImageFormat;
+use crate::transfer::import::Input;
+use crate::transfer::import::InputOptions;
+use crate::transfer::import::Location;
+use crate::transfer::import::convert;
 use crate::transfer::show_transfer;
 use crate::values::parse_name;
 use crate::values::parse_reference;
+use crate::values::parse_size;
 use clap::Args;
 use sdm_client::transfer::ContentHash;
-use sdm_client::transfer::SourceFile;
+use sdm_client::transfer::Source;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
+use sdm_state::feature_level::STREAM_IMPORT_LEVEL;
 use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
+use serde::Serialize;
 use std::path::Path;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 /// A committed import.
 #[derive(Debug, Default)]
@@ -34,12 +44,35 @@ pub struct Imported {
     pub transaction: v1::Transaction,
     /// The file's hash; `None` if the request had already completed and the file was not read.
     pub content: Option<ContentHash>,
+    source: SourceView,
+}
+
+/// What FILE was found or stated to be; null if it was not opened.
+#[derive(Debug, Default, Serialize)]
+struct SourceView {
+    source_format: Option<&'static str>,
+    /// Also null if FILE was not decompressed.
+    source_compression: Option<&'static str>,
+}
+
+#[derive(Serialize)]
+struct ImportResult {
+    #[serde(flatten)]
+    disk: DiskResult,
+    #[serde(flatten)]
+    source: SourceView,
+}
+
+impl Report for ImportResult {
+    fn text(&self) -> String {
+        self.disk.text()
+    }
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Example: sdm disk import web.img --name web-02 --domain nfs1 --format raw")]
+#[command(after_help = "Example: sdm disk import web.qcow2.xz --name web-02 --domain nfs1")]
 pub struct ImportDisk {
-    /// Local regular file to import; it must not change during the import
+    /// File, block device, http(s) URL, or - for standard input; it must not change during the import
     file: PathBuf,
     /// Name of the new disk
     #[arg(long, value_name = "NAME")]
@@ -47,11 +80,25 @@ pub struct ImportDisk {
     /// Name or id of the domain to create the disk in
     #[arg(long, value_name = "DOMAIN")]
     domain: String,
-    /// Format of FILE; it is never guessed
-    #[arg(long, value_enum)]
-    format: DiskFormat,
-    /// Import FILE even if QEMU has it open for writing; the copy may be inconsistent. The import still fails if FILE
-    /// changes while it is read
+    /// Format of the image. State raw for a disk that a guest wrote, because the guest controls its first bytes
+    /// [default: detected]
+    #[arg(long, value_enum, ignore_case = true)]
+    format: Option<ImageFormat>,
+    /// Decompress gzip, xz and zstd also with --format raw, which otherwise imports FILE unchanged
+    #[arg(long)]
+    decompress: bool,
+    /// Fail unless FILE has this SHA-256, before any decompression
+    #[arg(long, value_name = "sha256:HEX")]
+    checksum: Option<String>,
+    /// Also read the backing files, data files and VMDK extents that the image names in its own directory, and import
+    /// them as one volume
+    #[arg(long)]
+    with_backing: bool,
+    /// Fail if the image's length after decompression, or its virtual size, exceeds this [default: 16TiB]
+    #[arg(long, value_name = "SIZE")]
+    max_size: Option<String>,
+    /// Import FILE even if QEMU has it open for writing or it is mounted; the copy may be inconsistent. The import still
+    /// fails if a regular file changes while it is read
     #[arg(long, short = 'U')]
     force_share: bool,
     #[command(flatten)]
@@ -87,7 +134,11 @@ impl ImportDisk {
             file,
             name,
             domain,
-            format: DiskFormat::Raw,
+            format: Some(ImageFormat::Raw),
+            decompress: false,
+            checksum: None,
+            with_backing: false,
+            max_size: None,
             force_share: false,
             hashing: HashingArgs::default(),
             mutation,
@@ -95,8 +146,11 @@ impl ImportDisk {
     }
 
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let Some(Imported { transaction, content }) = self.import(context).await? else { return Ok(ExitCode::Done) };
-        context.printer.print(&DiskResult::of(context, Verb::Import, transaction).await.of_file(content))
+        let Some(Imported { transaction, content, source }) = self.import(context).await? else {
+            return Ok(ExitCode::Done);
+        };
+        let disk = DiskResult::of(context, Verb::Import, transaction).await.of_file(content);
+        context.printer.print(&ImportResult { disk, source })
     }
 
     /// Runs the import. Returns `None` for a dry run.
@@ -105,74 +159,91 @@ impl ImportDisk {
         let id = header.request_id.clone();
         let name = parse_name("--name", &self.name)?.into();
         let domain = parse_reference("--domain", &self.domain)?;
-        let source = match self.open(context) {
-            Ok(source) => Arc::new(source),
+        let input = match Input::open(Location::parse(&self.file)?, self.input_options(context)?).await {
+            Ok(input) => input,
             // If the request has already completed, the file is not needed and may be gone or in use.
-            Err(failure) => {
-                let known = self.completed(context, &id).await;
-                if let Some(transaction) = &known {
-                    self.warn_file_not_read(context, transaction);
-                }
-                return known.map(|transaction| Some(Imported { transaction, content: None })).ok_or(failure);
-            }
+            Err(error) => return self.completed(context, &id).await.map(Some).ok_or(error.into()),
         };
-        self.warn_about_content(context, &source);
-        let request = v1::ImportDiskRequest {
+        let progress = self.describe(context, &input);
+        let view = SourceView {
+            source_format: Some(input.format.word()),
+            source_compression: input.compression.map(Compression::word),
+        };
+        let format = if input.format == ImageFormat::Qcow2 { v1::DiskFormat::Qcow2 } else { v1::DiskFormat::Raw };
+        let mut request = v1::ImportDiskRequest {
             header: Some(header.clone()),
             name,
             domain,
-            format: v1::DiskFormat::from(self.format).into(),
-            file_size: source.size(),
-            allocated_bytes: source.allocated_bytes(),
+            format: format.into(),
+            ..Default::default()
         };
+        let source = if !input.needs_conversion() {
+            drop(progress);
+            Some(input.into_source())
+        } else if header.dry_run {
+            None
+        } else if let Some(imported) = self.completed(context, &id).await {
+            return Ok(Some(imported));
+        } else {
+            self.try_request(context, &request).await?;
+            Some(convert(input, progress).await?)
+        };
+        if let Some(source) = &source {
+            (request.file_size, request.allocated_bytes) = (source.size(), source.allocated_bytes());
+        }
+        request.size_unknown = request.file_size == 0;
+        if request.size_unknown {
+            require_level(context, "imports of unknown length", STREAM_IMPORT_LEVEL).await?;
+        }
         let import = async |link| DiskServiceClient::new(link).import_disk(request.clone()).await;
         let ask = context.cluster.call(import);
-        match begin(context, &header, Begun::Transfer(id), ask).await? {
-            Some(txn) => self.send(context, txn, source).await.map(Some),
-            None => Ok(None),
-        }
+        let Some((txn, source)) = begin(context, &header, Begun::Transfer(id), ask).await?.zip(source) else {
+            return Ok(None);
+        };
+        Ok(Some(Imported { source: view, ..self.send(context, txn, source).await? }))
     }
 
-    /// Opens FILE and locks out writers. All attempts read this descriptor, so the locks last for the whole import.
-    fn open(&self, context: &Context) -> Result<SourceFile, Failure> {
-        let (source, file) = (import_source::open(&self.file)?, self.file.display());
-        if self.force_share {
-            if let Some(holders) = import_source::writer(&source) {
-                let what = format!("{file} is in use by {holders}: the copy may be inconsistent or lack recent writes");
-                let hint = "the hash verifies only that the disk equals the bytes that were read; \
-                            for a consistent copy, stop the writer and import the file again";
-                context.printer.warn(&what, hint);
-            }
-        } else if let Some(error) = import_source::lock_against_writers(&source)? {
-            let what = format!("{file} cannot be locked, so it is unknown whether a QEMU is writing it: {error}");
-            context.printer.warn(&what, "make sure that no virtual machine uses the file");
-        }
-        Ok(source)
+    fn input_options(&self, context: &Context) -> Result<InputOptions, Refusal> {
+        Ok(InputOptions {
+            format: self.format,
+            decompress: self.decompress,
+            checksum: self.checksum.as_deref().map(Checksum::parse).transpose()?,
+            with_backing: self.with_backing,
+            force_share: self.force_share,
+            max_size: self.max_size.as_deref().map(|text| parse_size("--max-size", text)).transpose()?,
+            printer: context.printer,
+        })
     }
 
-    /// Warns if the file is a lower layer of a chain, or does not look like the stated format.
-    fn warn_about_content(&self, context: &Context, source: &SourceFile) {
+    /// FILE for messages, without the secrets of a URL.
+    fn file_name(&self) -> String {
+        Location::parse(&self.file).map(|location| location.name()).unwrap_or_default()
+    }
+
+    /// Says what was detected, and warns if the file is a lower layer of a chain.
+    fn describe(&self, context: &Context, input: &Input) -> Progress {
         if is_lower_layer(&self.file) {
             let what = format!("{} is a lower layer of a disk and lacks all later writes", self.file.display());
             context.printer.warn(&what, &format!("to import the whole disk: {IMPORT_CHAIN_HINT}"));
         }
-        let Some(seen) = import_source::looks_like(source).filter(|_| self.format == DiskFormat::Raw) else { return };
-        let what =
-            format!("{} looks like a {seen} file, but --format raw imports it as raw guest data", self.file.display());
-        let hint = match seen {
-            "qcow2" => "if this is a mistake, run `sdm disk delete` and import the file again with --format qcow2",
-            "LUKS" => "this is correct if the guest encrypts its own disk; otherwise decrypt the file first",
-            _ => "if this is a mistake, convert the file (qemu-img convert -O raw) and import the result",
-        };
-        context.printer.warn(&what, hint);
+        let mut progress = Progress::begin(&format!("import {}", self.name), context.printer.format);
+        if self.format.is_none() || input.compression.is_some() {
+            let packed = input.compression.map(|kind| format!(", compressed with {}", kind.word())).unwrap_or_default();
+            progress.note(&format!("found a {} image in {}{packed}", input.format, self.file_name()));
+        }
+        progress
     }
 
-    async fn send(
-        &self,
-        context: &Context,
-        txn: v1::Transaction,
-        source: Arc<SourceFile>,
-    ) -> Result<Imported, Failure> {
+    /// Makes a dry run, so that a wrong name or domain fails before a long conversion.
+    async fn try_request(&self, context: &Context, request: &v1::ImportDiskRequest) -> Result<(), Failure> {
+        // A new request id, because the request differs from the real one.
+        let header = v1::MutationHeader { dry_run: true, request_id: String::new(), ..self.mutation.header()? };
+        let request = v1::ImportDiskRequest { header: Some(header), file_size: 1, ..request.clone() };
+        context.cluster.call(async |link| DiskServiceClient::new(link).import_disk(request.clone()).await).await?;
+        Ok(())
+    }
+
+    async fn send(&self, context: &Context, txn: v1::Transaction, source: Source) -> Result<Imported, Failure> {
         let finishing = "all bytes sent; the worker is verifying and publishing them";
         let progress = show_transfer(&format!("import {}", self.name), finishing, context.printer.format);
         let (transaction, sent) =
@@ -182,7 +253,7 @@ impl ImportDisk {
             Some(content) => self.require_same(&transaction, content)?,
             None => self.warn_file_not_read(context, &transaction),
         }
-        Ok(Imported { transaction, content: sent })
+        Ok(Imported { transaction, content: sent, ..Imported::default() })
     }
 
     /// Warns that the request had already completed, so FILE was not read and may differ from the disk.
@@ -192,7 +263,7 @@ impl ImportDisk {
             "request {} had already completed, so {} was not read; disk {} holds the data sent earlier \
                  ({stored})",
             txn.id,
-            self.file.display(),
+            self.file_name(),
             self.name
         );
         let hint = "to import different content, use another name and omit --request-id";
@@ -210,7 +281,7 @@ impl ImportDisk {
                  {stored}, but {} has {}",
             txn.id,
             self.name,
-            self.file.display(),
+            self.file_name(),
             content.file
         );
         let hint = "import this file under another name, without --request-id";
@@ -218,15 +289,18 @@ impl ImportDisk {
         Err(Failure::from(refusal).of_request(&txn.id))
     }
 
-    /// Returns the transaction if an earlier command already completed this request.
-    async fn completed(&self, context: &Context, id: &str) -> Option<v1::Transaction> {
+    /// Returns the result, with a warning, if an earlier command already completed this request.
+    async fn completed(&self, context: &Context, id: &str) -> Option<Imported> {
         if !self.mutation.is_repetition() {
             return None;
         }
         let txn = transaction_of(context, id).await.ok()?.transaction?;
         let same =
             txn.kind == "disk-import" && txn.objects.iter().any(|object| *object == format!("disk/{}", self.name));
-        (same && txn.phase == "committed").then_some(txn)
+        (same && txn.phase == "committed").then(|| {
+            self.warn_file_not_read(context, &txn);
+            Imported { transaction: txn, ..Imported::default() }
+        })
     }
 }
 

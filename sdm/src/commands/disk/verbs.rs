@@ -28,7 +28,7 @@ use futures_util::future::LocalBoxFuture;
 pub enum DiskCommand {
     /// Create an empty disk
     Create(CreateDisk),
-    /// Create a disk from a local image file, keeping its bytes unchanged
+    /// Create a disk from an image file, a block device, standard input or a URL
     Import(ImportDisk),
     /// Export a disk to a local file
     Export(ExportDisk),

@@ -1,5 +1,7 @@
-//! Recognizes image formats by their magic bytes. Used only for warnings: the user states the format, because a guest
-//! controls the first bytes of a raw disk.
+//! Recognizes image formats by their magic bytes. A guest controls those bytes of a raw disk, so `--format` always wins.
+
+use clap::ValueEnum;
+use std::fmt;
 
 /// Enough bytes to contain every magic number.
 pub const HEAD_BYTES: usize = 512;
@@ -7,21 +9,89 @@ pub const HEAD_BYTES: usize = 512;
 /// The offset of the VDI magic number.
 const VDI_AT: usize = 0x40;
 
-/// Returns the format whose magic number `head` contains.
+/// Starts the footer of a VHD, and the copy of the footer at the start of a dynamic VHD.
+pub const VHD_MAGIC: &[u8] = b"conectix";
+
+/// A format that can be imported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum ImageFormat {
+    /// Raw image
+    Raw,
+    /// QEMU copy-on-write image
+    Qcow2,
+    /// VMware image, converted to raw
+    Vmdk,
+    /// Virtual PC or Azure image, converted to raw
+    #[value(alias = "vpc")]
+    Vhd,
+    /// Hyper-V image, converted to raw
+    Vhdx,
+    /// VirtualBox image, converted to raw
+    Vdi,
+}
+
+impl ImageFormat {
+    /// The value of `--format`.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Raw => "raw",
+            Self::Qcow2 => "qcow2",
+            Self::Vmdk => "vmdk",
+            Self::Vhd => "vhd",
+            Self::Vhdx => "vhdx",
+            Self::Vdi => "vdi",
+        }
+    }
+
+    /// QEMU's name of the format.
+    pub fn driver(self) -> &'static str {
+        if self == Self::Vhd { "vpc" } else { self.word() }
+    }
+}
+
+impl fmt::Display for ImageFormat {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Raw | Self::Qcow2 => f.write_str(self.word()),
+            _ => f.write_str(&self.word().to_uppercase()),
+        }
+    }
+}
+
+/// What the first bytes show, if it is not plain guest data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Known {
+    Image(ImageFormat),
+    /// A raw disk if the guest encrypted it.
+    Luks,
+    /// A file that cannot be imported.
+    Other(&'static str),
+}
+
+/// Returns what the magic number in `head` stands for.
 #[must_use]
-pub fn known_image(head: &[u8]) -> Option<&'static str> {
-    const MARKS: &[(usize, &[u8], &str)] = &[
-        (0, b"QFI\xfb", "qcow2"),
-        (0, b"KDMV", "VMDK"),
-        (0, b"COWD", "VMDK"),
-        (0, b"# Disk DescriptorFile", "VMDK"),
-        (0, b"vhdxfile", "VHDX"),
-        (0, b"conectix", "VHD"),
-        (VDI_AT, &[0x7f, 0x10, 0xda, 0xbe], "VDI"),
-        (0, b"LUKS\xba\xbe", "LUKS"),
+pub fn known_image(head: &[u8]) -> Option<Known> {
+    const MARKS: &[(usize, &[u8], Known)] = &[
+        (0, b"QFI\xfb", Known::Image(ImageFormat::Qcow2)),
+        (0, b"KDMV", Known::Image(ImageFormat::Vmdk)),
+        (0, b"COWD", Known::Image(ImageFormat::Vmdk)),
+        (0, b"# Disk DescriptorFile", Known::Image(ImageFormat::Vmdk)),
+        (0, b"vhdxfile", Known::Image(ImageFormat::Vhdx)),
+        (0, VHD_MAGIC, Known::Image(ImageFormat::Vhd)),
+        (VDI_AT, &[0x7f, 0x10, 0xda, 0xbe], Known::Image(ImageFormat::Vdi)),
+        (0, b"LUKS\xba\xbe", Known::Luks),
+        (0, b"QED\0", Known::Other("a QED image")),
+        (257, b"ustar", Known::Other("a tar or OVA archive")),
+        (0, b"PK\x03\x04", Known::Other("a zip archive")),
+        (0, b"7z\xbc\xaf\x27\x1c", Known::Other("a 7z archive")),
+        (4, b"1AY&SY", Known::Other("a bzip2 file")),
+        (0, b"\x04\x22\x4d\x18", Known::Other("an lz4 file")),
+        (0, b"<!DOCTYPE html", Known::Other("an HTML page")),
+        (0, b"<!doctype html", Known::Other("an HTML page")),
+        (0, b"<html", Known::Other("an HTML page")),
     ];
     let has = |at: usize, mark: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(mark));
-    MARKS.iter().find(|(at, mark, _)| has(*at, mark)).map(|(_, _, name)| *name)
+    MARKS.iter().find(|(at, mark, _)| has(*at, mark)).map(|(_, _, known)| *known)
 }
 
 #[cfg(test)]
@@ -32,9 +102,9 @@ mod tests {
     fn images_are_detected_only_by_their_magic() {
         let mut vdi = [0; HEAD_BYTES];
         vdi[VDI_AT..][..4].copy_from_slice(&0xbeda_107f_u32.to_le_bytes());
-        assert_eq!(known_image(&vdi), Some("VDI"));
-        assert_eq!(known_image(b"QFI\xfb\0\0\0\x03"), Some("qcow2"));
-        assert_eq!(known_image(b"LUKS\xba\xbe"), Some("LUKS"));
+        assert_eq!(known_image(&vdi), Some(Known::Image(ImageFormat::Vdi)));
+        assert_eq!(known_image(b"QFI\xfb\0\0\0\x03"), Some(Known::Image(ImageFormat::Qcow2)));
+        assert_eq!(known_image(b"LUKS\xba\xbe"), Some(Known::Luks));
         for head in [&[][..], b"QFI", &[0; HEAD_BYTES], b"\xeb\x63\x90", b" QFI\xfb"] {
             assert_eq!(known_image(head), None);
         }

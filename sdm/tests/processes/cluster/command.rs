@@ -83,6 +83,11 @@ impl Sdm {
     }
 
     fn start_as(&self, form: &[&str], arguments: &[&str]) -> Started {
+        self.start_with(form, arguments, |_| {})
+    }
+
+    /// Starts a command after `prepare` has changed its environment or its standard input.
+    pub fn start_with(&self, form: &[&str], arguments: &[&str], prepare: impl FnOnce(&mut Command)) -> Started {
         let mut command = program();
         command.args(form);
         if !self.endpoints.is_empty() {
@@ -92,6 +97,7 @@ impl Sdm {
             command.arg("--secret-file").arg(secret);
         }
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        prepare(&mut command);
         let mut child = spawn(command);
         let (stdout, stderr) = (child.stdout.take().map(drain), child.stderr.take().map(drain));
         Started { line: format!("sdm {}", arguments.join(" ")), child, begun: Instant::now(), stdout, stderr }

@@ -1,0 +1,200 @@
+//! Opens the files that an image refers to: backing files, data files and VMDK extents. An image is untrusted and could
+//! name any file of this host, so each one needs `--with-backing` and must be in the image's own directory.
+
+use super::ImageFormat;
+use super::InputOptions;
+use super::conversion::temporary_file;
+use super::conversion::unwritable;
+use super::known_image::HEAD_BYTES;
+use super::known_image::VHD_MAGIC;
+use super::local_file::LocalFile;
+use super::local_file::descriptor_path;
+use super::qemu_img::Node;
+use super::vmdk;
+use clap::ValueEnum;
+use sdm_client::Error;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use serde_json::Value;
+use serde_json::json;
+use std::io::Write;
+use std::path::Path;
+use std::path::PathBuf;
+
+/// All layers are passed to qemu-img in one argument, whose length is limited.
+const LAYERS_MAX: usize = 200;
+
+const VHD_DIFFERENCING: u64 = 4;
+
+/// Reads a number of `length` bytes. Missing bytes are zeros.
+fn big_endian(bytes: &[u8], at: usize, length: usize) -> u64 {
+    (at..at + length).fold(0, |value, at| value << 8 | u64::from(bytes.get(at).copied().unwrap_or(0)))
+}
+
+fn qcow2_has_data_file(head: &[u8]) -> bool {
+    big_endian(head, 4, 4) >= 3 && big_endian(head, 72, 8) & 4 != 0
+}
+
+/// Whether a qcow2 header names a backing file or a data file.
+pub fn qcow2_names_files(head: &[u8]) -> bool {
+    big_endian(head, 8, 8) != 0 || qcow2_has_data_file(head)
+}
+
+/// The length that the blocks of a VDI need.
+fn vdi_bytes(head: &[u8]) -> u64 {
+    let [data_offset, block_bytes, blocks] = [0x158, 0x178, 0x184].map(|at| big_endian(head, at, 4).swap_bytes() >> 32);
+    data_offset + block_bytes * blocks
+}
+
+fn file_options(file: &LocalFile) -> Value {
+    json!({"driver": if file.regular.is_some() { "file" } else { "host_device" }, "filename": file.descriptor_path()})
+}
+
+/// The open files of an image.
+pub struct Chain<'o> {
+    options: &'o InputOptions,
+    /// The canonical directory of the image; `None` for a download or standard input.
+    directory: Option<PathBuf>,
+    files: Vec<LocalFile>,
+}
+
+/// The name and format of the layer below.
+type Parent = Option<(String, ImageFormat)>;
+
+impl<'o> Chain<'o> {
+    pub fn new(options: &'o InputOptions, path: Option<&Path>) -> Self {
+        let directory = path.and_then(|path| path.with_file_name(".").canonicalize().ok());
+        Self { options, directory, files: Vec::new() }
+    }
+
+    /// Opens and checks all layers. The result is valid while this chain exists.
+    pub async fn open(&mut self, name: &str, file: LocalFile, format: ImageFormat) -> Result<Node, Error> {
+        let mut paths = vec![file.path.canonicalize().unwrap_or_default()];
+        let (mut top, mut parent) = self.layer(name, file, format).await?;
+        let (mut child, mut backing) = (name.to_owned(), &mut top.options);
+        while let Some((name, format)) = parent {
+            let file = self.referenced(&child, "backing file", &name)?;
+            if paths.contains(&file.path) {
+                return Err(refused(&child, "backing file", &name, "that makes a loop", "repair the chain first"));
+            }
+            if paths.len() == LAYERS_MAX {
+                let why = format!("the chain has more than {LAYERS_MAX} layers");
+                return Err(refused(&child, "backing file", &name, &why, "collapse it with qemu-img first"));
+            }
+            paths.push(file.path.clone());
+            child = file.path.display().to_string();
+            let (node, next) = self.layer(&child, file, format).await?;
+            backing = &mut backing["backing"];
+            (*backing, parent) = (node.options, next);
+        }
+        Ok(top)
+    }
+
+    pub fn check_unchanged(&self) -> Result<(), Error> {
+        self.files.iter().try_for_each(LocalFile::check_unchanged)
+    }
+
+    /// Opens and checks one layer, without its parent.
+    async fn layer(&mut self, name: &str, file: LocalFile, format: ImageFormat) -> Result<(Node, Parent), Error> {
+        let options = json!({"driver": format.driver(), "file": file_options(&file)});
+        let mut node = Node { name: name.to_owned(), format, options };
+        let head = file.bytes_at(0, HEAD_BYTES)?;
+        let mut parent = None;
+        if matches!(format, ImageFormat::Qcow2 | ImageFormat::Vmdk) {
+            node.options["backing"] = Value::Null;
+        }
+        match format {
+            ImageFormat::Qcow2 if qcow2_has_data_file(&head) => {
+                // Older versions of qemu-img open the data file even for `info`.
+                node.options["data-file"] = json!({"driver": "null-co"});
+                let info = node.info().await?;
+                let data_file = info["format-specific"]["data"]["data-file"].as_str().unwrap_or_default();
+                node.options["data-file"] = file_options(&self.referenced(name, "data file", data_file)?);
+            }
+            ImageFormat::Vmdk if !vmdk::is_sparse_extent(&head) => parent = self.descriptor(&mut node, &file)?,
+            // qemu-img would ignore the parent and return zeros for its data.
+            ImageFormat::Vhd if [&head, &file.tail()?].into_iter().any(|footer| is_differencing_vhd(footer)) => {
+                let message = format!("{name} is a differencing VHD, and qemu-img cannot read its parent");
+                let hint = "merge it with its parent in the program that created it";
+                return Err(Refusal::new(Class::Invalid, Reason::ExternalReference, message).hint(hint).into());
+            }
+            _ => {}
+        }
+        let info = node.info().await?;
+        self.options.check_size(name, info["virtual-size"].as_u64().unwrap_or(u64::MAX))?;
+        if format == ImageFormat::Vdi && vdi_bytes(&head) > file.size {
+            return Err(node.unreadable("it is truncated"));
+        }
+        node.check().await?;
+        if let Some(backing) = info["backing-filename"].as_str().filter(|backing| !backing.is_empty()) {
+            // Detecting the format would let the guest of a raw base choose it.
+            let format =
+                info["backing-filename-format"].as_str().and_then(|word| ImageFormat::from_str(word, true).ok());
+            let hint = "record the format: qemu-img rebase -u -f qcow2 -b BACKING_FILE -F FORMAT IMAGE";
+            let format =
+                format.ok_or_else(|| refused(name, "backing file", backing, "not to a supported format", hint))?;
+            parent = Some((backing.to_owned(), format));
+        }
+        self.files.push(file);
+        Ok((node, parent))
+    }
+
+    /// Opens the extents of a VMDK descriptor, and points `node` to a new descriptor that names them.
+    fn descriptor(&mut self, node: &mut Node, file: &LocalFile) -> Result<Parent, Error> {
+        let text = file.bytes_at(0, vmdk::DESCRIPTOR_BYTES_MAX)?;
+        let mut descriptor =
+            vmdk::Descriptor::parse(&String::from_utf8_lossy(&text)).map_err(|cause| node.unreadable(&cause))?;
+        for extent in &mut descriptor.extents {
+            let opened = self.referenced(&node.name, "extent", &extent.file)?;
+            if !extent.accepts(&opened.bytes_at(0, HEAD_BYTES)?, opened.size) {
+                return Err(node.unreadable(&format!("the extent {:?} is truncated or of another type", extent.file)));
+            }
+            extent.file = opened.descriptor_path();
+        }
+        let mut written = temporary_file()?;
+        written.write_all(descriptor.text().as_bytes()).map_err(|error| unwritable(&error))?;
+        let written = LocalFile::unlocked(descriptor_path(&written).as_ref())?;
+        node.options["file"] = file_options(&written);
+        self.files.push(written);
+        Ok(descriptor.parent.filter(|parent| !parent.is_empty()).map(|parent| (parent, ImageFormat::Vmdk)))
+    }
+
+    /// Opens and locks the file that `image` calls `name`, if that is allowed.
+    fn referenced(&mut self, image: &str, role: &str, name: &str) -> Result<LocalFile, Error> {
+        let refuse = |why: &str, hint: &str| refused(image, role, name, why, hint);
+        let Some(directory) = &self.directory else {
+            let hint = "save the image and its files in one directory, and import it with --with-backing";
+            return Err(refuse("it has no directory in which to find it", hint));
+        };
+        if !self.options.with_backing {
+            let hint = "add --with-backing to read the files that it names in its own directory";
+            return Err(refuse("--with-backing was not given", hint));
+        }
+        let hint = "put all files of the image in one directory and name them without a path, or convert an image that \
+                    you trust with qemu-img";
+        // For QEMU, a colon before the first slash ends a protocol name.
+        if name.split('/').next().is_some_and(|first| first.contains(':')) {
+            return Err(refuse("that is not a file name", hint));
+        }
+        let outside = || refuse(&format!("that is not a regular file in {}", directory.display()), hint);
+        let is_inside = |path: &PathBuf| path.parent() == Some(directory) && path.is_file();
+        let path = directory.join(name).canonicalize().ok().filter(is_inside).ok_or_else(outside)?;
+        let file = LocalFile::open(&path, self.options.force_share, self.options.printer)?;
+        // The name may have become a symbolic link since it was resolved.
+        if std::fs::read_link(file.descriptor_path()).ok() != Some(path) {
+            return Err(outside());
+        }
+        self.files.push(file.clone());
+        Ok(file)
+    }
+}
+
+fn is_differencing_vhd(footer: &[u8]) -> bool {
+    footer.starts_with(VHD_MAGIC) && big_endian(footer, 60, 4) == VHD_DIFFERENCING
+}
+
+fn refused(image: &str, role: &str, name: &str, why: &str, hint: &str) -> Error {
+    let message = format!("{image} refers to the {role} {name:?}, but {why}");
+    Refusal::new(Class::Invalid, Reason::ExternalReference, message).hint(hint).into()
+}

@@ -1,0 +1,70 @@
+//! Recognizes and decompresses gzip, xz and zstd, including files of several members.
+
+use super::io_error;
+use super::reader_of;
+use sdm_client::Error;
+use sdm_client::transfer::Reader;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use std::io;
+use std::io::BufReader;
+
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// The window of `zstd --long=31`, the largest that the tool writes.
+const ZSTD_WINDOW_LOG_MAX: u32 = 31;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compression {
+    Gzip,
+    Xz,
+    Zstd,
+}
+
+impl Compression {
+    /// Returns the compression whose magic number starts `head`.
+    pub fn of(head: &[u8]) -> Option<Self> {
+        match head {
+            [0x1f, 0x8b, 8, ..] => Some(Self::Gzip),
+            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(Self::Xz),
+            // pzstd starts with a skippable frame.
+            [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(Self::Zstd),
+            _ => None,
+        }
+    }
+
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Gzip => "gzip",
+            Self::Xz => "xz",
+            Self::Zstd => "zstd",
+        }
+    }
+
+    /// Returns a reader of the decompressed bytes. It reads `reader` to its end, so a checksum there is verified.
+    pub fn decompress(self, name: &str, reader: Reader) -> io::Result<Reader> {
+        let reader = BufReader::with_capacity(BUFFER_BYTES, reader);
+        let mut decoder: Reader = match self {
+            Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(reader)),
+            Self::Xz => Box::new(liblzma::bufread::XzDecoder::new_multi_decoder(reader)),
+            Self::Zstd => {
+                let mut decoder = zstd::Decoder::with_buffer(reader)?;
+                decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
+                Box::new(decoder)
+            }
+        };
+        let name = name.to_owned();
+        Ok(reader_of(move |buffer| decoder.read(buffer).map_err(|error| self.damaged(&name, error))))
+    }
+
+    fn damaged(self, name: &str, error: io::Error) -> io::Error {
+        let is_from_source = error.raw_os_error().is_some() || error.get_ref().is_some_and(|inner| inner.is::<Error>());
+        if is_from_source {
+            return error;
+        }
+        let state = if error.kind() == io::ErrorKind::UnexpectedEof { "truncated" } else { "damaged" };
+        let message = format!("the {} data of {name} is {state}: {error}", self.word());
+        io_error(Refusal::new(Class::Aborted, Reason::DecompressionFailed, message).hint("get the file again"))
+    }
+}

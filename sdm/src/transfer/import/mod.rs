@@ -1,0 +1,55 @@
+//! Turns what a user names into the source of an import.
+//!
+//! - `local_file`, `url`: open a file, a block device or a download.
+//! - `checksum`, `compression`: verify and decompress the bytes on the way.
+//! - `known_image` recognizes formats, and `input` combines all of these.
+//! - `conversion` turns other formats and chains into one image. `chain` and `vmdk` decide which files it reads, and
+//!   `qemu_img` runs the tool.
+
+mod chain;
+mod checksum;
+mod compression;
+mod conversion;
+mod input;
+mod known_image;
+mod local_file;
+mod qemu_img;
+mod url;
+mod vmdk;
+
+pub use checksum::Checksum;
+pub use compression::Compression;
+pub use conversion::convert;
+pub use input::Input;
+pub use input::InputOptions;
+pub use input::Location;
+pub use known_image::ImageFormat;
+
+use sdm_client::Error;
+use sdm_client::Refusal;
+use sdm_client::transfer::Reader;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use std::io;
+
+/// Makes a reader of a `read` function.
+fn reader_of(read: impl FnMut(&mut [u8]) -> io::Result<usize> + Send + 'static) -> Reader {
+    struct Function<F>(F);
+    impl<F: FnMut(&mut [u8]) -> io::Result<usize>> io::Read for Function<F> {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            if buffer.is_empty() { Ok(0) } else { self.0(buffer) }
+        }
+    }
+    Box::new(Function(read))
+}
+
+/// Wraps a refusal, so that it passes through other readers unchanged.
+fn io_error(refusal: impl Into<Error>) -> io::Error {
+    io::Error::other(refusal.into())
+}
+
+/// Runs blocking work on another thread, so that Ctrl-C and `--timeout` still end the command.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, Error> {
+    let failed = |error| Refusal::new(Class::Internal, Reason::TransferFailed, format!("the reader failed: {error}"));
+    tokio::task::spawn_blocking(work).await.map_err(failed)?
+}

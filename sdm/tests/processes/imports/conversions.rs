@@ -1,0 +1,145 @@
+//! Imports that need qemu-img: other formats, and images that refer to other files.
+
+use super::Site;
+use super::read;
+use crate::host::Need;
+use crate::host::ready;
+use crate::host::run;
+use crate::host::send;
+use crate::host::text;
+use crate::images::noise;
+use crate::images::noise_with_holes;
+use rustix::process::Signal;
+use std::io::Write;
+
+const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("gzip")];
+
+/// Checks that the guest sees the same data in the disk and in the image.
+#[track_caller]
+fn assert_same(site: &Site, disk: &str, disk_format: &str, image: &str, format: &str) {
+    run("qemu-img", &["compare", "-f", disk_format, "-F", format, text(&site.export(disk)), &site.path(image)]);
+}
+
+#[test]
+fn other_formats_are_detected_and_converted() {
+    if !ready("other_formats_are_detected_and_converted", TOOLS) {
+        return;
+    }
+    let site = Site::new("foreign");
+    noise_with_holes(site.files.path(), "raw", 4);
+    let forms = [
+        ("sparse", "vmdk", "vmdk"),
+        ("optimized", "vmdk", "vmdk -o subformat=streamOptimized"),
+        ("dynamic", "vhd", "vpc"),
+        ("fixed", "vhd", "vpc -o subformat=fixed"),
+        ("hyper", "vhdx", "vhdx -o block_size=1M"),
+        ("box", "vdi", "vdi"),
+    ];
+    for (name, format, options) in forms {
+        site.shell(&format!("qemu-img convert -f raw -O {options} raw {name}; head -c -1500000 {name} > cut"));
+        let imported = site.import(&site.path(name), name, &[]).result();
+        assert_eq!((&imported["source_format"], &imported["disk"]["format"]), (&format.into(), &"raw".into()));
+        assert_same(&site, name, "raw", "raw", "raw");
+        let cut = site.import(&site.path("cut"), "cut", &["--format", format]);
+        assert_eq!(cut.refusal().reason(), "CONVERSION_FAILED", "{name}");
+    }
+    let sum = site.shell("gzip -1 < fixed > a.vhd.gz; sha256sum a.vhd.gz");
+    assert_eq!(site.import(&site.path("a.vhd.gz"), "packed", &["--checksum", &sum]).result()["source_format"], "vhd");
+    assert_same(&site, "packed", "raw", "raw", "raw");
+
+    let sparse = site.path("sparse");
+    site.import(&sparse, "wrong", &["--checksum", &sum]).refusal().says(8, "CHECKSUM_MISMATCH", &[]);
+    site.import(&sparse, "large", &["--max-size", "3M"]).refusal().says(2, "SIZE_TOO_LARGE", &[]);
+    let with =
+        |name, variable, value: &str| site.start(&sparse, name, &[], |run| _ = run.env(variable, value)).finish();
+    let missing = with("missing", "PATH", &site.path("tmp")).refusal();
+    assert!(missing.says(5, "QEMU_IMG_MISSING", &["VMDK"]).hint().contains("qemu-utils"));
+    with("nowhere", "TMPDIR", &site.path("none")).refusal().says(5, "FILE_NOT_WRITABLE", &["none"]);
+    // The name is checked before the conversion.
+    assert_eq!(with("sparse", "TMPDIR", &site.path("none")).refusal().reason(), "DISK_EXISTS");
+    let kept = site.import(&sparse, "kept", &["--format", "raw"]);
+    assert!(kept.stderr.contains("looks like a VMDK file"), "{kept:?}");
+    site.assert_holds("kept", sparse.as_ref());
+
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    let started = site.start("-", "stopped", &[], |command| _ = command.stdin(reader));
+    writer.write_all(&read(&sparse)).unwrap();
+    send(started.pid(), Signal::INT);
+    started.finish().refusal().says(130, "INTERRUPTED", &["nothing was started"]);
+    site.assert_only_disks(8);
+}
+
+#[test]
+fn files_in_the_own_directory_are_read_only_with_permission() {
+    if !ready("files_in_the_own_directory_are_read_only_with_permission", TOOLS) {
+        return;
+    }
+    let site = Site::new("chained");
+    noise(site.files.path(), "raw", 2);
+    site.shell(
+        "qemu-img create -f qcow2 -F raw -b raw middle; qemu-io -f qcow2 -c 'write -P 1 4k 8k' middle
+         qemu-img create -f qcow2 -F qcow2 -b \"$PWD/middle\" top 3M; qemu-io -f qcow2 -c 'write -P 2 8k 8k' top
+         qemu-img convert -f raw -O qcow2 -o data_file=data raw split
+         qemu-img convert -f raw -O vmdk -o subformat=monolithicFlat raw flat.vmdk
+         qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse -F vmdk -b flat.vmdk delta.vmdk
+         qemu-io -f vmdk -c 'write -P 3 64k 4k' delta.vmdk
+         qemu-img create -f vmdk -F vmdk -b delta.vmdk child.vmdk; qemu-io -f vmdk -c 'write -P 4 1M 4k' child.vmdk",
+    );
+    let images = [
+        ("top", "qcow2", "QCOW2_BACKING_FILE"),
+        ("flat.vmdk", "vmdk", "EXTERNAL_REFERENCE"),
+        ("child.vmdk", "vmdk", "EXTERNAL_REFERENCE"),
+        ("split", "qcow2", "QCOW2_DATA_FILE"),
+    ];
+    for (image, format, reason) in images {
+        let refused = site.import(&site.path(image), image, &[]).refusal();
+        assert!(refused.says(2, reason, &[]).hint().contains("--with-backing"), "{refused:?}");
+        site.import(&site.path(image), image, &["--with-backing"]).result();
+        // QEMU would look for the data file in its working directory.
+        let (expected, expected_format) = if image == "split" { ("raw", "raw") } else { (image, format) };
+        assert_same(&site, image, if format == "qcow2" { format } else { "raw" }, expected, expected_format);
+    }
+    let top = std::fs::File::open(site.path("top")).unwrap();
+    let piped = site.start("-", "piped", &["--with-backing"], |command| _ = command.stdin(top)).finish();
+    piped.refusal().says(2, "EXTERNAL_REFERENCE", &["no directory"]);
+    site.assert_only_disks(4);
+}
+
+#[test]
+fn reference_out_of_the_directory_is_refused() {
+    if !ready("reference_out_of_the_directory_is_refused", TOOLS) {
+        return;
+    }
+    let site = Site::new("confined");
+    let outside = noise(site.files.path(), "outside", 1);
+    site.shell("mkdir own; ln -s ../outside own/link; mkfifo own/fifo");
+    let refused = |image: &str, mention: &str| {
+        let finished = site.import(&site.path(&format!("own/{image}")), "image", &["--with-backing"]);
+        finished.refusal().says(2, "EXTERNAL_REFERENCE", &[mention]);
+    };
+    let protocol = format!("file:{}", text(&outside));
+    for name in ["../outside", text(&outside), "link", "fifo", "missing", &protocol] {
+        site.shell(&format!(
+            "cd own; qemu-img create -f qcow2 -u -F raw -b '{name}' middle 1M
+             qemu-img create -f qcow2 -u -F qcow2 -b middle top 1M
+             printf '# Disk DescriptorFile\\ncreateType=\"vmfs\"\\nRW 2048 FLAT \"{name}\" 0\\n' > flat"
+        ));
+        refused("top", name);
+        refused("flat", name);
+    }
+    site.shell(
+        "cd own; qemu-img create -f qcow2 -u -F qcow2 -b top middle 1M
+         qemu-img create -f qcow2 -o data_file=../data split 1M
+         qemu-img create -f vmdk ../parent 1M; qemu-img create -f vmdk -F vmdk -b ../parent child
+         qemu-img create -f vpc differencing 1M; printf '\\4' | dd of=differencing bs=1 seek=63 conv=notrunc
+         # A sparse header without a capacity makes QEMU read the extents of the embedded descriptor.
+         qemu-img create -f vmdk embedded 1M; dd if=/dev/zero of=embedded bs=1 seek=12 count=8 conv=notrunc
+         sed 's|\".*\" 0|\"../outside\" 0|' flat | dd of=embedded bs=512 seek=1 conv=notrunc,sync",
+    );
+    refused("top", "loop");
+    refused("split", "../data");
+    refused("child", "../parent");
+    refused("differencing", "differencing VHD");
+    refused("embedded", "../outside");
+    site.assert_only_disks(0);
+}

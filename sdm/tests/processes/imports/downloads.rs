@@ -1,0 +1,148 @@
+//! Imports from URLs.
+
+use super::Site;
+use super::read;
+use super::server::chunked;
+use super::server::response;
+use super::server::serve;
+use crate::cluster::Cluster;
+use crate::cluster::Shape;
+use crate::cluster::dot_names;
+use crate::cluster::story;
+use crate::cluster::text_of;
+use crate::cluster::writes_to;
+use crate::host::Need;
+use crate::host::children_of;
+use crate::host::ready;
+use crate::host::send;
+use crate::host::until;
+use crate::images::noise;
+use rustix::process::Signal;
+use std::io::Write;
+use std::sync::Mutex;
+
+#[test]
+fn download_follows_redirects_and_keeps_its_secrets() {
+    let site = Site::new("fetched");
+    let file = noise(site.files.path(), "raw", 2);
+    let bytes = read(&file);
+    let server = serve(None, move |request, out| {
+        let cut = |mut response: Vec<u8>| {
+            response.truncate(1 << 20);
+            response
+        };
+        let answer = match request.split(' ').nth(1).unwrap() {
+            _ if !request.contains("Basic bWU6c2VjcmV0") => response("401 Unauthorized", b""),
+            "/moved?token=secret" => response("302 Found\r\nlocation: /whole?token=secret", b""),
+            "/whole?token=secret" => response("200 OK", &bytes),
+            "/chunked?token=secret" => chunked(&bytes),
+            "/cut?token=secret" => cut(response("200 OK", &bytes)),
+            "/cut-chunked?token=secret" => cut(chunked(&bytes)),
+            "/page?token=secret" => response("200 OK", b"<html>log in</html>"),
+            _ => response("404 Not Found", b""),
+        };
+        _ = out.write_all(&answer);
+    });
+    let import = |path: &str| {
+        let finished = site.import(&format!("http://me:secret@{server}/{path}?token=secret"), path, &[]);
+        assert!(!finished.stdout.contains("secret") && !finished.stderr.contains("secret"), "{finished:?}");
+        finished
+    };
+    for path in ["moved", "chunked"] {
+        assert_eq!(import(path).result()["file_blake3"], blake3::hash(&read(&file)).to_string());
+        site.assert_holds(path, &file);
+    }
+    for path in ["cut", "cut-chunked"] {
+        import(path).refusal().says(8, "DOWNLOAD_FAILED", &[&format!("http://{server}/{path}"), "ended after"]);
+    }
+    import("none").refusal().says(3, "DOWNLOAD_FAILED", &["404"]);
+    import("page").refusal().says(2, "IMAGE_UNSUPPORTED", &["HTML"]);
+    site.import(&format!("http://{server}/whole"), "denied", &[]).refusal().says(6, "DOWNLOAD_FAILED", &["401"]);
+    site.assert_only_disks(2);
+}
+
+#[test]
+fn download_uses_the_proxy_unless_the_host_is_exempt() {
+    let site = Site::new("proxied");
+    let answering = |body: &'static [u8]| {
+        serve(None, move |request, out| match request.starts_with("CONNECT") {
+            true => _ = out.write_all(b"HTTP/1.1 200 OK\r\n\r\n"),
+            false => _ = out.write_all(&response("200 OK", body)),
+        })
+    };
+    let (origin, proxy) = (answering(b"origin"), answering(b"proxy"));
+    for (name, exempt) in [("proxy", ""), ("origin", "127.0.0.1")] {
+        let started = site.start(&format!("http://{origin}/a"), name, &[], |command| {
+            command.env("http_proxy", format!("http://{proxy}")).env("no_proxy", exempt);
+        });
+        started.finish().result();
+        assert_eq!(read(site.export(name)), name.as_bytes());
+    }
+}
+
+#[test]
+fn https_needs_a_trusted_certificate() {
+    if !ready("https_needs_a_trusted_certificate", &[Need::Tool("openssl")]) {
+        return;
+    }
+    let site = Site::new("secured");
+    site.shell(
+        "new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2'
+         $new -subj /CN=other -keyout other.key -out other.pem
+         $new -subj /CN=ca -keyout ca.key -out ca.pem
+         $new -subj /CN=server -keyout key.pem -out cert.pem -CA ca.pem -CAkey ca.key \
+             -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE",
+    );
+    let plain = serve(None, |_, out| _ = out.write_all(&response("200 OK", b"plain")));
+    let server = serve(Some(site.files.path()), move |request, out| match request.starts_with("GET /image ") {
+        true => _ = out.write_all(&response("200 OK", b"image")),
+        false => _ = out.write_all(&response(&format!("302 Found\r\nlocation: http://{plain}/"), b"")),
+    });
+    let import = |path: &str, trusted: &str| {
+        let url = format!("https://{server}/{path}");
+        site.start(&url, path, &[], |command| _ = command.env("SSL_CERT_FILE", site.path(trusted))).finish()
+    };
+    import("image", "other.pem").refusal().says(8, "DOWNLOAD_FAILED", &["certificate"]);
+    import("moved", "ca.pem").refusal().says(8, "DOWNLOAD_FAILED", &["from https to http"]);
+    import("image", "ca.pem").result();
+    assert_eq!(read(site.export("image")), b"image");
+}
+
+#[test]
+fn lost_attempt_restarts_a_download_and_fails_standard_input() {
+    let cluster = Cluster::start(&Shape::usual());
+    let site = Site::of(&cluster, "lost", cluster.make_domain("lost"));
+    let file = noise(site.files.path(), "raw", 64);
+    // More than the client keeps in memory and the buffers hold.
+    let (whole, first_part) = (read(&file), 60 << 20);
+    let kill_writers = {
+        let (worker, directory) = (cluster.pid("host-1"), site.directory.clone());
+        move || {
+            let writers = until("the worker writes", || {
+                let names = dot_names(&directory);
+                let mut writers = children_of(worker);
+                writers.retain(|pid| names.iter().any(|name| writes_to(*pid, name)));
+                if writers.is_empty() { Err(format!("{names:?}")) } else { Ok(writers) }
+            });
+            writers.into_iter().for_each(|pid| send(pid, Signal::KILL));
+        }
+    };
+
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    let started = site.start("-", "piped", &[], |command| _ = command.stdin(reader));
+    writer.write_all(&whole[..first_part]).unwrap();
+    kill_writers();
+    started.finish().refusal().says(8, "STREAM_LOST", &["standard input"]);
+
+    let (answer, first) = (chunked(&whole), Mutex::new(Some(kill_writers)));
+    let server = serve(None, move |_, out| {
+        _ = out.write_all(&answer[..first_part]);
+        first.lock().unwrap().take().into_iter().for_each(|kill| kill());
+        _ = out.write_all(&answer[first_part..]);
+    });
+    let imported = site.import(&format!("http://{server}/a"), "fetched", &[]).result();
+    let (_, history) = story(&site.sdm, text_of(&imported["transaction"], "id"));
+    assert!(history.iter().any(|line| line.contains("committed attempt 2")), "{history:#?}");
+    site.assert_holds("fetched", &file);
+    site.assert_only_disks(1);
+}
