@@ -268,7 +268,7 @@ impl Sample {
 
     /// Reports a checkpoint of the latest attempt.
     pub(crate) fn checkpoint(&mut self, durable_bytes: u64) {
-        self.report(Report::Checkpoint { durable_bytes });
+        self.report(Report::Checkpoint { durable_bytes, resume_point: Vec::new() });
     }
 
     /// A command connected to the latest attempt.

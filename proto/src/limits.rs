@@ -27,6 +27,10 @@ pub const PAGE_SIZE_MAX: usize = 1000;
 /// Assignments that one worker is sent at once; the rest wait in the state.
 pub const ASSIGNMENTS_MAX: usize = 256;
 
+/// The state of a copy in a checkpoint, which is stored in the log. It is usually under 2 KiB, but a new qcow2 image adds
+/// 6 KiB per TiB of data.
+pub const RESUME_POINT_BYTES_MAX: usize = 32 << 10;
+
 /// Connect timeout: a peer that does not complete TCP's handshake in this time is treated as down.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -611,6 +611,8 @@ pub enum Reason {
     RequestTooOld,
     /// The transaction was open when the backup was taken, and the restore aborted it.
     Restored,
+    /// A copy cannot continue from its checkpoint, so its next attempt starts from the beginning.
+    ResumeFailed,
     /// The retention exceeds the maximum.
     RetentionTooLong,
     /// A gRPC call failed with a status that carries no sdm reason code.

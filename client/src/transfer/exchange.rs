@@ -59,7 +59,7 @@ pub enum TransferEvent<'a> {
         /// The error text.
         cause: &'a str,
     },
-    /// The stream broke with this error text and restarts from the first byte.
+    /// The stream broke with this error text and restarts: an import from the worker's checkpoint, an export from the first byte.
     Restarting(&'a str),
 }
 

@@ -20,6 +20,7 @@ pub enum Hashing {
 }
 
 /// An incremental hash of sparse content.
+#[derive(Clone, Debug)]
 pub struct LogicalHash {
     digester: Digester,
     blake3: Option<blake3::Hasher>,
@@ -113,6 +114,10 @@ impl LogicalHash {
         }
         self.position = offset;
         Ok(())
+    }
+
+    pub(super) fn hashing(&self) -> Hashing {
+        if self.blake3.is_some() { Hashing::WithBlake3 } else { Hashing::DigestOnly }
     }
 
     /// Returns the number of bytes added.

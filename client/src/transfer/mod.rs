@@ -1,6 +1,6 @@
 //! Streams disk images to and from workers. Begin the transaction with `ImportDisk` or `ExportDisk`, then pass it to
 //! [`import`] or [`export`]. The transaction names a worker and a ticket; when the work moves to another worker, the
-//! stream restarts there from the first byte.
+//! stream restarts there from the first byte. An import resumes if the same worker continues it.
 //!
 //! - `exchange` watches the transaction and keeps one stream running for its current attempt.
 //! - `upload` and `download` run one stream and verify its hash.

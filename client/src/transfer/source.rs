@@ -55,10 +55,10 @@ impl Source {
         }
     }
 
-    /// Passes each part to `take` until it returns false. Blocks.
-    pub(super) fn read(&self, hashing: Hashing, take: impl FnMut(Part) -> bool) -> Result<(), Error> {
+    /// Passes each part to `take` until it returns false. Parts before `start` may be omitted. Blocks.
+    pub(super) fn read_from(&self, start: u64, hashing: Hashing, take: impl FnMut(Part) -> bool) -> Result<(), Error> {
         match self {
-            Self::File(file) => file.read(hashing, take),
+            Self::File(file) => file.read_from(start, hashing, take),
             Self::Stream(stream) => stream.read(hashing, take),
         }
     }

@@ -11,6 +11,7 @@ use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use std::collections::VecDeque;
 use std::fs::File;
 use std::fs::Metadata;
 use std::io;
@@ -21,6 +22,8 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
 /// A regular file that is open for an import.
 #[derive(Debug)]
@@ -30,7 +33,13 @@ pub struct SourceFile {
     size: u64,
     allocated_bytes: u64,
     modified: (i64, i64),
+    /// The states of the hash at recent offsets, so that a resumed upload need not read the file's start again.
+    hashed: Mutex<VecDeque<LogicalHash>>,
 }
+
+/// The data between two saved states of the hash, and their number. They cover several checkpoints of a worker.
+const SAVED_HASH_INTERVAL_BYTES: u64 = 16 << 20;
+const SAVED_HASHES_MAX: usize = 256;
 
 /// One part of the file, with its offset. Offsets increase.
 #[derive(Debug, PartialEq, Eq)]
@@ -40,6 +49,24 @@ pub(super) enum Part {
     Hole(u64, u64),
     /// The end of the file.
     End(ContentHash),
+}
+
+impl Part {
+    /// The rest of this part from `start` on, if any.
+    pub(super) fn after(self, start: u64) -> Option<Self> {
+        match self {
+            Self::Data(offset, bytes) => {
+                let skipped =
+                    usize::try_from(start.saturating_sub(offset)).ok().filter(|count| *count < bytes.len())?;
+                Some(Self::Data(offset.max(start), bytes.slice(skipped..)))
+            }
+            Self::Hole(offset, length) => {
+                let (offset, end) = (offset.max(start), offset + length);
+                (end > offset).then(|| Self::Hole(offset, end - offset))
+            }
+            Self::End(_) => Some(self),
+        }
+    }
 }
 
 impl SourceFile {
@@ -63,6 +90,7 @@ impl SourceFile {
             size: metadata.len(),
             allocated_bytes: allocated_bytes(&metadata),
             modified: modified(&metadata),
+            hashed: Mutex::default(),
         })
     }
 
@@ -85,9 +113,21 @@ impl SourceFile {
     }
 
     /// Passes each part to `take` until it returns false. Fails if the file changes. Blocks.
-    pub(super) fn read(&self, hashing: Hashing, mut take: impl FnMut(Part) -> bool) -> Result<(), Error> {
-        let mut hash = LogicalHash::new(hashing);
-        let mut position = 0;
+    pub(super) fn read(&self, hashing: Hashing, take: impl FnMut(Part) -> bool) -> Result<(), Error> {
+        self.read_from(0, hashing, take)
+    }
+
+    /// Like `read`, but may omit parts before `start` that an earlier call has hashed.
+    pub(super) fn read_from(
+        &self,
+        start: u64,
+        hashing: Hashing,
+        mut take: impl FnMut(Part) -> bool,
+    ) -> Result<(), Error> {
+        let saved = || self.hashed.lock().unwrap_or_else(PoisonError::into_inner);
+        saved().retain(|hash| hash.position() <= start && hash.hashing() == hashing);
+        let mut hash = saved().front().cloned().unwrap_or_else(|| LogicalHash::new(hashing));
+        let (mut position, mut unsaved_bytes) = (hash.position(), 0);
         while position < self.size {
             let (data, hole) = self.next_extent(position)?;
             if data > position && !take(Part::Hole(position, data - position)) {
@@ -99,6 +139,12 @@ impl SourceFile {
                 hash.data(position, &bytes).map_err(defect)?;
                 let offset = position;
                 position += bytes.len() as u64;
+                unsaved_bytes += bytes.len() as u64;
+                if unsaved_bytes >= SAVED_HASH_INTERVAL_BYTES {
+                    unsaved_bytes = 0;
+                    saved().truncate(SAVED_HASHES_MAX - 1);
+                    saved().push_front(hash.clone());
+                }
                 if !take(Part::Data(offset, bytes)) {
                     return Ok(());
                 }
@@ -267,6 +313,29 @@ mod tests {
         assert_eq!(at, 10 << 20);
         assert_eq!(content, std::fs::read(&path).unwrap());
         assert!(matches!(parts.last(), Some(Part::End(_))));
+    }
+
+    #[test]
+    fn resumed_read_skips_what_was_hashed_and_gives_the_same_hash() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("disk");
+        std::fs::write(&path, vec![7; 20 << 20]).unwrap();
+        let source = SourceFile::open(&path).unwrap();
+        let whole = source.content_hash(Hashing::WithBlake3).unwrap();
+        for (start, first_read) in [(17 << 20, 16 << 20), ((15 << 20) + 5, 0)] {
+            let mut parts = Vec::new();
+            let keep = |part| {
+                parts.push(part);
+                true
+            };
+            source.read_from(start, Hashing::WithBlake3, keep).unwrap();
+            assert!(matches!(parts[0], Part::Data(offset, _) if offset == first_read));
+            let sent: Vec<Part> = parts.into_iter().filter_map(|part| part.after(start)).collect();
+            assert!(matches!(sent[0], Part::Data(offset, _) if offset == start));
+            assert_eq!(sent.last(), Some(&Part::End(whole)));
+        }
+        assert_eq!(Part::Hole(2, 8).after(4), Some(Part::Hole(4, 6)));
+        assert_eq!(Part::Hole(2, 8).after(10), None);
     }
 
     #[test]

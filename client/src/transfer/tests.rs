@@ -99,6 +99,13 @@ impl TransferService for Worker {
         Err(Status::unimplemented(""))
     }
 
+    async fn get_upload_offset(
+        &self,
+        _: Request<v1::GetUploadOffsetRequest>,
+    ) -> Result<Response<v1::GetUploadOffsetResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     type DownloadStream = BoxStream<'static, Result<v1::DownloadResponse, Status>>;
 
     async fn download(&self, _: Request<v1::DownloadRequest>) -> Result<Response<Self::DownloadStream>, Status> {

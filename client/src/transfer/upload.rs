@@ -37,13 +37,18 @@ pub(super) async fn upload(
     }
     source.require_support(&link).await?;
     let may_block = matches!(source, Source::Stream(_));
-    counters.done.store(0, Ordering::Relaxed);
     let mut client = services::transfers(link).max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
     let digest_only = hashing == Hashing::DigestOnly
         && match client.get_transfer_features(v1::GetTransferFeaturesRequest {}).await {
             Err(status) if status.code() == tonic::Code::Unimplemented => false,
             features => features?.into_inner().digest_only,
         };
+    let request = v1::GetUploadOffsetRequest { ticket: transfer.ticket.clone(), token: transfer.token.clone() };
+    let offset = match client.get_upload_offset(request).await {
+        Err(status) if status.code() == tonic::Code::Unimplemented => 0,
+        response => response?.into_inner().offset,
+    };
+    counters.done.store(offset, Ordering::Relaxed);
     let (pieces, stream) = mpsc::channel(PIECES_AHEAD);
     let open = v1::TransferOpen {
         ticket: transfer.ticket,
@@ -51,6 +56,7 @@ pub(super) async fn upload(
         file_size: source.size(),
         allocated_bytes: source.allocated_bytes(),
         digest_only,
+        offset,
     };
     let mut reader = tokio::task::spawn_blocking(move || read_into(&source, open, &pieces, &counters.done));
     let call = client.upload(ReceiverStream::new(stream));
@@ -91,11 +97,13 @@ fn read_into(
 ) -> Result<Option<ContentHash>, Error> {
     let send = |message| pieces.blocking_send(v1::UploadRequest { message: Some(message) }).is_ok();
     let hashing = if open.digest_only { Hashing::DigestOnly } else { Hashing::WithBlake3 };
+    let offset = open.offset;
     if !send(Message::Open(open)) {
         return Ok(None);
     }
     let mut sent = None;
-    source.read(hashing, |part| {
+    source.read_from(offset, hashing, |part| {
+        let Some(part) = part.after(offset) else { return !pieces.is_closed() };
         let (message, position) = match part {
             Part::Data(offset, data) => {
                 let position = offset + data.len() as u64;

@@ -13,6 +13,7 @@ use sdm_state::assignments::NewPlacement;
 use sdm_state::assignments::Order;
 use sdm_state::assignments::Target;
 use sdm_state::feature_level::DIGEST_LEVEL;
+use sdm_state::feature_level::RESUME_LEVEL;
 use sdm_state::tables::catalog::Volume;
 
 pub(super) fn assignment(assignment: &Assignment, feature_level: u32) -> v1::Assignment {
@@ -22,6 +23,8 @@ pub(super) fn assignment(assignment: &Assignment, feature_level: u32) -> v1::Ass
         attempt: assignment.attempt,
         stop: assignment.stop,
         digest_only: feature_level >= DIGEST_LEVEL,
+        keeps_checkpoints: feature_level >= RESUME_LEVEL,
+        resume_point: assignment.resume_point.clone().into(),
         order: Some(order(&assignment.order)),
     }
 }

@@ -3,6 +3,7 @@
 
 use super::catalog_findings::mark_changed_disks_illegal;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -57,7 +58,10 @@ pub(super) struct ParsedReport {
 pub(super) fn report(message: v1::Report, clock_ms: u64) -> Result<ParsedReport, BadReport> {
     let token = message.token.parse()?;
     let report = match message.outcome.ok_or(BadReport::Empty(token))? {
-        Outcome::Checkpoint(v1::Checkpoint { durable_bytes }) => Report::Checkpoint { durable_bytes },
+        Outcome::Checkpoint(v1::Checkpoint { durable_bytes, resume_point }) => {
+            let fits = resume_point.len() <= limits::RESUME_POINT_BYTES_MAX;
+            Report::Checkpoint { durable_bytes, resume_point: if fits { resume_point.into() } else { Vec::new() } }
+        }
         Outcome::Sender(v1::SenderState { connected }) => Report::Peer { connected },
         Outcome::Done(done) if !done.catalog.is_empty() => catalog_report(&done, clock_ms),
         Outcome::Done(v1::Done { volumes, bytes, .. }) => {
@@ -103,7 +107,7 @@ pub(super) fn is_recorded(state: &State, worker: WorkerId, token: Token, report:
     let work = state.attempts_of(worker).find(|(of, _)| *of == token).and_then(|(_, owner)| state.work_of(owner));
     let Some(attempt) = work.and_then(|work| work.attempt.as_ref()) else { return false };
     match report {
-        Report::Checkpoint { durable_bytes } => attempt.checkpoint_bytes == *durable_bytes,
+        Report::Checkpoint { durable_bytes, .. } => attempt.checkpoint_bytes == *durable_bytes,
         Report::Peer { connected } => *connected == (attempt.peer_deadline_ms == 0),
         Report::Done { .. } | Report::Catalog { .. } | Report::Refused(_) | Report::Failed { .. } | Report::Stopped => {
             false
@@ -189,7 +193,9 @@ mod tests {
     /// Builds the message that a worker would send for this report.
     fn to_outcome(report: &Report) -> Outcome {
         match report.clone() {
-            Report::Checkpoint { durable_bytes } => Outcome::Checkpoint(v1::Checkpoint { durable_bytes }),
+            Report::Checkpoint { durable_bytes, resume_point } => {
+                Outcome::Checkpoint(v1::Checkpoint { durable_bytes, resume_point: resume_point.into() })
+            }
             Report::Peer { connected } => Outcome::Sender(v1::SenderState { connected }),
             Report::Done { volumes, bytes } => {
                 let volumes = volumes.iter().map(|volume| v1::VolumeResult {
@@ -227,7 +233,7 @@ mod tests {
             .hint("free some")
             .blocker("domain", "nfs1", "is full");
         for report_meant in [
-            Report::Checkpoint { durable_bytes: 1 << 40 },
+            Report::Checkpoint { durable_bytes: 1 << 40, resume_point: vec![1, 2, 3] },
             Report::Peer { connected: true },
             Report::Peer { connected: false },
             Report::Done { volumes: vec![volume(None), volume(Some([3; 32]))], bytes: 5 },
@@ -274,11 +280,16 @@ mod tests {
         sample.checkpoint(4096);
         assert!(known(&sample, Report::Peer { connected: true }));
         assert!(!known(&sample, Report::Peer { connected: false }));
-        assert!(known(&sample, Report::Checkpoint { durable_bytes: 4096 }));
-        assert!(!known(&sample, Report::Checkpoint { durable_bytes: 8192 }));
+        assert!(known(&sample, Report::Checkpoint { durable_bytes: 4096, resume_point: Vec::new() }));
+        assert!(!known(&sample, Report::Checkpoint { durable_bytes: 8192, resume_point: Vec::new() }));
         assert!(!known(&sample, Report::Stopped));
         let another = Token { index: token.index + 1, ..token };
-        assert!(!is_recorded(&sample.state, worker, another, &Report::Checkpoint { durable_bytes: 4096 }));
+        assert!(!is_recorded(
+            &sample.state,
+            worker,
+            another,
+            &Report::Checkpoint { durable_bytes: 4096, resume_point: Vec::new() }
+        ));
     }
 
     #[test]

@@ -138,6 +138,9 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
     }
     let next = if work.retry_at_ms > state.meta.clock_ms {
         format!("next attempt in {} s", seconds_until(state, work.retry_at_ms))
+    } else if let Some((worker, checkpoint)) = state.awaited_worker(work).zip(work.checkpoint.as_ref()) {
+        let seconds = seconds_until(state, checkpoint.awaited_until_ms);
+        format!("waiting up to {seconds} s for worker {}, which can resume the copy", state.worker_label(worker))
     } else {
         let until = work.unassigned_since_ms.saturating_add(state.meta.settings.unassigned_max_ms);
         format!("times out in {} s", seconds_until(state, until))

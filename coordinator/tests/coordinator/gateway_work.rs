@@ -73,7 +73,9 @@ async fn move_checkpoints_commits_and_source_is_collected() {
     let before = stage.disk("web-01").await.unwrap();
     let begun = stage.move_disk("web-01", "nfs2", None).await.unwrap();
     let assignment = worker.only_assignment().await;
-    worker.report(&assignment.token, Outcome::Checkpoint(Checkpoint { durable_bytes: 1 << 19 })).await;
+    worker
+        .report(&assignment.token, Outcome::Checkpoint(Checkpoint { durable_bytes: 1 << 19, ..Checkpoint::default() }))
+        .await;
     until("the checkpoint is recorded", async || {
         let txn = stage.transaction(&begun.id).await.unwrap();
         (txn.phase_reason == "copying on worker a, 50 % copied").then_some(())

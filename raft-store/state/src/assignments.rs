@@ -29,6 +29,8 @@ pub struct Assignment {
     pub attempt: u32,
     /// The worker must stop the attempt and report that.
     pub stop: bool,
+    /// Where an earlier attempt stopped; empty if this attempt starts from the beginning.
+    pub resume_point: Vec<u8>,
     pub order: Order,
 }
 
@@ -298,7 +300,10 @@ impl State {
             Owner::Projection(placement) => self.project_order(placement)?,
         };
         let stop = self.is_to_stop(owner);
-        Some(Assignment { token: attempt.token, txn, attempt: attempt.number, stop, order })
+        let earlier = self.work_of(owner)?.checkpoint.as_ref().filter(|checkpoint| checkpoint.token != attempt.token);
+        let resume_point = earlier.filter(|_| worker == attempt.worker).map(|from| from.resume_point.clone());
+        let resume_point = resume_point.unwrap_or_default();
+        Some(Assignment { token: attempt.token, txn, attempt: attempt.number, stop, resume_point, order })
     }
 
     fn step_order(&self, txn: TxnId, attempt: &Attempt) -> Option<Order> {

@@ -26,6 +26,9 @@ pub const DIGEST_LEVEL: u32 = 8;
 /// The level from which an import may start without knowing the length of its file.
 pub const STREAM_IMPORT_LEVEL: u32 = 8;
 
+/// The level from which an attempt resumes the copy of an earlier one.
+pub const RESUME_LEVEL: u32 = 8;
+
 impl Command {
     /// The lowest feature level that accepts this command.
     #[must_use]

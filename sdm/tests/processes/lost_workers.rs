@@ -1,5 +1,5 @@
 //! Tests workers that die, hang or return late during a transfer. Another worker restarts the job, and late writes do
-//! no damage. If only an I/O process dies, the same worker resumes the copy.
+//! no damage.
 
 use crate::cluster::Cluster;
 use crate::cluster::Place;
@@ -17,15 +17,11 @@ use crate::cluster::writes_to;
 use crate::host::Scratch;
 use crate::host::Stopped;
 use crate::host::children_of;
-use crate::host::send;
 use crate::host::text;
 use crate::host::until;
 use crate::images::differing_bytes;
 use crate::images::noise;
 use crate::ovirt;
-use rustix::process::Signal;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// Size of the files in MiB.
@@ -131,56 +127,5 @@ fn late_worker_finds_its_work_done_and_changes_nothing() {
     sdm.done(&["gc", "run"]);
     ovirt::nothing_is_left_over(&from);
     ovirt::nothing_is_left_over(&to);
-    nothing_is_open(&sdm);
-}
-
-#[test]
-fn move_resumes_from_checkpoint_after_io_process_is_killed() {
-    let cluster = Cluster::start(&Shape::usual());
-    let (_, to) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
-    let sdm = cluster.sdm();
-    // A checkpoint is due after each GiB of data.
-    sdm.done(&["disk", "create", "long", "--domain", "shelf-1", "--size", "4GiB", "--format", "raw"]);
-    let volume = || {
-        let disk = sdm.done(&["disk", "show", "long"]);
-        File::options().read(true).write(true).open(text_of(&disk["volumes"][0], "path")).expect("a volume")
-    };
-    let pieces = || (0..224_u8).map(|number| (u64::from(number) << 24, vec![number + 1; 8 << 20]));
-    let file = volume();
-    pieces().for_each(|(at, bytes)| file.write_all_at(&bytes, at).expect("written"));
-    drop(file);
-    let (id, held) = hold_move(&cluster, &sdm, "host-1", "long", "shelf-1", Place { domain: "shelf-2", dir: &to });
-    let [copying] = held.stopped.pids()[..] else { panic!("one process copies") };
-    let command = held.go_on();
-    // The copy runs only between polls, so slow polls cannot miss the checkpoint.
-    until("a checkpoint is recorded", || {
-        let _stopped = Stopped::new(vec![copying]);
-        let jobs = list(&sdm, "job");
-        if !jobs.iter().any(|job| job["checkpoint_bytes"].as_u64() > Some(0)) {
-            return Err(format!("{jobs:?}"));
-        }
-        send(copying, Signal::KILL);
-        Ok(())
-    });
-    assert_eq!(command.finish().result()["disk"]["domain"], "shelf-2");
-    assert!(
-        cluster.read_log("host-1").contains("resuming its copy in a new process"),
-        "{}",
-        cluster.read_log("host-1")
-    );
-    let (_, history_lines) = story(&sdm, &id);
-    assert_eq!(
-        history_lines.iter().filter(|line| line.contains("assigned to worker")).count(),
-        1,
-        "{history_lines:#?}"
-    );
-    // Moving the disk back verifies the hash that the two processes computed together.
-    sdm.done(&["disk", "move", "long", "--to", "shelf-1"]);
-    let file = volume();
-    for (at, bytes) in pieces() {
-        let mut found = vec![0; bytes.len()];
-        file.read_exact_at(&mut found, at).expect("read");
-        assert!(found == bytes, "at byte {at}");
-    }
     nothing_is_open(&sdm);
 }

@@ -30,6 +30,7 @@ use crate::order::ProjectPlacement;
 use crate::order::ReadCatalog;
 use crate::order::RenameDomain;
 use crate::order::ResizeVolume;
+use crate::order::ResumePoint;
 use crate::order::SendPlacement;
 use crate::order::SentVolume;
 use crate::order::Source;
@@ -85,6 +86,8 @@ impl AssignmentReader<'_> {
             total_bytes: total_bytes(order),
             order: converted,
             stream: stream(order),
+            resume: ResumePoint::decode(&assignment.resume_point),
+            keeps_checkpoints: assignment.keeps_checkpoints,
         })
     }
 
@@ -185,6 +188,7 @@ impl AssignmentReader<'_> {
             token: String::new(),
             volumes,
             flattened,
+            resume: None,
         }))
     }
 

@@ -66,7 +66,7 @@ impl AssignmentReader<'_> {
         }
         let source = order.source.as_ref().map(|source| self.source_chain(source)).transpose()?;
         let repair = (!order.repair_volume_id.is_empty()).then(|| id(&order.repair_volume_id, "volume")).transpose()?;
-        Ok(Order::BuildChain(BuildChain { placement, source, layers, rebase, repair }))
+        Ok(Order::BuildChain(BuildChain { placement, source, layers, rebase, repair, resume: None }))
     }
 
     pub(crate) fn merge_in_place(

@@ -157,6 +157,8 @@ pub(crate) fn is_host_specific(order: &Order, answer: &Answer) -> bool {
         Order::CreateDomain(_) => false,
         // The domain was found, so no mount is missing: the operator omitted `--local`.
         Order::AttachDomain(_) if refusal.reason == Reason::NotAMountPoint => false,
+        // The next attempt starts over.
+        _ if refusal.reason == Reason::ResumeFailed => true,
         _ => is_of_host(refusal),
     }
 }

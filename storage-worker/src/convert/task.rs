@@ -3,6 +3,7 @@
 use crate::order::BuildChain;
 use crate::order::BuildPlacement;
 use crate::order::Order;
+use crate::order::ResumePoint;
 use crate::order::Source;
 use std::path::PathBuf;
 
@@ -14,6 +15,10 @@ pub(crate) struct Task {
     pub(crate) total_bytes: u64,
     pub(crate) order: Order,
     pub(crate) stream: Option<Stream>,
+    /// The checkpoint of an earlier attempt on this host.
+    pub(crate) resume: Option<ResumePoint>,
+    /// Whether the cluster passes this attempt's checkpoints on to the next one.
+    pub(crate) keeps_checkpoints: bool,
 }
 
 /// The peer that an order exchanges volume data with.

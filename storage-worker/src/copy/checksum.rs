@@ -11,6 +11,7 @@ use super::UNIT_BYTES;
 use super::UnitHash;
 use super::hash_unit;
 use crate::order::Checksums;
+use crate::order::FileHash;
 use crate::order::Prefix;
 
 const UNIT_BLOCKS: usize = UNIT_BYTES / BLOCK_BYTES;
@@ -80,12 +81,17 @@ pub(crate) struct FileHasher {
 
 impl FileHasher {
     pub fn new(hashing: Hashing) -> Self {
-        Self::resume(hashing, &Prefix::default())
+        let blake3 = [hashing.stream_bytes, hashing.file_bytes].map(TreeHash::new);
+        Self { hashing, digest: DigestTree::default(), blake3 }
     }
 
-    pub fn resume(hashing: Hashing, done: &Prefix) -> Self {
+    pub fn resume(hashing: Hashing, done: &Prefix) -> Result<Self, CopyError> {
+        let lacks_blake3 = hashing.blake3 && done.offset > 0 && done.subtrees.is_empty();
+        if lacks_blake3 || done.offset > hashing.stream_bytes {
+            return Err(CopyError::OtherCheckpoint);
+        }
         let blake3 = [hashing.stream_bytes, hashing.file_bytes].map(|bytes| TreeHash::resume(bytes, &done.subtrees));
-        Self { hashing, digest: done.digest.clone(), blake3 }
+        Ok(Self { hashing, digest: done.digest.clone(), blake3 })
     }
 
     /// Sets the final size of a file that was taken to be longer. Its last unit must not have been hashed yet.
@@ -103,9 +109,15 @@ impl FileHasher {
         }
     }
 
-    /// The state from which `resume` continues after the first `units` units.
-    pub fn prefix(&self, units: u64, data_bytes: u64) -> Prefix {
-        Prefix { units, data_bytes, digest: self.digest.clone(), subtrees: self.blake3[1].subtrees() }
+    /// The state from which `resume` continues at `offset`, the end of the last added unit or of a hole after it.
+    pub fn prefix(&self, offset: u64, data_bytes: u64) -> Prefix {
+        let (digest, subtrees) = (self.digest.clone(), self.blake3[1].subtrees());
+        Prefix { offset, data_bytes, digest, subtrees, ..Prefix::default() }
+    }
+
+    /// The digest of a file that ends at `offset`.
+    pub fn digest_until(&self, offset: u64) -> FileHash {
+        self.digest.finish(offset).into()
     }
 
     /// The checksums of the stream and of the file.

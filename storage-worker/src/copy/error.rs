@@ -47,6 +47,8 @@ pub enum CopyError {
     },
     #[error("the receiver disconnected before the volume was complete")]
     ReceiverGone,
+    #[error("the checkpoint does not fit this copy")]
+    OtherCheckpoint,
     /// A thread of the engine died; a bug.
     #[error("a copy thread exited unexpectedly")]
     ThreadLost,

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use crate::driver::DomainFile;
 use crate::order::Checksums;
-use crate::order::Prefix;
 use crate::order::Verification;
 
 use super::CopyError;
@@ -42,15 +41,14 @@ pub struct Copied {
     pub checksums: Checksums,
 }
 
-/// Copies `source` to `target`, which is new and empty or holds the prefix `done`. On a resume, the caller must know
-/// that the source is unchanged. Holes stay holes, and zeros may become holes.
+/// Copies `source` to `target`, which is new and empty or holds the prefix `ports.done`. Holes stay holes, and zeros may
+/// become holes.
 ///
 /// # Errors
 /// See [`CopyError`]. No thread touches either file after it returned.
 pub async fn copy_file<F: DomainFile>(
     source: Arc<F>,
     target: Arc<F>,
-    done: Option<&Prefix>,
     options: CopyOptions,
     ports: CopyPorts<'_>,
 ) -> Result<Copied, CopyError> {
@@ -61,7 +59,7 @@ pub async fn copy_file<F: DomainFile>(
     let data_total = data_bytes(source.as_ref(), || (ports.progress)(0, bytes)).map_err(CopyError::Source)?;
     // Writes that extend a file are serialized, so set the size first.
     target.extend_to(bytes).map_err(|error| CopyError::target(error, data_total))?;
-    if may_share_blocks && done.is_none() && share_blocks(source.as_ref(), target.as_ref(), bytes, ports)? {
+    if may_share_blocks && ports.done.is_none() && share_blocks(source.as_ref(), target.as_ref(), bytes, ports)? {
         target.sync().map_err(|error| CopyError::target(error, 0))?;
         // No byte was moved, so reading the file serves only to verify a recorded checksum.
         let checksums = match verification.recorded.is_known() || verification.needs_blake3() {
@@ -70,11 +68,10 @@ pub async fn copy_file<F: DomainFile>(
         };
         return Ok(Copied { bytes, checksums });
     }
-    let done = done.cloned().unwrap_or_default();
+    let done = ports.done.cloned().unwrap_or_default();
     let hashing = Hashing::of_file(bytes, verification.needs_blake3());
-    let mut units =
-        Units::new(source.clone(), bytes, done.units.saturating_mul(UNIT_BYTES as u64)..bytes, hashing.blake3)?;
-    let mut hasher = FileHasher::resume(hashing, &done);
+    let mut hasher = FileHasher::resume(hashing, &done)?;
+    let mut units = Units::new(source.clone(), bytes, done.offset..bytes, hashing.blake3)?;
     let mut checkpoints = Checkpoints::new(ports, done.data_bytes);
     let mut data_done = done.data_bytes;
     let mut pipeline = Pipeline::new(threads);
@@ -97,8 +94,9 @@ pub async fn copy_file<F: DomainFile>(
         data_done = data_done.saturating_add(unit.data.iter().map(|run| run.len() as u64).sum());
         let end = unit.start + unit.length as u64;
         (ports.progress)(end, bytes);
-        let prefix = || Some(hasher.prefix(unit.index + 1, data_done));
-        checkpoints.note(target.as_ref(), end, data_done, prefix).map_err(CopyError::Target)?;
+        if end < bytes && checkpoints.is_due(data_done) {
+            checkpoints.take(target.as_ref(), hasher.prefix(end, data_done))?;
+        }
     }
     drop(pipeline);
     (ports.progress)(bytes, bytes);

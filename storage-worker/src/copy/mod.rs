@@ -41,6 +41,7 @@ pub use tree_hash::TreeHash;
 
 pub(crate) use buffer::Buffer;
 pub(crate) use buffer::BufferPool;
+pub(crate) use checkpoint::Checkpoints;
 pub(crate) use checksum::BlockHashes;
 pub(crate) use checksum::FileHasher;
 pub(crate) use checksum::Hashing;
@@ -62,17 +63,26 @@ use crate::order::Prefix;
 /// power of two of BLAKE3's chunks, so that units are whole subtrees of the hash.
 pub const UNIT_BYTES: usize = 1 << 20;
 
-/// The callbacks of a running copy.
+/// The callbacks of a running copy, and the point at which it starts.
 #[derive(Clone, Copy)]
 pub struct CopyPorts<'p> {
     /// Bytes done and in total, after each unit.
     pub progress: &'p (dyn Fn(u64, u64) + Send + Sync),
-    /// Reports the durable offset, with the state needed to resume if the copy is resumable.
-    pub checkpoint: &'p (dyn Fn(u64, Option<Prefix>) + Send + Sync),
+    /// Reports the durable part of the target.
+    pub checkpoint: &'p (dyn Fn(Prefix) + Send + Sync),
+    /// What an earlier attempt has done. The caller must know that the source is unchanged.
+    pub done: Option<&'p Prefix>,
     /// Checked before each unit.
     pub cancel: &'p CancelFlag,
     /// Monotonic time in milliseconds, used to schedule checkpoints.
     pub now_ms: &'p (dyn Fn() -> u64 + Send + Sync),
+}
+
+impl<'p> CopyPorts<'p> {
+    /// Ports for a copy that starts at the beginning and takes no checkpoints.
+    pub fn plain(progress: &'p (dyn Fn(u64, u64) + Send + Sync), cancel: &'p CancelFlag) -> Self {
+        Self { progress, checkpoint: &|_| {}, done: None, cancel, now_ms: &|| 0 }
+    }
 }
 
 /// Units in flight per thread: one running and one queued.

@@ -2,12 +2,14 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::OnceLock;
 
 use tokio::sync::mpsc;
 
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 use crate::order::Checksums;
+use crate::order::Mark;
 use crate::order::PIECE_BYTES_MAX;
 use crate::order::Piece;
 use crate::order::Verification;
@@ -86,6 +88,8 @@ pub struct ReceiveOptions<'g> {
     pub head: Option<HeadGate<'g>>,
     /// Applies to the whole file.
     pub verification: Verification,
+    /// Gets the stamp of the sender's marks.
+    pub stamp: &'g OnceLock<u64>,
     /// Threads that hash and write.
     pub threads: usize,
 }
@@ -99,7 +103,7 @@ pub struct Received {
     pub checksums: Checksums,
 }
 
-/// Writes the next volume of a stream to `target`, a new and empty file.
+/// Writes the next volume of a stream to `target`, which is new and empty or holds the prefix `ports.done`.
 ///
 /// # Errors
 /// See [`CopyError`]. No thread touches the file after it returned.
@@ -117,21 +121,23 @@ pub async fn receive_file<T: DomainFile>(
     let file_bytes = rounded(bytes);
     let blake3 = !digest_only || receiving.verification.needs_blake3();
     let hashing = Hashing { file_bytes, stream_bytes: bytes, blake3 };
+    let done = ports.done.cloned().unwrap_or_default();
     let mut writing = UnitWriter {
         target,
         ports,
         bytes,
         announced,
         hashing,
-        received: 0,
-        data_bytes: 0,
-        unit: 0,
+        received: done.offset,
+        data_bytes: done.data_bytes,
+        unit: done.offset / UNIT_BYTES as u64,
         filling: None,
         pipeline: Pipeline::new(receiving.threads),
         pool: BufferPool::default(),
-        hasher: FileHasher::new(hashing),
-        checkpoints: Checkpoints::new(ports, 0),
-        head: receiving.head.map(|gate| Head::new(gate, bytes)),
+        hasher: FileHasher::resume(hashing, &done)?,
+        checkpoints: Checkpoints::new(ports, done.data_bytes),
+        has_marks: false,
+        head: receiving.head.filter(|_| ports.done.is_none()).map(|gate| Head::new(gate, bytes)),
     };
     let stated = loop {
         if ports.cancel.is_set() {
@@ -150,6 +156,10 @@ pub async fn receive_file<T: DomainFile>(
             Piece::End { bytes, hash } if announced == 0 => {
                 writing.end_at(bytes, rounded).await?;
                 break hash;
+            }
+            Piece::Mark(mark) => {
+                receiving.stamp.get_or_init(|| mark.stamp);
+                writing.mark(mark).await?;
             }
             Piece::End { bytes: stated, hash } if stated == bytes => break hash,
             Piece::End { bytes: stated, .. } => {
@@ -220,6 +230,8 @@ struct UnitWriter<'p, T> {
     pool: BufferPool,
     hasher: FileHasher,
     checkpoints: Checkpoints<'p>,
+    /// A stream with marks has its checkpoints only at marks.
+    has_marks: bool,
     /// `None` once the gate has decided.
     head: Option<Head<'p>>,
 }
@@ -277,6 +289,23 @@ impl<T: DomainFile> UnitWriter<'_, T> {
         self.advance_to((end - 1) / UNIT_BYTES as u64).await?;
         self.received = end;
         Ok(())
+    }
+
+    async fn mark(&mut self, Mark { offset, digest, .. }: Mark) -> Result<(), CopyError> {
+        if offset != self.received || offset >= self.bytes || !offset.is_multiple_of(UNIT_BYTES as u64) {
+            return Err(CopyError::Stream(format!("a mark at offset {offset} is out of place")));
+        }
+        // The first mark precedes all data.
+        if !std::mem::replace(&mut self.has_marks, true) || !self.checkpoints.is_due(self.data_bytes) {
+            return Ok(());
+        }
+        self.advance_to(offset / UNIT_BYTES as u64).await?;
+        while self.take_result().await? {}
+        let found = self.hasher.digest_until(offset);
+        if found != digest {
+            return Err(CopyError::HashMismatch { expected: digest, found });
+        }
+        self.checkpoints.take(self.target.as_ref(), self.hasher.prefix(offset, self.data_bytes))
     }
 
     async fn data(&mut self, offset: u64, piece: &[u8]) -> Result<(), CopyError> {
@@ -341,7 +370,9 @@ impl<T: DomainFile> UnitWriter<'_, T> {
         self.hasher.add(written);
         let done = ((written.index + 1) * UNIT_BYTES as u64).min(self.bytes);
         (self.ports.progress)(done, self.announced);
-        self.checkpoints.note(self.target.as_ref(), done, self.data_bytes, || None).map_err(CopyError::Target)?;
+        if !self.has_marks && done < self.bytes && self.checkpoints.is_due(self.data_bytes) {
+            self.checkpoints.take(self.target.as_ref(), self.hasher.prefix(done, self.data_bytes))?;
+        }
         Ok(true)
     }
 

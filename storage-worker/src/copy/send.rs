@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 use crate::driver::DomainFile;
 use crate::order::CancelFlag;
 use crate::order::Checksums;
+use crate::order::Mark;
 use crate::order::Piece;
 use crate::order::Verification;
 
@@ -31,6 +32,9 @@ const ROUNDING_BYTES: u64 = 4096;
 /// Longer holes are sent in parts, because BLAKE3 takes time for their zeros and the receiver has a timeout.
 const HOLE_BYTES_MAX: u64 = 8 << 30;
 
+/// The units between two marks. Each of the first units has a mark, so that a small file has some too.
+const MARK_UNITS: u64 = 16;
+
 #[derive(Debug, Clone, Copy)]
 pub struct SendOptions {
     /// Index into the order's list of volumes.
@@ -39,6 +43,8 @@ pub struct SendOptions {
     pub true_bytes: Option<u64>,
     /// Applies to the whole file.
     pub verification: Verification,
+    /// Set if the receiver accepts marks. They carry this stamp.
+    pub stamp: Option<u64>,
     /// Threads that read.
     pub threads: usize,
 }
@@ -49,7 +55,7 @@ pub struct Sent {
     pub checksums: Checksums,
 }
 
-/// Sends a file through a bounded channel, so that a slow receiver throttles the reads.
+/// Sends a file, without the prefix `ports.done`, through a bounded channel, so that a slow receiver throttles the reads.
 ///
 /// # Errors
 /// See [`CopyError`]. A hash mismatch is returned before `End` is sent, so the receiver never accepts the file.
@@ -68,11 +74,16 @@ pub async fn send_file<S: DomainFile>(
     // A guest sees the whole file, and may have written up to its end.
     let bytes = if is_rounding(source.as_ref(), bytes..file_bytes)? { bytes } else { file_bytes };
     let hashing = Hashing { file_bytes, stream_bytes: bytes, blake3: sending.verification.needs_blake3() };
-    let mut units = Units::new(source.clone(), file_bytes, 0..file_bytes, hashing.blake3)?;
+    let done = ports.done.cloned().unwrap_or_default();
+    let hasher = FileHasher::resume(hashing, &done)?;
+    let mut units = Units::new(source.clone(), file_bytes, done.offset..file_bytes, hashing.blake3)?;
     let mut pipeline = Pipeline::new(sending.threads);
     let pool = BufferPool::default();
     let digest_only = sending.verification.digest_only;
     let mut stream = PieceStream::open(outgoing, ports.cancel, sending.ordinal, hashing, digest_only).await?;
+    (stream.hasher, stream.position) = (hasher, done.offset);
+    stream.put_mark(done.offset, sending.stamp).await?;
+    let mut sent_units = 0;
     loop {
         while !pipeline.is_full() {
             if ports.cancel.is_set() {
@@ -83,7 +94,12 @@ pub async fn send_file<S: DomainFile>(
             pipeline.push(move || read_piece(source.as_ref(), &pool, unit, hashing));
         }
         let Some(read) = pipeline.next().await? else { break };
-        (ports.progress)(stream.send_unit(read?).await?, bytes);
+        let end = stream.send_unit(read?).await?;
+        (ports.progress)(end, bytes);
+        sent_units += 1;
+        if sent_units < MARK_UNITS || sent_units % MARK_UNITS == 0 {
+            stream.put_mark(end, sending.stamp).await?;
+        }
     }
     (ports.progress)(bytes, bytes);
     stream.finish(sending.verification.recorded).await
@@ -160,6 +176,13 @@ impl<'s> PieceStream<'s> {
     async fn put_hole_until(&mut self, end: u64) -> Result<(), CopyError> {
         let offset = std::mem::replace(&mut self.position, end);
         if end > offset { self.put(Piece::Hole { offset, length: end - offset }).await } else { Ok(()) }
+    }
+
+    /// Sends a mark at the end of the last unit, if there is a stamp and the file continues.
+    async fn put_mark(&mut self, offset: u64, stamp: Option<u64>) -> Result<(), CopyError> {
+        let Some(stamp) = stamp.filter(|_| offset < self.hashing.stream_bytes) else { return Ok(()) };
+        self.put_hole_until(offset).await?;
+        self.put(Piece::Mark(Mark { offset, digest: self.hasher.digest_until(offset), stamp })).await
     }
 
     /// Sends the next unit, and returns the offset of its end.

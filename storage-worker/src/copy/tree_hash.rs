@@ -62,12 +62,12 @@ impl TreeHash {
     }
 
     /// Restores the state that `subtrees` returned.
-    pub(super) fn resume(bytes: u64, subtrees: &[Subtree]) -> Self {
+    pub(crate) fn resume(bytes: u64, subtrees: &[Subtree]) -> Self {
         Self { units: unit_count(bytes), subtrees: subtrees.iter().copied().collect() }
     }
 
     /// The collected subtrees: about one per level if the units arrived in order.
-    pub(super) fn subtrees(&self) -> Vec<Subtree> {
+    pub(crate) fn subtrees(&self) -> Vec<Subtree> {
         self.subtrees.iter().map(|(place, value)| (*place, *value)).collect()
     }
 

@@ -5,8 +5,6 @@
 //! ```
 //! A crash at any point leaves either the dot directory, which only this token uses, or the complete placement.
 
-use std::collections::BTreeSet;
-
 use sdm_proto::failpoint;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::token::Token;
@@ -19,6 +17,7 @@ use crate::driver::EntryPath;
 use crate::driver::OpenHow;
 use crate::driver::StorageErrorKind;
 use crate::order::NewPlacement;
+use crate::order::ResumePoint;
 use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
 
@@ -158,17 +157,19 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         Ok(attempt)
     }
 
-    /// Reuses the dot directory of a dead process of the same attempt. Returns `None` unless it holds exactly the first
-    /// `begun` volumes: otherwise that process got further, and its rename may still be in flight.
-    pub async fn resume(
-        domain: &'d Domain<D>,
-        order: &'d NewPlacement,
-        begun: usize,
-    ) -> Result<Option<Self>, DomainError> {
-        let attempt = Self::of(domain, order)?;
-        let wanted: BTreeSet<String> = order.volumes.iter().take(begun).map(|spec| spec.volume.to_string()).collect();
-        let found = domain.driver().list(&attempt.directory).await?.into_iter().map(|entry| entry.name);
-        Ok((wanted == found.collect()).then_some(attempt))
+    /// Moves volumes from the directory of an earlier attempt into this one, so that no other attempt can get them.
+    /// Returns `false` if one is gone: that attempt published it, or the collector or another attempt took it.
+    pub async fn take_over(&self, point: &ResumePoint) -> Result<bool, DomainError> {
+        let driver = self.domain.driver();
+        let earlier = self.domain.image(point.dot_name.parse::<DotName>()?.as_str())?;
+        for name in point.volumes().map(|volume| volume.to_string()) {
+            match driver.rename(&earlier.join(&name)?, &self.directory.join(&name)?).await {
+                Err(error) if error.is(StorageErrorKind::NotFound) => return Ok(false),
+                renamed => renamed?,
+            }
+        }
+        driver.sync_directory(&self.directory).await?;
+        Ok(true)
     }
 
     fn of(domain: &'d Domain<D>, order: &'d NewPlacement) -> Result<Self, DomainError> {
@@ -178,7 +179,7 @@ impl<'d, D: DomainDriver> Attempt<'d, D> {
         Ok(Self { domain, order, directory, published })
     }
 
-    /// Opens the volume that a dead process was writing, after all writes of that process have completed.
+    /// Opens the volume that an earlier attempt was writing, after all writes of its process have completed.
     pub async fn resume_volume(&self, volume: Uuid) -> Result<D::File, DomainError> {
         let path = self.directory.join(&volume.to_string())?;
         let file = self.domain.driver().open(&path, OpenHow::RESUME_VOLUME).await?;

@@ -7,12 +7,12 @@ use super::chain::BuiltVolumes;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::free_space::keep_free;
+use super::journal::Journal;
 use super::local_copy::copy_placement;
 use super::properties::reserve_qcow2;
 use super::repair::prepare_template;
 use super::run::finish;
 use super::run::validate_placement;
-use crate::copy::CopyPorts;
 use crate::copy::HeadGate;
 use crate::copy::ReceiveOptions;
 use crate::copy::receive_file;
@@ -22,10 +22,8 @@ use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
 use crate::driver::Storage;
 use crate::order::BuildPlacement;
-use crate::order::Checkpoint;
 use crate::order::Checksums;
 use crate::order::Ports;
-use crate::order::Prefix;
 use crate::order::Progress;
 use crate::order::Qcow2Facts;
 use crate::order::Source;
@@ -34,7 +32,6 @@ use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
 use crate::volume::RAW_ALIGNMENT;
 use crate::volume::VOLUME_BYTES_MAX;
-use crate::volume::create_raw_preallocated;
 use crate::volume::qcow2;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::HeadImage;
@@ -88,27 +85,6 @@ pub(crate) async fn build_placement<S: Storage>(
     }
 }
 
-/// Creates a volume's file and preallocates it if requested. That must happen first, because the copy skips holes. If
-/// preallocation has to write zeros, `progress` is called with 0 bytes done, as a heartbeat.
-pub(crate) async fn new_volume<D: DomainDriver>(
-    attempt: &Attempt<'_, D>,
-    spec: &VolumeSpec,
-    ports: &Ports,
-    progress: &(impl Fn(u64, u64) + Send + Sync),
-) -> Result<Arc<D::File>, OrderError> {
-    let target = attempt.create_volume(spec.volume).await?;
-    if let Some(bytes) = spec.virtual_bytes.filter(|_| spec.preallocated && spec.format == VolumeFormat::Raw) {
-        create_raw_preallocated(&target, bytes, &ports.cancel, |_| progress(0, bytes))?.ok_or(OrderError::Stopped)?;
-    }
-    Ok(Arc::new(target))
-}
-
-/// Reports checkpoints that cannot be resumed from.
-pub(crate) fn checkpoint_of(spec: &VolumeSpec, ports: &Ports) -> impl Fn(u64, Option<Prefix>) + Send + Sync + use<> {
-    let (sink, volume) = (ports.checkpoint.clone(), spec.volume);
-    move |durable_bytes, _| sink(Checkpoint { volume, durable_bytes, resume: None })
-}
-
 async fn receive_volumes<D: DomainDriver>(
     domain: &Domain<D>,
     attempt: &Attempt<'_, D>,
@@ -121,9 +97,17 @@ async fn receive_volumes<D: DomainDriver>(
     let is_import = order.source == Source::Import;
     let mut advance = ProgressTracker::new(ports, 0);
     let mut reports = Vec::new();
+    // A client hashes its whole file, so an import needs no stamp. A pull gets it from the stream.
+    let stamp = is_import.then_some(0);
+    let mut journal = Journal::begin(attempt, &order.placement, order.resume.as_ref(), stamp, ports).await?;
     for (ordinal, spec) in (0_u32..).zip(&order.placement.volumes) {
-        let (progress, checkpoint) = (advance.progress(), checkpoint_of(spec, ports));
-        let target = new_volume(attempt, spec, ports, &progress).await?;
+        if let Some(made) = journal.finished(spec) {
+            advance.add(made.file_bytes);
+            reports.push(made);
+            continue;
+        }
+        let progress = advance.progress();
+        let target = journal.open(spec, &progress).await?;
         let is_rounded = is_import && spec.format == VolumeFormat::Raw;
         let is_judged = is_import && spec.format == VolumeFormat::Qcow2;
         // Check an imported header as soon as it arrives: the rest may be a terabyte.
@@ -140,25 +124,25 @@ async fn receive_volumes<D: DomainDriver>(
             open_ended: is_import && spec.announced_bytes.is_none(),
             head: is_judged.then_some(HeadGate { bytes: qcow2::HEAD_BYTES, is_wanted: &is_wanted }),
             verification: spec.verification,
+            stamp: &journal.stamp,
             threads: domain.driver().io_threads(),
         };
         let (written, watched) = watch::channel(0);
-        let copy_ports = CopyPorts {
-            progress: &|done, bytes| {
-                progress(done, bytes);
-                // A stream that announces no size has no reservation.
-                if bytes == 0 {
-                    written.send_replace(done);
-                }
-            },
-            checkpoint: &checkpoint,
-            cancel: &ports.cancel,
-            now_ms: ports.now_ms.as_ref(),
+        let watched_progress = |done, bytes| {
+            progress(done, bytes);
+            // A stream that announces no size has no reservation.
+            if bytes == 0 {
+                written.send_replace(done);
+            }
         };
-        let received = tokio::select! {
-            biased;
-            error = keep_free(domain.driver(), watched) => return Err(error),
-            received = receive_file(target.clone(), receiving, &mut incoming, copy_ports) => received,
+        let received = {
+            let checkpoint = journal.checkpoints(spec, (order.source == Source::PullCopy).then_some(&target));
+            let copy_ports = journal.ports(spec, &watched_progress, &checkpoint);
+            tokio::select! {
+                biased;
+                error = keep_free(domain.driver(), watched) => return Err(error),
+                received = receive_file(target.clone(), receiving, &mut incoming, copy_ports) => received,
+            }
         };
         if let Some(error) = refused_head.into_inner() {
             return Err(error.into());
@@ -182,7 +166,8 @@ async fn receive_volumes<D: DomainDriver>(
             made =
                 prepare_template(attempt, spec, spec.verification.recorded.is_known(), made, ports, heartbeat).await?;
         }
-        reports.push(made);
+        // The end of an import must be verified against the client's hash, so only its prefixes are resumed.
+        reports.push(if is_import { made } else { journal.finish(made) });
     }
     Ok(reports)
 }

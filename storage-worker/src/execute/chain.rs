@@ -1,49 +1,42 @@
 //! Builds a placement layer by layer from hard links, new volumes, byte copies and flattened layers.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use uuid::Uuid;
 
 use super::build::ProgressTracker;
-use super::build::checkpoint_of;
-use super::build::new_volume;
 use super::build::report;
+use super::chain_sources::Sources;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
+use super::journal::Journal;
+use super::journal::stamp_of;
 use super::merge::format_name;
 use super::merge::rebase_in_attempt;
 use super::merge::refused_to_rebase;
-use super::properties::merged_bitmaps;
 use super::properties::reserve_qcow2;
 use super::properties::reserved_file_bytes;
 use super::repair::prepare_template;
 use super::repair::repair_source;
 use super::run::finish;
-use super::run::open_volume;
 use super::run::validate_placement;
 use super::verify::verify_source;
 use crate::copy::CopyOptions;
-use crate::copy::CopyPorts;
 use crate::copy::copy_file;
 use crate::copy::verify_file;
 use crate::domain::Attempt;
 use crate::domain::Domain;
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
-use crate::driver::EntryStat;
 use crate::driver::Storage;
 use crate::flatten::ChainBuilder;
-use crate::flatten::FlattenPorts;
 use crate::flatten::LayerFormat;
 use crate::flatten::flatten_to_qcow2;
 use crate::flatten::flatten_to_raw;
 use crate::order::BuildChain;
 use crate::order::LayerSource;
 use crate::order::Ports;
-use crate::order::SourceChain;
-use crate::order::SourceVolume;
 use crate::order::Verification;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
@@ -53,11 +46,8 @@ use crate::volume::create_raw;
 use crate::volume::create_raw_preallocated;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::BackingFile;
-use crate::volume::qcow2::BitmapSet;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Header;
-use crate::volume::qcow2::LayerBitmaps;
-use crate::volume::qcow2::check_layer;
 use crate::volume::qcow2::create_empty;
 use sdm_proto::reason::Reason;
 
@@ -137,7 +127,7 @@ async fn finish_rebased<D: DomainDriver>(
     }
 }
 
-fn invalid(message: impl Into<String>) -> OrderError {
+pub(super) fn invalid(message: impl Into<String>) -> OrderError {
     refused(Reason::InvalidOrder, message, "")
 }
 
@@ -174,136 +164,6 @@ fn require_chain(order: &BuildChain) -> Result<(), OrderError> {
     Ok(())
 }
 
-/// A source volume, open and locked.
-struct OpenVolume<F> {
-    file: Arc<F>,
-    stat: EntryStat,
-}
-
-/// The chain that is built from.
-struct Sources<'o, F> {
-    chain: &'o SourceChain,
-    /// In the chain's order. A volume that no layer needs is opened only if the new placement supersedes it.
-    files: Vec<Option<OpenVolume<F>>>,
-    /// Whether the new placement replaces this one, so that whatever it does not take over is lost.
-    is_superseded: bool,
-}
-
-impl<'o, F: DomainFile> Sources<'o, F> {
-    async fn open<S, D>(
-        storage: &S,
-        chain: &'o SourceChain,
-        order: &BuildChain,
-        ports: &Ports,
-    ) -> Result<Self, OrderError>
-    where
-        S: Storage<Driver = D>,
-        D: DomainDriver<File = F>,
-    {
-        let domain = Domain::open(storage, &chain.at.domain).await?;
-        let mark = domain.require_placement(chain.at.placement, &chain.at.token).await?;
-        let is_superseded = mark.disk.is_some() && mark.disk == order.placement.disk;
-        let mut files = Vec::new();
-        for (volume, is_needed) in chain.volumes.iter().zip(needed(chain, order)?) {
-            if !is_needed && !is_superseded {
-                files.push(None);
-                continue;
-            }
-            match open_volume(&domain, chain.at.placement, volume.volume).await {
-                // A revert is how an operator recovers from a lost leaf.
-                Err(OrderError::Refused(refusal)) if !is_needed && refusal.code == Reason::VolumeMissing => {
-                    files.push(None);
-                }
-                opened => {
-                    let file = opened?;
-                    files.push(Some(OpenVolume { stat: file.stat()?, file }));
-                }
-            }
-        }
-        let sources = Self { chain, files, is_superseded };
-        if is_superseded {
-            sources.check_frozen_leaf(order, ports)?;
-        }
-        Ok(sources)
-    }
-
-    /// Refuses to freeze a leaf that is dirty or damaged: no guest opens a frozen volume for writing and repairs it.
-    fn check_frozen_leaf(&self, order: &BuildChain, ports: &Ports) -> Result<(), OrderError> {
-        let Some((leaf, beneath)) = self.chain.volumes.split_last() else { return Ok(()) };
-        let is_frozen = order.placement.volumes.last().is_some_and(|top| top.parent == Some(leaf.volume));
-        if is_frozen && leaf.format == VolumeFormat::Qcow2 {
-            let parent = beneath.last().map(|known| known.volume.to_string());
-            let backing = parent.as_deref().map_or(Backing::None, Backing::Named);
-            check_layer(&FileImage::new(self.get(leaf.volume)?.1.file.as_ref())?, backing, &ports.cancel)?;
-        }
-        Ok(())
-    }
-
-    /// Gives a new volume the bitmaps of its parent, if that was the disk's leaf until now. A clone is another disk,
-    /// and a revert undoes writes without a record, so both need a full backup.
-    fn pass_on_bitmaps(&self, spec: &VolumeSpec, file: &F, ports: &Ports) -> Result<(), OrderError> {
-        let Some((leaf, beneath)) = self.chain.volumes.split_last() else { return Ok(()) };
-        if !self.is_superseded || spec.parent != Some(leaf.volume) || leaf.format != VolumeFormat::Qcow2 {
-            return Ok(());
-        }
-        let below = beneath.last().map(|known| known.volume.to_string());
-        let backing = below.as_deref().map_or(Backing::None, Backing::Named);
-        let frozen = LayerBitmaps::read(self.get(leaf.volume)?.1.file.as_ref(), backing)?;
-        Ok(BitmapSet::inherited(&frozen).store(file, Backing::Named(&leaf.volume.to_string()), &ports.cancel)?)
-    }
-
-    /// The bitmaps of the volume that replaces these layers. A copy is another disk, which has no backups yet.
-    fn merged_bitmaps(&self, replaced: Range<usize>) -> Result<BitmapSet<'_, F>, OrderError> {
-        let layers = self.chain.volumes.iter().zip(&self.files).filter(|_| self.is_superseded);
-        let layers: Vec<_> = layers.map_while(|(known, open)| Some((known, open.as_ref()?.file.as_ref()))).collect();
-        merged_bitmaps(&layers, replaced)
-    }
-
-    fn position(&self, volume: Uuid) -> Result<usize, OrderError> {
-        position(self.chain, volume)
-    }
-
-    fn get(&self, volume: Uuid) -> Result<(&'o SourceVolume, &OpenVolume<F>), OrderError> {
-        let position = self.position(volume)?;
-        match (self.chain.volumes.get(position), self.files.get(position)) {
-            (Some(known), Some(Some(open))) => Ok((known, open)),
-            _ => Err(invalid(format!("the source volume {volume} was not opened"))),
-        }
-    }
-}
-
-fn position(chain: &SourceChain, volume: Uuid) -> Result<usize, OrderError> {
-    let found = chain.volumes.iter().position(|known| known.volume == volume);
-    found.ok_or_else(|| invalid(format!("the source has no volume {volume}")))
-}
-
-/// Which source volumes are read or linked. A flatten also reads the lower layers: if a layer has smaller clusters than
-/// the target, the backing data fills the rest of the target cluster.
-fn needed(chain: &SourceChain, order: &BuildChain) -> Result<Vec<bool>, OrderError> {
-    let mut needed = vec![false; chain.volumes.len()];
-    let mut mark = |range: std::ops::RangeInclusive<usize>| {
-        needed.get_mut(range).unwrap_or_default().fill(true);
-    };
-    for (spec, layer) in order.placement.volumes.iter().zip(&order.layers) {
-        match layer {
-            LayerSource::Fresh => {}
-            LayerSource::Link => {
-                let at = position(chain, spec.volume)?;
-                mark(at..=at);
-            }
-            LayerSource::Bytes { volume } => {
-                let at = position(chain, *volume)?;
-                mark(at..=at);
-            }
-            LayerSource::Flatten { volumes } => {
-                let last = volumes.last().ok_or_else(|| invalid("a flatten needs at least one volume"))?;
-                mark(0..=position(chain, *last)?);
-            }
-        }
-    }
-    Ok(needed)
-}
-
 struct ChainBuild<'b, D: DomainDriver> {
     domain: &'b Domain<D>,
     attempt: &'b Attempt<'b, D>,
@@ -316,12 +176,26 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
     async fn all(&self) -> Result<BuiltVolumes<D::File>, OrderError> {
         let mut advance = ProgressTracker::new(self.ports, self.total_bytes());
         let mut made = BuiltVolumes::durable(Vec::new());
+        let resumed = self.order.resume.as_ref();
+        let stamp = stamp_of(self.sources.into_iter().flat_map(Sources::stats), resumed)?;
+        let mut journal = Journal::begin(self.attempt, &self.order.placement, resumed, Some(stamp), self.ports).await?;
         for (index, (spec, layer)) in self.order.placement.volumes.iter().zip(&self.order.layers).enumerate() {
+            if let Some(report) = journal.finished(spec) {
+                advance.add(self.bytes_of(spec, layer));
+                made.reports.push(report);
+                continue;
+            }
             let report = match layer {
                 LayerSource::Fresh => self.fresh(index, spec, &mut made, &advance).await?,
-                LayerSource::Link => self.link(spec, &mut advance).await?,
-                LayerSource::Bytes { volume } => self.bytes(spec, *volume, &mut advance).await?,
-                LayerSource::Flatten { volumes } => self.flatten(index, spec, volumes, &mut advance).await?,
+                LayerSource::Link => self.link(spec, &mut journal, &mut advance).await?,
+                LayerSource::Bytes { volume } => {
+                    let report = self.bytes(spec, *volume, &journal, &mut advance).await?;
+                    journal.finish(report)
+                }
+                LayerSource::Flatten { volumes } => {
+                    let report = self.flatten(index, spec, volumes, &journal, &mut advance).await?;
+                    journal.finish(report)
+                }
             };
             made.reports.push(report);
         }
@@ -329,16 +203,20 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
     }
 
     /// Bytes to read or to preallocate.
-    fn total_bytes(&self) -> u64 {
-        let of = |(spec, layer): (&VolumeSpec, &LayerSource)| match layer {
+    fn bytes_of(&self, spec: &VolumeSpec, layer: &LayerSource) -> u64 {
+        match layer {
             LayerSource::Bytes { volume } => {
                 let source = self.sources.and_then(|sources| sources.get(*volume).ok());
                 source.map_or(0, |(_, open)| open.stat.bytes)
             }
             LayerSource::Flatten { .. } => spec.virtual_bytes.unwrap_or(0),
             LayerSource::Link | LayerSource::Fresh => 0,
-        };
-        self.order.placement.volumes.iter().zip(&self.order.layers).map(of).fold(0, u64::saturating_add)
+        }
+    }
+
+    fn total_bytes(&self) -> u64 {
+        let layers = self.order.placement.volumes.iter().zip(&self.order.layers);
+        layers.map(|(spec, layer)| self.bytes_of(spec, layer)).fold(0, u64::saturating_add)
     }
 
     fn sources(&self) -> Result<&Sources<'_, D::File>, OrderError> {
@@ -385,15 +263,22 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         Ok(Header::read_layer(&FileImage::new(open.file.as_ref())?, backing)?.virtual_bytes)
     }
 
-    async fn link(&self, spec: &VolumeSpec, advance: &mut ProgressTracker) -> Result<VolumeReport, OrderError> {
+    async fn link(
+        &self,
+        spec: &VolumeSpec,
+        journal: &mut Journal<'_, D>,
+        advance: &mut ProgressTracker,
+    ) -> Result<VolumeReport, OrderError> {
         let sources = self.sources()?;
         let (known, open) = sources.get(spec.volume)?;
         if known.format != spec.format {
             return Err(invalid(format!("cannot change the format of volume {} with a hard link", spec.volume)));
         }
         let same_domain = sources.chain.at.domain.domain == self.domain.root().domain;
-        if !same_domain || !self.attempt.link_volume(sources.chain.at.placement, spec.volume).await? {
-            return self.bytes(spec, spec.volume, advance).await;
+        let may_link = same_domain && journal.done(spec).is_none();
+        if !may_link || !self.attempt.link_volume(sources.chain.at.placement, spec.volume).await? {
+            let report = self.bytes(spec, spec.volume, journal, advance).await?;
+            return Ok(journal.finish(report));
         }
         Ok(VolumeReport {
             volume: spec.volume,
@@ -412,26 +297,23 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         &self,
         spec: &VolumeSpec,
         volume: Uuid,
+        journal: &Journal<'_, D>,
         advance: &mut ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let (known, open) = self.sources()?.get(volume)?;
         if known.format != spec.format {
             return Err(invalid(format!("cannot change the format of volume {volume} with a byte copy")));
         }
-        let (progress, checkpoint) = (advance.progress(), checkpoint_of(spec, self.ports));
-        let target = new_volume(self.attempt, spec, self.ports, &progress).await?;
-        let copy_ports = CopyPorts {
-            progress: &progress,
-            checkpoint: &checkpoint,
-            cancel: &self.ports.cancel,
-            now_ms: self.ports.now_ms.as_ref(),
-        };
+        let progress = advance.progress();
+        let target = journal.open(spec, &progress).await?;
+        let checkpoint = journal.checkpoints(spec, (spec.volume != volume).then_some(&target));
         let options = CopyOptions {
             verification: Verification { recorded: known.recorded, ..spec.verification },
             may_share_blocks: !spec.preallocated,
             threads: self.domain.driver().io_threads(),
         };
-        let copied = copy_file(open.file.clone(), target.clone(), None, options, copy_ports).await?;
+        let copied =
+            copy_file(open.file.clone(), target.clone(), options, journal.ports(spec, &progress, &checkpoint)).await?;
         advance.add(copied.bytes);
         reserve_qcow2(target.as_ref(), spec, 0, self.ports, |_| progress(copied.bytes, copied.bytes))?;
         let report = report(spec, target.as_ref(), spec.true_bytes, copied.checksums, None)?;
@@ -448,6 +330,7 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         index: usize,
         spec: &VolumeSpec,
         volumes: &[Uuid],
+        journal: &Journal<'_, D>,
         advance: &mut ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let sources = self.sources()?;
@@ -495,12 +378,13 @@ impl<D: DomainDriver> ChainBuild<'_, D> {
         for volume in volumes {
             let (known, open) = sources.get(*volume)?;
             // The flatten verifies digests while it reads, but BLAKE3 needs a pass of its own.
-            if known.recorded.digest.is_none() {
+            if known.recorded.digest.is_none() && journal.done(spec).is_none() {
                 verify_source(&open.file, known, threads, self.ports, || progress(0, virtual_bytes)).await?;
             }
         }
-        let target = new_volume(self.attempt, spec, self.ports, &progress).await?;
-        let ports = FlattenPorts { progress: &progress, cancel: &self.ports.cancel };
+        let target = journal.open(spec, &progress).await?;
+        let checkpoint = journal.checkpoints(spec, None);
+        let ports = journal.ports(spec, &progress, &checkpoint);
         let written = match spec.format {
             VolumeFormat::Raw => flatten_to_raw(chain, target.clone(), virtual_bytes, threads, ports).await?,
             VolumeFormat::Qcow2 => {

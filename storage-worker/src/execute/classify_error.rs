@@ -38,6 +38,15 @@ pub(crate) fn refused(code: Reason, message: impl Into<String>, hint: impl Into<
     OrderError::Refused(Refusal { code, message: message.into(), hint: hint.into(), missing_bytes: None })
 }
 
+/// The cluster drops the checkpoint and retries.
+pub(crate) fn not_resumed(why: &str) -> OrderError {
+    refused(
+        Reason::ResumeFailed,
+        format!("cannot resume the copy: {why}"),
+        "the next attempt starts from the beginning",
+    )
+}
+
 fn failed(error: &dyn Error, hint: &str) -> OrderError {
     OrderError::Failed(Failure { message: chain(error), hint: hint.to_owned() })
 }
@@ -184,6 +193,7 @@ impl From<CopyError> for OrderError {
                 "the file changed during the import; stop writing to it and start the import again",
             ),
             CopyError::HeadRefused => refused(Reason::StreamInvalid, message, ""),
+            CopyError::OtherCheckpoint => not_resumed(&message),
             CopyError::SourceCut { .. } => failed(&error, "check which other programs write to the domain"),
             CopyError::SenderGone { .. } => failed(&error, "start the command again with the same request id"),
             CopyError::ReceiverGone | CopyError::ThreadLost => failed(&error, ""),

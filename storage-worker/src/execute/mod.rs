@@ -2,6 +2,8 @@
 //!
 //! - `run`: dispatches on the order type; creates empty disks and sends placements.
 //! - `build`, `local_copy`, `chain`: build a placement from a stream, from a local placement, or layer by layer.
+//! - `chain_sources`: the volumes that a chain is built from.
+//! - `journal`: reports checkpoints, and resumes from those of an earlier attempt.
 //! - `resize`, `merge`, `repair`: change published volumes in place.
 //! - `properties`: dirty bitmaps and preallocation of new volumes.
 //! - `verify`: checks volumes against their recorded hashes.
@@ -10,8 +12,10 @@
 
 mod build;
 mod chain;
+mod chain_sources;
 mod classify_error;
 mod free_space;
+mod journal;
 mod local_copy;
 mod merge;
 mod properties;

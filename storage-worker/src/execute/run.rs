@@ -10,6 +10,7 @@ use super::chain::fresh_volume;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::classify_error::require_size;
+use super::journal::stamp_of;
 use super::merge::merge_in_place;
 use super::resize::resize_volume;
 use super::verify::hash_volume;
@@ -239,22 +240,24 @@ async fn send_placement<S: Storage>(
         total = total.saturating_add(stat.bytes);
         files.push((sent, file, stat));
     }
+    let resumed = order.resume.as_ref();
+    let stamp = stamp_of(files.iter().map(|(_, _, stat)| stat), resumed)?;
     let mut advance = ProgressTracker::new(ports, total);
     let mut volumes = Vec::new();
-    for (ordinal, (sent, file, stat)) in (0_u32..).zip(files) {
+    // The receiver's volumes may have other ids, but they have the same order.
+    let finished = resumed.map_or(0, |point| point.finished.len());
+    let mut done = resumed.and_then(|point| point.partial.as_ref()).map(|(_, prefix)| prefix);
+    files.iter().take(finished).for_each(|(_, _, stat)| advance.add(stat.bytes));
+    for (ordinal, (sent, file, stat)) in (0_u32..).zip(files).skip(finished) {
         let sending = SendOptions {
             ordinal,
             true_bytes: sent.true_bytes,
             verification: sent.verification,
+            stamp: resumed.map(|_| stamp),
             threads: domain.driver().io_threads(),
         };
-        let (progress, checkpoint) = (advance.progress(), |_, _| {});
-        let copy_ports = CopyPorts {
-            progress: &progress,
-            checkpoint: &checkpoint,
-            cancel: &ports.cancel,
-            now_ms: ports.now_ms.as_ref(),
-        };
+        let progress = advance.progress();
+        let copy_ports = CopyPorts { done: done.take(), ..CopyPorts::plain(&progress, &ports.cancel) };
         let answer = send_file(file, sending, &outgoing, copy_ports).await?;
         advance.add(answer.file_bytes);
         let known = mark.volumes.iter().find(|known| known.volume == sent.volume);

@@ -52,6 +52,11 @@ impl<F: DomainFile> Planner<F> {
         Self { chain, virtual_bytes, next: 0 }
     }
 
+    /// Skips the guest's address space before `offset`, a multiple of the unit.
+    pub fn starting_at(self, offset: u64) -> Self {
+        Self { next: offset, ..self }
+    }
+
     pub fn position(&self) -> u64 {
         self.next.min(self.virtual_bytes)
     }

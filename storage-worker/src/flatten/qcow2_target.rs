@@ -1,20 +1,23 @@
 //! Writes flattened layers as a qcow2 image: data and tables sequentially, then the refcounts, and the header after a
 //! sync.
 //!
-//! Every cluster of the file is used exactly once, so the refcounts follow from the number of clusters.
+//! Every cluster of the file is used exactly once, so the refcounts follow from the number of clusters. Checkpoints
+//! are taken between L2 tables, which cover 512 MiB each.
 
 use std::sync::Arc;
 
 use crate::copy::BufferPool;
+use crate::copy::Checkpoints;
 use crate::copy::CopyError;
+use crate::copy::CopyPorts;
 use crate::copy::Pipeline;
 use crate::driver::DomainFile;
+use crate::order::Prefix;
 use crate::volume::qcow2::BackingFile;
 use crate::volume::qcow2::NewImage;
 
 use super::Chain;
 use super::FlattenError;
-use super::FlattenPorts;
 use super::Flattened;
 use super::plan::GRAIN_BYTES;
 use super::plan::Grain;
@@ -25,7 +28,8 @@ use super::units::UnitRead;
 use super::units::Zeros;
 use super::units::read_unit;
 
-/// Writes what the flattened layers hold to `target`, a new and empty file, as an image over `backing`.
+/// Writes what the flattened layers hold to `target` as an image over `backing`. The file is new and empty, or holds
+/// the prefix `ports.done`.
 ///
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.
@@ -35,7 +39,7 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
     virtual_bytes: u64,
     backing: Option<&BackingFile>,
     threads: usize,
-    ports: FlattenPorts<'_>,
+    ports: CopyPorts<'_>,
 ) -> Result<Flattened, FlattenError> {
     if chain.has_beneath() != backing.is_some() {
         return Err(FlattenError::Order(
@@ -44,11 +48,12 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
     }
     let (layers, pool) = (chain.bytes(), BufferPool::default());
     let zeros = if backing.is_some() { Zeros::Zero } else { Zeros::Unallocated };
-    let mut sources = SourceCheck::new(layers.clone(), virtual_bytes, threads, ports);
-    let stream = Stream::new(target, &chain, threads);
-    let mut planner = Planner::new(chain, virtual_bytes);
+    let mut sources = SourceCheck::resume(layers.clone(), virtual_bytes, threads, ports)?;
+    let stream = Stream::new(target.clone(), &chain, threads);
+    let mut planner = Planner::new(chain, virtual_bytes).starting_at(ports.done.map_or(0, |done| done.offset));
     let mut reading: Pipeline<Result<UnitRead, FlattenError>> = Pipeline::new(threads);
-    let mut image = Image::new(stream, virtual_bytes).await?;
+    let mut image = Image::new(stream, virtual_bytes, ports.done).await?;
+    let mut checkpoints = Checkpoints::new(ports, image.stream.position());
     let mut is_planned = false;
     loop {
         while !is_planned && !reading.is_full() {
@@ -64,6 +69,10 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
         }
         let Some(read) = reading.next().await? else { break };
         let read = read?;
+        if image.layout.is_past_table(read.plan.start) && checkpoints.is_due(image.stream.position()) {
+            let prefix = image.flush(read.plan.start).await?;
+            checkpoints.take(target.as_ref(), sources.saved_in(prefix))?;
+        }
         image.take(&read).await?;
         sources.add(&read).await?;
         (ports.progress)(read.plan.start + read.plan.length as u64, virtual_bytes);
@@ -80,10 +89,29 @@ struct Image<F> {
 }
 
 impl<F: DomainFile> Image<F> {
-    async fn new(mut stream: Stream<F>, virtual_bytes: u64) -> Result<Self, FlattenError> {
-        // Reserve space for the header.
-        stream.append(&[]).await?;
-        Ok(Self { stream, layout: NewImage::new(virtual_bytes) })
+    async fn new(mut stream: Stream<F>, virtual_bytes: u64, done: Option<&Prefix>) -> Result<Self, FlattenError> {
+        let mut layout = NewImage::new(virtual_bytes);
+        match done {
+            Some(done) => stream.resume(layout.restore(&done.clusters), done)?,
+            // Reserve space for the header.
+            None => drop(stream.append(&[]).await?),
+        }
+        Ok(Self { stream, layout })
+    }
+
+    /// Appends the L2 table that is being filled.
+    async fn end_table(&mut self) -> Result<(), FlattenError> {
+        if let Some((index, table)) = self.layout.leave() {
+            let offset = self.stream.append_table(&table).await?;
+            self.layout.place_l2(index, offset);
+        }
+        Ok(())
+    }
+
+    /// Writes everything before the guest address `offset`, which is past the current L2 table.
+    async fn flush(&mut self, offset: u64) -> Result<Prefix, FlattenError> {
+        self.end_table().await?;
+        Ok(Prefix { offset, clusters: self.layout.clusters(), ..self.stream.flush().await? })
     }
 
     /// Appends a unit. Units must arrive in ascending guest order.
@@ -110,10 +138,7 @@ impl<F: DomainFile> Image<F> {
     }
 
     async fn finish(mut self, backing: Option<&BackingFile>) -> Result<Flattened, FlattenError> {
-        if let Some((index, table)) = self.layout.leave() {
-            let offset = self.stream.append_table(&table).await?;
-            self.layout.place_l2(index, offset);
-        }
+        self.end_table().await?;
         let l1_offset = self.stream.append_table(&self.layout.l1()).await?;
         let refcounts = NewImage::refcounts(self.stream.position());
         for block in refcounts.blocks() {

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use crate::copy::BufferPool;
+use crate::copy::Checkpoints;
 use crate::copy::CopyError;
+use crate::copy::CopyPorts;
 use crate::copy::FileHasher;
 use crate::copy::Hashing;
 use crate::copy::Pipeline;
@@ -11,7 +13,6 @@ use crate::driver::DomainFile;
 
 use super::Chain;
 use super::FlattenError;
-use super::FlattenPorts;
 use super::Flattened;
 use super::chain::LayerBytes;
 use super::plan::GRAIN_BYTES;
@@ -25,7 +26,7 @@ use super::units::UnitRead;
 use super::units::Zeros;
 use super::units::read_unit;
 
-/// Writes the guest data of all layers to `target`, a new and empty file of `bytes` bytes.
+/// Writes the guest data of all layers to `target`, which is new and empty or holds the prefix `ports.done`.
 ///
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.
@@ -34,7 +35,7 @@ pub async fn flatten_to_raw<F: DomainFile>(
     target: Arc<F>,
     bytes: u64,
     threads: usize,
-    ports: FlattenPorts<'_>,
+    ports: CopyPorts<'_>,
 ) -> Result<Flattened, FlattenError> {
     if chain.has_beneath() {
         return Err(FlattenError::Order("a raw volume cannot have a backing file".to_owned()));
@@ -42,8 +43,11 @@ pub async fn flatten_to_raw<F: DomainFile>(
     target.extend_to(bytes).map_err(|error| FlattenError::target(error, bytes))?;
     let (layers, sharing) = (chain.bytes(), Sharing::new(chain.may_share_blocks));
     let hashing = Hashing::of_file(bytes, chain.blake3);
-    let mut sources = SourceCheck::new(layers.clone(), bytes, threads, ports);
-    let (mut planner, mut hasher) = (Planner::new(chain, bytes), FileHasher::new(hashing));
+    let done = ports.done.cloned().unwrap_or_default();
+    let mut sources = SourceCheck::resume(layers.clone(), bytes, threads, ports)?;
+    let mut hasher = FileHasher::resume(hashing, &done)?;
+    let mut planner = Planner::new(chain, bytes).starting_at(done.offset);
+    let (mut checkpoints, mut data_bytes) = (Checkpoints::new(ports, done.data_bytes), done.data_bytes);
     let (mut pipeline, pool) = (Pipeline::new(threads), BufferPool::default());
     loop {
         while !pipeline.is_full() {
@@ -63,7 +67,12 @@ pub async fn flatten_to_raw<F: DomainFile>(
         let (hashes, read) = written?;
         hasher.add(hashes);
         sources.add(&read).await?;
-        (ports.progress)(read.plan.start + read.plan.length as u64, bytes);
+        let end = read.plan.start + read.plan.length as u64;
+        (ports.progress)(end, bytes);
+        data_bytes += (read.blocks.iter().flatten().count() * GRAIN_BYTES) as u64;
+        if end < bytes && checkpoints.is_due(data_bytes) {
+            checkpoints.take(target.as_ref(), sources.saved_in(hasher.prefix(end, data_bytes)))?;
+        }
     }
     drop(pipeline);
     sources.finish().await?;

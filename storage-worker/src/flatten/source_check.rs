@@ -13,11 +13,14 @@ use super::FlattenPorts;
 use super::chain::LayerBytes;
 use super::units::UnitRead;
 use crate::copy::BufferPool;
+use crate::copy::CopyError;
+use crate::copy::CopyPorts;
 use crate::copy::Hashing;
 use crate::copy::UNIT_BYTES;
 use crate::copy::UnitHashes;
 use crate::copy::hash_range;
 use crate::driver::DomainFile;
+use crate::order::Prefix;
 
 /// Shorter ranges are read without starting threads.
 const THREADED_BYTES_MIN: u64 = 4 * UNIT_BYTES as u64;
@@ -37,6 +40,29 @@ impl<'p, F: DomainFile> SourceCheck<'p, F> {
     pub fn new(layers: Arc<Vec<LayerBytes<F>>>, virtual_bytes: u64, threads: usize, ports: FlattenPorts<'p>) -> Self {
         let hashed = vec![Default::default(); layers.len()];
         Self { layers, hashed, pool: BufferPool::default(), threads, ports, progress: (0, virtual_bytes) }
+    }
+
+    /// Like `new`, for a flatten that continues at `ports.done`.
+    pub fn resume(
+        layers: Arc<Vec<LayerBytes<F>>>,
+        virtual_bytes: u64,
+        threads: usize,
+        ports: CopyPorts<'p>,
+    ) -> Result<Self, CopyError> {
+        let CopyPorts { progress, cancel, done, .. } = ports;
+        let check = Self::new(layers, virtual_bytes, threads, FlattenPorts { progress, cancel });
+        match done {
+            None => Ok(check),
+            Some(done) if done.sources.len() == check.hashed.len() => {
+                Ok(Self { hashed: done.sources.clone(), ..check })
+            }
+            Some(_) => Err(CopyError::OtherCheckpoint),
+        }
+    }
+
+    /// Adds the state of the verification to a checkpoint.
+    pub fn saved_in(&self, prefix: Prefix) -> Prefix {
+        Prefix { sources: self.hashed.clone(), ..prefix }
     }
 
     /// Takes the units in guest order.

@@ -21,6 +21,7 @@ use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
 use crate::order::Checksums;
+use crate::order::Prefix;
 
 use super::Chain;
 use super::FlattenError;
@@ -136,6 +137,44 @@ impl<F: DomainFile> Stream<F> {
             filling,
             first: None,
         }
+    }
+
+    /// Continues a file whose first `bytes` bytes were flushed.
+    pub fn resume(&mut self, bytes: u64, done: &Prefix) -> Result<(), CopyError> {
+        // The unit that is being filled is never empty, because it may be the last one.
+        self.index = (bytes - 1) / UNIT_BYTES as u64;
+        if bytes != done.data_bytes || (self.tree.is_some() && self.index > 1 && done.subtrees.is_empty()) {
+            return Err(CopyError::OtherCheckpoint);
+        }
+        self.digest = done.digest.clone();
+        self.tree = self.tree.take().map(|_| TreeHash::resume(ENDLESS, &done.subtrees));
+        self.filling = self.read_back(self.index, bytes)?;
+        self.first = (self.index > 0).then(|| self.read_back(0, bytes)).transpose()?;
+        Ok(())
+    }
+
+    /// Reads the part of a unit that is before `end`. The header's cluster counts as zeros.
+    fn read_back(&self, index: u64, end: u64) -> Result<UnitBuffer, CopyError> {
+        let (mut buffer, start) = (self.pool.take(), index * UNIT_BYTES as u64);
+        let filled = usize::try_from(end - start).unwrap_or(UNIT_BYTES).min(UNIT_BYTES);
+        let unit = buffer.bytes_mut().get_mut(..filled).unwrap_or_default();
+        if self.target.read_at(unit, start).map_err(CopyError::Target)? < filled {
+            return Err(CopyError::OtherCheckpoint);
+        }
+        unit.get_mut(..GRAIN_BYTES).filter(|_| index == 0).unwrap_or_default().fill(0);
+        Ok(UnitBuffer { buffer, filled, origins: Vec::new() })
+    }
+
+    /// Writes everything that was appended, except for the header. The units that are held back are written again later.
+    pub async fn flush(&mut self) -> Result<Prefix, FlattenError> {
+        while self.take_result().await? {}
+        for (index, unit) in self.first.iter().map(|first| (0, first)).chain([(self.index, &self.filling)]) {
+            let run = if index == 0 { GRAIN_BYTES } else { 0 }..unit.filled;
+            write_plain(self.target.as_ref(), unit.buffer.bytes(), run, index * UNIT_BYTES as u64)
+                .map_err(|error| FlattenError::target(error, UNIT_BYTES as u64))?;
+        }
+        let subtrees = self.tree.as_ref().map(TreeHash::subtrees).unwrap_or_default();
+        Ok(Prefix { data_bytes: self.position(), digest: self.digest.clone(), subtrees, ..Prefix::default() })
     }
 
     pub fn position(&self) -> u64 {

@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn final_report_is_resent_with_same_sequence_until_forgotten() {
         let outbox = Outbox::default();
-        outbox.report("1-2-3", Outcome::Checkpoint(Checkpoint { durable_bytes: 7 }));
+        outbox.report("1-2-3", Outcome::Checkpoint(Checkpoint { durable_bytes: 7, ..Checkpoint::default() }));
         outbox.report("1-2-3", Outcome::Done(Done::default()));
         assert_eq!(sequences(&outbox, 100), [2]);
         assert!(sequences(&outbox, 101).is_empty());

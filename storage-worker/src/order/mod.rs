@@ -4,6 +4,7 @@
 //! - `domain`, `placement`: the parameters of orders on a whole domain and on one placement.
 //! - `outcome`: results, refusals and failures.
 //! - `ports`: progress, checkpoints and cancellation of a running order.
+//! - `resume_point`: what a later attempt needs to resume a copy.
 //! - `piece`, `hash`: the elements of a volume stream, and file hashes.
 
 mod domain;
@@ -12,6 +13,7 @@ mod outcome;
 mod piece;
 mod placement;
 mod ports;
+mod resume_point;
 
 pub use domain::*;
 pub use hash::Checksums;
@@ -19,10 +21,12 @@ pub use hash::FileHash;
 pub use hash::Mismatch;
 pub use hash::Verification;
 pub use outcome::*;
+pub use piece::Mark;
 pub use piece::PIECE_BYTES_MAX;
 pub use piece::Piece;
 pub use placement::*;
 pub use ports::*;
+pub use resume_point::*;
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -98,6 +102,37 @@ impl Order {
             Self::HashVolume(order) => order.digest_only = digest_only,
             _ => {}
         }
+    }
+
+    /// The placement that the order copies data into, if a later attempt can resume that.
+    pub fn resumable_placement(&self) -> Option<&NewPlacement> {
+        match self {
+            Self::BuildPlacement(order) => Some(&order.placement),
+            Self::BuildChain(order) if !self.is_short() => Some(&order.placement),
+            _ => None,
+        }
+    }
+
+    /// The checkpoint whose files the order takes over.
+    pub fn resume_point(&self) -> Option<&ResumePoint> {
+        match self {
+            Self::BuildPlacement(BuildPlacement { resume, .. }) | Self::BuildChain(BuildChain { resume, .. }) => {
+                resume.as_ref()
+            }
+            _ => None,
+        }
+    }
+
+    /// Sets the point from which the order continues.
+    #[must_use]
+    pub fn resumed(mut self, point: Option<ResumePoint>) -> Self {
+        if let Self::BuildPlacement(BuildPlacement { resume, .. })
+        | Self::BuildChain(BuildChain { resume, .. })
+        | Self::SendPlacement(SendPlacement { resume, .. }) = &mut self
+        {
+            *resume = point;
+        }
+        self
     }
 
     /// Whether the order is quick enough to share the domain's I/O process. Other orders get a process of their own.

@@ -4,12 +4,26 @@
 //! overlap (gaps are holes too), then one `End`.
 
 use bytes::Bytes;
+use serde::Deserialize;
+use serde::Serialize;
 
 use super::Checksums;
+use super::FileHash;
 
 /// Most bytes that one `Data` carries: large enough for O_DIRECT to run at full speed, small enough to hold a few
 /// of them for each stream and to stay well below gRPC's 4 MiB messages.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
+
+/// The sender's state between two units. The receiver verifies it, so that a resumed sender can continue from the
+/// receiver's hashes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mark {
+    pub offset: u64,
+    /// The digest of the bytes before `offset`.
+    pub digest: FileHash,
+    /// See [`super::ResumePoint::stamp`].
+    pub stamp: u64,
+}
 
 /// One element of a stream of volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,6 +50,8 @@ pub enum Piece {
         /// In bytes.
         length: u64,
     },
+    /// A point at which the receiver may take a checkpoint.
+    Mark(Mark),
     /// The volume is complete.
     End {
         /// As in `Open`, if that gave the size.

@@ -87,7 +87,7 @@ pub struct CreateDisk {
 pub struct BuildPlacement {
     pub placement: NewPlacement,
     pub source: Source,
-    /// For a local source: the last checkpoint of a process of this attempt that was reaped on this host.
+    /// The checkpoint of an earlier attempt on this host whose processes have exited. A stream continues from there.
     pub resume: Option<ResumePoint>,
 }
 
@@ -104,6 +104,8 @@ pub struct BuildChain {
     pub rebase: Option<Uuid>,
     /// A volume of the source whose refcounts are rebuilt first, in place, if it is dirty.
     pub repair: Option<Uuid>,
+    /// As [`BuildPlacement::resume`].
+    pub resume: Option<ResumePoint>,
 }
 
 /// Check and hash one volume of a published placement.
@@ -249,6 +251,8 @@ pub struct SendPlacement {
     pub volumes: Vec<SentVolume>,
     /// If not empty, this chain (base first) is sent as one raw image instead of the volume's file.
     pub flattened: Vec<SourceVolume>,
+    /// What the receiver has already, which may be nothing. Set if the receiver accepts [`super::Piece::Mark`].
+    pub resume: Option<ResumePoint>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,5 @@
 //! The channels between a running order and its caller: progress, checkpoints, cancellation and streams.
 
-use sdm_proto::digest::DigestTree;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
@@ -11,7 +10,7 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::Piece;
-use super::VolumeReport;
+use super::ResumePoint;
 
 /// The capacity of a piece channel: a few MiB, enough to keep both sides busy.
 pub const PIECES_IN_FLIGHT: usize = 4;
@@ -31,34 +30,9 @@ pub struct Checkpoint {
     pub volume: Uuid,
     /// All bytes below this offset were written and fdatasynced on the descriptor that wrote them.
     pub durable_bytes: u64,
-    /// Set if the order can be resumed from here.
+    /// Set if a later attempt can resume from here.
     pub resume: Option<ResumePoint>,
 }
-
-/// The state that a new process needs to resume a copy from a checkpoint.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ResumePoint {
-    /// The volumes that are complete and durable.
-    pub finished: Vec<VolumeReport>,
-    /// The durable part of the next volume.
-    pub prefix: Prefix,
-    /// Size and modification time of each source when the copy began. The sources are not locked between two processes.
-    pub sources: Vec<(u64, u64)>,
-}
-
-/// The copied and durable start of a file, with its partial hash, so that a resumed copy need not read it again.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Prefix {
-    pub(crate) units: u64,
-    /// Bytes of data in those units; the rest is holes.
-    pub(crate) data_bytes: u64,
-    pub(crate) digest: DigestTree,
-    /// Empty unless BLAKE3 is computed.
-    pub(crate) subtrees: Vec<Subtree>,
-}
-
-/// A complete BLAKE3 subtree: its level, its index within the level, and its hash.
-pub(crate) type Subtree = ((u32, u64), blake3::hazmat::ChainingValue);
 
 /// Cancels an order. The flag is checked between pieces, so after about a MiB of I/O.
 #[derive(Debug, Clone, Default)]
@@ -83,7 +57,7 @@ impl CancelFlag {
 pub struct Ports {
     /// Called with the order's progress, from any thread; must not block for long.
     pub progress: Arc<dyn Fn(Progress) + Send + Sync>,
-    /// Called after each checkpoint (every GiB or 30 s of an attempt), from any thread.
+    /// Called after each checkpoint, from any thread.
     pub checkpoint: Arc<dyn Fn(Checkpoint) + Send + Sync>,
     /// Monotonic time in milliseconds, used to schedule checkpoints.
     pub now_ms: Arc<dyn Fn() -> u64 + Send + Sync>,

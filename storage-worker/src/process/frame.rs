@@ -3,6 +3,7 @@
 
 use crate::order::Checkpoint;
 use crate::order::Checksums;
+use crate::order::Mark;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::PIECE_BYTES_MAX;
@@ -40,7 +41,7 @@ pub struct OrderState {
     pub total_bytes: u64,
     /// Durable bytes of each volume.
     pub durable: BTreeMap<Uuid, u64>,
-    /// Where another process could resume.
+    /// Where a later attempt could resume.
     pub resume: Option<ResumePoint>,
 }
 
@@ -53,9 +54,11 @@ impl OrderState {
     pub(super) fn record(&mut self, checkpoint: Checkpoint) {
         let durable = self.durable.entry(checkpoint.volume).or_default();
         *durable = (*durable).max(checkpoint.durable_bytes);
-        // An earlier process may have written these volumes, and the total must not fall below what it reported.
-        let finished = checkpoint.resume.iter().flat_map(|point| &point.finished);
-        self.durable.extend(finished.map(|report| (report.volume, report.file_bytes)));
+        // An earlier attempt may have written these volumes.
+        for report in checkpoint.resume.iter().flat_map(|point| &point.finished) {
+            let durable = self.durable.entry(report.volume).or_default();
+            *durable = (*durable).max(report.file_bytes);
+        }
         self.resume = checkpoint.resume;
     }
 
@@ -72,6 +75,7 @@ pub enum PieceHeader {
     Open { ordinal: u32, bytes: u64, digest_only: bool },
     Data { offset: u64 },
     Hole { offset: u64, length: u64 },
+    Mark(Mark),
     End { bytes: u64, hash: Checksums },
 }
 
@@ -121,6 +125,7 @@ pub(super) fn part(piece: Piece) -> (PieceHeader, Bytes) {
         }
         Piece::Data { offset, bytes } => (PieceHeader::Data { offset }, bytes),
         Piece::Hole { offset, length } => (PieceHeader::Hole { offset, length }, Bytes::new()),
+        Piece::Mark(mark) => (PieceHeader::Mark(mark), Bytes::new()),
         Piece::End { bytes, hash } => (PieceHeader::End { bytes, hash }, Bytes::new()),
     }
 }
@@ -131,6 +136,7 @@ pub(super) fn join(header: PieceHeader, payload: Bytes) -> Piece {
         PieceHeader::Open { ordinal, bytes, digest_only } => Piece::Open { ordinal, bytes, digest_only },
         PieceHeader::Data { offset } => Piece::Data { offset, bytes: payload },
         PieceHeader::Hole { offset, length } => Piece::Hole { offset, length },
+        PieceHeader::Mark(mark) => Piece::Mark(mark),
         PieceHeader::End { bytes, hash } => Piece::End { bytes, hash },
     }
 }

@@ -12,8 +12,8 @@ use crate::convert::report::Stopped;
 use crate::convert::task::Stream;
 use crate::convert::task::Task;
 use crate::data_dir::ChildrenLock;
-use crate::order::BuildPlacement;
 use crate::order::Order;
+use crate::order::ResumePoint;
 use crate::process::IoProcess;
 use crate::process::IoProcesses;
 use crate::process::OrderEnd;
@@ -87,7 +87,7 @@ pub(super) enum DriveEnd {
 impl Attempt {
     /// Runs the attempt to its end. Short orders run in `domain`.
     pub(super) async fn run(self, domain: DomainProcess) {
-        let Task { token, attempt, total_bytes, order, stream } = &self.task;
+        let Task { token, attempt, total_bytes, order, stream, .. } = &self.task;
         let phase = match stream {
             None if order.is_short() => "step",
             None => "copy",
@@ -96,19 +96,20 @@ impl Attempt {
             Some(Stream::Download { .. } | Stream::Serve { .. }) => "waiting for reader",
         };
         let row = self.context.progress.row(token, *attempt, *total_bytes, phase);
+        let (own_files, resume) = (self.own_files().await, self.resume_point().await);
         let order = order.clone();
         match stream {
             None if order.is_short() => self.step(&domain, order, &row).await,
-            None => self.build(order, &row).await,
-            Some(Stream::Pull(source)) => streams::pull(&self, order, source, &row).await,
-            Some(Stream::Upload { ticket }) => streams::receive(&self, order, ticket, &row).await,
+            None => self.build(order.resumed(resume), &row).await,
+            Some(Stream::Pull(source)) => streams::pull(&self, order, resume, source, &row).await,
+            Some(Stream::Upload { ticket }) => streams::receive(&self, order, resume, ticket, &row).await,
             Some(Stream::Download { ticket }) => streams::send(&self, order, ticket, &row).await,
             Some(Stream::Serve { ticket, volumes }) => {
                 streams::serve(&self, order, ticket, volumes.clone(), &row).await
             }
         }
         // The same token may restart immediately and register its own row.
-        drop(row);
+        drop((row, own_files));
         self.notify(AttemptEvent::Over).await;
     }
 
@@ -140,44 +141,25 @@ impl Attempt {
         }
     }
 
-    async fn build(&self, mut order: Order, row: &ProgressRow) {
+    async fn build(&self, order: Order, row: &ProgressRow) {
         let _permit = tokio::select! {
             write_permit = self.write_permit(&order) => write_permit,
             () = self.stop.cancelled() => return,
         };
-        let answer = loop {
-            let mut own = match self.start(order.clone()).await {
-                Ok(own) => own,
-                Err(answer) => break answer,
-            };
-            let stalled = self.stalled(own.order.state());
-            let driven = tokio::select! {
-                driven = self.drive(&mut own.order, Some(&own.process), row) => driven,
-                () = stalled => return self.give_up(&own.process).await,
-            };
-            let DriveEnd::Ended(end) = driven else { break self.reap_killed(own, &order).await };
-            match self.resumed(&order, &own.order, &end) {
-                Some(rest) => order = rest,
-                None => break self.conclude(&own.process, &order, end).await,
-            }
+        let mut own = match self.start(order.clone()).await {
+            Ok(own) => own,
+            Err(answer) => return self.report(answer).await,
+        };
+        let stalled = self.stalled(own.order.state());
+        let driven = tokio::select! {
+            driven = self.drive(&mut own.order, Some(&own.process), row) => driven,
+            () = stalled => return self.give_up(&own.process).await,
+        };
+        let answer = match driven {
+            DriveEnd::Ended(end) => self.conclude(&own.process, &order, end).await,
+            DriveEnd::Killed => self.reap_killed(own, &order).await,
         };
         self.report(answer).await;
-    }
-
-    /// Returns the order with which a new process resumes the copy of one that died and was reaped. The dead process
-    /// must have reached a checkpoint of its own, so a crash that always happens at the same offset ends the attempt.
-    fn resumed(&self, order: &Order, running: &RunningOrder, end: &OrderEnd) -> Option<Order> {
-        let (Order::BuildPlacement(order), OrderEnd::ProcessGone(exit)) = (order, end) else { return None };
-        let state = running.state().borrow().clone();
-        let durable_bytes = state.durable_bytes();
-        let point = state.resume.filter(|_| !self.stop.is_cancelled())?;
-        tracing::warn!(
-            token = self.task.token,
-            exit = exit.0,
-            durable_bytes,
-            "an I/O process died; resuming its copy in a new process"
-        );
-        Some(Order::BuildPlacement(BuildPlacement { resume: Some(point), ..order.clone() }))
     }
 
     /// Starts a process that runs `order`. Waits first while too many killed processes on the same paths have not
@@ -239,7 +221,9 @@ impl Attempt {
         let durable_bytes = state.durable_bytes();
         if durable_bytes > *reported_bytes {
             *reported_bytes = durable_bytes;
-            self.report(Answer::Checkpoint(wire::Checkpoint { durable_bytes })).await;
+            let point = state.resume.as_ref().filter(|_| self.task.keeps_checkpoints);
+            let resume_point = point.and_then(ResumePoint::encode).unwrap_or_default().into();
+            self.report(Answer::Checkpoint(wire::Checkpoint { durable_bytes, resume_point })).await;
         }
     }
 

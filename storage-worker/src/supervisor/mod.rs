@@ -12,10 +12,11 @@
 //! - `reconciler`: the main loop.
 //! - `attempt`, `streams`, `stall`: run one attempt, its byte stream, and its hang detection.
 //! - `domain_process`, `reachability`: each domain's process and probes.
-//! - `write_queue`, `unreaped`: delay attempts that must not start yet.
+//! - `write_queue`, `unreaped`, `handover`: delay attempts that must not start yet.
 
 mod attempt;
 mod domain_process;
+mod handover;
 mod reachability;
 mod reconciler;
 mod stall;

@@ -34,6 +34,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -44,6 +45,9 @@ use uuid::Uuid;
 
 /// The capacity of the channel from attempts.
 const MESSAGES_MAX: usize = 2 * limits::ASSIGNMENTS_MAX;
+
+/// Far more attempts than can be open at once.
+const CHECKPOINTED_MAX: usize = 8 * limits::ASSIGNMENTS_MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -75,6 +79,8 @@ pub(crate) struct Supervisor {
     domains: BTreeMap<Uuid, (DomainRoot, DomainProcess)>,
     messages: mpsc::Receiver<AttemptMessage>,
     message_sender: mpsc::Sender<AttemptMessage>,
+    /// The latest attempts that reported a resume point. Running one again would replace the files that it describes.
+    checkpointed: VecDeque<String>,
     incarnations: u64,
     wanted: DesiredState,
     tenure: u64,
@@ -110,6 +116,7 @@ impl Supervisor {
             domains: BTreeMap::new(),
             messages,
             message_sender,
+            checkpointed: VecDeque::new(),
             incarnations: 0,
             wanted: DesiredState::default(),
             tenure: 0,
@@ -252,8 +259,8 @@ impl Supervisor {
     }
 
     fn start(&mut self, facts: &Arc<SessionFacts>, assignment: &wire::Assignment) {
-        if assignment.stop {
-            // The attempt does not run here: its process died with the previous supervisor.
+        if assignment.stop || self.checkpointed.contains(&assignment.token) {
+            // The attempt does not run here: its process has ended, possibly with the previous supervisor.
             return self.answer_immediately(&assignment.token, Answer::Stopped(wire::Stopped {}));
         }
         if let Some(wire::assignment::Order::Noop(_)) = &assignment.order {
@@ -334,6 +341,11 @@ impl Supervisor {
         match event {
             AttemptEvent::Answer(answer @ (Answer::Checkpoint(_) | Answer::Sender(_))) => {
                 if entry.phase == Phase::Running {
+                    if matches!(&answer, Answer::Checkpoint(checkpoint) if !checkpoint.resume_point.is_empty()) {
+                        self.checkpointed.retain(|known| *known != token);
+                        self.checkpointed.truncate(CHECKPOINTED_MAX - 1);
+                        self.checkpointed.push_front(token.clone());
+                    }
                     self.outbox.report(&token, answer);
                 }
             }

@@ -12,6 +12,7 @@ use crate::order::Checksums;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::Piece;
+use crate::order::ResumePoint;
 use crate::process::IoProcess;
 use crate::process::NotTaken;
 use crate::process::OrderEnd;
@@ -30,18 +31,26 @@ use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 use tokio::sync::mpsc;
 
 /// Builds a placement from another worker's stream.
-pub(super) async fn pull(attempt: &Attempt, order: Order, source: &PullSource, row: &ProgressRow) {
+pub(super) async fn pull(
+    attempt: &Attempt,
+    order: Order,
+    resume: Option<ResumePoint>,
+    source: &PullSource,
+    row: &ProgressRow,
+) {
     let client = &attempt.context.pull;
     row.phase("connecting to the source");
-    let opening = client.open(&source.address, &attempt.task.token, &source.ticket);
+    let opening = client.open(&source.address, &attempt.task.token, &source.ticket, resume);
     let stream = tokio::select! {
         opened = opening => opened,
         () = attempt.stop.cancelled() => return,
     };
-    let stream = match stream {
-        Ok(stream) => stream,
+    let (stream, resume) = match stream {
+        Ok(opened) => opened,
         Err(refusal) => return attempt.report(report::refused(refusal)).await,
     };
+    let complete = resume.as_ref().map_or(0, |point| point.finished.len());
+    let order = order.resumed(resume);
     row.phase("pull");
     let mut own = match attempt.start(order.clone()).await {
         Ok(own) => own,
@@ -49,7 +58,7 @@ pub(super) async fn pull(attempt: &Attempt, order: Order, source: &PullSource, r
     };
     let pieces = own.order.incoming();
     let feeding = async {
-        let carried = client.carry(&source.address, stream, &source.volumes, &pieces).await;
+        let carried = client.carry(&source.address, stream, &source.volumes, complete, &pieces).await;
         // While the last pieces are written and published, only the order's end counts.
         if let Err(refusal) = carried { refusal } else { std::future::pending().await }
     };
@@ -92,15 +101,22 @@ async fn ended_in_time(attempt: &Attempt, process: &IoProcess) -> bool {
 }
 
 /// Builds a placement from a client's upload.
-pub(super) async fn receive(attempt: &Attempt, order: Order, ticket: &[u8], row: &ProgressRow) {
-    let mut registration = attempt.context.tickets.register(&attempt.task.token, ticket, Purpose::Upload, Vec::new());
+pub(super) async fn receive(
+    attempt: &Attempt,
+    order: Order,
+    resume: Option<ResumePoint>,
+    ticket: &[u8],
+    row: &ProgressRow,
+) {
+    let offered = resume.as_ref().map_or(0, ResumePoint::offset);
+    let mut registration = attempt.context.tickets.register_upload(&attempt.task.token, ticket, offered);
     let mut over: Option<Result<Checksums, Refusal>> = None;
     loop {
         let peer = tokio::select! {
             peer = registration.peers.recv() => peer,
             () = attempt.stop.cancelled() => return,
         };
-        let Some(Peer::Sender(Sender { pieces, answer })) = peer else { return };
+        let Some(Peer::Sender(Sender { pieces, answer, offset })) = peer else { return };
         if let Some(over) = &over {
             // The sender lost the answer and asks again.
             let _ = answer.send(over.clone());
@@ -109,6 +125,12 @@ pub(super) async fn receive(attempt: &Attempt, order: Order, ticket: &[u8], row:
         if answer.is_closed() {
             continue;
         }
+        if offset != 0 && offset != offered {
+            let message = format!("the upload continues at offset {offset}, but the worker has {offered} bytes");
+            let _ = answer.send(Err(Refusal::new(Class::Invalid, Reason::StreamInvalid, message)));
+            continue;
+        }
+        let order = order.clone().resumed(resume.clone().filter(|_| offset > 0));
         attempt.sender(true).await;
         row.reset("receive");
         let mut sent = None;
@@ -171,12 +193,22 @@ async fn receive_from_sender(
     };
     let driven = tokio::select! {
         driven = attempt.drive(&mut own.order, Some(&own.process), row) => driven,
-        () = feeding => return ConnectionEnd::Left(own.process),
+        () = feeding => return sender_left(attempt, own).await,
     };
     match driven {
         DriveEnd::Ended(end) => ConnectionEnd::Over(attempt.conclude(&own.process, order, end).await),
         DriveEnd::Killed => ConnectionEnd::Stopping(own),
     }
+}
+
+/// Ends an attempt that has a checkpoint, so that the next one resumes from it. Any other attempt waits for a new sender.
+async fn sender_left(attempt: &Attempt, own: DedicatedProcess) -> ConnectionEnd {
+    let has_checkpoint = attempt.task.resume.is_some() || own.order.state().borrow().durable_bytes() > 0;
+    if !(has_checkpoint && attempt.task.keeps_checkpoints) {
+        return ConnectionEnd::Left(own.process);
+    }
+    attempt.end(&own.process).await;
+    ConnectionEnd::Over(report::failed(Reason::TransferInterrupted, "the client disconnected", ""))
 }
 
 enum UploadEnd {
@@ -268,8 +300,8 @@ pub(super) async fn serve(attempt: &Attempt, order: Order, ticket: &[u8], volume
 }
 
 async fn send_to_reader(attempt: &Attempt, order: &Order, reader: Reader, row: &ProgressRow) -> ConnectionEnd {
-    let Reader { pieces: to, finished, digest_only } = reader;
-    let mut for_reader = order.clone();
+    let Reader { pieces: to, finished, digest_only, resume } = reader;
+    let mut for_reader = order.clone().resumed(resume.map(|point| *point));
     if !digest_only {
         for_reader.set_digest_only(false);
     }

@@ -25,6 +25,11 @@ pub(super) struct WriteTarget {
 }
 
 impl WriteTarget {
+    /// The files of a placement, published or not.
+    pub(super) fn placement(domain: Uuid, placement: Uuid) -> Self {
+        Self { domain, placement: Some(placement) }
+    }
+
     /// The files that the order changes in place; `None` if it only creates, reads or deletes files.
     pub(super) fn of(order: &Order) -> Option<Self> {
         let placement = match order {

@@ -4,6 +4,7 @@ use super::inspection::Inspector;
 use super::pieces;
 use super::pieces::OnWire;
 use super::progress::ProgressBoard;
+use super::pull::RESUMES_HEADER;
 use super::reader_stream::ReaderStream;
 use super::tickets::Peer;
 use super::tickets::Purpose;
@@ -11,6 +12,7 @@ use super::tickets::Reader;
 use super::tickets::Tickets;
 use crate::order::PIECES_IN_FLIGHT;
 use crate::order::Piece;
+use crate::order::ResumePoint;
 use sdm_proto::limits;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::internal::v1::AdoptDomainRequest;
@@ -47,14 +49,20 @@ impl WorkerDataService for WorkerData {
 
     async fn pull(&self, request: Request<PullRequest>) -> Result<Response<Self::PullStream>, Status> {
         // Both workers have their assignments from one attempt, so they know the same token and ticket.
-        let PullRequest { token, ticket, digest_only } = request.into_inner();
+        let PullRequest { token, ticket, digest_only, resume_point } = request.into_inner();
+        let resume = ResumePoint::decode(&resume_point).map(Box::new);
+        let resumes = resume.is_some();
         let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
         let (finish, finished) = oneshot::channel();
         let volumes = self
             .tickets
-            .connect(Purpose::Pull, &ticket, &token, Peer::Reader(Reader { pieces: to, finished, digest_only }))
+            .connect(Purpose::Pull, &ticket, &token, Peer::Reader(Reader { pieces: to, finished, digest_only, resume }))
             .map_err(|refusal| to_status(&refusal))?;
-        Ok(Response::new(ReaderStream::new(pieces, finish, move |piece| message(piece, &volumes))))
+        let mut response = Response::new(ReaderStream::new(pieces, finish, move |piece| message(piece, &volumes)));
+        if resumes {
+            response.metadata_mut().insert(RESUMES_HEADER, 1.into());
+        }
+        Ok(response)
     }
 
     async fn get_progress(
@@ -106,6 +114,7 @@ fn message(piece: Piece, volumes: &[String]) -> PullResponse {
             pull_response::Message::Volume(PullVolume { volume_id, file_size: bytes, digest_only })
         }
         OnWire::Piece(piece) => pull_response::Message::Piece(piece),
+        OnWire::Mark(mark) => pull_response::Message::Mark(mark),
         OnWire::End(end) => pull_response::Message::End(end),
     };
     PullResponse { message: Some(message) }

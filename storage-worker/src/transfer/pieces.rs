@@ -2,12 +2,15 @@
 //! validates the sequence.
 
 use crate::order::Checksums;
+use crate::order::FileHash;
+use crate::order::Mark;
 use crate::order::PIECE_BYTES_MAX;
 use crate::order::Piece;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::internal::v1::PullMark;
 use sdm_proto::wire::v1;
 
 pub(super) fn invalid(problem: impl std::fmt::Display) -> Refusal {
@@ -26,6 +29,11 @@ pub(super) fn piece(piece: v1::Piece) -> Result<Piece, Refusal> {
     }
 }
 
+pub(super) fn mark(PullMark { offset, digest, stamp }: PullMark) -> Result<Piece, Refusal> {
+    let digest = digest.as_ref().try_into().map_err(|_| invalid("a checksum is not 32 bytes long"))?;
+    Ok(Piece::Mark(Mark { offset, digest: FileHash(digest), stamp }))
+}
+
 pub(super) fn end(end: &v1::TransferEnd) -> Result<Piece, Refusal> {
     let hash =
         Checksums::from_wire(&end.blake3, &end.digest).ok_or_else(|| invalid("a checksum is not 32 bytes long"))?;
@@ -36,6 +44,7 @@ pub(super) fn end(end: &v1::TransferEnd) -> Result<Piece, Refusal> {
 pub(super) enum OnWire {
     Open { ordinal: u32, bytes: u64, digest_only: bool },
     Piece(v1::Piece),
+    Mark(PullMark),
     End(v1::TransferEnd),
 }
 
@@ -45,6 +54,9 @@ pub(super) fn on_wire(piece: Piece) -> OnWire {
         Piece::Data { offset, bytes } => OnWire::Piece(v1::Piece { offset, data: bytes, hole_bytes: 0 }),
         Piece::Hole { offset, length } => {
             OnWire::Piece(v1::Piece { offset, hole_bytes: length, ..v1::Piece::default() })
+        }
+        Piece::Mark(Mark { offset, digest, stamp }) => {
+            OnWire::Mark(PullMark { offset, digest: digest.0.to_vec().into(), stamp })
         }
         Piece::End { bytes, hash } => {
             let [blake3, digest] = hash.to_wire();

@@ -3,6 +3,7 @@
 
 use super::pieces;
 use crate::order::Piece;
+use crate::order::ResumePoint;
 use crate::process::PieceSender;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
@@ -34,6 +35,9 @@ const OPEN_RETRY_MS: u64 = 250;
 /// How long the source may send nothing. It syncs the source file before the first piece, which can be slow.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
 
+/// The response header of a source that continues at the requested point.
+pub(super) const RESUMES_HEADER: &str = "sdm-resumes";
+
 /// Pulls from other workers.
 #[derive(Clone)]
 pub(crate) struct PullClient {
@@ -46,7 +50,7 @@ pub(crate) struct PullClient {
 /// Maps a transient error to `SOURCE_UNREACHABLE`, and keeps the source's own refusals.
 fn lost(address: &str, refusal: Refusal) -> Refusal {
     let transient = matches!(refusal.class, Class::Unavailable | Class::Timeout | Class::Internal | Class::Aborted);
-    if !transient {
+    if !transient || refusal.reason == Reason::ResumeFailed {
         return refusal;
     }
     let message = format!("cannot read from the source worker at {address}: {}", refusal.message);
@@ -54,26 +58,35 @@ fn lost(address: &str, refusal: Refusal) -> Refusal {
 }
 
 impl PullClient {
-    /// Opens the stream; tries again while the source is not ready.
+    /// Opens the stream; tries again while the source is not ready. Returns `resume` if the stream continues there.
     pub(crate) async fn open(
         &self,
         address: &str,
         token: &str,
         ticket: &[u8],
-    ) -> Result<Streaming<PullResponse>, Refusal> {
+        resume: Option<ResumePoint>,
+    ) -> Result<(Streaming<PullResponse>, Option<ResumePoint>), Refusal> {
         let channel = net::channel(&self.transport, address)
             .map_err(|error| Refusal::new(Class::Unavailable, Reason::SourceUnreachable, error.to_string()))?;
         let credentials = CallCredentials::internal(self.secret.clone(), self.identity.clone(), String::new());
         let mut client = WorkerDataServiceClient::with_interceptor(channel, credentials)
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
         let give_up_ms = self.clock.now_ms() + OPEN_PATIENCE_MS;
+        let request = PullRequest {
+            token: token.to_owned(),
+            ticket: ticket.to_vec().into(),
+            digest_only: true,
+            resume_point: resume.clone().unwrap_or_default().encode().unwrap_or_default().into(),
+        };
         loop {
-            let request = PullRequest { token: token.to_owned(), ticket: ticket.to_vec().into(), digest_only: true };
-            let opened = tokio::time::timeout(limits::CALL_TIMEOUT, client.pull(request))
+            let opened = tokio::time::timeout(limits::CALL_TIMEOUT, client.pull(request.clone()))
                 .await
                 .unwrap_or_else(|_| Err(Status::unavailable("the request timed out")));
             let refusal = match opened {
-                Ok(response) => return Ok(response.into_inner()),
+                Ok(response) => {
+                    let resume = resume.filter(|_| response.metadata().contains_key(RESUMES_HEADER));
+                    return Ok((response.into_inner(), resume));
+                }
                 Err(status) => lost(address, from_status(&status)),
             };
             let now_ms = self.clock.now_ms();
@@ -84,7 +97,8 @@ impl PullClient {
         }
     }
 
-    /// Forwards pieces from the stream to an order until all volumes are complete.
+    /// Forwards pieces from the stream to an order until all volumes are complete. The first `complete` are
+    /// not sent.
     ///
     /// # Errors
     /// The stream broke or is invalid. It is not an error here if the order stops accepting pieces: the order's outcome
@@ -94,9 +108,9 @@ impl PullClient {
         address: &str,
         mut stream: Streaming<PullResponse>,
         volumes: &[String],
+        mut complete: usize,
         to: &PieceSender,
     ) -> Result<(), Refusal> {
-        let mut complete = 0;
         while complete < volumes.len() {
             let message = tokio::time::timeout(SILENCE_MAX, stream.message())
                 .await
@@ -112,6 +126,7 @@ impl PullClient {
                     Piece::Open { ordinal, bytes: volume.file_size, digest_only: volume.digest_only }
                 }
                 Some(pull_response::Message::Piece(piece)) => pieces::piece(piece)?,
+                Some(pull_response::Message::Mark(mark)) => pieces::mark(mark)?,
                 Some(pull_response::Message::End(end)) => {
                     complete += 1;
                     pieces::end(&end)?

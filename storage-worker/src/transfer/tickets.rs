@@ -3,6 +3,7 @@
 
 use crate::order::Checksums;
 use crate::order::Piece;
+use crate::order::ResumePoint;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -37,6 +38,8 @@ pub(crate) struct Sender {
     /// Closed before `End` if the sender disconnects.
     pub pieces: mpsc::Receiver<Piece>,
     pub answer: oneshot::Sender<Result<Checksums, Refusal>>,
+    /// The offset at which the client continues; 0 if it sends everything.
+    pub offset: u64,
 }
 
 /// A client or worker that reads.
@@ -48,6 +51,8 @@ pub(crate) struct Reader {
     pub finished: oneshot::Receiver<()>,
     /// The reader verifies the digest, and needs no BLAKE3.
     pub digest_only: bool,
+    /// See [`crate::order::SendPlacement::resume`].
+    pub resume: Option<Box<ResumePoint>>,
 }
 
 /// A client or worker that has connected to an attempt.
@@ -61,6 +66,8 @@ struct TicketEntry {
     ticket: Vec<u8>,
     purpose: Purpose,
     volumes: Arc<[String]>,
+    /// The offset at which an upload may continue.
+    offset: u64,
     peers: mpsc::Sender<Peer>,
 }
 
@@ -93,6 +100,26 @@ fn unknown() -> Refusal {
         .hint("the attempt has not started yet or has moved to another worker; query the transaction again")
 }
 
+fn find<'e>(
+    entries: &'e BTreeMap<String, TicketEntry>,
+    purpose: Purpose,
+    ticket: &[u8],
+    token: &str,
+) -> Result<&'e TicketEntry, Refusal> {
+    // Compare every entry, so that the timing does not reveal which one matched.
+    let mut found = None;
+    for (of, entry) in entries {
+        let opens = bool::from(entry.ticket.ct_eq(ticket)) && ticket.len() >= TICKET_BYTES_MIN;
+        let named = bool::from(of.as_bytes().ct_eq(token.as_bytes()));
+        // A client may know only its ticket, but a worker also knows the token.
+        let unnamed = token.is_empty() && purpose != Purpose::Pull;
+        if opens & (named | unnamed) && entry.purpose == purpose {
+            found = Some(entry);
+        }
+    }
+    found.ok_or_else(unknown)
+}
+
 impl Tickets {
     fn entries(&self) -> MutexGuard<'_, BTreeMap<String, TicketEntry>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -100,10 +127,24 @@ impl Tickets {
 
     /// Registers an attempt's ticket. `volumes` are the ids of the volumes that are read, in order.
     pub(crate) fn register(&self, token: &str, ticket: &[u8], purpose: Purpose, volumes: Vec<String>) -> Registration {
+        self.insert(token, ticket, purpose, volumes, 0)
+    }
+
+    /// Registers the ticket of an upload that may continue at `offset`.
+    pub(crate) fn register_upload(&self, token: &str, ticket: &[u8], offset: u64) -> Registration {
+        self.insert(token, ticket, Purpose::Upload, Vec::new(), offset)
+    }
+
+    fn insert(&self, token: &str, ticket: &[u8], purpose: Purpose, volumes: Vec<String>, offset: u64) -> Registration {
         let (peers, waiting) = mpsc::channel(WAITING_MAX);
-        let entry = TicketEntry { ticket: ticket.to_vec(), purpose, volumes: volumes.into(), peers };
+        let entry = TicketEntry { ticket: ticket.to_vec(), purpose, volumes: volumes.into(), offset, peers };
         self.entries().insert(token.to_owned(), entry);
         Registration { tickets: self.clone(), token: token.to_owned(), peers: waiting }
+    }
+
+    /// The offset at which the upload with this ticket may continue.
+    pub(crate) fn upload_offset(&self, ticket: &[u8], token: &str) -> Result<u64, Refusal> {
+        Ok(find(&self.entries(), Purpose::Upload, ticket, token)?.offset)
     }
 
     /// Passes a peer to the attempt with this ticket, and returns that attempt's volumes. Both refusals (unknown
@@ -116,18 +157,7 @@ impl Tickets {
         peer: Peer,
     ) -> Result<Arc<[String]>, Refusal> {
         let entries = self.entries();
-        // Compare every entry, so that the timing does not reveal which one matched.
-        let mut found = None;
-        for (of, entry) in entries.iter() {
-            let opens = bool::from(entry.ticket.ct_eq(ticket)) && ticket.len() >= TICKET_BYTES_MIN;
-            let named = bool::from(of.as_bytes().ct_eq(token.as_bytes()));
-            // A client may know only its ticket, but a worker also knows the token.
-            let unnamed = token.is_empty() && purpose != Purpose::Pull;
-            if opens & (named | unnamed) && entry.purpose == purpose {
-                found = Some(entry);
-            }
-        }
-        let entry = found.ok_or_else(unknown)?;
+        let entry = find(&entries, purpose, ticket, token)?;
         entry.peers.try_send(peer).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Refusal::new(
                 Class::Unavailable,
@@ -149,7 +179,7 @@ mod tests {
 
     fn connect() -> Peer {
         let (answer, _) = oneshot::channel();
-        Peer::Sender(Sender { pieces: mpsc::channel(1).1, answer })
+        Peer::Sender(Sender { pieces: mpsc::channel(1).1, answer, offset: 0 })
     }
 
     fn outcome(tickets: &Tickets, purpose: Purpose, ticket: &[u8], token: &str) -> Result<(), String> {

@@ -19,6 +19,8 @@ use sdm_proto::wire::v1::DownloadRequest;
 use sdm_proto::wire::v1::DownloadResponse;
 use sdm_proto::wire::v1::GetTransferFeaturesRequest;
 use sdm_proto::wire::v1::GetTransferFeaturesResponse;
+use sdm_proto::wire::v1::GetUploadOffsetRequest;
+use sdm_proto::wire::v1::GetUploadOffsetResponse;
 use sdm_proto::wire::v1::TransferOpen;
 use sdm_proto::wire::v1::UploadRequest;
 use sdm_proto::wire::v1::UploadResponse;
@@ -81,7 +83,12 @@ impl TransferService for Transfers {
         // An empty channel has room for one.
         let _ = to.try_send(Piece::Open { ordinal: 0, bytes: open.file_size, digest_only: open.digest_only });
         self.tickets
-            .connect(Purpose::Upload, &open.ticket, &open.token, Peer::Sender(Sender { pieces, answer }))
+            .connect(
+                Purpose::Upload,
+                &open.ticket,
+                &open.token,
+                Peer::Sender(Sender { pieces, answer, offset: open.offset }),
+            )
             .map_err(|refusal| to_status(&refusal))?;
         let answer = tokio::select! {
             answer = &mut answered => answer,
@@ -102,6 +109,15 @@ impl TransferService for Transfers {
         Ok(Response::new(GetTransferFeaturesResponse { digest_only: true, size_unknown: true }))
     }
 
+    async fn get_upload_offset(
+        &self,
+        request: Request<GetUploadOffsetRequest>,
+    ) -> Result<Response<GetUploadOffsetResponse>, Status> {
+        let GetUploadOffsetRequest { ticket, token } = request.into_inner();
+        let offset = self.tickets.upload_offset(&ticket, &token).map_err(|refusal| to_status(&refusal))?;
+        Ok(Response::new(GetUploadOffsetResponse { offset }))
+    }
+
     type DownloadStream = ReaderStream<DownloadResponse>;
 
     async fn download(&self, request: Request<DownloadRequest>) -> Result<Response<Self::DownloadStream>, Status> {
@@ -109,7 +125,12 @@ impl TransferService for Transfers {
         let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
         let (finish, finished) = oneshot::channel();
         self.tickets
-            .connect(Purpose::Download, &ticket, &token, Peer::Reader(Reader { pieces: to, finished, digest_only }))
+            .connect(
+                Purpose::Download,
+                &ticket,
+                &token,
+                Peer::Reader(Reader { pieces: to, finished, digest_only, resume: None }),
+            )
             .map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(ReaderStream::new(pieces, finish, message)))
     }
@@ -121,6 +142,7 @@ fn message(piece: Piece) -> DownloadResponse {
             download_response::Message::Open(TransferOpen { file_size: bytes, digest_only, ..TransferOpen::default() })
         }
         OnWire::Piece(piece) => download_response::Message::Piece(piece),
+        OnWire::Mark(_) => return DownloadResponse::default(),
         OnWire::End(end) => download_response::Message::End(end),
     };
     DownloadResponse { message: Some(message) }

@@ -1,5 +1,5 @@
-//! Tests resuming a copy from each checkpoint, on real files: the result is the same, and the copied prefix is not read
-//! again.
+//! Tests resuming each kind of copy from each of its checkpoints, on real files: the result is the same, and the copied
+//! prefix is not read again.
 
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -12,54 +12,84 @@ use std::time::UNIX_EPOCH;
 use crate::fixture::copy_order;
 use crate::fixture::create_domain;
 use crate::fixture::done;
+use crate::fixture::has_qemu_img;
 use crate::fixture::images;
 use crate::fixture::noise;
 use crate::fixture::placed;
 use crate::fixture::placement;
 use crate::fixture::placement_path;
+use crate::fixture::qemu_img;
+use crate::fixture::refusal;
 use crate::fixture::root;
+use crate::fixture::text;
+use crate::fixture::tool;
+use sdm_proto::reason::Reason;
 use sdm_storage_worker::execute::run;
+use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::BuildPlacement;
 use sdm_storage_worker::order::CreateDisk;
 use sdm_storage_worker::order::DomainRoot;
+use sdm_storage_worker::order::FileHash;
+use sdm_storage_worker::order::LayerSource;
+use sdm_storage_worker::order::LocalPlacement;
+use sdm_storage_worker::order::Mark;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
+use sdm_storage_worker::order::PIECES_IN_FLIGHT;
+use sdm_storage_worker::order::Piece;
 use sdm_storage_worker::order::Ports;
 use sdm_storage_worker::order::ResumePoint;
+use sdm_storage_worker::order::SendPlacement;
+use sdm_storage_worker::order::SentVolume;
+use sdm_storage_worker::order::Source;
+use sdm_storage_worker::order::SourceChain;
+use sdm_storage_worker::order::SourceVolume;
 use sdm_storage_worker::order::VolumeFormat;
+use sdm_storage_worker::order::VolumeReport;
 use sdm_storage_worker::order::VolumeSpec;
+use tokio::sync::mpsc;
 use uuid::Uuid;
 
-const MIB: usize = 1 << 20;
+const MIB: u64 = 1 << 20;
 
-/// Of each of the two volumes: five whole units and a short one.
-const BYTES: usize = 5 * MIB + 8192;
-const UNITS: usize = 6;
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Kind {
+    Move,
+    Pull,
+    Convert(VolumeFormat),
+}
 
-/// A domain whose placement 1 has two volumes, each with data across the borders of units, and holes.
+/// A domain whose placement 1 is the source of every copy.
 struct Stage {
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
     domain: DomainRoot,
     volumes: Vec<VolumeSpec>,
+    kind: Kind,
+    digest_only: bool,
 }
 
 impl Stage {
-    async fn new() -> Self {
-        let directory = tempfile::tempdir().expect("a directory");
-        let domain = root(directory.path(), 1);
+    /// Each volume has data across the borders of units, and holes.
+    async fn new(kind: Kind, digest_only: bool) -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let domain = root(dir.path(), 1);
         done(run(Order::CreateDomain(create_domain(domain.clone())), Ports::silent()).await);
-        let mut placement = placement(&domain, 1, VolumeFormat::Raw, Some(BYTES as u64));
-        placement.volumes.push(VolumeSpec { volume: Uuid::from_u128(0x5002), ..placement.volumes[0].clone() });
-        let stage = Self { _dir: directory, domain, volumes: placement.volumes.clone() };
+        // A qcow2 image has a checkpoint per L2 table. The second of these holds nothing.
+        let is_qcow2 = kind == Kind::Convert(VolumeFormat::Qcow2);
+        let (bytes, middle) = if is_qcow2 { (2048 * MIB + 8192, 1100 * MIB) } else { (5 * MIB + 8192, MIB) };
+        let mut placement = placement(&domain, 1, VolumeFormat::Raw, Some(bytes));
+        if !matches!(kind, Kind::Convert(_)) {
+            placement.volumes.push(VolumeSpec { volume: Uuid::from_u128(0x5002), ..placement.volumes[0].clone() });
+        }
+        let mut stage = Self { dir, domain, volumes: placement.volumes.clone(), kind, digest_only };
         placed(run(Order::CreateDisk(CreateDisk { placement }), Ports::silent()).await);
-        for volume in 0..2 {
-            for (at, length) in [(0, 2 * MIB + 100), (BYTES - MIB, MIB)] {
-                stage
-                    .source(volume)
-                    .write_all_at(&noise(length, (at + volume + 1) as u64), at as u64)
-                    .expect("written");
+        for volume in 0..stage.volumes.len() {
+            for (at, length) in [(0, 100), (middle, 3 * MIB / 2), (bytes - MIB, MIB)] {
+                stage.write(volume, &noise(length as usize, at + volume as u64), at);
             }
-            stage.backdate(volume);
+        }
+        for (volume, report) in stage.hashed(1, 9).await.into_iter().enumerate() {
+            stage.volumes[volume].verification.recorded = report.checksums();
         }
         stage
     }
@@ -72,75 +102,176 @@ impl Stage {
         std::fs::File::options().write(true).open(self.path(1, volume)).expect("a volume")
     }
 
-    /// Sets an old modification time, so that any write changes it.
-    fn backdate(&self, volume: usize) {
+    /// Writes to a source without a trace in its modification time.
+    fn write(&self, volume: usize, bytes: &[u8], at: u64) {
+        self.source(volume).write_all_at(bytes, at).expect("written");
         self.source(volume).set_modified(UNIX_EPOCH).expect("set");
     }
 
-    fn order(&self, resume: Option<ResumePoint>) -> Order {
-        let mut order = BuildPlacement { resume, ..copy_order(&self.domain, 1, &self.domain, 2) };
-        order.placement.volumes.clone_from(&self.volumes);
-        Order::BuildPlacement(order)
+    /// The digests of the files of placement `from`, from a copy to placement `to`.
+    async fn hashed(&self, from: u128, to: u128) -> Vec<VolumeReport> {
+        let mut order = copy_order(&self.domain, from, &self.domain, to);
+        let unverified = |spec: &VolumeSpec| VolumeSpec { verification: Default::default(), ..spec.clone() };
+        order.placement.volumes = self.volumes.iter().map(unverified).collect();
+        let mut order = Order::BuildPlacement(order);
+        order.set_digest_only(true);
+        placed(run(order, Ports::silent()).await).volumes
+    }
+
+    fn order(&self, number: u128, resume: Option<ResumePoint>) -> Order {
+        let mut copy = copy_order(&self.domain, 1, &self.domain, number);
+        copy.placement.volumes.clone_from(&self.volumes);
+        let mut order = match self.kind {
+            Kind::Move => Order::BuildPlacement(copy),
+            Kind::Pull => Order::BuildPlacement(BuildPlacement { source: Source::Pull, ..copy }),
+            Kind::Convert(format) => {
+                let VolumeSpec { volume, verification, .. } = self.volumes[0];
+                let source = SourceVolume { volume, format: VolumeFormat::Raw, recorded: verification.recorded };
+                copy.placement.volumes[0].format = format;
+                Order::BuildChain(BuildChain {
+                    placement: copy.placement,
+                    source: Some(SourceChain { at: self.at(), volumes: vec![source], foreign: Vec::new() }),
+                    layers: vec![LayerSource::Flatten { volumes: vec![volume] }],
+                    rebase: None,
+                    repair: None,
+                    resume: None,
+                })
+            }
+        };
+        order.set_digest_only(self.digest_only);
+        order.resumed(resume)
+    }
+
+    fn at(&self) -> LocalPlacement {
+        LocalPlacement { domain: self.domain.clone(), placement: Uuid::from_u128(0xF000_0001), token: "1-1-0".into() }
+    }
+
+    /// Runs attempt `number`. The pieces of a pull pass through `network`.
+    async fn run(
+        &self,
+        number: u128,
+        resume: Option<ResumePoint>,
+        mut ports: Ports,
+        network: fn(Piece) -> Piece,
+    ) -> Outcome {
+        let order = self.order(number, resume.clone());
+        if self.kind != Kind::Pull {
+            return run(order, ports).await;
+        }
+        let sent =
+            |spec: &VolumeSpec| SentVolume { volume: spec.volume, true_bytes: None, verification: spec.verification };
+        let LocalPlacement { domain, placement, token } = self.at();
+        let (volumes, resume) = (self.volumes.iter().map(sent).collect(), Some(resume.unwrap_or_default()));
+        let mut send =
+            Order::SendPlacement(SendPlacement { domain, placement, token, volumes, flattened: Vec::new(), resume });
+        send.set_digest_only(self.digest_only);
+        let ((outgoing, mut sent), (delivered, incoming)) =
+            (mpsc::channel(PIECES_IN_FLIGHT), mpsc::channel(PIECES_IN_FLIGHT));
+        ports.incoming = Some(incoming);
+        let carry = async move {
+            while let Some(piece) = sent.recv().await
+                && delivered.send(network(piece)).await.is_ok()
+            {}
+        };
+        match tokio::join!(run(send, Ports { outgoing: Some(outgoing), ..Ports::silent() }), run(order, ports), carry) {
+            (refused @ Outcome::Refused(_), ..) => refused,
+            (_, received, ()) => received,
+        }
+    }
+
+    /// Runs attempt 2 to its end, and saves its directory at each checkpoint.
+    async fn checkpoints(&self) -> (Vec<VolumeReport>, Vec<ResumePoint>) {
+        let (mut ports, points) = (hurried(), Arc::new(Mutex::new(Vec::new())));
+        let (sink, directory, saved) = (points.clone(), self.dot_directory(), self.dir.path().to_owned());
+        ports.checkpoint = Arc::new(move |checkpoint| {
+            let mut points = sink.lock().expect("a lock");
+            tool("cp", &["-r", text(&directory), text(&saved.join(format!("saved-{}", points.len())))]);
+            points.push(checkpoint.resume.expect("it can be resumed"));
+        });
+        let reports = placed(self.run(2, None, ports, |piece| piece).await).volumes;
+        let points = points.lock().expect("a lock").clone();
+        (reports, points)
     }
 
     fn dot_directory(&self) -> PathBuf {
         images(&self.domain).join(".sdm-1-2-0")
     }
 
-    /// Leaves only what is durable if the copy dies at the checkpoint after `units` units.
-    async fn interrupted_after(&self, units: usize) -> ResumePoint {
-        let (mut ports, clock, checkpoints) = (Ports::silent(), AtomicU64::new(0), Arc::new(Mutex::new(Vec::new())));
-        let sink = checkpoints.clone();
-        ports.now_ms = Arc::new(move || clock.fetch_add(60_000, Ordering::Relaxed));
-        ports.checkpoint = Arc::new(move |checkpoint| sink.lock().expect("a lock").push(checkpoint));
-        placed(run(self.order(None), ports).await);
-        let checkpoint = checkpoints.lock().expect("a lock").remove(units - 1);
-        let point = checkpoint.resume.expect("a local copy can be resumed");
-        std::fs::create_dir(self.dot_directory()).expect("made");
-        for (number, spec) in self.volumes.iter().enumerate().take(point.finished.len() + 1) {
-            let mut bytes = std::fs::read(self.path(2, number)).expect("read");
-            if spec.volume == checkpoint.volume {
-                bytes[checkpoint.durable_bytes as usize..].fill(0);
-            }
-            std::fs::write(self.dot_directory().join(spec.volume.to_string()), bytes).expect("written");
-        }
-        std::fs::remove_dir_all(placement_path(&self.domain, 2)).expect("removed");
-        point
+    /// Restores the directory of attempt 2 as it was at a checkpoint.
+    fn rewind(&self, checkpoint: usize) {
+        _ = std::fs::remove_dir_all(self.dot_directory());
+        std::fs::rename(self.dir.path().join(format!("saved-{checkpoint}")), self.dot_directory()).expect("renamed");
     }
 }
+
+/// Ports with which a checkpoint is always due.
+fn hurried() -> Ports {
+    let clock = AtomicU64::new(0);
+    Ports { now_ms: Arc::new(move || clock.fetch_add(60_000, Ordering::Relaxed)), ..Ports::silent() }
+}
+
+const KINDS: [Kind; 4] = [Kind::Move, Kind::Pull, Kind::Convert(VolumeFormat::Raw), Kind::Convert(VolumeFormat::Qcow2)];
 
 #[tokio::test]
 async fn resume_from_any_checkpoint_gives_same_result_without_rereading() {
-    for units in 1..=2 * UNITS {
-        let stage = Stage::new().await;
-        let wanted = [0, 1].map(|volume| std::fs::read(stage.path(1, volume)).expect("read"));
-        let point = stage.interrupted_after(units).await;
-        for volume in 0..=point.finished.len() {
-            stage.source(volume).write_all_at(b"who reads this begins anew", 0).expect("written");
-            stage.backdate(volume);
+    for (kind, digest_only) in KINDS.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
+        let stage = Stage::new(kind, digest_only).await;
+        let (wanted, points) = stage.checkpoints().await;
+        assert!(points.len() >= 3, "{kind:?} has {} checkpoints", points.len());
+        for ((checkpoint, point), number) in points.into_iter().enumerate().zip((10..).step_by(2)) {
+            stage.rewind(checkpoint);
+            (0..=point.finished.len()).for_each(|volume| stage.write(volume, b"this must not be read again", 0));
+            let reports = placed(stage.run(number, Some(point), Ports::silent(), |piece| piece).await).volumes;
+            let files = stage.hashed(number, number + 1).await;
+            assert_eq!(reports.len(), wanted.len());
+            for ((report, file), wanted) in reports.iter().zip(&files).zip(&wanted) {
+                assert_eq!(report.checksums(), wanted.checksums(), "{kind:?} at {checkpoint}");
+                assert_eq!(file.digest, wanted.digest, "{kind:?} at {checkpoint}");
+            }
         }
-        let report = placed(run(stage.order(Some(point)), Ports::silent()).await);
-        for (volume, wanted) in wanted.iter().enumerate() {
-            assert!(std::fs::read(stage.path(2, volume)).expect("read") == *wanted, "{volume} after {units}");
-            assert_eq!(report.volumes[volume].checksums(), crate::fixture::checksums(wanted), "{volume} after {units}");
+        if kind == Kind::Convert(VolumeFormat::Qcow2) && has_qemu_img("a resumed conversion") {
+            qemu_img(&["check", "-f", "qcow2", text(&stage.path(12, 0))]);
+            qemu_img(&["compare", "-f", "qcow2", "-F", "raw", text(&stage.path(12, 0)), text(&stage.path(9, 0))]);
         }
     }
 }
 
 #[tokio::test]
-async fn copy_is_not_resumed_if_target_or_source_changed() {
-    let changes: [fn(&Stage) -> std::io::Result<()>; 4] = [
-        |stage| std::fs::remove_file(stage.dot_directory().join(stage.volumes[0].volume.to_string())),
-        |stage| std::fs::write(stage.dot_directory().join(".sdm"), ""),
-        |stage| stage.source(0).write_all_at(b"while nobody held the lock", 0),
-        |stage| stage.source(1).set_len(BYTES as u64 + 4096),
+async fn copy_is_not_resumed_if_its_files_are_gone_or_its_source_changed() {
+    type Change = fn(&Stage) -> std::io::Result<()>;
+    let changes: [(&str, Change); 3] = [
+        ("are gone", |stage| std::fs::remove_dir_all(stage.dot_directory())),
+        ("its source", |stage| stage.source(0).write_all_at(b"while the source was not locked", 0)),
+        ("its source", |stage| stage.source(0).set_len(4096)),
     ];
-    for (change, expected_text) in changes.into_iter().zip(["other files", "other files", "its source", "its source"]) {
-        let stage = Stage::new().await;
-        let point = stage.interrupted_after(UNITS + 2).await;
+    for (kind, (expected_text, change)) in KINDS.into_iter().flat_map(|kind| changes.map(|change| (kind, change))) {
+        let stage = Stage::new(kind, true).await;
+        let point = stage.checkpoints().await.1.remove(1);
+        stage.rewind(1);
         change(&stage).expect("changed");
-        let outcome = run(stage.order(Some(point)), Ports::silent()).await;
-        assert!(matches!(&outcome, Outcome::Failed(failure) if failure.message.contains(expected_text)), "{outcome:?}");
-        assert!(!placement_path(&stage.domain, 2).exists());
+        let refused = refusal(stage.run(3, Some(point), Ports::silent(), |piece| piece).await);
+        assert!(refused.code == Reason::ResumeFailed && refused.message.contains(expected_text), "{refused:?}");
+        assert!(!placement_path(&stage.domain, 3).exists());
     }
+}
+
+#[tokio::test]
+async fn only_one_attempt_gets_the_files_of_a_checkpoint() {
+    let stage = Stage::new(Kind::Move, true).await;
+    let point = stage.checkpoints().await.1.remove(1);
+    stage.rewind(1);
+    placed(stage.run(3, Some(point.clone()), Ports::silent(), |piece| piece).await);
+    assert_eq!(refusal(stage.run(4, Some(point), Ports::silent(), |piece| piece).await).code, Reason::ResumeFailed);
+}
+
+/// A resumed sender continues from the receiver's hashes, so they must be verified before they are stored.
+#[tokio::test]
+async fn pull_takes_no_checkpoint_that_differs_from_the_source() {
+    let stage = Stage::new(Kind::Pull, true).await;
+    let ports = Ports { checkpoint: Arc::new(|checkpoint| panic!("{checkpoint:?}")), ..hurried() };
+    let damage = |piece| match piece {
+        Piece::Mark(mark) => Piece::Mark(Mark { digest: FileHash([0; 32]), ..mark }),
+        piece => piece,
+    };
+    assert_eq!(refusal(stage.run(2, None, ports, damage).await).code, Reason::HashMismatch);
 }

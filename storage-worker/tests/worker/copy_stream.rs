@@ -94,6 +94,7 @@ fn send_order(domain: &DomainRoot, number: u128, true_bytes: Option<u64>, blake3
             verification: Checksums { blake3, digest: None }.into(),
         }],
         flattened: Vec::new(),
+        resume: None,
     })
 }
 
@@ -116,6 +117,7 @@ async fn export(order: Order) -> (PlacementReport, Vec<u8>) {
                 let (start, length) = (offset as usize, length as usize);
                 bytes[start..start + length].fill(0);
             }
+            Piece::Mark(_) => panic!("an export has no marks"),
             Piece::End { hash, .. } => ends.push(hash),
         }
     }

@@ -24,7 +24,6 @@ use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::flatten::ChainBuilder;
 use sdm_storage_worker::flatten::FlattenError;
-use sdm_storage_worker::flatten::FlattenPorts;
 use sdm_storage_worker::flatten::Flattened;
 use sdm_storage_worker::flatten::LayerFormat;
 use sdm_storage_worker::flatten::flatten_to_qcow2;
@@ -81,7 +80,7 @@ async fn flatten_file<S: Storage>(
     builder.flattened(source, format, &cancel)?;
     let chain = builder.finish(0);
     let bytes = chain.virtual_bytes().next_multiple_of(4096);
-    let ports = FlattenPorts { progress: &|_, _| {}, cancel: &cancel };
+    let ports = CopyPorts::plain(&|_, _| {}, &cancel);
     if to_raw {
         flatten_to_raw(chain, target, bytes, driver.io_threads(), ports).await
     } else {
@@ -236,8 +235,8 @@ async fn copy_shares_blocks_unless_preallocated_and_still_verifies() {
         let options =
             CopyOptions { verification: Verification { recorded, digest_only: true }, may_share_blocks, threads: 2 };
         let (before, cancel) = (free(), CancelFlag::new());
-        let ports = CopyPorts { progress: &|_, _| {}, checkpoint: &|_, _| {}, cancel: &cancel, now_ms: &|| 0 };
-        let copied = copy_file(source, target, None, options, ports).await?;
+        let ports = CopyPorts::plain(&|_, _| {}, &cancel);
+        let copied = copy_file(source, target, options, ports).await?;
         assert!(std::fs::read(path.join(name)).expect("read") == bytes, "{name}");
         Ok::<_, CopyError>((copied.checksums, before.saturating_sub(free()) < 1 << 20))
     };

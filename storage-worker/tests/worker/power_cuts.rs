@@ -89,6 +89,7 @@ fn build(domain: &DomainRoot, to: u128, from: [LayerSource; 2], source: Option<u
         layers: from.to_vec(),
         rebase: None,
         repair: None,
+        resume: None,
     })
 }
 
@@ -114,6 +115,7 @@ fn merge(domain: &DomainRoot, to: u128) -> Order {
         layers: vec![LayerSource::Flatten { volumes: vec![VOLUME, LEAF] }],
         rebase: None,
         repair: None,
+        resume: None,
     })
 }
 

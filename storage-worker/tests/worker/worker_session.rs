@@ -476,7 +476,7 @@ async fn source_is_served_only_with_a_live_session() {
     let channel = sdm_proto::net::channel(&transport, &worker.address).unwrap();
     let credentials = bench.cluster().internal_credentials("worker/other");
     let mut client = wire::worker_data_service_client::WorkerDataServiceClient::with_interceptor(channel, credentials);
-    let pull = || wire::PullRequest { token: token.to_string(), ticket: ticket.clone(), digest_only: false };
+    let pull = || wire::PullRequest { token: token.to_string(), ticket: ticket.clone(), ..Default::default() };
     let mut stream = loop {
         match client.pull(pull()).await {
             Ok(response) => break response.into_inner(),

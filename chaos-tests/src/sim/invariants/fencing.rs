@@ -1,6 +1,7 @@
 //! Checks fencing at the storage. Each change is checked against the order that made it, when it takes effect:
 //!
 //! - An attempt writes only under its own dot name, and publishes once, under its own placement id.
+//! - It takes files only from the attempt that it resumes.
 //! - Only orders meant for it write or unlink anything in a published placement.
 //! - Nothing is written through a hard link to another placement.
 //! - No attempt writes a volume in place after a later attempt has done so.
@@ -30,6 +31,8 @@ pub struct OrderLabel {
     pub kind: &'static str,
     /// The dot names under which it may change anything.
     dots: Vec<String>,
+    /// The dot name from which it may move files.
+    resumes: Option<String>,
     /// The placement that it may publish.
     publishes: Option<String>,
     /// The placement that it may delete.
@@ -50,6 +53,7 @@ impl OrderLabel {
         let building = |kind, placement: &NewPlacement| Self {
             kind,
             dots: vec![placement.dot_name.clone()],
+            resumes: order.resume_point().map(|point| point.dot_name.clone()),
             publishes: Some(placement.placement.to_string()),
             attempt: placement.token.parse().ok(),
             ..base.clone()
@@ -271,7 +275,10 @@ fn judge(entries: &mut Entries, by: &OrderLabel, change: &Change) -> Option<&'st
             if from_name.is_empty() && to_name.is_empty() {
                 return judge_dir(entries, by, from_dir, to_dir);
             }
-            judge_inside(by, from_dir, from_name).or_else(|| judge_inside(by, to_dir, to_name))
+            let is_inherited = by.resumes.as_deref() == Some(from_dir);
+            judge_inside(by, from_dir, from_name)
+                .filter(|_| !is_inherited)
+                .or_else(|| judge_inside(by, to_dir, to_name))
         }
         Change::Write(path) if entries.linked.contains(path) && !by.rebases(path) => {
             Some("bytes of another placement were written")

@@ -9,7 +9,6 @@ use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Ports;
-use sdm_storage_worker::order::Source;
 use sdm_storage_worker::process::InProcess;
 use sdm_storage_worker::process::OrderRunner;
 use serde_json::json;
@@ -47,10 +46,10 @@ struct KillingRunner {
 
 impl OrderRunner for KillingRunner {
     fn run(&self, order: Order, ports: Ports) -> BoxFuture<'static, Outcome> {
-        let is_resumed = match &order {
-            Order::BuildPlacement(copy) if matches!(copy.source, Source::Local(_)) => copy.resume.is_some(),
-            _ => return self.runner.run(order, ports),
-        };
+        if order.resumable_placement().is_none() {
+            return self.runner.run(order, ports);
+        }
+        let is_resumed = order.resume_point().is_some();
         let this = self.clone();
         async move {
             let outcome = match this.shared.works() && rand::random_ratio(1, KILLED_ONE_OF) {

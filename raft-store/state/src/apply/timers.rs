@@ -76,6 +76,10 @@ impl State {
                 Refusal::new(Class::Aborted, Reason::NoWorker, message).hint("sdm worker list, sdm domain list");
             return self.abort(turn, txn, refusal, true);
         }
+        if let Some(checkpoint) = work.checkpoint.as_mut().filter(|from| (1..=now).contains(&from.awaited_until_ms)) {
+            checkpoint.awaited_until_ms = 0;
+            work.retry_at_ms = now;
+        }
         if work.retry_at_ms > 0 && work.retry_at_ms <= now {
             work.retry_at_ms = 0;
             self.put_work(owner, work);

@@ -269,6 +269,7 @@ impl State {
     }
 
     pub(crate) fn remove_job(&mut self, id: u64) {
+        self.drop_checkpoint(Owner::Job(id));
         let Some(job) = self.jobs.get(&id) else { return };
         self.index.contents.unpromise(job);
         let (txn, old) = (job.txn, job.work.clone());

@@ -154,6 +154,11 @@ fn garbage_names_nothing_live(state: &State, violations: &mut Vec<String>) {
         if garbage.place.whole_domain && state.domains.contains(&garbage.place.domain) {
             violations.push(format!("garbage {} names a live domain", garbage.id));
         }
+        let is_kept = garbage.kind == GarbageKind::ClosedAttempt && garbage.due_ms > state.meta.clock_ms;
+        let mut checkpoints = state.jobs.values().filter_map(|job| job.work.checkpoint.as_ref());
+        if is_kept && !checkpoints.any(|checkpoint| checkpoint.token == garbage.made_by) {
+            violations.push(format!("garbage {} is kept, but no job can resume from it", garbage.id));
+        }
         if state.index.attempts.contains_key(&garbage.made_by) {
             violations.push(format!("garbage {} names the output of a live attempt", garbage.id));
         }

@@ -44,7 +44,7 @@ impl State {
     pub(crate) fn choose_worker(&self, owner: Owner) -> Option<Choice> {
         let work = self.work_of(owner)?;
         let contents = &self.index.contents;
-        let fresh = |id: &WorkerId| !work.excluded.contains(id) && self.takes_work(*id);
+        let fresh = |id: &WorkerId| !work.excluded.contains(id) && self.may_write(work, *id);
         let owns = |id: &WorkerId, path: &str| self.workers.get(id).is_some_and(|worker| worker.owns_path(path));
         let reaches = |id: &WorkerId, domain| self.workers.get(id).is_some_and(|worker| worker.reaches(domain));
         let alone = |worker| Choice { worker, source_worker: None };
@@ -119,9 +119,15 @@ impl State {
 
     fn choose_pull(&self, work: &Work, source: DomainId, target: DomainId) -> Option<Choice> {
         let takes = |id: &WorkerId| self.takes_work(*id);
-        let worker = self.least_busy(work, self.index.contents.reaching(target).filter(takes))?;
+        let worker =
+            self.least_busy(work, self.index.contents.reaching(target).filter(|id| self.may_write(work, *id)))?;
         let source_worker = self.least_busy(work, self.index.contents.reaching(source).filter(takes))?;
         Some(Choice { worker, source_worker: Some(source_worker) })
+    }
+
+    /// Whether a worker may run the work's next attempt.
+    fn may_write(&self, work: &Work, id: WorkerId) -> bool {
+        self.takes_work(id) && self.awaited_worker(work).is_none_or(|awaited| awaited == id)
     }
 
     /// Whether a worker may be given new work.

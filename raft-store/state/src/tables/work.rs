@@ -60,6 +60,39 @@ pub struct Work {
     /// written until then.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub again_from: u64,
+    /// The last checkpoint that a later attempt can resume from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<Box<Checkpoint>>,
+    /// The most bytes that a failed attempt left to resume from.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub furthest_bytes: u64,
+    /// The failed attempts that got further than all earlier ones. They do not count towards the limit.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub advances: u64,
+}
+
+impl Work {
+    /// The attempts that count towards the limit and the backoff.
+    #[must_use]
+    pub fn counted_attempts(&self) -> u32 {
+        self.attempts.saturating_sub(u32::try_from(self.advances).unwrap_or(u32::MAX))
+    }
+}
+
+/// The durable part of a copy.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// The attempt whose directory holds the files.
+    pub token: Token,
+    /// Only this worker, on this machine, can prove that the attempt no longer writes.
+    pub worker: WorkerId,
+    pub machine_id: String,
+    /// Only workers read it.
+    pub resume_point: Vec<u8>,
+    /// When it was reported, on the cluster's clock.
+    pub taken_ms: u64,
+    /// Until when no other worker gets the job; 0 if any may.
+    pub awaited_until_ms: u64,
 }
 
 fn is_zero(index: &u64) -> bool {
@@ -106,7 +139,12 @@ pub struct Attempt {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Report {
     /// Reports how many bytes are durable.
-    Checkpoint { durable_bytes: u64 },
+    Checkpoint {
+        durable_bytes: u64,
+        /// See [`Checkpoint`]. Empty if the attempt cannot be resumed from here.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        resume_point: Vec<u8>,
+    },
     /// The client of the data stream connected or disconnected.
     Peer {
         /// The new connection state.

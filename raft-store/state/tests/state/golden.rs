@@ -104,7 +104,7 @@ fn story() -> World {
     world.begin(import.clone());
     let token = world.assignments("w2")[0].token;
     world.report(s2, token, Report::Peer { connected: true });
-    world.report(s2, token, Report::Checkpoint { durable_bytes: 77 });
+    world.report(s2, token, Report::Checkpoint { durable_bytes: 77, resume_point: Vec::new() });
     world.report(
         s2,
         token,

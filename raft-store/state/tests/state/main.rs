@@ -6,6 +6,7 @@
 mod adoption;
 mod attachments;
 mod chains;
+mod checkpoints;
 mod contents_model;
 mod crafted;
 mod domain_cost;

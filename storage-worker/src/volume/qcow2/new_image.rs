@@ -37,6 +37,34 @@ impl NewImage {
         self.l2.replace((index, vec![0; L2_ENTRIES]))
     }
 
+    /// Whether an L2 table is being filled, and does not cover this guest address.
+    #[must_use]
+    pub fn is_past_table(&self, guest: u64) -> bool {
+        self.l2.as_ref().is_some_and(|(index, _)| *index != guest / L2_COVERS)
+    }
+
+    /// The L1 table in short form: for each entry, the clusters from the previous L2 table or the header to its own.
+    #[must_use]
+    pub fn clusters(&self) -> Vec<u16> {
+        let used = self.l1.iter().rposition(|entry| *entry != 0).map_or(0, |last| last + 1);
+        let mut previous = 0;
+        let mut since_previous = |offset: u64| (offset - std::mem::replace(&mut previous, offset)) / CLUSTER_BYTES;
+        let clusters =
+            self.l1.iter().take(used).map(|entry| if *entry == 0 { 0 } else { since_previous(entry & !COPIED) });
+        // An L2 table maps 8192 clusters.
+        clusters.map(|count| u16::try_from(count).unwrap_or(u16::MAX)).collect()
+    }
+
+    /// The inverse of `clusters`. Returns the end of the last L2 table.
+    pub fn restore(&mut self, clusters: &[u16]) -> u64 {
+        let mut offset = 0;
+        for (index, count) in (0..).zip(clusters).filter(|(_, count)| **count > 0) {
+            offset += u64::from(*count) * CLUSTER_BYTES;
+            self.place_l2(index, offset);
+        }
+        offset + CLUSTER_BYTES
+    }
+
     /// Returns the last L2 table for writing.
     pub fn leave(&mut self) -> Option<(u64, Vec<u64>)> {
         self.l2.take()

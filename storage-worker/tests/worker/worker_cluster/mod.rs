@@ -425,6 +425,8 @@ impl Domain {
 /// An assignment under this token.
 pub fn assignment(token: Token, order: wire::assignment::Order) -> wire::Assignment {
     wire::Assignment {
+        keeps_checkpoints: false,
+        resume_point: Default::default(),
         digest_only: false,
         token: token.to_string(),
         transaction_id: Uuid::from_u128(u128::from(token.index)).to_string(),

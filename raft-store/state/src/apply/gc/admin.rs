@@ -177,7 +177,9 @@ impl State {
             return false;
         }
         let own = self.index.attempt_garbage.range((txn, Token::default())..).take_while(|(of, _)| *of == txn);
-        let own: Vec<Token> = own.map(|(_, id)| *id).collect();
+        let kept = self.work_of(owner).and_then(|work| work.checkpoint.as_ref()).map(|checkpoint| checkpoint.token);
+        let is_kept = |id: &Token| self.garbage.get(id).is_some_and(|row| Some(row.made_by) == kept);
+        let own: Vec<Token> = own.map(|(_, id)| *id).filter(|id| !is_kept(id)).collect();
         let mut waits = false;
         for id in own {
             self.collect_one(turn, id);

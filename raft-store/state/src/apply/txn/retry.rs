@@ -89,6 +89,7 @@ impl State {
             // The operator expects the cause to be fixed, so excluded workers are tried again and the assignment
             // timeout restarts. The attempt limit is unchanged.
             work.excluded.clear();
+            work.checkpoint.iter_mut().for_each(|checkpoint| checkpoint.awaited_until_ms = 0);
             work.unassigned_since_ms = self.meta.clock_ms;
             self.put_work(owner, work);
         }

@@ -98,6 +98,7 @@ impl State {
         if self.is_suspended() {
             return false;
         }
+        self.drop_unusable_checkpoint(owner);
         let Some(mut work) = self.work_of(owner).cloned().filter(|work| work.attempt.is_none()) else { return false };
         if work.attempts > 0 && self.frees_own_space(turn, owner) {
             // Check again when that garbage is deleted, or after a delay.
@@ -146,7 +147,9 @@ impl State {
         let number = work.attempts;
         let worker = self.worker_label(choice.worker);
         let source = choice.source_worker.map(|id| format!(", which pulls from worker {}", self.worker_label(id)));
-        let text = format!("attempt {number} ({token}) assigned to worker {worker}{}", source.unwrap_or_default());
+        let resumes = work.checkpoint.as_ref().map(|from| format!(", with the checkpoint of attempt {}", from.token));
+        let (source, resumes) = (source.unwrap_or_default(), resumes.unwrap_or_default());
+        let text = format!("attempt {number} ({token}) assigned to worker {worker}{source}{resumes}");
         let attempt = work.attempt.clone();
         self.put_work_and_note(owner, work, text);
         if failpoint::skips("plant.collect-running")

@@ -1,6 +1,7 @@
 //! Applies changes to work that is assigned to workers.
 //!
 //! - `attempts`: assigns and closes attempts.
+//! - `checkpoints`: keeps a failed copy's files for the next attempt.
 //! - `fencing`: keeps in-place work locked until its worker reports or is fenced.
 //! - `preparation`: hash checks and refcount repairs that precede a stage.
 //! - `reports`: domain and attempt reports from workers.
@@ -8,6 +9,7 @@
 //! - `workers`: registration, draining and removal of workers.
 
 pub(crate) mod attempts;
+pub(crate) mod checkpoints;
 pub(crate) mod fencing;
 pub(crate) mod preparation;
 pub(crate) mod reports;

@@ -190,7 +190,10 @@ impl State {
             Report::Refused(refusal) => self.attempt_refused(turn, owner, worker, refusal),
             // The source of a pull reports only failures. The pulling worker reports the rest.
             _ if serves_source => {}
-            Report::Checkpoint { durable_bytes } => self.checkpoint(owner, attempt, *durable_bytes),
+            Report::Checkpoint { durable_bytes, resume_point } => {
+                self.record_checkpoint(owner, &attempt, resume_point);
+                self.put_attempt(owner, Attempt { checkpoint_bytes: *durable_bytes, ..attempt });
+            }
             Report::Peer { connected } => self.peer_changed(owner, attempt, *connected),
             Report::Done { volumes, bytes } => self.attempt_done(turn, owner, &attempt, volumes, *bytes),
             Report::Catalog { detached_at, piece, contents } => {
@@ -224,11 +227,6 @@ impl State {
             work.attempt = Some(attempt);
             self.put_work(owner, work);
         }
-    }
-
-    fn checkpoint(&mut self, owner: Owner, mut attempt: Attempt, durable_bytes: u64) {
-        attempt.checkpoint_bytes = durable_bytes;
-        self.put_attempt(owner, attempt);
     }
 
     fn peer_changed(&mut self, owner: Owner, mut attempt: Attempt, connected: bool) {
@@ -350,20 +348,30 @@ impl State {
             is_merge && !self.is_level_7() && reason.is_some_and(|reason| VOLUMES_MISSING.contains(&reason));
         let tried = self.work_of(owner).and_then(|work| work.attempt.clone());
         self.close_attempt(turn, owner, error, leaves_names);
+        if let Some(failed) = &tried {
+            self.keep_checkpoint(owner, failed, reason);
+        }
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         for worker in tried.into_iter().flat_map(|attempt| [Some(attempt.worker), attempt.source_worker]).flatten() {
             work.failed_at.push(worker);
         }
         work.failed_at.drain(..work.failed_at.len().saturating_sub(FAILED_AT_KEPT));
         let settings = &self.meta.settings;
-        let doublings = work.attempts.saturating_sub(1).min(32);
+        let doublings = work.counted_attempts().saturating_sub(1).min(32);
         let pause = settings.retry_first_ms.saturating_mul(1 << doublings).min(settings.retry_max_ms);
         work.retry_at_ms = self.meta.clock_ms.saturating_add(pause);
         work.last_error = Some(error.into());
         work.volumes_missing = volumes_missing;
-        let used_up = work.attempts >= settings.attempts_max;
+        let used_up = work.counted_attempts() >= settings.attempts_max;
         let measure_attempts_exhausted = work.attempts >= settings.attempts_max.saturating_add(EXTRA_MEASURE_ATTEMPTS);
         let attempts = work.attempts;
+        let awaited = self.awaited_worker(&work).zip(work.checkpoint.as_ref()).map(|(worker, checkpoint)| {
+            let seconds = checkpoint.awaited_until_ms.saturating_sub(self.meta.clock_ms) / 1000;
+            format!(
+                "; worker {} can resume the copy, so no other worker gets it for {seconds} s",
+                self.worker_label(worker)
+            )
+        });
         self.put_work(owner, work);
         let Some(txn) = self.txn_of(owner) else { return };
         // Releasing a domain is retried, because the release is itself the abort.
@@ -381,6 +389,9 @@ impl State {
                 if reason == Some(Reason::VolumeShared) { self.with_held_garbage(txn, refusal) } else { refusal };
             return self.abort(turn, txn, refusal, true);
         }
-        self.note_txn(txn, format!("{error}; next attempt in {} s", pause.div_ceil(1000)));
+        self.note_txn(
+            txn,
+            format!("{error}; next attempt in {} s{}", pause.div_ceil(1000), awaited.unwrap_or_default()),
+        );
     }
 }

@@ -1,0 +1,123 @@
+//! Tests how the checkpoint of a failed copy reaches the next attempt, and when its files are collected.
+
+use crate::fencing::died;
+use crate::world::World;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::TxnId;
+use sdm_proto::reason::Reason;
+use sdm_state::Command;
+use sdm_state::assignments::Assignment;
+use sdm_state::command::SessionRef;
+use sdm_state::tables::txn::Spec;
+use sdm_state::tables::work::Report;
+
+/// Worker w1 moves a disk. Worker w2 could do that too.
+struct Move {
+    world: World,
+    session: SessionRef,
+    domains: [DomainId; 2],
+    txn: TxnId,
+}
+
+impl Move {
+    fn new(mut world: World) -> Self {
+        let (session, from) = world.with_domain("w1", "d1");
+        let to = world.add_domain("w1", session, "d2");
+        let disk = world.add_disk("w1", session, "a", from);
+        let txn = world.begin(Spec::MoveDisk { disk, to });
+        let mut this = Self { world, session, domains: [from, to], txn };
+        this.start("w2", "p1");
+        this
+    }
+
+    fn start(&mut self, worker: &str, process: &str) -> SessionRef {
+        let session = self.world.open_worker(worker, process);
+        self.domains.into_iter().for_each(|domain| self.world.reach(session, domain, 1 << 30));
+        session
+    }
+
+    fn assigned(&self, worker: &str) -> Option<Assignment> {
+        self.world.assignments(worker).into_iter().find(|assignment| assignment.txn == self.txn)
+    }
+
+    fn report(&mut self, report: Report) {
+        let token = self.assigned("w1").expect("w1 has the job").token;
+        self.world.report(self.session, token, report);
+    }
+
+    fn checkpoint(&mut self, number: u8) {
+        self.report(Report::Checkpoint { durable_bytes: u64::from(number) << 12, resume_point: vec![number] });
+    }
+
+    /// The number of failed attempts whose files are not collectable.
+    fn kept(&self) -> usize {
+        let state = &self.world.state;
+        state.garbage.values().filter(|row| row.txn == self.txn && !state.is_collectable(row)).count()
+    }
+}
+
+#[test]
+fn job_waits_for_its_restarted_worker_and_hands_it_the_checkpoint() {
+    let mut job = Move::new(World::founded());
+    job.checkpoint(1);
+    job.world.apply(Command::CloseSession(job.session));
+    job.world.pass(9_000);
+    assert_eq!((job.assigned("w2"), job.kept()), (None, 1));
+    job.session = job.start("w1", "p2");
+    assert_eq!((job.assigned("w1").unwrap().resume_point, job.kept()), (vec![1], 1));
+    job.checkpoint(1);
+    assert_eq!((job.assigned("w1").unwrap().resume_point, job.kept()), (vec![], 0));
+}
+
+#[test]
+fn another_worker_starts_over_when_the_wait_ends() {
+    let mut job = Move::new(World::founded());
+    job.world.pass(40_000);
+    job.checkpoint(1);
+    job.world.apply(Command::CloseSession(job.session));
+    job.world.pass(39_000);
+    assert_eq!(job.assigned("w2"), None);
+    job.world.pass(2_000);
+    assert_eq!((job.assigned("w2").unwrap().resume_point, job.kept()), (vec![], 0));
+}
+
+#[test]
+fn only_attempts_without_progress_count_towards_the_limit() {
+    let mut job = Move::new(World::founded());
+    for number in (1..=20).chain([20; 2]) {
+        job.checkpoint(number);
+        job.report(died());
+        job.world.pass(4_000);
+        assert_eq!(job.assigned("w1").unwrap().resume_point, [number]);
+    }
+    job.report(died());
+    job.world.pass(8_000);
+    assert_eq!((job.assigned("w2").unwrap().resume_point, job.kept()), (vec![], 0));
+}
+
+#[test]
+fn checkpoint_is_dropped_when_it_cannot_be_resumed_or_the_job_ends() {
+    for is_aborted in [false, true] {
+        let mut job = Move::new(World::founded());
+        job.checkpoint(1);
+        job.report(died());
+        job.world.pass(1_000);
+        assert_eq!(job.kept(), 1);
+        if is_aborted {
+            job.world.apply(Command::Abort { txn: job.txn, reason: String::new() });
+        } else {
+            let (message, hint) = Default::default();
+            job.report(Report::Failed { reason: Reason::ResumeFailed.to_string(), message, hint });
+        }
+        assert_eq!(job.kept(), 0);
+    }
+}
+
+#[test]
+fn released_level_keeps_no_checkpoint() {
+    let mut job = Move::new(World::founded_at(7));
+    job.checkpoint(1);
+    job.report(died());
+    job.world.pass(1_000);
+    assert_eq!((job.assigned("w2").unwrap().resume_point, job.kept()), (vec![], 0));
+}

@@ -1,0 +1,149 @@
+//! Reports the checkpoints of an attempt that copies volumes, and resumes from those of an earlier attempt.
+
+use std::sync::Arc;
+use std::sync::OnceLock;
+
+use uuid::Uuid;
+
+use super::classify_error::OrderError;
+use super::classify_error::not_resumed;
+use crate::copy::CopyPorts;
+use crate::domain::Attempt;
+use crate::driver::DomainDriver;
+use crate::driver::EntryStat;
+use crate::order::Checkpoint;
+use crate::order::NewPlacement;
+use crate::order::Ports;
+use crate::order::Prefix;
+use crate::order::ResumePoint;
+use crate::order::VolumeFormat;
+use crate::order::VolumeReport;
+use crate::order::VolumeRole;
+use crate::order::VolumeSpec;
+use crate::volume::create_raw_preallocated;
+use crate::volume::qcow2::FileImage;
+use crate::volume::qcow2::Header;
+
+/// Complete volumes get a checkpoint of their own once they hold this much data, because each may be too short for one.
+const FINISHED_BYTES: u64 = 1 << 30;
+
+/// Hashes the sizes and modification times of a copy's sources. Fails if they differ from those of `resumed`.
+pub(crate) fn stamp_of<'s>(
+    sources: impl IntoIterator<Item = &'s EntryStat>,
+    resumed: Option<&ResumePoint>,
+) -> Result<u64, OrderError> {
+    let facts: Vec<u8> =
+        sources.into_iter().flat_map(|stat| [stat.bytes, stat.modified]).flat_map(u64::to_le_bytes).collect();
+    let stamp = u64::from_le_bytes(blake3::hash(&facts).as_bytes().first_chunk().copied().unwrap_or_default());
+    match resumed {
+        Some(point) if point.stamp != stamp && point.volumes().next().is_some() => {
+            Err(not_resumed("its source has been modified"))
+        }
+        _ => Ok(stamp),
+    }
+}
+
+pub(crate) struct Journal<'j, D> {
+    attempt: &'j Attempt<'j, D>,
+    ports: &'j Ports,
+    /// What this attempt and earlier ones have made durable.
+    point: ResumePoint,
+    /// The stamp of the sources. Without one, the attempt cannot be resumed.
+    pub stamp: OnceLock<u64>,
+    /// The data of the volumes that were finished since the last checkpoint of whole volumes.
+    unreported_bytes: u64,
+}
+
+impl<'j, D: DomainDriver> Journal<'j, D> {
+    /// Takes over the files of `resumed`, and reports them as this attempt's first checkpoint.
+    pub async fn begin(
+        attempt: &'j Attempt<'j, D>,
+        placement: &NewPlacement,
+        resumed: Option<&ResumePoint>,
+        stamp: Option<u64>,
+        ports: &'j Ports,
+    ) -> Result<Self, OrderError> {
+        let (dot_name, inherited) = (placement.dot_name.clone(), resumed.cloned().unwrap_or_default());
+        let point = ResumePoint { dot_name, placement: placement.placement, ..inherited };
+        let stamp = stamp.or(resumed.map(|point| point.stamp)).map(OnceLock::from).unwrap_or_default();
+        let journal = Self { attempt, ports, point, stamp, unreported_bytes: 0 };
+        let Some(resumed) = resumed else { return Ok(journal) };
+        let is_planned = |volume| placement.volumes.iter().any(|spec| spec.volume == volume);
+        if !resumed.volumes().all(is_planned) || !attempt.take_over(resumed).await? {
+            return Err(not_resumed("the files of the earlier attempt are gone"));
+        }
+        if let Some(volume) = resumed.volumes().last() {
+            journal.report(volume, resumed.offset(), Some(resumed.partial.clone()));
+        }
+        Ok(journal)
+    }
+
+    /// Reports a checkpoint, which can be resumed if `partial` is set.
+    fn report(&self, volume: Uuid, durable_bytes: u64, partial: Option<Option<(Uuid, Prefix)>>) {
+        let point = |(partial, stamp): (_, &u64)| ResumePoint { partial, stamp: *stamp, ..self.point.clone() };
+        (self.ports.checkpoint)(Checkpoint { volume, durable_bytes, resume: partial.zip(self.stamp.get()).map(point) });
+    }
+
+    /// The report of a volume that an earlier attempt completed.
+    pub fn finished(&self, spec: &VolumeSpec) -> Option<VolumeReport> {
+        self.point.finished.iter().find(|report| report.volume == spec.volume).cloned()
+    }
+
+    /// The part of a volume that an earlier attempt wrote.
+    pub fn done(&self, spec: &VolumeSpec) -> Option<&Prefix> {
+        self.point.partial.as_ref().filter(|(volume, _)| *volume == spec.volume).map(|(_, prefix)| prefix)
+    }
+
+    /// Opens the file that an earlier attempt began, or creates it. A raw volume is preallocated first, because a copy
+    /// skips holes. If that has to write zeros, `progress` is called with 0 bytes done, as a heartbeat.
+    pub async fn open(
+        &self,
+        spec: &VolumeSpec,
+        progress: &(impl Fn(u64, u64) + Send + Sync),
+    ) -> Result<Arc<D::File>, OrderError> {
+        if self.done(spec).is_some() {
+            return Ok(Arc::new(self.attempt.resume_volume(spec.volume).await?));
+        }
+        let target = self.attempt.create_volume(spec.volume).await?;
+        if let Some(bytes) = spec.virtual_bytes.filter(|_| spec.preallocated && spec.format == VolumeFormat::Raw) {
+            create_raw_preallocated(&target, bytes, &self.ports.cancel, |_| progress(0, bytes))?
+                .ok_or(OrderError::Stopped)?;
+        }
+        Ok(Arc::new(target))
+    }
+
+    /// The checkpoint callback for one volume. `copied` is the target of a byte copy.
+    pub fn checkpoints(&self, spec: &VolumeSpec, copied: Option<&D::File>) -> impl Fn(Prefix) + Send + Sync {
+        // A dirty template is repaired after its copy. The repair changes the prefix, so the copy cannot be resumed.
+        let is_template =
+            spec.role == VolumeRole::Shared && spec.format == VolumeFormat::Qcow2 && spec.parent.is_none();
+        let template = copied.filter(|_| is_template);
+        move |prefix| {
+            let is_clean = |file| FileImage::new(file).is_ok_and(|image| Header::read(&image).is_ok());
+            let offset = prefix.offset;
+            self.report(spec.volume, offset, template.is_none_or(is_clean).then_some(Some((spec.volume, prefix))));
+        }
+    }
+
+    /// The ports for the copy of one volume.
+    pub fn ports<'p>(
+        &'p self,
+        spec: &VolumeSpec,
+        progress: &'p (dyn Fn(u64, u64) + Send + Sync),
+        checkpoint: &'p (dyn Fn(Prefix) + Send + Sync),
+    ) -> CopyPorts<'p> {
+        let (cancel, now_ms) = (&self.ports.cancel, self.ports.now_ms.as_ref());
+        CopyPorts { progress, checkpoint, done: self.done(spec), cancel, now_ms }
+    }
+
+    /// Records a volume that is complete and durable.
+    pub fn finish(&mut self, report: VolumeReport) -> VolumeReport {
+        self.point.finished.push(report.clone());
+        self.unreported_bytes += report.allocated_bytes;
+        if self.unreported_bytes >= FINISHED_BYTES {
+            self.unreported_bytes = 0;
+            self.report(report.volume, report.file_bytes, Some(None));
+        }
+        report
+    }
+}
