@@ -2,13 +2,17 @@
 //!
 //! - `clock`: the monotonic clock, real or simulated.
 //! - `blocking`: where blocking work runs.
+//! - `buffer`: memory for direct I/O.
 //! - `sync_check`: detects a file system that failed during an fsync.
 
 mod blocking;
+mod buffer;
 mod clock;
 pub mod sync_check;
 
 pub use blocking::BlockingPool;
+pub use buffer::BUFFER_BYTES;
+pub use buffer::Buffer;
 pub use clock::BootClock;
 pub use clock::Clock;
 pub use clock::SimulatedClock;

@@ -47,6 +47,8 @@ pub enum CopyError {
     },
     #[error("the receiver disconnected before the volume was complete")]
     ReceiverGone,
+    #[error("the NFS server stopped copying, or the source was truncated")]
+    ServerRefused,
     #[error("the checkpoint does not fit this copy")]
     OtherCheckpoint,
     /// A thread of the engine died; a bug.

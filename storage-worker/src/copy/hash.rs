@@ -3,7 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::BufferPool;
+use sdm_proto::runtime::Buffer;
+
 use super::CopyError;
 use super::FileHasher;
 use super::Hashing;
@@ -37,7 +38,7 @@ pub async fn verify_file<F: DomainFile>(
         hasher.add(unit);
         progress(((unit.index + 1) * UNIT_BYTES as u64).min(bytes), bytes);
     };
-    hash_range(file, hashing, 0..bytes, threads, &BufferPool::default(), cancel, take).await?;
+    hash_range(file, hashing, 0..bytes, threads, cancel, take).await?;
     Ok(hasher.finish()?.1.verify(verification.recorded)?)
 }
 
@@ -47,7 +48,6 @@ pub(crate) async fn hash_range<F: DomainFile>(
     hashing: Hashing,
     range: Range<u64>,
     threads: usize,
-    pool: &BufferPool,
     cancel: &CancelFlag,
     mut take: impl FnMut(UnitHashes),
 ) -> Result<(), CopyError> {
@@ -59,12 +59,12 @@ pub(crate) async fn hash_range<F: DomainFile>(
                 return Err(CopyError::Cancelled);
             }
             let Some(unit) = units.next(|_| Ok(()))? else { break };
-            let (file, pool) = (file.clone(), pool.clone());
+            let file = file.clone();
             pipeline.push(move || {
                 if unit.data.is_empty() {
                     return Ok(hashing.unit(unit.index, &[]));
                 }
-                let mut buffer = pool.take();
+                let mut buffer = Buffer::take();
                 read_unit(file.as_ref(), buffer.bytes_mut(), &unit)?;
                 Ok::<_, CopyError>(hashing.unit(unit.index, buffer.bytes().get(..unit.length).unwrap_or_default()))
             });

@@ -1,7 +1,11 @@
 //! Copies a file with both ends on this host.
 
+use std::ops::Range;
 use std::sync::Arc;
 
+use sdm_proto::runtime::Buffer;
+
+use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 use crate::order::Checksums;
 use crate::order::Verification;
@@ -12,7 +16,6 @@ use super::FileHasher;
 use super::Hashing;
 use super::UNIT_BYTES;
 use super::UnitHashes;
-use super::buffer::BufferPool;
 use super::checkpoint::Checkpoints;
 use super::is_zero;
 use super::pipeline::Pipeline;
@@ -23,6 +26,9 @@ use super::verify_file;
 
 /// The most that one reflink call shares, so that a fragmented file reports progress and can be cancelled.
 const CLONE_BYTES: u64 = 1 << 30;
+
+/// The most that a server copies in one call. Each call ends with a commit, and the calls of one file are serialized.
+const SERVER_COPY_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, Clone, Copy)]
 pub struct CopyOptions {
@@ -75,7 +81,16 @@ pub async fn copy_file<F: DomainFile>(
     let mut checkpoints = Checkpoints::new(ports, done.data_bytes);
     let mut data_done = done.data_bytes;
     let mut pipeline = Pipeline::new(threads);
-    let pool = BufferPool::default();
+    // A server that copies halves the traffic: the data is still read for its hash, but not sent back.
+    let on_server = may_share_blocks && server_copies(source.as_ref(), target.as_ref())?;
+    let mut uncopied = 0..0;
+    let copy_range = |range: Range<u64>| match range.is_empty() {
+        true => Ok(()),
+        false => match target.copy_on_server(source.as_ref(), range).map_err(|error| CopyError::target(error, 0))? {
+            true => Ok(()),
+            false => Err(CopyError::ServerRefused),
+        },
+    };
     loop {
         let missing = data_total.saturating_sub(data_done);
         while !pipeline.is_full() {
@@ -85,23 +100,42 @@ pub async fn copy_file<F: DomainFile>(
             let unit =
                 units.next(|run| target.allocate(run.clone()).map_err(|error| CopyError::target(error, missing)));
             let Some(unit) = unit? else { break };
-            let (source, target, pool) = (source.clone(), target.clone(), pool.clone());
-            pipeline.push(move || copy_unit(source.as_ref(), target.as_ref(), &pool, unit, hashing));
+            let (source, target) = (source.clone(), (!on_server).then(|| target.clone()));
+            pipeline.push(move || copy_unit(source.as_ref(), target.as_deref(), unit, hashing));
         }
         let Some(result) = pipeline.next().await? else { break };
         let (unit, hashes) = result.map_err(|failed| failed.into_error(missing))?;
         hasher.add(hashes);
+        for run in unit.data.iter().filter(|_| on_server) {
+            let run = unit.start + run.start as u64..unit.start + run.end as u64;
+            if run.start != uncopied.end || run.end - uncopied.start > SERVER_COPY_BYTES {
+                copy_range(std::mem::replace(&mut uncopied, run.clone()))?;
+            }
+            uncopied.end = run.end;
+        }
         data_done = data_done.saturating_add(unit.data.iter().map(|run| run.len() as u64).sum());
         let end = unit.start + unit.length as u64;
         (ports.progress)(end, bytes);
         if end < bytes && checkpoints.is_due(data_done) {
+            copy_range(std::mem::replace(&mut uncopied, end..end))?;
             checkpoints.take(target.as_ref(), hasher.prefix(end, data_done))?;
         }
     }
     drop(pipeline);
+    copy_range(uncopied)?;
     (ports.progress)(bytes, bytes);
     target.sync().map_err(|error| CopyError::target(error, 0))?;
     Ok(Copied { bytes, checksums: hasher.finish()?.1.verify(verification.recorded)? })
+}
+
+/// Tests with the first block of data whether the files' server copies between them.
+fn server_copies<F: DomainFile>(source: &F, target: &F) -> Result<bool, CopyError> {
+    let copy = |range| target.copy_on_server(source, range).map_err(|error| CopyError::target(error, 0));
+    if !copy(0..0)? {
+        return Ok(false);
+    }
+    let Some(run) = source.next_data(0).map_err(CopyError::Source)? else { return Ok(false) };
+    copy(run.start..run.end.min(run.start + DIRECT_ALIGNMENT as u64))
 }
 
 /// Reflinks all data. Returns `false` if the file system refuses; the target then holds only bytes of the source.
@@ -139,10 +173,10 @@ impl UnitFailed {
     }
 }
 
+/// Without a target, the unit is only hashed.
 fn copy_unit<S: DomainFile, T: DomainFile>(
     source: &S,
-    target: &T,
-    pool: &BufferPool,
+    target: Option<&T>,
     unit: Unit,
     hashing: Hashing,
 ) -> Result<(Unit, UnitHashes), UnitFailed> {
@@ -150,13 +184,13 @@ fn copy_unit<S: DomainFile, T: DomainFile>(
         let hash = hashing.unit(unit.index, &[]);
         return Ok((unit, hash));
     }
-    let mut buffer = pool.take();
+    let mut buffer = Buffer::take();
     read_unit(source, buffer.bytes_mut(), &unit).map_err(UnitFailed::Read)?;
     let data = buffer.bytes().get(..unit.length).unwrap_or_default();
     for run in &unit.data {
         let run_bytes = data.get(run.clone()).unwrap_or_default();
         // The target has only ever received the source's bytes, so unwritten ranges read as zeros.
-        if !is_zero(run_bytes) {
+        if let Some(target) = target.filter(|_| !is_zero(run_bytes)) {
             target.write_at(run_bytes, unit.start + run.start as u64).map_err(UnitFailed::Write)?;
         }
     }

@@ -11,9 +11,8 @@
 //! - `send`, `receive`: the two halves of a copy, with a bounded stream of pieces between them.
 //! - `hash`: verifies a file without copying it.
 //! - `checksum`, `tree_hash`: the block digest and BLAKE3, computed in parallel.
-//! - `units`, `buffer`, `pipeline`, `checkpoint`, `error`: the parts that these share.
+//! - `units`, `pipeline`, `checkpoint`, `error`: the parts that these share.
 
-mod buffer;
 mod checkpoint;
 mod checksum;
 mod error;
@@ -39,8 +38,6 @@ pub use send::Sent;
 pub use send::send_file;
 pub use tree_hash::TreeHash;
 
-pub(crate) use buffer::Buffer;
-pub(crate) use buffer::BufferPool;
 pub(crate) use checkpoint::Checkpoints;
 pub(crate) use checksum::BlockHashes;
 pub(crate) use checksum::FileHasher;
@@ -61,7 +58,7 @@ use crate::order::Prefix;
 
 /// Unit of reading, writing and hashing, aligned in the file: O_DIRECT runs at full speed with it, and it is a
 /// power of two of BLAKE3's chunks, so that units are whole subtrees of the hash.
-pub const UNIT_BYTES: usize = 1 << 20;
+pub const UNIT_BYTES: usize = sdm_proto::runtime::BUFFER_BYTES;
 
 /// The callbacks of a running copy, and the point at which it starts.
 #[derive(Clone, Copy)]
@@ -84,9 +81,6 @@ impl<'p> CopyPorts<'p> {
         Self { progress, checkpoint: &|_| {}, done: None, cancel, now_ms: &|| 0 }
     }
 }
-
-/// Units in flight per thread: one running and one queued.
-const UNITS_PER_THREAD: usize = 2;
 
 /// Compares with `memcmp`, the fastest method that needs no intrinsics.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {

@@ -13,7 +13,12 @@ use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
 use super::CopyError;
-use super::UNITS_PER_THREAD;
+
+/// The most jobs that wait for a thread. Each job in flight holds a buffer.
+const QUEUED_MAX: usize = 4;
+
+/// The most threads that decompress, which keeps a job within 128 MiB.
+const CPU_THREADS_MAX: usize = 24;
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -29,7 +34,7 @@ pub(crate) struct Pipeline<R> {
 impl<R: Send + 'static> Pipeline<R> {
     pub fn new(threads: usize) -> Self {
         let stopped = Arc::new(AtomicBool::new(false));
-        let depth = threads.max(1) * UNITS_PER_THREAD;
+        let depth = threads.max(1) + threads.clamp(1, QUEUED_MAX);
         if threads <= 1 {
             return Self { jobs: None, results: VecDeque::new(), threads: Vec::new(), stopped, depth };
         }
@@ -51,6 +56,12 @@ impl<R: Send + 'static> Pipeline<R> {
             })
             .collect();
         Self { jobs: Some(sender), results: VecDeque::new(), threads, stopped, depth }
+    }
+
+    /// A pipeline for jobs that may decompress: it has a thread per core, unless `threads` is 1.
+    pub fn on_all_cores(threads: usize) -> Self {
+        let cores = || std::thread::available_parallelism().map_or(1, usize::from).min(CPU_THREADS_MAX);
+        Self::new(if threads > 1 { threads.max(cores()) } else { threads })
     }
 
     pub fn is_full(&self) -> bool {

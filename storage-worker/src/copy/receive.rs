@@ -6,6 +6,8 @@ use std::sync::OnceLock;
 
 use tokio::sync::mpsc;
 
+use sdm_proto::runtime::Buffer;
+
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 use crate::order::Checksums;
@@ -20,8 +22,6 @@ use super::FileHasher;
 use super::Hashing;
 use super::UNIT_BYTES;
 use super::UnitHashes;
-use super::buffer::Buffer;
-use super::buffer::BufferPool;
 use super::checkpoint::Checkpoints;
 use super::local::UnitFailed;
 use super::nonzero_runs;
@@ -133,7 +133,6 @@ pub async fn receive_file<T: DomainFile>(
         unit: done.offset / UNIT_BYTES as u64,
         filling: None,
         pipeline: Pipeline::new(receiving.threads),
-        pool: BufferPool::default(),
         hasher: FileHasher::resume(hashing, &done)?,
         checkpoints: Checkpoints::new(ports, done.data_bytes),
         has_marks: false,
@@ -227,7 +226,6 @@ struct UnitWriter<'p, T> {
     unit: u64,
     filling: Option<UnitBuffer>,
     pipeline: Pipeline<Result<UnitHashes, UnitFailed>>,
-    pool: BufferPool,
     hasher: FileHasher,
     checkpoints: Checkpoints<'p>,
     /// A stream with marks has its checkpoints only at marks.
@@ -319,8 +317,7 @@ impl<T: DomainFile> UnitWriter<'_, T> {
             self.advance_to(index).await?;
             let start = usize::try_from(at % UNIT_BYTES as u64).unwrap_or(0);
             let (part, after) = rest.split_at(rest.len().min(UNIT_BYTES - start));
-            let pool = &self.pool;
-            let filling = self.filling.get_or_insert_with(|| UnitBuffer { buffer: pool.take(), data: Vec::new() });
+            let filling = self.filling.get_or_insert_with(|| UnitBuffer { buffer: Buffer::take(), data: Vec::new() });
             if let Some(room) = filling.buffer.bytes_mut().get_mut(start..start + part.len()) {
                 room.copy_from_slice(part);
             }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use sdm_proto::runtime::Buffer;
+
 use crate::driver::DomainFile;
 use crate::order::CancelFlag;
 use crate::order::Checksums;
@@ -19,7 +21,6 @@ use super::FileHasher;
 use super::Hashing;
 use super::UNIT_BYTES;
 use super::UnitHashes;
-use super::buffer::BufferPool;
 use super::is_zero;
 use super::local::read_unit;
 use super::pipeline::Pipeline;
@@ -78,7 +79,6 @@ pub async fn send_file<S: DomainFile>(
     let hasher = FileHasher::resume(hashing, &done)?;
     let mut units = Units::new(source.clone(), file_bytes, done.offset..file_bytes, hashing.blake3)?;
     let mut pipeline = Pipeline::new(sending.threads);
-    let pool = BufferPool::default();
     let digest_only = sending.verification.digest_only;
     let mut stream = PieceStream::open(outgoing, ports.cancel, sending.ordinal, hashing, digest_only).await?;
     (stream.hasher, stream.position) = (hasher, done.offset);
@@ -90,8 +90,8 @@ pub async fn send_file<S: DomainFile>(
                 return Err(CopyError::Cancelled);
             }
             let Some(unit) = units.next(|_| Ok(()))? else { break };
-            let (source, pool) = (source.clone(), pool.clone());
-            pipeline.push(move || read_piece(source.as_ref(), &pool, unit, hashing));
+            let source = source.clone();
+            pipeline.push(move || read_piece(source.as_ref(), unit, hashing));
         }
         let Some(read) = pipeline.next().await? else { break };
         let end = stream.send_unit(read?).await?;
@@ -126,16 +126,11 @@ impl ReadUnit {
     }
 }
 
-fn read_piece<S: DomainFile>(
-    source: &S,
-    pool: &BufferPool,
-    unit: Unit,
-    hashing: Hashing,
-) -> Result<ReadUnit, CopyError> {
+fn read_piece<S: DomainFile>(source: &S, unit: Unit, hashing: Hashing) -> Result<ReadUnit, CopyError> {
     if unit.data.is_empty() {
         return Ok(ReadUnit::hole(unit.index, hashing));
     }
-    let mut buffer = pool.take();
+    let mut buffer = Buffer::take();
     read_unit(source, buffer.bytes_mut(), &unit)?;
     let all = buffer.bytes().get(..unit.length).unwrap_or_default();
     let hashes = hashing.unit(unit.index, all);

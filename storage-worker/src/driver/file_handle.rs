@@ -26,6 +26,7 @@ use super::file::call;
 use super::file::entry_stat;
 use super::image_lock;
 use super::lock_holders::holders_text;
+use super::nfs_mount::server_of;
 
 #[derive(Debug)]
 pub struct FileHandle {
@@ -209,6 +210,32 @@ impl DomainFile for FileHandle {
             Err(error) if cannot_clone(&error) => Ok(false),
             answer => answer.map(|()| true),
         }
+    }
+
+    fn copy_on_server(&self, source: &Self, range: Range<u64>) -> Result<bool, StorageError> {
+        if range.is_empty() {
+            let server = server_of(self.buffered.as_fd());
+            return Ok(server.is_some() && server == server_of(source.buffered.as_fd()));
+        }
+        let mut at = range.start;
+        while at < range.end {
+            let length = usize::try_from(range.end - at).unwrap_or(usize::MAX);
+            let copied = call("storage.write", &self.name, || {
+                rustix::fs::copy_file_range(
+                    &source.buffered,
+                    Some(&mut { at }),
+                    &self.buffered,
+                    Some(&mut { at }),
+                    length,
+                )
+            });
+            match copied {
+                Err(error) if cannot_clone(&error) => return Ok(false),
+                Ok(0) => return Ok(false),
+                copied => at += copied? as u64,
+            }
+        }
+        Ok(true)
     }
 
     fn begin_sync(&self) {

@@ -3,7 +3,8 @@
 //! A driver is opened on one directory and reaches everything below it by a validated [`EntryPath`]. It never follows a
 //! link out, and knows nothing of domains, placements or formats.
 //!
-//! - `file`, `file_handle`: the real driver, for local and NFS directories, with `clone_range` and `shared_sync`.
+//! - `file`, `file_handle`: the real driver, for local and NFS directories, with `clone_range`, `nfs_mount` and
+//!   `shared_sync`.
 //! - `image_lock`, `lock_holders`: QEMU's image locks.
 //! - `simulated`, `simulated_tree`: [`SimulatedStorage`], which loses unsynced data in a crash.
 //! - `entry_path`, `error`: shared types.
@@ -27,6 +28,7 @@ mod file;
 mod file_handle;
 mod image_lock;
 mod lock_holders;
+mod nfs_mount;
 mod shared_sync;
 mod simulated;
 mod simulated_tree;
@@ -143,6 +145,12 @@ pub trait DomainFile: Send + Sync + 'static {
     /// Reflinks `length` bytes from `from` in `source` to `to` in this file. Returns `false`, having done nothing, if
     /// the file system cannot share that range.
     fn clone_from(&self, source: &Self, from: u64, length: u64, to: u64) -> Result<bool, StorageError>;
+
+    /// Has an NFS 4.2 server copy a range of `source` to the same range of this file. Returns `false` if the files are
+    /// not on one such server, or if it refuses. An empty range only tests the former.
+    fn copy_on_server(&self, _source: &Self, _range: Range<u64>) -> Result<bool, StorageError> {
+        Ok(false)
+    }
 
     /// Starts writeback, so that a later `sync` is quick. Best effort.
     fn begin_sync(&self);

@@ -196,7 +196,7 @@ impl From<CopyError> for OrderError {
             CopyError::OtherCheckpoint => not_resumed(&message),
             CopyError::SourceCut { .. } => failed(&error, "check which other programs write to the domain"),
             CopyError::SenderGone { .. } => failed(&error, "start the command again with the same request id"),
-            CopyError::ReceiverGone | CopyError::ThreadLost => failed(&error, ""),
+            CopyError::ReceiverGone | CopyError::ServerRefused | CopyError::ThreadLost => failed(&error, ""),
         }
     }
 }

@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use crate::copy::BufferPool;
 use crate::copy::Checkpoints;
 use crate::copy::CopyError;
 use crate::copy::CopyPorts;
@@ -46,12 +45,12 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
             "the target's backing chain differs from that of the flattened layers".to_owned(),
         ));
     }
-    let (layers, pool) = (chain.bytes(), BufferPool::default());
+    let layers = chain.bytes();
     let zeros = if backing.is_some() { Zeros::Zero } else { Zeros::Unallocated };
     let mut sources = SourceCheck::resume(layers.clone(), virtual_bytes, threads, ports)?;
     let stream = Stream::new(target.clone(), &chain, threads);
     let mut planner = Planner::new(chain, virtual_bytes).starting_at(ports.done.map_or(0, |done| done.offset));
-    let mut reading: Pipeline<Result<UnitRead, FlattenError>> = Pipeline::new(threads);
+    let mut reading: Pipeline<Result<UnitRead, FlattenError>> = Pipeline::on_all_cores(threads);
     let mut image = Image::new(stream, virtual_bytes, ports.done).await?;
     let mut checkpoints = Checkpoints::new(ports, image.stream.position());
     let mut is_planned = false;
@@ -64,8 +63,8 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
                 is_planned = true;
                 break;
             };
-            let (layers, pool) = (layers.clone(), pool.clone());
-            reading.push(move || read_unit(&layers, &pool, plan, zeros));
+            let layers = layers.clone();
+            reading.push(move || read_unit(&layers, plan, zeros));
         }
         let Some(read) = reading.next().await? else { break };
         let read = read?;

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::copy::BufferPool;
 use crate::copy::Checkpoints;
 use crate::copy::CopyError;
 use crate::copy::CopyPorts;
@@ -48,16 +47,16 @@ pub async fn flatten_to_raw<F: DomainFile>(
     let mut hasher = FileHasher::resume(hashing, &done)?;
     let mut planner = Planner::new(chain, bytes).starting_at(done.offset);
     let (mut checkpoints, mut data_bytes) = (Checkpoints::new(ports, done.data_bytes), done.data_bytes);
-    let (mut pipeline, pool) = (Pipeline::new(threads), BufferPool::default());
+    let mut pipeline = Pipeline::on_all_cores(threads);
     loop {
         while !pipeline.is_full() {
             if ports.cancel.is_set() {
                 return Err(CopyError::Cancelled.into());
             }
             let Some(plan) = planner.next_of_raw()? else { break };
-            let (layers, target, pool, sharing) = (layers.clone(), target.clone(), pool.clone(), sharing.clone());
+            let (layers, target, sharing) = (layers.clone(), target.clone(), sharing.clone());
             pipeline.push(move || {
-                let read = read_unit(&layers, &pool, plan, Zeros::Unallocated)?;
+                let read = read_unit(&layers, plan, Zeros::Unallocated)?;
                 write_unit(target.as_ref(), &layers, &read, &sharing)
                     .map_err(|error| FlattenError::target(error, bytes.saturating_sub(read.plan.start)))?;
                 Ok::<_, FlattenError>((read.hashes(hashing), read))

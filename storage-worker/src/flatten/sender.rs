@@ -5,7 +5,6 @@ use std::ops::Range;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use crate::copy::BufferPool;
 use crate::copy::CopyError;
 use crate::copy::Hashing;
 use crate::copy::PieceStream;
@@ -41,10 +40,10 @@ pub async fn send_flattened<F: DomainFile>(
     if chain.has_beneath() {
         return Err(FlattenError::Order("only a complete chain can be sent as an image".to_owned()));
     }
-    let (bytes, layers, pool) = (chain.virtual_bytes(), chain.bytes(), BufferPool::default());
+    let (bytes, layers) = (chain.virtual_bytes(), chain.bytes());
     let hashing = Hashing::of_file(bytes, chain.blake3);
     let mut sources = SourceCheck::new(layers.clone(), bytes, threads, ports);
-    let (mut planner, mut pipeline) = (Planner::new(chain, bytes), Pipeline::new(threads));
+    let (mut planner, mut pipeline) = (Planner::new(chain, bytes), Pipeline::on_all_cores(threads));
     let mut stream = PieceStream::open(outgoing, ports.cancel, ordinal, hashing, !hashing.blake3).await?;
     loop {
         while !pipeline.is_full() {
@@ -52,10 +51,9 @@ pub async fn send_flattened<F: DomainFile>(
                 return Err(CopyError::Cancelled.into());
             }
             let Some(plan) = planner.next_of_raw()? else { break };
-            let (layers, pool) = (layers.clone(), pool.clone());
-            pipeline.push(move || {
-                read_unit(&layers, &pool, plan, Zeros::Unallocated).map(|read| (read.hashes(hashing), read))
-            });
+            let layers = layers.clone();
+            pipeline
+                .push(move || read_unit(&layers, plan, Zeros::Unallocated).map(|read| (read.hashes(hashing), read)));
         }
         let Some(read) = pipeline.next().await? else { break };
         let (hashes, read) = read?;

@@ -12,7 +12,6 @@ use super::FlattenError;
 use super::FlattenPorts;
 use super::chain::LayerBytes;
 use super::units::UnitRead;
-use crate::copy::BufferPool;
 use crate::copy::CopyError;
 use crate::copy::CopyPorts;
 use crate::copy::Hashing;
@@ -29,7 +28,6 @@ pub(super) struct SourceCheck<'p, F> {
     layers: Arc<Vec<LayerBytes<F>>>,
     /// For each layer: the offset below which its file is hashed, and the hashes.
     hashed: Vec<(u64, DigestTree)>,
-    pool: BufferPool,
     threads: usize,
     ports: FlattenPorts<'p>,
     /// The flatten's progress, which is repeated as a heartbeat.
@@ -39,7 +37,7 @@ pub(super) struct SourceCheck<'p, F> {
 impl<'p, F: DomainFile> SourceCheck<'p, F> {
     pub fn new(layers: Arc<Vec<LayerBytes<F>>>, virtual_bytes: u64, threads: usize, ports: FlattenPorts<'p>) -> Self {
         let hashed = vec![Default::default(); layers.len()];
-        Self { layers, hashed, pool: BufferPool::default(), threads, ports, progress: (0, virtual_bytes) }
+        Self { layers, hashed, threads, ports, progress: (0, virtual_bytes) }
     }
 
     /// Like `new`, for a flatten that continues at `ports.done`.
@@ -95,7 +93,7 @@ impl<'p, F: DomainFile> SourceCheck<'p, F> {
                 (ports.progress)(done, total);
             };
             let hashing = Hashing::of_file(layer.file_bytes, false);
-            hash_range(&layer.file, hashing, range, threads, &self.pool, ports.cancel, take).await?;
+            hash_range(&layer.file, hashing, range, threads, ports.cancel, take).await?;
         }
         Ok(Some(hashed))
     }

@@ -4,13 +4,12 @@
 use sdm_proto::digest::DigestTree;
 use sdm_proto::digest::NodeHash;
 use sdm_proto::digest::hash_block;
+use sdm_proto::runtime::Buffer;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 
-use crate::copy::Buffer;
-use crate::copy::BufferPool;
 use crate::copy::CopyError;
 use crate::copy::Pipeline;
 use crate::copy::TreeHash;
@@ -110,7 +109,6 @@ pub(super) struct Stream<F> {
     target: Arc<F>,
     layers: Arc<Vec<LayerBytes<F>>>,
     sharing: Sharing,
-    pool: BufferPool,
     pipeline: Pipeline<Result<(u64, Option<UnitHash>), StorageError>>,
     digest: DigestTree,
     /// Set if BLAKE3 is computed.
@@ -123,13 +121,11 @@ pub(super) struct Stream<F> {
 
 impl<F: DomainFile> Stream<F> {
     pub fn new(target: Arc<F>, chain: &Chain<F>, threads: usize) -> Self {
-        let pool = BufferPool::default();
-        let filling = UnitBuffer { buffer: pool.take(), filled: 0, origins: Vec::new() };
+        let filling = UnitBuffer { buffer: Buffer::take(), filled: 0, origins: Vec::new() };
         Self {
             target,
             layers: chain.bytes(),
             sharing: Sharing::new(chain.may_share_blocks),
-            pool,
             pipeline: Pipeline::new(threads),
             digest: DigestTree::default(),
             tree: chain.blake3.then(|| TreeHash::new(ENDLESS)),
@@ -155,7 +151,7 @@ impl<F: DomainFile> Stream<F> {
 
     /// Reads the part of a unit that is before `end`. The header's cluster counts as zeros.
     fn read_back(&self, index: u64, end: u64) -> Result<UnitBuffer, CopyError> {
-        let (mut buffer, start) = (self.pool.take(), index * UNIT_BYTES as u64);
+        let (mut buffer, start) = (Buffer::take(), index * UNIT_BYTES as u64);
         let filled = usize::try_from(end - start).unwrap_or(UNIT_BYTES).min(UNIT_BYTES);
         let unit = buffer.bytes_mut().get_mut(..filled).unwrap_or_default();
         if self.target.read_at(unit, start).map_err(CopyError::Target)? < filled {
@@ -232,7 +228,7 @@ impl<F: DomainFile> Stream<F> {
     }
 
     async fn submit_unit(&mut self) -> Result<(), FlattenError> {
-        let next = UnitBuffer { buffer: self.pool.take(), filled: 0, origins: Vec::new() };
+        let next = UnitBuffer { buffer: Buffer::take(), filled: 0, origins: Vec::new() };
         let filling = std::mem::replace(&mut self.filling, next);
         let index = self.index;
         self.index += 1;
@@ -272,7 +268,7 @@ impl<F: DomainFile> Stream<F> {
     /// Writes the rest, and, when all else is durable, the header at the file's beginning.
     pub async fn finish(mut self, header: &[u8]) -> Result<Flattened, FlattenError> {
         let file_bytes = self.position();
-        let empty = UnitBuffer { buffer: self.pool.take(), filled: 0, origins: Vec::new() };
+        let empty = UnitBuffer { buffer: Buffer::take(), filled: 0, origins: Vec::new() };
         let last = std::mem::replace(&mut self.filling, empty);
         let (index, mut first) = match self.first.take() {
             Some(first) => {

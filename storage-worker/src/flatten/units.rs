@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use sdm_proto::runtime::Buffer;
+
 use crate::copy::BlockHashes;
-use crate::copy::Buffer;
-use crate::copy::BufferPool;
 use crate::copy::Hashing;
 use crate::copy::UNIT_BYTES;
 use crate::copy::UnitHashes;
@@ -84,11 +84,10 @@ pub(super) enum Zeros {
 /// Reads a unit. Runs on any thread.
 pub(super) fn read_unit<F: DomainFile>(
     layers: &Arc<Vec<LayerBytes<F>>>,
-    pool: &BufferPool,
     mut plan: UnitPlan,
     zeros: Zeros,
 ) -> Result<UnitRead, FlattenError> {
-    let mut buffer = pool.take();
+    let mut buffer = Buffer::take();
     let bytes = buffer.bytes_mut();
     let mut filled = 0;
     // The last run of compressed clusters that was read, and the number of the first read after it.
