@@ -194,6 +194,7 @@ impl Sample {
             lock_wait_ms: 300_000,
             spec,
             under: None,
+            limit: None,
         };
         self.apply(Command::Begin(begin));
         id

@@ -149,6 +149,8 @@ pub enum Reason {
     BadPlan,
     /// A preallocated qcow2 volume needs feature level 8 and upgraded workers.
     BadPreallocation,
+    /// The value is not a rate, or is below the lowest limit.
+    BadRate,
     /// The reason for the lock contains a control character.
     BadReason,
     /// A member cannot decode a worker's report.
@@ -369,6 +371,10 @@ pub enum Reason {
     IoError,
     /// A worker's operation failed with an I/O error.
     IoFailed,
+    /// The job has ended, or its transaction has no data left to move.
+    JobEnded,
+    /// No job has this id, transaction or disk.
+    JobNotFound,
     /// `--join` names the joining member's own address.
     JoinsItself,
     /// The label of the lock session is longer than the limit.
@@ -809,6 +815,8 @@ pub enum Reason {
     WorkerNameInUse,
     /// The worker does not exist.
     WorkerNotFound,
+    /// The worker runs a release that cannot pause or limit jobs.
+    WorkerTooOld,
     /// A member cannot connect to the worker.
     WorkerUnreachable,
     /// The caller and the server belong to different clusters.

@@ -50,6 +50,8 @@ pub enum TransferEvent<'a> {
         /// The size of the image in bytes, or 0 if it is unknown.
         total: u64,
     },
+    /// The pause or rate limit of the job, reported with each update of the transaction.
+    Throttle(Option<&'a v1::Throttle>),
     /// All bytes are transferred, and the worker is completing the transaction.
     Finishing,
     /// The watch of the transaction broke and continues at the next endpoint.
@@ -170,7 +172,10 @@ where
         streams.reconcile(&txn, &start);
         tokio::select! {
             Some(event) = events.next() => match event? {
-                TransactionEvent::Update(update) => txn = update.transaction.unwrap_or(txn),
+                TransactionEvent::Update(update) => {
+                    txn = update.transaction.unwrap_or(txn);
+                    observe(TransferEvent::Throttle(txn.throttle.as_ref()));
+                }
                 TransactionEvent::MemberLost { address, cause } => {
                     observe(TransferEvent::MemberLost { address: &address, cause: &cause });
                 }

@@ -122,7 +122,7 @@ mod tests {
     fn hello(nonce: &str) -> CheckedHello {
         let mut identity = identity("a");
         identity.process_nonce = nonce.to_owned();
-        CheckedHello { identity, cluster_id: String::new(), session: None }
+        CheckedHello { identity, cluster_id: String::new(), session: None, obeys_limits: true }
     }
 
     #[test]

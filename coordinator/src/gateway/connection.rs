@@ -34,6 +34,7 @@ use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::assignments::Assignment;
 use sdm_state::command::SessionRef;
+use sdm_state::feature_level::JOB_CONTROL_LEVEL;
 use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
 use std::collections::BTreeMap;
@@ -109,6 +110,8 @@ pub(super) struct Connection {
     /// The latest domain probes that are not proposed yet, and whether a proposal is in flight.
     domains: BTreeMap<DomainId, DomainProbe>,
     reporting_domains: bool,
+    /// Set until the cluster has been told that this worker cannot pause or limit jobs.
+    is_unreported_old: bool,
     /// Replies to send. They precede a changed set.
     answers: VecDeque<Out>,
     look_at_set: bool,
@@ -136,7 +139,12 @@ struct Closed(Option<Box<Outgoing>>);
 
 impl Connection {
     /// Starts the connection's task and returns the stream to the worker.
-    pub(super) fn start(core: Core, admitted: Admitted, inbound: Streaming<WorkerMessage>) -> Stream {
+    pub(super) fn start(
+        core: Core,
+        admitted: Admitted,
+        obeys_limits: bool,
+        inbound: Streaming<WorkerMessage>,
+    ) -> Stream {
         let (outgoing, stream) = mpsc::channel(OUTGOING_MAX);
         let mut applied = core.watch();
         // Entries applied since the admission count as changes.
@@ -153,6 +161,7 @@ impl Connection {
             pings: 0,
             domains: BTreeMap::new(),
             reporting_domains: false,
+            is_unreported_old: !obeys_limits,
             answers: VecDeque::from([Out::Welcome(admitted.welcome)]),
             look_at_set: true,
             sent_members: Vec::new(),
@@ -245,6 +254,7 @@ impl Connection {
             Event::Close(why) => return Err(self.over(why)),
         }
         self.begin_reports();
+        self.begin_old_worker();
         self.begin_domains();
         self.begin_closing();
         Ok(())
@@ -317,6 +327,20 @@ impl Connection {
             let delivery = deliver(self.core.clone(), command);
             self.underway.push(Box::pin(async move { Finished::Report { token, answer: delivery.await } }));
         }
+    }
+
+    /// Reports an old worker as soon as the feature level allows it. Its domains wait for that, so that a new session
+    /// gets no job that it cannot limit.
+    fn begin_old_worker(&mut self) {
+        if !self.is_unreported_old
+            || self.reporting_domains
+            || self.core.view().state.meta.feature_level < JOB_CONTROL_LEVEL
+        {
+            return;
+        }
+        (self.is_unreported_old, self.reporting_domains) = (false, true);
+        let delivery = deliver(self.core.clone(), Command::ReportOldWorker { session: self.session });
+        self.underway.push(Box::pin(async move { Finished::Domains(delivery.await) }));
     }
 
     /// Proposes the latest probe of each domain, one proposal at a time. Probes that the state already shows are

@@ -29,6 +29,7 @@ pub(super) struct CheckedHello {
     pub cluster_id: String,
     /// The session to resume.
     pub session: Option<SessionRef>,
+    pub obeys_limits: bool,
 }
 
 /// Waits for the hello and checks it.
@@ -91,7 +92,7 @@ fn check(hello: v1::Hello, caller: Option<&Caller>) -> Result<CheckedHello, Refu
         process_nonce: hello.process_nonce,
         version: hello.version,
     };
-    Ok(CheckedHello { identity, cluster_id: hello.cluster_id, session })
+    Ok(CheckedHello { identity, cluster_id: hello.cluster_id, session, obeys_limits: hello.obeys_limits })
 }
 
 fn check_address(address: &str) -> Result<(), Refusal> {
@@ -144,6 +145,7 @@ mod tests {
     fn hello() -> v1::Hello {
         let identity = identity("a");
         v1::Hello {
+            obeys_limits: true,
             worker_id: identity.id.to_string(),
             name: identity.name.to_string(),
             address: identity.address,

@@ -63,7 +63,8 @@ impl WorkerGatewayService for WorkerGateway {
         let caller = request.extensions().get::<Caller>().cloned();
         let mut inbound = request.into_inner();
         let hello = hello::first_message(&mut inbound, caller.as_ref()).await.map_err(|refusal| to_status(&refusal))?;
+        let obeys_limits = hello.obeys_limits;
         let admitted = admission::admit(&self.core, hello).await.map_err(|refusal| to_status(&refusal))?;
-        Ok(Response::new(Connection::start(self.core.clone(), admitted, inbound)))
+        Ok(Response::new(Connection::start(self.core.clone(), admitted, obeys_limits, inbound)))
     }
 }

@@ -14,6 +14,7 @@ use sdm_state::assignments::Order;
 use sdm_state::assignments::Target;
 use sdm_state::feature_level::DIGEST_LEVEL;
 use sdm_state::feature_level::RESUME_LEVEL;
+use sdm_state::job_control::Pace;
 use sdm_state::tables::catalog::Volume;
 
 pub(super) fn assignment(assignment: &Assignment, feature_level: u32) -> v1::Assignment {
@@ -22,6 +23,8 @@ pub(super) fn assignment(assignment: &Assignment, feature_level: u32) -> v1::Ass
         transaction_id: assignment.txn.to_string(),
         attempt: assignment.attempt,
         stop: assignment.stop,
+        paused: assignment.pace == Pace::Paused,
+        bytes_per_second: if let Pace::Limited(share) = assignment.pace { share.rate.0 } else { 0 },
         digest_only: feature_level >= DIGEST_LEVEL,
         keeps_checkpoints: feature_level >= RESUME_LEVEL,
         resume_point: assignment.resume_point.clone().into(),

@@ -5,6 +5,7 @@ use sdm_state::State;
 use sdm_state::space::DomainTotals;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::DomainState;
+use sdm_state::tables::throttle::Rate;
 
 pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_ms: u64) -> v1::Domain {
     let totals = totals.get(&domain.id).copied().unwrap_or_default();
@@ -34,6 +35,7 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
         created_by: domain.created_by.to_string(),
         retention_ms: state.retention_ms(domain.id),
         retention_is_own: domain.retention_ms.is_some(),
+        limit_bytes_per_second: Rate::to_wire(domain.limit),
         maintenance: maintenance(domain),
         projection_pending: domain.describing.is_some(),
     }

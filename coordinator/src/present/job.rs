@@ -1,50 +1,106 @@
-//! Converts a job to its API message.
+//! Converts a job, and its pause or rate limit, to API messages.
 
+use super::domain_word;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::tables::jobs::Job;
+use sdm_state::job_control::Pace;
+use sdm_state::job_control::Scope;
+use sdm_state::job_control::Share;
+use sdm_state::job_control::job_work;
+use sdm_state::tables::throttle::Rate;
+use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::Txn;
 
-/// `progress` is the live progress that the worker reported, if any.
-pub(crate) fn job(state: &State, job: &Job, progress: Option<v1::JobProgress>) -> v1::Job {
-    let txn = state.txns.get(&job.txn);
-    let attempt = job.work.attempt.as_ref();
-    let exports = txn.is_some_and(|txn| matches!(txn.spec, Spec::ExportDisk { .. } | Spec::ExportChain { .. }));
-    let word = match attempt {
-        None => "unassigned",
-        Some(attempt) if attempt.peer_deadline_ms > 0 && exports => "waiting for reader",
-        Some(attempt) if attempt.peer_deadline_ms > 0 => "waiting for sender",
-        Some(_) => "running",
+/// The job of a transaction in any phase. `progress` is the live progress that the worker reported, if any.
+pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, mut progress: Option<v1::JobProgress>) -> v1::Job {
+    let row = txn.job.and_then(|id| state.jobs.get(&id));
+    let work = job_work(state, txn);
+    let attempt = work.and_then(|work| work.attempt.as_ref());
+    if let (Some(progress), Pace::Paused) = (&mut progress, pace) {
+        // The worker's average changes only with progress.
+        progress.bytes_per_second = 0;
+    }
+    let (total_bytes, checkpoint_bytes) = match &txn.phase {
+        Phase::Committed(outcome) => (outcome.bytes, outcome.bytes),
+        _ => (
+            row.map(|row| row.total_bytes).or(progress.as_ref().map(|live| live.total_bytes)).unwrap_or(0),
+            attempt.map_or(0, |attempt| attempt.checkpoint_bytes),
+        ),
     };
     v1::Job {
-        id: job.id.to_string(),
-        transaction_id: job.txn.to_string(),
-        kind: txn.map(|txn| txn.spec.kind().to_owned()).unwrap_or_default(),
-        state: word.to_owned(),
+        id: txn.job_id().unwrap_or_default().to_string(),
+        transaction_id: txn.id.to_string(),
+        kind: txn.spec.kind().to_owned(),
+        state: state_word(state, txn, pace).to_owned(),
         worker: attempt.map(|attempt| state.worker_label(attempt.worker)).unwrap_or_default(),
         source_worker: attempt
             .and_then(|attempt| attempt.source_worker)
             .map(|id| state.worker_label(id))
             .unwrap_or_default(),
-        attempt: attempt.map_or(job.work.attempts, |attempt| attempt.number),
+        attempt: work.map_or(txn.attempts, |work| work.attempts),
         token: attempt.map(|attempt| attempt.token.to_string()).unwrap_or_default(),
-        total_bytes: job.total_bytes,
-        checkpoint_bytes: attempt.map_or(0, |attempt| attempt.checkpoint_bytes),
-        reserved_bytes: job.reserved_bytes,
-        retry_at_ms: if attempt.is_some() { 0 } else { job.work.retry_at_ms },
-        last_error: job.work.last_error.clone().unwrap_or_default().into(),
+        total_bytes,
+        checkpoint_bytes,
+        reserved_bytes: row.map_or(0, |row| row.reserved_bytes),
+        retry_at_ms: work.filter(|_| attempt.is_none()).map_or(0, |work| work.retry_at_ms),
+        last_error: work.map_or(&txn.last_error, |work| &work.last_error).clone().unwrap_or_default().into(),
         progress,
-        summary: txn.map(|txn| txn.summary.clone()).unwrap_or_default().into(),
+        summary: txn.summary.to_string(),
+        throttle: throttle(state, txn, pace),
     }
+}
+
+pub(crate) fn state_word(state: &State, txn: &Txn, pace: Pace) -> &'static str {
+    let exports = matches!(txn.spec, Spec::ExportDisk { .. } | Spec::ExportChain { .. });
+    match job_work(state, txn).map(|work| work.attempt.as_ref()) {
+        _ if pace == Pace::Paused => "paused",
+        None if matches!(txn.phase, Phase::Waiting { .. }) => "waiting for locks",
+        None => txn.phase.word(),
+        Some(None) => "unassigned",
+        Some(Some(attempt)) if attempt.queued => "queued",
+        Some(Some(attempt)) if attempt.peer_deadline_ms > 0 && exports => "waiting for reader",
+        Some(Some(attempt)) if attempt.peer_deadline_ms > 0 => "waiting for sender",
+        Some(Some(_)) => "running",
+    }
+}
+
+pub(super) fn throttle(state: &State, txn: &Txn, pace: Pace) -> Option<v1::Throttle> {
+    let own = v1::Throttle { limit_bytes_per_second: Rate::to_wire(txn.limit), ..Default::default() };
+    Some(match pace {
+        Pace::Full => return None,
+        Pace::Paused => v1::Throttle { paused: true, description: "paused".to_owned(), ..own },
+        Pace::Limited(Share { rate, scope }) => {
+            let shared = |noun: &str, name: String| (format!("{noun}/{name}"), format!(" by {noun} {name}"));
+            let (limited_by, by) = match scope {
+                Scope::Job(_) => ("job".to_owned(), String::new()),
+                Scope::Worker(id) => shared("worker", state.worker_label(id)),
+                Scope::Domain(id) => shared("domain", domain_word(state, id)),
+            };
+            let description = format!("limited to {rate}{by}");
+            v1::Throttle { allowed_bytes_per_second: rate.0, limited_by, description, ..own }
+        }
+        Pace::IgnoredBy(worker) => {
+            let ignored_by = state.worker_label(worker);
+            let what = if txn.paused { "paused" } else { "limited" };
+            let description = format!("not {what}, because worker {ignored_by} needs an upgrade");
+            v1::Throttle { ignored_by, description, ..own }
+        }
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::test_state::Sample;
+    use sdm_state::Command;
+    use sdm_state::command::SessionRef;
+    use sdm_state::job_control::Paces;
+    use sdm_state::tables::throttle::ThrottleChange;
 
     fn only(sample: &Sample) -> v1::Job {
-        job(&sample.state, sample.only_job(), None)
+        let txn = sample.state.txns.get(&sample.only_job().txn).unwrap();
+        job(&sample.state, txn, Paces::new(&sample.state).of(txn), None)
     }
 
     #[test]
@@ -68,5 +124,18 @@ mod tests {
         assert_eq!(only(&sample).state, "waiting for sender");
         sample.connect_peer();
         assert_eq!(only(&sample).state, "running");
+    }
+
+    #[test]
+    fn a_job_on_an_old_worker_is_not_shown_as_paused() {
+        let mut sample = Sample::with_disk();
+        let txn = sample.begin_move("web-01", "nfs2");
+        sample.begin(Spec::Throttle(ThrottleChange::PauseJob { txn }));
+        assert_eq!(only(&sample).state, "paused");
+        let id = sample.worker("a").session.unwrap();
+        sample.apply(Command::ReportOldWorker { session: SessionRef { id, epoch: id } });
+        let shown = only(&sample);
+        let throttle = shown.throttle.unwrap();
+        assert_eq!((shown.state.as_str(), throttle.paused, throttle.ignored_by.as_str()), ("running", false, "a"));
     }
 }

@@ -30,6 +30,7 @@ pub(crate) use garbage::collection_plan;
 pub(crate) use garbage::garbage;
 pub(crate) use garbage::state_word as garbage_state;
 pub(crate) use job::job;
+pub(crate) use job::state_word as job_state;
 pub(crate) use lock::holder;
 pub(crate) use lock::lock;
 pub(crate) use lock::state_word as lock_state;

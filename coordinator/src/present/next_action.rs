@@ -4,6 +4,8 @@
 use super::transaction::current_work;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::job_control::Pace;
+use sdm_state::job_control::Paces;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::work::Attempt;
@@ -63,6 +65,18 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
         },
         Phase::Committed(_) | Phase::Aborted(_) | Phase::Refused(_) => return None,
     };
+    if txn.paused && Paces::new(state).of(txn) == Pace::Paused {
+        commands.insert(0, suggest("continue the job", format!("sdm job resume {}", txn.job_id().unwrap_or_default())));
+        // The other states need someone else to act as well.
+        if matches!(standing.state.as_str(), "running" | "queued" | "unassigned") {
+            standing = v1::Standing {
+                state: "paused".to_owned(),
+                owner_kind: "operator".to_owned(),
+                awaits: "a request to resume the job, which keeps its locks until then".to_owned(),
+                ..Default::default()
+            };
+        }
+    }
     if let Some(work) = current_work(state, txn) {
         standing.attempt = work.attempts;
         standing.attempts_max = settings.attempts_max;
@@ -183,13 +197,17 @@ fn running(state: &State, txn: &Txn, attempt: &Attempt) -> NextAction {
         return (standing, commands);
     }
     let hang = state.hang_deadline_ms(owner, attempt);
+    let (word, awaits) = match attempt.queued {
+        true => ("queued", format!("the end of earlier work, because worker {worker} or its source has no room")),
+        false => ("running", format!("a report from worker {worker} that attempt {} is complete", attempt.number)),
+    };
     let standing = v1::Standing {
-        state: "running".to_owned(),
+        state: word.to_owned(),
         owner_kind: "worker".to_owned(),
         owner: worker.clone(),
         deadline_ms: hang.unwrap_or(0),
         at_deadline: if hang.is_some() { "the attempt is abandoned and a new one starts" } else { "" }.to_owned(),
-        awaits: format!("a report from worker {worker} that attempt {} is complete", attempt.number),
+        awaits,
         ..Default::default()
     };
     (standing, commands)

@@ -75,6 +75,7 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
     let again = if attempt.number > 1 { format!(" (attempt {})", attempt.number) } else { String::new() };
     let durable = current_job(state, txn).map(|job| durable(job, attempt)).unwrap_or_default();
     let what = match &txn.spec {
+        _ if attempt.queued => format!("queued behind other work for worker {worker}"),
         _ if attempt.peer_deadline_ms > 0 => {
             let left = seconds_until(state, attempt.peer_deadline_ms);
             let other = match &txn.spec {
@@ -141,6 +142,8 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
     } else if let Some((worker, checkpoint)) = state.awaited_worker(work).zip(work.checkpoint.as_ref()) {
         let seconds = seconds_until(state, checkpoint.awaited_until_ms);
         format!("waiting up to {seconds} s for worker {}, which can resume the copy", state.worker_label(worker))
+    } else if txn.paused {
+        "no timeout while paused".to_owned()
     } else {
         let until = work.unassigned_since_ms.saturating_add(state.meta.settings.unassigned_max_ms);
         format!("times out in {} s", seconds_until(state, until))

@@ -5,6 +5,8 @@ use super::hex;
 use super::phase_text;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::job_control::Paces;
+use sdm_state::job_control::job_work;
 use sdm_state::tables::jobs::Job;
 use sdm_state::tables::txn::Event;
 use sdm_state::tables::txn::Outcome;
@@ -32,13 +34,18 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         Phase::Committed(outcome) => Some(present_outcome(outcome)),
         _ => None,
     };
+    let throttle = super::job::throttle(state, txn, Paces::new(state).of(txn));
+    let phase_reason = match &throttle {
+        Some(throttle) => format!("{}; {}", throttle.description, phase_text::of(state, txn)),
+        None => phase_text::of(state, txn),
+    };
     v1::Transaction {
         id: txn.id.to_string(),
         kind: txn.spec.kind().to_owned(),
         initiator: txn.initiator.clone(),
         reason: txn.reason.clone(),
         phase: txn.phase_name().to_owned(),
-        phase_reason: phase_text::of(state, txn),
+        phase_reason,
         began_ms: txn.began_ms,
         began_unix_ms: txn.began_unix_ms,
         finished_ms: txn.finished_ms,
@@ -51,13 +58,14 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         attempts: work.map_or(txn.attempts, |work| work.attempts),
         refusal,
         outcome,
-        transfer: attempt.and_then(|attempt| transfer(state, txn, attempt)),
+        transfer: work.and_then(Work::sent_attempt).and_then(|attempt| transfer(state, txn, attempt)),
         history: Vec::new(),
         revision: txn.changed_index,
         summary: txn.summary.to_string(),
-        job_id: job.map(|job| job.id.to_string()).unwrap_or_default(),
+        job_id: job_work(state, txn).and(txn.job_id()).map(|id| id.to_string()).unwrap_or_default(),
         standing: super::next_action(state, txn),
         under_token: txn.under.map(|token| token.to_string()).unwrap_or_default(),
+        throttle,
     }
 }
 
@@ -118,8 +126,8 @@ fn deadline_ms(state: &State, txn: &Txn, work: Option<&Work>) -> u64 {
     match (&txn.phase, work) {
         (Phase::Waiting { deadline_ms }, _) => *deadline_ms,
         (Phase::Running, Some(Work { attempt: Some(attempt), .. })) => attempt.peer_deadline_ms,
-        // Work that is pinned to a host has no timeout.
-        (Phase::Running, Some(work)) if work.pinned.is_some() => 0,
+        // Work that is pinned to a host or paused has no timeout.
+        (Phase::Running, Some(work)) if work.pinned.is_some() || txn.paused => 0,
         (Phase::Running, Some(work)) => work.unassigned_since_ms.saturating_add(state.meta.settings.unassigned_max_ms),
         _ => 0,
     }

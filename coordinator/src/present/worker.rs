@@ -4,6 +4,7 @@ use super::attachment;
 use super::domain_word;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::workers::Worker;
 
 /// The most attachments and transactions listed per worker, so that a thousand workers fit into one message.
@@ -52,6 +53,8 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
                 reason: down.reason.clone(),
             }
         }),
+        limit_bytes_per_second: Rate::to_wire(worker.limit),
+        ignores_limits: worker.ignores_limits,
         fencing_transactions: fencing.collect(),
         attachments: state.attachments_at(identity.id).take(SHOWN_MAX).map(|row| attachment(state, row)).collect(),
     }

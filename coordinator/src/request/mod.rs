@@ -2,11 +2,12 @@
 //!
 //! - `call`: the deadline, reads and proposals of one unary call.
 //! - `mutation`: request ids, idempotent retries and dry runs.
-//! - `resolve`: looks up names and ids.
+//! - `resolve`, `job_lookup`: look up names and ids.
 //! - `page`: pagination.
 //! - `measure`, `progress`, `worker_call`: direct calls to workers.
 
 pub(crate) mod call;
+pub(crate) mod job_lookup;
 pub(crate) mod measure;
 pub(crate) mod mutation;
 pub(crate) mod page;

@@ -17,6 +17,7 @@ use sdm_state::State;
 use sdm_state::command::Begin;
 use sdm_state::command::SessionRef;
 use sdm_state::command::Under;
+use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 
@@ -36,8 +37,8 @@ const LATE_COPY_MAX_MS: u64 = 10 * 60_000;
 const INITIATOR_BYTES_MAX: usize = 256;
 const REASON_BYTES_MAX: usize = 1024;
 
-/// Detects the reuse of a request id for a different request. It excludes the initiator and the lock wait, so a retry
-/// may change those.
+/// Detects the reuse of a request id for a different request. It excludes the initiator, the lock wait and the rate
+/// limit, so a retry may change those.
 pub(crate) struct RequestHash(blake3::Hasher);
 
 impl RequestHash {
@@ -75,6 +76,7 @@ pub(crate) struct Mutation {
     under: Option<Under>,
     /// The cluster that granted the `under` lock, if the caller named it.
     granted_by: String,
+    limit: Option<Rate>,
 }
 
 /// The result of a mutation: the transaction, or the plan of a dry run.
@@ -104,7 +106,8 @@ impl Mutation {
         let (initiator, reason, dry_run) = (header.initiator, header.reason, header.dry_run);
         let granted_by = header.under.as_ref().map(|under| under.cluster_id.clone()).unwrap_or_default();
         let under = header.under.map(under_of).transpose()?;
-        Ok(Self { id, request_hash: hash.finish(), initiator, reason, lock_wait_ms, dry_run, under, granted_by })
+        let (request_hash, limit) = (hash.finish(), Rate::from_wire(header.limit_bytes_per_second));
+        Ok(Self { id, request_hash, initiator, reason, lock_wait_ms, dry_run, under, granted_by, limit })
     }
 
     /// Begins the transaction, or finds the one with the request's id, and returns its current state. A dry run returns
@@ -124,7 +127,8 @@ impl Mutation {
         refuse_foreign_lock(state, self.under.is_some(), &self.granted_by)?;
         let spec = resolve(state)?;
         if self.dry_run {
-            let plan = state.dry_run(&spec, self.under)?;
+            let plan = state.dry_run_limited(&spec, self.under, self.limit)?;
+            state.check_feature_level(&Command::Begin(self.command(state, id, spec)))?;
             return Ok(MutationResult { transaction: None, plan: Some(present::dry_run(state, plan)) });
         }
         measure::before_transaction(core, state, &spec, self.under).await;
@@ -196,6 +200,7 @@ impl Mutation {
             lock_wait_ms: self.lock_wait_ms,
             spec,
             under: self.under,
+            limit: self.limit,
         }
     }
 

@@ -16,6 +16,8 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::worker_service_server::WorkerService;
+use sdm_state::tables::throttle::Rate;
+use sdm_state::tables::throttle::ThrottleChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::workers::Worker;
 use sdm_state::tables::workers::WorkerChange;
@@ -67,6 +69,17 @@ impl WorkerApi {
         mutation.begin(&self.core, resolve).await
     }
 
+    async fn limit(&self, request: v1::LimitWorkerRequest) -> Result<v1::LimitWorkerResponse, Refusal> {
+        let rate = request.limit_bytes_per_second;
+        let hash = RequestHash::of("worker-limit").text("worker", &request.worker).number("limit", rate);
+        let begun = Mutation::parse(request.header, hash)?.begin(&self.core, |state| {
+            let worker = resolve::worker(state, &request.worker)?.identity.id;
+            Ok(Spec::Throttle(ThrottleChange::LimitWorker { worker, limit: Rate::from_wire(rate) }))
+        });
+        let MutationResult { transaction, plan } = begun.await?;
+        Ok(v1::LimitWorkerResponse { transaction, plan })
+    }
+
     async fn confirm_down(
         &self,
         request: v1::ConfirmWorkerDownRequest,
@@ -103,6 +116,13 @@ impl WorkerService for WorkerApi {
         request: Request<v1::ListWorkersRequest>,
     ) -> Result<Response<v1::ListWorkersResponse>, Status> {
         answer(self.list(request.into_inner()).await)
+    }
+
+    async fn limit_worker(
+        &self,
+        request: Request<v1::LimitWorkerRequest>,
+    ) -> Result<Response<v1::LimitWorkerResponse>, Status> {
+        answer(self.limit(request.into_inner()).await)
     }
 
     async fn get_worker(

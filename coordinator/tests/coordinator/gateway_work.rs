@@ -125,3 +125,26 @@ async fn a_worker_gets_the_same_work_again_over_a_new_stream() {
     let mut worker = Scripted::connect(&stage, hello("a")).await.unwrap();
     assert_eq!(worker.only_assignment().await, before);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_on_a_worker_of_the_first_release_cannot_be_paused() {
+    let stage = Stage::open().await;
+    let mut old = hello("a");
+    old.obeys_limits = false;
+    let mut worker = Scripted::connect(&stage, old).await.unwrap();
+    furnish(&stage, &mut worker).await;
+    let request = v1::MoveDiskRequest { header: None, disk: "web-01".into(), to_domain: "nfs2".into() };
+    stage.disks().move_disk(request).await.unwrap();
+    let pause = v1::PauseJobRequest { header: None, job: "web-01".into() };
+    let refusal = sdm_proto::status::from_status(&stage.jobs().pause_job(pause).await.unwrap_err());
+    assert_eq!(refusal.reason, "WORKER_TOO_OLD");
+
+    let limit = v1::LimitDomainRequest { header: None, domain: "nfs2".into(), limit_bytes_per_second: 1 << 20 };
+    stage.domains().limit_domain(limit).await.unwrap();
+    let job = stage.jobs().get_job(v1::GetJobRequest { job: "web-01".into() }).await.unwrap().into_inner().job.unwrap();
+    let throttle = job.throttle.unwrap();
+    assert_eq!(
+        (job.state.as_str(), throttle.ignored_by.as_str(), throttle.allowed_bytes_per_second),
+        ("running", "a", 0)
+    );
+}

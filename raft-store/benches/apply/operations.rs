@@ -154,6 +154,7 @@ impl Operations {
             lock_wait_ms: 0,
             spec,
             under: None,
+            limit: None,
         };
         self.timed(name, Command::Begin(begin));
         id

@@ -3,6 +3,9 @@
 
 use crate::apply::hashed_volume;
 use crate::apply::repaired_volume;
+use crate::job_control::Pace;
+use crate::job_control::Paces;
+use crate::job_control::job_of;
 use crate::state::State;
 use crate::tables::catalog::Volume;
 use crate::tables::domain_catalog::DomainCatalog;
@@ -31,6 +34,8 @@ pub struct Assignment {
     pub stop: bool,
     /// Where an earlier attempt stopped; empty if this attempt starts from the beginning.
     pub resume_point: Vec<u8>,
+    /// It can change while the attempt runs.
+    pub pace: Pace,
     pub order: Order,
 }
 
@@ -258,7 +263,9 @@ impl State {
     /// Up to `most` assignments of the worker, in token order.
     #[must_use]
     pub fn assignments(&self, worker: WorkerId, most: usize) -> Vec<Assignment> {
-        self.attempts_of(worker).filter_map(|(_, owner)| self.assignment(worker, owner)).take(most).collect()
+        let paces = Paces::new(self);
+        let sent = self.attempts_of(worker).filter_map(|(_, owner)| self.assignment(worker, owner, &paces));
+        sent.take(most.min(self.sent_to(worker))).collect()
     }
 
     /// The domains whose path the worker owns, which it must probe.
@@ -290,8 +297,8 @@ impl State {
         })
     }
 
-    fn assignment(&self, worker: WorkerId, owner: Owner) -> Option<Assignment> {
-        let attempt = self.work_of(owner)?.attempt.as_ref()?;
+    fn assignment(&self, worker: WorkerId, owner: Owner, paces: &Paces<'_>) -> Option<Assignment> {
+        let attempt = self.work_of(owner)?.sent_attempt()?;
         let (txn, order) = match owner {
             Owner::Step(txn) => (txn, self.step_order(txn, attempt)?),
             Owner::Job(job) => (self.jobs.get(&job)?.txn, self.job_order(worker, job, attempt)?),
@@ -303,7 +310,8 @@ impl State {
         let earlier = self.work_of(owner)?.checkpoint.as_ref().filter(|checkpoint| checkpoint.token != attempt.token);
         let resume_point = earlier.filter(|_| worker == attempt.worker).map(|from| from.resume_point.clone());
         let resume_point = resume_point.unwrap_or_default();
-        Some(Assignment { token: attempt.token, txn, attempt: attempt.number, stop, resume_point, order })
+        let pace = job_of(self, owner).map(|txn| paces.of(txn)).unwrap_or_default();
+        Some(Assignment { token: attempt.token, txn, attempt: attempt.number, stop, pace, resume_point, order })
     }
 
     fn step_order(&self, txn: TxnId, attempt: &Attempt) -> Option<Order> {

@@ -6,6 +6,7 @@ use crate::tables::locks::Resource;
 use crate::tables::members::AnnouncedMember;
 use crate::tables::restore::Reconcile;
 use crate::tables::settings::Settings;
+use crate::tables::throttle::Rate;
 use crate::tables::txn::Spec;
 use crate::tables::work::Report;
 use crate::tables::workers::DomainReport;
@@ -103,6 +104,9 @@ pub enum Command {
     Reconcile(Reconcile),
     /// Records the sizes that a worker found for leaves that guests write or have written.
     RecordMeasurements { measurements: Vec<Measurement> },
+    /// A member reports that this session's worker cannot pause or limit jobs. The worker's identity cannot say so,
+    /// because a session may be older than the feature level.
+    ReportOldWorker { session: SessionRef },
 }
 
 /// The bootstrap parameters of a cluster.
@@ -208,6 +212,9 @@ pub struct Begin {
     /// The client's lock under which it is to run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub under: Option<Under>,
+    /// The rate limit of its job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<Rate>,
 }
 
 impl Command {
@@ -240,6 +247,7 @@ impl Command {
             Self::Collect { .. } => "collect",
             Self::Reconcile(_) => "reconcile",
             Self::RecordMeasurements { .. } => "record-measurements",
+            Self::ReportOldWorker { .. } => "report-old-worker",
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::tables::locks::LockSet;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Owner;
 use crate::tables::locks::Resource;
+use crate::tables::throttle::Rate;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
@@ -53,11 +54,21 @@ impl State {
     /// # Errors
     /// Returns the refusal that `Begin` would get, except that lock conflicts are reported in the result.
     pub fn dry_run(&self, spec: &Spec, under: Option<Under>) -> Result<PlanShown, Refusal> {
+        self.dry_run_limited(spec, under, None)
+    }
+
+    /// Like [`Self::dry_run`], for an operation that starts with a rate limit.
+    pub fn dry_run_limited(
+        &self,
+        spec: &Spec,
+        under: Option<Under>,
+        limit: Option<Rate>,
+    ) -> Result<PlanShown, Refusal> {
         self.refuse_suspended()?;
         // The lock that the operation would run under does not block it.
         let own_lock = under.and_then(|under| self.lock_of_token(&under).ok()).map(|lock| lock.id);
         let plan = self.plan_admitted(spec, own_lock)?;
-        let drafts: Vec<Txn> = (0..self.stages(spec)).map(|stage| self.draft(spec, stage)).collect();
+        let drafts: Vec<Txn> = (0..self.stages(spec)).map(|stage| Txn { limit, ..self.draft(spec, stage) }).collect();
         for draft in &drafts {
             self.check_start(draft)?;
         }
@@ -78,7 +89,8 @@ impl State {
         if let Spec::Domain(DomainChange::Forget { domain }) = spec {
             waits_for = self.lock_blockers_except(&asked, &self.ending_with_domain(*domain));
         }
-        let (steps, placements, log_entries) = self.shown_work(spec, &drafts);
+        let (mut steps, placements, log_entries) = self.shown_work(spec, &drafts);
+        steps.extend(limit.map(|rate| format!("limit the job to {rate}")));
         let warnings = self.shown_warnings(spec, &placements);
         let (summary, objects, locks) = (plan.summary, plan.objects, plan.locks);
         Ok(PlanShown { summary, objects, locks, steps, placements, log_entries, waits_for, warnings })
@@ -155,7 +167,7 @@ impl State {
                 let built: Vec<Blueprint> = drafts.iter().filter_map(|draft| self.blueprint(draft)).collect();
                 (self.merge_steps(*disk, *volume), built.iter().map(placement_shown).collect(), 3)
             }
-            Spec::Garbage(_) | Spec::Attachment(_) | Spec::Worker(_) => (Vec::new(), Vec::new(), 1),
+            Spec::Garbage(_) | Spec::Attachment(_) | Spec::Worker(_) | Spec::Throttle(_) => (Vec::new(), Vec::new(), 1),
             Spec::Domain(DomainChange::Forget { domain }) => (self.describe_forget(*domain), Vec::new(), 1),
             Spec::Domain(change) => (domain_steps(change), Vec::new(), if change.has_step() { 2 } else { 1 }),
             _ => {
@@ -179,6 +191,7 @@ impl State {
             lock_wait_ms: 0,
             under: None,
             spec: spec.clone(),
+            limit: None,
         };
         Txn { stage, marker: self.marker(begin.id, spec, stage), ..self.new_txn(&begin) }
     }

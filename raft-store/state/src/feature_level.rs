@@ -29,6 +29,9 @@ pub const STREAM_IMPORT_LEVEL: u32 = 8;
 /// The level from which an attempt resumes the copy of an earlier one.
 pub const RESUME_LEVEL: u32 = 8;
 
+/// The level from which jobs can be paused and limited, and attempts queue at a full worker.
+pub const JOB_CONTROL_LEVEL: u32 = 8;
+
 impl Command {
     /// The lowest feature level that accepts this command.
     #[must_use]
@@ -37,6 +40,8 @@ impl Command {
             Self::Reconcile(Reconcile::AdoptDisk(_)) | Self::RecordMeasurements { .. } => GUEST_DATA_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::AcceptVolume { .. }) => GUEST_DATA_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::ImportDisk { file_size: 0, .. }) => STREAM_IMPORT_LEVEL,
+            Self::Begin(begin) if begin.limit.is_some() || matches!(begin.spec, Spec::Throttle(_)) => JOB_CONTROL_LEVEL,
+            Self::ReportOldWorker { .. } => JOB_CONTROL_LEVEL,
             _ => FEATURE_LEVEL_MIN,
         }
     }

@@ -4,6 +4,7 @@
 //! - `state`, `tables`, `index`: the rows and the indexes derived from them.
 //! - `command`, `reply`, `apply`: the input, the output and the state machine.
 //! - `plan`, `assignments`: planned work, and the orders for workers.
+//! - `job_control`: which jobs are paused, and how limits are divided among the others.
 //! - `measurement`, `space`: the leaves whose sizes guests may have changed, and the sums of sizes per domain.
 //! - `dry_run`, `remedies`: previews of commands, and suggested fixes.
 //! - `encoding`, `feature_level`: the stored format and version compatibility.
@@ -20,6 +21,7 @@ pub mod feature_level;
 pub mod fill;
 pub mod index;
 pub mod invariants;
+pub mod job_control;
 pub mod measurement;
 mod plan;
 pub mod remedies;

@@ -211,6 +211,11 @@ impl State {
         self.index.txns_by_age.range(began_index..).filter_map(|(_, id)| self.txns.get(id))
     }
 
+    /// Open transactions that began in this entry or later, oldest first.
+    pub fn open_txns_from(&self, began_index: u64) -> impl Iterator<Item = &Txn> + '_ {
+        self.index.open_by_age.range((began_index, TxnId::default())..).filter_map(|(_, id)| self.txns.get(id))
+    }
+
     /// Transactions without an outcome.
     #[must_use]
     pub fn open_txns(&self) -> usize {

@@ -81,7 +81,7 @@ pub enum Command {
     /// Inspect, retry and abort transactions
     #[command(subcommand)]
     Txn(txn::TxnCommand),
-    /// Monitor jobs (the data-moving part of transactions)
+    /// Monitor, pause, limit and cancel jobs (the data-moving part of transactions)
     #[command(subcommand)]
     Job(job::JobCommand),
     /// Manage garbage collection and deleted disks

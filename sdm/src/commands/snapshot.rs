@@ -3,6 +3,7 @@
 use super::common::submit::Change;
 use super::disk::DiskResult;
 use super::disk::Verb;
+use crate::commands::common::JobMutation;
 use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -71,7 +72,7 @@ pub struct DeleteSnapshot {
     #[arg(long)]
     in_place: bool,
     #[command(flatten)]
-    change: Change,
+    change: Change<JobMutation>,
 }
 
 #[derive(Args, Debug)]

@@ -4,6 +4,7 @@ use super::common::submit::Change;
 use super::disk::DiskFormat;
 use super::disk::DiskResult;
 use super::disk::Verb;
+use crate::commands::common::JobMutation;
 use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -58,7 +59,7 @@ pub struct MakeTemplate {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
-    change: Change,
+    change: Change<JobMutation>,
 }
 
 #[derive(Args, Debug)]

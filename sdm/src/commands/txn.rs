@@ -169,24 +169,25 @@ impl TxnCommand {
             Self::Show { id } => show(context, &parse_id(&id)?).await,
             Self::Watch { id } => watch(context, &parse_id(&id)?).await,
             Self::Retry { id, dry_run } => retry(context, parse_id(&id)?, dry_run).await,
-            Self::Abort { id, reason, dry_run: true } => {
-                let request =
-                    AbortTransactionRequest { id: parse_id(&id)?, reason: reason.unwrap_or_default(), dry_run: true };
-                let answer = context
-                    .cluster
-                    .call(async |link| services::transactions(link).abort_transaction(request.clone()).await);
-                context.printer.print(&DryRunResult { dry_run: true, would: answer.await?.would })
-            }
-            Self::Abort { id, reason, dry_run: false } => {
-                let id = parse_id(&id)?;
-                context.attachment.set(Begun::Change(format!("sdm txn show {id}")));
-                let txn = abort_transaction(&context.cluster, &id, reason.as_deref().unwrap_or_default()).await?;
-                match txn.phase.as_str() {
-                    "aborted" | "refused" => context.printer.print(&Aborted(txn.into())),
-                    _ => Err(abort_recorded(txn)),
-                }
+            Self::Abort { id, reason, dry_run } => {
+                abort(context, parse_id(&id)?, reason.unwrap_or_default(), dry_run).await
             }
         }
+    }
+}
+
+pub(super) async fn abort(context: &Context, id: String, reason: String, dry_run: bool) -> Result<ExitCode, Failure> {
+    if dry_run {
+        let request = AbortTransactionRequest { id, reason, dry_run };
+        let answer =
+            context.cluster.call(async |link| services::transactions(link).abort_transaction(request.clone()).await);
+        return context.printer.print(&DryRunResult { dry_run, would: answer.await?.would });
+    }
+    context.attachment.set(Begun::Change(format!("sdm txn show {id}")));
+    let txn = abort_transaction(&context.cluster, &id, &reason).await?;
+    match txn.phase.as_str() {
+        "aborted" | "refused" => context.printer.print(&Aborted(txn.into())),
+        _ => Err(abort_recorded(txn)),
     }
 }
 
@@ -232,7 +233,7 @@ async fn log(context: &Context, asked: ListTransactionsRequest) -> Result<ExitCo
     Ok(ExitCode::Done)
 }
 
-async fn watch(context: &Context, id: &str) -> Result<ExitCode, Failure> {
+pub(super) async fn watch(context: &Context, id: &str) -> Result<ExitCode, Failure> {
     let answer = transaction_of(context, id).await?;
     let Some(txn) = answer.transaction else {
         return Err(Failure::new(

@@ -3,6 +3,7 @@
 use super::common::submit::Change;
 use super::disk::DiskResult;
 use super::disk::Verb;
+use crate::commands::common::JobMutation;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -51,7 +52,7 @@ pub struct AcceptVolume {
     /// Volume id (see `sdm disk tree`)
     volume: String,
     #[command(flatten)]
-    change: Change,
+    change: Change<JobMutation>,
 }
 
 #[derive(Args, Debug)]

@@ -8,6 +8,7 @@ use super::percent_text;
 use indicatif::ProgressBar;
 use indicatif::ProgressDrawTarget;
 use indicatif::ProgressStyle;
+use sdm_proto::wire::v1::Throttle;
 use std::io::IsTerminal;
 use std::io::Write;
 use std::time::Duration;
@@ -23,6 +24,9 @@ pub struct Progress {
     label: String,
     form: Form,
     shown: String,
+    throttle: Option<Throttle>,
+    /// Set until a change of the throttle has been shown.
+    throttle_changed: bool,
 }
 
 enum Form {
@@ -48,11 +52,24 @@ impl Progress {
         } else {
             Form::Lines { last: Instant::now() }
         };
-        Self { label: label.to_owned(), form, shown: String::new() }
+        Self { label: label.to_owned(), form, shown: String::new(), throttle: None, throttle_changed: false }
+    }
+
+    /// Sets the pause or rate limit that is shown with the byte progress.
+    pub fn throttle(&mut self, throttle: Option<&Throttle>) {
+        self.throttle_changed |= self.throttle.as_ref() != throttle;
+        self.throttle = throttle.cloned();
     }
 
     /// Shows the byte progress of a phase. A `per_second` of 0 means that the rate is unknown.
     pub fn bytes(&mut self, phase: &str, done: u64, total: u64, per_second: u64) {
+        let (phase, per_second) = match &self.throttle {
+            Some(throttle) => {
+                (format!("{}; {phase}", throttle.description), if throttle.paused { 0 } else { per_second })
+            }
+            None => (phase.to_owned(), per_second),
+        };
+        let at_once = std::mem::take(&mut self.throttle_changed);
         match &self.form {
             Form::Bar(bar) => {
                 if bar.length() != Some(total) {
@@ -64,7 +81,7 @@ impl Progress {
             }
             Form::Lines { .. } => {
                 let amount = bytes_and_rate(done, total, per_second);
-                self.line(&format!("{phase} {} ({amount})", percent_text(done, total)), false);
+                self.line(&format!("{phase} {} ({amount})", percent_text(done, total)), at_once);
             }
             Form::Silent => {}
         }

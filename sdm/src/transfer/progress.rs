@@ -17,6 +17,7 @@ pub fn show_transfer(label: &str, finishing: &'static str, format: Format) -> im
             progress.count(&format!("transfer {}, {}/s", bytes_text(done), bytes_text(rate.per_second(done))));
         }
         TransferEvent::Progress { done, total } => progress.bytes("transfer", done, total, rate.per_second(done)),
+        TransferEvent::Throttle(throttle) => progress.throttle(throttle),
         TransferEvent::Finishing => progress.state(finishing),
         TransferEvent::MemberLost { address, cause } => {
             progress.note(&format!("lost the connection to the member at {address} ({cause}); trying the next one"));

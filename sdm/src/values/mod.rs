@@ -1,9 +1,10 @@
-//! Parsers for command-line values, one file per kind: sizes, durations, names, addresses, cluster ids, request ids and
-//! lock resources. They never contact the cluster. The `option` parameter names the argument in the error message.
+//! Parsers for command-line values, one file per kind: sizes, rates, durations, names, addresses, cluster ids, request
+//! ids and lock resources. They never contact the cluster. The `option` parameter names the argument in messages.
 
 mod cluster_id;
 mod duration;
 mod endpoint;
+mod rate;
 mod reference;
 mod request_id;
 mod resource;
@@ -14,6 +15,7 @@ pub use duration::milliseconds;
 pub use duration::parse_duration;
 pub use endpoint::parse_address;
 pub use endpoint::parse_addresses;
+pub use rate::parse_rate;
 pub use reference::parse_absolute_path;
 pub use reference::parse_name;
 pub use reference::parse_reference;

@@ -1,5 +1,7 @@
 //! Table and JSON forms of a storage domain.
 
+use super::job::limit_of;
+use super::job::limit_text;
 use super::list::Fields;
 use super::list::Row;
 use crate::output::age_text;
@@ -45,6 +47,8 @@ pub struct DomainView {
     pub retention_ms: u64,
     /// Whether the retention overrides the cluster default.
     pub retention_is_own: bool,
+    /// The limit for the sum of the jobs that read or write it.
+    pub limit_bytes_per_second: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -84,6 +88,7 @@ impl From<v1::Domain> for DomainView {
             projection_pending: domain.projection_pending,
             retention_ms: domain.retention_ms,
             retention_is_own: domain.retention_is_own,
+            limit_bytes_per_second: limit_of(domain.limit_bytes_per_second),
         }
     }
 }
@@ -165,6 +170,7 @@ impl Fields for DomainView {
             ("disks", self.disks.to_string()),
             ("workers", or_dash(&self.workers.join(", "))),
             ("retention", self.retention_text()),
+            ("rate limit", limit_text(self.limit_bytes_per_second)),
             ("created by", format!("txn {}", self.created_by)),
         ]
     }

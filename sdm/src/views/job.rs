@@ -1,10 +1,12 @@
-//! Table and JSON forms of a job and its live progress.
+//! Table and JSON forms of a job, its live progress and its rate limit.
 
+use super::list::Fields;
 use super::list::Row;
 use crate::output::bytes_text;
 use crate::output::or_dash;
 use crate::output::percent_text;
 use sdm_proto::wire::v1;
+use sdm_state::tables::throttle::Rate;
 use serde::Serialize;
 
 /// One job: the long, data-moving part of a transaction.
@@ -13,7 +15,7 @@ pub struct JobView {
     pub id: String,
     pub transaction_id: String,
     pub kind: String,
-    /// unassigned, running, waiting for sender.
+    /// unassigned, queued, running, paused, waiting for sender ...
     pub state: String,
     /// Null while the job is unassigned.
     pub worker: Option<String>,
@@ -33,6 +35,48 @@ pub struct JobView {
     /// Null if the worker did not respond.
     pub progress: Option<ProgressView>,
     pub summary: String,
+    /// Null unless the job is paused or a limit applies.
+    pub throttle: Option<ThrottleView>,
+}
+
+#[derive(Clone, Serialize)]
+pub struct ThrottleView {
+    paused: bool,
+    /// The job's own limit.
+    limit_bytes_per_second: Option<u64>,
+    /// The rate in force, which may be a part of a worker's or a domain's limit.
+    allowed_bytes_per_second: Option<u64>,
+    /// job, worker/NAME or domain/NAME.
+    limited_by: Option<String>,
+    /// The job's worker, if it is too old to pause or limit jobs.
+    ignored_by: Option<String>,
+    description: String,
+}
+
+fn some(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+/// The API writes "no limit" as 0, and JSON as null.
+pub(super) fn limit_of(bytes_per_second: u64) -> Option<u64> {
+    Some(bytes_per_second).filter(|rate| *rate > 0)
+}
+
+pub(super) fn limit_text(limit: Option<u64>) -> String {
+    limit.map_or_else(|| "none".to_owned(), |rate| Rate(rate).to_string())
+}
+
+impl From<v1::Throttle> for ThrottleView {
+    fn from(throttle: v1::Throttle) -> Self {
+        Self {
+            paused: throttle.paused,
+            limit_bytes_per_second: limit_of(throttle.limit_bytes_per_second),
+            allowed_bytes_per_second: limit_of(throttle.allowed_bytes_per_second),
+            limited_by: some(throttle.limited_by),
+            ignored_by: some(throttle.ignored_by),
+            description: throttle.description,
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -57,7 +101,6 @@ impl From<v1::JobProgress> for ProgressView {
 
 impl From<v1::Job> for JobView {
     fn from(job: v1::Job) -> Self {
-        let some = |text: String| Some(text).filter(|text| !text.is_empty());
         Self {
             id: job.id,
             transaction_id: job.transaction_id,
@@ -74,34 +117,93 @@ impl From<v1::Job> for JobView {
             last_error: job.last_error,
             progress: job.progress.map(ProgressView::from),
             summary: job.summary,
+            throttle: job.throttle.map(ThrottleView::from),
+        }
+    }
+}
+
+impl JobView {
+    /// The state, with the rate limit in force.
+    #[must_use]
+    pub fn state_text(&self) -> String {
+        match &self.throttle {
+            Some(throttle) if !throttle.paused => format!("{}, {}", self.state, throttle.description),
+            _ => self.state.clone(),
+        }
+    }
+
+    #[must_use]
+    pub fn next_command(&self) -> String {
+        match self.state.as_str() {
+            "paused" => format!("sdm job resume {}", self.id),
+            "committed" | "aborted" | "refused" => format!("sdm txn show {}", self.transaction_id),
+            _ => format!("sdm job watch {}", self.id),
+        }
+    }
+
+    fn done_bytes(&self) -> u64 {
+        self.progress.as_ref().map_or(self.checkpoint_bytes, |progress| progress.done_bytes)
+    }
+
+    fn rate_text(&self) -> String {
+        let rate = self.progress.as_ref().map_or(0, |progress| progress.bytes_per_second);
+        if rate > 0 { Rate(rate).to_string() } else { "-".to_owned() }
+    }
+
+    fn worker_text(&self) -> String {
+        match (&self.worker, &self.source_worker) {
+            (Some(worker), Some(source)) => format!("{worker} from {source}"),
+            (Some(worker), None) => worker.clone(),
+            (None, _) => "-".to_owned(),
         }
     }
 }
 
 impl Row for JobView {
     const HEADINGS: &'static [&'static str] =
-        &["JOB", "STATE", ">DONE", ">TOTAL", ">%", ">RATE", ">ATTEMPT", "WORKER", "SUMMARY", "LAST ERROR"];
+        &["JOB", "STATE", ">DONE", ">TOTAL", ">%", ">RATE", ">LIMIT", ">ATTEMPT", "WORKER", "SUMMARY", "LAST ERROR"];
     const EMPTY_TEXT: &'static str = "No jobs are running. For finished operations, run: sdm txn list";
 
     fn cells(&self) -> Vec<String> {
-        let done = self.progress.as_ref().map_or(self.checkpoint_bytes, |progress| progress.done_bytes);
-        let rate = self.progress.as_ref().map_or(0, |progress| progress.bytes_per_second);
-        let worker = match (&self.worker, &self.source_worker) {
-            (Some(worker), Some(source)) => format!("{worker} from {source}"),
-            (Some(worker), None) => worker.clone(),
-            (None, _) => "-".to_owned(),
-        };
+        let limit = self.throttle.as_ref().and_then(|throttle| match throttle.ignored_by {
+            Some(_) => Some("ignored".to_owned()),
+            None => {
+                throttle.allowed_bytes_per_second.or(throttle.limit_bytes_per_second).map(|rate| Rate(rate).to_string())
+            }
+        });
         vec![
             self.id.clone(),
             self.state.clone(),
-            bytes_text(done),
+            bytes_text(self.done_bytes()),
             bytes_text(self.total_bytes),
-            percent_text(done, self.total_bytes),
-            if rate > 0 { format!("{}/s", bytes_text(rate)) } else { "-".to_owned() },
+            percent_text(self.done_bytes(), self.total_bytes),
+            self.rate_text(),
+            or_dash(&limit.unwrap_or_default()),
             self.attempt.to_string(),
-            worker,
+            self.worker_text(),
             self.summary.clone(),
             or_dash(&self.last_error),
+        ]
+    }
+}
+
+impl Fields for JobView {
+    fn fields(&self) -> Vec<(&'static str, String)> {
+        let (done, total) = (self.done_bytes(), self.total_bytes);
+        let progress = format!("{} of {}   {}", bytes_text(done), bytes_text(total), percent_text(done, total));
+        vec![
+            ("job", self.id.clone()),
+            ("summary", format!("{}   ({})", self.summary, self.kind)),
+            ("txn", self.transaction_id.clone()),
+            ("state", self.state_text()),
+            ("progress", if total > 0 { progress } else { "-".to_owned() }),
+            ("durable", bytes_text(self.checkpoint_bytes)),
+            ("rate", self.rate_text()),
+            ("own limit", limit_text(self.throttle.as_ref().and_then(|throttle| throttle.limit_bytes_per_second))),
+            ("worker", self.worker_text()),
+            ("attempt", self.attempt.to_string()),
+            ("last error", or_dash(&self.last_error)),
+            ("next", self.next_command()),
         ]
     }
 }

@@ -64,6 +64,8 @@ fn nested_messages_keep_all_their_keys() {
     holds_every_field("Volume", &json(&DiskView::from(disk))["volumes"][0]);
     let job = v1::Job { progress: Some(v1::JobProgress::default()), ..Default::default() };
     holds_every_field("JobProgress", &json(&JobView::from(job))["progress"]);
+    let job = v1::Job { throttle: Some(v1::Throttle::default()), ..Default::default() };
+    holds_every_field("Throttle", &json(&JobView::from(job))["throttle"]);
     let lock = v1::Lock { resources: vec![v1::LockedResource::default()], ..Default::default() };
     holds_every_field("LockedResource", &json(&LockView::from(lock))["resources"][0]);
     let worker = v1::Worker { domains: vec![v1::WorkerDomain::default()], ..Default::default() };

@@ -3,6 +3,7 @@
 use super::AttachmentView;
 use super::BlockerView;
 use super::hex;
+use super::job::ThrottleView;
 use super::list::Row;
 use crate::output::or_dash;
 use crate::output::utc_text;
@@ -54,12 +55,14 @@ pub struct TransactionView {
     pub standing: Option<StandingView>,
     /// The token of the client lock that it runs under; null if it takes its own locks.
     pub under_token: Option<String>,
+    /// Null unless its job is paused or a rate limit applies.
+    pub throttle: Option<ThrottleView>,
 }
 
 /// The current state and next action of an open transaction.
 #[derive(Clone, Serialize)]
 pub struct StandingView {
-    /// waiting_for_locks, unassigned, retrying, waiting_for_peer, running or fencing.
+    /// waiting_for_locks, unassigned, retrying, waiting_for_peer, queued, running, paused, pinned or fencing.
     pub state: String,
     owner_kind: String,
     owner: String,
@@ -200,6 +203,7 @@ impl From<v1::Transaction> for TransactionView {
             history: txn.history.into_iter().map(EventView::from).collect(),
             standing: txn.standing.map(StandingView::from),
             under_token: some(txn.under_token),
+            throttle: txn.throttle.map(ThrottleView::from),
             revision: txn.revision,
             job_id: some(txn.job_id),
         }

@@ -1,6 +1,8 @@
 //! Table and JSON forms of a worker.
 
 use super::AttachmentView;
+use super::job::limit_of;
+use super::job::limit_text;
 use super::list::Fields;
 use super::list::Row;
 use crate::output::or_dash;
@@ -33,6 +35,10 @@ pub struct WorkerView {
     pub fencing_transactions: Vec<String>,
     /// Disks that its host has attached; at most 100.
     pub attachments: Vec<AttachmentView>,
+    /// The limit for the sum of its jobs.
+    pub limit_bytes_per_second: Option<u64>,
+    /// Whether the worker is too old to pause or limit jobs.
+    pub ignores_limits: bool,
 }
 
 /// Who changed a worker's state, when and why.
@@ -80,6 +86,8 @@ impl From<v1::Worker> for WorkerView {
                 by: at.by,
                 reason: at.reason,
             }),
+            limit_bytes_per_second: limit_of(worker.limit_bytes_per_second),
+            ignores_limits: worker.ignores_limits,
             fencing_transactions: worker.fencing_transactions,
             attachments: worker.attachments.into_iter().map(AttachmentView::from).collect(),
         }
@@ -100,15 +108,20 @@ impl From<v1::WorkerDomain> for WorkerDomainView {
 }
 
 impl WorkerView {
-    /// The state, with the operator's drain or confirm-down note.
+    /// The state, with the operator's drain or confirm-down note, and the rate limit.
     #[must_use]
     pub fn state_text(&self) -> String {
         let with_note =
             |what: &str, at: &OperatorNoteView| format!("{}, {what} by {}: {}", self.state, at.by, or_dash(&at.reason));
-        match (&self.confirmed_down, &self.draining) {
+        let state = match (&self.confirmed_down, &self.draining) {
             (Some(down), _) => with_note("confirmed down", down),
             (None, Some(draining)) => with_note("drained", draining),
             (None, None) => self.state.clone(),
+        };
+        match self.limit_bytes_per_second {
+            _ if self.ignores_limits => format!("{state}; it needs an upgrade to pause or limit jobs"),
+            None => state,
+            limit => format!("{state}; its jobs are limited to {}", limit_text(limit)),
         }
     }
 }

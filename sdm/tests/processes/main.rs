@@ -29,6 +29,7 @@ mod guest_data;
 mod host;
 mod images;
 mod imports;
+mod job_control;
 mod lock_acquire;
 mod lock_table;
 mod long_operations;

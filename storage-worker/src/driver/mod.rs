@@ -7,6 +7,7 @@
 //!   `shared_sync`.
 //! - `image_lock`, `lock_holders`: QEMU's image locks.
 //! - `simulated`, `simulated_tree`: [`SimulatedStorage`], which loses unsynced data in a crash.
+//! - `throttled`: pauses and limits the I/O of another driver.
 //! - `entry_path`, `error`: shared types.
 //!
 //! # Contract
@@ -32,6 +33,7 @@ mod nfs_mount;
 mod shared_sync;
 mod simulated;
 mod simulated_tree;
+mod throttled;
 
 use std::future::Future;
 use std::ops::Range;
@@ -54,6 +56,8 @@ pub use lock_holders::holders_text;
 pub use simulated::SimulatedDriver;
 pub use simulated::SimulatedFile;
 pub use simulated::SimulatedStorage;
+pub use throttled::Throttled;
+pub use throttled::Waiting;
 
 /// Alignment of offset, length and memory with which O_DIRECT works on every file system in use.
 pub const DIRECT_ALIGNMENT: usize = 4096;

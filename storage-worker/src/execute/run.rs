@@ -40,6 +40,8 @@ use crate::driver::DomainFile;
 use crate::driver::FileStorage;
 use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
+use crate::driver::Throttled;
+use crate::driver::Waiting;
 use crate::flatten::ChainBuilder;
 use crate::flatten::FlattenPorts;
 use crate::flatten::LayerFormat;
@@ -64,7 +66,7 @@ const VOLUMES_MAX: usize = 64;
 
 /// Runs an order on this host's file systems. It blocks the calling thread, so call it only in an I/O process.
 pub async fn run(order: Order, ports: Ports) -> Outcome {
-    run_on(&FileStorage, order, ports).await
+    run_on(&Throttled::new(FileStorage, &ports, Waiting::BeforeIo), order, ports).await
 }
 
 /// Executes an order on the storage given.

@@ -275,6 +275,7 @@ impl Gateway {
             cluster_id: self.settings.data_dir.membership().map(|of| of.cluster_id).unwrap_or_default(),
             session_id,
             session_epoch,
+            obeys_limits: true,
         };
         let credentials =
             CallCredentials::internal(self.settings.secret.clone(), self.settings.identity.clone(), String::new());

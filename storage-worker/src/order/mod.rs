@@ -5,6 +5,7 @@
 //! - `outcome`: results, refusals and failures.
 //! - `ports`: progress, checkpoints and cancellation of a running order.
 //! - `resume_point`: what a later attempt needs to resume a copy.
+//! - `throttle`: its pause and rate limit.
 //! - `piece`, `hash`: the elements of a volume stream, and file hashes.
 
 mod domain;
@@ -14,6 +15,7 @@ mod piece;
 mod placement;
 mod ports;
 mod resume_point;
+mod throttle;
 
 pub use domain::*;
 pub use hash::Checksums;
@@ -27,6 +29,10 @@ pub use piece::Piece;
 pub use placement::*;
 pub use ports::*;
 pub use resume_point::*;
+pub use throttle::Direction;
+pub use throttle::Pace;
+pub use throttle::Throttle;
+pub(crate) use throttle::silence;
 
 use serde::Deserialize;
 use serde::Serialize;

@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::Piece;
 use super::ResumePoint;
+use super::Throttle;
 
 /// The capacity of a piece channel: a few MiB, enough to keep both sides busy.
 pub const PIECES_IN_FLIGHT: usize = 4;
@@ -62,6 +63,8 @@ pub struct Ports {
     /// Monotonic time in milliseconds, used to schedule checkpoints.
     pub now_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
     pub cancel: CancelFlag,
+    /// The storage obeys it if it is wrapped in [`crate::driver::Throttled`].
+    pub throttle: Throttle,
     /// Pieces for `Source::Pull` and `Source::Import`. Closed before the last volume's `End`: the sender is gone.
     pub incoming: Option<mpsc::Receiver<Piece>>,
     /// Pieces of `Order::SendPlacement`. The receiver closes the channel to end the transfer.
@@ -76,6 +79,7 @@ impl Ports {
             checkpoint: Arc::new(|_| {}),
             now_ms: Arc::new(|| 0),
             cancel: CancelFlag::new(),
+            throttle: Throttle::default(),
             incoming: None,
             outgoing: None,
         }

@@ -14,6 +14,7 @@ use crate::order::Outcome;
 use crate::order::PIECES_IN_FLIGHT;
 use crate::order::Piece;
 use crate::order::Ports;
+use crate::order::Throttle;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use sdm_proto::runtime::BootClock;
@@ -114,7 +115,9 @@ impl OrderRunner for Threads {
 
 struct Running {
     cancel: CancelFlag,
-    pieces: Option<mpsc::Sender<Piece>>,
+    throttle: Throttle,
+    /// The supervisor bounds it. Waiting for room would keep a paused order from receiving the frame that resumes it.
+    pieces: Option<mpsc::UnboundedSender<Piece>>,
     task: AbortHandle,
 }
 
@@ -146,24 +149,32 @@ where
     let mut orders = BTreeMap::<OrderId, Running>::new();
     while let Some((header, payload)) = frame::read::<_, ToChild>(&mut reader).await? {
         match header {
-            ToChild::Order { id, order } => {
+            ToChild::Order { id, order, pace } => {
                 orders.retain(|_, order| !order.task.is_finished());
                 if orders.len() >= ORDERS_MAX {
                     let outcome = Box::new(failure(format!("the I/O process already runs {ORDERS_MAX} orders")));
                     let _ = frames.send((FromChild::Ended { id, outcome }, Bytes::new())).await;
                     continue;
                 }
-                let (pieces, incoming) = mpsc::channel(PIECES_IN_FLIGHT);
+                let (pieces, arrived) = mpsc::unbounded_channel();
+                let (to_order, incoming) = mpsc::channel(PIECES_IN_FLIGHT);
                 let ports = prepare(incoming);
-                let cancel = ports.ports.cancel.clone();
+                let (cancel, throttle) = (ports.ports.cancel.clone(), ports.ports.throttle.clone());
+                throttle.set(pace);
+                tokio::spawn(deliver(id, arrived, to_order, frames.clone()));
                 let task = tasks.spawn(run(id, *order, ports, Arc::clone(&runner), frames.clone()));
-                orders.insert(id, Running { cancel, pieces: Some(pieces), task });
+                orders.insert(id, Running { cancel, throttle, pieces: Some(pieces), task });
+            }
+            ToChild::Pace { id, pace } => {
+                if let Some(order) = orders.get(&id) {
+                    order.throttle.set(pace);
+                }
             }
             ToChild::Piece { id, piece } => {
                 let pieces = orders.get_mut(&id).and_then(|order| order.pieces.as_ref());
                 if let Some(pieces) = pieces {
                     // Fails if the order ended early, in which case its outcome is already being sent.
-                    let _ = pieces.send(frame::join(piece, payload)).await;
+                    let _ = pieces.send(frame::join(piece, payload));
                 }
             }
             ToChild::PiecesEnd { id } => {
@@ -205,13 +216,23 @@ fn prepare(incoming: mpsc::Receiver<Piece>) -> OrderPorts {
         checkpoint: Arc::new(move |checkpoint| state.send_modify(|state| state.record(checkpoint))),
         now_ms: Arc::new(|| BootClock.now_ms()),
         cancel: CancelFlag::new(),
+        throttle: Throttle::default(),
         incoming: Some(incoming),
         outgoing: Some(outgoing),
     };
     OrderPorts { ports, state: state_seen, outgoing: outgoing_seen }
 }
 
-/// Runs one order and sends its frames. The outcome is always the last frame.
+/// Passes pieces to an order as it takes them, and acknowledges each.
+async fn deliver(id: OrderId, mut arrived: mpsc::UnboundedReceiver<Piece>, order: mpsc::Sender<Piece>, frames: Frames) {
+    while let Some(piece) = arrived.recv().await {
+        if order.send(piece).await.is_err() || frames.send((FromChild::Taken { id }, Bytes::new())).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Runs one order and sends its frames. No state or piece follows the outcome.
 async fn run(id: OrderId, order: Order, ports: OrderPorts, runner: Arc<dyn OrderRunner>, frames: Frames) {
     let OrderPorts { ports, state, mut outgoing } = ports;
     let last_state = state.clone();

@@ -7,6 +7,7 @@ use crate::order::Mark;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::PIECE_BYTES_MAX;
+use crate::order::Pace;
 use crate::order::Piece;
 use crate::order::Progress;
 use crate::order::ResumePoint;
@@ -85,6 +86,11 @@ pub enum ToChild {
     Order {
         id: OrderId,
         order: Box<Order>,
+        pace: Pace,
+    },
+    Pace {
+        id: OrderId,
+        pace: Pace,
     },
     Piece {
         id: OrderId,
@@ -109,6 +115,10 @@ pub enum FromChild {
     Piece {
         id: OrderId,
         piece: PieceHeader,
+    },
+    /// The order has taken a piece, so the supervisor may send another.
+    Taken {
+        id: OrderId,
     },
     /// The last frame of an order.
     Ended {

@@ -11,6 +11,7 @@ use super::frame::ToChild;
 use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::PIECES_IN_FLIGHT;
+use crate::order::Pace;
 use crate::order::Piece;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -21,11 +22,15 @@ use std::sync::PoisonError;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use tokio::io::AsyncWriteExt;
+use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
 
 type Frame = (ToChild, Bytes);
+
+/// Pieces that are sent to an order and not yet taken by it. The child has room for them, so it always reads on.
+const WINDOW_PIECES: usize = 2 * PIECES_IN_FLIGHT;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OrderEnd {
@@ -40,6 +45,16 @@ struct Route {
     state: watch::Sender<OrderState>,
     pieces: mpsc::Sender<Piece>,
     end: oneshot::Sender<OrderEnd>,
+    window: Window,
+}
+
+/// The room for an order's input. It closes with the route.
+struct Window(Arc<Semaphore>);
+
+impl Drop for Window {
+    fn drop(&mut self) {
+        self.0.close();
+    }
 }
 
 /// Open routes; or how the process ended, once it was reaped.
@@ -94,6 +109,7 @@ pub struct RunningOrder {
     end: oneshot::Receiver<OrderEnd>,
     exit: watch::Receiver<Option<Exit>>,
     pieces: Option<mpsc::Receiver<Piece>>,
+    window: Arc<Semaphore>,
 }
 
 /// Carries pieces into an order.
@@ -101,6 +117,7 @@ pub struct RunningOrder {
 pub struct PieceSender {
     id: OrderId,
     frames: mpsc::Sender<Frame>,
+    window: Arc<Semaphore>,
 }
 
 /// The process accepts no more pieces. The order's outcome gives the reason.
@@ -135,20 +152,47 @@ impl IoProcess {
 
     /// Submits an order. It does not block on a hung child, so that the caller can still detect the hang.
     pub async fn submit(&self, order: Order) -> RunningOrder {
+        self.submit_at(order, Pace::default())
+    }
+
+    /// Like `submit`, for an order that follows `pace` from its first I/O on.
+    pub fn submit_paced(&self, order: Order, mut pace: watch::Receiver<Pace>) -> RunningOrder {
+        let running = self.submit_at(order, *pace.borrow_and_update());
+        // A strong sender would keep the child's stream open.
+        let (id, frames, exit) = (running.id, self.frames.downgrade(), self.exit());
+        let following = async move {
+            while pace.changed().await.is_ok() {
+                let Some(frames) = frames.upgrade() else { return };
+                let frame = ToChild::Pace { id, pace: *pace.borrow_and_update() };
+                let _ = frames.send((frame, Bytes::new())).await;
+            }
+        };
+        tokio::spawn(async move {
+            tokio::select! {
+                () = following => {}
+                _ = exit.reaped() => {}
+            }
+        });
+        running
+    }
+
+    fn submit_at(&self, order: Order, pace: Pace) -> RunningOrder {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (state, state_seen) = watch::channel(OrderState::default());
         let (pieces, pieces_seen) = mpsc::channel(PIECES_IN_FLIGHT);
         let (end, end_seen) = oneshot::channel();
+        let window = Arc::new(Semaphore::new(WINDOW_PIECES));
         match &mut *self.shared.routes() {
             Routes::Open(routes) => {
-                routes.insert(id, Route { state, pieces, end });
+                routes.insert(id, Route { state, pieces, end, window: Window(Arc::clone(&window)) });
             }
             Routes::Gone(exit) => {
+                window.close();
                 let _ = end.send(OrderEnd::ProcessGone(exit.clone()));
             }
         }
         // If the send fails, the process is dying, and the reader task resolves the route.
-        let frame = (ToChild::Order { id, order: Box::new(order) }, Bytes::new());
+        let frame = (ToChild::Order { id, order: Box::new(order), pace }, Bytes::new());
         if let Err(mpsc::error::TrySendError::Full(frame)) = self.frames.try_send(frame) {
             let frames = self.frames.clone();
             tokio::spawn(async move { frames.send(frame).await });
@@ -160,6 +204,7 @@ impl IoProcess {
             end: end_seen,
             exit: self.shared.exit.clone(),
             pieces: Some(pieces_seen),
+            window,
         }
     }
 
@@ -194,7 +239,7 @@ impl RunningOrder {
     /// Returns a sender for the order's input pieces.
     #[must_use]
     pub fn incoming(&self) -> PieceSender {
-        PieceSender { id: self.id, frames: self.frames.clone() }
+        PieceSender { id: self.id, frames: self.frames.clone(), window: Arc::clone(&self.window) }
     }
 
     /// The pieces that `Order::SendPlacement` reads. The channel closes when the order or its process ends, and the
@@ -226,6 +271,7 @@ impl RunningOrder {
 impl PieceSender {
     /// Sends a piece, waiting while the child is busy with earlier ones.
     pub async fn send(&self, piece: Piece) -> Result<(), NotTaken> {
+        self.window.acquire().await.map_err(|_| NotTaken)?.forget();
         let (piece, payload) = frame::part(piece);
         self.frames.send((ToChild::Piece { id: self.id, piece }, payload)).await.map_err(|_| NotTaken)
     }
@@ -285,6 +331,13 @@ async fn take(shared: &Shared, header: FromChild, payload: Bytes) {
             if let Some(pieces) = pieces {
                 // Fails if the receiver is gone, in which case the order is about to be stopped.
                 let _ = pieces.send(frame::join(piece, payload)).await;
+            }
+        }
+        FromChild::Taken { id } => {
+            if let Routes::Open(routes) = &*shared.routes()
+                && let Some(route) = routes.get(&id)
+            {
+                route.window.0.add_permits(1);
             }
         }
         FromChild::Ended { id, outcome } => {

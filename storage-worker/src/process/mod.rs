@@ -3,8 +3,8 @@
 //! ```text
 //!  supervisor                         I/O process
 //!  IoProcess::submit ── Order ──────► serve ──► one thread per order: execute::run
-//!  PieceSender       ── Piece ──────►   │
-//!  RunningOrder      ◄─ State, Piece, Ended
+//!  PieceSender       ── Piece, Pace ►   │
+//!  RunningOrder      ◄─ State, Piece, Taken, Ended
 //!  kill + exit       ── SIGKILL, reaped by a waiter
 //! ```
 //!

@@ -13,6 +13,7 @@ use crate::convert::task::Stream;
 use crate::convert::task::Task;
 use crate::data_dir::ChildrenLock;
 use crate::order::Order;
+use crate::order::Pace;
 use crate::order::ResumePoint;
 use crate::process::IoProcess;
 use crate::process::IoProcesses;
@@ -29,6 +30,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// What all attempts share.
@@ -68,6 +70,8 @@ pub(super) struct Attempt {
     pub(super) task: Task,
     pub(super) incarnation: u64,
     pub(super) stop: CancellationToken,
+    /// From the latest assignment. Every process of the attempt follows it.
+    pub(super) pace: watch::Receiver<Pace>,
     pub(super) messages: mpsc::Sender<AttemptMessage>,
 }
 
@@ -180,7 +184,7 @@ impl Attempt {
         })?;
         let process = IoProcess::new(child);
         tracing::debug!(token = self.task.token, pid = process.pid(), "started an I/O process for the attempt");
-        let order = process.submit(order).await;
+        let order = process.submit_paced(order, self.pace.clone());
         Ok(DedicatedProcess { process, order })
     }
 

@@ -26,6 +26,7 @@ use crate::gateway::DesiredState;
 use crate::gateway::Outbox;
 use crate::gateway::SessionFacts;
 use crate::order::DomainRoot;
+use crate::order::Pace;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -67,6 +68,7 @@ struct Entry {
     /// The domain whose process the attempt may use.
     domain: Option<Uuid>,
     stop: CancellationToken,
+    pace: watch::Sender<Pace>,
 }
 
 pub(crate) struct Supervisor {
@@ -184,8 +186,12 @@ impl Supervisor {
         if let (Some(facts), Some(set)) = (&wanted.session, &wanted.assignments) {
             self.reconcile_domains(facts, &set.domains);
             for assignment in items.into_values() {
-                if !self.entries.contains_key(&assignment.token) {
-                    self.start(facts, assignment);
+                let pace = Pace { paused: assignment.paused, bytes_per_second: assignment.bytes_per_second };
+                match self.entries.get(&assignment.token) {
+                    // An attempt that is being stopped must not run on for a moment.
+                    Some(entry) if entry.stop.is_cancelled() => {}
+                    Some(entry) => _ = entry.pace.send_if_modified(|old| std::mem::replace(old, pace) != pace),
+                    None => self.start(facts, assignment, pace),
                 }
             }
         }
@@ -258,7 +264,7 @@ impl Supervisor {
         });
     }
 
-    fn start(&mut self, facts: &Arc<SessionFacts>, assignment: &wire::Assignment) {
+    fn start(&mut self, facts: &Arc<SessionFacts>, assignment: &wire::Assignment, pace: Pace) {
         if assignment.stop || self.checkpointed.contains(&assignment.token) {
             // The attempt does not run here: its process has ended, possibly with the previous supervisor.
             return self.answer_immediately(&assignment.token, Answer::Stopped(wire::Stopped {}));
@@ -294,10 +300,10 @@ impl Supervisor {
             domain = %task.order.domain().domain,
             "starting an attempt"
         );
-        self.spawn(task);
+        self.spawn(task, pace);
     }
 
-    fn spawn(&mut self, task: Task) {
+    fn spawn(&mut self, task: Task, pace: Pace) {
         let domain = self.domain(task.order.domain().clone());
         self.incarnations += 1;
         let entry = Entry {
@@ -308,11 +314,13 @@ impl Supervisor {
             may_restart: task.may_restart(),
             domain: Some(task.order.domain().domain),
             stop: CancellationToken::new(),
+            pace: watch::Sender::new(pace),
         };
         let attempt = Attempt {
             context: self.context.clone(),
             incarnation: entry.incarnation,
             stop: entry.stop.clone(),
+            pace: entry.pace.subscribe(),
             messages: self.message_sender.clone(),
             task,
         };
@@ -330,6 +338,7 @@ impl Supervisor {
             may_restart: false,
             domain: None,
             stop: CancellationToken::new(),
+            pace: watch::Sender::default(),
         };
         self.entries.insert(token.to_owned(), entry);
         self.outbox.report(token, answer);

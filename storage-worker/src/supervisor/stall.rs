@@ -5,11 +5,13 @@ use super::attempt::Attempt;
 use super::write_queue::WriteTarget;
 use crate::convert::task::Stream;
 use crate::convert::task::Task;
+use crate::order::silence;
 use crate::process::IoProcess;
 use crate::process::OrderState;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
+use std::time::Duration;
 use tokio::sync::watch;
 
 /// The longest time without progress. Healthy work reports every piece, and is silent for a few minutes at worst: while
@@ -47,16 +49,17 @@ impl Attempt {
         clock.sleep_until(clock.now_ms().saturating_add(SILENCE_MAX_MS)).await;
     }
 
-    /// Completes when the order has made no progress for too long.
+    /// Completes when the order has made no progress for too long, and its pace does not explain that.
     pub(super) async fn stalled(&self, mut state: watch::Receiver<OrderState>) {
         if !self.task.may_be_abandoned() {
             return std::future::pending().await;
         }
         let clock = &self.context.clock;
+        let sleep = |time: Duration| clock.sleep_until(clock.now_ms().saturating_add(time.as_secs() * 1000));
         loop {
             tokio::select! {
                 changed = state.changed() => if changed.is_err() { return std::future::pending().await },
-                () = clock.sleep_until(clock.now_ms().saturating_add(SILENCE_MAX_MS)) => return,
+                () = silence(self.pace.clone(), Duration::from_millis(SILENCE_MAX_MS), sleep) => return,
             }
         }
     }

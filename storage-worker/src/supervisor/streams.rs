@@ -58,7 +58,7 @@ pub(super) async fn pull(
     };
     let pieces = own.order.incoming();
     let feeding = async {
-        let carried = client.carry(&source.address, stream, &source.volumes, complete, &pieces).await;
+        let carried = client.carry(&source.address, stream, &source.volumes, complete, &pieces, &attempt.pace).await;
         // While the last pieces are written and published, only the order's end counts.
         if let Err(refusal) = carried { refusal } else { std::future::pending().await }
     };

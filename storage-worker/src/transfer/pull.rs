@@ -2,8 +2,10 @@
 //! the cluster decides whether to retry.
 
 use super::pieces;
+use crate::order::Pace;
 use crate::order::Piece;
 use crate::order::ResumePoint;
+use crate::order::silence;
 use crate::process::PieceSender;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
@@ -22,6 +24,7 @@ use sdm_proto::wire::internal::v1::pull_response;
 use sdm_proto::wire::internal::v1::worker_data_service_client::WorkerDataServiceClient;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tonic::Status;
 use tonic::Streaming;
 
@@ -110,13 +113,19 @@ impl PullClient {
         volumes: &[String],
         mut complete: usize,
         to: &PieceSender,
+        pace: &watch::Receiver<Pace>,
     ) -> Result<(), Refusal> {
         while complete < volumes.len() {
-            let message = tokio::time::timeout(SILENCE_MAX, stream.message())
-                .await
-                .unwrap_or_else(|_| Err(Status::unavailable("timed out waiting for data")))
-                .map_err(|status| lost(address, from_status(&status)))?
-                .and_then(|message| message.message);
+            // The source has the same pace.
+            let received = tokio::select! {
+                biased;
+                received = stream.message() => received,
+                () = silence(pace.clone(), SILENCE_MAX, tokio::time::sleep) => {
+                    Err(Status::unavailable("timed out waiting for data"))
+                }
+            };
+            let message =
+                received.map_err(|status| lost(address, from_status(&status)))?.and_then(|message| message.message);
             let piece = match message {
                 Some(pull_response::Message::Volume(volume)) => {
                     if volumes.get(complete) != Some(&volume.volume_id) {

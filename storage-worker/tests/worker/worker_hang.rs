@@ -7,6 +7,7 @@ use crate::worker_cluster::Worker;
 use crate::worker_cluster::assignment;
 use crate::worker_cluster::raw;
 use sdm_proto::ids::DomainId;
+use sdm_proto::runtime::Clock;
 use sdm_proto::runtime::SimulatedClock;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::assignment::Order;
@@ -25,7 +26,11 @@ struct Bench {
 
 async fn bench() -> Bench {
     // The lease outlives the test: this is about storage.
-    let cluster = Cluster::new(600_000);
+    bench_with_lease(600_000).await
+}
+
+async fn bench_with_lease(ttl_ms: u64) -> Bench {
+    let cluster = Cluster::new(ttl_ms);
     let coordinators = vec![cluster.member("m1").await];
     let clock = SimulatedClock::default();
     let processes = InProcess::default();
@@ -161,6 +166,39 @@ async fn stalled_copy_is_abandoned_even_if_its_process_hangs() {
     assert_eq!(*bench.processes.dying().borrow(), 1);
     bench.processes.thaw();
     bench.passing_time(cluster.done("w1", next)).await;
+}
+
+#[tokio::test]
+async fn a_paused_copy_is_not_stalled_and_continues_when_it_is_resumed() {
+    // The lease outlives the hour that passes here.
+    let bench = bench_with_lease(100 * 3_600_000).await;
+    let cluster = &bench.setup.cluster;
+    let directory = tempfile::tempdir().unwrap();
+    let worker = bench.setup.worker("w1", &[]);
+    let domain = bench.domain(&worker, directory.path()).await;
+    let volumes = vec![raw(1, 1 << 20)];
+    let made_by = cluster.token();
+    let order = wire::CreateDiskOrder { target: Some(domain.placement(made_by)), volumes: volumes.clone() };
+    cluster.assign("w1", vec![assignment(made_by, Order::CreateDisk(order))], vec![]);
+    cluster.done("w1", made_by).await;
+
+    let token = cluster.token();
+    let copy = wire::CopyOrder {
+        target: Some(domain.placement(token)),
+        volumes: volumes.clone(),
+        source_placement_id: made_by.placement(cluster.id).to_string(),
+        source_domain: Some(domain.target()),
+        pull: None,
+    };
+    let copy = assignment(token, Order::Copy(copy));
+    cluster.assign("w1", vec![wire::Assignment { paused: true, ..copy.clone() }], vec![]);
+    let an_hour_later = bench.clock.sleep_until(bench.clock.now_ms() + 3_600_000);
+    bench.passing(60_000, an_hour_later).await;
+    assert!(!domain.file(token, &volumes[0].volume_id).exists());
+
+    cluster.assign("w1", vec![copy], vec![]);
+    cluster.done("w1", token).await;
+    assert!(domain.file(token, &volumes[0].volume_id).exists());
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use super::disk_op::is_common;
 use super::expected_disks::Disk;
 use super::expected_disks::ExpectedDisks;
 use super::expected_disks::ExpectedState;
+use super::job_control;
 use super::machine::Machine;
 use super::operator::DOMAINS;
 use super::operator::KEPT_MS;
@@ -60,6 +61,9 @@ const COMMON_ONE_OF: u32 = 5;
 
 /// One unfinished transaction in this many is aborted.
 const ABORT_ONE_OF: u32 = 10;
+
+/// One job in this many is paused or limited.
+const DISTURB_ONE_OF: u32 = 2;
 
 pub struct DiskClient {
     name: String,
@@ -356,6 +360,9 @@ impl DiskClient {
         let transaction = match has_ended(&first) {
             true => first,
             false => {
+                if !first.job_id.is_empty() && self.random.random_range(0..DISTURB_ONE_OF) == 0 {
+                    job_control::disturb(&mut self.endpoints, &self.shared, &mut self.random, id).await;
+                }
                 if self.random.random_range(0..ABORT_ONE_OF) == 0 {
                     self.abort(id).await;
                 }
@@ -392,6 +399,7 @@ impl DiskClient {
         let header = Some(v1::MutationHeader {
             request_id: id.to_owned(),
             lock_wait_ms: 20_000,
+            limit_bytes_per_second: job_control::first_limit(id, op),
             initiator: self.name.clone(),
             ..v1::MutationHeader::default()
         });

@@ -1,6 +1,7 @@
 //! The simulated clients. `host` runs a mix of them until the faults end.
 //!
 //! - `disk_client`, `disk_op`, `expected_disks`: disk operations and the expected catalog
+//! - `job_control`: pauses and rate limits
 //! - `machine`, `guest`, `image`, `overlay`: virtual machines that attach disks and write to them
 //! - `lease_client`: locks under short leases
 //! - `membership_client`: adds and removes members
@@ -12,6 +13,7 @@ pub(crate) mod disk_op;
 pub(crate) mod expected_disks;
 pub(crate) mod guest;
 pub(crate) mod image;
+pub(crate) mod job_control;
 pub(crate) mod lease_client;
 pub(crate) mod machine;
 pub(crate) mod membership_client;

@@ -47,7 +47,7 @@ const MUST_COVER: [&str; 38] = [
 ];
 
 /// Coverage points that need workers and disks.
-const DISKS_MUST_COVER: [&str; 45] = [
+const DISKS_MUST_COVER: [&str; 47] = [
     "worker-kill",
     "storage-power-cut",
     "power-cut-of-everything",
@@ -93,6 +93,8 @@ const DISKS_MUST_COVER: [&str; 45] = [
     "refcounts-repaired",
     "adopted-after-restore",
     "aborts-asked-for",
+    "jobs-paused",
+    "limits-set",
 ];
 
 /// Rare coverage points are enforced only for batches of at least this size.

@@ -40,6 +40,8 @@ use sdm_storage_worker::driver::SimulatedStorage;
 use sdm_storage_worker::driver::Space;
 use sdm_storage_worker::driver::StorageError;
 use sdm_storage_worker::driver::StorageErrorKind;
+use sdm_storage_worker::driver::Throttled;
+use sdm_storage_worker::driver::Waiting;
 use sdm_storage_worker::execute;
 use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::order::Order;
@@ -215,6 +217,7 @@ impl Runner {
             self.storage.journal.sends();
         }
         let storage = WatchedStorage { storage: self.storage.clone(), label, dead };
+        let storage = Throttled::new(storage, &ports, Waiting::BeforeNames);
         async move { execute::run_on(&storage, order, ports).await }.boxed()
     }
 }

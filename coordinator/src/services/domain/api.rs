@@ -22,6 +22,8 @@ use sdm_proto::status::to_status;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_server::DomainService;
 use sdm_proto::wire::v1::set_domain_request::Retention;
+use sdm_state::tables::throttle::Rate;
+use sdm_state::tables::throttle::ThrottleChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
@@ -80,6 +82,17 @@ impl DomainApi {
         Ok(v1::SetDomainResponse { transaction, plan })
     }
 
+    async fn limit(&self, request: v1::LimitDomainRequest) -> Result<v1::LimitDomainResponse, Refusal> {
+        let rate = request.limit_bytes_per_second;
+        let hash = RequestHash::of("domain-limit").text("domain", &request.domain).number("limit", rate);
+        let begun = Mutation::parse(request.header, hash)?.begin(&self.core, |state| {
+            let domain = resolve::domain(state, &request.domain)?.id;
+            Ok(Spec::Throttle(ThrottleChange::LimitDomain { domain, limit: Rate::from_wire(rate) }))
+        });
+        let MutationResult { transaction, plan } = begun.await?;
+        Ok(v1::LimitDomainResponse { transaction, plan })
+    }
+
     async fn get(&self, request: v1::GetDomainRequest) -> Result<v1::GetDomainResponse, Refusal> {
         let view = Call::begin(&self.core).read().await?;
         let domain = resolve::domain(&view.state, &request.domain)?;
@@ -129,6 +142,13 @@ impl DomainService for DomainApi {
         request: Request<v1::SetDomainRequest>,
     ) -> Result<Response<v1::SetDomainResponse>, Status> {
         answer(self.set(request.into_inner()).await)
+    }
+
+    async fn limit_domain(
+        &self,
+        request: Request<v1::LimitDomainRequest>,
+    ) -> Result<Response<v1::LimitDomainResponse>, Status> {
+        answer(self.limit(request.into_inner()).await)
     }
 
     async fn get_domain(

@@ -18,6 +18,8 @@ use sdm_proto::request_id::issued_at_ms;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::job_control::job_work;
+use sdm_state::job_control::txn_of_job;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::garbage::Garbage;
 use sdm_state::tables::locks::Resource;
@@ -139,7 +141,10 @@ fn of_noun(state: &State, noun: &str, text: &str) -> Vec<Object> {
         "txn" | "transaction" | "request" => {
             one(uuid.map(Id::from_uuid).filter(|id| state.txns.contains(id)).map(Object::Txn))
         }
-        "job" => one(number.filter(|id| state.jobs.contains(id)).map(Object::Job)),
+        "job" => {
+            let is_running = |id: &u64| txn_of_job(state, *id).and_then(|txn| job_work(state, txn)).is_some();
+            one(number.filter(is_running).map(Object::Job))
+        }
         "token" => one(token.filter(|token| state.attempt(*token).is_some()).map(Object::Attempt)),
         "event" => {
             let has_events =

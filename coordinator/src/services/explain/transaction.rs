@@ -15,6 +15,8 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::job_control::Paces;
+use sdm_state::job_control::txn_of_job;
 use sdm_state::tables::work::Owner;
 
 pub(super) fn of_txn(state: &State, id: TxnId) -> v1::Explanation {
@@ -72,15 +74,15 @@ pub(super) fn of_txn(state: &State, id: TxnId) -> v1::Explanation {
 }
 
 pub(super) fn of_job(state: &State, id: u64) -> v1::Explanation {
-    let Some(job) = state.jobs.get(&id) else { return v1::Explanation::default() };
-    let explanation = of_txn(state, job.txn);
+    let Some(txn) = txn_of_job(state, id) else { return v1::Explanation::default() };
+    let explanation = of_txn(state, txn.id);
     v1::Explanation {
         kind: "job".to_owned(),
         id: id.to_string(),
         name: format!("job/{id}"),
         title: format!("a job that moves data for: {}", explanation.title),
-        state: if job.work.attempt.is_some() { "running" } else { "unassigned" }.to_owned(),
-        chain: std::iter::once(txn_link(state, "of", job.txn)).chain(explanation.chain).collect(),
+        state: present::job_state(state, txn, Paces::new(state).of(txn)).to_owned(),
+        chain: std::iter::once(txn_link(state, "of", txn.id)).chain(explanation.chain).collect(),
         ..explanation
     }
 }

@@ -22,6 +22,7 @@ use sdm_proto::wire::v1::WatchTransactionResponse;
 use sdm_raft_store::RowWatch;
 use sdm_state::State;
 use sdm_state::Touched;
+use sdm_state::job_control::job_work;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::work::Work;
 use std::time::Duration;
@@ -63,12 +64,11 @@ impl Fingerprint {
             waits_for: lock.map(|lock| state.lock_blockers(lock)).unwrap_or_default(),
         }
     }
+}
 
-    /// The token of the job attempt whose progress can be polled.
-    fn token(&self, txn: &Txn) -> Option<Token> {
-        txn.job?;
-        self.work.as_ref()?.attempt.as_ref().map(|attempt| attempt.token)
-    }
+/// The token of the job attempt whose progress can be polled.
+fn job_token(state: &State, txn: &Txn) -> Option<Token> {
+    job_work(state, txn)?.sent_attempt().map(|attempt| attempt.token)
 }
 
 enum Event {
@@ -106,7 +106,7 @@ impl TransactionWatch {
             let state = &view.state;
             let Some(txn) = state.txns.get(&self.id) else { return Some(Err(resolve::unknown_txn(state, self.id))) };
             let fingerprint = Fingerprint::of(state, txn);
-            let token = fingerprint.token(txn);
+            let token = job_token(state, txn);
             if self.shown.as_ref() != Some(&fingerprint) {
                 self.shown = Some(fingerprint);
                 self.ended = txn.phase.is_final();
@@ -203,7 +203,7 @@ mod tests {
     fn only_running_job_has_progress() {
         let mut sample = Sample::with_disk();
         let mover = sample.begin_move("web-01", "nfs2");
-        let token = |sample: &Sample| shown(sample, mover).token(sample.state.txns.get(&mover).unwrap());
+        let token = |sample: &Sample| job_token(&sample.state, sample.state.txns.get(&mover).unwrap());
         assert!(token(&sample).is_some());
         sample.lose("a");
         assert_eq!(token(&sample), None);

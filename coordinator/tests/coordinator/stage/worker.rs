@@ -53,6 +53,7 @@ pub fn hello(label: &str) -> Hello {
         boot_id: "boot-1".into(),
         process_nonce: format!("nonce-{label}"),
         version: "0.1.0".into(),
+        obeys_limits: true,
         ..Hello::default()
     }
 }

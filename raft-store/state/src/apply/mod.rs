@@ -79,6 +79,7 @@ impl State {
         if turn.workers_changed {
             self.assign_pending(&mut turn);
         }
+        self.send_queued();
         self.emit_level_event(level);
         self.end_events();
         self.record_state_hash(previous_index);
@@ -108,6 +109,7 @@ impl State {
             Command::AcquireLocks(acquire) => self.acquire_locks(turn, acquire),
             Command::ReleaseLocks { session, sequence, lock } => self.release_locks(turn, *session, *sequence, *lock),
             Command::ReportDomains { session, items } => self.report_domains(turn, *session, items),
+            Command::ReportOldWorker { session } => self.report_old_worker(*session),
             Command::ReportAttempt { session, token, report } => self.report_attempt(turn, *session, *token, report),
             Command::ReleaseLockOf { session, lock } => self.release_lock_of(turn, *session, *lock),
             Command::BreakLock(order) => self.break_lock(turn, order),

@@ -3,6 +3,7 @@
 use crate::apply::ApplyContext;
 use crate::index::deadlines::Due;
 use crate::index::deadlines::hang_deadline_ms;
+use crate::job_control::job_of;
 use crate::state::State;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::txn::Spec;
@@ -69,7 +70,11 @@ impl State {
         }
         // Work pinned to a host has no timeout: it keeps its locks until the host reports or is fenced.
         let given_up = work.unassigned_since_ms.saturating_add(self.meta.settings.unassigned_max_ms) <= now;
-        if given_up && work.pinned.is_none() {
+        if given_up && job_of(self, owner).is_some_and(|txn| txn.paused) {
+            // A paused job needs no worker until it is resumed.
+            work.unassigned_since_ms = now;
+            self.put_work(owner, work.clone());
+        } else if given_up && work.pinned.is_none() {
             let last = work.last_error.map(|error| format!("; the last attempt failed: {error}")).unwrap_or_default();
             let message = format!("no worker was available for {} s{last}", (now - work.unassigned_since_ms) / 1000);
             let refusal =

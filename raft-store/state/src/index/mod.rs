@@ -1,17 +1,20 @@
 //! Indexes derived from the tables. They are never stored.
 //!
+//! - `attempt_queue`: attempts that wait for room at their workers.
 //! - `changed_rows`: rows that the last entry changed.
 //! - `deadlines`: due times and waiting garbage.
 //! - `domain_usage`: placements, reservations and workers per domain.
 //! - `lock_queues`: holders and waiters per resource.
 //! - `volume_users`: the disks that use each volume.
 
+pub(crate) mod attempt_queue;
 pub(crate) mod changed_rows;
 pub(crate) mod deadlines;
 pub(crate) mod domain_usage;
 pub mod lock_queues;
 pub(crate) mod volume_users;
 
+use crate::index::attempt_queue::AttemptQueue;
 use crate::index::changed_rows::Touched;
 use crate::index::deadlines::Due;
 use crate::index::domain_usage::UsageIndex;
@@ -55,6 +58,7 @@ pub(crate) struct Index {
     pub attempts: imbl::OrdMap<Token, Owner>,
     /// Each worker's attempts, including those whose source it serves.
     pub by_worker: imbl::OrdMap<WorkerId, imbl::OrdSet<(Token, Owner)>>,
+    pub queue: AttemptQueue,
     /// Usage and reachability of domains.
     pub contents: UsageIndex,
     /// What closed attempts left behind, by their transaction.
@@ -123,7 +127,8 @@ impl State {
             }
             if let Some(attempt) = work.attempt {
                 self.index.attempts.remove(&attempt.token);
-                for worker in [Some(attempt.worker), attempt.source_worker].into_iter().flatten() {
+                self.index.queue.remove(owner, &attempt);
+                for worker in attempt.workers() {
                     let mut own = self.index.by_worker.remove(&worker).unwrap_or_default();
                     own.remove(&(attempt.token, owner));
                     if !own.is_empty() {
@@ -151,7 +156,8 @@ impl State {
             None => {}
             Some(attempt) => {
                 self.index.attempts.insert(attempt.token, owner);
-                for worker in [Some(attempt.worker), attempt.source_worker].into_iter().flatten() {
+                self.index.queue.insert(owner, attempt);
+                for worker in attempt.workers() {
                     self.index.by_worker.entry(worker).or_default().insert((attempt.token, owner));
                 }
             }

@@ -2,8 +2,10 @@
 //! bug in `apply`, never bad input.
 //!
 //! - `chains`: volume chains and shared volumes.
+//! - `jobs`: pauses, rate limits and queued attempts.
 
 pub(crate) mod chains;
+mod jobs;
 
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -36,6 +38,7 @@ pub fn check_rules(state: &State) -> Result<(), Vec<String>> {
     attempts_are_unique_and_live(state, &mut violations);
     crate::invariants::chains::check(state, &mut violations);
     attachments_agree(state, &mut violations);
+    jobs::check(state, &mut violations);
     if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
 
@@ -268,6 +271,7 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.pending == state.index.pending
         && fresh.index.attempts == state.index.attempts
         && fresh.index.by_worker == state.index.by_worker
+        && fresh.index.queue == state.index.queue
         && fresh.index.txns_by_age == state.index.txns_by_age
         && fresh.index.open_txns == state.index.open_txns
         && fresh.index.contents == state.index.contents

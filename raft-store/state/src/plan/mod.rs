@@ -1,7 +1,8 @@
 //! Decides which locks a transaction needs and whether the current catalog allows it. Planning runs when a request
 //! arrives and again just before its locks are granted.
 //!
-//! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `workers`: plans by kind of request.
+//! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `throttle`, `workers`: plans by kind of
+//!   request.
 //! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
 //! - `blueprint`, `flatten`: the layers that a stage builds.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
@@ -17,6 +18,7 @@ mod garbage;
 pub(crate) mod scheduler;
 mod sharing;
 mod snapshots;
+pub(crate) mod throttle;
 pub(crate) mod work_kind;
 mod workers;
 
@@ -121,6 +123,7 @@ impl State {
             Spec::Domain(change) => self.plan_domain_change(change),
             Spec::Attachment(change) => self.plan_attachment(change),
             Spec::Worker(change) => self.plan_worker_change(change),
+            Spec::Throttle(change) => throttle::plan_throttle(self, change),
             Spec::Noop { resource } => plan_noop(resource),
             Spec::RenameDisk { disk, name } => self.plan_rename(*disk, name),
             Spec::DescribeDisk { disk, description } => self.plan_describe(*disk, description),

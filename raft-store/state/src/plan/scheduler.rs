@@ -1,5 +1,7 @@
 //! Chooses the worker for a piece of work, and checks that domains are reachable and have enough space.
 
+use crate::job_control::ignores_limits;
+use crate::job_control::job_of;
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
 use crate::state::State;
@@ -25,7 +27,7 @@ pub(crate) struct Choice {
 }
 
 impl State {
-    fn load_of(&self, worker: WorkerId) -> usize {
+    pub(crate) fn load_of(&self, worker: WorkerId) -> usize {
         self.index.by_worker.get(&worker).map_or(0, imbl::OrdSet::len)
     }
 
@@ -44,7 +46,9 @@ impl State {
     pub(crate) fn choose_worker(&self, owner: Owner) -> Option<Choice> {
         let work = self.work_of(owner)?;
         let contents = &self.index.contents;
-        let fresh = |id: &WorkerId| !work.excluded.contains(id) && self.may_write(work, *id);
+        let is_throttled = || job_of(self, owner).is_some_and(|txn| txn.paused || txn.limit.is_some());
+        let suits = |id: &WorkerId| self.may_write(work, *id) && !(ignores_limits(self, *id) && is_throttled());
+        let fresh = |id: &WorkerId| !work.excluded.contains(id) && suits(id);
         let owns = |id: &WorkerId, path: &str| self.workers.get(id).is_some_and(|worker| worker.owns_path(path));
         let reaches = |id: &WorkerId, domain| self.workers.get(id).is_some_and(|worker| worker.reaches(domain));
         let alone = |worker| Choice { worker, source_worker: None };
@@ -85,7 +89,7 @@ impl State {
                     (Some(source), Some(target)) => self
                         .least_busy(work, contents.reaching(source).filter(|id| reaches(id, target) && fresh(id)))
                         .map(alone)
-                        .or_else(|| self.choose_pull(work, source, target).filter(|_| self.may_pull(job.txn))),
+                        .or_else(|| self.choose_pull(work, source, target, suits).filter(|_| self.may_pull(job.txn))),
                     (Some(only), None) | (None, Some(only)) => at_domain(only),
                     (None, None) => None,
                 }
@@ -117,10 +121,15 @@ impl State {
         ))
     }
 
-    fn choose_pull(&self, work: &Work, source: DomainId, target: DomainId) -> Option<Choice> {
+    fn choose_pull(
+        &self,
+        work: &Work,
+        source: DomainId,
+        target: DomainId,
+        suits: impl Fn(&WorkerId) -> bool,
+    ) -> Option<Choice> {
         let takes = |id: &WorkerId| self.takes_work(*id);
-        let worker =
-            self.least_busy(work, self.index.contents.reaching(target).filter(|id| self.may_write(work, *id)))?;
+        let worker = self.least_busy(work, self.index.contents.reaching(target).filter(suits))?;
         let source_worker = self.least_busy(work, self.index.contents.reaching(source).filter(takes))?;
         Some(Choice { worker, source_worker: Some(source_worker) })
     }

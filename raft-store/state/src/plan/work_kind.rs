@@ -157,6 +157,7 @@ impl State {
             Spec::Domain(_)
             | Spec::Attachment(_)
             | Spec::Worker(_)
+            | Spec::Throttle(_)
             | Spec::Garbage(_)
             | Spec::DeleteDisk { .. }
             | Spec::RenameDisk { .. }

@@ -1,5 +1,6 @@
 //! The catalog: domains, disks, volumes and placements. It is authoritative; the storage only holds the data.
 
+use crate::tables::throttle::Rate;
 use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
 use sdm_proto::ids::ClusterId;
@@ -48,6 +49,9 @@ pub struct Domain {
     /// Set while the name in the on-storage metadata may be out of date.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub describing: Option<Box<Work>>,
+    /// The limit for the sum of the jobs that read or write it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<Rate>,
 }
 
 /// Whether new work may begin in a domain.

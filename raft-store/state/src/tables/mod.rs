@@ -1,7 +1,7 @@
 //! The row types of the replicated state, and the hashed `table` that stores them.
 //!
 //! - Storage: `catalog`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `restore`.
-//! - Operations: `txn`, `jobs`, `work`, `locks`, `sessions`, `events`.
+//! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `sessions`, `events`.
 //! - Garbage collection: `garbage`, `gc_plans`.
 //! - Cluster: `members`, `workers`, `settings`, `state_hashes`.
 
@@ -21,6 +21,7 @@ pub mod sessions;
 pub mod settings;
 pub mod state_hashes;
 pub(crate) mod table;
+pub mod throttle;
 pub mod txn;
 pub mod work;
 pub mod workers;

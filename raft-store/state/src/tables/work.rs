@@ -95,6 +95,14 @@ pub struct Checkpoint {
     pub awaited_until_ms: u64,
 }
 
+impl Work {
+    /// The open attempt, unless it is queued.
+    #[must_use]
+    pub fn sent_attempt(&self) -> Option<&Attempt> {
+        self.attempt.as_ref().filter(|attempt| !attempt.queued)
+    }
+}
+
 fn is_zero(index: &u64) -> bool {
     *index == 0
 }
@@ -133,6 +141,16 @@ pub struct Attempt {
     /// Set for an in-place merge that is being aborted: the attempt only syncs earlier writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub settles: bool,
+    /// Set while a worker has no room for it. It is not sent, and `assigned_ms` restarts when it is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub queued: bool,
+}
+
+impl Attempt {
+    /// Its worker, and the source of a pull.
+    pub fn workers(&self) -> impl Iterator<Item = WorkerId> + use<> {
+        [Some(self.worker), self.source_worker].into_iter().flatten()
+    }
 }
 
 /// What happened to an attempt.

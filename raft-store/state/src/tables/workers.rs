@@ -1,5 +1,6 @@
 //! Worker rows: identity, reachable domains and reported free space.
 
+use crate::tables::throttle::Rate;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
@@ -46,6 +47,12 @@ pub struct Worker {
     /// An operator's confirmation that the host is down. Work begun in that session or earlier has stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirmed_down: Option<ConfirmedDown>,
+    /// The limit for the sum of its jobs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<Rate>,
+    /// Set if its process is of a release that cannot pause or limit jobs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ignores_limits: bool,
 }
 
 /// Records that a worker gets no new work.

@@ -119,6 +119,7 @@ impl Filled {
             lock_wait_ms: 0,
             spec,
             under: None,
+            limit: None,
         };
         assert_eq!(self.apply(Command::Begin(begin)), Reply::Txn(id));
         id

@@ -49,6 +49,7 @@ fn unknown_command_or_field_is_named() {
         lock_wait_ms: 0,
         spec: sdm_state::tables::txn::Spec::DeleteDisk { disk: sdm_proto::ids::DiskId::default() },
         under: None,
+        limit: None,
     };
     let newer = patched(&entry(Command::Begin(begin)), "DeleteDisk", "PolishDisk");
     assert_eq!(decode_entry(&newer), unknown("PolishDisk"));

@@ -554,6 +554,7 @@ fn repeated_drain_updates_reason() {
             lock_wait_ms: 0,
             under: None,
             spec,
+            limit: None,
         }));
         world.pass(1_000);
         let row = world.state.workers.get(&worker_id("w1")).unwrap().draining.clone().unwrap();

@@ -39,6 +39,8 @@ use sdm_state::tables::members::AnnouncedMember;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::restore::Reconcile;
 use sdm_state::tables::settings::Settings;
+use sdm_state::tables::throttle::Rate;
+use sdm_state::tables::throttle::ThrottleChange;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
@@ -166,9 +168,29 @@ fn story() -> World {
     care(&mut world, s1, d1);
     garbage_orders(&mut world, s1, d1);
     rivals(&mut world, d1);
+    throttles(&mut world, s1, d1);
     // This comes last because it leaves every kind of unfinished work and a lost worker.
     unfinished(&mut world, s1, d1);
     world
+}
+
+/// Covers pauses, rate limits and an old worker.
+fn throttles(world: &mut World, session: SessionRef, domain: DomainId) {
+    let (worker, limit) = (world::worker_id("w1"), Some(Rate(1 << 20)));
+    let disk = world.add_disk("w1", session, "slow", domain);
+    let txn = world.begin_limited(Spec::ExportDisk { disk }, limit);
+    for change in [
+        ThrottleChange::PauseJob { txn },
+        ThrottleChange::LimitJob { txn, limit: Some(Rate::MIN) },
+        ThrottleChange::LimitWorker { worker, limit },
+        ThrottleChange::LimitDomain { domain, limit },
+        ThrottleChange::ResumeJob { txn },
+    ] {
+        let id = world.begin(Spec::Throttle(change));
+        assert!(matches!(world.phase(id), Phase::Committed(_)), "{:?}", world.phase(id));
+    }
+    world.work("w1", session);
+    world.apply(Command::ReportOldWorker { session });
 }
 
 /// Covers a session's disk lock, a transaction under its token, released and broken locks, and a manual retry.
@@ -200,6 +222,7 @@ fn locks_and_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
         lock_wait_ms: 0,
         spec,
         under,
+        limit: None,
     }));
     let attempt = world.assignments("w1")[0].token;
     world.report(worker, attempt, Report::Stopped);

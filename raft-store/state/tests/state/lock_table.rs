@@ -81,6 +81,7 @@ impl Scene {
             lock_wait_ms: 60_000,
             spec,
             under,
+            limit: None,
         }));
         request(n)
     }

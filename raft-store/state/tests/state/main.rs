@@ -21,6 +21,7 @@ mod golden;
 mod guest_data;
 mod guest_sizes;
 mod hashes;
+mod job_control;
 mod late_writers;
 mod levels;
 mod lock_cost;

@@ -186,6 +186,7 @@ impl History {
             lock_wait_ms: wait,
             spec,
             under: None,
+            limit: None,
         };
         self.sent.push(begin.clone());
         self.apply(Command::Begin(begin)).map(drop)

@@ -184,6 +184,7 @@ fn deliver(world: &mut World, id: TxnId, spec: Spec, looked_up_ms: u64, not_afte
         lock_wait_ms: 0,
         spec,
         under: None,
+        limit: None,
     }))
 }
 

@@ -21,6 +21,7 @@ use sdm_state::command::AcquireLocks;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
+use sdm_state::job_control::has_open_job;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::catalog::Format;
@@ -30,6 +31,8 @@ use sdm_state::tables::locks::Resource;
 use sdm_state::tables::members::AnnouncedMember;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::settings::Settings;
+use sdm_state::tables::throttle::Rate;
+use sdm_state::tables::throttle::ThrottleChange;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
@@ -67,6 +70,7 @@ enum Step {
     EndClient { client: u8 },
     Member { member: u8, what: u8 },
     Care { what: u8, disk: u8, worker: u8, flag: bool },
+    Throttle { what: u8, which: u8, rate: u8 },
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -87,6 +91,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => any::<u8>().prop_map(|which| Step::LateReport { which }),
         3 => any::<u8>().prop_map(|which| Step::Collect { which }),
         2 => (0u8..3).prop_map(|name| Step::Noop { name }),
+        6 => throttle_step(),
         6 => (0u8..4, 0u8..3, 0u8..3, 0u8..4, any::<bool>())
             .prop_map(|(client, name, other, mode, wait)| Step::Lock { client, name, other, mode, wait }),
         3 => (0u8..4).prop_map(|client| Step::Unlock { client }),
@@ -95,6 +100,10 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (care(), 0u8..5, 0u8..3, any::<bool>())
             .prop_map(|(what, disk, worker, flag)| Step::Care { what, disk, worker, flag }),
     ]
+}
+
+fn throttle_step() -> impl Strategy<Value = Step> {
+    (0u8..8, any::<u8>(), 0u8..6).prop_map(|(what, which, rate)| Step::Throttle { what, which, rate })
 }
 
 /// Picks an operator action. Unblocking actions are more likely, so that histories make progress.
@@ -108,6 +117,9 @@ fn chain_step() -> impl Strategy<Value = Step> {
         2 => (0u8..4, 0u8..2).prop_map(|(disk, domain)| Step::Create { disk, domain, import: false }),
         20 => (0u8..4, 0u8..5, 0u8..17, any::<u8>(), any::<bool>())
             .prop_map(|(disk, other, what, which, flag)| Step::Chain { disk, other, what, which, flag }),
+        // Few random volumes are snapshots, so the root is deleted more often.
+        2 => (0u8..4, prop_oneof![Just(0u8), Just(60)])
+            .prop_map(|(disk, which)| Step::Chain { disk, other: 0, what: 10, which, flag: false }),
         20 => (0u8..3).prop_map(|worker| Step::Work { worker }),
         2 => any::<u16>().prop_map(Step::Pass),
         1 => (0u8..5, 0u8..3).prop_map(|(disk, to)| Step::Move { disk, to }),
@@ -119,6 +131,7 @@ fn chain_step() -> impl Strategy<Value = Step> {
         3 => (0u8..3, any::<u8>(), 0u8..8).prop_map(|(worker, which, outcome)| Step::Report { worker, which, outcome }),
         1 => any::<u8>().prop_map(|which| Step::LateReport { which }),
         2 => any::<u8>().prop_map(|which| Step::Collect { which }),
+        3 => throttle_step(),
     ]
 }
 
@@ -201,6 +214,26 @@ impl History {
             _ if flag => Spec::Domain(DomainChange::Detach { domain }),
             _ => Spec::Worker(WorkerChange::Remove { worker: id }),
         }
+    }
+
+    fn throttle(&mut self, what: u8, which: usize, rate: u8) {
+        let state = &self.world.state;
+        let jobs: Vec<_> = state.open_txns_from(0).filter(|txn| has_open_job(state, txn)).map(|txn| txn.id).collect();
+        let txn = jobs.get(which % jobs.len().max(1)).copied().unwrap_or(request(100));
+        let (worker, limit) = (WORKERS[which % 3], Rate::from_wire(u64::from(rate).pow(5) * 1000));
+        self.begin(Spec::Throttle(match what {
+            0 | 1 => ThrottleChange::PauseJob { txn },
+            2 => ThrottleChange::ResumeJob { txn },
+            3 => ThrottleChange::LimitJob { txn, limit },
+            4 => ThrottleChange::LimitWorker { worker: world::worker_id(worker), limit },
+            5 | 6 => ThrottleChange::LimitDomain { domain: self.domains[which % 3], limit },
+            _ => {
+                if let Some(session) = self.sessions.get(worker).copied() {
+                    self.world.apply(Command::ReportOldWorker { session });
+                }
+                return;
+            }
+        }));
     }
 
     /// Returns a chain operation, which may be invalid.
@@ -307,6 +340,7 @@ impl History {
     fn take(&mut self, step: Step) {
         match step {
             Step::Member { member, what } => self.member(member, what),
+            Step::Throttle { what, which, rate } => self.throttle(what, which.into(), rate),
             Step::Pass(ms) => self.world.pass(u64::from(ms)),
             Step::Create { disk, domain, import } => {
                 let (name, domain) = (name(&format!("disk{disk}")), self.domains[usize::from(domain)]);
@@ -492,6 +526,11 @@ fn histories_cover_every_operation() {
         "worker-drain",
         "worker-undrain",
         "worker-confirm-down",
+        "job-pause",
+        "job-resume",
+        "job-limit",
+        "worker-limit",
+        "domain-limit",
     ] {
         assert!(committed.contains(kind), "{kind} was never done: {committed:?}");
     }

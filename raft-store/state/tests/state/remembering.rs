@@ -40,6 +40,7 @@ fn again(world: &World, id: TxnId, spec: &Spec, looked_up_ms: u64) -> Entry {
         lock_wait_ms: 0,
         spec: spec.clone(),
         under: None,
+        limit: None,
     };
     Entry { stamp_ms: world.now_ms, entropy: [1; 16], command: Command::Begin(begin) }
 }

@@ -98,3 +98,8 @@ fn requests_script() {
 fn limits_script() {
     check("limits");
 }
+
+#[test]
+fn jobs_script() {
+    check("jobs");
+}

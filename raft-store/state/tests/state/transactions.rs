@@ -358,6 +358,7 @@ fn late_duplicate_request_is_refused_and_refusal_is_recorded() {
         lock_wait_ms: 0,
         spec,
         under: None,
+        limit: None,
     });
     world.pass(1);
     assert_eq!(world.refused(late).reason, "REQUEST_TOO_OLD");
@@ -421,6 +422,7 @@ fn request_with_evicted_result_never_runs_twice() {
             lock_wait_ms: 0,
             spec: Spec::DeleteDisk { disk: missing },
             under: None,
+            limit: None,
         };
         let entry = sdm_state::Entry { stamp_ms: world.now_ms, entropy: [0; 16], command: Command::Begin(begin) };
         world.state.apply(world.index, &entry);

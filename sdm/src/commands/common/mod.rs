@@ -13,6 +13,7 @@ pub(crate) mod submit;
 pub(crate) mod wait;
 
 pub use list::list_all;
+pub use mutation_args::JobMutation;
 pub use mutation_args::LOCK_CLUSTER_VARIABLE;
 pub use mutation_args::LOCK_EPOCH_VARIABLE;
 pub use mutation_args::LOCK_SESSION_VARIABLE;

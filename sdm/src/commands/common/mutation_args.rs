@@ -2,6 +2,7 @@
 
 use crate::values::milliseconds;
 use crate::values::parse_duration;
+use crate::values::parse_rate;
 use crate::values::parse_request_id;
 use clap::Args;
 use sdm_client::initiator;
@@ -31,6 +32,32 @@ pub struct Mutation {
     /// Print the locks, steps, space and blockers without changing anything
     #[arg(long, help_heading = "Change options")]
     dry_run: bool,
+}
+
+/// Options of every command that can start a job.
+#[derive(Args, Debug, Clone, Default)]
+pub struct JobMutation {
+    /// Limit the job to this many bytes per second, such as 50M; `sdm job limit` changes it later
+    #[arg(long, value_name = "RATE", help_heading = "Change options")]
+    limit: Option<String>,
+    #[command(flatten)]
+    mutation: Mutation,
+}
+
+impl JobMutation {
+    /// The header, with the rate limit.
+    pub fn header(&self) -> Result<MutationHeader, Refusal> {
+        let limit_bytes_per_second = self.limit.as_deref().map_or(Ok(0), |text| parse_rate("--limit", text))?;
+        Ok(MutationHeader { limit_bytes_per_second, ..self.mutation.header()? })
+    }
+}
+
+impl std::ops::Deref for JobMutation {
+    type Target = Mutation;
+
+    fn deref(&self) -> &Mutation {
+        &self.mutation
+    }
 }
 
 /// The environment variable in which `sdm lock acquire` passes the lock's fencing token to its command.
@@ -78,6 +105,7 @@ impl Mutation {
             reason,
             dry_run: self.dry_run,
             under: under_token()?,
+            limit_bytes_per_second: 0,
         })
     }
 }

@@ -13,6 +13,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
+use sdm_state::feature_level::JOB_CONTROL_LEVEL;
 use std::future::Future;
 
 /// From this feature level on every member knows dry runs.
@@ -28,14 +29,14 @@ pub struct Waiting {
 
 /// Options of every mutation that transfers no data.
 #[derive(clap::Args, Debug, Clone, Default)]
-pub struct Change {
+pub struct Change<M: clap::Args = Mutation> {
     #[command(flatten)]
-    pub mutation: Mutation,
+    pub mutation: M,
     #[command(flatten)]
     waiting: Waiting,
 }
 
-impl Change {
+impl<M: clap::Args> Change<M> {
     /// Submits the mutation and waits for its outcome, unless `--no-wait` is set. Returns `None` after a dry run.
     pub async fn carry_out<A: MutationResponse>(
         &self,
@@ -57,6 +58,9 @@ pub async fn begin<A: MutationResponse>(
     begun: Begun,
     ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<Option<v1::Transaction>, Failure> {
+    if header.limit_bytes_per_second > 0 {
+        require_level(context, "rate limits", JOB_CONTROL_LEVEL).await?;
+    }
     if header.dry_run {
         return show_plan(context, ask).await.map(|()| None);
     }

@@ -35,6 +35,7 @@ pub async fn wait_for_outcome(
 
 /// Shows the bytes of a transaction's job if it has any, and otherwise its phase.
 pub fn show(progress: &mut Progress, txn: &v1::Transaction, live: Option<&v1::JobProgress>) {
+    progress.throttle(txn.throttle.as_ref());
     match live.filter(|live| live.total_bytes > 0) {
         Some(live) => {
             let attempt = if live.attempt > 1 { format!(" (attempt {})", live.attempt) } else { String::new() };

@@ -4,6 +4,7 @@ use super::format::DiskFormat;
 use super::format::format_on_the_wire;
 use super::result::DiskResult;
 use super::result::Verb;
+use crate::commands::common::JobMutation;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -44,7 +45,7 @@ pub struct CopyDisk {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
-    change: Change,
+    change: Change<JobMutation>,
 }
 
 #[derive(Args, Debug)]
@@ -71,7 +72,7 @@ pub struct CloneDisk {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
-    change: Change,
+    change: Change<JobMutation>,
 }
 
 #[derive(Args, Debug)]
@@ -86,7 +87,7 @@ pub struct ConvertDisk {
     #[arg(long)]
     preallocate: bool,
     #[command(flatten)]
-    change: Change,
+    change: Change<JobMutation>,
 }
 
 #[derive(Args, Debug)]
@@ -99,7 +100,7 @@ pub struct FlattenDisk {
     /// Disk name or id
     disk: String,
     #[command(flatten)]
-    change: Change,
+    change: Change<JobMutation>,
 }
 
 pub(super) fn reference_or_none(option: &str, text: Option<&str>) -> Result<String, Failure> {

@@ -3,6 +3,7 @@
 use super::format::DiskFormat;
 use super::result::DiskResult;
 use super::result::Verb;
+use crate::commands::common::JobMutation;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -35,7 +36,7 @@ pub struct CreateDisk {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
-    change: Change,
+    change: Change<JobMutation>,
 }
 
 impl CreateDisk {

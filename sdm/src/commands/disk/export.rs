@@ -3,7 +3,7 @@
 
 use super::copies::reference_or_none;
 use super::hashing::HashingArgs;
-use crate::commands::common::Mutation;
+use crate::commands::common::JobMutation;
 use crate::commands::common::submit::begin;
 use crate::commands::common::submit::require_level;
 use crate::commands::txn::transaction_of;
@@ -59,7 +59,7 @@ pub struct ExportDisk {
     #[command(flatten)]
     hashing: HashingArgs,
     #[command(flatten)]
-    mutation: Mutation,
+    mutation: JobMutation,
 }
 
 /// A completed export.
@@ -90,7 +90,7 @@ impl ExportDisk {
     /// An export of `disk` to a new file, with default options.
     #[must_use]
     pub fn of(disk: &str, file: PathBuf) -> Self {
-        let (disk, mutation) = (disk.to_owned(), Mutation::default());
+        let (disk, mutation) = (disk.to_owned(), JobMutation::default());
         Self {
             disk,
             file,

@@ -3,7 +3,7 @@
 use super::hashing::HashingArgs;
 use super::result::DiskResult;
 use super::result::Verb;
-use crate::commands::common::Mutation;
+use crate::commands::common::JobMutation;
 use crate::commands::common::submit::begin;
 use crate::commands::common::submit::require_level;
 use crate::commands::txn::transaction_of;
@@ -104,7 +104,7 @@ pub struct ImportDisk {
     #[command(flatten)]
     hashing: HashingArgs,
     #[command(flatten)]
-    mutation: Mutation,
+    mutation: JobMutation,
 }
 
 /// Whether the file is a volume in a storage domain, and a `.meta` file beside it names it as a parent.
@@ -129,7 +129,7 @@ impl ImportDisk {
     /// An import of a raw file, with default options.
     #[must_use]
     pub fn raw(file: PathBuf, name: &str, domain: &str) -> Self {
-        let (name, domain, mutation) = (name.to_owned(), domain.to_owned(), Mutation::default());
+        let (name, domain, mutation) = (name.to_owned(), domain.to_owned(), JobMutation::default());
         Self {
             file,
             name,

@@ -2,6 +2,7 @@
 
 use super::result::DiskResult;
 use super::result::Verb;
+use crate::commands::common::JobMutation;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -20,7 +21,7 @@ pub struct MoveDisk {
     #[arg(long, value_name = "DOMAIN")]
     to: String,
     #[command(flatten)]
-    change: Change,
+    change: Change<JobMutation>,
 }
 
 #[derive(Args, Debug)]

@@ -1,4 +1,4 @@
-//! `sdm domain`: manages storage domains. This file has `create`, `set`, `list` and `show`.
+//! `sdm domain`: manages storage domains. This file has `create`, `set`, `limit`, `list` and `show`.
 //!
 //! - `lifecycle`: maintenance, renaming, attaching and removal.
 //! - `check`: compares a domain's storage with the catalog.
@@ -15,6 +15,8 @@ use super::domain::lifecycle::MaintainDomain;
 use super::domain::lifecycle::RemoveDomain;
 use super::domain::lifecycle::RenameDomain;
 use crate::commands::common::list_all;
+use crate::commands::job::RateArg;
+use crate::commands::job::require_job_control;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -44,6 +46,8 @@ pub enum DomainCommand {
     Create(CreateDomain),
     /// Set how long a domain retains deleted disks
     Set(SetDomain),
+    /// Set or remove the rate limit for the sum of the jobs that read or write a domain
+    Limit(LimitDomain),
     /// Put a domain into maintenance: refuse new operations and let running ones finish
     Maintenance(MaintainDomain),
     /// Take a domain out of maintenance
@@ -97,6 +101,16 @@ pub struct SetDomain {
     change: Change,
 }
 
+#[derive(Args, Debug)]
+pub struct LimitDomain {
+    /// Domain name or id
+    domain: String,
+    #[command(flatten)]
+    rate: RateArg,
+    #[command(flatten)]
+    change: Change,
+}
+
 #[derive(Serialize)]
 pub(super) struct DomainResult {
     pub(super) transaction: TransactionView,
@@ -128,6 +142,7 @@ impl DomainCommand {
         match self {
             Self::Create(create) => create.run(context).await,
             Self::Set(set) => set.run(context).await,
+            Self::Limit(limit) => limit.run(context).await,
             Self::Maintenance(maintain) => maintain.run(context).await,
             Self::Activate(activate) => activate.run(context).await,
             Self::Rename(rename) => rename.run(context).await,
@@ -185,6 +200,23 @@ impl SetDomain {
         };
         let set = async |link| DomainServiceClient::new(link).set_domain(request.clone()).await;
         let (label, ask) = (format!("set domain {}", self.domain), context.cluster.call(set));
+        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let domain = domain_of(context, &request.domain).await.ok();
+        context.printer.print(&DomainResult { transaction: txn.into(), domain })
+    }
+}
+
+impl LimitDomain {
+    async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
+        let request = v1::LimitDomainRequest {
+            header: Some(header.clone()),
+            domain: parse_reference("DOMAIN", &self.domain)?,
+            limit_bytes_per_second: self.rate.bytes_per_second()?,
+        };
+        require_job_control(context).await?;
+        let limit = async |link| DomainServiceClient::new(link).limit_domain(request.clone()).await;
+        let (label, ask) = (format!("limit domain {}", self.domain), context.cluster.call(limit));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         let domain = domain_of(context, &request.domain).await.ok();
         context.printer.print(&DomainResult { transaction: txn.into(), domain })

@@ -1,7 +1,9 @@
-//! `sdm worker show`, `drain`, `undrain`, `remove` and `confirm-down`.
+//! `sdm worker show`, `drain`, `undrain`, `limit`, `remove` and `confirm-down`.
 
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
+use crate::commands::job::RateArg;
+use crate::commands::job::require_job_control;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -24,6 +26,16 @@ use std::future::Future;
 pub struct ChangeWorker {
     /// Worker name or id
     worker: String,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Args, Debug)]
+pub struct LimitWorker {
+    /// Worker name or id
+    worker: String,
+    #[command(flatten)]
+    rate: RateArg,
     #[command(flatten)]
     change: Change,
 }
@@ -116,6 +128,21 @@ impl ChangeWorker {
         let request = v1::UndrainWorkerRequest { header: Some(header.clone()), worker };
         let undrain = async |link| WorkerServiceClient::new(link).undrain_worker(request.clone()).await;
         let (label, ask) = (format!("undrain {}", self.worker), context.cluster.call(undrain));
+        finish(context, &self.change, (&header, &label, Some(&request.worker)), ask).await
+    }
+}
+
+impl LimitWorker {
+    pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
+        let request = v1::LimitWorkerRequest {
+            header: Some(header.clone()),
+            worker: parse_reference("WORKER", &self.worker)?,
+            limit_bytes_per_second: self.rate.bytes_per_second()?,
+        };
+        require_job_control(context).await?;
+        let limit = async |link| WorkerServiceClient::new(link).limit_worker(request.clone()).await;
+        let (label, ask) = (format!("limit worker {}", self.worker), context.cluster.call(limit));
         finish(context, &self.change, (&header, &label, Some(&request.worker)), ask).await
     }
 }

@@ -7,6 +7,7 @@ use super::common::data_dir::data_dir_error_class;
 use super::common::listening::Listening;
 use super::worker::admin::ChangeWorker;
 use super::worker::admin::ConfirmDown;
+use super::worker::admin::LimitWorker;
 use super::worker::admin::RemoveWorker;
 use super::worker::admin::show;
 use crate::commands::common::list_all;
@@ -91,6 +92,8 @@ pub enum WorkerVerb {
     Drain(ChangeWorker),
     /// Resume assigning work to a drained worker
     Undrain(ChangeWorker),
+    /// Set or remove the rate limit for the sum of a worker's jobs
+    Limit(LimitWorker),
     /// Remove a lost or drained worker that nothing refers to
     Remove(RemoveWorker),
     /// Confirm that a lost worker's host is down, so that its in-place work can resume elsewhere
@@ -110,6 +113,7 @@ impl WorkerCommand {
             Some(WorkerVerb::Show { worker }) => show(context, &worker).await,
             Some(WorkerVerb::Drain(change)) => change.drain(context).await,
             Some(WorkerVerb::Undrain(change)) => change.undrain(context).await,
+            Some(WorkerVerb::Limit(limit)) => limit.run(context).await,
             Some(WorkerVerb::Remove(remove)) => remove.run(context).await,
             Some(WorkerVerb::ConfirmDown(confirm)) => confirm.run(context).await,
             // `cli` runs the worker process directly.

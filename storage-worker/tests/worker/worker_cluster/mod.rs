@@ -432,6 +432,8 @@ pub fn assignment(token: Token, order: wire::assignment::Order) -> wire::Assignm
         transaction_id: Uuid::from_u128(u128::from(token.index)).to_string(),
         attempt: 1,
         stop: false,
+        paused: false,
+        bytes_per_second: 0,
         order: Some(order),
     }
 }

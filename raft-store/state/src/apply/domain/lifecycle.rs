@@ -148,6 +148,7 @@ impl State {
             state: DomainState::Arriving { txn: txn.id },
             describing: None,
             retention_ms: contents.retention_ms,
+            limit: None,
         });
         self.see_new_domain(attempt.worker, domain);
         self.put_contents(attach, contents);

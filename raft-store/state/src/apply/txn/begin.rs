@@ -6,6 +6,7 @@ use crate::apply::work::preparation::first_preparation;
 use crate::command::Begin;
 use crate::plan::Plan;
 use crate::plan::blueprint::inheritance;
+use crate::plan::throttle::check_limit;
 use crate::plan::work_kind::JobShape;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
@@ -123,6 +124,8 @@ impl State {
             handover: None,
             preparation: None,
             inheritance: inheritance(self, &begin.spec),
+            paused: false,
+            limit: begin.limit,
         }
     }
 
@@ -258,6 +261,7 @@ impl State {
             Spec::Domain(change) => self.start_domain_change(turn, txn, &change),
             Spec::Attachment(change) => self.commit_attachment(turn, txn, &change),
             Spec::Worker(change) => self.commit_worker_change(turn, txn, &change),
+            Spec::Throttle(change) => self.commit_throttle(turn, txn, &change),
             Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }
             | Spec::SetVolumeLegality { .. }
@@ -288,6 +292,7 @@ impl State {
     }
 
     pub(crate) fn check_start(&self, txn: &Txn) -> Result<(), Refusal> {
+        check_limit(self, txn)?;
         match (self.shape(txn), &txn.spec) {
             (_, Spec::Domain(DomainChange::Activate { domain })) => self.check_reachable(*domain),
             (Shape::Instant, _) => Ok(()),

@@ -49,6 +49,7 @@ impl State {
         txn.fencing = None;
         txn.ending = None;
         txn.preparation = None;
+        txn.paused = false;
         self.put_txn(txn);
     }
 
@@ -312,6 +313,7 @@ impl State {
             state: DomainState::Active,
             describing: None,
             retention_ms: None,
+            limit: None,
         });
         self.see_new_domain(attempt.worker, id);
         Outcome { domain: Some(id), ..Outcome::default() }

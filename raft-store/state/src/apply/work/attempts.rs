@@ -130,9 +130,8 @@ impl State {
         work.in_place = self.will_write_in_place(owner);
         work.retry_at_ms = 0;
         work.unassigned_since_ms = 0;
-        let streams = self.needs_peer(owner);
         let settles = self.is_to_settle(owner);
-        work.attempt = Some(Attempt {
+        let mut attempt = Attempt {
             token,
             number: work.attempts,
             worker: choice.worker,
@@ -142,8 +141,11 @@ impl State {
             checkpoint_bytes: 0,
             unreachable_since_ms: 0,
             settles,
-            peer_deadline_ms: if streams { self.meta.clock_ms + self.meta.settings.peer_absence_max_ms } else { 0 },
-        });
+            peer_deadline_ms: 0,
+            queued: false,
+        };
+        self.send_or_queue(owner, &mut attempt);
+        work.attempt = Some(attempt);
         let number = work.attempts;
         let worker = self.worker_label(choice.worker);
         let source = choice.source_worker.map(|id| format!(", which pulls from worker {}", self.worker_label(id)));
@@ -177,7 +179,7 @@ impl State {
     }
 
     /// Whether a client sends or receives the data.
-    fn needs_peer(&self, owner: Owner) -> bool {
+    pub(super) fn needs_peer(&self, owner: Owner) -> bool {
         let Owner::Job(id) = owner else { return false };
         let txn = self.jobs.get(&id).and_then(|job| self.txns.get(&job.txn));
         txn.is_some_and(|txn| matches!(self.shape(txn), Shape::Job(JobShape { peer: true, .. })))

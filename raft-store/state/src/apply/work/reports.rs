@@ -64,7 +64,7 @@ fn may_have_unsynced_writes(report: &Report) -> bool {
 }
 
 impl State {
-    fn worker_of(&self, session: SessionRef) -> Result<WorkerId, Refusal> {
+    pub(super) fn worker_of(&self, session: SessionRef) -> Result<WorkerId, Refusal> {
         match self.live_session(session)?.holder {
             Holder::Worker(worker) => Ok(worker),
             Holder::Client(_) => {
@@ -121,7 +121,7 @@ impl State {
     }
 
     /// The domains that the work reads and writes, excluding a domain that is being created.
-    fn domains_of(&self, owner: Owner) -> (Option<DomainId>, Option<DomainId>) {
+    pub(crate) fn domains_of(&self, owner: Owner) -> (Option<DomainId>, Option<DomainId>) {
         match owner {
             Owner::Step(txn) => match self.txns.get(&txn).map(|txn| self.shape(txn)) {
                 Some(Shape::Step { domain, .. } | Shape::InPlace { domain, .. }) => (None, Some(domain)),
@@ -222,7 +222,7 @@ impl State {
         }
     }
 
-    fn put_attempt(&mut self, owner: Owner, attempt: Attempt) {
+    pub(super) fn put_attempt(&mut self, owner: Owner, attempt: Attempt) {
         if let Some(mut work) = self.work_of(owner).cloned() {
             work.attempt = Some(attempt);
             self.put_work(owner, work);

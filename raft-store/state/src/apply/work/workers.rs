@@ -92,6 +92,8 @@ impl State {
             last_session: Some(self.meta.applied_index),
             // A confirmation for an earlier session remains valid for that session.
             confirmed_down: known.and_then(|worker| worker.confirmed_down.clone()),
+            limit: known.and_then(|worker| worker.limit),
+            ignores_limits: false,
         });
         turn.workers_changed = true;
         match same_machine {

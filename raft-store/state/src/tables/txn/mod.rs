@@ -15,6 +15,8 @@ pub mod gc_spec;
 use crate::tables::attachments::AttachmentChange;
 use crate::tables::catalog::Format;
 use crate::tables::domain_catalog::Handover;
+use crate::tables::throttle::Rate;
+use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::gc_spec::GarbageOrder;
 use crate::tables::work::VolumeResult;
@@ -204,6 +206,8 @@ pub enum Spec {
     Worker(WorkerChange),
     /// A trash or garbage collection operation.
     Garbage(GarbageOrder),
+    /// Pauses or resumes a job, or sets a rate limit.
+    Throttle(ThrottleChange),
     /// Takes a lock and runs an empty step on a worker, to measure the minimum transaction latency.
     Noop {
         /// The resource to lock, under `user/`.
@@ -213,7 +217,7 @@ pub enum Spec {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 42] = [
+    pub const KINDS: [&str; 47] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -255,6 +259,11 @@ impl Spec {
         "gc-plan",
         "gc-apply",
         "gc-audit",
+        "job-pause",
+        "job-resume",
+        "job-limit",
+        "worker-limit",
+        "domain-limit",
         "noop",
     ];
 
@@ -286,6 +295,7 @@ impl Spec {
             Self::Attachment(change) => change.kind(),
             Self::Worker(change) => change.kind(),
             Self::Garbage(order) => order.kind(),
+            Self::Throttle(change) => change.kind(),
             Self::Noop { .. } => "noop",
         }
     }
@@ -532,6 +542,12 @@ pub struct Txn {
     /// Set from level 8 on, if the transaction builds on existing volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inheritance: Option<Inheritance>,
+    /// Whether its job is paused. Like the limit, it is kept here because the job may not exist yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
+    /// The rate limit of its job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<Rate>,
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]

@@ -343,6 +343,7 @@ impl History {
             lock_wait_ms: wait,
             spec: spec.clone(),
             under: None,
+            limit: None,
         };
         let mut sent = Blocks::new();
         if let Spec::ImportDisk { file_size, .. } = &spec {

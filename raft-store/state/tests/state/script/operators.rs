@@ -281,6 +281,7 @@ impl Script {
             lock_wait_ms: 0,
             spec,
             under: Some(Under { session, token }),
+            limit: None,
         }));
     }
 

@@ -32,6 +32,7 @@ use sdm_state::invariants;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::settings::Settings;
+use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
@@ -46,6 +47,8 @@ pub struct World {
     pub now_ms: u64,
     /// What was applied, in order from index 1.
     pub entries: Vec<Entry>,
+    /// A test of a large state turns this off, and checks the invariants itself.
+    pub checks_each_entry: bool,
     requests: u8,
 }
 
@@ -86,7 +89,7 @@ pub fn member(member: &str) -> AddMember {
 
 impl World {
     pub fn empty() -> Self {
-        Self { state: State::default(), index: 0, now_ms: 0, entries: Vec::new(), requests: 0 }
+        Self { state: State::default(), index: 0, now_ms: 0, entries: Vec::new(), checks_each_entry: true, requests: 0 }
     }
 
     /// Founded, with its first member.
@@ -122,7 +125,9 @@ impl World {
         let entry = Entry { stamp_ms: self.now_ms, entropy, command };
         let reply = self.state.apply(self.index, &entry);
         self.entries.push(entry.clone());
-        if let Err(wrong) = invariants::check(&self.state) {
+        if self.checks_each_entry
+            && let Err(wrong) = invariants::check(&self.state)
+        {
             panic!("after {entry} (index {}): {}", self.index, wrong.join("; "));
         }
         reply
@@ -181,6 +186,10 @@ impl World {
     }
 
     pub fn begin_as(&mut self, id: TxnId, spec: Spec, lock_wait_ms: u64) -> Reply {
+        self.begin_with(id, spec, lock_wait_ms, None)
+    }
+
+    pub fn begin_with(&mut self, id: TxnId, spec: Spec, lock_wait_ms: u64, limit: Option<Rate>) -> Reply {
         self.apply(Command::Begin(Begin {
             id,
             request_hash: *blake3_of(&spec),
@@ -192,14 +201,19 @@ impl World {
             lock_wait_ms,
             spec,
             under: None,
+            limit,
         }))
     }
 
     /// Begins a transaction under a new id and returns the id.
     pub fn begin(&mut self, spec: Spec) -> TxnId {
+        self.begin_limited(spec, None)
+    }
+
+    pub fn begin_limited(&mut self, spec: Spec, limit: Option<Rate>) -> TxnId {
         self.requests += 1;
         let id = request(self.requests);
-        assert_eq!(self.begin_as(id, spec, 300_000), Reply::Txn(id));
+        assert_eq!(self.begin_with(id, spec, 300_000, limit), Reply::Txn(id));
         id
     }
 

@@ -1,0 +1,77 @@
+//! Records pauses and rate limits. The attempt stays as it is, and only the pace in its assignment changes.
+
+use crate::apply::ApplyContext;
+use crate::command::SessionRef;
+use crate::reply::Reply;
+use crate::state::State;
+use crate::tables::catalog::Domain;
+use crate::tables::events::Kind;
+use crate::tables::throttle::ThrottleChange;
+use crate::tables::txn::Outcome;
+use crate::tables::txn::Phase;
+use crate::tables::txn::Txn;
+use crate::tables::work::Owner;
+use crate::tables::work::Work;
+use crate::tables::workers::Worker;
+use sdm_proto::ids::TxnId;
+use sdm_proto::refusal::Refusal;
+
+impl State {
+    /// Commits in this entry; no worker is involved.
+    pub(in crate::apply) fn commit_throttle(&mut self, turn: &mut ApplyContext, txn: Txn, change: &ThrottleChange) {
+        let mut outcome = Outcome::default();
+        match *change {
+            ThrottleChange::PauseJob { txn: id } => self.change_job(turn, &txn, id, "paused", |job| job.paused = true),
+            ThrottleChange::ResumeJob { txn: id } => {
+                self.change_job(turn, &txn, id, "resumed", |job| job.paused = false);
+            }
+            ThrottleChange::LimitJob { txn: id, limit } => {
+                let what = limit.map_or_else(|| "rate limit removed".to_owned(), |rate| format!("limited to {rate}"));
+                self.change_job(turn, &txn, id, &what, |job| job.limit = limit);
+            }
+            ThrottleChange::LimitWorker { worker, limit } => {
+                if let Some(row) = self.workers.get(&worker).cloned() {
+                    let object = format!("worker/{}", row.identity.name);
+                    self.put_worker(Worker { limit, ..row });
+                    self.emit_event(Kind::WorkerChanged, object, Some(txn.id), txn.summary.clone());
+                }
+                outcome.worker = Some(worker);
+            }
+            ThrottleChange::LimitDomain { domain, limit } => {
+                if let Some(row) = self.domains.get(&domain).cloned() {
+                    self.put_domain(Domain { limit, ..row });
+                }
+                outcome.domain = Some(domain);
+            }
+        }
+        self.end(turn, txn, Phase::Committed(outcome));
+    }
+
+    fn change_job(&mut self, turn: &mut ApplyContext, request: &Txn, id: TxnId, what: &str, set: impl Fn(&mut Txn)) {
+        let Some(mut txn) = self.txns.get(&id).cloned() else { return };
+        let (was_paused, old_limit) = (txn.paused, txn.limit);
+        set(&mut txn);
+        if (was_paused, old_limit) == (txn.paused, txn.limit) {
+            return;
+        }
+        let by = if request.initiator.is_empty() { String::new() } else { format!(" by {}", request.initiator) };
+        let why = if request.reason.is_empty() { String::new() } else { format!(": {}", request.reason) };
+        self.note(&mut txn, format!("{what}{by}{why}"));
+        let owner = txn.job.map_or(Owner::Step(id), Owner::Job);
+        self.put_txn(txn);
+        if let Some(work) = self.work_of(owner).filter(|work| work.attempt.is_none()).cloned() {
+            if was_paused {
+                self.put_work(owner, Work { unassigned_since_ms: self.meta.clock_ms, ..work });
+            }
+            // An old worker may suit the job now.
+            turn.workers_changed = true;
+        }
+    }
+
+    pub(in crate::apply) fn report_old_worker(&mut self, session: SessionRef) -> Result<Reply, Refusal> {
+        if let Some(row) = self.workers.get(&self.worker_of(session)?).cloned() {
+            self.put_worker(Worker { ignores_limits: true, ..row });
+        }
+        Ok(Reply::Done)
+    }
+}

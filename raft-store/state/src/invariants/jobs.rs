@@ -1,0 +1,38 @@
+//! Invariants of pauses, rate limits and queued attempts.
+
+use crate::job_control::Pace;
+use crate::job_control::Paces;
+use crate::job_control::limits_on;
+use crate::state::State;
+use std::collections::BTreeMap;
+
+pub(super) fn check(state: &State, violations: &mut Vec<String>) {
+    for txn in state.txns.values() {
+        if txn.paused && (txn.phase.is_final() || txn.job_id().is_none()) {
+            violations.push(format!("transaction {} is paused, but has no job", txn.id));
+        }
+        if txn.job.is_some_and(|id| id != txn.began_index) {
+            violations.push(format!("the job of transaction {} would not be found by its id after it ends", txn.id));
+        }
+    }
+    limits_hold(state, violations);
+    if let Some(owner) = state.next_to_send() {
+        violations.push(format!("the attempt of {owner:?} is queued, but its workers have room"));
+    }
+}
+
+fn limits_hold(state: &State, violations: &mut Vec<String>) {
+    let paces = Paces::new(state);
+    let mut sums = BTreeMap::new();
+    for txn in state.open_txns_from(0) {
+        let Pace::Limited(share) = paces.of(txn) else { continue };
+        for limit in limits_on(state, txn) {
+            // A job gets at least 1, however many share the limit.
+            *sums.entry(limit).or_insert(0_u128) += u128::from(share.rate.0.saturating_sub(1));
+        }
+    }
+    for ((scope, limit), sum) in sums.into_iter().filter(|((_, limit), sum)| *sum >= u128::from(limit.0)) {
+        violations
+            .push(format!("the jobs of {scope:?} get more than {sum} bytes per second, but its limit is {limit}"));
+    }
+}

@@ -1,0 +1,183 @@
+//! What operators see as a job, and how fast each one may run. Rates are derived from the rows and never stored, so
+//! every member computes the same ones, and they follow each job that starts, pauses or ends.
+
+use crate::state::State;
+use crate::tables::throttle::Rate;
+use crate::tables::txn::Phase;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::work::Owner;
+use crate::tables::work::Work;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::TxnId;
+use sdm_proto::ids::WorkerId;
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
+/// What a limit is set on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    Job(TxnId),
+    Worker(WorkerId),
+    Domain(DomainId),
+}
+
+/// A job's part of the limit that restricts it most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Share {
+    pub rate: Rate,
+    pub scope: Scope,
+}
+
+/// How fast a job may run now.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Pace {
+    #[default]
+    Full,
+    Paused,
+    Limited(Share),
+    /// A pause or a limit applies, but the job runs on this worker, which is too old to obey.
+    IgnoredBy(WorkerId),
+}
+
+impl Txn {
+    /// The id of the job that the transaction has, will have or had.
+    #[must_use]
+    pub fn job_id(&self) -> Option<u64> {
+        let moves_data = matches!(
+            self.spec,
+            Spec::CreateDisk { preallocated: true, .. }
+                | Spec::ImportDisk { .. }
+                | Spec::ExportDisk { .. }
+                | Spec::ExportChain { .. }
+                | Spec::MoveDisk { .. }
+                | Spec::CopyDisk { .. }
+                | Spec::ConvertDisk { .. }
+                | Spec::FlattenDisk { .. }
+                | Spec::DeleteSnapshot { .. }
+                | Spec::AcceptVolume { .. }
+        );
+        // A job takes the id of its transaction's lock set, which is the index of the same entry.
+        self.job.or(moves_data.then_some(self.began_index))
+    }
+}
+
+/// The work that moves the transaction's data now: its job, or the step that merges in place.
+#[must_use]
+pub fn job_work<'s>(state: &'s State, txn: &'s Txn) -> Option<&'s Work> {
+    let merges = txn.is_merge_in_place() && txn.stage == 0 && txn.ending.is_none() && txn.phase == Phase::Running;
+    match txn.job {
+        Some(id) => state.jobs.get(&id).map(|job| &job.work),
+        None => txn.step.as_ref().filter(|_| merges),
+    }
+}
+
+/// Whether the transaction moves data now, or will when it has its locks.
+#[must_use]
+pub fn has_open_job(state: &State, txn: &Txn) -> bool {
+    job_work(state, txn).is_some() || (matches!(txn.phase, Phase::Waiting { .. }) && txn.job_id().is_some())
+}
+
+/// The transaction of the job with this id. It may have finished.
+#[must_use]
+pub fn txn_of_job(state: &State, id: u64) -> Option<&Txn> {
+    let running = state.jobs.get(&id).and_then(|job| state.txns.get(&job.txn));
+    running.or_else(|| state.txns_from(id).next().filter(|txn| txn.job_id() == Some(id)))
+}
+
+pub(crate) fn ignores_limits(state: &State, worker: WorkerId) -> bool {
+    state.workers.get(&worker).is_some_and(|row| row.ignores_limits)
+}
+
+/// The transaction, if this work moves its data.
+pub(crate) fn job_of(state: &State, owner: Owner) -> Option<&Txn> {
+    state.txns.get(&state.txn_of(owner)?).filter(|txn| job_work(state, txn).is_some())
+}
+
+/// The limits on a job. Only its own applies until a worker has the attempt.
+pub(crate) fn limits_on(state: &State, txn: &Txn) -> BTreeMap<Scope, Rate> {
+    let mut limits: BTreeMap<_, _> = txn.limit.map(|rate| (Scope::Job(txn.id), rate)).into_iter().collect();
+    let Some(attempt) = job_work(state, txn).and_then(Work::sent_attempt) else { return limits };
+    for id in attempt.workers() {
+        limits.extend(state.workers.get(&id).and_then(|row| row.limit).map(|rate| (Scope::Worker(id), rate)));
+    }
+    let (source, target) = state.domains_of(txn.job.map_or(Owner::Step(txn.id), Owner::Job));
+    for id in [source, target].into_iter().flatten() {
+        limits.extend(state.domains.get(&id).and_then(|row| row.limit).map(|rate| (Scope::Domain(id), rate)));
+    }
+    limits
+}
+
+/// The paces of the jobs in one state. Limits are divided once, and only if a job shares one.
+#[derive(Debug)]
+pub struct Paces<'s> {
+    state: &'s State,
+    shares: OnceCell<BTreeMap<TxnId, Share>>,
+}
+
+impl<'s> Paces<'s> {
+    #[must_use]
+    pub fn new(state: &'s State) -> Self {
+        Self { state, shares: OnceCell::new() }
+    }
+
+    #[must_use]
+    pub fn of(&self, txn: &Txn) -> Pace {
+        if !has_open_job(self.state, txn) {
+            return Pace::Full;
+        }
+        let (limits, own) = (limits_on(self.state, txn), Scope::Job(txn.id));
+        match self.old_worker_of(txn) {
+            _ if limits.is_empty() && !txn.paused => Pace::Full,
+            Some(worker) => Pace::IgnoredBy(worker),
+            None if txn.paused => Pace::Paused,
+            None => match txn.limit {
+                Some(rate) if limits.len() == 1 => Pace::Limited(Share { rate, scope: own }),
+                _ => self.shares().get(&txn.id).copied().map_or(Pace::Full, Pace::Limited),
+            },
+        }
+    }
+
+    /// The source of a pull may be old, because it cannot send faster than the other worker receives.
+    pub(crate) fn old_worker_of(&self, txn: &Txn) -> Option<WorkerId> {
+        let worker = job_work(self.state, txn)?.attempt.as_ref()?.worker;
+        ignores_limits(self.state, worker).then_some(worker)
+    }
+
+    fn shares(&self) -> &BTreeMap<TxnId, Share> {
+        self.shares.get_or_init(|| {
+            let open = self.state.open_txns_from(0);
+            let running = open.filter(|txn| !txn.paused && self.old_worker_of(txn).is_none());
+            divide(running.map(|txn| (txn.id, limits_on(self.state, txn))).collect())
+        })
+    }
+}
+
+/// Divides limits with max-min fairness: the jobs under a limit get equal parts, and what one of them cannot use
+/// because of another limit goes to the rest.
+fn divide(mut jobs: Vec<(TxnId, BTreeMap<Scope, Rate>)>) -> BTreeMap<TxnId, Share> {
+    let mut shares = BTreeMap::new();
+    let mut given: BTreeMap<Scope, u64> = BTreeMap::new();
+    loop {
+        let mut users: BTreeMap<Scope, u64> = BTreeMap::new();
+        for scope in jobs.iter().flat_map(|(_, limits)| limits.keys()) {
+            *users.entry(*scope).or_default() += 1;
+        }
+        let part = |(scope, limit): (&Scope, &Rate)| {
+            let left = limit.0.saturating_sub(given.get(scope).copied().unwrap_or(0));
+            // Never 0, which a worker would read as no limit.
+            Share { rate: Rate((left / users.get(scope).copied().unwrap_or(1)).max(1)), scope: *scope }
+        };
+        let offers: Vec<_> = jobs.into_iter().filter_map(|job| Some((job.1.iter().map(part).min()?, job))).collect();
+        let Some(lowest) = offers.iter().map(|(share, _)| share.rate).min() else { return shares };
+        jobs = Vec::new();
+        for (share, (id, limits)) in offers {
+            if share.rate > lowest {
+                jobs.push((id, limits));
+                continue;
+            }
+            limits.into_keys().for_each(|scope| *given.entry(scope).or_default() += lowest.0);
+            shares.insert(id, share);
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Parses rate limits such as `50M`, `50MiB/s`, `1.5g` or `none`. As in dd and rsync, `MB` is decimal.
+
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_state::tables::throttle::Rate;
+
+const UNITS_HINT: &str = "give bytes per second with a unit, such as 50M, 50MiB/s or 1.5G, or \"none\" for no limit";
+
+/// Returns bytes per second, or 0 for no limit.
+pub fn parse_rate(option: &str, text: &str) -> Result<u64, Refusal> {
+    let bad = |what: String| {
+        Refusal::new(Class::Invalid, Reason::BadRate, format!("{option}: {text:?} {what}")).hint(UNITS_HINT)
+    };
+    let lower = text.trim().to_ascii_lowercase();
+    if matches!(lower.as_str(), "none" | "unlimited" | "off") {
+        return Ok(0);
+    }
+    let rate = rate_of(&lower).ok_or_else(|| bad("is not a rate".to_owned()))?;
+    if rate > 0.0 && rate < Rate::MIN.0 as f64 {
+        return Err(bad(format!("is below the lowest limit, {}", Rate::MIN)));
+    }
+    Ok(rate.round() as u64)
+}
+
+fn rate_of(text: &str) -> Option<f64> {
+    let text = text.strip_suffix("/s").unwrap_or(text);
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+    let (power, base) = match unit.trim_start().split_at_checked(1) {
+        None | Some(("b", "")) => (0, 1.0),
+        Some((prefix, "" | "i" | "ib")) => ("kmgt".find(prefix)? + 1, 1024.0_f64),
+        Some((prefix, "b")) => ("kmgt".find(prefix)? + 1, 1000.0),
+        Some(_) => return None,
+    };
+    Some(number.parse::<f64>().ok()? * base.powi(power as i32)).filter(|rate| *rate < i64::MAX as f64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_are_read_as_people_type_them() {
+        let binary = ["50M", "50m", "50MiB/s", "50Mi", "50 MiB/s", "50M/s", "51200k", "52428800", "52428800B/s"];
+        let others = [("1g", 1 << 30), ("1.5G", 3 << 29), ("100MB/s", 100_000_000), ("none", 0), ("Off", 0), ("0", 0)];
+        for (text, rate) in binary.map(|text| (text, 50 << 20)).into_iter().chain(others) {
+            assert_eq!(parse_rate("RATE", text), Ok(rate), "{text:?}");
+        }
+        assert_eq!(parse_rate("RATE", &Rate(50 << 20).to_string()), Ok(50 << 20), "what sdm prints");
+    }
+
+    #[test]
+    fn bits_and_missing_units_are_refused() {
+        for text in ["", "M", "50", "0.1", "-5M", "50Mbit", "50Mbps", "50M/h", "1e9", "1.2.3M", "99999999999T", "5é"] {
+            assert_eq!(parse_rate("RATE", text).expect_err(text).reason, "BAD_RATE", "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Storage that holds an order to its pace. Every kind of job reads and writes through it, and holes are never read or
+//! written, so only real I/O counts.
+
+use super::DomainDriver;
+use super::DomainFile;
+use super::Entry;
+use super::EntryPath;
+use super::EntryStat;
+use super::ImageUsers;
+use super::OpenHow;
+use super::Space;
+use super::Storage;
+use super::StorageError;
+use crate::order::CancelFlag;
+use crate::order::Direction;
+use crate::order::Ports;
+use crate::order::Throttle;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+
+/// Where an order waits for its pace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Waiting {
+    /// Before each read and write, which blocks the thread, and before it opens or renames anything.
+    BeforeIo,
+    /// Only before it opens or renames anything, which includes publishing. For a simulation that has one thread.
+    BeforeNames,
+}
+
+/// A storage, a driver or a file.
+#[derive(Debug)]
+pub struct Throttled<T> {
+    inner: T,
+    gate: Arc<Gate>,
+}
+
+/// A cancelled order passes without waiting, and stops at its next check of the flag.
+#[derive(Debug)]
+struct Gate {
+    throttle: Throttle,
+    cancel: CancelFlag,
+    waiting: Waiting,
+    /// By direction. Only the thread that holds it polls the throttle.
+    turns: [Mutex<()>; 2],
+}
+
+impl Gate {
+    fn start(&self, direction: Direction, bytes: usize) {
+        if self.waiting == Waiting::BeforeNames {
+            return self.throttle.charge(direction, bytes as i128);
+        }
+        let _turn = self.turns[direction as usize].lock().unwrap_or_else(PoisonError::into_inner);
+        while let Some(wait) = self.throttle.try_start(direction, bytes).filter(|_| !self.cancel.is_set()) {
+            std::thread::sleep(wait);
+        }
+    }
+
+    async fn settle(&self) {
+        while let Some(wait) = self.throttle.unsettled().filter(|_| !self.cancel.is_set()) {
+            tokio::time::sleep(wait).await;
+        }
+    }
+}
+
+impl<T> Throttled<T> {
+    pub fn new(inner: T, ports: &Ports, waiting: Waiting) -> Self {
+        let (throttle, cancel) = (ports.throttle.clone(), ports.cancel.clone());
+        Self { inner, gate: Arc::new(Gate { throttle, cancel, waiting, turns: Default::default() }) }
+    }
+
+    fn wrap<U>(&self, inner: U) -> Throttled<U> {
+        Throttled { inner, gate: Arc::clone(&self.gate) }
+    }
+}
+
+impl<S: Storage> Storage for Throttled<S> {
+    type Driver = Throttled<S::Driver>;
+
+    async fn open_root(&self, path: &Path) -> Result<Self::Driver, StorageError> {
+        Ok(self.wrap(self.inner.open_root(path).await?))
+    }
+}
+
+impl<D: DomainDriver> DomainDriver for Throttled<D> {
+    type File = Throttled<D::File>;
+
+    async fn open(&self, path: &EntryPath, how: OpenHow) -> Result<Self::File, StorageError> {
+        self.gate.settle().await;
+        Ok(self.wrap(self.inner.open(path, how).await?))
+    }
+
+    async fn beneath(&self, path: &EntryPath) -> Result<Self, StorageError> {
+        Ok(self.wrap(self.inner.beneath(path).await?))
+    }
+
+    async fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<(), StorageError> {
+        self.gate.settle().await;
+        self.inner.rename(from, to).await
+    }
+
+    async fn create_directory(&self, path: &EntryPath, mode: u32) -> Result<(), StorageError> {
+        self.inner.create_directory(path, mode).await
+    }
+
+    async fn link(&self, from: &EntryPath, to: &EntryPath) -> Result<(), StorageError> {
+        self.inner.link(from, to).await
+    }
+
+    async fn unlink(&self, path: &EntryPath) -> Result<(), StorageError> {
+        self.inner.unlink(path).await
+    }
+
+    async fn remove_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
+        self.inner.remove_directory(path).await
+    }
+
+    async fn list(&self, path: &EntryPath) -> Result<Vec<Entry>, StorageError> {
+        self.inner.list(path).await
+    }
+
+    async fn stat(&self, path: &EntryPath) -> Result<Option<EntryStat>, StorageError> {
+        self.inner.stat(path).await
+    }
+
+    async fn sync_directory(&self, path: &EntryPath) -> Result<(), StorageError> {
+        self.inner.sync_directory(path).await
+    }
+
+    async fn space(&self) -> Result<Space, StorageError> {
+        self.inner.space().await
+    }
+
+    async fn is_mount_point(&self) -> Result<bool, StorageError> {
+        self.inner.is_mount_point().await
+    }
+
+    fn io_threads(&self) -> usize {
+        self.inner.io_threads()
+    }
+}
+
+impl<F: DomainFile> DomainFile for Throttled<F> {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
+        self.gate.start(Direction::Read, buffer.len());
+        let read = self.inner.read_at(buffer, offset)?;
+        if read < buffer.len() {
+            self.gate.throttle.charge(Direction::Read, read as i128 - buffer.len() as i128);
+        }
+        Ok(read)
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
+        self.gate.start(Direction::Write, bytes.len());
+        self.inner.write_at(bytes, offset)
+    }
+
+    fn copy_on_server(&self, source: &Self, range: Range<u64>) -> Result<bool, StorageError> {
+        // The reads of the same range have set the pace already.
+        self.gate.start(Direction::Write, 0);
+        self.inner.copy_on_server(&source.inner, range)
+    }
+
+    fn clone_from(&self, source: &Self, from: u64, length: u64, to: u64) -> Result<bool, StorageError> {
+        // Sharing blocks moves no data, but a pause stops it too.
+        self.gate.start(Direction::Write, 0);
+        self.inner.clone_from(&source.inner, from, length, to)
+    }
+
+    fn entry(&self) -> &str {
+        self.inner.entry()
+    }
+
+    fn stat(&self) -> Result<EntryStat, StorageError> {
+        self.inner.stat()
+    }
+
+    fn extend_to(&self, bytes: u64) -> Result<(), StorageError> {
+        self.inner.extend_to(bytes)
+    }
+
+    fn allocate(&self, range: Range<u64>) -> Result<(), StorageError> {
+        self.inner.allocate(range)
+    }
+
+    fn grow(&self, range: Range<u64>) -> Result<bool, StorageError> {
+        self.inner.grow(range)
+    }
+
+    fn begin_sync(&self) {
+        self.inner.begin_sync();
+    }
+
+    fn sync(&self) -> Result<(), StorageError> {
+        self.inner.sync()
+    }
+
+    fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {
+        self.inner.next_data(offset)
+    }
+
+    fn probe_block_bytes(&self) -> Result<Option<u32>, StorageError> {
+        self.inner.probe_block_bytes()
+    }
+
+    fn lock_against_writers(&self) -> Result<(), StorageError> {
+        self.inner.lock_against_writers()
+    }
+
+    fn lock_as_writer(&self) -> Result<(), StorageError> {
+        self.inner.lock_as_writer()
+    }
+
+    fn require_unused(&self, users: ImageUsers) -> Result<(), StorageError> {
+        self.inner.require_unused(users)
+    }
+}

@@ -1,0 +1,188 @@
+//! The pace that the cluster sets for an order, and the token buckets that hold the order to it.
+
+use serde::Deserialize;
+use serde::Serialize;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// Unused allowance is kept for this long, so that waking late costs no throughput.
+const BURST: Duration = Duration::from_millis(100);
+
+/// A waiting order checks its pace and its cancel flag this often.
+const RECHECK: Duration = Duration::from_millis(100);
+
+/// The most that an order reads without a sign of life: zeros that a pull's source sends as one hole.
+const SILENT_BYTES_MAX: u64 = 8 << 30;
+
+const NANOS_PER_SECOND: i128 = 1_000_000_000;
+
+/// How fast an order may run.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pace {
+    pub paused: bool,
+    /// The limit for reads and, separately, for writes. 0 means none.
+    pub bytes_per_second: u64,
+}
+
+/// Completes when an order has been silent for `patience`, plus the time that its pace explains. It never completes
+/// during a pause, and a new pace restarts it.
+pub(crate) async fn silence<F: Future<Output = ()>>(
+    mut pace: watch::Receiver<Pace>,
+    patience: Duration,
+    sleep: impl Fn(Duration) -> F,
+) {
+    loop {
+        let Pace { paused, bytes_per_second } = *pace.borrow_and_update();
+        let explained = Duration::from_secs(SILENT_BYTES_MAX.checked_div(bytes_per_second).unwrap_or(0));
+        tokio::select! {
+            biased;
+            Ok(()) = pace.changed() => {}
+            () = sleep(patience + explained), if !paused => return,
+            else => return std::future::pending().await,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Direction {
+    Read,
+    Write,
+}
+
+/// The buckets of one order. I/O is paid for when it starts, and the next I/O waits until that debt is gone, so a call
+/// may be larger than the limit. Clones share the buckets.
+#[derive(Debug, Clone, Default)]
+pub struct Throttle(Arc<Mutex<Buckets>>);
+
+#[derive(Debug, Default)]
+struct Buckets {
+    pace: Pace,
+    /// In billionths of a byte, by direction. A negative debt is unused allowance.
+    debts: [i128; 2],
+    refilled: Option<Instant>,
+}
+
+impl Buckets {
+    fn allowance(&self, time: Duration) -> i128 {
+        i128::try_from(time.as_nanos()).unwrap_or(i128::MAX).saturating_mul(self.pace.bytes_per_second.into())
+    }
+
+    fn wait(&self, debt: i128) -> Option<Duration> {
+        let nanos = debt.checked_div(self.pace.bytes_per_second.into()).filter(|nanos| *nanos > 0);
+        let wait = nanos.map(|nanos| Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)).min(RECHECK));
+        if self.pace.paused { Some(RECHECK) } else { wait }
+    }
+
+    fn charge(&mut self, direction: Direction, bytes: i128) {
+        if self.pace.bytes_per_second > 0 {
+            self.debts[direction as usize] += bytes * NANOS_PER_SECOND;
+        }
+    }
+}
+
+impl Throttle {
+    /// The buckets, refilled up to now. The clock is tokio's, which the simulation controls.
+    fn buckets(&self) -> MutexGuard<'_, Buckets> {
+        let mut buckets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        let elapsed = buckets.refilled.replace(now).map_or(Duration::ZERO, |then| now.saturating_duration_since(then));
+        let (earned, most) = (buckets.allowance(elapsed), buckets.allowance(BURST));
+        buckets.debts = buckets.debts.map(|debt| debt.saturating_sub(earned).max(-most));
+        buckets
+    }
+
+    pub fn set(&self, pace: Pace) {
+        let mut buckets = self.buckets();
+        // A pause keeps the debts. A job without a limit has none.
+        if pace == Pace::default() {
+            buckets.debts = [0; 2];
+        }
+        buckets.pace = pace;
+    }
+
+    /// Pays for this I/O if it may start now. Otherwise returns how long to wait before asking again.
+    pub fn try_start(&self, direction: Direction, bytes: usize) -> Option<Duration> {
+        let mut buckets = self.buckets();
+        let wait = buckets.wait(buckets.debts[direction as usize]);
+        if wait.is_none() {
+            buckets.charge(direction, bytes as i128);
+        }
+        wait
+    }
+
+    /// Pays for I/O without waiting. A negative number returns the payment for I/O that did not happen.
+    pub fn charge(&self, direction: Direction, bytes: i128) {
+        self.buckets().charge(direction, bytes);
+    }
+
+    /// How long to wait before asking again, if the order is paused or in debt.
+    pub fn unsettled(&self) -> Option<Duration> {
+        let buckets = self.buckets();
+        buckets.wait(buckets.debts[0].max(buckets.debts[1]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn limited(bytes_per_second: usize) -> Pace {
+        Pace { paused: false, bytes_per_second: bytes_per_second as u64 }
+    }
+
+    /// The simulated seconds that it takes to copy this many MiB.
+    async fn seconds_to_copy(throttle: &Throttle, mib: usize) -> u64 {
+        let begun = Instant::now();
+        for direction in [Direction::Read, Direction::Write].repeat(mib) {
+            while let Some(wait) = throttle.try_start(direction, MIB) {
+                tokio::time::sleep(wait).await;
+            }
+        }
+        while let Some(wait) = throttle.unsettled() {
+            tokio::time::sleep(wait).await;
+        }
+        begun.elapsed().as_secs_f64().round() as u64
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_copy_runs_at_the_limit_and_saves_nothing_up() {
+        let throttle = Throttle::default();
+        assert_eq!(seconds_to_copy(&throttle, 100).await, 0);
+        throttle.set(limited(10 * MIB));
+        assert_eq!(seconds_to_copy(&throttle, 100).await, 10);
+        tokio::time::sleep(Duration::from_secs(3600)).await;
+        assert_eq!(seconds_to_copy(&throttle, 100).await, 10);
+        throttle.set(limited(MIB / 16));
+        assert_eq!(seconds_to_copy(&throttle, 2).await, 32);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_limit_applies_to_the_debt_of_the_old_one() {
+        let throttle = Throttle::default();
+        for (next, seconds) in [(limited(MIB), 4), (Pace::default(), 0), (limited(usize::MAX), 0)] {
+            throttle.set(limited(1024));
+            assert_eq!(throttle.try_start(Direction::Write, 4 * MIB), None);
+            throttle.set(next);
+            assert_eq!(seconds_to_copy(&throttle, 0).await, seconds, "{next:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_is_a_hang_only_if_the_pace_does_not_explain_it() {
+        let (minute, hour) = (Duration::from_secs(60), Duration::from_secs(3600));
+        let (pace, seen) = watch::channel(Pace { paused: true, bytes_per_second: 0 });
+        let mut silent = std::pin::pin!(silence(seen, minute, tokio::time::sleep));
+        assert!(tokio::time::timeout(100 * hour, &mut silent).await.is_err());
+        pace.send_replace(limited(MIB));
+        assert!(tokio::time::timeout(2 * hour, &mut silent).await.is_err());
+        pace.send_replace(Pace::default());
+        assert!(tokio::time::timeout(2 * minute, &mut silent).await.is_ok());
+    }
+}
