@@ -293,6 +293,8 @@ pub enum Reason {
     EvidenceMismatch,
     /// The exported file could not be finalized.
     ExportFailed,
+    /// The export would have to start again, but its standard output already has a part of the image.
+    ExportInterrupted,
     /// The export with this request id has finished, and its data cannot be sent again.
     ExportIsOver,
     /// The image refers to another file, and the import may not read that file.
@@ -555,6 +557,10 @@ pub enum Reason {
     OutcomeUnknown,
     /// The command could not write its output.
     OutputFailed,
+    /// Standard output is a terminal, which cannot take a disk image.
+    OutputIsTerminal,
+    /// The program that read the export from standard output closed the pipe early.
+    PipeClosed,
     /// An assignment names a path outside the prefixes that the worker may access.
     OutOfReach,
     /// The domain's path does not exist on the worker's host.

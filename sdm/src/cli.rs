@@ -50,7 +50,7 @@ pub fn command_line() -> clap::Command {
 
 fn execute(cli: Cli) -> ExitCode {
     let Cli { global, command } = cli;
-    let printer = Printer { format: global.output };
+    let printer = Printer::new(global.output);
     // Install no signal handlers before exec: the command must keep the default actions.
     if let Command::Lock(LockCommand::Become { holder, command }) = &command {
         return printer.fail(&become_command(*holder, command));
@@ -99,7 +99,8 @@ async fn dispatch(command: Command, global: &GlobalOptions, shutdown: Shutdown) 
 async fn operate(command: Command, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
     crate::logging::begin_quiet(global.log_format);
     let timeout = global.timeout()?;
-    let context = global.context(shutdown)?.within(timeout);
+    let mut context = global.context(shutdown)?.within(timeout);
+    context.printer.spares_stdout = command.writes_data_to_stdout();
     global.warn_of_secret(&context.printer);
     let ends_itself = command.ends_itself();
     let result = tokio::select! {
@@ -139,7 +140,7 @@ fn usage(error: clap::Error, format: Format) -> ExitCode {
         _ = error.print();
         return if asked { ExitCode::Done } else { ExitCode::Usage };
     }
-    Printer { format }.fail(&usage_failure(&error))
+    Printer::new(format).fail(&usage_failure(&error))
 }
 
 /// Converts a clap error to a one-line failure, with clap's tips and usage as the hint.
@@ -235,6 +236,7 @@ mod tests {
             "sdm disk create web-01 --domain nfs1 --size 10G --format qcow2",
             "sdm disk import FILE --name web-01 --domain nfs1 --format raw --no-wait-lock",
             "sdm disk export web-01 FILE --overwrite",
+            "sdm disk export web-01 - --format qcow2 --compress zst",
             "sdm disk export web-01 FILE --snapshot s --collapse",
             "sdm disk move web-01 --to nfs2 --no-wait --wait-lock 30s --reason because",
             "sdm disk delete web-01",

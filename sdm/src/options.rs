@@ -121,7 +121,7 @@ impl GlobalOptions {
 
     /// Builds the context of a client command.
     pub fn context(&self, shutdown: Shutdown) -> Result<Context, Failure> {
-        let printer = Printer { format: self.output };
+        let printer = Printer::new(self.output);
         Context::new(&self.addresses()?, self.secret()?, Arc::new(TcpTransport), printer, shutdown)
     }
 }

@@ -21,10 +21,19 @@ use tonic::Streaming;
 /// Messages that are received ahead of the writer.
 const PIECES_AHEAD: usize = 4;
 
+/// A long hole is passed on in steps, so that a sink that writes zeros shows progress.
+const HOLE_STEP_BYTES: u64 = 256 << 20;
+
 /// The destination of an export. The methods may block. The sink of a failed attempt is dropped.
 pub trait ImageSink: Send + 'static {
-    /// Writes `bytes` at `offset`. Offsets increase and stay within the image size; holes are not written.
+    /// Writes `bytes` at `offset`. Offsets increase and stay within the image size.
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error>;
+
+    /// Says that the image is zeros from the end of the previous call up to `end`. Together with `write_at`, it covers
+    /// the whole image in order. A sink that starts as zeros has nothing to do.
+    fn zero_until(&mut self, _end: u64) -> Result<(), Error> {
+        Ok(())
+    }
 
     /// Makes the image durable. Called once, after the image is verified.
     fn sync(&mut self) -> Result<(), Error>;
@@ -97,15 +106,17 @@ fn write_from<S: ImageSink>(
     while let Some(message) = queue.blocking_recv() {
         match message {
             Message::Piece(piece) if piece.hole_bytes > 0 => {
-                hash.hole_until(end_of(piece.offset, piece.hole_bytes)?).map_err(invalid)?;
+                hole_until(end_of(piece.offset, piece.hole_bytes)?, &mut hash, &mut sink, counters)?;
             }
             Message::Piece(piece) => {
                 end_of(piece.offset, piece.data.len() as u64)?;
+                hole_until(piece.offset, &mut hash, &mut sink, counters)?;
                 hash.data(piece.offset, &piece.data).map_err(invalid)?;
                 sink.write_at(piece.offset, &piece.data)?;
             }
             Message::End(end) => {
-                let hash = verify(hash, size, &end)?;
+                hole_until(size, &mut hash, &mut sink, counters)?;
+                let hash = verify(&hash, size, &end)?;
                 sink.sync()?;
                 counters.done.store(size, Ordering::Relaxed);
                 return Ok(Some(Downloaded { sink, bytes: size, hash }));
@@ -117,12 +128,21 @@ fn write_from<S: ImageSink>(
     Ok(None)
 }
 
-fn verify(mut hash: LogicalHash, size: u64, end: &v1::TransferEnd) -> Result<Checksums, Error> {
+fn hole_until(end: u64, hash: &mut LogicalHash, sink: &mut impl ImageSink, counters: &Counters) -> Result<(), Error> {
+    while hash.position() != end {
+        let next = end.min(hash.position().saturating_add(HOLE_STEP_BYTES));
+        hash.hole_until(next).map_err(invalid)?;
+        sink.zero_until(next)?;
+        counters.done.store(next, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+fn verify(hash: &LogicalHash, size: u64, end: &v1::TransferEnd) -> Result<Checksums, Error> {
     if end.file_size != size {
         let message = format!("the worker announced {size} bytes and sent {}", end.file_size);
         return Err(Error::protocol(Reason::TransferDamaged, message));
     }
-    hash.hole_until(size).map_err(invalid)?;
     let hash = hash.finish();
     if hash.matches(&end.blake3, &end.digest) != Some(true) {
         let message = format!("the received data has {hash}, which differs from the worker's checksum");

@@ -86,8 +86,8 @@ pub async fn import(
 /// Receives the image of an export transaction and waits for the commit. Returns the transaction and the verified image,
 /// or no image if another client with the same request id received it. A local failure aborts the transaction.
 ///
-/// Each attempt calls `create` with the image size and needs a separate, zero-filled sink, because an earlier attempt
-/// may still be writing. `create` may block.
+/// Each stream calls `create` with the image size and starts at offset 0, while the sink of an earlier one may still be
+/// writing. `create` may block, and should fail if the destination cannot be written again.
 pub async fn export<S: ImageSink>(
     cluster: &Cluster,
     txn: v1::Transaction,
@@ -167,7 +167,16 @@ where
     let mut last_cause = String::new();
     loop {
         if let Some(outcome) = outcome_of(&txn) {
-            return streams.finish(outcome, txn).await;
+            // The commit can arrive before the stream ends, long before if the sink writes out its holes.
+            while outcome.is_ok() && !streams.tasks.is_empty() {
+                tokio::select! {
+                    Some(ended) = streams.tasks.join_next() => {
+                        streams.on_end(ended).map_err(|error| Error { outcome_unknown: true, ..error })?;
+                    }
+                    _ = ticks.tick() => observe(streams.progress(&txn, counters)),
+                }
+            }
+            return streams.finish(outcome, txn);
         }
         streams.reconcile(&txn, &start);
         tokio::select! {
@@ -199,7 +208,10 @@ async fn abandon(cluster: &Cluster, mut error: Error, id: &str) -> Error {
     let next = if aborted {
         format!("transaction {id} was aborted: repeat the command without --request-id or with a new one")
     } else {
-        format!("transaction {id} aborts within a minute unless it is resumed; to abort it now: sdm txn abort {id}")
+        format!(
+            "if transaction {id} is still open, it aborts within a minute unless it is resumed; to abort it now: sdm \
+             txn abort {id}"
+        )
     };
     let hint = &mut error.refusal.hint;
     *hint = if hint.is_empty() { next } else { format!("{hint}; {next}") }.into();
@@ -271,19 +283,13 @@ impl<T: Send + 'static> Streams<T> {
         }
     }
 
-    async fn finish(
+    fn finish(
         mut self,
         outcome: Result<(), Error>,
         txn: v1::Transaction,
     ) -> Result<(v1::Transaction, Option<T>), Error> {
         match (outcome, self.refused.take()) {
-            (Ok(()), _) => {
-                // The commit can arrive just before the stream ends.
-                while let Some(ended) = self.tasks.join_next().await {
-                    self.on_end(ended).map_err(|error| Error { outcome_unknown: true, ..error })?;
-                }
-                Ok((txn, self.result))
-            }
+            (Ok(()), _) => Ok((txn, self.result)),
             // The worker's refusal is the cause; the missing sender is only its consequence.
             (Err(error), Some(refusal)) if error.refusal.reason == Reason::SourceGone => {
                 Err(Error { kind: ErrorKind::Refused, refusal: Box::new(refusal), ..error })

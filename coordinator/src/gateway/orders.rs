@@ -68,7 +68,7 @@ fn order(order: &Order) -> WireOrder {
             volume: Some(volume(row)),
             ticket: ticket.clone().into(),
         }),
-        Order::Send { source, placement, volume: row, chain, ticket } => {
+        Order::Send { source, placement, volume: row, chain, qcow2, ticket } => {
             let send = v1::SendOrder {
                 domain: Some(domain(source)),
                 placement_id: placement.to_string(),
@@ -78,8 +78,8 @@ fn order(order: &Order) -> WireOrder {
             if chain.is_empty() {
                 return WireOrder::Send(send);
             }
-            let chain = chain.iter().map(volume).collect();
-            WireOrder::SendChain(v1::SendChainOrder { send: Some(send), chain })
+            let order = v1::SendChainOrder { send: Some(send), chain: chain.iter().map(volume).collect() };
+            if *qcow2 { WireOrder::SendQcow2(order) } else { WireOrder::SendChain(order) }
         }
         Order::ServeSource { source, placement, volumes, ticket } => WireOrder::ServeSource(v1::ServeSourceOrder {
             domain: Some(domain(source)),

@@ -50,7 +50,7 @@ use sdm_proto::ids::DomainId;
 use sdm_state::State;
 
 /// A hash in hex; empty when there is none.
-fn hex(hash: Option<[u8; 32]>) -> String {
+pub(crate) fn hex(hash: Option<[u8; 32]>) -> String {
     hash.map(|bytes| blake3::Hash::from_bytes(bytes).to_hex().to_string()).unwrap_or_default()
 }
 

@@ -7,6 +7,7 @@ use crate::job_control::Pace;
 use crate::job_control::Paces;
 use crate::job_control::job_of;
 use crate::state::State;
+use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
 use crate::tables::domain_catalog::DomainCatalog;
 use crate::tables::garbage::Place;
@@ -93,8 +94,10 @@ pub enum Order {
         source: Target,
         placement: PlacementId,
         volume: Volume,
-        /// The chain to flatten into a raw image, root first. If empty, the volume's file is sent.
+        /// The chain to flatten into one image, root first. If empty, the volume's file is sent.
         chain: Vec<Volume>,
+        /// Whether that image is qcow2 instead of raw.
+        qcow2: bool,
         /// Secret of the stream.
         ticket: Vec<u8>,
     },
@@ -418,14 +421,16 @@ impl State {
                     placement: disk.placement,
                     volume: self.volumes.get(disk.volumes.last()?)?.clone(),
                     chain: Vec::new(),
+                    qcow2: false,
                     ticket: attempt.ticket.clone(),
                 })
             }
-            Spec::ExportChain { disk: id, snapshot, .. } => {
+            Spec::ExportChain { disk: id, snapshot, format, .. } => {
                 let disk = self.disks.get(id)?;
                 let mut chain: Vec<Volume> = self.seen_chain(*id, *snapshot).into_iter().cloned().collect();
                 let volume = chain.last()?.clone();
-                if chain.len() == 1 {
+                let conversion = self.export_conversion(*id, *snapshot, *format);
+                if conversion.is_none() {
                     chain.clear();
                 }
                 Some(Order::Send {
@@ -433,6 +438,7 @@ impl State {
                     placement: disk.placement,
                     volume,
                     chain,
+                    qcow2: conversion == Some(Format::Qcow2),
                     ticket: attempt.ticket.clone(),
                 })
             }

@@ -12,8 +12,10 @@ use crate::tables::work::Report;
 use crate::tables::workers::DomainReport;
 use crate::tables::workers::WorkerIdentity;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
 use sdm_proto::token::Token;
 use serde::Deserialize;
@@ -107,6 +109,16 @@ pub enum Command {
     /// A member reports that this session's worker cannot pause or limit jobs. The worker's identity cannot say so,
     /// because a session may be older than the feature level.
     ReportOldWorker { session: SessionRef },
+    /// Records the digests that a check computed for volumes that had only a BLAKE3.
+    RecordDigests { disk: DiskId, volumes: Vec<VerifiedVolume> },
+}
+
+/// Both checksums of a volume's file, from one read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerifiedVolume {
+    pub volume: VolumeId,
+    pub blake3: [u8; 32],
+    pub digest: [u8; 32],
 }
 
 /// The bootstrap parameters of a cluster.
@@ -248,6 +260,7 @@ impl Command {
             Self::Reconcile(_) => "reconcile",
             Self::RecordMeasurements { .. } => "record-measurements",
             Self::ReportOldWorker { .. } => "report-old-worker",
+            Self::RecordDigests { .. } => "record-digests",
         }
     }
 }

@@ -121,15 +121,15 @@ impl State {
                 let bytes: u64 = self.chain(*disk).map(|volume| volume.file_size).sum();
                 (vec![format!("read and hash {bytes} bytes, and send them to the client")], Vec::new(), 2)
             }
-            Spec::ExportChain { disk, snapshot, .. } => {
-                let (layers, bytes) = (self.seen_chain(*disk, *snapshot).len(), self.exported_bytes(*disk, *snapshot));
-                let step = if layers > 1 {
-                    format!(
-                        "read {layers} layers as one raw image ({bytes} bytes), hash it, and send it to the \
-                             client"
-                    )
-                } else {
-                    format!("read and hash {bytes} bytes, and send them to the client")
+            Spec::ExportChain { disk, snapshot, format, .. } => {
+                let (layers, bytes) =
+                    (self.seen_chain(*disk, *snapshot).len(), self.exported_bytes(*disk, *snapshot, *format));
+                let source = if layers == 1 { "the volume".to_owned() } else { format!("{layers} layers") };
+                let step = match self.export_conversion(*disk, *snapshot, *format).map(|format| format.word()) {
+                    Some(format) => format!(
+                        "read {source} as one {format} image ({bytes} bytes), hash it, and send it to the client"
+                    ),
+                    None => format!("read and hash {bytes} bytes, and send them to the client"),
                 };
                 (vec![step], Vec::new(), 2)
             }

@@ -32,6 +32,9 @@ pub const RESUME_LEVEL: u32 = 8;
 /// The level from which jobs can be paused and limited, and attempts queue at a full worker.
 pub const JOB_CONTROL_LEVEL: u32 = 8;
 
+/// The level from which an export can choose its format, and records it.
+pub const EXPORT_FORMAT_LEVEL: u32 = 8;
+
 impl Command {
     /// The lowest feature level that accepts this command.
     #[must_use]
@@ -42,6 +45,10 @@ impl Command {
             Self::Begin(begin) if matches!(begin.spec, Spec::ImportDisk { file_size: 0, .. }) => STREAM_IMPORT_LEVEL,
             Self::Begin(begin) if begin.limit.is_some() || matches!(begin.spec, Spec::Throttle(_)) => JOB_CONTROL_LEVEL,
             Self::ReportOldWorker { .. } => JOB_CONTROL_LEVEL,
+            Self::Begin(begin) if matches!(begin.spec, Spec::ExportChain { format: Some(_), .. }) => {
+                EXPORT_FORMAT_LEVEL
+            }
+            Self::RecordDigests { .. } => DIGEST_LEVEL,
             _ => FEATURE_LEVEL_MIN,
         }
     }

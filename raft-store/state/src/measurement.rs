@@ -74,7 +74,7 @@ pub fn leaf_to_measure(state: &State, id: DiskId) -> Option<Leaf> {
 
 /// Whether a running transaction has locked the disk or its whole domain. Its orders derive from the rows, which
 /// therefore must not change.
-fn is_in_transaction(state: &State, disk: DiskId, domain: DomainId) -> bool {
+pub(crate) fn is_in_transaction(state: &State, disk: DiskId, domain: DomainId) -> bool {
     let queues = &state.index.lock_queues;
     let locks = queues.at(&Resource::Disk(disk));
     let mut held = locks.iter().filter_map(|id| state.locks.get(id)).filter(|lock| lock.granted.is_some());

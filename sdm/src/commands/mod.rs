@@ -125,6 +125,11 @@ impl Command {
         matches!(self, Self::Bench(_))
     }
 
+    #[must_use]
+    pub fn writes_data_to_stdout(&self) -> bool {
+        matches!(self, Self::Disk(disk::DiskCommand::Export(export)) if export.is_to_stdout())
+    }
+
     /// Runs a client command.
     pub async fn operate(self, context: &Context) -> Result<ExitCode, Failure> {
         // Boxing keeps this future from being as large as the largest command.

@@ -21,9 +21,16 @@ pub trait Report: Serialize {
 #[derive(Clone, Copy, Debug)]
 pub struct Printer {
     pub format: Format,
+    /// Results go to stderr, because stdout carries data.
+    pub spares_stdout: bool,
 }
 
 impl Printer {
+    #[must_use]
+    pub fn new(format: Format) -> Self {
+        Self { format, spares_stdout: false }
+    }
+
     /// Prints a result. A closed pipe (`| head`) is not an error.
     pub fn print(self, report: &impl Report) -> Result<ExitCode, Failure> {
         let text = match self.format {
@@ -31,7 +38,8 @@ impl Printer {
             Format::Json => json_of(report)?,
             Format::Jsonl => json_lines_of(report)?,
         };
-        match write_all(&text) {
+        let written = if self.spares_stdout { io::stderr().write_all(text.as_bytes()) } else { write_all(&text) };
+        match written {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                 let message = format!("the result cannot be written to stdout: {error}");
                 Err(Failure::new(Class::Internal, Reason::OutputFailed, message))

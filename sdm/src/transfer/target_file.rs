@@ -2,6 +2,7 @@
 //! temporary file is removed.
 
 use super::PartFiles;
+use super::direct_writer::DirectWriter;
 use super::image_locks::require_unused;
 use super::part_files::has_writer;
 use super::part_files::remove_leftovers;
@@ -16,7 +17,6 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use std::sync::Arc;
 /// The option that allows an export to replace a file.
 const OVERWRITE: &str = "--overwrite";
 
-/// The validated destination of an export.
+/// A file that an export can create or replace.
 #[derive(Clone, Debug)]
 pub struct TargetPath {
     path: PathBuf,
@@ -55,7 +55,8 @@ impl TargetPath {
             Ok(metadata) if metadata.is_file() => require_unused(path)?,
             Ok(_) => {
                 let message = format!("{} cannot be overwritten: it is not a regular file", path.display());
-                return Err(Error::local(Class::Invalid, Reason::NotAFile, message));
+                let hint = "specify a file or a block device, or - for standard output";
+                return Err(Refusal::new(Class::Invalid, Reason::NotAFile, message).hint(hint).into());
             }
         }
         Ok(Self {
@@ -76,9 +77,11 @@ impl TargetPath {
     pub fn create(&self, size: u64) -> Result<PartFile, Error> {
         let trouble = |error: io::Error| cannot_write(&self.path, &error);
         let (file, part) = self.parts.create(&self.path, &self.directory, &self.request_id).map_err(trouble)?;
-        let part = PartFile { file, part, target: self.clone(), named: false };
+        let file = Arc::new(file);
+        let part =
+            PartFile { writer: DirectWriter::new(Arc::clone(&file), size), part, target: self.clone(), named: false };
         // Set the length first, so that unwritten ranges are holes, also at the end.
-        part.file.set_len(size).map_err(trouble)?;
+        file.set_len(size).map_err(trouble)?;
         Ok(part)
     }
 }
@@ -94,7 +97,7 @@ pub fn is_being_written(path: &Path, request_id: &str) -> bool {
 
 /// The temporary file of an export. It is removed on drop unless it was published.
 pub struct PartFile {
-    file: File,
+    writer: DirectWriter,
     part: PathBuf,
     target: TargetPath,
     named: bool,
@@ -102,11 +105,11 @@ pub struct PartFile {
 
 impl ImageSink for PartFile {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
-        self.file.write_all_at(bytes, offset).map_err(|error| cannot_write(&self.target.path, &error))
+        self.writer.write_at(offset, bytes).map_err(|error| cannot_write(&self.target.path, &error))
     }
 
     fn sync(&mut self) -> Result<(), Error> {
-        self.file.sync_all().map_err(|error| cannot_write(&self.target.path, &error))
+        self.writer.finish().map_err(|error| cannot_write(&self.target.path, &error))
     }
 }
 
@@ -196,6 +199,7 @@ mod tests {
     fn filled(target: &TargetPath) -> (PartFile, Vec<u8>) {
         let mut part = target.create(SIZE).unwrap();
         part.write_at(1 << 20, b"content").unwrap();
+        part.sync().unwrap();
         let mut content = vec![0; usize::try_from(SIZE).unwrap()];
         content[1 << 20..][..7].copy_from_slice(b"content");
         (part, content)
@@ -214,8 +218,7 @@ mod tests {
     fn published_file_is_complete_sparse_and_leaves_no_temporary() {
         let directory = tempfile::tempdir().unwrap();
         let target = at(&directory.path().join("out.img"), false).unwrap();
-        let (mut part, content) = filled(&target);
-        part.sync().unwrap();
+        let (part, content) = filled(&target);
         part.publish().unwrap();
         assert_eq!(names(directory.path()), ["out.img"]);
         assert_eq!(std::fs::read(&target.path).unwrap(), content);

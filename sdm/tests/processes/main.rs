@@ -46,5 +46,6 @@ mod operations_refused;
 mod ovirt;
 mod release;
 mod restart;
+mod resumed_jobs;
 mod rolling_restart;
 mod worker_care;

@@ -112,13 +112,14 @@ impl AssignmentReader<'_> {
                 }
                 Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None })
             }
-            WireOrder::Send(order) => self.export(order, &[])?,
-            WireOrder::SendChain(order) => {
-                self.export(order.send.as_ref().ok_or_else(|| missing("the send order"))?, &order.chain)?
+            WireOrder::Send(order) => self.export(order, &[], false)?,
+            WireOrder::SendChain(chain) | WireOrder::SendQcow2(chain) => {
+                let send = chain.send.as_ref().ok_or_else(|| missing("the send order"))?;
+                self.export(send, &chain.chain, matches!(order, WireOrder::SendQcow2(_)))?
             }
             WireOrder::ServeSource(order) => {
                 let sent = order.volumes.iter().map(sent_volume).collect::<Result<_, _>>()?;
-                self.send(order.domain.as_ref(), &order.placement_id, sent, Vec::new())?
+                self.send(order.domain.as_ref(), &order.placement_id, sent, Vec::new(), false)?
             }
             WireOrder::Delete(order) => self.delete(order)?,
             WireOrder::Build(order) => self.build(assignment, order, None)?,
@@ -167,12 +168,17 @@ impl AssignmentReader<'_> {
     }
 
     /// Sends the volume's file, or, if `chain` is not empty, the guest data of that chain.
-    fn export(&self, order: &wire::SendOrder, chain: &[wire::VolumeSpec]) -> Result<Order, InvalidAssignment> {
+    fn export(
+        &self,
+        order: &wire::SendOrder,
+        chain: &[wire::VolumeSpec],
+        qcow2: bool,
+    ) -> Result<Order, InvalidAssignment> {
         let volume = order.volume.as_ref().ok_or_else(|| missing("the volume"))?;
         // An export returns a raw volume at its size before rounding.
         let sent = SentVolume { true_bytes: true_bytes(volume)?, ..sent_volume(volume)? };
         let flattened = chain.iter().map(source_volume).collect::<Result<_, _>>()?;
-        self.send(order.domain.as_ref(), &order.placement_id, vec![sent], flattened)
+        self.send(order.domain.as_ref(), &order.placement_id, vec![sent], flattened, qcow2)
     }
 
     fn send(
@@ -181,6 +187,7 @@ impl AssignmentReader<'_> {
         placement: &str,
         volumes: Vec<SentVolume>,
         flattened: Vec<SourceVolume>,
+        qcow2: bool,
     ) -> Result<Order, InvalidAssignment> {
         Ok(Order::SendPlacement(SendPlacement {
             domain: self.required_root(domain)?,
@@ -189,6 +196,7 @@ impl AssignmentReader<'_> {
             volumes,
             flattened,
             resume: None,
+            qcow2,
         }))
     }
 
@@ -304,7 +312,9 @@ fn stream(order: &WireOrder) -> Option<Stream> {
         WireOrder::Build(wire::BuildOrder { source: Some(from), .. }) => pull(from.pull.as_ref()?, ids(&from.volumes)),
         WireOrder::Receive(order) => Stream::Upload { ticket: order.ticket.to_vec() },
         WireOrder::Send(order) => Stream::Download { ticket: order.ticket.to_vec() },
-        WireOrder::SendChain(order) => Stream::Download { ticket: order.send.as_ref()?.ticket.to_vec() },
+        WireOrder::SendChain(order) | WireOrder::SendQcow2(order) => {
+            Stream::Download { ticket: order.send.as_ref()?.ticket.to_vec() }
+        }
         WireOrder::ServeSource(order) => Stream::Serve { ticket: order.ticket.to_vec(), volumes: ids(&order.volumes) },
         _ => return None,
     })
@@ -322,7 +332,9 @@ fn total_bytes(order: &WireOrder) -> u64 {
         WireOrder::ServeSource(order) => of(&order.volumes),
         WireOrder::Receive(order) => order.volume.as_ref().map_or(0, |volume| volume.file_size),
         WireOrder::Send(order) => order.volume.as_ref().map_or(0, |volume| volume.file_size),
-        WireOrder::SendChain(order) => order.chain.last().map_or(0, |volume| volume.virtual_size),
+        WireOrder::SendChain(order) | WireOrder::SendQcow2(order) => {
+            order.chain.last().map_or(0, |volume| volume.virtual_size)
+        }
         // The order's first progress report gives the total.
         _ => 0,
     }

@@ -11,6 +11,7 @@ use crate::driver::EntryKind;
 use crate::driver::ImageUsers;
 use crate::driver::StorageErrorKind;
 use crate::order::CheckPlacements;
+use crate::order::CheckReport;
 use crate::order::ExpectedPlacement;
 use crate::order::Finding;
 use crate::order::FindingReason;
@@ -41,25 +42,25 @@ pub async fn check_placements<D: DomainDriver>(
     domain: &Domain<D>,
     order: &CheckPlacements,
     ports: &Ports,
-) -> Result<Option<Vec<Finding>>, DomainError> {
+) -> Result<Option<CheckReport>, DomainError> {
     let cancel = &ports.cancel;
-    let mut findings = Vec::new();
+    let mut report = CheckReport::default();
     let mut hashed = 0;
     for expected in &order.placements {
         if cancel.is_set() {
             return Ok(None);
         }
-        if findings.len() >= FINDINGS_MAX {
+        if report.findings.len() >= FINDINGS_MAX {
             break;
         }
-        let mut check = Check { domain, expected, order, ports, hashed: &mut hashed, findings: &mut findings };
+        let mut check = Check { domain, expected, order, ports, hashed: &mut hashed, report: &mut report };
         match check.run().await {
             Ok(()) => {}
             Err(DomainError::Storage(error)) if error.is(StorageErrorKind::Stale) => return Err(error.into()),
             Err(error) => check.find(None, FindingReason::Unreadable, error.to_string()),
         }
     }
-    Ok((!cancel.is_set()).then_some(findings))
+    Ok((!cancel.is_set()).then_some(report))
 }
 
 struct Check<'c, D> {
@@ -69,12 +70,12 @@ struct Check<'c, D> {
     ports: &'c Ports,
     /// Bytes hashed so far, for progress reports.
     hashed: &'c mut u64,
-    findings: &'c mut Vec<Finding>,
+    report: &'c mut CheckReport,
 }
 
 impl<D: DomainDriver> Check<'_, D> {
     fn find(&mut self, volume: Option<Uuid>, reason: FindingReason, words: impl Into<String>) {
-        self.findings.push(Finding { placement: self.expected.placement, volume, reason, words: words.into() });
+        self.report.findings.push(Finding { placement: self.expected.placement, volume, reason, words: words.into() });
     }
 
     async fn run(&mut self) -> Result<(), DomainError> {
@@ -179,7 +180,8 @@ impl<D: DomainDriver> Check<'_, D> {
         let (verification, threads) = (Verification { recorded, digest_only: true }, self.domain.driver().io_threads());
         *self.hashed = before.saturating_add(bytes);
         match verify_file(&Arc::new(file), verification, threads, &ports.cancel, progress).await {
-            Ok(_) | Err(CopyError::Cancelled) => {}
+            Ok(found) => self.report.digests.extend(found.digest.map(|digest| (spec.volume, digest))),
+            Err(CopyError::Cancelled) => {}
             Err(CopyError::HashMismatch { expected, found }) => {
                 self.find(Some(spec.volume), FindingReason::HashWrong, format!("its hash is {found}, not {expected}"));
             }
@@ -189,12 +191,15 @@ impl<D: DomainDriver> Check<'_, D> {
         Ok(())
     }
 
-    /// Checks all tables if the files are being hashed, and otherwise only the header.
+    /// Checks all tables if the files are being hashed, and otherwise only the header. The tables of an image that a
+    /// guest is writing change while they are read.
     fn qcow2<F: DomainFile>(&self, file: &F, beneath: Option<Uuid>) -> Result<qcow2::Header, qcow2::Qcow2Error> {
         let name = beneath.map(|beneath| beneath.to_string());
         let backing = name.as_deref().map_or(Backing::None, Backing::Named);
         let image = FileImage::new(file)?;
-        if self.order.hashes {
+        let is_written =
+            || file.require_unused(ImageUsers::Writers).is_err_and(|error| error.is(StorageErrorKind::InUse));
+        if self.order.hashes && !is_written() {
             return qcow2::check_layer_for_reading(&image, backing, &self.ports.cancel).map(|(header, _)| header);
         }
         qcow2::Header::read_layer(&image, backing)

@@ -45,6 +45,7 @@ use crate::driver::Waiting;
 use crate::flatten::ChainBuilder;
 use crate::flatten::FlattenPorts;
 use crate::flatten::LayerFormat;
+use crate::flatten::send_as_qcow2;
 use crate::flatten::send_flattened;
 use crate::order::CheckPlacements;
 use crate::order::CreateDisk;
@@ -120,8 +121,7 @@ fn changed(answer: Result<(), DomainError>) -> Result<Done, OrderError> {
 
 async fn check_expected<S: Storage>(storage: &S, order: &CheckPlacements, ports: &Ports) -> Result<Done, OrderError> {
     let domain = Domain::open(storage, &order.domain).await?;
-    let findings = check_placements(&domain, order, ports).await?;
-    findings.map(Done::Checked).ok_or(OrderError::Stopped)
+    check_placements(&domain, order, ports).await?.map(Done::Checked).ok_or(OrderError::Stopped)
 }
 
 async fn probe_domain<S: Storage>(storage: &S, root: &crate::order::DomainRoot) -> Result<Done, OrderError> {
@@ -277,7 +277,7 @@ async fn send_placement<S: Storage>(
     Ok(PlacementReport { volumes })
 }
 
-/// Sends the guest data of a chain as one raw image.
+/// Sends the guest data of a chain as one image.
 async fn send_chain<D: DomainDriver>(
     domain: &Domain<D>,
     order: &SendPlacement,
@@ -305,16 +305,21 @@ async fn send_chain<D: DomainDriver>(
     }
     let mut chain = builder.finish(0);
     chain.blake3 = !sent.verification.digest_only;
-    let advance = ProgressTracker::new(ports, chain.virtual_bytes());
+    let (virtual_bytes, threads) = (chain.virtual_bytes(), domain.driver().io_threads());
+    let advance = ProgressTracker::new(ports, virtual_bytes);
     let progress = advance.progress();
     let flatten_ports = FlattenPorts { progress: &progress, cancel: &ports.cancel };
-    let answer = send_flattened(chain, 0, outgoing, domain.driver().io_threads(), flatten_ports).await?;
+    let answer = if order.qcow2 {
+        send_as_qcow2(chain, outgoing, threads, flatten_ports).await?
+    } else {
+        send_flattened(chain, 0, outgoing, threads, flatten_ports).await?
+    };
     Ok(PlacementReport {
         volumes: vec![VolumeReport {
             volume: sent.volume,
             file_bytes: answer.file_bytes,
             allocated_bytes: 0,
-            virtual_bytes: answer.file_bytes,
+            virtual_bytes,
             true_bytes: None,
             hash: answer.checksums.blake3,
             digest: answer.checksums.digest,

@@ -10,13 +10,14 @@
 //!
 //! - `chain`, `view`: open and check the layers, and look up guest addresses.
 //! - `plan`, `units`: plan and read one unit.
-//! - `raw_target`, `qcow2_target`, `stream`, `sender`: write or send the result.
+//! - `raw_target`, `qcow2_target`, `stream`, `sender`, `qcow2_sender`: write or send the result.
 //! - `source_check`: verifies the layers in the same pass.
 //! - `error`: [`FlattenError`].
 
 mod chain;
 mod error;
 mod plan;
+mod qcow2_sender;
 mod qcow2_target;
 mod raw_target;
 mod sender;
@@ -30,6 +31,7 @@ pub use chain::ChainBuilder;
 pub use chain::LayerFormat;
 pub use error::FlattenError;
 pub(crate) use plan::Grain;
+pub use qcow2_sender::send_as_qcow2;
 pub use qcow2_target::flatten_to_qcow2;
 pub use raw_target::flatten_to_raw;
 pub use sender::send_flattened;

@@ -5,6 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use crate::copy::BlockHashes;
 use crate::copy::CopyError;
 use crate::copy::Hashing;
 use crate::copy::PieceStream;
@@ -19,9 +20,7 @@ use super::Chain;
 use super::FlattenError;
 use super::FlattenPorts;
 use super::plan::GRAIN_BYTES;
-use super::plan::Grain;
 use super::plan::Planner;
-use super::plan::UnitPlan;
 use super::source_check::SourceCheck;
 use super::units::Zeros;
 use super::units::read_unit;
@@ -58,7 +57,8 @@ pub async fn send_flattened<F: DomainFile>(
         let Some(read) = pipeline.next().await? else { break };
         let (hashes, read) = read?;
         sources.add(&read).await?;
-        let unit = ReadUnit { data: data_of(&read.plan), bytes: Bytes::from_owner(read.buffer), hashes };
+        let unit =
+            ReadUnit { data: runs_of(&read.blocks, read.plan.length), bytes: Bytes::from_owner(read.buffer), hashes };
         (ports.progress)(stream.send_unit(unit).await?, bytes);
     }
     sources.finish().await?;
@@ -66,12 +66,12 @@ pub async fn send_flattened<F: DomainFile>(
     Ok(stream.finish(Checksums::default()).await?)
 }
 
-/// Merges adjacent data grains into ranges.
-fn data_of(plan: &UnitPlan) -> Vec<Range<usize>> {
+/// The ranges of a unit of `length` bytes whose grains are not all zeros.
+pub(super) fn runs_of(blocks: &BlockHashes, length: usize) -> Vec<Range<usize>> {
     let mut data: Vec<Range<usize>> = Vec::new();
-    for (number, grain) in plan.grains.iter().enumerate() {
-        let (start, end) = (number * GRAIN_BYTES, ((number + 1) * GRAIN_BYTES).min(plan.length));
-        if *grain != Grain::Data || start >= end {
+    for (number, hash) in blocks.iter().enumerate() {
+        let (start, end) = (number * GRAIN_BYTES, ((number + 1) * GRAIN_BYTES).min(length));
+        if hash.is_none() || start >= end {
             continue;
         }
         match data.last_mut() {

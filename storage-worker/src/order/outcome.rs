@@ -51,10 +51,18 @@ pub enum Done {
     DomainChanged,
     /// A piece of a domain's catalog, and its placements that differ from the storage.
     CatalogRead(String, Vec<Finding>),
-    /// The differences from the catalog.
-    Checked(Vec<Finding>),
+    /// The placements were compared with the catalog.
+    Checked(CheckReport),
     /// The sizes of the leaves that could be read.
     Measured(Vec<LeafSizes>),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckReport {
+    /// The differences from the catalog.
+    pub findings: Vec<Finding>,
+    /// The volumes that match their recorded checksums, and their digests.
+    pub digests: Vec<(Uuid, FileHash)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -249,10 +249,12 @@ pub struct SendPlacement {
     pub token: String,
     /// What to send, base first.
     pub volumes: Vec<SentVolume>,
-    /// If not empty, this chain (base first) is sent as one raw image instead of the volume's file.
+    /// If not empty, this chain (base first) is sent as one image instead of the volume's file.
     pub flattened: Vec<SourceVolume>,
     /// What the receiver has already, which may be nothing. Set if the receiver accepts [`super::Piece::Mark`].
     pub resume: Option<ResumePoint>,
+    /// Whether that image is qcow2 instead of raw.
+    pub qcow2: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -111,9 +111,10 @@ impl Inspector {
             .map_err(|error: InvalidAssignment| Refusal::new(Class::Invalid, Reason::BadRequest, error.to_string()))?;
         let order = CheckPlacements { domain, placements, hashes: request.hashes, writers: request.writers };
         match self.run(Order::CheckPlacements(order)).await? {
-            Done::Checked(findings) => {
-                Ok(wire::CheckPlacementsResponse { findings: findings.into_iter().map(finding).collect() })
-            }
+            Done::Checked(report) => Ok(wire::CheckPlacementsResponse {
+                findings: report.findings.into_iter().map(finding).collect(),
+                digests: report.digests.iter().map(|(id, digest)| (id.to_string(), digest.0.to_vec().into())).collect(),
+            }),
             other => Err(unexpected(&other)),
         }
     }

@@ -162,8 +162,15 @@ impl Stage {
             |spec: &VolumeSpec| SentVolume { volume: spec.volume, true_bytes: None, verification: spec.verification };
         let LocalPlacement { domain, placement, token } = self.at();
         let (volumes, resume) = (self.volumes.iter().map(sent).collect(), Some(resume.unwrap_or_default()));
-        let mut send =
-            Order::SendPlacement(SendPlacement { domain, placement, token, volumes, flattened: Vec::new(), resume });
+        let mut send = Order::SendPlacement(SendPlacement {
+            domain,
+            placement,
+            token,
+            volumes,
+            flattened: Vec::new(),
+            qcow2: false,
+            resume,
+        });
         send.set_digest_only(self.digest_only);
         let ((outgoing, mut sent), (delivered, incoming)) =
             (mpsc::channel(PIECES_IN_FLIGHT), mpsc::channel(PIECES_IN_FLIGHT));

@@ -95,6 +95,7 @@ fn send_order(domain: &DomainRoot, number: u128, true_bytes: Option<u64>, blake3
         }],
         flattened: Vec::new(),
         resume: None,
+        qcow2: false,
     })
 }
 

@@ -335,7 +335,7 @@ async fn check_finds_differences_from_the_catalog() {
         let order =
             CheckPlacements { domain: domain.clone(), placements: vec![expected.clone()], hashes, writers: false };
         match done(execute(Order::CheckPlacements(order)).await) {
-            Done::Checked(findings) => findings.iter().map(|Finding { reason, .. }| *reason).collect(),
+            Done::Checked(report) => report.findings.iter().map(|Finding { reason, .. }| *reason).collect(),
             other => panic!("{other:?}"),
         }
     };

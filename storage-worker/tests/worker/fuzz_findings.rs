@@ -71,7 +71,9 @@ async fn a_catalog_too_large_for_a_frame_fails_only_its_own_order() {
     let (mut ours, theirs) = tokio::io::duplex(1 << 16);
     tokio::spawn(serve(theirs, Arc::new(Threads::default())));
     let mut outcome_of = async |id, order| {
-        frame::write(&mut ours, &ToChild::Order { id, order: Box::new(order) }, Bytes::new()).await.expect("sent");
+        frame::write(&mut ours, &ToChild::Order { id, pace: Default::default(), order: Box::new(order) }, Bytes::new())
+            .await
+            .expect("sent");
         loop {
             let next = tokio::time::timeout(std::time::Duration::from_secs(60), frame::read(&mut ours));
             if let (FromChild::Ended { outcome, .. }, _) =

@@ -2,6 +2,8 @@
 
 use crate::consensus::core::Core;
 use crate::request::call::answer;
+use crate::services::domain::check::CheckStream;
+use crate::services::domain::check::DomainCheck;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_server::DiskService;
 use tonic::Request;
@@ -45,6 +47,12 @@ impl DiskService for DiskApi {
         request: Request<v1::ExportDiskRequest>,
     ) -> Result<Response<v1::ExportDiskResponse>, Status> {
         answer(self.export(request.into_inner()).await)
+    }
+
+    type VerifyDiskStream = CheckStream;
+
+    async fn verify_disk(&self, request: Request<v1::VerifyDiskRequest>) -> Result<Response<CheckStream>, Status> {
+        answer(DomainCheck::of_disk(self.core.clone(), &request.into_inner().disk).await.map(DomainCheck::start))
     }
 
     async fn move_disk(&self, request: Request<v1::MoveDiskRequest>) -> Result<Response<v1::MoveDiskResponse>, Status> {

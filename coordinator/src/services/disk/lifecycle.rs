@@ -4,6 +4,7 @@ use super::api::DiskApi;
 use super::validate::SIZE_STEP;
 use super::validate::check_size;
 use super::validate::description;
+use super::validate::format_if_any;
 use super::validate::format_of;
 use super::validate::rounded;
 use crate::consensus::core::Core;
@@ -70,10 +71,15 @@ impl DiskApi {
 
     pub(super) async fn export(&self, request: v1::ExportDiskRequest) -> Result<v1::ExportDiskResponse, Refusal> {
         let mut hash = RequestHash::of("disk-export").text("disk", &request.disk);
-        let plainly = request.snapshot.is_empty() && !request.collapse;
+        let format = format_if_any(request.format)?;
+        let collapse = request.collapse || format.is_some();
+        let plainly = request.snapshot.is_empty() && !collapse;
         // Default values are not hashed, as in `create`.
         if !plainly {
-            hash = hash.text("snapshot", &request.snapshot).number("collapse", u64::from(request.collapse));
+            hash = hash.text("snapshot", &request.snapshot).number("collapse", u64::from(collapse));
+        }
+        if let Some(format) = format {
+            hash = hash.text("format", format.word());
         }
         let mutation = Mutation::parse(request.header, hash)?;
         let resolve = |state: &State| {
@@ -82,7 +88,7 @@ impl DiskApi {
                 return Ok(Spec::ExportDisk { disk: disk.id });
             }
             let snapshot = resolve::snapshot_if_any(state, disk, &request.snapshot)?;
-            Ok(Spec::ExportChain { disk: disk.id, snapshot, collapse: request.collapse })
+            Ok(Spec::ExportChain { disk: disk.id, snapshot, collapse, format })
         };
         let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         Ok(v1::ExportDiskResponse { transaction, plan })

@@ -10,6 +10,7 @@ use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::page::Page;
 use crate::request::resolve;
+use crate::services::domain::check::CheckStream;
 use crate::services::domain::check::DomainCheck;
 use crate::services::domain::lifecycle;
 use sdm_proto::ids::DomainId;
@@ -18,7 +19,6 @@ use sdm_proto::names::is_domain_path;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::status::to_status;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_server::DomainService;
 use sdm_proto::wire::v1::set_domain_request::Retention;
@@ -27,14 +27,9 @@ use sdm_state::tables::throttle::ThrottleChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
-
-/// Findings buffered for a slow client.
-const FINDINGS_WAITING: usize = 16;
 
 #[derive(Clone)]
 pub struct DomainApi {
@@ -219,18 +214,13 @@ impl DomainService for DomainApi {
         answer(begun.map(|MutationResult { transaction, plan }| v1::AttachDomainResponse { transaction, plan }))
     }
 
-    type CheckDomainStream = ReceiverStream<Result<v1::CheckDomainResponse, Status>>;
+    type CheckDomainStream = CheckStream;
 
     async fn check_domain(
         &self,
         request: Request<v1::CheckDomainRequest>,
     ) -> Result<Response<Self::CheckDomainStream>, Status> {
-        let check = DomainCheck::begin(self.core.clone(), request.into_inner()).await;
-        let check = check.map_err(|refusal| to_status(&refusal))?;
-        let (to, stream) = mpsc::channel(FINDINGS_WAITING);
-        let closing = self.core.closing().clone();
-        tokio::spawn(closing.run_until_cancelled_owned(check.run(to)));
-        Ok(Response::new(ReceiverStream::new(stream)))
+        answer(DomainCheck::of_domain(self.core.clone(), request.into_inner()).await.map(DomainCheck::start))
     }
 
     async fn list_domains(

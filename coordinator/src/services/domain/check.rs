@@ -1,6 +1,9 @@
-//! Checks a domain: a worker compares each placement in the catalog with the files on the storage, and changes nothing.
+//! Checks a domain or one disk: a worker compares each placement in the catalog with its files, and changes none.
 //! Directories that are not in the catalog are found by an audit instead.
 
+use super::checksums::keeps_checksums;
+use super::checksums::new_digests;
+use super::checksums::volume_checks;
 use crate::consensus::core::Core;
 use crate::gateway::placed_chain;
 use crate::request::call::Call;
@@ -16,51 +19,78 @@ use sdm_proto::status::to_status;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::check_domain_response::Message;
-use sdm_raft_store::StateView;
+use sdm_state::Command;
 use sdm_state::State;
+use sdm_state::feature_level::DIGEST_LEVEL;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
-use std::sync::Arc;
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 /// Placements that a worker compares in one call.
 const BATCH: usize = 64;
 
-/// The batch size when volumes are hashed, which may take hours.
+/// The batch size when volumes are hashed, which may take hours. `checksums` interprets the answer for one disk.
 const BATCH_HASHED: usize = 1;
 
 /// The most findings that are reported individually.
 const FINDINGS_MAX: u64 = 10_000;
 
+/// Findings buffered for a slow client.
+const FINDINGS_WAITING: usize = 16;
+
 type Outgoing = mpsc::Sender<Result<v1::CheckDomainResponse, Status>>;
+
+pub(crate) type CheckStream = ReceiverStream<Result<v1::CheckDomainResponse, Status>>;
 
 pub(crate) struct DomainCheck {
     core: Core,
-    view: Arc<StateView>,
     domain: Domain,
+    disks: Vec<DiskId>,
     hash: bool,
+    /// Whether the summary also lists the volumes that are verified.
+    lists_verified: bool,
 }
 
 impl DomainCheck {
-    pub(crate) async fn begin(core: Core, request: v1::CheckDomainRequest) -> Result<Self, Refusal> {
+    pub(crate) async fn of_domain(core: Core, request: v1::CheckDomainRequest) -> Result<Self, Refusal> {
         let view = Call::begin(&core).read().await?;
         let domain = resolve::domain(&view.state, &request.domain)?.clone();
         view.state.refuse_suspended()?;
-        Ok(Self { core, view, domain, hash: request.hash })
+        let disks = view.state.disks_in_from(domain.id, DiskId::default()).map(|disk| disk.id).collect();
+        Ok(Self { core, domain, disks, hash: request.hash, lists_verified: false })
     }
 
-    /// Runs the check and streams the findings.
-    pub(crate) async fn run(self, to: Outgoing) {
-        let last = match self.all(&to).await {
-            Ok(summary) => Ok(v1::CheckDomainResponse { message: Some(Message::Summary(summary)) }),
-            Err(refusal) => Err(to_status(&refusal)),
+    /// Verifies the checksums of one disk.
+    pub(crate) async fn of_disk(core: Core, disk: &str) -> Result<Self, Refusal> {
+        let view = Call::begin(&core).read().await?;
+        let disk = resolve::disk(&view.state, disk)?;
+        view.state.refuse_suspended()?;
+        let missing = || Refusal::new(Class::Internal, Reason::DomainNotFound, "the disk is in no domain");
+        let domain = view.state.domain_of(disk).ok_or_else(missing)?.clone();
+        Ok(Self { core, domain, disks: vec![disk.id], hash: true, lists_verified: true })
+    }
+
+    /// Runs the check in the background until it ends or the client disconnects.
+    pub(crate) fn start(self) -> CheckStream {
+        let (to, stream) = mpsc::channel(FINDINGS_WAITING);
+        tokio::spawn(self.core.closing().clone().run_until_cancelled_owned(self.run(to)));
+        ReceiverStream::new(stream)
+    }
+
+    async fn run(self, to: Outgoing) {
+        let checked = tokio::select! {
+            biased;
+            () = to.closed() => return,
+            checked = self.all(&to) => checked,
         };
+        let last = checked.map(|summary| v1::CheckDomainResponse { message: Some(Message::Summary(summary)) });
         // The client may have disconnected.
-        let _ = to.send(last).await;
+        let _ = to.send(last.map_err(|refusal| to_status(&refusal))).await;
     }
 
     async fn all(&self, to: &Outgoing) -> Result<v1::DomainCheckSummary, Refusal> {
@@ -69,22 +99,27 @@ impl DomainCheck {
             domain: self.domain.name.to_string(),
             ..Default::default()
         };
-        let disks: Vec<DiskId> =
-            self.view.state.disks_in_from(self.domain.id, DiskId::default()).map(|disk| disk.id).collect();
-        for batch in disks.chunks(if self.hash { BATCH_HASHED } else { BATCH }) {
+        for batch in self.disks.chunks(if self.hash { BATCH_HASHED } else { BATCH }) {
             // Use the current catalog for each batch, so that a long check does not compare stale rows with the
             // storage.
             let before = self.core.view();
             let expected: Vec<wire::ExpectedPlacement> =
                 batch.iter().filter_map(|id| expected(&before.state, &self.domain, *id)).collect();
             summary.placements += expected.len() as u64;
-            let (findings, worker) = self.compare(&before.state, expected).await?;
+            let hashed = batch.first().filter(|_| self.hash && !expected.is_empty());
+            let (answer, worker) = self.compare(&before.state, expected).await?;
             summary.worker = before.state.worker_label(worker);
             // Findings about disks that changed during the comparison are void.
             let after = Call::begin(&self.core).read().await?;
-            for finding in
-                findings.into_iter().filter_map(|finding| present_finding(&before.state, &after.state, finding))
-            {
+            let present = |finding| present_finding(&before.state, &after.state, finding);
+            let findings: Vec<_> = answer.findings.iter().cloned().filter_map(present).collect();
+            if let Some(&disk) = hashed {
+                for check in volume_checks(&before.state, &after.state, disk, &answer, &findings) {
+                    self.count(&mut summary, check);
+                }
+                self.record_digests(&before.state, disk, &answer).await;
+            }
+            for finding in findings {
                 summary.findings += 1;
                 if summary.findings > FINDINGS_MAX {
                     summary.left_out += 1;
@@ -100,18 +135,38 @@ impl DomainCheck {
         Ok(summary)
     }
 
+    fn count(&self, summary: &mut v1::DomainCheckSummary, check: v1::VolumeCheck) {
+        let is_verified = check.status() == v1::volume_check::Status::Verified;
+        summary.verified += u64::from(is_verified);
+        summary.unverified += u64::from(!is_verified);
+        if self.lists_verified || (!is_verified && summary.unverified <= FINDINGS_MAX) {
+            summary.volumes.push(check);
+        }
+    }
+
+    /// A failure only means that the next check computes BLAKE3 again.
+    async fn record_digests(&self, before: &State, disk: DiskId, answer: &wire::CheckPlacementsResponse) {
+        let volumes = new_digests(before, disk, answer);
+        if volumes.is_empty() || before.meta.feature_level < DIGEST_LEVEL {
+            return;
+        }
+        if let Err(refusal) = Call::begin(&self.core).propose(Command::RecordDigests { disk, volumes }).await {
+            tracing::warn!(%disk, %refusal, "could not record the digests of verified volumes");
+        }
+    }
+
     /// Runs the comparison on the first worker that answers.
     async fn compare(
         &self,
         state: &State,
         expected: Vec<wire::ExpectedPlacement>,
-    ) -> Result<(Vec<wire::PlacementFinding>, sdm_proto::ids::WorkerId), Refusal> {
+    ) -> Result<(wire::CheckPlacementsResponse, sdm_proto::ids::WorkerId), Refusal> {
         let request =
             wire::CheckPlacementsRequest { hashes: self.hash, ..check_request(state, &self.domain, expected) };
         let mut last = None;
         for (worker, address) in worker_call::addresses(state.workers_reaching(self.domain.id)) {
             match self.ask(&(worker, address), request.clone()).await {
-                Ok(answer) => return Ok((answer.findings, worker)),
+                Ok(answer) => return Ok((answer, worker)),
                 Err(refusal) => {
                     tracing::warn!(%worker, domain = %self.domain.name, %refusal, "a domain check failed");
                     last = Some(refusal);
@@ -185,9 +240,12 @@ pub(crate) fn present_finding(
     }
     let reason = finding.reason.parse::<Reason>().ok();
     let written = |state: &State| state.attachments_of(disk.id).any(|at| at.access == Access::Write);
-    if matches!(reason, Some(Reason::HashWrong | Reason::SizeWrong | Reason::NotClosed))
-        && (written(before) || written(after))
-    {
+    if matches!(reason, Some(Reason::SizeWrong | Reason::NotClosed)) && (written(before) || written(after)) {
+        return None;
+    }
+    // A guest invalidates only the leaf's checksums, so those of the layers beneath it still count.
+    let volume = finding.volume_id.parse().ok().and_then(|id| before.volumes.get(&id));
+    if reason == Some(Reason::HashWrong) && !volume.is_some_and(|row| keeps_checksums(row, after)) {
         return None;
     }
     let name = disk.name.as_str();

@@ -14,6 +14,8 @@ use crate::present;
 use sdm_proto::limits::lease_kept_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::job_control::Pace;
+use sdm_state::job_control::Paces;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::locks::Owner;
 use sdm_state::tables::locks::Resource;
@@ -135,8 +137,11 @@ pub(super) fn chain_of_txn(state: &State, txn: &Txn, role: &str) -> Vec<v1::Expl
         Some(job) => link("through", "job", job.id, format!("job/{}", job.id)),
         None => link("through", "step", txn.id, format!("txn/{}", txn.id)),
     };
-    through.state = if work.attempt.is_some() { "running" } else { "unassigned" }.to_owned();
-    through.since_ms = work.attempt.as_ref().map_or(work.unassigned_since_ms, |attempt| attempt.assigned_ms);
+    (through.state, through.since_ms) = match &work.attempt {
+        _ if Paces::new(state).of(txn) == Pace::Paused => ("paused".to_owned(), 0),
+        Some(attempt) => (if attempt.queued { "queued" } else { "running" }.to_owned(), attempt.assigned_ms),
+        None => ("unassigned".to_owned(), work.unassigned_since_ms),
+    };
     let durable = job.zip(work.attempt.as_ref()).filter(|(job, _)| job.total_bytes > 0).map(|(job, attempt)| {
         format!(", {} of {} bytes copied", attempt.checkpoint_bytes.min(job.total_bytes), job.total_bytes)
     });

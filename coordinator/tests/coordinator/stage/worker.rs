@@ -175,7 +175,7 @@ impl Scripted {
 
 fn is_job(assignment: &Assignment) -> bool {
     match &assignment.order {
-        Some(Order::Copy(_) | Order::Receive(_) | Order::Send(_) | Order::SendChain(_)) => true,
+        Some(Order::Copy(_) | Order::Receive(_) | Order::Send(_) | Order::SendChain(_) | Order::SendQcow2(_)) => true,
         Some(Order::Build(order)) => order.layers.iter().any(moves_data),
         Some(Order::BuildRebased(order)) => order.build.iter().flat_map(|build| &build.layers).any(moves_data),
         _ => false,
@@ -211,7 +211,9 @@ pub fn success(assignment: &Assignment) -> Outcome {
         Order::Receive(order) => order.volume.iter().cloned().collect(),
         Order::HashVolume(order) => order.volume.iter().cloned().collect(),
         Order::Send(order) => order.volume.iter().cloned().collect(),
-        Order::SendChain(order) => order.send.iter().filter_map(|send| send.volume.clone()).collect(),
+        Order::SendChain(order) | Order::SendQcow2(order) => {
+            order.send.iter().filter_map(|send| send.volume.clone()).collect()
+        }
         Order::MergeInPlace(order) => order.volumes.last().cloned().into_iter().collect(),
         Order::Build(order) => order.layers.iter().filter_map(|layer| layer.volume.clone()).collect(),
         Order::BuildRebased(order) => {

@@ -23,6 +23,7 @@ pub use cluster::restore::RestoreAs;
 pub(crate) use work::preparation::hashed_volume;
 pub(crate) use work::preparation::repaired_volume;
 
+use crate::apply::disk::digests::record_digests;
 use crate::apply::disk::measurements::record_measurements;
 use crate::command::Command;
 use crate::command::Entry;
@@ -119,6 +120,7 @@ impl State {
             Command::Collect { garbage } => self.collect(turn, garbage),
             Command::Reconcile(step) => self.reconcile(turn, step),
             Command::RecordMeasurements { measurements } => record_measurements(self, turn, measurements),
+            Command::RecordDigests { disk, volumes } => record_digests(self, *disk, volumes),
         };
         outcome.unwrap_or_else(Reply::Refused)
     }

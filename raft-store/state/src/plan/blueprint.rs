@@ -179,12 +179,25 @@ impl State {
         chain
     }
 
-    /// The length of the exported file.
-    pub(crate) fn exported_bytes(&self, disk: DiskId, snapshot: Option<VolumeId>) -> u64 {
+    /// The format of the image that an export builds, or `None` if it sends a volume's file unchanged.
+    pub(crate) fn export_conversion(
+        &self,
+        disk: DiskId,
+        snapshot: Option<VolumeId>,
+        wanted: Option<Format>,
+    ) -> Option<Format> {
         match &self.seen_chain(disk, snapshot)[..] {
-            [one] => one.file_size,
-            chain => chain.last().map_or(0, |row| row.virtual_size),
+            [one] => wanted.filter(|wanted| *wanted != one.format),
+            _ => Some(wanted.unwrap_or(Format::Raw)),
         }
+    }
+
+    /// The bytes that an export goes through: the volume's file, or the guest's address space.
+    pub(crate) fn exported_bytes(&self, disk: DiskId, snapshot: Option<VolumeId>, format: Option<Format>) -> u64 {
+        let is_converted = self.export_conversion(disk, snapshot, format).is_some();
+        self.seen_chain(disk, snapshot)
+            .last()
+            .map_or(0, |row| if is_converted { row.virtual_size } else { row.file_size })
     }
 
     /// A disk's volumes, root first. None if one is missing, so that nothing is built from a partial chain.

@@ -107,7 +107,7 @@ impl State {
                 self.plan_new_disk("import", name, *domain)
             }
             Spec::ExportDisk { disk } => self.plan_export(*disk, None, false),
-            Spec::ExportChain { disk, snapshot, collapse } => self.plan_export(*disk, *snapshot, *collapse),
+            Spec::ExportChain { disk, snapshot, collapse, .. } => self.plan_export(*disk, *snapshot, *collapse),
             Spec::MoveDisk { disk, to } => self.plan_move(*disk, *to),
             Spec::DeleteDisk { disk } => {
                 let (disk, domain) = self.known_disk(*disk)?;

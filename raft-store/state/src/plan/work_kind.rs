@@ -118,10 +118,10 @@ impl State {
                 total_bytes: total(self.chain(*disk).map(|volume| volume.file_size)),
                 ..JobShape::default()
             }),
-            Spec::ExportChain { disk, snapshot, .. } => Shape::Job(JobShape {
+            Spec::ExportChain { disk, snapshot, format, .. } => Shape::Job(JobShape {
                 source: self.disks.get(disk).and_then(|disk| self.domain_of(disk)).map(|domain| domain.id),
                 peer: true,
-                total_bytes: self.exported_bytes(*disk, *snapshot),
+                total_bytes: self.exported_bytes(*disk, *snapshot, *format),
                 ..JobShape::default()
             }),
             Spec::MoveDisk { disk, to } => {

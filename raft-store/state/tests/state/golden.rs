@@ -22,6 +22,7 @@ use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 use sdm_state::command::Under;
+use sdm_state::command::VerifiedVolume;
 use sdm_state::encoding::envelope::decode_entry;
 use sdm_state::encoding::envelope::encode_entry;
 use sdm_state::feature_level::FEATURE_LEVEL_MIN;
@@ -275,7 +276,12 @@ fn chains(world: &mut World, worker: SessionRef, domain: DomainId) {
     done_by_w1(world, worker, Spec::SetVolumeLegality { disk, volume: third, legal: true });
     done_by_w1(world, worker, Spec::RepairProjection { disk });
     done_by_w1(world, worker, Spec::AcceptVolume { disk, volume: third });
-    done_by_w1(world, worker, Spec::ExportChain { disk, snapshot: Some(third), collapse: true });
+    done_by_w1(world, worker, Spec::ExportChain { disk, snapshot: Some(third), collapse: true, format: None });
+    done_by_w1(world, worker, Spec::ExportChain { disk, snapshot: None, collapse: true, format: Some(Format::Qcow2) });
+    world.apply(Command::RecordDigests {
+        disk,
+        volumes: vec![VerifiedVolume { volume: third, blake3: [9; 32], digest: [8; 32] }],
+    });
     let copy = |copy, template| Spec::CopyDisk {
         disk,
         snapshot: Some(third),

@@ -14,6 +14,7 @@ mod domain_forget;
 mod domain_pieces;
 mod domains;
 mod envelope;
+mod exports;
 mod fencing;
 mod fill;
 mod garbage;

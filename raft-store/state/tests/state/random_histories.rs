@@ -91,7 +91,6 @@ fn step() -> impl Strategy<Value = Step> {
         1 => any::<u8>().prop_map(|which| Step::LateReport { which }),
         3 => any::<u8>().prop_map(|which| Step::Collect { which }),
         2 => (0u8..3).prop_map(|name| Step::Noop { name }),
-        6 => throttle_step(),
         6 => (0u8..4, 0u8..3, 0u8..3, 0u8..4, any::<bool>())
             .prop_map(|(client, name, other, mode, wait)| Step::Lock { client, name, other, mode, wait }),
         3 => (0u8..4).prop_map(|client| Step::Unlock { client }),
@@ -102,8 +101,10 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn throttle_step() -> impl Strategy<Value = Step> {
-    (0u8..8, any::<u8>(), 0u8..6).prop_map(|(what, which, rate)| Step::Throttle { what, which, rate })
+/// Mixes pauses and rate limits into other steps.
+fn throttled(others: impl Strategy<Value = Step> + 'static) -> impl Strategy<Value = Step> {
+    let throttle = (0u8..8, any::<u8>(), 0u8..6).prop_map(|(what, which, rate)| Step::Throttle { what, which, rate });
+    prop_oneof![7 => others, 1 => throttle]
 }
 
 /// Picks an operator action. Unblocking actions are more likely, so that histories make progress.
@@ -117,9 +118,6 @@ fn chain_step() -> impl Strategy<Value = Step> {
         2 => (0u8..4, 0u8..2).prop_map(|(disk, domain)| Step::Create { disk, domain, import: false }),
         20 => (0u8..4, 0u8..5, 0u8..17, any::<u8>(), any::<bool>())
             .prop_map(|(disk, other, what, which, flag)| Step::Chain { disk, other, what, which, flag }),
-        // Few random volumes are snapshots, so the root is deleted more often.
-        2 => (0u8..4, prop_oneof![Just(0u8), Just(60)])
-            .prop_map(|(disk, which)| Step::Chain { disk, other: 0, what: 10, which, flag: false }),
         20 => (0u8..3).prop_map(|worker| Step::Work { worker }),
         2 => any::<u16>().prop_map(Step::Pass),
         1 => (0u8..5, 0u8..3).prop_map(|(disk, to)| Step::Move { disk, to }),
@@ -131,7 +129,6 @@ fn chain_step() -> impl Strategy<Value = Step> {
         3 => (0u8..3, any::<u8>(), 0u8..8).prop_map(|(worker, which, outcome)| Step::Report { worker, which, outcome }),
         1 => any::<u8>().prop_map(|which| Step::LateReport { which }),
         2 => any::<u8>().prop_map(|which| Step::Collect { which }),
-        3 => throttle_step(),
     ]
 }
 
@@ -149,7 +146,10 @@ fn care_step() -> impl Strategy<Value = Step> {
 
 /// A history of either kind.
 fn steps(most: usize) -> impl Strategy<Value = Vec<Step>> {
-    prop_oneof![prop::collection::vec(step(), 1..most), prop::collection::vec(chain_step(), 1..most)]
+    prop_oneof![
+        prop::collection::vec(throttled(step()), 1..most),
+        prop::collection::vec(throttled(chain_step()), 1..most)
+    ]
 }
 
 struct History {
@@ -484,9 +484,14 @@ fn histories_cover_every_operation() {
     let mut committed = std::collections::BTreeSet::new();
     let chains = prop::collection::vec(prop_oneof![1 => step(), 9 => chain_step()], 90..120).boxed();
     let care = prop::collection::vec(care_step(), 60..90).boxed();
-    for round in 0..80 {
+    let throttles = prop::collection::vec(throttled(step()), 100..120).boxed();
+    for round in 0..96 {
         // Drained workers and domains in maintenance keep others from their work: every fourth time only.
-        let strategy = if round % 4 == 0 { &care } else { &chains };
+        let strategy = match round {
+            80.. => &throttles,
+            _ if round % 4 == 0 => &care,
+            _ => &chains,
+        };
         let steps = strategy.new_tree(&mut runner).expect("steps").current();
         let mut history = History::new();
         for step in steps {

@@ -136,7 +136,7 @@ pub enum Readiness<T> {
 }
 
 fn context_of(addresses: &[String]) -> Result<Context, Failure> {
-    let printer = Printer { format: Format::Table };
+    let printer = Printer::new(Format::Table);
     // `run` handles signals for the whole demo.
     Context::new(addresses, ClusterSecret::default(), Arc::new(TcpTransport), printer, Shutdown::never())
 }

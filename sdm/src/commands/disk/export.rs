@@ -1,7 +1,9 @@
-//! `sdm disk export`: streams a disk from a worker into a local file. The file gets its name only when it is complete,
-//! verified and synced.
+//! `sdm disk export`: streams a disk from a worker into a file, a block device or standard output. A file gets its name
+//! only when it is complete, verified and synced.
 
 use super::copies::reference_or_none;
+use super::format::DiskFormat;
+use super::format::format_on_the_wire;
 use super::hashing::HashingArgs;
 use crate::commands::common::JobMutation;
 use crate::commands::common::submit::begin;
@@ -13,12 +15,16 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::bytes_text;
-use crate::transfer::TargetPath;
+use crate::transfer::Compression;
+use crate::transfer::ExportTarget;
 use crate::transfer::is_being_written;
+use crate::transfer::is_block_device;
+use crate::transfer::is_stdout;
 use crate::transfer::show_transfer;
 use crate::values::parse_reference;
 use crate::views::TransactionView;
 use clap::Args;
+use clap::ValueEnum;
 use sdm_client::transfer::Checksums;
 use sdm_client::transfer::Downloaded;
 use sdm_client::transfer::Hashing;
@@ -28,32 +34,40 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
+use sdm_state::feature_level::EXPORT_FORMAT_LEVEL;
 use serde::Serialize;
+use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::time::Duration;
-
-/// Members below this feature level ignore `--snapshot` and `--collapse`.
-const CHAINS_LEVEL: u32 = 3;
 
 /// How often to check whether another command with the same request id is still writing the file.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Args, Debug)]
-#[command(after_help = "A disk with one volume is exported in its own format. A disk with several volumes needs \
-        --collapse, which exports the chain as a single raw image.\n\nExamples: sdm disk export web-02 \
-        web.img\n          sdm disk export web-02 old.img --snapshot before-upgrade --collapse")]
+#[command(after_help = "Without --format or --collapse, a disk with one volume is exported unchanged, in its own \
+        format, and a disk with several volumes is refused. The name of FILE never selects a format.\n\n\
+        Examples: sdm disk export web-02 web.qcow2 --format qcow2\n          \
+        sdm disk export web-02 old.img --snapshot before-upgrade --collapse\n          \
+        sdm disk export web-02 /dev/vg0/web --format raw --overwrite\n          \
+        sdm disk export web-02 --format qcow2 --compress zstd -")]
 pub struct ExportDisk {
     /// Disk name or id
     disk: String,
-    /// Local file to write
+    /// Local file or block device to write, or - for standard output
     file: PathBuf,
     /// Export this snapshot (name or id) instead of the current content
     #[arg(long, value_name = "SNAPSHOT")]
     snapshot: Option<String>,
-    /// Export a chain of several volumes as a single raw image
+    /// Export a single image of this format, whatever the disk's format and chain
+    #[arg(long, value_enum, ignore_case = true)]
+    format: Option<DiskFormat>,
+    /// Export a single raw image, unless --format names another format
     #[arg(long)]
     collapse: bool,
-    /// Overwrite FILE if it exists, unless QEMU has it open
+    /// Compress the image
+    #[arg(long, value_enum, ignore_case = true, value_name = "METHOD")]
+    compress: Option<Compression>,
+    /// Overwrite FILE if it exists or is a block device, unless it is in use
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
@@ -66,7 +80,8 @@ pub struct ExportDisk {
 pub struct Exported {
     transaction: v1::Transaction,
     bytes: u64,
-    /// The checksums of the exported bytes.
+    compressed_bytes: Option<u64>,
+    /// The checksums of the image, before compression.
     pub hash: Checksums,
 }
 
@@ -74,15 +89,25 @@ pub struct Exported {
 struct ExportResult {
     transaction: TransactionView,
     file: String,
+    /// Null only below feature level 8, if the disk is gone right after the export.
+    format: Option<String>,
+    /// The size and the checksums are those of the image before compression.
     bytes: u64,
     /// Null with `--no-blake3`.
     blake3: Option<String>,
     digest: String,
+    compression: Option<Compression>,
+    compressed_bytes: Option<u64>,
 }
 
 impl Report for ExportResult {
     fn text(&self) -> String {
-        format!("exported to {}: {} (digest {})\n", self.file, bytes_text(self.bytes), self.digest)
+        let file = if is_stdout(self.file.as_ref()) { "standard output" } else { &self.file };
+        let format = self.format.as_ref().map(|format| format!("{format}, ")).unwrap_or_default();
+        let compressed = self.compression.zip(self.compressed_bytes);
+        let compressed = compressed.map(|(method, bytes)| format!(", {} with {}", bytes_text(bytes), method.word()));
+        let (bytes, compressed) = (bytes_text(self.bytes), compressed.unwrap_or_default());
+        format!("exported to {file}: {format}{bytes} (digest {}){compressed}\n", self.digest)
     }
 }
 
@@ -95,22 +120,81 @@ impl ExportDisk {
             disk,
             file,
             snapshot: None,
+            format: None,
             collapse: false,
+            compress: None,
             overwrite: false,
             hashing: HashingArgs::default(),
             mutation,
         }
     }
 
+    #[must_use]
+    pub fn is_to_stdout(&self) -> bool {
+        is_stdout(&self.file)
+    }
+
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let Some(exported) = self.export(context).await? else { return Ok(ExitCode::Done) };
+        let recorded = exported.transaction.outcome.as_ref().map(|outcome| outcome.format.clone());
+        let format = match recorded.filter(|format| !format.is_empty()) {
+            None => self.default_format(context).await.ok(),
+            recorded => recorded,
+        };
+        self.warn_of_name(context, format.as_deref());
         context.printer.print(&ExportResult {
             transaction: exported.transaction.into(),
             file: self.file.display().to_string(),
+            format,
             bytes: exported.bytes,
             blake3: exported.hash.blake3.map(|hash| hash.to_string()),
             digest: exported.hash.digest.to_string(),
+            compression: self.compress,
+            compressed_bytes: exported.compressed_bytes,
         })
+    }
+
+    /// Warns if FILE suggests another content than it got.
+    fn warn_of_name(&self, context: &Context, format: Option<&str>) {
+        let file = self.file.display();
+        let named = Compression::of_name(&self.file);
+        if let Some(method) = named.filter(|method| Some(*method) != self.compress).map(Compression::word) {
+            let message = format!("{file} is not compressed with {method}, despite its name");
+            context.printer.warn(&message, &format!("to compress it, export again with --compress {method}"));
+        }
+        let image = if named.is_some() { self.file.with_extension("") } else { self.file.clone() };
+        let suggested = match image.extension().and_then(OsStr::to_str) {
+            _ if is_block_device(&self.file) => Some(DiskFormat::Raw).filter(|_| self.format.is_none()),
+            extension => extension.and_then(|extension| DiskFormat::from_str(extension, true).ok()),
+        };
+        if let Some((suggested, format)) = suggested.map(DiskFormat::word).zip(format).filter(|(a, b)| a != b) {
+            let hint = format!("for a {suggested} image, export again with --format {suggested}");
+            context.printer.warn(&format!("{file} holds a {format} image"), &hint);
+        }
+    }
+
+    /// The format that the cluster exports if the request names none: that of a single volume, or raw for a chain.
+    async fn default_format(&self, context: &Context) -> Result<String, Failure> {
+        let request = v1::GetDiskRequest { disk: parse_reference("DISK", &self.disk)? };
+        let get = async |link| DiskServiceClient::new(link).get_disk(request.clone()).await;
+        let volumes = context.cluster.call(get).await?.disk.unwrap_or_default().volumes;
+        let snapshot = reference_or_none("--snapshot", self.snapshot.as_deref())?;
+        let is_top = |base: &&v1::Volume| {
+            volumes.len() == 1 || (!snapshot.is_empty() && [&base.id, &base.snapshot].contains(&&snapshot))
+        };
+        Ok(volumes.first().filter(is_top).map_or(DiskFormat::Raw.word(), |base| &base.format).to_owned())
+    }
+
+    /// The format for the request. An older member would ignore it, so until all are upgraded the default must do.
+    async fn requested_format(&self, context: &Context) -> Result<Option<DiskFormat>, Failure> {
+        let Some(format) = self.format.or(self.collapse.then_some(DiskFormat::Raw)) else { return Ok(None) };
+        let what = format!("exports that convert to {}", format.word());
+        match require_level(context, &what, EXPORT_FORMAT_LEVEL).await {
+            Ok(()) => Ok(Some(format)),
+            Err(failure) if failure.refusal.reason != Reason::FeatureLevel => Err(failure),
+            Err(_) if self.default_format(context).await? == format.word() => Ok(None),
+            Err(failure) => Err(failure),
+        }
     }
 
     /// Runs the export. Returns `None` for a dry run.
@@ -121,7 +205,7 @@ impl ExportDisk {
         if let Some(txn) = self.completed(context, &id).await {
             return self.repeat(context, txn).await.map(Some);
         }
-        let target = match TargetPath::new(&self.file, self.overwrite, &id, &context.parts) {
+        let target = match ExportTarget::open(&self.file, self.overwrite, self.compress, &id, &context.parts) {
             Ok(target) => target,
             // The existing file may be the result of this same request, published a moment ago.
             Err(failure) => match self.completed(context, &id).await {
@@ -129,32 +213,38 @@ impl ExportDisk {
                 None => return Err(failure.into()),
             },
         };
-        if !header.dry_run {
-            target.remove_leftovers();
+        if let (ExportTarget::File(file), false) = (&target, header.dry_run) {
+            file.remove_leftovers();
         }
         let snapshot = reference_or_none("--snapshot", self.snapshot.as_deref())?;
-        if self.collapse || !snapshot.is_empty() {
-            require_level(context, "exports of chains and snapshots", CHAINS_LEVEL).await?;
-        }
-        let request = v1::ExportDiskRequest { header: Some(header.clone()), disk, snapshot, collapse: self.collapse };
+        let format = format_on_the_wire(self.requested_format(context).await?);
+        let collapse = self.collapse || self.format.is_some();
+        let request = v1::ExportDiskRequest { header: Some(header.clone()), disk, snapshot, collapse, format };
         let export = async |link| DiskServiceClient::new(link).export_disk(request.clone()).await;
         let ask = context.cluster.call(export);
         let Some(txn) = begin(context, &header, Begun::Transfer(id.clone()), ask).await? else { return Ok(None) };
         self.receive(context, txn, target).await.map(Some).map_err(|failure| failure.of_request(&id))
     }
 
-    async fn receive(&self, context: &Context, txn: v1::Transaction, target: TargetPath) -> Result<Exported, Failure> {
+    async fn receive(
+        &self,
+        context: &Context,
+        txn: v1::Transaction,
+        target: ExportTarget,
+    ) -> Result<Exported, Failure> {
         let finishing = "all bytes received; the worker is closing the export";
         let progress = show_transfer(&format!("export {}", self.disk), finishing, context.printer.format);
-        let create = move |size| target.create(size);
+        let compression = self.compress;
+        let create = move |size| target.create(size, compression);
         let (txn, received) =
             sdm_client::transfer::export(&context.cluster, txn, create, self.hashing.hashing(context), progress)
                 .await?;
         // Another command with the same request id received the data.
-        let Some(Downloaded { sink: part, bytes, hash }) = received else { return self.repeat(context, txn).await };
-        let published = tokio::task::spawn_blocking(move || part.publish()).await;
+        let Some(Downloaded { sink, bytes, hash }) = received else { return self.repeat(context, txn).await };
+        let compressed_bytes = compression.map(|_| sink.written());
+        let published = tokio::task::spawn_blocking(move || sink.publish()).await;
         published.map_err(|error| Failure::new(Class::Internal, Reason::ExportFailed, error.to_string()))??;
-        Ok(Exported { transaction: txn, bytes, hash })
+        Ok(Exported { transaction: txn, bytes, compressed_bytes, hash })
     }
 
     /// Returns the transaction if an earlier command already completed this request.
@@ -168,6 +258,9 @@ impl ExportDisk {
 
     /// Handles a repeated request. The data is not sent again, so FILE must already hold it.
     async fn repeat(&self, context: &Context, transaction: v1::Transaction) -> Result<Exported, Failure> {
+        if self.is_to_stdout() || self.compress.is_some() || is_block_device(&self.file) {
+            return Err(already_exported(&transaction.id, "only an uncompressed file can be compared with it"));
+        }
         let outcome = transaction.outcome.clone().unwrap_or_default();
         let hashing = if outcome.digest.is_empty() { Hashing::WithBlake3 } else { self.hashing.hashing(context) };
         self.wait_for_other_writer(&transaction.id).await;
@@ -175,9 +268,9 @@ impl ExportDisk {
         let hashed = tokio::task::spawn_blocking(move || SourceFile::open(&path)?.content_hash(hashing)).await;
         match hashed {
             Ok(Ok(content)) if content.is_content_of(&outcome) == Some(true) => {
-                Ok(Exported { transaction, bytes: content.bytes, hash: content.file })
+                Ok(Exported { transaction, bytes: content.bytes, compressed_bytes: None, hash: content.file })
             }
-            _ => Err(self.already_exported(&transaction.id)),
+            _ => Err(already_exported(&transaction.id, &format!("{} does not contain its data", self.file.display()))),
         }
     }
 
@@ -192,15 +285,11 @@ impl ExportDisk {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+}
 
-    fn already_exported(&self, id: &str) -> Failure {
-        let message = format!(
-            "export {id} has already completed, but {} does not contain its data; an export sends its data \
-                 only once",
-            self.file.display()
-        );
-        let refusal = Refusal::new(Class::Precondition, Reason::ExportIsOver, message)
-            .hint("export again, without --request-id or with a new one");
-        Failure::from(refusal).of_request(id)
-    }
+fn already_exported(id: &str, problem: &str) -> Failure {
+    let message = format!("export {id} has already completed, but {problem}; an export sends its data only once");
+    let refusal = Refusal::new(Class::Precondition, Reason::ExportIsOver, message)
+        .hint("export again, without --request-id or with a new one");
+    Failure::from(refusal).of_request(id)
 }

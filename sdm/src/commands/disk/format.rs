@@ -11,6 +11,17 @@ pub enum DiskFormat {
     Qcow2,
 }
 
+impl DiskFormat {
+    /// The name in the API's text fields and in JSON.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Raw => "raw",
+            Self::Qcow2 => "qcow2",
+        }
+    }
+}
+
 impl From<DiskFormat> for v1::DiskFormat {
     fn from(format: DiskFormat) -> Self {
         match format {

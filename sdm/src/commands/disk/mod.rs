@@ -1,7 +1,7 @@
 //! `sdm disk`: manages virtual machine disks.
 //!
 //! - `verbs`: the subcommands and their dispatch.
-//! - `create`, `import`, `export`, `copies`, `moves`, `changes`, `attach`, `show`: the subcommands' implementations.
+//! - `create`, `import`, `export`, `copies`, `moves`, `changes`, `attach`, `show`, `verify`: their implementations.
 //! - `format`, `result`: the `--format` value and the printed result, shared with snapshots, templates and volumes.
 
 mod attach;
@@ -16,6 +16,7 @@ mod moves;
 mod result;
 mod show;
 mod verbs;
+mod verify;
 
 pub use export::ExportDisk;
 pub use format::DiskFormat;

@@ -18,6 +18,7 @@ use super::moves::MoveDisk;
 use super::show::ListDisks;
 use super::show::show;
 use super::show::tree;
+use super::verify::VerifyDisk;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -30,8 +31,10 @@ pub enum DiskCommand {
     Create(CreateDisk),
     /// Create a disk from an image file, a block device, standard input or a URL
     Import(ImportDisk),
-    /// Export a disk to a local file
+    /// Export a disk to a file, a block device or standard output
     Export(ExportDisk),
+    /// Verify a disk's volumes against their recorded checksums
+    Verify(VerifyDisk),
     /// Move a disk to another domain
     Move(MoveDisk),
     /// Copy a disk to a new, independent disk, optionally in another domain or format
@@ -76,6 +79,7 @@ impl DiskCommand {
             Self::Create(create) => Box::pin(create.run(context)),
             Self::Import(import) => Box::pin(import.run(context)),
             Self::Export(export) => Box::pin(export.run(context)),
+            Self::Verify(verify) => Box::pin(verify.run(context)),
             Self::Move(moving) => Box::pin(moving.run(context)),
             Self::Copy(copy) => Box::pin(copy.run(context)),
             Self::Clone(clone) => Box::pin(clone.run(context)),

@@ -4,6 +4,7 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
+use crate::output::one_line;
 use crate::output::plural;
 use crate::values::parse_reference;
 use clap::Args;
@@ -14,7 +15,9 @@ use sdm_proto::status::from_status;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::check_domain_response::Message;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
+use sdm_proto::wire::v1::volume_check::Status;
 use serde::Serialize;
+use tonic::Streaming;
 
 #[derive(Args, Debug)]
 #[command(
@@ -24,24 +27,29 @@ use serde::Serialize;
 pub struct CheckDomain {
     /// Domain name or id
     domain: String,
-    /// Also read each volume that has a recorded hash, and verify the hash
+    /// Also read and verify each volume that has a checksum, and list those that have none
     #[arg(long)]
     hash: bool,
 }
 
+/// The result of checking a domain or one disk.
 #[derive(Serialize)]
-struct CheckResult {
-    domain: String,
+pub struct CheckResult {
+    pub domain: String,
     domain_id: String,
-    worker: String,
+    pub worker: String,
     placements: u64,
-    findings: Vec<FindingView>,
+    pub findings: Vec<FindingView>,
     left_out: u64,
-    revision: u64,
+    pub revision: u64,
+    /// For a domain, only the volumes that are not verified.
+    pub volumes: Vec<VolumeCheckView>,
+    verified: u64,
+    pub unverified: u64,
 }
 
 #[derive(Serialize)]
-struct FindingView {
+pub struct FindingView {
     reason: String,
     disk: String,
     placement_id: String,
@@ -50,23 +58,57 @@ struct FindingView {
     hint: String,
 }
 
+#[derive(Serialize)]
+pub struct VolumeCheckView {
+    pub disk: String,
+    pub volume_id: String,
+    pub snapshot: Option<String>,
+    pub status: &'static str,
+    pub digest: Option<String>,
+    /// Why the volume is not verified.
+    pub message: Option<String>,
+}
+
+impl From<v1::VolumeCheck> for VolumeCheckView {
+    fn from(check: v1::VolumeCheck) -> Self {
+        let status = match check.status() {
+            Status::Verified => "verified",
+            Status::Damaged => "damaged",
+            Status::NoChecksum => "no_checksum",
+            Status::Skipped | Status::Unspecified => "skipped",
+        };
+        let [snapshot, digest, message] =
+            [check.snapshot, check.digest, check.message].map(|text| Some(text).filter(|text| !text.is_empty()));
+        Self { disk: check.disk, volume_id: check.volume_id, snapshot, status, digest, message }
+    }
+}
+
+impl FindingView {
+    pub fn text(&self) -> String {
+        let Self { reason, disk, placement_id, volume_id, message, hint } = self;
+        let volume = if volume_id.is_empty() { String::new() } else { format!(" volume {volume_id}") };
+        format!("disk {disk}{volume}: {} [{reason}]\n  placement {placement_id}\n  -> {hint}\n", one_line(message))
+    }
+}
+
 impl Report for CheckResult {
     fn text(&self) -> String {
-        let mut text = String::new();
-        for found in &self.findings {
-            let volume =
-                if found.volume_id.is_empty() { String::new() } else { format!(" volume {}", found.volume_id) };
-            text.push_str(&format!(
-                "disk {}{volume}: {} [{}]\n  placement {}\n  -> {}\n",
-                found.disk,
-                crate::output::one_line(&found.message),
-                found.reason,
-                found.placement_id,
-                found.hint
-            ));
-        }
+        let mut text: String = self.findings.iter().map(FindingView::text).collect();
         if self.left_out > 0 {
             text.push_str(&format!("and {} more\n", self.left_out));
+        }
+        // Each damaged volume has a finding above.
+        for volume in self.volumes.iter().filter(|volume| volume.status != "damaged") {
+            let VolumeCheckView { disk, volume_id, status, message, .. } = volume;
+            let (status, why) = (status.replace('_', " "), one_line(message.as_deref().unwrap_or_default()));
+            text.push_str(&format!("disk {disk} volume {volume_id}: {status}: {why}\n"));
+        }
+        if self.verified + self.unverified > 0 {
+            text.push_str(&format!(
+                "{} of {} verified\n",
+                self.verified,
+                plural(self.verified + self.unverified, "volume")
+            ));
         }
         let differences = self.findings.len() as u64 + self.left_out;
         let words = if differences == 0 { "no differences".to_owned() } else { plural(differences, "difference") };
@@ -84,7 +126,14 @@ impl CheckDomain {
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let request = v1::CheckDomainRequest { domain: parse_reference("DOMAIN", &self.domain)?, hash: self.hash };
         let check = async |link| DomainServiceClient::new(link).check_domain(request.clone()).await;
-        let mut stream = context.cluster.call(check).await?;
+        let result = CheckResult::receive(context.cluster.call(check).await?).await?;
+        context.printer.print(&result)?;
+        Ok(if result.findings.is_empty() { ExitCode::Done } else { ExitCode::Aborted })
+    }
+}
+
+impl CheckResult {
+    pub async fn receive(mut stream: Streaming<v1::CheckDomainResponse>) -> Result<Self, Failure> {
         let mut findings = Vec::new();
         loop {
             let message = stream.message().await.map_err(|status| Failure::from(from_status(&status)))?;
@@ -97,7 +146,7 @@ impl CheckDomain {
                     message: found.message,
                     hint: found.hint,
                 }),
-                Some(Message::Summary(summary)) => return self.print_result(context, findings, summary),
+                Some(Message::Summary(summary)) => return Ok(Self::of(findings, summary)),
                 None => {
                     let message = "the check was interrupted before it finished";
                     return Err(Refusal::new(Class::Unavailable, Reason::CheckBrokeOff, message)
@@ -108,14 +157,8 @@ impl CheckDomain {
         }
     }
 
-    fn print_result(
-        &self,
-        context: &Context,
-        findings: Vec<FindingView>,
-        summary: v1::DomainCheckSummary,
-    ) -> Result<ExitCode, Failure> {
-        let differs = summary.findings > 0;
-        context.printer.print(&CheckResult {
+    fn of(findings: Vec<FindingView>, summary: v1::DomainCheckSummary) -> Self {
+        Self {
             domain: summary.domain,
             domain_id: summary.domain_id,
             worker: summary.worker,
@@ -123,7 +166,9 @@ impl CheckDomain {
             findings,
             left_out: summary.left_out,
             revision: summary.revision,
-        })?;
-        Ok(if differs { ExitCode::Aborted } else { ExitCode::Done })
+            volumes: summary.volumes.into_iter().map(Into::into).collect(),
+            verified: summary.verified,
+            unverified: summary.unverified,
+        }
     }
 }

@@ -82,20 +82,26 @@ impl Sdm {
         self.start_as(&[], arguments)
     }
 
-    fn start_as(&self, form: &[&str], arguments: &[&str]) -> Started {
-        self.start_with(form, arguments, |_| {})
-    }
-
-    /// Starts a command after `prepare` has changed its environment or its standard input.
-    pub fn start_with(&self, form: &[&str], arguments: &[&str], prepare: impl FnOnce(&mut Command)) -> Started {
+    /// A command with these first arguments, the endpoints and the secret.
+    pub fn command(&self, first: &[&str]) -> Command {
         let mut command = program();
-        command.args(form);
+        command.args(first);
         if !self.endpoints.is_empty() {
             command.args(["--endpoints", &self.endpoints.join(",")]);
         }
         if let Some(secret) = &self.secret {
             command.arg("--secret-file").arg(secret);
         }
+        command
+    }
+
+    fn start_as(&self, form: &[&str], arguments: &[&str]) -> Started {
+        self.start_with(form, arguments, |_| {})
+    }
+
+    /// Starts a command after `prepare` has changed its environment or its standard input.
+    pub fn start_with(&self, form: &[&str], arguments: &[&str], prepare: impl FnOnce(&mut Command)) -> Started {
+        let mut command = self.command(form);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         prepare(&mut command);
         let mut child = spawn(command);

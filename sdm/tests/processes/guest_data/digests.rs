@@ -4,10 +4,12 @@ use super::Site;
 use super::path_of;
 use crate::cluster::Shape;
 use crate::cluster::text_of;
+use crate::host::open_in_qemu;
 use crate::host::run;
 use crate::host::text;
 use sdm_proto::digest::Digester;
 use sdm_proto::digest::digest;
+use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
@@ -72,4 +74,45 @@ fn conversions_verify_sources_of_any_layout_and_record_the_digest_of_the_result(
             site.refused(&format!("disk convert {disk} --format raw")).says(5, "HASH_MISMATCH", &[]);
         }
     }
+}
+
+#[test]
+fn verify_reports_each_volume_also_beneath_a_running_guest() {
+    let Some(site) = Site::start() else { return };
+    let run_json = |line: &[&str]| {
+        let finished = site.sdm.run(line);
+        (finished.code, serde_json::from_str::<Value>(&finished.stdout).unwrap_or_else(|_| panic!("{finished:?}")))
+    };
+    let verify = |code: i32, status: &str, volumes: &[&str]| {
+        let (exit_code, result) = run_json(&["disk", "verify", "vm"]);
+        let found: Vec<_> = result["volumes"].as_array().unwrap().iter().map(|one| text_of(one, "status")).collect();
+        assert_eq!((exit_code, text_of(&result, "status"), &found[..]), (code, status, volumes), "{result}");
+        result
+    };
+    site.refused("disk verify vm").states(3, "DISK_NOT_FOUND", &["vm"]);
+    site.import("vm", "cluster_size=64k");
+    let base = site.volumes("vm").remove(0);
+    assert_eq!(verify(0, "verified", &["verified"])["volumes"][0]["digest"], base["digest"]);
+
+    site.done("snapshot create vm first");
+    site.guest("vm", &["write -P 2 0 64k"]);
+    let leaf = site.volumes("vm").remove(1);
+    verify(10, "unverified", &["verified", "no_checksum"]);
+    let (code, check) = run_json(&["domain", "check", "fast", "--hash"]);
+    assert_eq!((code, &check["verified"], &check["unverified"]), (0, &1.into(), &1.into()), "{check}");
+    assert_eq!(check["volumes"][0]["volume_id"], leaf["id"]);
+    for line in [&["disk", "verify", "vm"][..], &["domain", "check", "fast", "--hash"]] {
+        let shown = site.sdm.run_for_people(line).stdout;
+        let row = shown.lines().find(|row| row.contains(text_of(&leaf, "id"))).unwrap_or_default();
+        assert!(row.contains("no checksum") && row.contains("guest") && shown.contains("1 of 2 volumes"), "{shown}");
+    }
+    site.done(&format!("volume accept {} --reason test", text_of(&leaf, "id")));
+    verify(0, "verified", &["verified", "verified"]);
+
+    site.done("disk attach vm --host host-1");
+    run("qemu-io", &["-f", "qcow2", "-c", "write -P 9 512k 512", text_of(&site.volumes("vm")[0], "path")]);
+    let _guest = open_in_qemu(&site.leaf("vm"), &["-f", "qcow2"], &site.cluster.path("qemu.log"));
+    assert_eq!(verify(8, "differs", &["damaged", "no_checksum"])["findings"][0]["reason"], "HASH_WRONG");
+    std::fs::remove_file(site.leaf("vm")).unwrap();
+    verify(8, "differs", &["damaged", "damaged"]);
 }

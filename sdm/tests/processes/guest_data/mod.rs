@@ -4,6 +4,7 @@
 //! - `crashed_guests`: QEMU crashes and leaves a dirty image.
 //! - `detached_domains`: oVirt uses a detached domain.
 //! - `digests`: checksums skip holes and follow each operation.
+//! - `exports`: formats, compression, block devices and standard output.
 //! - `properties`: bitmaps, preallocation, format and size across changes of a chain.
 //! - `guest_sizes`: a guest changes a leaf's allocation, and QEMU grows it.
 //! - `restored_clusters`: disks change after the backup from which the cluster is restored.
@@ -13,6 +14,7 @@ mod changed_volumes;
 mod crashed_guests;
 mod detached_domains;
 mod digests;
+mod exports;
 mod guest_sizes;
 mod properties;
 mod restored_clusters;

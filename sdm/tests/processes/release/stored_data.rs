@@ -13,6 +13,7 @@ use crate::cluster::nothing_is_open;
 use crate::cluster::text_of;
 use crate::host::text;
 use crate::host::until;
+use sdm_proto::digest::digest;
 use serde_json::json;
 use std::path::Path;
 
@@ -23,13 +24,15 @@ const IMAGES: [&str; 8] = ["web", "web@first", "web@second", "linked", "imported
 fn assert_contents(fixture: &Fixture, sdm: &Sdm, images: &[&str]) {
     let file = fixture.cluster.path("export.raw");
     for image in images {
-        let mut arguments = vec!["disk", "export", "--collapse", "--overwrite"];
+        let recorded = std::fs::read(fixture.cluster.path("contents").join(image)).expect("the content is recorded");
+        // The release did not apply --collapse to a single qcow2 volume.
+        let form = if recorded.starts_with(b"QFI") { "--format=qcow2" } else { "--collapse" };
+        let mut arguments = vec!["disk", "export", form, "--overwrite"];
         match image.split_once('@') {
             Some((disk, snapshot)) => arguments.extend([disk, text(&file), "--snapshot", snapshot]),
             None => arguments.extend([image, text(&file)]),
         }
         sdm.done(&arguments);
-        let recorded = std::fs::read(fixture.cluster.path("contents").join(image)).expect("the content is recorded");
         assert!(std::fs::read(&file).expect("the export exists") == recorded, "{image} has other bytes");
     }
 }
@@ -41,12 +44,26 @@ fn assert_domains_are_clean(sdm: &Sdm) {
     }
 }
 
+/// The release recorded only BLAKE3.
+fn assert_checks_add_digests(sdm: &Sdm) {
+    let base = |disk: &str| sdm.done(&["disk", "show", disk])["volumes"][0].clone();
+    let assert_adds = |disk: &str, check: &dyn Fn()| {
+        let before = base(disk);
+        assert!(before["blake3"].is_string() && before["digest"].is_null(), "{before}");
+        check();
+        let (after, content) = (base(disk), std::fs::read(text_of(&before, "path")).expect("the volume is read"));
+        assert_eq!((&after["blake3"], text_of(&after, "digest")), (&before["blake3"], &*digest(&content).to_string()));
+    };
+    assert_adds("imported", &|| assert_eq!(sdm.done(&["disk", "verify", "imported"])["status"], "verified"));
+    assert_adds("moved", &|| assert_domains_are_clean(sdm));
+}
+
 #[test]
 fn the_member_and_worker_directories_open_and_the_cluster_works() {
     let mut fixture = Fixture::start();
     let sdm = fixture.cluster.sdm();
+    assert_checks_add_digests(&sdm);
     assert_contents(&fixture, &sdm, &IMAGES);
-    assert_domains_are_clean(&sdm);
 
     sdm.done(&["gc", "trash", "restore", "trashed"]);
     sdm.done(&["disk", "detach", "attached"]);
@@ -57,7 +74,6 @@ fn the_member_and_worker_directories_open_and_the_cluster_works() {
     sdm.done(&["snapshot", "create", "web", "third"]);
     sdm.done(&["snapshot", "delete", "web", "third"]);
     sdm.done(&["disk", "flatten", "from-template"]);
-    // A disk of one volume exports in its own format, and the recorded content is raw.
     sdm.done(&["disk", "convert", "from-template", "--format", "raw"]);
     sdm.done(&["disk", "move", "imported", "--to", "spare"]);
     sdm.done(&["gc", "run"]);

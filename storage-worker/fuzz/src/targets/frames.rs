@@ -38,7 +38,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ];
     let end = PieceHeader::End { bytes: 4, hash: fixture::checksums(b"data") };
     let to_child = [ToChild::Piece { id, piece: end }, ToChild::Cancel { id }];
-    let to_child = to_child.into_iter().chain(orders.map(|order| ToChild::Order { id, order: Box::new(order) }));
+    let to_child = to_child.into_iter().chain(orders.map(|order| ToChild::Order {
+        id,
+        pace: Default::default(),
+        order: Box::new(order),
+    }));
     let from_child = [
         FromChild::State { id, state: OrderState { durable: [(fixture::VOLUME, 9)].into(), ..Default::default() } },
         FromChild::Piece { id, piece: PieceHeader::Data { offset: 1 << 40 } },

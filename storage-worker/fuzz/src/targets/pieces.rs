@@ -13,6 +13,7 @@ use sdm_storage_worker::copy::ReceiveOptions;
 use sdm_storage_worker::copy::receive_file;
 use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::order::FileHash;
+use sdm_storage_worker::order::Mark;
 use sdm_storage_worker::order::PIECE_BYTES_MAX;
 use sdm_storage_worker::order::Piece;
 use sdm_storage_worker::order::Verification;
@@ -27,6 +28,8 @@ const END: u8 = 3;
 
 /// Flags of `Open`.
 const DIGEST_ONLY: u8 = 1;
+/// Turns a `Hole` into a `Mark`.
+const MARK: u8 = 1;
 /// Flags of `End`.
 const NO_BLAKE3: u8 = 1;
 const NO_DIGEST: u8 = 2;
@@ -73,6 +76,10 @@ fn decode(input: &[u8]) -> (Vec<Piece>, Vec<u8>, bool) {
                 let bytes = PAYLOAD.slice(usize::from(flags)..).slice(..length as usize);
                 (Piece::Data { offset: first, bytes }, fits(length) && length <= PIECE_BYTES_MAX as u64)
             }
+            HOLE if flags & MARK != 0 => {
+                let is_valid = first == received && first < size && first % (1 << 20) == 0;
+                (Piece::Mark(Mark { offset: first, digest: FileHash([7; 32]), stamp: second }), is_valid)
+            }
             HOLE => (Piece::Hole { offset: first, length: second }, fits(second)),
             _ => {
                 let mut hash = checksums(&volume);
@@ -94,6 +101,7 @@ fn decode(input: &[u8]) -> (Vec<Piece>, Vec<u8>, bool) {
                 volume[first as usize..received as usize].copy_from_slice(&bytes);
             }
             Piece::Hole { .. } => received = first + second,
+            Piece::Mark(_) => {}
             Piece::End { .. } => return (pieces, volume, true),
         }
     }
@@ -115,13 +123,15 @@ pub async fn run(input: &[u8]) -> bool {
         round_to: ROUND_TO as u64,
         bytes_max: BYTES_MAX,
         bytes: None,
+        open_ended: false,
+        stamp: &Default::default(),
         head: Some(HeadGate { bytes: HEAD_BYTES, is_wanted: &is_wanted }),
         verification: Verification { digest_only: true, ..Default::default() },
         threads: 1,
     };
     let progress = |done, total| assert!(done <= total);
-    let ports = CopyPorts { progress: &progress, checkpoint: &|_, _| {}, cancel: &CancelFlag::new(), now_ms: &|| 0 };
-    let received = receive_file(target.clone(), options, &mut incoming, ports).await;
+    let cancel = CancelFlag::new();
+    let received = receive_file(target.clone(), options, &mut incoming, CopyPorts::plain(&progress, &cancel)).await;
     assert_eq!(received.is_ok(), is_valid, "{received:?}");
     let Ok(received) = received else { return false };
     volume.resize(volume.len().next_multiple_of(ROUND_TO), 0);

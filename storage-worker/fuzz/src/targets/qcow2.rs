@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
+use sdm_storage_worker::copy::CopyPorts;
 use sdm_storage_worker::driver::SimulatedFile;
 use sdm_storage_worker::flatten::ChainBuilder;
-use sdm_storage_worker::flatten::FlattenPorts;
 use sdm_storage_worker::flatten::LayerFormat;
 use sdm_storage_worker::flatten::flatten_to_raw;
 use sdm_storage_worker::order::CancelFlag;
@@ -144,7 +144,7 @@ fn converted(file: &Arc<SimulatedFile>, backing: Option<&str>, raw: &Arc<Simulat
     let (mut builder, cancel) = (ChainBuilder::default(), CancelFlag::new());
     builder.beneath(file.clone(), LayerFormat::Qcow2 { backing }, &cancel).expect("a checked image opens");
     let chain = builder.finish(0);
-    let (bytes, ports) = (chain.virtual_bytes(), FlattenPorts { progress: &|_, _| {}, cancel: &cancel });
+    let (bytes, ports) = (chain.virtual_bytes(), CopyPorts::plain(&|_, _| {}, &cancel));
     block_on(flatten_to_raw(chain, raw.clone(), bytes.next_multiple_of(4096), 1, ports)).ok()?;
     Some(content(raw)[..bytes as usize].to_vec())
 }

@@ -3,7 +3,10 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::disk::acceptance::check_not_shrunk;
+use crate::apply::disk::digests::record_digest;
+use crate::command::VerifiedVolume;
 use crate::feature_level::DIGEST_LEVEL;
+use crate::feature_level::EXPORT_FORMAT_LEVEL;
 use crate::feature_level::GUEST_DATA_LEVEL;
 use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
@@ -195,10 +198,8 @@ impl State {
                 self.commit_new_disk(&txn, attempt, name, domain, format, volumes)
             }
             Spec::MoveDisk { disk, to } => self.commit_move(turn, id, attempt, disk, to, volumes),
-            Spec::ExportDisk { disk } | Spec::ExportChain { disk, .. } => {
-                self.record_digests(volumes);
-                Outcome { disk: Some(disk), ..Outcome::default() }
-            }
+            Spec::ExportDisk { disk } => self.commit_export(disk, None, None, volumes),
+            Spec::ExportChain { disk, snapshot, format, .. } => self.commit_export(disk, snapshot, format, volumes),
             Spec::Noop { .. } => Outcome::default(),
             _ => return,
         };
@@ -212,15 +213,22 @@ impl State {
         self.end(turn, txn, Phase::Committed(outcome));
     }
 
-    /// Records the digests of volumes whose recorded BLAKE3 a worker has verified, so that the next read skips holes.
-    fn record_digests(&mut self, results: &[VolumeResult]) {
-        for result in results.iter().filter(|result| result.blake3.is_some() && result.digest.is_some()) {
-            let row =
-                self.volumes.get(&result.volume).filter(|row| row.blake3 == result.blake3 && row.digest.is_none());
-            if let Some(row) = row.filter(|_| self.meta.feature_level >= DIGEST_LEVEL) {
-                self.put_volume(Volume { digest: result.digest, ..row.clone() });
+    fn commit_export(
+        &mut self,
+        disk: DiskId,
+        snapshot: Option<VolumeId>,
+        format: Option<Format>,
+        results: &[VolumeResult],
+    ) -> Outcome {
+        for result in results {
+            if let Some((blake3, digest)) = result.blake3.zip(result.digest) {
+                record_digest(self, &VerifiedVolume { volume: result.volume, blake3, digest });
             }
         }
+        let own = || self.seen_chain(disk, snapshot).last().map(|row| row.format);
+        let format = self.export_conversion(disk, snapshot, format).or_else(own);
+        let format = format.filter(|_| self.meta.feature_level >= EXPORT_FORMAT_LEVEL);
+        Outcome { disk: Some(disk), format, ..Outcome::default() }
     }
 
     fn clear_attempt(&mut self, txn: &mut Txn) {
@@ -260,10 +268,10 @@ impl State {
         if let Spec::ResizeDisk { size, .. } = txn.spec {
             return self.check_grown(size, volumes);
         }
-        if let Spec::ExportChain { disk, snapshot, .. } = txn.spec
-            && self.seen_chain(disk, snapshot).len() > 1
+        if let Spec::ExportChain { disk, snapshot, format, .. } = txn.spec
+            && self.export_conversion(disk, snapshot, format).is_some()
         {
-            // The hash is of the collapsed image, so there is no recorded hash to compare it with.
+            // The hash is of a new image, so there is no recorded hash to compare it with.
             return Ok(());
         }
         for result in volumes {

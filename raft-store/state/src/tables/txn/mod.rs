@@ -73,13 +73,16 @@ pub enum Spec {
     },
     /// Exports a disk to a file.
     ExportDisk { disk: DiskId },
-    /// Exports a disk or snapshot: a single volume unchanged, or a chain as one raw image.
+    /// Exports a disk or snapshot: a single volume unchanged, or its guest data as one image.
     ExportChain {
         disk: DiskId,
         /// The snapshot to read; `None` for the current contents.
         snapshot: Option<VolumeId>,
         /// Allows collapsing a chain into one image.
         collapse: bool,
+        /// The image's format, from feature level 8 on. `None` keeps that of a single volume, and is raw for a chain.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        format: Option<Format>,
     },
     /// Moves a disk to another domain.
     MoveDisk {
@@ -366,6 +369,9 @@ pub struct Outcome {
     /// How long the disk can be restored, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_ms: Option<u64>,
+    /// The format of an exported image, from feature level 8 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub format: Option<Format>,
 }
 
 /// What is being made: the marker that a commit converts.

@@ -168,7 +168,7 @@ impl Script {
             "repair" => Spec::RepairProjection { disk: id },
             "move" => Spec::MoveDisk { disk: id, to: self.domain(second) },
             "export" if snapshot.is_some() || has("collapse") => {
-                Spec::ExportChain { disk: id, snapshot, collapse: has("collapse") }
+                Spec::ExportChain { disk: id, snapshot, collapse: has("collapse"), format: None }
             }
             "export" => Spec::ExportDisk { disk: id },
             "delete" => Spec::DeleteDisk { disk: id },

@@ -1,0 +1,34 @@
+//! Records the digests of volumes that had only a BLAKE3, so that the next read skips holes.
+
+use crate::command::VerifiedVolume;
+use crate::feature_level::DIGEST_LEVEL;
+use crate::measurement::is_in_transaction;
+use crate::reply::Reply;
+use crate::state::State;
+use crate::tables::catalog::Volume;
+use sdm_proto::ids::DiskId;
+use sdm_proto::refusal::Refusal;
+
+/// Records what a check of the disk has verified. While a transaction holds the disk, a later check has to do that.
+pub(in crate::apply) fn record_digests(
+    state: &mut State,
+    disk: DiskId,
+    volumes: &[VerifiedVolume],
+) -> Result<Reply, Refusal> {
+    state.refuse_suspended()?;
+    let domain = state.disks.get(&disk).and_then(|row| state.domain_of(row));
+    if domain.is_some_and(|domain| !domain.state.is_hidden() && !is_in_transaction(state, disk, domain.id)) {
+        let most = usize::try_from(state.meta.settings.work_per_entry).unwrap_or(usize::MAX);
+        volumes.iter().take(most).for_each(|verified| record_digest(state, verified));
+    }
+    Ok(Reply::Done)
+}
+
+/// An equal BLAKE3 proves that the row still describes the bytes that were read.
+pub(in crate::apply) fn record_digest(state: &mut State, verified: &VerifiedVolume) {
+    let is_same = |row: &&Volume| row.blake3 == Some(verified.blake3) && row.digest.is_none();
+    let row = state.volumes.get(&verified.volume).filter(is_same);
+    if let Some(row) = row.filter(|_| state.meta.feature_level >= DIGEST_LEVEL) {
+        state.put_volume(Volume { digest: Some(verified.digest), ..row.clone() });
+    }
+}

@@ -1,0 +1,96 @@
+//! `sdm disk verify`: has a worker read a disk's volumes and compare them with their recorded checksums.
+
+use crate::commands::domain::check::CheckResult;
+use crate::commands::domain::check::FindingView;
+use crate::commands::domain::check::VolumeCheckView;
+use crate::context::Context;
+use crate::output::ExitCode;
+use crate::output::Failure;
+use crate::output::Progress;
+use crate::output::Report;
+use crate::output::Table;
+use crate::output::plural;
+use crate::values::parse_reference;
+use clap::Args;
+use sdm_client::services;
+use sdm_proto::wire::v1;
+use serde::Serialize;
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Exits with code 0 if every volume is verified, 8 if the storage differs from the catalog, and \
+        otherwise 10 if a volume could not be verified, usually because a guest has written it.\n\nExample: sdm disk \
+        verify web-01"
+)]
+pub struct VerifyDisk {
+    /// Disk name or id
+    disk: String,
+}
+
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Status {
+    Verified,
+    Unverified,
+    Differs,
+}
+
+#[derive(Serialize)]
+struct VerifyResult {
+    disk: String,
+    domain: String,
+    worker: String,
+    status: Status,
+    /// Base first.
+    volumes: Vec<VolumeCheckView>,
+    findings: Vec<FindingView>,
+    revision: u64,
+}
+
+impl Report for VerifyResult {
+    fn text(&self) -> String {
+        let mut table = Table::new(&["VOLUME", "SNAPSHOT", "STATUS", "DETAIL"]);
+        for volume in &self.volumes {
+            let digest = || volume.digest.as_ref().map(|digest| format!("digest {digest}"));
+            let detail = volume.message.clone().or_else(digest).unwrap_or_default();
+            let snapshot = volume.snapshot.as_deref().unwrap_or("-");
+            table.row([volume.volume_id.as_str(), snapshot, &volume.status.replace('_', " "), &detail]);
+        }
+        let findings: String = self.findings.iter().map(FindingView::text).collect();
+        let verified = self.volumes.iter().filter(|volume| volume.status == "verified").count();
+        let differences = match self.findings.len() {
+            0 => "no differences".to_owned(),
+            count => plural(count as u64, "difference"),
+        };
+        let Self { disk, worker, .. } = self;
+        let volumes = plural(self.volumes.len() as u64, "volume");
+        format!(
+            "{}{findings}disk {disk}: {verified} of {volumes} verified by worker {worker}: {differences}\n",
+            table.render()
+        )
+    }
+}
+
+impl VerifyDisk {
+    pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let request = v1::VerifyDiskRequest { disk: parse_reference("DISK", &self.disk)? };
+        let stream =
+            context.cluster.call(async |link| services::disks(link).verify_disk(request.clone()).await).await?;
+        let mut progress = Progress::begin(&format!("verify {}", self.disk), context.printer.format);
+        progress.state("a worker is reading the volumes");
+        let check = CheckResult::receive(stream).await?;
+        drop(progress);
+        // A disk that is deleted or moved as the check starts has no results.
+        let (status, exit_code) = if !check.findings.is_empty() {
+            (Status::Differs, ExitCode::Aborted)
+        } else if check.unverified > 0 || check.volumes.is_empty() {
+            (Status::Unverified, ExitCode::HealthWarning)
+        } else {
+            (Status::Verified, ExitCode::Done)
+        };
+        let CheckResult { domain, worker, volumes, findings, revision, .. } = check;
+        let disk = volumes.first().map_or(self.disk, |volume| volume.disk.clone());
+        context.printer.print(&VerifyResult { disk, domain, worker, status, volumes, findings, revision })?;
+        Ok(exit_code)
+    }
+}

@@ -1,0 +1,144 @@
+//! Interrupts each kind of copy after a checkpoint, and tests that it continues in the same file.
+
+use crate::cluster::Cluster;
+use crate::cluster::Sdm;
+use crate::cluster::Shape;
+use crate::cluster::Started;
+use crate::cluster::dot_names;
+use crate::cluster::nothing_is_open;
+use crate::cluster::request_id;
+use crate::cluster::story;
+use crate::cluster::text_of;
+use crate::cluster::writes_to;
+use crate::host::Need;
+use crate::host::children_of;
+use crate::host::ready;
+use crate::host::run;
+use crate::host::send;
+use crate::host::text;
+use crate::host::until;
+use crate::ovirt;
+use rustix::process::Signal;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::path::PathBuf;
+
+/// A raw image with 2 MiB of data in each of 32 L2 tables.
+fn image(cluster: &Cluster) -> PathBuf {
+    let (path, mut data) = (cluster.path("image"), vec![0; 2 << 20]);
+    let file = File::create(&path).expect("an image");
+    for table in 0..32_u64 {
+        blake3::Hasher::new().update(&table.to_le_bytes()).finalize_xof().fill(&mut data);
+        file.write_all_at(&data, table << 29).expect("written");
+    }
+    path
+}
+
+/// A command whose job has a checkpoint, and is slow enough not to finish.
+struct SlowJob {
+    command: Started,
+    line: Vec<String>,
+    id: String,
+    dot_name: String,
+    /// The target. It is open, so its inode is not reused.
+    file: File,
+}
+
+impl SlowJob {
+    #[track_caller]
+    fn start(sdm: &Sdm, line: &str, target: &Path) -> Self {
+        sdm.done(&["gc", "run"]);
+        let id = request_id(sdm);
+        let line: Vec<String> = line.split(' ').chain(["--limit", "2M", "--request-id", &id]).map(Into::into).collect();
+        let command = sdm.start(&line.iter().map(String::as_str).collect::<Vec<_>>());
+        until("the job has a checkpoint", || match sdm.run(&["job", "show", &id]) {
+            shown if shown.code != 0 => Err(format!("{shown:?}")),
+            shown => Some(shown.result()).filter(|job| job["checkpoint_bytes"].as_u64() > Some(0)).ok_or("none".into()),
+        });
+        let dot_name = dot_names(target).pop_last().expect("the attempt's directory");
+        let volume = std::fs::read_dir(target.join("images").join(&dot_name)).expect("listed").flatten().next();
+        Self { command, line, id, dot_name, file: File::open(volume.expect("a volume").path()).expect("opened") }
+    }
+
+    fn kill_io_process(self, cluster: &Cluster, worker: &str) -> Self {
+        let writer = children_of(cluster.pid(worker)).into_iter().find(|pid| writes_to(*pid, &self.dot_name));
+        send(writer.expect("a process writes the copy"), Signal::KILL);
+        self
+    }
+
+    fn restart_worker(self, cluster: &mut Cluster, worker: &str) -> Self {
+        cluster.kill(worker);
+        cluster.start_node(worker);
+        self
+    }
+
+    fn restart_command(self, sdm: &Sdm) -> Self {
+        self.command.kill();
+        Self { command: sdm.start(&self.line.iter().map(String::as_str).collect::<Vec<_>>()), ..self }
+    }
+
+    /// Lets the job finish, and verifies that `disk` is the interrupted file and holds `image`.
+    #[track_caller]
+    fn finish(self, sdm: &Sdm, disk: &str, image: &Path) {
+        sdm.done(&["job", "limit", &self.id, "none"]);
+        self.command.finish().result();
+        let (_, history) = story(sdm, &self.id);
+        assert!(history.iter().any(|line| line.contains("with the checkpoint of attempt")), "{history:#?}");
+        let volume = sdm.done(&["disk", "show", disk])["volumes"][0].clone();
+        let (path, format) = (text_of(&volume, "path"), text_of(&volume, "format"));
+        let inodes = [std::fs::metadata(path), self.file.metadata()].map(|found| found.expect("a file").ino());
+        assert_eq!(inodes[0], inodes[1], "the copy started over: {history:#?}");
+        run("qemu-img", &["compare", "-f", "raw", "-F", format, text(image), path]);
+        if format == "qcow2" {
+            run("qemu-img", &["check", "-f", "qcow2", path]);
+        }
+        // The recorded digest combines the hashes of two processes.
+        sdm.done(&["disk", "verify", disk]);
+    }
+}
+
+fn import_line(image: &Path, disk: &str) -> String {
+    format!("disk import {} --name {disk} --domain shelf-1 --format raw --no-blake3", text(image))
+}
+
+#[test]
+fn imports_moves_and_conversions_resume() {
+    if !ready("imports_moves_and_conversions_resume", &[Need::Tool("qemu-img")]) {
+        return;
+    }
+    let mut cluster = Cluster::start(&Shape::smallest());
+    let (first, second) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
+    let (sdm, image) = (cluster.sdm(), image(&cluster));
+    let job = SlowJob::start(&sdm, &import_line(&image, "a"), &first);
+    job.restart_worker(&mut cluster, "host-1").finish(&sdm, "a", &image);
+    let job = SlowJob::start(&sdm, &import_line(&image, "b"), &first);
+    job.restart_command(&sdm).finish(&sdm, "b", &image);
+    let job = SlowJob::start(&sdm, "disk move a --to shelf-2", &second);
+    job.kill_io_process(&cluster, "host-1").finish(&sdm, "a", &image);
+    let job = SlowJob::start(&sdm, "disk copy a c --format qcow2", &second);
+    job.restart_worker(&mut cluster, "host-1").finish(&sdm, "c", &image);
+    let job = SlowJob::start(&sdm, "disk convert c --format raw", &second);
+    job.kill_io_process(&cluster, "host-1").finish(&sdm, "c", &image);
+    sdm.done(&["gc", "run"]);
+    ovirt::nothing_is_left_over(&first);
+    ovirt::nothing_is_left_over(&second);
+    nothing_is_open(&sdm);
+}
+
+#[test]
+fn pull_resumes_after_either_worker_restarts() {
+    if !ready("pull_resumes_after_either_worker_restarts", &[Need::Tool("qemu-img")]) {
+        return;
+    }
+    let mut cluster = Cluster::start(&Shape { members: 1, ..Shape::two_shelves() });
+    let (first, second) = (cluster.make_domain("shelf-1"), cluster.make_domain("shelf-2"));
+    let (sdm, image) = (cluster.sdm(), image(&cluster));
+    sdm.done(&import_line(&image, "a").split(' ').collect::<Vec<_>>());
+    let job = SlowJob::start(&sdm, "disk move a --to shelf-2", &second);
+    job.restart_worker(&mut cluster, "host-1").finish(&sdm, "a", &image);
+    let job = SlowJob::start(&sdm, "disk move a --to shelf-1", &first);
+    job.restart_worker(&mut cluster, "host-1").finish(&sdm, "a", &image);
+    nothing_is_open(&sdm);
+}

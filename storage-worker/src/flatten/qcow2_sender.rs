@@ -1,0 +1,210 @@
+//! Sends flattened layers as a qcow2 image, in file order, so that the receiver needs no seek.
+//!
+//! ```text
+//!  header │ L1 │ L2, its data │ L2, its data │ … │ refcount blocks │ refcount table
+//! ```
+//! The layers' allocation maps fix this layout before any data is read. An allocated cluster that turns out to hold
+//! only zeros therefore keeps its place, and is sent as a hole.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use sdm_proto::digest::NodeHash;
+use sdm_proto::digest::hash_block;
+use sdm_proto::runtime::Buffer;
+use tokio::sync::mpsc;
+
+use crate::copy::BlockHashes;
+use crate::copy::CopyError;
+use crate::copy::Hashing;
+use crate::copy::PieceStream;
+use crate::copy::Pipeline;
+use crate::copy::ReadUnit;
+use crate::copy::Sent;
+use crate::copy::UNIT_BYTES;
+use crate::driver::DomainFile;
+use crate::order::Checksums;
+use crate::order::Piece;
+use crate::volume::qcow2::NewImage;
+
+use super::Chain;
+use super::FlattenError;
+use super::FlattenPorts;
+use super::plan::GRAIN_BYTES;
+use super::plan::GRAINS;
+use super::plan::Grain;
+use super::plan::Planner;
+use super::sender::runs_of;
+use super::source_check::SourceCheck;
+use super::units::Zeros;
+use super::units::read_unit;
+
+const CLUSTER_BYTES: u64 = GRAIN_BYTES as u64;
+
+/// Units that one L2 table maps.
+const TABLE_UNITS: usize = GRAIN_BYTES / 8 / GRAINS;
+
+/// Guest bytes that one L2 table maps.
+const TABLE_SPAN: u64 = (TABLE_UNITS * UNIT_BYTES) as u64;
+
+/// One bit per grain of a unit, set if the grain gets a cluster.
+type UnitMap = u16;
+const _: () = assert!(UnitMap::BITS as usize == GRAINS);
+
+/// The units of each L2 table, by the table's index. A full disk of 16 TiB needs 32 MiB.
+type Allocation = BTreeMap<u64, Vec<UnitMap>>;
+
+/// Sends what a guest sees through all layers as the only file of a stream.
+///
+/// # Errors
+/// See [`FlattenError`]. No thread touches any of the files after it returned.
+pub async fn send_as_qcow2<F: DomainFile>(
+    chain: Chain<F>,
+    outgoing: &mpsc::Sender<Piece>,
+    threads: usize,
+    ports: FlattenPorts<'_>,
+) -> Result<Sent, FlattenError> {
+    if chain.has_beneath() {
+        return Err(FlattenError::Order("only a complete chain can be sent as an image".to_owned()));
+    }
+    let (virtual_bytes, layers, blake3) = (chain.virtual_bytes(), chain.bytes(), chain.blake3);
+    let mut planner = Planner::new(chain, virtual_bytes);
+    let allocation = allocation_of(&mut planner, virtual_bytes, ports)?;
+
+    let mut layout = NewImage::new(virtual_bytes);
+    let mut end = CLUSTER_BYTES + (layout.l1().len() as u64 * 8).next_multiple_of(CLUSTER_BYTES);
+    for (index, maps) in &allocation {
+        layout.place_l2(*index, end);
+        end += (1 + maps.iter().map(|map| u64::from(map.count_ones())).sum::<u64>()) * CLUSTER_BYTES;
+    }
+    let refcounts = NewImage::refcounts(end);
+    let table_offset = end + refcounts.table().len() as u64 * CLUSTER_BYTES;
+    let hashing = Hashing::of_file(table_offset + refcounts.table_clusters() * CLUSTER_BYTES, blake3);
+
+    let mut file = Clusters::new(PieceStream::open(outgoing, ports.cancel, 0, hashing, !blake3).await?, hashing);
+    file.append(&layout.header(CLUSTER_BYTES, table_offset, refcounts.table_clusters(), None)).await?;
+    file.append_table(&layout.l1()).await?;
+    let mut sources = SourceCheck::new(layers.clone(), virtual_bytes, threads, ports);
+    let mut reading = Pipeline::new(threads);
+    for (index, maps) in &allocation {
+        file.append_table(&l2_table(&mut layout, *index, maps, file.position + CLUSTER_BYTES)).await?;
+        let mut units = units_of(*index, maps);
+        loop {
+            while !reading.is_full() {
+                if ports.cancel.is_set() {
+                    return Err(CopyError::Cancelled.into());
+                }
+                let Some((start, map)) = units.next() else { break };
+                let (plan, layers) = (planner.unit(start)?, layers.clone());
+                reading.push(move || read_unit(&layers, plan, Zeros::Unallocated).map(|read| (read, map)));
+            }
+            let Some(read) = reading.next().await? else { break };
+            let (read, map) = read?;
+            sources.add(&read).await?;
+            // The first map decides, because a file system may report cached zeros as data by now.
+            for number in grains_of(map) {
+                file.append_hashed(read.grain(number), read.blocks.get(number).copied().flatten()).await?;
+            }
+            (ports.progress)(read.plan.start + read.plan.length as u64, virtual_bytes);
+        }
+    }
+    sources.finish().await?;
+    for block in refcounts.blocks() {
+        file.append(&block).await?;
+    }
+    file.append_table(refcounts.table()).await?;
+    (ports.progress)(virtual_bytes, virtual_bytes);
+    Ok(file.stream.finish(Checksums::default()).await?)
+}
+
+fn allocation_of<F: DomainFile>(
+    planner: &mut Planner<F>,
+    virtual_bytes: u64,
+    ports: FlattenPorts<'_>,
+) -> Result<Allocation, FlattenError> {
+    let mut allocation = Allocation::new();
+    while let Some(plan) = planner.next()? {
+        if ports.cancel.is_set() {
+            return Err(CopyError::Cancelled.into());
+        }
+        let maps = allocation.entry(plan.start / TABLE_SPAN).or_insert_with(|| {
+            // A heartbeat, so that the attempt does not look stalled.
+            (ports.progress)(0, virtual_bytes);
+            vec![0; TABLE_UNITS]
+        });
+        if let Some(map) = maps.get_mut((plan.start % TABLE_SPAN) as usize / UNIT_BYTES) {
+            *map = plan.grains.iter().rev().fold(0, |map, grain| map << 1 | UnitMap::from(*grain == Grain::Data));
+        }
+    }
+    Ok(allocation)
+}
+
+/// The guest address and the map of each unit of a table that has clusters.
+fn units_of(table: u64, maps: &[UnitMap]) -> impl Iterator<Item = (u64, UnitMap)> + '_ {
+    (table * TABLE_SPAN..).step_by(UNIT_BYTES).zip(maps.iter().copied()).filter(|(_, map)| *map != 0)
+}
+
+fn grains_of(map: UnitMap) -> impl Iterator<Item = usize> {
+    (0..GRAINS).filter(move |number| map >> number & 1 == 1)
+}
+
+/// The L2 table whose data clusters follow each other from `offset` on.
+fn l2_table(layout: &mut NewImage, index: u64, maps: &[UnitMap], mut offset: u64) -> Vec<u64> {
+    layout.enter(index * TABLE_SPAN);
+    for (start, map) in units_of(index, maps) {
+        for number in grains_of(map) {
+            layout.data(start + number as u64 * CLUSTER_BYTES, offset);
+            offset += CLUSTER_BYTES;
+        }
+    }
+    layout.leave().map(|(_, table)| table).unwrap_or_default()
+}
+
+/// Packs the image's clusters into the units of its stream.
+struct Clusters<'s> {
+    stream: PieceStream<'s>,
+    hashing: Hashing,
+    buffer: Buffer,
+    blocks: BlockHashes,
+    /// The offset of the next cluster.
+    position: u64,
+}
+
+impl<'s> Clusters<'s> {
+    fn new(stream: PieceStream<'s>, hashing: Hashing) -> Self {
+        Self { stream, hashing, buffer: Buffer::take(), blocks: BlockHashes::default(), position: 0 }
+    }
+
+    /// Appends one cluster, padded with zeros.
+    async fn append(&mut self, bytes: &[u8]) -> Result<(), CopyError> {
+        self.append_hashed(bytes, hash_block(bytes)).await
+    }
+
+    /// Appends numbers, big-endian, as whole clusters.
+    async fn append_table(&mut self, table: &[u64]) -> Result<(), CopyError> {
+        for part in table.chunks(GRAIN_BYTES / 8) {
+            let bytes: Vec<u8> = part.iter().flat_map(|number| number.to_be_bytes()).collect();
+            self.append(&bytes).await?;
+        }
+        Ok(())
+    }
+
+    /// Like `append`, with the cluster's hash. Sends the unit if it is full or ends the file.
+    async fn append_hashed(&mut self, bytes: &[u8], hash: Option<NodeHash>) -> Result<(), CopyError> {
+        let (index, at) = (self.position / UNIT_BYTES as u64, (self.position % UNIT_BYTES as u64) as usize);
+        let filled = at + GRAIN_BYTES;
+        let (head, tail) = self.buffer.bytes_mut()[at..filled].split_at_mut(bytes.len());
+        head.copy_from_slice(bytes);
+        tail.fill(0);
+        self.blocks[at / GRAIN_BYTES] = hash;
+        self.position += CLUSTER_BYTES;
+        if filled < UNIT_BYTES && self.position < self.hashing.file_bytes {
+            return Ok(());
+        }
+        let (buffer, blocks) = (std::mem::replace(&mut self.buffer, Buffer::take()), std::mem::take(&mut self.blocks));
+        let bytes = Bytes::from_owner(buffer).slice(..filled);
+        let hashes = self.hashing.unit_of_blocks(index, &bytes, blocks);
+        self.stream.send_unit(ReadUnit { bytes, data: runs_of(&blocks, filled), hashes }).await?;
+        Ok(())
+    }
+}
