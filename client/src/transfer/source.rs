@@ -55,6 +55,14 @@ impl Source {
         }
     }
 
+    /// Changes whenever the content does. A stream has none, so its upload is never resumed.
+    pub(super) fn stamp(&self) -> u64 {
+        match self {
+            Self::File(file) => file.stamp,
+            Self::Stream(_) => 0,
+        }
+    }
+
     /// Passes each part to `take` until it returns false. Parts before `start` may be omitted. Blocks.
     pub(super) fn read_from(&self, start: u64, hashing: Hashing, take: impl FnMut(Part) -> bool) -> Result<(), Error> {
         match self {

@@ -33,6 +33,7 @@ pub struct SourceFile {
     size: u64,
     allocated_bytes: u64,
     modified: (i64, i64),
+    pub(super) stamp: u64,
     /// The states of the hash at recent offsets, so that a resumed upload need not read the file's start again.
     hashed: Mutex<VecDeque<LogicalHash>>,
 }
@@ -90,6 +91,7 @@ impl SourceFile {
             size: metadata.len(),
             allocated_bytes: allocated_bytes(&metadata),
             modified: modified(&metadata),
+            stamp: stamp(&metadata),
             hashed: Mutex::default(),
         })
     }
@@ -262,6 +264,12 @@ const STAT_BLOCK_BYTES: u64 = 512;
 fn allocated_bytes(metadata: &Metadata) -> u64 {
     // Preallocation and indirect blocks can make it larger than the file.
     metadata.blocks().saturating_mul(STAT_BLOCK_BYTES).min(metadata.len())
+}
+
+/// Uses the change time, which no program can set back.
+fn stamp(metadata: &Metadata) -> u64 {
+    let facts = format!("{} {} {} {}", metadata.ino(), metadata.len(), metadata.ctime(), metadata.ctime_nsec());
+    blake3::hash(facts.as_bytes()).as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 fn modified(metadata: &Metadata) -> (i64, i64) {

@@ -43,7 +43,8 @@ pub(super) async fn upload(
             Err(status) if status.code() == tonic::Code::Unimplemented => false,
             features => features?.into_inner().digest_only,
         };
-    let request = v1::GetUploadOffsetRequest { ticket: transfer.ticket.clone(), token: transfer.token.clone() };
+    let stamp = source.stamp();
+    let request = v1::GetUploadOffsetRequest { ticket: transfer.ticket.clone(), token: transfer.token.clone(), stamp };
     let offset = match client.get_upload_offset(request).await {
         Err(status) if status.code() == tonic::Code::Unimplemented => 0,
         response => response?.into_inner().offset,
@@ -57,6 +58,7 @@ pub(super) async fn upload(
         allocated_bytes: source.allocated_bytes(),
         digest_only,
         offset,
+        stamp,
     };
     let mut reader = tokio::task::spawn_blocking(move || read_into(&source, open, &pieces, &counters.done));
     let call = client.upload(ReceiverStream::new(stream));

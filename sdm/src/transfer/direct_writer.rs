@@ -2,6 +2,8 @@
 //! final sync has little left to do.
 
 use rustix::fs::OFlags;
+use sdm_proto::runtime::BUFFER_BYTES;
+use sdm_proto::runtime::Buffer;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
@@ -13,11 +15,10 @@ use std::thread::JoinHandle;
 /// O_DIRECT needs this alignment of offsets, lengths and memory.
 pub(super) const BLOCK_BYTES: usize = sdm_storage_worker::driver::DIRECT_ALIGNMENT;
 
-/// ext4 runs the direct writes that allocate blocks one at a time, so each must be large enough to keep a disk busy.
-const WINDOW_BYTES: usize = 4 << 20;
+const WINDOW_BYTES: usize = BUFFER_BYTES;
 
 /// Windows that are being written. With the one that is being filled, they are all the memory that a writer uses.
-const WRITES_MAX: usize = 3;
+const WRITES_MAX: usize = 6;
 
 /// Writes whole blocks: the bytes between a range and the next block boundary become zeros.
 pub(super) struct DirectWriter {
@@ -25,15 +26,13 @@ pub(super) struct DirectWriter {
     /// Nothing is written beyond this offset. It grows with the ranges.
     length: u64,
     filling: Window,
-    writing: VecDeque<JoinHandle<io::Result<Window>>>,
+    writing: VecDeque<JoinHandle<io::Result<()>>>,
 }
 
-/// An aligned part of the file in aligned memory. It is reused, because fresh memory is slower than a disk.
+/// An aligned part of the file in aligned memory.
 struct Window {
     start: u64,
-    memory: Vec<u8>,
-    /// The index in `memory` of the byte at `start`.
-    skew: usize,
+    memory: Buffer,
     /// The whole blocks to write, ascending and relative to `start`.
     runs: Vec<Range<usize>>,
 }
@@ -64,10 +63,12 @@ impl DirectWriter {
     }
 
     fn submit(&mut self) -> io::Result<()> {
-        let oldest = if self.writing.len() < WRITES_MAX { None } else { self.writing.pop_front() };
-        let mut full = std::mem::replace(&mut self.filling, oldest.map_or_else(|| Ok(Window::new()), join)?);
+        if self.writing.len() >= WRITES_MAX {
+            self.writing.pop_front().map_or(Ok(()), join)?;
+        }
+        let mut full = std::mem::replace(&mut self.filling, Window::new());
         let file = Arc::clone(&self.file);
-        self.writing.push_back(std::thread::Builder::new().spawn(move || full.write(&file, u64::MAX).map(|()| full))?);
+        self.writing.push_back(std::thread::Builder::new().spawn(move || full.write(&file, u64::MAX))?);
         Ok(())
     }
 
@@ -92,13 +93,11 @@ impl Drop for DirectWriter {
 
 impl Window {
     fn new() -> Self {
-        let memory = vec![0; WINDOW_BYTES + BLOCK_BYTES];
-        let skew = memory.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
-        Self { start: 0, memory, skew, runs: Vec::new() }
+        Self { start: 0, memory: Buffer::take(), runs: Vec::new() }
     }
 
     fn put(&mut self, at: usize, bytes: &[u8]) {
-        let (memory, end) = (&mut self.memory[self.skew..], at + bytes.len());
+        let (memory, end) = (self.memory.bytes_mut(), at + bytes.len());
         let blocks = at - at % BLOCK_BYTES..end.next_multiple_of(BLOCK_BYTES);
         let initialized = self.runs.last().map_or(0, |run| run.end);
         memory[initialized.clamp(blocks.start, at)..at].fill(0);
@@ -114,7 +113,7 @@ impl Window {
     fn write(&mut self, file: &File, limit: u64) -> io::Result<()> {
         let limit = usize::try_from(limit - self.start).unwrap_or(usize::MAX);
         for run in self.runs.drain(..) {
-            let bytes = &self.memory[self.skew..][run.start..run.end.min(limit)];
+            let bytes = &self.memory.bytes()[run.start..run.end.min(limit)];
             let write = || file.write_all_at(bytes, self.start + run.start as u64);
             match write() {
                 // The storage needs a larger alignment, or accepted the flag without supporting it.
@@ -129,7 +128,7 @@ impl Window {
     }
 }
 
-fn join(write: JoinHandle<io::Result<Window>>) -> io::Result<Window> {
+fn join(write: JoinHandle<io::Result<()>>) -> io::Result<()> {
     write.join().map_err(|_| io::Error::other("the writing thread failed"))?
 }
 

@@ -127,6 +127,26 @@ fn imports_moves_and_conversions_resume() {
     nothing_is_open(&sdm);
 }
 
+/// What the first attempt wrote past its checkpoint must not show through the holes of other content.
+#[test]
+fn import_of_a_changed_file_starts_over() {
+    if !ready("import_of_a_changed_file_starts_over", &[Need::Tool("qemu-img")]) {
+        return;
+    }
+    let cluster = Cluster::start(&Shape::smallest());
+    let (domain, sdm, image) = (cluster.make_domain("shelf-1"), cluster.sdm(), image(&cluster));
+    let SlowJob { command, line, id, .. } = SlowJob::start(&sdm, &import_line(&image, "a"), &domain);
+    command.kill();
+    let file = File::options().write(true).open(&image).expect("the image");
+    (0..32).for_each(|table| file.write_all_at(&vec![0; 2 << 20], table << 29).expect("zeroed"));
+    sdm.done(&["job", "limit", &id, "none"]);
+    let imported = sdm.done(&line.iter().map(String::as_str).collect::<Vec<_>>());
+    run(
+        "qemu-img",
+        &["compare", "-f", "raw", "-F", "raw", text(&image), text_of(&imported["disk"]["volumes"][0], "path")],
+    );
+}
+
 #[test]
 fn pull_resumes_after_either_worker_restarts() {
     if !ready("pull_resumes_after_either_worker_restarts", &[Need::Tool("qemu-img")]) {

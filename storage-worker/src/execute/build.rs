@@ -97,9 +97,8 @@ async fn receive_volumes<D: DomainDriver>(
     let is_import = order.source == Source::Import;
     let mut advance = ProgressTracker::new(ports, 0);
     let mut reports = Vec::new();
-    // A client hashes its whole file, so an import needs no stamp. A pull gets it from the stream.
-    let stamp = is_import.then_some(0);
-    let mut journal = Journal::begin(attempt, &order.placement, order.resume.as_ref(), stamp, ports).await?;
+    // The sender supplies the stamp.
+    let mut journal = Journal::begin(attempt, &order.placement, order.resume.as_ref(), None, ports).await?;
     for (ordinal, spec) in (0_u32..).zip(&order.placement.volumes) {
         if let Some(made) = journal.finished(spec) {
             advance.add(made.file_bytes);
@@ -166,8 +165,9 @@ async fn receive_volumes<D: DomainDriver>(
             made =
                 prepare_template(attempt, spec, spec.verification.recorded.is_known(), made, ports, heartbeat).await?;
         }
-        // The end of an import must be verified against the client's hash, so only its prefixes are resumed.
-        reports.push(if is_import { made } else { journal.finish(made) });
+        // A resumed attempt must have something left to receive, or it would not learn that the source has changed.
+        let is_last = reports.len() + 1 == order.placement.volumes.len();
+        reports.push(if is_last { made } else { journal.finish(made) });
     }
     Ok(reports)
 }

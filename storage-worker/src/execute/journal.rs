@@ -67,14 +67,14 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         let point = ResumePoint { dot_name, placement: placement.placement, ..inherited };
         let stamp = stamp.or(resumed.map(|point| point.stamp)).map(OnceLock::from).unwrap_or_default();
         let journal = Self { attempt, ports, point, stamp, unreported_bytes: 0 };
-        let Some(resumed) = resumed else { return Ok(journal) };
+        let Some((resumed, last)) = resumed.and_then(|point| Some((point, point.volumes().last()?))) else {
+            return Ok(journal);
+        };
         let is_planned = |volume| placement.volumes.iter().any(|spec| spec.volume == volume);
         if !resumed.volumes().all(is_planned) || !attempt.take_over(resumed).await? {
             return Err(not_resumed("the files of the earlier attempt are gone"));
         }
-        if let Some(volume) = resumed.volumes().last() {
-            journal.report(volume, resumed.offset(), Some(resumed.partial.clone()));
-        }
+        journal.report(last, resumed.offset(), Some(resumed.partial.clone()));
         Ok(journal)
     }
 

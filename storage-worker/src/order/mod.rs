@@ -123,7 +123,7 @@ impl Order {
     pub fn resume_point(&self) -> Option<&ResumePoint> {
         match self {
             Self::BuildPlacement(BuildPlacement { resume, .. }) | Self::BuildChain(BuildChain { resume, .. }) => {
-                resume.as_ref()
+                resume.as_ref().filter(|point| point.volumes().next().is_some())
             }
             _ => None,
         }

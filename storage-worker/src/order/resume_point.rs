@@ -21,7 +21,8 @@ pub struct ResumePoint {
     pub finished: Vec<VolumeReport>,
     /// The volume that was being written.
     pub partial: Option<(Uuid, Prefix)>,
-    /// A hash of the sizes and modification times of the sources, which are not locked between two attempts.
+    /// A hash of the sizes and modification times of the sources, which are not locked between two attempts. The client
+    /// of an import supplies its own.
     pub stamp: u64,
 }
 

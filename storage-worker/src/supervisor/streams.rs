@@ -108,15 +108,14 @@ pub(super) async fn receive(
     ticket: &[u8],
     row: &ProgressRow,
 ) {
-    let offered = resume.as_ref().map_or(0, ResumePoint::offset);
-    let mut registration = attempt.context.tickets.register_upload(&attempt.task.token, ticket, offered);
+    let mut registration = attempt.context.tickets.register_upload(&attempt.task.token, ticket, resume.as_ref());
     let mut over: Option<Result<Checksums, Refusal>> = None;
     loop {
         let peer = tokio::select! {
             peer = registration.peers.recv() => peer,
             () = attempt.stop.cancelled() => return,
         };
-        let Some(Peer::Sender(Sender { pieces, answer, offset })) = peer else { return };
+        let Some(Peer::Sender(Sender { pieces, answer, offset, stamp })) = peer else { return };
         if let Some(over) = &over {
             // The sender lost the answer and asks again.
             let _ = answer.send(over.clone());
@@ -125,12 +124,18 @@ pub(super) async fn receive(
         if answer.is_closed() {
             continue;
         }
-        if offset != 0 && offset != offered {
-            let message = format!("the upload continues at offset {offset}, but the worker has {offered} bytes");
-            let _ = answer.send(Err(Refusal::new(Class::Invalid, Reason::StreamInvalid, message)));
-            continue;
-        }
-        let order = order.clone().resumed(resume.clone().filter(|_| offset > 0));
+        // The earlier attempt may have written past its checkpoint, and zeros are not written. So the content must be
+        // the same throughout.
+        let point = match resume.as_ref().filter(|point| (point.stamp, point.offset()) == (stamp, offset)) {
+            Some(point) => Some(point.clone()),
+            None if offset == 0 => (stamp != 0).then(|| ResumePoint { stamp, ..ResumePoint::default() }),
+            None => {
+                let message = format!("the upload of this file cannot continue at offset {offset}");
+                let _ = answer.send(Err(Refusal::new(Class::Invalid, Reason::StreamInvalid, message)));
+                continue;
+            }
+        };
+        let order = order.clone().resumed(point);
         attempt.sender(true).await;
         row.reset("receive");
         let mut sent = None;
@@ -193,7 +198,7 @@ async fn receive_from_sender(
     };
     let driven = tokio::select! {
         driven = attempt.drive(&mut own.order, Some(&own.process), row) => driven,
-        () = feeding => return sender_left(attempt, own).await,
+        () = feeding => return sender_left(attempt, order, own).await,
     };
     match driven {
         DriveEnd::Ended(end) => ConnectionEnd::Over(attempt.conclude(&own.process, order, end).await),
@@ -202,8 +207,8 @@ async fn receive_from_sender(
 }
 
 /// Ends an attempt that has a checkpoint, so that the next one resumes from it. Any other attempt waits for a new sender.
-async fn sender_left(attempt: &Attempt, own: DedicatedProcess) -> ConnectionEnd {
-    let has_checkpoint = attempt.task.resume.is_some() || own.order.state().borrow().durable_bytes() > 0;
+async fn sender_left(attempt: &Attempt, order: &Order, own: DedicatedProcess) -> ConnectionEnd {
+    let has_checkpoint = order.resume_point().is_some() || own.order.state().borrow().resume.is_some();
     if !(has_checkpoint && attempt.task.keeps_checkpoints) {
         return ConnectionEnd::Left(own.process);
     }

@@ -40,6 +40,8 @@ pub(crate) struct Sender {
     pub answer: oneshot::Sender<Result<Checksums, Refusal>>,
     /// The offset at which the client continues; 0 if it sends everything.
     pub offset: u64,
+    /// Identifies the content; 0 if the client cannot.
+    pub stamp: u64,
 }
 
 /// A client or worker that reads.
@@ -66,8 +68,8 @@ struct TicketEntry {
     ticket: Vec<u8>,
     purpose: Purpose,
     volumes: Arc<[String]>,
-    /// The offset at which an upload may continue.
-    offset: u64,
+    /// The stamp of an upload that may be resumed, and the offset at which it continues.
+    resumable: (u64, u64),
     peers: mpsc::Sender<Peer>,
 }
 
@@ -127,24 +129,33 @@ impl Tickets {
 
     /// Registers an attempt's ticket. `volumes` are the ids of the volumes that are read, in order.
     pub(crate) fn register(&self, token: &str, ticket: &[u8], purpose: Purpose, volumes: Vec<String>) -> Registration {
-        self.insert(token, ticket, purpose, volumes, 0)
+        self.insert(token, ticket, purpose, volumes, (0, 0))
     }
 
-    /// Registers the ticket of an upload that may continue at `offset`.
-    pub(crate) fn register_upload(&self, token: &str, ticket: &[u8], offset: u64) -> Registration {
-        self.insert(token, ticket, Purpose::Upload, Vec::new(), offset)
+    /// Registers the ticket of an upload that may continue at `resume`.
+    pub(crate) fn register_upload(&self, token: &str, ticket: &[u8], resume: Option<&ResumePoint>) -> Registration {
+        let resumable = resume.map_or((0, 0), |point| (point.stamp, point.offset()));
+        self.insert(token, ticket, Purpose::Upload, Vec::new(), resumable)
     }
 
-    fn insert(&self, token: &str, ticket: &[u8], purpose: Purpose, volumes: Vec<String>, offset: u64) -> Registration {
+    fn insert(
+        &self,
+        token: &str,
+        ticket: &[u8],
+        purpose: Purpose,
+        volumes: Vec<String>,
+        resumable: (u64, u64),
+    ) -> Registration {
         let (peers, waiting) = mpsc::channel(WAITING_MAX);
-        let entry = TicketEntry { ticket: ticket.to_vec(), purpose, volumes: volumes.into(), offset, peers };
+        let entry = TicketEntry { ticket: ticket.to_vec(), purpose, volumes: volumes.into(), resumable, peers };
         self.entries().insert(token.to_owned(), entry);
         Registration { tickets: self.clone(), token: token.to_owned(), peers: waiting }
     }
 
     /// The offset at which the upload with this ticket may continue.
-    pub(crate) fn upload_offset(&self, ticket: &[u8], token: &str) -> Result<u64, Refusal> {
-        Ok(find(&self.entries(), Purpose::Upload, ticket, token)?.offset)
+    pub(crate) fn upload_offset(&self, ticket: &[u8], token: &str, stamp: u64) -> Result<u64, Refusal> {
+        let (earlier, offset) = find(&self.entries(), Purpose::Upload, ticket, token)?.resumable;
+        Ok(if earlier == stamp { offset } else { 0 })
     }
 
     /// Passes a peer to the attempt with this ticket, and returns that attempt's volumes. Both refusals (unknown
@@ -179,7 +190,7 @@ mod tests {
 
     fn connect() -> Peer {
         let (answer, _) = oneshot::channel();
-        Peer::Sender(Sender { pieces: mpsc::channel(1).1, answer, offset: 0 })
+        Peer::Sender(Sender { pieces: mpsc::channel(1).1, answer, offset: 0, stamp: 0 })
     }
 
     fn outcome(tickets: &Tickets, purpose: Purpose, ticket: &[u8], token: &str) -> Result<(), String> {
@@ -210,6 +221,13 @@ mod tests {
         assert_eq!(outcome(&tickets, Purpose::Pull, TICKET, ""), unknown());
         assert_eq!(outcome(&tickets, Purpose::Pull, TICKET, "1-2-4"), unknown());
         assert_eq!(outcome(&tickets, Purpose::Pull, TICKET, "1-2-3"), Ok(()));
+    }
+
+    #[test]
+    fn upload_of_another_file_starts_at_zero() {
+        let tickets = Tickets::default();
+        let _registration = tickets.insert("1-2-3", TICKET, Purpose::Upload, vec![], (7, 4096));
+        assert_eq!([7, 8, 0].map(|stamp| tickets.upload_offset(TICKET, "1-2-3", stamp).ok()), [4096, 0, 0].map(Some));
     }
 
     #[test]

@@ -87,7 +87,7 @@ impl TransferService for Transfers {
                 Purpose::Upload,
                 &open.ticket,
                 &open.token,
-                Peer::Sender(Sender { pieces, answer, offset: open.offset }),
+                Peer::Sender(Sender { pieces, answer, offset: open.offset, stamp: open.stamp }),
             )
             .map_err(|refusal| to_status(&refusal))?;
         let answer = tokio::select! {
@@ -113,8 +113,8 @@ impl TransferService for Transfers {
         &self,
         request: Request<GetUploadOffsetRequest>,
     ) -> Result<Response<GetUploadOffsetResponse>, Status> {
-        let GetUploadOffsetRequest { ticket, token } = request.into_inner();
-        let offset = self.tickets.upload_offset(&ticket, &token).map_err(|refusal| to_status(&refusal))?;
+        let GetUploadOffsetRequest { ticket, token, stamp } = request.into_inner();
+        let offset = self.tickets.upload_offset(&ticket, &token, stamp).map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(GetUploadOffsetResponse { offset }))
     }
 

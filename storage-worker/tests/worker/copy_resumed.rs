@@ -84,7 +84,7 @@ impl Stage {
         let mut stage = Self { dir, domain, volumes: placement.volumes.clone(), kind, digest_only };
         placed(run(Order::CreateDisk(CreateDisk { placement }), Ports::silent()).await);
         for volume in 0..stage.volumes.len() {
-            for (at, length) in [(0, 100), (middle, 3 * MIB / 2), (bytes - MIB, MIB)] {
+            for (at, length) in [(0, MIB / 8), (middle, 3 * MIB / 2), (bytes - MIB, MIB)] {
                 stage.write(volume, &noise(length as usize, at + volume as u64), at);
             }
         }

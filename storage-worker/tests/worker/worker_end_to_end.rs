@@ -59,6 +59,7 @@ fn data(bytes: &[u8], offset: usize, length: usize) -> v1::UploadRequest {
 
 fn open(bytes: &[u8], token: Token) -> v1::UploadRequest {
     message(upload_request::Message::Open(v1::TransferOpen {
+        stamp: 0,
         offset: 0,
         digest_only: false,
         ticket: TICKET.into(),
@@ -449,6 +450,7 @@ async fn unreachable_source_is_a_transient_pull_failure() {
 /// An endless image whose header names a backing file.
 fn endless_backed_image(token: Token) -> impl tokio_stream::Stream<Item = v1::UploadRequest> + Send + 'static {
     let open = upload_request::Message::Open(v1::TransferOpen {
+        stamp: 0,
         offset: 0,
         digest_only: false,
         ticket: TICKET.into(),

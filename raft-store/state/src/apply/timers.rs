@@ -81,9 +81,8 @@ impl State {
                 Refusal::new(Class::Aborted, Reason::NoWorker, message).hint("sdm worker list, sdm domain list");
             return self.abort(turn, txn, refusal, true);
         }
-        if let Some(checkpoint) = work.checkpoint.as_mut().filter(|from| (1..=now).contains(&from.awaited_until_ms)) {
-            checkpoint.awaited_until_ms = 0;
-            work.retry_at_ms = now;
+        if work.checkpoint.as_ref().is_some_and(|checkpoint| (1..=now).contains(&checkpoint.awaited_until_ms)) {
+            return self.end_wait_for_worker(turn, owner);
         }
         if work.retry_at_ms > 0 && work.retry_at_ms <= now {
             work.retry_at_ms = 0;

@@ -8,6 +8,7 @@ use sdm_proto::reason::Reason;
 use sdm_state::Command;
 use sdm_state::assignments::Assignment;
 use sdm_state::command::SessionRef;
+use sdm_state::tables::throttle::ThrottleChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
 
@@ -32,7 +33,7 @@ impl Move {
 
     fn start(&mut self, worker: &str, process: &str) -> SessionRef {
         let session = self.world.open_worker(worker, process);
-        self.domains.into_iter().for_each(|domain| self.world.reach(session, domain, 1 << 30));
+        self.domains.into_iter().for_each(|domain| self.world.reach(session, domain, 1 << 39));
         session
     }
 
@@ -79,6 +80,17 @@ fn another_worker_starts_over_when_the_wait_ends() {
     assert_eq!(job.assigned("w2"), None);
     job.world.pass(2_000);
     assert_eq!((job.assigned("w2").unwrap().resume_point, job.kept()), (vec![], 0));
+}
+
+#[test]
+fn paused_job_waits_for_its_worker_without_a_limit() {
+    let mut job = Move::new(World::founded());
+    job.checkpoint(1);
+    job.world.begin(Spec::Throttle(ThrottleChange::PauseJob { txn: job.txn }));
+    job.world.apply(Command::CloseSession(job.session));
+    (0..5).for_each(|_| job.world.pass(400_000));
+    job.start("w1", "p2");
+    assert_eq!(job.assigned("w1").unwrap().resume_point, [1]);
 }
 
 #[test]

@@ -89,10 +89,10 @@ impl State {
             // The operator expects the cause to be fixed, so excluded workers are tried again and the assignment
             // timeout restarts. The attempt limit is unchanged.
             work.excluded.clear();
-            work.checkpoint.iter_mut().for_each(|checkpoint| checkpoint.awaited_until_ms = 0);
             work.unassigned_since_ms = self.meta.clock_ms;
             self.put_work(owner, work);
         }
+        self.await_worker_until(owner, 0);
         let by = if by.is_empty() { String::new() } else { format!(" by {by}") };
         self.note_txn(id, format!("immediate retry requested{by}"));
         self.assign(turn, owner);

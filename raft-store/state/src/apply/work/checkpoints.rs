@@ -1,6 +1,8 @@
 //! Keeps the files of a failed copy, so that the next attempt on the same worker can resume it (docs/adr/0024).
 
+use crate::apply::ApplyContext;
 use crate::feature_level::RESUME_LEVEL;
+use crate::job_control::job_of;
 use crate::state::State;
 use crate::tables::garbage::Garbage;
 use crate::tables::work::Attempt;
@@ -70,6 +72,21 @@ impl State {
     pub fn awaited_worker(&self, work: &Work) -> Option<WorkerId> {
         let checkpoint = work.checkpoint.as_ref().filter(|checkpoint| checkpoint.awaited_until_ms > 0)?;
         self.workers.get(&checkpoint.worker).filter(|worker| worker.draining.is_none()).map(|_| checkpoint.worker)
+    }
+
+    /// Gives the job to another worker. The wait goes on if none can take it, or if the job is paused.
+    pub(in crate::apply) fn end_wait_for_worker(&mut self, turn: &mut ApplyContext, owner: Owner) {
+        self.await_worker_until(owner, 0);
+        if job_of(self, owner).is_some_and(|txn| txn.paused) || !self.assign(turn, owner) {
+            self.await_worker_until(owner, self.meta.clock_ms.saturating_add(WAIT_MIN_MS));
+        }
+    }
+
+    pub(in crate::apply) fn await_worker_until(&mut self, owner: Owner, until_ms: u64) {
+        let Some(mut work) = self.work_of(owner).cloned() else { return };
+        let Some(checkpoint) = &mut work.checkpoint else { return };
+        checkpoint.awaited_until_ms = until_ms;
+        self.put_work(owner, work);
     }
 
     /// Drops the checkpoint if the next attempt goes to a worker that cannot resume from it.
