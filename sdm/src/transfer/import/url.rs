@@ -1,22 +1,30 @@
 //! Downloads over HTTP and HTTPS. Credentials and query strings are often secrets, so no message contains them.
 
 use super::io_error;
-use super::reader_of;
 use sdm_client::Error;
 use sdm_client::transfer::Reader;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use std::io;
 use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
+use ureq::Body;
+use ureq::BodyReader;
+use ureq::ProxyProtocol;
+use ureq::ResponseExt;
 use ureq::config::RedirectAuthHeaders;
+use ureq::http::Response;
 use ureq::http::Uri;
 use ureq::tls::RootCerts;
 use ureq::tls::TlsConfig;
 
 /// How long a server may stay silent.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// The pause before each try to continue a download. Progress starts the list again.
+const RESUME_PAUSES: [Duration; 3] = [Duration::ZERO, Duration::from_millis(250), Duration::from_secs(1)];
 
 #[derive(Clone)]
 pub struct Url {
@@ -54,6 +62,40 @@ impl Url {
 
     /// Starts the download, and returns its length if the server states it. Blocks.
     pub fn get(&self) -> Result<(Reader, Option<u64>), Error> {
+        self.refuse_socks(&self.uri)?;
+        let response = self.request(&[]).map_err(|error| self.failed(Class::Aborted, &self.cause(error)))?;
+        self.refuse_socks(response.get_uri())?;
+        let status = response.status();
+        if status != 200 {
+            let class = match status.as_u16() {
+                404 | 410 => Class::NotFound,
+                401 | 403 => Class::Denied,
+                _ => Class::Aborted,
+            };
+            return Err(self.failed(class, &format!("the server answered {status}")));
+        }
+        let validator = ["etag", "last-modified"].into_iter().find_map(|name| {
+            header(&response, name).filter(|value| !value.starts_with("W/")).map(|value| (name, value.to_owned()))
+        });
+        let size = response.body().content_length();
+        let body = response.into_body().into_reader();
+        Ok((Box::new(Download { url: self.clone(), body, validator, size, done: 0 }), size))
+    }
+
+    /// ureq is built without SOCKS, and would connect directly.
+    fn refuse_socks(&self, uri: &Uri) -> Result<(), Error> {
+        let proxy = ureq::Proxy::try_from_env().filter(|proxy| !proxy.is_no_proxy(uri));
+        if proxy.is_none_or(|proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https)) {
+            return Ok(());
+        }
+        let mut error = self.failed(Class::Precondition, "SOCKS proxies are not supported");
+        let hint = "set ALL_PROXY to an HTTP proxy, add the host to NO_PROXY, or pipe the download: \
+                    curl -fL URL | sdm disk import - --name NAME --domain DOMAIN";
+        error.refusal.hint = hint.to_owned().into();
+        Err(error)
+    }
+
+    fn request(&self, headers: &[(&str, &str)]) -> Result<Response<Body>, ureq::Error> {
         #[expect(deprecated, reason = "ring has no post-quantum key exchange, which ADR 4 accepts")]
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::PlatformVerifier)
@@ -73,26 +115,7 @@ impl Url {
         if let Some(authorization) = &self.authorization {
             request = request.header("authorization", authorization);
         }
-        let response = request.call().map_err(|error| self.failed(Class::Aborted, &self.cause(error)))?;
-        let status = response.status();
-        if status != 200 {
-            let class = match status.as_u16() {
-                404 | 410 => Class::NotFound,
-                401 | 403 => Class::Denied,
-                _ => Class::Aborted,
-            };
-            return Err(self.failed(class, &format!("the server answered {status}")));
-        }
-        let size = response.body().content_length();
-        let (mut body, url, mut done) = (response.into_body().into_reader(), self.clone(), 0_u64);
-        let reader = reader_of(move |buffer| {
-            body.read(buffer).inspect(|read| done += *read as u64).map_err(|error| {
-                let total = size.map(|size| format!(" of {size}")).unwrap_or_default();
-                let cause = format!("it ended after {done}{total} bytes: {}", url.cause(error.into()));
-                io_error(url.failed(Class::Aborted, &cause))
-            })
-        });
-        Ok((reader, size))
+        headers.iter().fold(request, |request, (name, value)| request.header(*name, *value)).call()
     }
 
     fn cause(&self, error: ureq::Error) -> String {
@@ -114,6 +137,71 @@ impl Url {
             "check the URL and the proxy settings, and try again"
         };
         Refusal::new(class, Reason::DownloadFailed, message).hint(hint).into()
+    }
+}
+
+fn header<'r>(response: &'r Response<Body>, name: &str) -> Option<&'r str> {
+    response.headers().get(name)?.to_str().ok()
+}
+
+/// A body that continues on a new connection. Servers close a connection that a paused or slow import does not read.
+struct Download {
+    url: Url,
+    body: BodyReader<'static>,
+    /// The name and value of the header that identifies this version of the file.
+    validator: Option<(&'static str, String)>,
+    size: Option<u64>,
+    done: u64,
+}
+
+impl Download {
+    fn read_body(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.body.read(buffer)?;
+        self.done += read as u64;
+        let is_early = read == 0 && !buffer.is_empty() && self.size.is_some_and(|size| self.done < size);
+        if is_early { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(read) }
+    }
+
+    /// Requests the rest. The inner error says why another try is useless.
+    fn resume(&mut self, name: &str, value: &str) -> io::Result<Result<(), String>> {
+        let range = format!("bytes={}-", self.done);
+        let response = self.url.request(&[("range", &range), ("if-range", value)]).map_err(ureq::Error::into_io)?;
+        let range = header(&response, "content-range").filter(|got| got.starts_with(&format!("bytes {}-", self.done)));
+        let is_same = header(&response, name).map(|found| found == value);
+        let (skip, size) = match (response.status().as_u16(), is_same, range) {
+            (200, Some(true), _) => (self.done, response.body().content_length()),
+            (206, Some(true) | None, Some(range)) => (0, range.rsplit('/').next().and_then(|size| size.parse().ok())),
+            (200, ..) | (206, Some(false), _) => return Ok(Err("the file has changed on the server".to_owned())),
+            (206, ..) => return Ok(Err("the server sent another range".to_owned())),
+            _ => return Ok(Err(format!("the server answered {}", response.status()))),
+        };
+        if self.size.zip(size).is_some_and(|(old, new)| old != new) {
+            return Ok(Err("its length has changed on the server".to_owned()));
+        }
+        (self.body, self.size) = (response.into_body().into_reader(), self.size.or(size));
+        let skipped = io::copy(&mut self.body.by_ref().take(skip), &mut io::sink())?;
+        if skipped < skip { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(Ok(())) }
+    }
+
+    fn ended(&self, cause: &str) -> io::Error {
+        let total = self.size.map(|size| format!(" of {size}")).unwrap_or_default();
+        io_error(self.url.failed(Class::Aborted, &format!("it ended after {}{total} bytes: {cause}", self.done)))
+    }
+}
+
+impl Read for Download {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut result = self.read_body(buffer);
+        for pause in RESUME_PAUSES {
+            let (Err(_), Some((name, value)), 1..) = (&result, self.validator.clone(), self.done) else { break };
+            std::thread::sleep(pause);
+            result = match self.resume(name, &value) {
+                Ok(Ok(())) => self.read_body(buffer),
+                Ok(Err(why)) => return Err(self.ended(&format!("it cannot continue, because {why}"))),
+                Err(error) => Err(error),
+            };
+        }
+        result.map_err(|error| self.ended(&self.url.cause(error.into())))
     }
 }
 

@@ -62,6 +62,47 @@ fn download_follows_redirects_and_keeps_its_secrets() {
 }
 
 #[test]
+fn broken_download_continues_only_with_the_same_file() {
+    const DATE: &str = "Tue, 01 Dec 2026 10:00:00 GMT";
+    let site = Site::new("resumed");
+    let file = noise(site.files.path(), "raw", 1);
+    let bytes = read(&file);
+    let server = serve(None, move |request, out| {
+        let header = |name: &str| request.lines().find_map(|line| line.strip_prefix(name));
+        let from = header("range: bytes=").map_or(0, |range| range.trim_end_matches('-').parse().unwrap());
+        let whole = |headers: &str| response(&format!("200 OK\r\n{headers}"), &bytes);
+        let part = |from: usize, tag: &str| {
+            let range = format!("content-range: bytes {from}-{}/{}", bytes.len() - 1, bytes.len());
+            response(&format!("206 Partial Content\r\netag: {tag}\r\n{range}"), &bytes[from..])
+        };
+        // Each connection ends after this many bytes, so a download needs more connections than it has tries.
+        let step = 150_000;
+        let (answer, sent) = match (request.split(' ').nth(1).unwrap(), header("if-range: ")) {
+            ("/dated", None | Some(DATE)) => (whole(&format!("etag: W/\"1\"\r\nlast-modified: {DATE}")), from + step),
+            ("/weak", _) => (whole("etag: W/\"1\""), from + step),
+            ("/truncated", _) | (_, None) => (whole("etag: \"1\""), step),
+            ("/ranges", Some("\"1\"")) => (part(from, "\"1\""), step),
+            ("/shifted", _) => (part(from - 1, "\"1\""), usize::MAX),
+            ("/careless", _) => (part(from, "\"2\""), usize::MAX),
+            _ => (whole("etag: \"2\""), usize::MAX),
+        };
+        _ = out.write_all(&answer[..sent.min(answer.len())]);
+    });
+    let import = |path: &str| site.import(&format!("http://{server}/{path}"), path, &[]);
+    for path in ["ranges", "dated"] {
+        import(path).result();
+        site.assert_holds(path, &file);
+    }
+    let changed = "has changed";
+    for (path, cause) in
+        [("weak", ""), ("truncated", ""), ("shifted", "another range"), ("careless", changed), ("new", changed)]
+    {
+        import(path).refusal().says(8, "DOWNLOAD_FAILED", &["ended after", cause]);
+    }
+    site.assert_only_disks(2);
+}
+
+#[test]
 fn download_uses_the_proxy_unless_the_host_is_exempt() {
     let site = Site::new("proxied");
     let answering = |body: &'static [u8]| {
@@ -78,6 +119,14 @@ fn download_uses_the_proxy_unless_the_host_is_exempt() {
         started.finish().result();
         assert_eq!(read(site.export(name)), name.as_bytes());
     }
+    let socks = |exempt: &str| {
+        let started = site.start(&format!("http://{origin}/a"), "socks", &[], |command| {
+            command.env("ALL_PROXY", format!("socks5://{proxy}")).env("NO_PROXY", exempt);
+        });
+        started.finish()
+    };
+    assert!(socks("").refusal().says(5, "DOWNLOAD_FAILED", &["SOCKS"]).hint().contains("NO_PROXY"));
+    socks("127.0.0.1").result();
 }
 
 #[test]
