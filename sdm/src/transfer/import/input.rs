@@ -98,7 +98,7 @@ impl Origin {
         let (reader, size) = match (&self.file, &self.location) {
             (Some(file), _) => (file.reader(), Some(file.size)),
             (None, Location::Url(url)) => url.get()?,
-            (None, _) => (standard_input()?, None),
+            (None, _) => (standard_input(&self.options)?, None),
         };
         match &self.options.checksum {
             Some(checksum) => Ok((checksum.verify(&self.name, reader), size)),
@@ -188,14 +188,30 @@ impl Origin {
     }
 }
 
-fn standard_input() -> Result<Reader, Error> {
+fn standard_input(options: &InputOptions) -> Result<Reader, Error> {
     let mode = rustix::fs::fstat(io::stdin()).map(|stat| FileType::from_raw_mode(stat.st_mode));
     if mode == Ok(FileType::CharacterDevice) {
         let message = "standard input is a terminal or another character device";
         let hint = "pipe an image to the command, or specify a file";
         return Err(Refusal::new(Class::Invalid, Reason::NotAFile, message).hint(hint).into());
     }
-    Ok(Box::new(io::stdin()))
+    if !matches!(mode, Ok(FileType::RegularFile | FileType::BlockDevice)) {
+        return Ok(Box::new(io::stdin()));
+    }
+    // The file is opened again, because locks on the inherited descriptor could outlast this process.
+    match LocalFile::open("/dev/stdin".as_ref(), options.force_share, options.printer) {
+        Ok(locked) => Ok(reader_of(move |buffer| match io::stdin().read(buffer)? {
+            0 => locked.check_unchanged().map(|()| 0).map_err(io_error),
+            read => Ok(read),
+        })),
+        // Another user may have opened it for this process.
+        Err(error) if matches!(error.refusal.class, Class::Denied | Class::NotFound) => {
+            let what = format!("it is unknown whether standard input is in use: {}", error.refusal.message);
+            options.printer.warn(&what, "make sure that it is not mounted and that no virtual machine uses it");
+            Ok(Box::new(io::stdin()))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// An open source whose format is known.

@@ -39,8 +39,15 @@ pub struct LocalFile {
 impl LocalFile {
     /// Opens a file and takes QEMU's locks of a reader that allows no writer. With `force_share`, only warns of writers.
     pub fn open(path: &Path, force_share: bool, printer: Printer) -> Result<Self, Error> {
-        let is_device = std::fs::metadata(path).is_ok_and(|found| found.file_type().is_block_device());
-        let opened = if is_device { Self::device(path, force_share)? } else { Self::unlocked(path)? };
+        let opened = match std::fs::metadata(path).map(|found| found.file_type()) {
+            Ok(kind) if kind.is_block_device() => Self::device(path, force_share)?,
+            Ok(kind) if kind.is_fifo() => {
+                let message = format!("{} is a FIFO, not a regular file", path.display());
+                let hint = "pipe the image to standard input: COMMAND | sdm disk import - --name NAME --domain DOMAIN";
+                return Err(Refusal::new(Class::Invalid, Reason::NotAFile, message).hint(hint).into());
+            }
+            _ => Self::unlocked(path)?,
+        };
         let (file, name) = (opened.file.as_fd(), path.display());
         if force_share {
             if driver::has_writer(file).unwrap_or(false) {

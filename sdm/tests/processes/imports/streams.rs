@@ -9,6 +9,7 @@ use crate::cluster::request_id;
 use crate::host::Mount;
 use crate::host::Need;
 use crate::host::Scratch;
+use crate::host::open_in_qemu;
 use crate::host::ready;
 use crate::host::run;
 use crate::host::send;
@@ -92,6 +93,26 @@ fn standard_input_is_imported_once_and_ctrl_c_aborts_it() {
 }
 
 #[test]
+fn redirected_file_is_guarded_and_a_fifo_points_to_standard_input() {
+    if !ready("redirected_file_is_guarded_and_a_fifo_points_to_standard_input", &[Need::Tool("qemu-io")]) {
+        return;
+    }
+    let site = Site::new("guarded");
+    let file = noise(site.files.path(), "raw", 1);
+    let _qemu = open_in_qemu(&file, &["-f", "raw"], &site.files.join("log"));
+    let import = |options: &[&str]| {
+        site.start("-", "a", options, |command| _ = command.stdin(File::open(&file).unwrap())).finish()
+    };
+    import(&[]).refusal().says(5, "VOLUME_IN_USE", &["qemu-io"]);
+    assert!(import(&["--force-share"]).stderr.contains("may be inconsistent"));
+    site.assert_holds("a", &file);
+
+    site.shell("mkfifo fifo");
+    let refused = site.import(&site.path("fifo"), "b", &[]).refusal();
+    assert!(refused.says(2, "NOT_A_FILE", &["FIFO"]).hint().contains("| sdm disk import -"), "{refused:?}");
+}
+
+#[test]
 fn stream_stops_when_the_domain_is_full() {
     if !ready("stream_stops_when_the_domain_is_full", LOOPS) {
         return;
@@ -133,4 +154,10 @@ fn block_device_is_imported_unless_it_is_in_use() {
     let _claim = rustix::fs::open(&device.0, flags, rustix::fs::Mode::empty()).unwrap();
     site.import(&device.0, "busy", &[]).refusal().says(5, "VOLUME_IN_USE", &[&device.0]);
     site.import(&device.0, "busy", &["--force-share"]).result();
+    let redirected = |options: &[&str]| {
+        site.start("-", "piped", options, |command| _ = command.stdin(File::open(&device.0).unwrap())).finish()
+    };
+    redirected(&[]).refusal().says(5, "VOLUME_IN_USE", &["mounted"]);
+    redirected(&["--force-share"]).result();
+    site.assert_holds("piped", &file);
 }
