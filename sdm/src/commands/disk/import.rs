@@ -15,11 +15,11 @@ use crate::output::Progress;
 use crate::output::Report;
 use crate::transfer::import::Checksum;
 use crate::transfer::import::Compression;
+use crate::transfer::import::Conversion;
 use crate::transfer::import::ImageFormat;
 use crate::transfer::import::Input;
 use crate::transfer::import::InputOptions;
 use crate::transfer::import::Location;
-use crate::transfer::import::convert;
 use crate::transfer::show_transfer;
 use crate::values::parse_name;
 use crate::values::parse_reference;
@@ -162,7 +162,10 @@ impl ImportDisk {
         let input = match Input::open(Location::parse(&self.file)?, self.input_options(context)?).await {
             Ok(input) => input,
             // If the request has already completed, the file is not needed and may be gone or in use.
-            Err(error) => return self.completed(context, &id).await.map(Some).ok_or(error.into()),
+            Err(error) => {
+                let committed = self.earlier(context, &id).await.filter(|txn| txn.phase == "committed");
+                return committed.map(|txn| Some(self.completed(context, txn))).ok_or(error.into());
+            }
         };
         let progress = self.describe(context, &input);
         let view = SourceView {
@@ -181,17 +184,23 @@ impl ImportDisk {
             drop(progress);
             Some(input.into_source())
         } else if header.dry_run {
+            (request.file_size, request.allocated_bytes) = Conversion::open(input, progress).await?.estimate().await?;
             None
-        } else if let Some(imported) = self.completed(context, &id).await {
-            return Ok(Some(imported));
         } else {
-            self.try_request(context, &request).await?;
-            Some(convert(input, progress).await?)
+            match self.earlier(context, &id).await {
+                None => self.try_request(context, &request).await?,
+                Some(txn) => {
+                    if sdm_client::outcome_of(&txn).transpose()?.is_some() {
+                        return Ok(Some(self.completed(context, txn)));
+                    }
+                }
+            }
+            Some(Conversion::open(input, progress).await?.run().await?)
         };
         if let Some(source) = &source {
             (request.file_size, request.allocated_bytes) = (source.size(), source.allocated_bytes());
+            request.size_unknown = request.file_size == 0;
         }
-        request.size_unknown = request.file_size == 0;
         if request.size_unknown {
             require_level(context, "imports of unknown length", STREAM_IMPORT_LEVEL).await?;
         }
@@ -289,18 +298,21 @@ impl ImportDisk {
         Err(Failure::from(refusal).of_request(&txn.id))
     }
 
-    /// Returns the result, with a warning, if an earlier command already completed this request.
-    async fn completed(&self, context: &Context, id: &str) -> Option<Imported> {
+    /// Returns the result of a request that an earlier command completed, with a warning.
+    fn completed(&self, context: &Context, txn: v1::Transaction) -> Imported {
+        self.warn_file_not_read(context, &txn);
+        Imported { transaction: txn, ..Imported::default() }
+    }
+
+    /// Returns the transaction that an earlier command began for this request.
+    async fn earlier(&self, context: &Context, id: &str) -> Option<v1::Transaction> {
         if !self.mutation.is_repetition() {
             return None;
         }
         let txn = transaction_of(context, id).await.ok()?.transaction?;
         let same =
             txn.kind == "disk-import" && txn.objects.iter().any(|object| *object == format!("disk/{}", self.name));
-        (same && txn.phase == "committed").then(|| {
-            self.warn_file_not_read(context, &txn);
-            Imported { transaction: txn, ..Imported::default() }
-        })
+        same.then_some(txn)
     }
 }
 

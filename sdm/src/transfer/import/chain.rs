@@ -6,12 +6,15 @@ use super::InputOptions;
 use super::conversion::temporary_file;
 use super::conversion::unwritable;
 use super::known_image::HEAD_BYTES;
+use super::known_image::SESPARSE_MAGIC;
 use super::known_image::VHD_MAGIC;
 use super::local_file::LocalFile;
 use super::local_file::descriptor_path;
 use super::qemu_img::Node;
 use super::vmdk;
 use clap::ValueEnum;
+use rustix::process::Resource;
+use rustix::process::Rlimit;
 use sdm_client::Error;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -47,13 +50,22 @@ fn vdi_bytes(head: &[u8]) -> u64 {
     data_offset + block_bytes * blocks
 }
 
+/// Whether a VMDK file is an extent without an embedded descriptor. qemu-img would read it as a whole disk.
+fn lacks_descriptor(head: &[u8], file: &LocalFile) -> Result<bool, Error> {
+    if !head.starts_with(b"KDMV") {
+        return Ok(head.starts_with(b"COWD") || head.starts_with(SESPARSE_MAGIC));
+    }
+    let sector = big_endian(head, 28, 8).swap_bytes();
+    Ok(sector == 0 || file.bytes_at(sector.saturating_mul(512), 1)? == [0])
+}
+
 fn file_options(file: &LocalFile) -> Value {
     json!({"driver": if file.regular.is_some() { "file" } else { "host_device" }, "filename": file.descriptor_path()})
 }
 
 /// The open files of an image.
-pub struct Chain<'o> {
-    options: &'o InputOptions,
+pub struct Chain {
+    options: InputOptions,
     /// The canonical directory of the image; `None` for a download or standard input.
     directory: Option<PathBuf>,
     files: Vec<LocalFile>,
@@ -62,14 +74,17 @@ pub struct Chain<'o> {
 /// The name and format of the layer below.
 type Parent = Option<(String, ImageFormat)>;
 
-impl<'o> Chain<'o> {
-    pub fn new(options: &'o InputOptions, path: Option<&Path>) -> Self {
+impl Chain {
+    pub fn new(options: InputOptions, path: Option<&Path>) -> Self {
         let directory = path.and_then(|path| path.with_file_name(".").canonicalize().ok());
         Self { options, directory, files: Vec::new() }
     }
 
     /// Opens and checks all layers. The result is valid while this chain exists.
     pub async fn open(&mut self, name: &str, file: LocalFile, format: ImageFormat) -> Result<Node, Error> {
+        // A split VMDK can have thousands of extents. qemu-img inherits the limit.
+        let Rlimit { maximum, .. } = rustix::process::getrlimit(Resource::Nofile);
+        _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
         let mut paths = vec![file.path.canonicalize().unwrap_or_default()];
         let (mut top, mut parent) = self.layer(name, file, format).await?;
         let (mut child, mut backing) = (name.to_owned(), &mut top.options);
@@ -112,12 +127,24 @@ impl<'o> Chain<'o> {
                 let data_file = info["format-specific"]["data"]["data-file"].as_str().unwrap_or_default();
                 node.options["data-file"] = file_options(&self.referenced(name, "data file", data_file)?);
             }
+            ImageFormat::Vmdk if lacks_descriptor(&head, &file)? => {
+                let message = format!("{name} is only one extent or the delta of a VMDK, not a whole disk");
+                let hint = "import its descriptor, the small .vmdk file that names it, with --with-backing";
+                return Err(Refusal::new(Class::Invalid, Reason::ExternalReference, message).hint(hint).into());
+            }
             ImageFormat::Vmdk if !vmdk::is_sparse_extent(&head) => parent = self.descriptor(&mut node, &file)?,
             // qemu-img would ignore the parent and return zeros for its data.
             ImageFormat::Vhd if [&head, &file.tail()?].into_iter().any(|footer| is_differencing_vhd(footer)) => {
                 let message = format!("{name} is a differencing VHD, and qemu-img cannot read its parent");
                 let hint = "merge it with its parent in the program that created it";
                 return Err(Refusal::new(Class::Invalid, Reason::ExternalReference, message).hint(hint).into());
+            }
+            // Before 10.0, qemu-img cuts the disks of unknown creators, such as Azure, to their CHS geometry.
+            ImageFormat::Vhd => {
+                let footer = if head.starts_with(VHD_MAGIC) { &head } else { &file.tail()? };
+                if !matches!(footer.get(28..32), Some(b"vpc " | b"qemu")) {
+                    node.options["force_size_calc"] = "current_size".into();
+                }
             }
             _ => {}
         }

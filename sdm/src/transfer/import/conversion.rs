@@ -8,6 +8,7 @@ use super::chain::Chain;
 use super::local_file::LocalFile;
 use super::local_file::descriptor_path;
 use super::qemu_img;
+use super::qemu_img::Node;
 use crate::output::Progress;
 use crate::output::bytes_text;
 use sdm_client::Error;
@@ -32,35 +33,59 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The unit in which zeros become holes.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Converts a qcow2 chain to qcow2, and any other format to raw.
-pub async fn convert(input: Input, mut progress: Progress) -> Result<Source, Error> {
-    let Input { format, compression, origin, mut reader, .. } = input;
-    qemu_img::require_installed(&origin.name, format).await?;
-    let name = origin.name.clone();
-    let file = match origin.file.clone().filter(|_| compression.is_none()) {
-        Some(file) if origin.options.checksum.is_none() => file,
-        Some(file) => {
-            progress.state("verifying the checksum");
-            blocking(move || io::copy(&mut reader, &mut io::sink()).map_err(|error| read_error(&name, error))).await?;
-            file
-        }
-        // qemu-img needs to seek.
-        None => {
-            let saved = Arc::new(temporary_file()?);
-            let target = Arc::clone(&saved);
-            let saving = blocking(move || save(&name, reader, &target));
-            show_growth(&mut progress, "saving a temporary copy", &saved, saving).await?;
-            LocalFile::unlocked(descriptor_path(&saved).as_ref())?
-        }
-    };
-    let mut chain = Chain::new(&origin.options, origin.file.as_ref().map(|file| file.path.as_path()));
-    let image = chain.open(&origin.name, file, format).await?;
-    let target = temporary_file()?;
-    let path = descriptor_path(&target);
-    let converting = image.convert(if format == ImageFormat::Qcow2 { format } else { ImageFormat::Raw }, &path);
-    show_growth(&mut progress, "converting with qemu-img", &target, converting).await?;
-    chain.check_unchanged()?;
-    Ok(Arc::new(SourceFile::open(path.as_ref())?).into())
+/// An image that is ready to be converted: a qcow2 chain to qcow2, and any other format to raw.
+pub struct Conversion {
+    chain: Chain,
+    image: Node,
+    progress: Progress,
+}
+
+impl Conversion {
+    /// Opens and checks all files of the image.
+    pub async fn open(input: Input, mut progress: Progress) -> Result<Self, Error> {
+        let Input { format, compression, origin, mut reader, .. } = input;
+        qemu_img::require_installed(&origin.name, format).await?;
+        let name = origin.name.clone();
+        let file = match origin.file.clone().filter(|_| compression.is_none()) {
+            Some(file) if origin.options.checksum.is_none() => file,
+            Some(file) => {
+                progress.state("verifying the checksum");
+                blocking(move || io::copy(&mut reader, &mut io::sink()).map_err(|error| read_error(&name, error)))
+                    .await?;
+                file
+            }
+            // qemu-img needs to seek.
+            None => {
+                let saved = Arc::new(temporary_file()?);
+                let target = Arc::clone(&saved);
+                let saving = blocking(move || save(&name, reader, &target));
+                show_growth(&mut progress, "saving a temporary copy", &saved, saving).await?;
+                LocalFile::unlocked(descriptor_path(&saved).as_ref())?
+            }
+        };
+        let mut chain = Chain::new(origin.options, origin.file.as_ref().map(|file| file.path.as_path()));
+        let image = chain.open(&origin.name, file, format).await?;
+        Ok(Self { chain, image, progress })
+    }
+
+    /// Estimates the length and the allocated bytes of the result.
+    pub async fn estimate(self) -> Result<(u64, u64), Error> {
+        let required = self.image.measure().await?["required"].as_u64().unwrap_or(0);
+        let size = match self.image.format {
+            ImageFormat::Qcow2 => required,
+            _ => self.image.info().await?["virtual-size"].as_u64().unwrap_or(0),
+        };
+        Ok((size, required.min(size)))
+    }
+
+    pub async fn run(mut self) -> Result<Source, Error> {
+        let target = temporary_file()?;
+        let path = descriptor_path(&target);
+        let format = if self.image.format == ImageFormat::Qcow2 { ImageFormat::Qcow2 } else { ImageFormat::Raw };
+        show_growth(&mut self.progress, "converting with qemu-img", &target, self.image.convert(format, &path)).await?;
+        self.chain.check_unchanged()?;
+        Ok(Arc::new(SourceFile::open(path.as_ref())?).into())
+    }
 }
 
 /// Writes a stream to a sparse file.

@@ -12,6 +12,9 @@ const VDI_AT: usize = 0x40;
 /// Starts the footer of a VHD, and the copy of the footer at the start of a dynamic VHD.
 pub const VHD_MAGIC: &[u8] = b"conectix";
 
+/// Starts the delta of a snapshot on VMFS 6.
+pub const SESPARSE_MAGIC: &[u8] = &0xcafe_babe_u64.to_le_bytes();
+
 /// A format that can be imported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ImageFormat {
@@ -75,6 +78,7 @@ pub fn known_image(head: &[u8]) -> Option<Known> {
         (0, b"QFI\xfb", Known::Image(ImageFormat::Qcow2)),
         (0, b"KDMV", Known::Image(ImageFormat::Vmdk)),
         (0, b"COWD", Known::Image(ImageFormat::Vmdk)),
+        (0, SESPARSE_MAGIC, Known::Image(ImageFormat::Vmdk)),
         (0, b"# Disk DescriptorFile", Known::Image(ImageFormat::Vmdk)),
         (0, b"vhdxfile", Known::Image(ImageFormat::Vhdx)),
         (0, VHD_MAGIC, Known::Image(ImageFormat::Vhd)),

@@ -19,7 +19,7 @@ mod vmdk;
 
 pub use checksum::Checksum;
 pub use compression::Compression;
-pub use conversion::convert;
+pub use conversion::Conversion;
 pub use input::Input;
 pub use input::InputOptions;
 pub use input::Location;

@@ -38,8 +38,17 @@ async fn output(arguments: &[&str]) -> std::io::Result<Output> {
 
 impl Node {
     pub async fn info(&self) -> Result<Value, Error> {
-        let printed = self.run(&["info", "--output=json"], &[], &[0]).await?;
-        serde_json::from_slice(&printed).map_err(|error| self.unreadable(&format!("qemu-img info: {error}")))
+        self.query(&["info", "--output=json"]).await
+    }
+
+    /// Measures the image as qcow2, which counts only its data. For raw, qemu-img would also count the holes.
+    pub async fn measure(&self) -> Result<Value, Error> {
+        self.query(&["measure", "--output=json", "-O", "qcow2"]).await
+    }
+
+    async fn query(&self, command: &[&str]) -> Result<Value, Error> {
+        let printed = self.run(command, &[], &[0]).await?;
+        serde_json::from_slice(&printed).map_err(|error| self.unreadable(&format!("qemu-img {}: {error}", command[0])))
     }
 
     /// Refuses a damaged image. A conversion would read the missing end of a truncated one as zeros.

@@ -2,15 +2,21 @@
 
 use super::Site;
 use super::read;
+use crate::cluster::dot_names;
+use crate::cluster::request_id;
 use crate::host::Need;
 use crate::host::ready;
 use crate::host::run;
 use crate::host::send;
 use crate::host::text;
+use crate::host::until;
 use crate::images::noise;
 use crate::images::noise_with_holes;
+use rustix::process::Resource;
+use rustix::process::Rlimit;
 use rustix::process::Signal;
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 
 const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("gzip")];
 
@@ -103,6 +109,94 @@ fn files_in_the_own_directory_are_read_only_with_permission() {
     let piped = site.start("-", "piped", &["--with-backing"], |command| _ = command.stdin(top)).finish();
     piped.refusal().says(2, "EXTERNAL_REFERENCE", &["no directory"]);
     site.assert_only_disks(4);
+}
+
+#[test]
+fn vhd_keeps_the_size_that_its_creator_means() {
+    if !ready("vhd_keeps_the_size_that_its_creator_means", TOOLS) {
+        return;
+    }
+    let site = Site::new("azure");
+    noise(site.files.path(), "raw", 1);
+    site.shell("qemu-img convert -f raw -O vpc -o subformat=fixed,force_size=on raw vhd");
+    let mut image = read(site.path("vhd"));
+    for (name, creator, bytes) in [("azure", b"wa\0\0", 1 << 20), ("pc", b"vpc ", 30 * 4 * 17 * 512)] {
+        let footer = &mut image[1 << 20..];
+        footer[28..32].copy_from_slice(creator);
+        // Cylinders, heads and sectors.
+        footer[56..60].copy_from_slice(&[0, 30, 4, 17]);
+        footer[64..68].fill(0);
+        let checksum = !footer.iter().map(|byte| u32::from(*byte)).sum::<u32>();
+        footer[64..68].copy_from_slice(&checksum.to_be_bytes());
+        std::fs::write(site.path("vhd"), &image).unwrap();
+        assert_eq!(site.import(&site.path("vhd"), name, &[]).result()["file_bytes"], bytes);
+        assert!(read(site.export(name)) == image[..bytes], "{name}");
+    }
+}
+
+#[test]
+fn vmdk_extents_are_imported_only_through_their_descriptor() {
+    if !ready("vmdk_extents_are_imported_only_through_their_descriptor", TOOLS) {
+        return;
+    }
+    let site = Site::new("extents");
+    let raw = noise(site.files.path(), "raw", 1);
+    site.shell(
+        r#"qemu-img convert -f raw -O vmdk -o subformat=twoGbMaxExtentSparse raw split.vmdk
+           cp split-s001.vmdk bare; dd if=/dev/zero of=bare bs=1 seek=28 count=16 conv=notrunc
+           printf COWD > delta; printf '\276\272\376\312' > sesparse; truncate -s 1M delta sesparse
+           echo '# Disk DescriptorFile' > many
+           for at in $(seq 0 16 2047); do echo "RW 16 FLAT \"raw\" $at"; done >> many"#,
+    );
+    for extent in ["split-s001.vmdk", "bare", "delta", "sesparse"] {
+        let refused = site.import(&site.path(extent), "lone", &["--with-backing"]).refusal();
+        assert!(refused.says(2, "EXTERNAL_REFERENCE", &[extent]).hint().contains("its descriptor"), "{refused:?}");
+    }
+    let limit = Rlimit { current: Some(64), ..rustix::process::getrlimit(Resource::Nofile) };
+    for descriptor in ["split.vmdk", "many"] {
+        let started = site.start(&site.path(descriptor), descriptor, &["--with-backing"], |command| {
+            // SAFETY: the closure makes one system call and does not allocate.
+            unsafe { command.pre_exec(move || Ok(rustix::process::setrlimit(Resource::Nofile, limit)?)) };
+        });
+        started.finish().result();
+        site.assert_holds(descriptor, &raw);
+    }
+}
+
+#[test]
+fn dry_run_and_ended_request_do_not_convert() {
+    if !ready("dry_run_and_ended_request_do_not_convert", TOOLS) {
+        return;
+    }
+    let site = Site::new("planned");
+    noise(site.files.path(), "raw", 1);
+    site.shell(
+        "truncate -s 64M raw; qemu-img convert -f raw -O vmdk raw whole; qemu-img create -f qcow2 -F raw -b raw top
+         qemu-img create -f vmdk -F vmdk -b whole child; gzip -k child",
+    );
+    let with = |image: &str, options: &[&str], variable: &str| {
+        site.start(&site.path(image), "a", options, |command| _ = command.env(variable, site.path("none"))).finish()
+    };
+    // A request that reserves space has a length, so it works at feature level 7.
+    for image in ["whole", "top"] {
+        let plan = with(image, &["--dry-run", "--with-backing"], "TMPDIR").result();
+        assert!((1 << 20..32 << 20).contains(&plan["reserved_bytes"].as_u64().unwrap()), "{plan}");
+    }
+    with("whole", &["--dry-run"], "PATH").refusal().says(5, "QEMU_IMG_MISSING", &[]);
+    for image in ["child", "child.gz"] {
+        site.import(&site.path(image), "a", &["--dry-run"]).refusal().says(2, "EXTERNAL_REFERENCE", &["whole"]);
+    }
+
+    let id = request_id(&site.sdm);
+    let options = ["--request-id", &id];
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    let started = site.start("-", "a", &options, |command| _ = command.stdin(reader));
+    writer.write_all(&[1; 2 << 20]).unwrap();
+    until("the worker writes", || dot_names(&site.directory).pop_first().ok_or_else(String::new));
+    send(started.pid(), Signal::INT);
+    started.finish().refusal().says(130, "INTERRUPTED", &["was aborted"]);
+    assert_eq!(with("whole", &options, "TMPDIR").refusal().reason(), "ABORTED");
+    site.assert_only_disks(0);
 }
 
 #[test]
