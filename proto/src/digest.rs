@@ -140,7 +140,8 @@ mod tests {
 
     #[test]
     fn documented_vectors_hold() {
-        let rows = include_str!("../../docs/digest.md").lines().filter(|line| line.starts_with("| `"));
+        let (_, specification) = include_str!("../../docs/digest.md").split_once("## Specification").unwrap();
+        let rows = specification.lines().filter(|line| line.starts_with("| `"));
         let mut count = 0;
         for row in rows {
             let cells: Vec<&str> = row.split('`').skip(1).step_by(2).collect();

@@ -13,12 +13,15 @@ mod host;
 use cluster::Cluster;
 use cluster::Shape;
 use cluster::text_of;
+use host::children_of;
 use host::run;
 use host::text;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
+use std::sync::mpsc::RecvTimeoutError;
+use std::time::Duration;
 use std::time::Instant;
 
 const MIB: u64 = 1 << 20;
@@ -89,6 +92,26 @@ impl Bench {
         self.sdm("gc run");
     }
 
+    /// The most MiB that an I/O process has resident while `work` runs.
+    fn peak_memory(&self, work: impl FnOnce()) -> u64 {
+        let workers = ["host-1", "host-2"].map(|worker| self.cluster.pid(worker));
+        let peak_kib = |pid| {
+            let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+            status.split("VmHWM:").nth(1)?.split_whitespace().next()?.parse::<u64>().ok()
+        };
+        let (running, ended) = std::sync::mpsc::channel::<()>();
+        let poller = std::thread::spawn(move || {
+            let mut peak = 0;
+            while ended.recv_timeout(Duration::from_millis(200)) == Err(RecvTimeoutError::Timeout) {
+                peak = workers.into_iter().flat_map(children_of).filter_map(peak_kib).fold(peak, u64::max);
+            }
+            peak
+        });
+        work();
+        drop(running);
+        poller.join().expect("the peak") >> 10
+    }
+
     /// Makes the disk `d`, from the raw file `image` or from its conversion to qcow2 with these options.
     fn make_disk(&self, image: Image, domain: &str, qcow2: Option<&[&str]>) {
         let (raw, converted) = (self.path("image"), self.path("image.qcow2"));
@@ -105,6 +128,7 @@ impl Bench {
     /// format and path, and the path to write.
     fn compare(&self, row: &str, target: f64, line: &str, undo: impl Fn(), peer: impl Fn(&str, &str, &str)) {
         let (mut ours, mut theirs, output) = (Vec::new(), Vec::new(), self.path("peer"));
+        let mut memory = 0;
         for _ in 0..number("SDM_BENCH_ROUNDS", 7) {
             let volume = self.sdm("disk show d")["volumes"][0].clone();
             theirs.push(time(|| {
@@ -112,11 +136,11 @@ impl Bench {
                 File::open(&output).and_then(|file| file.sync_all()).expect("a durable copy");
             }));
             std::fs::remove_file(&output).expect("the copy");
-            ours.push(time(|| drop(self.sdm(line))));
+            memory = memory.max(self.peak_memory(|| ours.push(time(|| drop(self.sdm(line))))));
             undo();
         }
         let ratio = median(ours.iter().zip(&theirs).map(|(own, peer)| own / peer).collect());
-        println!("| {row} | {:.2} s | {:.2} s | {ratio:.2} | {target} |", median(ours), median(theirs));
+        println!("| {row} | {:.2} s | {:.2} s | {ratio:.2} | {target} | {memory} MiB |", median(ours), median(theirs));
         self.delete("d");
     }
 
@@ -154,7 +178,7 @@ impl Bench {
         let clone = |round| time(|| drop(self.sdm(&format!("disk copy d clone{round}"))));
         let rounds = number("SDM_BENCH_ROUNDS", 7);
         let (seconds, used) = (median((0..rounds).map(clone).collect()), before.saturating_sub(free()) / rounds);
-        println!("| full clone on XFS | {seconds:.2} s, {} KiB used | | | under 1 s |", used >> 10);
+        println!("| full clone on XFS | {seconds:.2} s, {} KiB used | | | under 1 s | |", used >> 10);
         run("umount", &["--lazy", text(&mount)]);
     }
 }
@@ -189,7 +213,7 @@ fn main() {
     let compressible = Image { mask: 0x0F, ..half };
     // The largest file of ext4 is just under 16 TiB.
     let sparse = |bytes: u64| Image { bytes: bytes - MIB, run: MIB, step: bytes / 64, mask: 0xFF };
-    println!("| operation | sdm | peer | median ratio | target |\n|---|---|---|---|---|");
+    println!("| operation | sdm | peer | median ratio | target | memory |\n|---|---|---|---|---|---|");
     bench.copy("copy of 256 GiB with 64 MiB of data", 1.5, sparse(256 << 30), None, "raw");
     bench.copy("copy of 16 TiB with 64 MiB of data", 1.5, sparse(16 << 40), None, "raw");
     bench.copy("zstd qcow2 to raw", 0.6, compressible, Some(&["-W", "-c", "-o", "compression_type=zstd"]), "raw");

@@ -153,6 +153,8 @@ pub struct OutcomeView {
     pub trash_id: Option<String>,
     /// How long the disk can be restored; 0 if it cannot.
     pub kept_ms: u64,
+    /// The format of an exported image.
+    pub format: Option<String>,
 }
 
 /// Ticket for a byte stream.
@@ -249,6 +251,7 @@ impl From<v1::Outcome> for OutcomeView {
             digest: some(outcome.digest),
             trash_id: some(outcome.trash_id),
             kept_ms: outcome.kept_ms,
+            format: some(outcome.format),
             attachment: outcome.attachment.map(AttachmentView::token_text),
             worker_id: some(outcome.worker_id),
         }
