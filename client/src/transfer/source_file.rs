@@ -7,15 +7,17 @@ use crate::Error;
 use bytes::Bytes;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
-use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::runtime::BUFFER_BYTES;
+use sdm_proto::runtime::Buffer;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::fs::Metadata;
 use std::io;
 use std::os::fd::AsFd;
+use std::os::fd::AsRawFd;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
@@ -29,6 +31,8 @@ use std::sync::PoisonError;
 #[derive(Debug)]
 pub struct SourceFile {
     file: File,
+    /// The same file with O_DIRECT. Filling the page cache would double the CPU time of an import, and evict other data.
+    direct: Option<File>,
     path: PathBuf,
     size: u64,
     allocated_bytes: u64,
@@ -37,6 +41,11 @@ pub struct SourceFile {
     /// The states of the hash at recent offsets, so that a resumed upload need not read the file's start again.
     hashed: Mutex<VecDeque<LogicalHash>>,
 }
+
+/// Direct reads get no readahead from the kernel.
+const READS_AHEAD: usize = 3;
+
+const DIRECT_ALIGNMENT: usize = 4096;
 
 /// The data between two saved states of the hash, and their number. They cover several checkpoints of a worker.
 const SAVED_HASH_INTERVAL_BYTES: u64 = 16 << 20;
@@ -85,8 +94,11 @@ impl SourceFile {
             let message = format!("{} is empty: it contains no disk image", path.display());
             return Err(Error::local(Class::Invalid, Reason::EmptyFile, message));
         }
+        // A file without a name is the result of a conversion, which is still in the cache.
+        let direct = (metadata.nlink() > 0).then(|| reopen_direct(&file)).flatten();
         Ok(Self {
             file,
+            direct,
             path: path.to_owned(),
             size: metadata.len(),
             allocated_bytes: allocated_bytes(&metadata),
@@ -130,27 +142,22 @@ impl SourceFile {
         saved().retain(|hash| hash.position() <= start && hash.hashing() == hashing);
         let mut hash = saved().front().cloned().unwrap_or_else(|| LogicalHash::new(hashing));
         let (mut position, mut unsaved_bytes) = (hash.position(), 0);
-        while position < self.size {
-            let (data, hole) = self.next_extent(position)?;
-            if data > position && !take(Part::Hole(position, data - position)) {
-                return Ok(());
+        let is_complete = self.read_data(position, |offset, bytes| {
+            if offset > position && !take(Part::Hole(position, offset - position)) {
+                return Ok(false);
             }
-            position = data;
-            while position < hole {
-                let bytes = self.read_piece(position, hole)?;
-                hash.data(position, &bytes).map_err(defect)?;
-                let offset = position;
-                position += bytes.len() as u64;
-                unsaved_bytes += bytes.len() as u64;
-                if unsaved_bytes >= SAVED_HASH_INTERVAL_BYTES {
-                    unsaved_bytes = 0;
-                    saved().truncate(SAVED_HASHES_MAX - 1);
-                    saved().push_front(hash.clone());
-                }
-                if !take(Part::Data(offset, bytes)) {
-                    return Ok(());
-                }
+            hash.data(offset, &bytes).map_err(defect)?;
+            position = hash.position();
+            unsaved_bytes += bytes.len() as u64;
+            if unsaved_bytes >= SAVED_HASH_INTERVAL_BYTES {
+                unsaved_bytes = 0;
+                saved().truncate(SAVED_HASHES_MAX - 1);
+                saved().push_front(hash.clone());
             }
+            Ok(take(Part::Data(offset, bytes)))
+        })?;
+        if !is_complete || (position < self.size && !take(Part::Hole(position, self.size - position))) {
+            return Ok(());
         }
         hash.hole_until(self.size).map_err(defect)?;
         self.check_unchanged()?;
@@ -170,11 +177,37 @@ impl SourceFile {
         whole.ok_or_else(|| Error::local(Class::Internal, Reason::BadOrder, "the file was read without an end"))
     }
 
-    fn read_piece(&self, position: u64, end: u64) -> Result<Bytes, Error> {
-        let length = usize::try_from(end - position).unwrap_or(usize::MAX).min(limits::PIECE_BYTES);
-        let mut piece = vec![0; length];
-        match self.file.read_exact_at(&mut piece, position) {
-            Ok(()) => Ok(piece.into()),
+    /// Passes the data from `start` on to `take`, and reads ahead on other threads. Returns `false` if `take` does.
+    fn read_data(&self, start: u64, mut take: impl FnMut(u64, Bytes) -> Result<bool, Error>) -> Result<bool, Error> {
+        let (mut next, mut hole) = (start, start);
+        std::thread::scope(|scope| {
+            let mut reads = VecDeque::new();
+            loop {
+                while reads.len() < READS_AHEAD && next < self.size {
+                    if next == hole {
+                        (next, hole) = self.next_extent(next)?;
+                        continue;
+                    }
+                    let (offset, length) = (next, (hole - next).min(BUFFER_BYTES as u64 - next % BUFFER_BYTES as u64));
+                    reads.push_back((offset, scope.spawn(move || self.read_piece(offset, length as usize))));
+                    next += length;
+                }
+                let Some((offset, read)) = reads.pop_front() else { return Ok(true) };
+                if !take(offset, read.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)? {
+                    return Ok(false);
+                }
+            }
+        })
+    }
+
+    fn read_piece(&self, position: u64, length: usize) -> Result<Bytes, Error> {
+        let mut buffer = Buffer::take();
+        // The storage may refuse the alignment, so the page cache is the fallback for any failure.
+        let blocks = &mut buffer.bytes_mut()[..length.next_multiple_of(DIRECT_ALIGNMENT)];
+        let is_read =
+            self.direct.as_ref().is_some_and(|file| file.read_at(blocks, position).is_ok_and(|read| read >= length));
+        match if is_read { Ok(()) } else { self.file.read_exact_at(&mut blocks[..length], position) } {
+            Ok(()) => Ok(Bytes::from_owner(buffer).slice(..length)),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(self.changed("it became shorter")),
             Err(error) => Err(cannot_read(&self.path, &error)),
         }
@@ -222,6 +255,11 @@ impl AsFd for SourceFile {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
+}
+
+fn reopen_direct(file: &File) -> Option<File> {
+    let flags = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).ok()?;
+    File::options().read(true).custom_flags(flags).open(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()
 }
 
 pub(super) fn defect(error: super::OutOfOrder) -> Error {
@@ -372,7 +410,7 @@ mod tests {
     fn a_file_that_shrinks_while_it_is_read_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk");
-        std::fs::write(&path, vec![1; 2 * limits::PIECE_BYTES]).unwrap();
+        std::fs::write(&path, vec![1; 2 * READS_AHEAD * BUFFER_BYTES]).unwrap();
         let source = SourceFile::open(&path).unwrap();
         let writer = File::options().write(true).open(&path).unwrap();
         let result = source.read(Hashing::WithBlake3, |_| writer.set_len(100).is_ok());

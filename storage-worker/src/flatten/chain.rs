@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use sdm_proto::digest::BLOCK_BYTES;
+
 use crate::copy::CopyError;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
@@ -286,8 +288,11 @@ impl<F: DomainFile> LayerBytes<F> {
 
     /// Reads compressed clusters with one aligned call, which bypasses the page cache.
     pub fn read_compressed(&self, range: Range<u64>) -> Result<CompressedRun, FlattenError> {
-        let start = range.start - range.start % DIRECT_ALIGNMENT as u64;
-        let end = range.end.next_multiple_of(DIRECT_ALIGNMENT as u64).min(self.file_bytes);
+        // Whole blocks can be verified without another read.
+        let alignment =
+            if range.end - range.start >= BLOCK_BYTES as u64 { BLOCK_BYTES } else { DIRECT_ALIGNMENT } as u64;
+        let start = range.start - range.start % alignment;
+        let end = range.end.next_multiple_of(alignment).min(self.file_bytes);
         let length = usize::try_from(end.saturating_sub(start)).unwrap_or(0);
         let mut memory = vec![0; length + DIRECT_ALIGNMENT];
         let skew = memory.as_ptr().align_offset(DIRECT_ALIGNMENT).min(DIRECT_ALIGNMENT);
@@ -330,4 +335,13 @@ pub(super) struct CompressedRun {
     start: u64,
     memory: Vec<u8>,
     skew: usize,
+}
+
+impl CompressedRun {
+    /// The whole blocks of the digest that the run holds, with their offsets.
+    pub fn blocks(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        let first = self.start.next_multiple_of(BLOCK_BYTES as u64);
+        let bytes = self.memory.get(self.skew + (first - self.start) as usize..).unwrap_or_default();
+        (first..).step_by(BLOCK_BYTES).zip(bytes.chunks_exact(BLOCK_BYTES))
+    }
 }

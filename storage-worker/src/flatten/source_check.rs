@@ -1,7 +1,8 @@
 //! Verifies the digests of the source layers in the pass that flattens them.
 //!
-//! A grain that is stored verbatim is a block of its layer's file, and is hashed for the target anyway. Only the rest of
-//! the file is read here: its tables, compressed and hidden clusters, and clusters that are stored out of guest order.
+//! A grain that is stored verbatim is a block of its layer's file, and is hashed for the target anyway. Compressed clusters
+//! are hashed where they are read. Only the rest of the file is read here: its tables, hidden clusters, and clusters that
+//! are stored out of guest order.
 
 use std::sync::Arc;
 
@@ -66,12 +67,15 @@ impl<'p, F: DomainFile> SourceCheck<'p, F> {
     /// Takes the units in guest order.
     pub async fn add(&mut self, read: &UnitRead) -> Result<(), FlattenError> {
         self.progress.0 = read.plan.start;
-        for (number, hash) in read.blocks.iter().enumerate() {
-            let Some((layer, offset)) = read.origin_of(number) else { continue };
+        let verbatim = |(number, hash)| read.origin_of(number).map(|(layer, offset)| (layer, offset, hash));
+        let mut stored: Vec<_> = read.blocks.into_iter().enumerate().filter_map(verbatim).collect();
+        stored.extend(&read.compressed_blocks);
+        stored.sort_unstable();
+        for (layer, offset, hash) in stored {
             if offset.is_multiple_of(BLOCK_BYTES as u64)
                 && let Some((position, tree)) = self.advance(layer, offset).await?
             {
-                tree.add(offset / BLOCK_BYTES as u64, *hash);
+                tree.add(offset / BLOCK_BYTES as u64, hash);
                 *position += BLOCK_BYTES as u64;
             }
         }

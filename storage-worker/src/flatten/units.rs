@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use sdm_proto::digest::NodeHash;
+use sdm_proto::digest::hash_block;
 use sdm_proto::runtime::Buffer;
 
 use crate::copy::BlockHashes;
@@ -21,6 +23,12 @@ use super::plan::GRAIN_BYTES;
 use super::plan::Grain;
 use super::plan::UnitPlan;
 
+/// `qemu-img convert -W` writes up to this many clusters in any order.
+const REORDERED_CLUSTERS_MAX: u64 = 16;
+
+/// A block of a layer's file: the layer, the offset and the hash.
+pub(super) type StoredBlock = (usize, u64, Option<NodeHash>);
+
 /// A range of a unit that is stored verbatim in a layer's file, and so can be reflinked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Origin {
@@ -36,6 +44,8 @@ pub(super) struct UnitRead {
     pub buffer: Buffer,
     /// The hash of each grain.
     pub blocks: BlockHashes,
+    /// The blocks that were read for their compressed clusters, if their layer is verified.
+    pub compressed_blocks: Vec<StoredBlock>,
 }
 
 impl UnitRead {
@@ -92,6 +102,7 @@ pub(super) fn read_unit<F: DomainFile>(
     let mut filled = 0;
     // The last run of compressed clusters that was read, and the number of the first read after it.
     let (mut run, mut run_end) = (CompressedRun::default(), 0);
+    let mut compressed_blocks = Vec::new();
     for (number, (range, piece)) in plan.reads.iter().enumerate() {
         bytes.get_mut(filled..range.start).unwrap_or_default().fill(0);
         filled = range.end;
@@ -102,6 +113,10 @@ pub(super) fn read_unit<F: DomainFile>(
                 if number >= run_end {
                     let (span, count) = compressed_span(layer, host, plan.reads.get(number..).unwrap_or_default());
                     (run, run_end) = (layer_of(layers, layer)?.read_compressed(span)?, number + count);
+                    if layer_of(layers, layer)?.digest.is_some() {
+                        compressed_blocks
+                            .extend(run.blocks().map(|(offset, block)| (layer, offset, hash_block(block))));
+                    }
                 }
                 layer_of(layers, layer)?.decompress(part, &run, host..host + stored, within)?;
             }
@@ -115,22 +130,23 @@ pub(super) fn read_unit<F: DomainFile>(
             *grain = if zeros == Zeros::Zero { Grain::Zero } else { Grain::Unallocated };
         }
     }
-    Ok(UnitRead { plan, buffer, blocks })
+    Ok(UnitRead { plan, buffer, blocks, compressed_blocks })
 }
 
-/// The bytes from `start` on that hold the first reads, which are adjacent compressed clusters of `layer`, and the
-/// number of those reads.
+/// The bytes that hold the first reads, which are nearby compressed clusters of `layer`, and the number of those reads.
 fn compressed_span(layer: usize, start: u64, reads: &[(Range<usize>, Piece)]) -> (Range<u64>, usize) {
-    let (mut end, mut count) = (start, 0);
+    let (mut span, mut total, mut count) = (start..start, 0, 0);
     for (_, piece) in reads {
         let Piece::Compressed { layer: same, host, stored, .. } = *piece else { break };
-        if same != layer || !(start..=end + DIRECT_ALIGNMENT as u64).contains(&host) || end - start >= UNIT_BYTES as u64
-        {
+        let wider = span.start.min(host)..span.end.max(host + stored);
+        total += stored;
+        let most = (total + REORDERED_CLUSTERS_MAX * stored).min(2 * UNIT_BYTES as u64);
+        if same != layer || (count > 0 && wider.end - wider.start > most) {
             break;
         }
-        (end, count) = (end.max(host + stored), count + 1);
+        (span, count) = (wider, count + 1);
     }
-    (start..end, count)
+    (span, count)
 }
 
 fn layer_of<F>(layers: &Arc<Vec<LayerBytes<F>>>, number: usize) -> Result<&LayerBytes<F>, FlattenError> {

@@ -32,6 +32,9 @@ const THIS_PROGRAM: &str = "/proc/self/exe";
 
 const SUBCOMMAND: &str = "io-process";
 
+/// A socket that holds a whole piece saves its reader and its writer many wakeups.
+const SOCKET_BYTES: usize = crate::order::PIECE_BYTES_MAX;
+
 struct Started {
     process: std::process::Child,
     socket: UnixStream,
@@ -95,6 +98,10 @@ fn discard(started: Started) {
 
 fn spawn(program: &PathBuf, arguments: &[OsString], lock: &ChildrenLock) -> io::Result<Started> {
     let (ours, theirs) = UnixStream::pair()?;
+    for socket in [&ours, &theirs] {
+        // The kernel may grant less, which costs only speed.
+        let _ = rustix::net::sockopt::set_socket_send_buffer_size(socket, SOCKET_BYTES);
+    }
     let mut command = Command::new(program);
     command
         .arg0("sdm")
