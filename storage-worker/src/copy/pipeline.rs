@@ -58,10 +58,11 @@ impl<R: Send + 'static> Pipeline<R> {
         Self { jobs: Some(sender), results: VecDeque::new(), threads, stopped, depth }
     }
 
-    /// A pipeline for jobs that may decompress: it has a thread per core, unless `threads` is 1.
+    /// A pipeline for jobs that may decompress: it adds a thread per core to those that wait for I/O, unless
+    /// `threads` is 1.
     pub fn on_all_cores(threads: usize) -> Self {
-        let cores = || std::thread::available_parallelism().map_or(1, usize::from).min(CPU_THREADS_MAX);
-        Self::new(if threads > 1 { threads.max(cores()) } else { threads })
+        let cores = || std::thread::available_parallelism().map_or(1, usize::from);
+        Self::new(if threads > 1 { (threads + cores()).min(CPU_THREADS_MAX) } else { threads })
     }
 
     pub fn is_full(&self) -> bool {

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::OnceLock;
 
+use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use sdm_proto::runtime::Buffer;
@@ -205,10 +206,11 @@ async fn open(
     }
 }
 
-struct UnitBuffer {
-    buffer: Buffer,
-    /// The ranges of the buffer that hold data. The rest is stale until `hash_and_write` zeroes it.
-    data: Vec<Range<usize>>,
+enum UnitBuffer {
+    /// One piece that is the whole unit, in memory that is aligned for O_DIRECT.
+    Whole(Bytes),
+    /// `data` lists the ranges of the buffer that hold data. The rest is stale until `hash_and_write` zeroes it.
+    Parts { buffer: Buffer, data: Vec<Range<usize>> },
 }
 
 struct UnitWriter<'p, T> {
@@ -306,24 +308,29 @@ impl<T: DomainFile> UnitWriter<'_, T> {
         self.checkpoints.take(self.target.as_ref(), self.hasher.prefix(offset, self.data_bytes))
     }
 
-    async fn data(&mut self, offset: u64, piece: &[u8]) -> Result<(), CopyError> {
+    async fn data(&mut self, offset: u64, piece: &Bytes) -> Result<(), CopyError> {
         self.end_of(offset, piece.len() as u64)?;
         if piece.len() > PIECE_BYTES_MAX {
             return Err(CopyError::Stream(format!("a piece of {} bytes is too large", piece.len())));
         }
-        let (mut at, mut rest) = (offset, piece);
+        let (mut at, mut rest) = (offset, piece.as_ref());
         while !rest.is_empty() {
             let index = at / UNIT_BYTES as u64;
             self.advance_to(index).await?;
             let start = usize::try_from(at % UNIT_BYTES as u64).unwrap_or(0);
             let (part, after) = rest.split_at(rest.len().min(UNIT_BYTES - start));
-            let filling = self.filling.get_or_insert_with(|| UnitBuffer { buffer: Buffer::take(), data: Vec::new() });
-            if let Some(room) = filling.buffer.bytes_mut().get_mut(start..start + part.len()) {
-                room.copy_from_slice(part);
-            }
-            match filling.data.last_mut() {
-                Some(last) if last.end == start => last.end += part.len(),
-                _ => filling.data.push(start..start + part.len()),
+            if part.len() == UNIT_BYTES && part.as_ptr().addr().is_multiple_of(DIRECT_ALIGNMENT) {
+                self.filling = Some(UnitBuffer::Whole(piece.clone()));
+            } else if let UnitBuffer::Parts { buffer, data } =
+                self.filling.get_or_insert_with(|| UnitBuffer::Parts { buffer: Buffer::take(), data: Vec::new() })
+            {
+                if let Some(room) = buffer.bytes_mut().get_mut(start..start + part.len()) {
+                    room.copy_from_slice(part);
+                }
+                match data.last_mut() {
+                    Some(last) if last.end == start => last.end += part.len(),
+                    _ => data.push(start..start + part.len()),
+                }
             }
             at += part.len() as u64;
             rest = after;
@@ -396,14 +403,20 @@ fn hash_and_write<T: DomainFile>(
 ) -> Result<UnitHashes, UnitFailed> {
     let start = index * UNIT_BYTES as u64;
     let length = usize::try_from(hashing.file_bytes.saturating_sub(start)).unwrap_or(UNIT_BYTES).min(UNIT_BYTES);
-    let Some(UnitBuffer { mut buffer, data }) = filling else { return Ok(hashing.unit(index, &[])) };
-    let mut filled = 0;
-    for run in &data {
-        buffer.bytes_mut().get_mut(filled..run.start).unwrap_or_default().fill(0);
-        filled = run.end;
-    }
-    buffer.bytes_mut().get_mut(filled..).unwrap_or_default().fill(0);
-    let unit = buffer.bytes().get(..length).unwrap_or_default();
+    let (bytes, data) = match filling {
+        None => return Ok(hashing.unit(index, &[])),
+        Some(UnitBuffer::Whole(bytes)) => (bytes, std::iter::once(0..UNIT_BYTES).collect()),
+        Some(UnitBuffer::Parts { mut buffer, data }) => {
+            let mut filled = 0;
+            for run in &data {
+                buffer.bytes_mut().get_mut(filled..run.start).unwrap_or_default().fill(0);
+                filled = run.end;
+            }
+            buffer.bytes_mut().get_mut(filled..).unwrap_or_default().fill(0);
+            (Bytes::from_owner(buffer), data)
+        }
+    };
+    let unit = bytes.get(..length).unwrap_or_default();
     for run in aligned(&data, length).into_iter().flat_map(|run| nonzero_runs(unit, run)) {
         let offset = start + run.start as u64;
         target.write_at(unit.get(run).unwrap_or_default(), offset).map_err(UnitFailed::Write)?;

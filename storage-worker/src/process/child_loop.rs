@@ -147,7 +147,7 @@ where
         }
     });
     let mut orders = BTreeMap::<OrderId, Running>::new();
-    while let Some((header, payload)) = frame::read::<_, ToChild>(&mut reader).await? {
+    while let Some((header, payload)) = frame::read_aligning::<_, ToChild>(&mut reader, true).await? {
         match header {
             ToChild::Order { id, order, pace } => {
                 orders.retain(|_, order| !order.task.is_finished());

@@ -14,6 +14,8 @@ use crate::order::ResumePoint;
 use bytes::Buf;
 use bytes::Bytes;
 use bytes::BytesMut;
+use sdm_proto::runtime::BUFFER_BYTES;
+use sdm_proto::runtime::Buffer;
 use serde::Deserialize;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -186,6 +188,16 @@ where
     R: AsyncRead + Unpin,
     H: DeserializeOwned,
 {
+    read_aligning(reader, false).await
+}
+
+/// Like [`read`]. With `aligns`, a payload of a whole buffer is ready for direct I/O, at the price of memory that stays
+/// in the process's pool.
+pub(super) async fn read_aligning<R, H>(reader: &mut R, aligns: bool) -> io::Result<Option<(H, Bytes)>>
+where
+    R: AsyncRead + Unpin,
+    H: DeserializeOwned,
+{
     let header_bytes = match reader.read_u32_le().await {
         Ok(bytes) => bytes as usize,
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
@@ -195,6 +207,11 @@ where
     checked(header_bytes, payload_bytes)?;
     let header = exactly(reader, header_bytes).await?;
     let header = rmp_serde::from_slice(&header).map_err(|error| broken(format!("a frame cannot be read: {error}")))?;
+    if aligns && payload_bytes == BUFFER_BYTES {
+        let mut buffer = Buffer::take();
+        reader.read_exact(buffer.bytes_mut()).await?;
+        return Ok(Some((header, Bytes::from_owner(buffer))));
+    }
     Ok(Some((header, exactly(reader, payload_bytes).await?)))
 }
 

@@ -23,7 +23,6 @@ use crate::transfer::ProgressRow;
 use crate::transfer::Purpose;
 use crate::transfer::Reader;
 use crate::transfer::Sender;
-use crate::transfer::split;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -368,10 +367,8 @@ async fn forward_pieces(
     let mut pieces = running.take_pieces();
     let carrying = async {
         while let Some(piece) = pieces.recv().await {
-            for piece in split(piece) {
-                if to.send(Ok(piece)).await.is_err() {
-                    return DownloadEnd::ReaderLeft;
-                }
+            if to.send(Ok(piece)).await.is_err() {
+                return DownloadEnd::ReaderLeft;
             }
         }
         // The order's end comes after its last piece.

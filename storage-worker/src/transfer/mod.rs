@@ -18,7 +18,6 @@ mod tickets;
 mod transfer_service;
 
 pub(crate) use inspection::Inspector;
-pub(crate) use pieces::split;
 pub(crate) use progress::ProgressBoard;
 pub(crate) use progress::ProgressRow;
 pub(crate) use pull::PullClient;

@@ -6,7 +6,6 @@ use crate::order::FileHash;
 use crate::order::Mark;
 use crate::order::PIECE_BYTES_MAX;
 use crate::order::Piece;
-use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -65,38 +64,10 @@ pub(super) fn on_wire(piece: Piece) -> OnWire {
     }
 }
 
-/// Splits data into pieces of the preferred stream size. Other pieces are unchanged.
-pub(crate) fn split(piece: Piece) -> impl Iterator<Item = Piece> {
-    let mut rest = Some(piece);
-    std::iter::from_fn(move || match rest.take()? {
-        Piece::Data { offset, mut bytes } if bytes.len() > limits::PIECE_BYTES => {
-            let first = bytes.split_to(limits::PIECE_BYTES);
-            rest = Some(Piece::Data { offset: offset + first.len() as u64, bytes });
-            Some(Piece::Data { offset, bytes: first })
-        }
-        piece => Some(piece),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use bytes::Bytes;
-
-    #[test]
-    fn splitting_preserves_data_and_offsets() {
-        let bytes: Vec<u8> = (0..limits::PIECE_BYTES * 2 + 5).map(|n| (n % 251) as u8).collect();
-        let mut expected = 4096;
-        let mut joined = Vec::new();
-        for piece in split(Piece::Data { offset: 4096, bytes: Bytes::from(bytes.clone()) }) {
-            let Piece::Data { offset, bytes } = piece else { panic!("data becomes data") };
-            assert_eq!(offset, expected);
-            assert!(!bytes.is_empty() && bytes.len() <= limits::PIECE_BYTES);
-            expected += bytes.len() as u64;
-            joined.extend_from_slice(&bytes);
-        }
-        assert_eq!(joined, bytes);
-    }
 
     #[test]
     fn invalid_piece_message_is_refused() {
