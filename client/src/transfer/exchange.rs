@@ -78,7 +78,16 @@ pub async fn import(
     let counters = Arc::new(Counters { done: 0.into(), total: source.size().into() });
     let start = |transfer: v1::Transfer| {
         let (link, source, counters) = (cluster.worker(&transfer.address), source.clone(), Arc::clone(&counters));
-        async move { upload(link?, transfer, source, hashing, counters).await }
+        async move {
+            let token = transfer.token.clone();
+            match upload(link?, transfer, source.clone(), hashing, counters).await {
+                // No restart is reported, because the next stream only returns the source's error.
+                Err(StreamError::Broken(_)) if matches!(source.exhausted(&token), Some(Err(_))) => {
+                    Err(StreamError::NotReady)
+                }
+                result => result,
+            }
+        }
     };
     run(cluster, txn, &counters, start, observe).await
 }
@@ -206,7 +215,7 @@ where
 async fn abandon(cluster: &Cluster, mut error: Error, id: &str) -> Error {
     let aborted = try_abort(cluster, id, &error.refusal.reason).await;
     let next = if aborted {
-        format!("transaction {id} was aborted: repeat the command without --request-id or with a new one")
+        format!("transaction {id} was aborted, so its request id cannot be used again")
     } else {
         format!(
             "if transaction {id} is still open, it aborts within a minute unless it is resumed; to abort it now: sdm \

@@ -51,7 +51,14 @@ impl TargetPath {
         match std::fs::symlink_metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(cannot_write(path, &error)),
-            Ok(_) if !overwrite => return Err(exists(path, OVERWRITE)),
+            Ok(metadata) if !overwrite => {
+                let mut error = exists(path, OVERWRITE);
+                if !metadata.is_file() {
+                    let hint = "it is not a regular file: specify the name of a file, or - to write to a pipe";
+                    error.refusal.hint = hint.to_owned().into();
+                }
+                return Err(error);
+            }
             Ok(metadata) if metadata.is_file() => require_unused(path)?,
             Ok(_) => {
                 let message = format!("{} cannot be overwritten: it is not a regular file", path.display());

@@ -130,6 +130,9 @@ fn unusable_files_are_refused_before_any_request() {
     let export = |file: &std::path::Path| no_cluster().refused(&["disk", "export", "x", text(file)]);
     export(&empty).says(4, "FILE_EXISTS", &[text(&empty)]);
     export(&scratch.join("no-folder/file")).says(3, "FOLDER_NOT_FOUND", &["no-folder"]);
+    for file in [&dir, &fifo] {
+        assert!(export(file).says(4, "FILE_EXISTS", &[text(file)]).hint().contains("the name of a file"));
+    }
     let onto_dir = no_cluster().refused(&["disk", "export", "x", text(&dir), "--overwrite"]);
     onto_dir.states(2, "NOT_A_FILE", &[text(&dir)]);
 }

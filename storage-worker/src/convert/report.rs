@@ -136,7 +136,7 @@ fn refused_by_storage(refusal: order::Refusal) -> Answer {
 
 pub(crate) fn refusal_by_storage(refusal: order::Refusal) -> Refusal {
     let mut own = Refusal::new(class(refusal.code), refusal.code, refusal.message).hint(refusal.hint);
-    if let Some(missing) = refusal.missing_bytes {
+    if let Some(missing) = refusal.missing_bytes.filter(|missing| *missing > 0) {
         own = own.blocker("space", "missing", format!("{missing} bytes remained to be written"));
     }
     own

@@ -59,13 +59,20 @@ impl Report for VerifyResult {
         let findings: String = self.findings.iter().map(FindingView::text).collect();
         let verified = self.volumes.iter().filter(|volume| volume.status == "verified").count();
         let differences = match self.findings.len() {
+            0 if verified == 0 => "no data was verified".to_owned(),
+            0 if verified < self.volumes.len() => "no differences in the verified volumes".to_owned(),
             0 => "no differences".to_owned(),
             count => plural(count as u64, "difference"),
+        };
+        let hint = if self.volumes.iter().any(|volume| volume.status == "no_checksum") {
+            "to record a checksum while no guest writes the volume, run: sdm volume accept VOLUME --reason TEXT\n"
+        } else {
+            ""
         };
         let Self { disk, worker, .. } = self;
         let volumes = plural(self.volumes.len() as u64, "volume");
         format!(
-            "{}{findings}disk {disk}: {verified} of {volumes} verified by worker {worker}: {differences}\n",
+            "{}{findings}disk {disk}: {verified} of {volumes} verified by worker {worker}: {differences}\n{hint}",
             table.render()
         )
     }

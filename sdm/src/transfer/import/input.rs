@@ -6,11 +6,13 @@ use super::ImageFormat;
 use super::blocking;
 use super::io_error;
 use super::known_image::HEAD_BYTES;
+use super::known_image::HTML_PAGE;
 use super::known_image::Known;
 use super::known_image::VHD_MAGIC;
 use super::known_image::known_image;
 use super::local_file::LocalFile;
 use super::reader_of;
+use super::url::Announced;
 use super::url::Url;
 use crate::output::Printer;
 use rustix::fs::FileType;
@@ -93,16 +95,16 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// Reads the bytes as published, and returns their length if it is known.
-    fn published(&self) -> Result<(Reader, Option<u64>), Error> {
-        let (reader, size) = match (&self.file, &self.location) {
-            (Some(file), _) => (file.reader(), Some(file.size)),
+    /// Reads the bytes as published.
+    fn published(&self) -> Result<(Reader, Announced), Error> {
+        let (reader, announced) = match (&self.file, &self.location) {
+            (Some(file), _) => (file.reader(), Announced { size: Some(file.size), ..Announced::default() }),
             (None, Location::Url(url)) => url.get()?,
-            (None, _) => (standard_input(&self.options)?, None),
+            (None, _) => (standard_input(&self.options)?, Announced::default()),
         };
         match &self.options.checksum {
-            Some(checksum) => Ok((checksum.verify(&self.name, reader), size)),
-            None => Ok((reader, size)),
+            Some(checksum) => Ok((checksum.verify(&self.name, reader), announced)),
+            None => Ok((reader, announced)),
         }
     }
 
@@ -145,8 +147,8 @@ impl Origin {
         Ok([".vhd", ".vhd.gz", ".vhd.xz", ".vhd.zst"].iter().any(|end| name.ends_with(end)))
     }
 
-    /// Returns the format to import. Warns if the content contradicts `--format raw`.
-    fn format(&self, head: &[u8], compression: Option<Compression>) -> Result<ImageFormat, Error> {
+    /// Returns the format to import. Warns if the content contradicts `--format`.
+    fn format(&self, head: &[u8], compression: Option<Compression>, is_html: bool) -> Result<ImageFormat, Error> {
         let name = &self.name;
         let known = match (Compression::of(head), known_image(head)) {
             (Some(_), _) if compression.is_some() => Some(Known::Other("a file that was compressed twice")),
@@ -157,15 +159,28 @@ impl Origin {
                 None
             }
             (None, None) if self.is_fixed_vhd(compression)? => Some(Known::Image(ImageFormat::Vhd)),
+            (None, None) if is_html && compression.is_none() && self.options.format.is_none() => {
+                Some(Known::Other(HTML_PAGE))
+            }
             (None, known) => known,
         };
         let (seen, hint) = match (self.options.format, known) {
             (format, None) => return Ok(format.unwrap_or(ImageFormat::Raw)),
+            (Some(format), Some(Known::Image(found))) if format != ImageFormat::Raw && format != found => {
+                let what = format!("{name} looks like a {found} file, but --format is {}", format.word());
+                self.options.printer.warn(&what, "omit --format; with --format raw, a guest could not use the disk");
+                return Ok(format);
+            }
             (Some(format), _) if format != ImageFormat::Raw => return Ok(format),
             (None, Some(Known::Image(format))) => return Ok(format),
             (None, Some(Known::Other(what))) => {
                 let message = format!("{name} looks like {what}, which sdm cannot import");
-                let hint = "extract or convert the disk image first; if this is raw guest data, add --format raw";
+                let step = if what == HTML_PAGE {
+                    "check the URL of the image"
+                } else {
+                    "extract or convert the disk image first"
+                };
+                let hint = format!("{step}; if this is raw guest data, add --format raw");
                 return Err(Refusal::new(Class::Invalid, Reason::ImageUnsupported, message).hint(hint).into());
             }
             (_, Some(Known::Image(format))) => (
@@ -236,14 +251,22 @@ impl Input {
             _ => None,
         };
         let origin = Origin { name: location.name(), options, file, location };
-        let (published, size) = origin.published()?;
+        let (published, announced) = origin.published()?;
         let (head, published) = origin.peek(published)?;
         // A raw disk may start with any bytes, so `--format raw` alone keeps them.
         let keeps_bytes = origin.options.format == Some(ImageFormat::Raw) && !origin.options.decompress;
         let compression = Compression::of(&head).filter(|_| !keeps_bytes);
         let (head, reader) = origin.peek(origin.content(published, compression)?)?;
-        let format = origin.format(&head, compression)?;
-        let size = size.filter(|_| compression.is_none());
+        let format = origin.format(&head, compression, announced.is_html)?;
+        let is_unchecked = format == ImageFormat::Raw && compression.is_none() && origin.options.checksum.is_none();
+        if announced.is_unframed && is_unchecked {
+            let what = format!(
+                "the server sends {} without a length, so a truncated download cannot be detected",
+                origin.name
+            );
+            origin.options.printer.warn(&what, "to verify the download, import it with --checksum sha256:HEX");
+        }
+        let size = announced.size.filter(|_| compression.is_none());
         // Without the option, the cluster judges the sizes that are known in advance.
         if origin.options.max_size.is_some() {
             let declared = qcow2::virtual_bytes_in(&head).filter(|_| format == ImageFormat::Qcow2);

@@ -15,6 +15,9 @@ pub const VHD_MAGIC: &[u8] = b"conectix";
 /// Starts the delta of a snapshot on VMFS 6.
 pub const SESPARSE_MAGIC: &[u8] = &0xcafe_babe_u64.to_le_bytes();
 
+/// What a server often sends instead of an image.
+pub const HTML_PAGE: &str = "an HTML page";
+
 /// A format that can be imported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ImageFormat {
@@ -90,12 +93,11 @@ pub fn known_image(head: &[u8]) -> Option<Known> {
         (0, b"7z\xbc\xaf\x27\x1c", Known::Other("a 7z archive")),
         (4, b"1AY&SY", Known::Other("a bzip2 file")),
         (0, b"\x04\x22\x4d\x18", Known::Other("an lz4 file")),
-        (0, b"<!DOCTYPE html", Known::Other("an HTML page")),
-        (0, b"<!doctype html", Known::Other("an HTML page")),
-        (0, b"<html", Known::Other("an HTML page")),
     ];
     let has = |at: usize, mark: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(mark));
-    MARKS.iter().find(|(at, mark, _)| has(*at, mark)).map(|(_, _, known)| *known)
+    let text = head.strip_prefix(b"\xef\xbb\xbf").unwrap_or(head).trim_ascii_start().to_ascii_lowercase();
+    let page = (text.starts_with(b"<!doctype html") || text.starts_with(b"<html")).then_some(Known::Other(HTML_PAGE));
+    MARKS.iter().find(|(at, mark, _)| has(*at, mark)).map(|(_, _, known)| *known).or(page)
 }
 
 #[cfg(test)]
@@ -109,6 +111,7 @@ mod tests {
         assert_eq!(known_image(&vdi), Some(Known::Image(ImageFormat::Vdi)));
         assert_eq!(known_image(b"QFI\xfb\0\0\0\x03"), Some(Known::Image(ImageFormat::Qcow2)));
         assert_eq!(known_image(b"LUKS\xba\xbe"), Some(Known::Luks));
+        assert_eq!(known_image(b"\xef\xbb\xbf\n<!DOCTYPE HTML>"), Some(Known::Other(HTML_PAGE)));
         for head in [&[][..], b"QFI", &[0; HEAD_BYTES], b"\xeb\x63\x90", b" QFI\xfb"] {
             assert_eq!(known_image(head), None);
         }

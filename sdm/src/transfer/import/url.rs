@@ -35,6 +35,15 @@ pub struct Url {
     silence_max: Duration,
 }
 
+/// What is known about a source before its content is read.
+#[derive(Default)]
+pub struct Announced {
+    pub size: Option<u64>,
+    pub is_html: bool,
+    /// The response has neither a length nor chunks, so a broken connection looks like its end.
+    pub is_unframed: bool,
+}
+
 impl Url {
     /// Returns `None` if `text` does not start with a scheme.
     pub fn parse(text: &str) -> Option<Result<Self, Refusal>> {
@@ -60,8 +69,8 @@ impl Url {
         Ok(Self { shown, uri, authorization: user.map(basic_authorization), silence_max: SILENCE_MAX })
     }
 
-    /// Starts the download, and returns its length if the server states it. Blocks.
-    pub fn get(&self) -> Result<(Reader, Option<u64>), Error> {
+    /// Starts the download, and returns what the headers say about it. Blocks.
+    pub fn get(&self) -> Result<(Reader, Announced), Error> {
         self.refuse_socks(&self.uri)?;
         let response = self.request(&[]).map_err(|error| self.failed(Class::Aborted, &self.cause(error)))?;
         self.refuse_socks(response.get_uri())?;
@@ -78,8 +87,13 @@ impl Url {
             header(&response, name).filter(|value| !value.starts_with("W/")).map(|value| (name, value.to_owned()))
         });
         let size = response.body().content_length();
+        let has = |name: &str, word: &str| {
+            header(&response, name).is_some_and(|value| value.to_ascii_lowercase().contains(word))
+        };
+        let is_unframed = size.is_none() && !has("transfer-encoding", "chunked");
+        let announced = Announced { size, is_html: has("content-type", "text/html"), is_unframed };
         let body = response.into_body().into_reader();
-        Ok((Box::new(Download { url: self.clone(), body, validator, size, done: 0 }), size))
+        Ok((Box::new(Download { url: self.clone(), body, validator, size, done: 0 }), announced))
     }
 
     /// ureq is built without SOCKS, and would connect directly.
@@ -184,8 +198,8 @@ impl Download {
     }
 
     fn ended(&self, cause: &str) -> io::Error {
-        let total = self.size.map(|size| format!(" of {size}")).unwrap_or_default();
-        io_error(self.url.failed(Class::Aborted, &format!("it ended after {}{total} bytes: {cause}", self.done)))
+        let total = self.size.map(|size| format!(" of {size} bytes")).unwrap_or_default();
+        io_error(self.url.failed(Class::Aborted, &format!("it ended after {} bytes{total}: {cause}", self.done)))
     }
 }
 

@@ -39,6 +39,10 @@ fn download_follows_redirects_and_keeps_its_secrets() {
             "/cut?token=secret" => cut(response("200 OK", &bytes)),
             "/cut-chunked?token=secret" => cut(chunked(&bytes)),
             "/page?token=secret" => response("200 OK", b"<html>log in</html>"),
+            "/typed?token=secret" => response("200 OK\r\ncontent-type: text/html; charset=utf-8", b"<p>log in"),
+            "/unframed?token=secret" => {
+                [b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n".as_slice(), bytes.as_slice()].concat()
+            }
             _ => response("404 Not Found", b""),
         };
         _ = out.write_all(&answer);
@@ -48,17 +52,21 @@ fn download_follows_redirects_and_keeps_its_secrets() {
         assert!(!finished.stdout.contains("secret") && !finished.stderr.contains("secret"), "{finished:?}");
         finished
     };
-    for path in ["moved", "chunked"] {
-        assert_eq!(import(path).result()["file_blake3"], blake3::hash(&read(&file)).to_string());
+    for path in ["moved", "chunked", "unframed"] {
+        let finished = import(path);
+        assert_eq!(finished.stderr.contains("--checksum"), path == "unframed", "{finished:?}");
+        assert_eq!(finished.result()["file_blake3"], blake3::hash(&read(&file)).to_string());
         site.assert_holds(path, &file);
     }
     for path in ["cut", "cut-chunked"] {
         import(path).refusal().says(8, "DOWNLOAD_FAILED", &[&format!("http://{server}/{path}"), "ended after"]);
     }
     import("none").refusal().says(3, "DOWNLOAD_FAILED", &["404"]);
-    import("page").refusal().says(2, "IMAGE_UNSUPPORTED", &["HTML"]);
+    for path in ["page", "typed"] {
+        assert!(import(path).refusal().says(2, "IMAGE_UNSUPPORTED", &["HTML"]).hint().contains("check the URL"));
+    }
     site.import(&format!("http://{server}/whole"), "denied", &[]).refusal().says(6, "DOWNLOAD_FAILED", &["401"]);
-    site.assert_only_disks(2);
+    site.assert_only_disks(3);
 }
 
 #[test]
