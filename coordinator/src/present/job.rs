@@ -21,11 +21,12 @@ pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, mut progress: Option<v1:
         // The worker's average changes only with progress.
         progress.bytes_per_second = 0;
     }
+    let inherited_bytes = work.and_then(|work| work.checkpoint.as_ref()).map_or(0, |earlier| earlier.durable_bytes);
     let (total_bytes, checkpoint_bytes) = match &txn.phase {
         Phase::Committed(outcome) => (outcome.bytes, outcome.bytes),
         _ => (
             row.map(|row| row.total_bytes).or(progress.as_ref().map(|live| live.total_bytes)).unwrap_or(0),
-            attempt.map_or(0, |attempt| attempt.checkpoint_bytes),
+            attempt.map_or(0, |attempt| attempt.checkpoint_bytes).max(inherited_bytes),
         ),
     };
     v1::Job {

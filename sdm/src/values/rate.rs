@@ -17,7 +17,12 @@ pub fn parse_rate(option: &str, text: &str) -> Result<u64, Refusal> {
         return Ok(0);
     }
     let rate = rate_of(&lower).ok_or_else(|| bad("is not a rate".to_owned()))?;
-    if rate > 0.0 && rate < Rate::MIN.0 as f64 {
+    if rate == 0.0 {
+        return Err(
+            bad("could mean stopped or unlimited".to_owned()).hint("use \"none\" for no limit, or: sdm job pause JOB")
+        );
+    }
+    if rate < Rate::MIN.0 as f64 {
         return Err(bad(format!("is below the lowest limit, {}", Rate::MIN)));
     }
     Ok(rate.round() as u64)
@@ -42,7 +47,7 @@ mod tests {
     #[test]
     fn rates_are_read_as_people_type_them() {
         let binary = ["50M", "50m", "50MiB/s", "50Mi", "50 MiB/s", "50M/s", "51200k", "52428800", "52428800B/s"];
-        let others = [("1g", 1 << 30), ("1.5G", 3 << 29), ("100MB/s", 100_000_000), ("none", 0), ("Off", 0), ("0", 0)];
+        let others = [("1g", 1 << 30), ("1.5G", 3 << 29), ("100MB/s", 100_000_000), ("none", 0), ("Off", 0)];
         for (text, rate) in binary.map(|text| (text, 50 << 20)).into_iter().chain(others) {
             assert_eq!(parse_rate("RATE", text), Ok(rate), "{text:?}");
         }
@@ -51,7 +56,9 @@ mod tests {
 
     #[test]
     fn bits_and_missing_units_are_refused() {
-        for text in ["", "M", "50", "0.1", "-5M", "50Mbit", "50Mbps", "50M/h", "1e9", "1.2.3M", "99999999999T", "5é"] {
+        for text in
+            ["", "0", "M", "50", "0.1", "-5M", "50Mbit", "50Mbps", "50M/h", "1e9", "1.2.3M", "99999999999T", "5é"]
+        {
             assert_eq!(parse_rate("RATE", text).expect_err(text).reason, "BAD_RATE", "{text:?}");
         }
     }

@@ -136,13 +136,18 @@ impl JobView {
     pub fn next_command(&self) -> String {
         match self.state.as_str() {
             "paused" => format!("sdm job resume {}", self.id),
+            "waiting for sender" => {
+                format!("if its command has ended, repeat it with --request-id {}", self.transaction_id)
+            }
             "committed" | "aborted" | "refused" => format!("sdm txn show {}", self.transaction_id),
             _ => format!("sdm job watch {}", self.id),
         }
     }
 
-    fn done_bytes(&self) -> u64 {
-        self.progress.as_ref().map_or(self.checkpoint_bytes, |progress| progress.done_bytes)
+    /// The bytes done and in total. The worker and the cluster may count holes differently, so they are never mixed.
+    fn amounts(&self) -> (u64, u64) {
+        let live = self.progress.as_ref().filter(|progress| progress.done_bytes > 0);
+        live.map_or((self.checkpoint_bytes, self.total_bytes), |live| (live.done_bytes, live.total_bytes))
     }
 
     fn rate_text(&self) -> String {
@@ -171,12 +176,14 @@ impl Row for JobView {
                 throttle.allowed_bytes_per_second.or(throttle.limit_bytes_per_second).map(|rate| Rate(rate).to_string())
             }
         });
+        let (done, total) = self.amounts();
+        let if_known = |text: String| if total > 0 { text } else { "-".to_owned() };
         vec![
             self.id.clone(),
             self.state.clone(),
-            bytes_text(self.done_bytes()),
-            bytes_text(self.total_bytes),
-            percent_text(self.done_bytes(), self.total_bytes),
+            bytes_text(done),
+            if_known(bytes_text(total)),
+            if_known(percent_text(done, total)),
             self.rate_text(),
             or_dash(&limit.unwrap_or_default()),
             self.attempt.to_string(),
@@ -189,14 +196,14 @@ impl Row for JobView {
 
 impl Fields for JobView {
     fn fields(&self) -> Vec<(&'static str, String)> {
-        let (done, total) = (self.done_bytes(), self.total_bytes);
+        let (done, total) = self.amounts();
         let progress = format!("{} of {}   {}", bytes_text(done), bytes_text(total), percent_text(done, total));
         vec![
             ("job", self.id.clone()),
             ("summary", format!("{}   ({})", self.summary, self.kind)),
             ("txn", self.transaction_id.clone()),
             ("state", self.state_text()),
-            ("progress", if total > 0 { progress } else { "-".to_owned() }),
+            ("progress", if total > 0 { progress } else { bytes_text(done) }),
             ("durable", bytes_text(self.checkpoint_bytes)),
             ("rate", self.rate_text()),
             ("own limit", limit_text(self.throttle.as_ref().and_then(|throttle| throttle.limit_bytes_per_second))),

@@ -74,7 +74,8 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         if !resumed.volumes().all(is_planned) || !attempt.take_over(resumed).await? {
             return Err(not_resumed("the files of the earlier attempt are gone"));
         }
-        journal.report(last, resumed.offset(), Some(resumed.partial.clone()));
+        let durable_bytes = resumed.partial.as_ref().map_or(0, |(_, prefix)| prefix.durable_bytes());
+        journal.report(last, durable_bytes, Some(resumed.partial.clone()));
         Ok(journal)
     }
 
@@ -120,8 +121,12 @@ impl<'j, D: DomainDriver> Journal<'j, D> {
         let template = copied.filter(|_| is_template);
         move |prefix| {
             let is_clean = |file| FileImage::new(file).is_ok_and(|image| Header::read(&image).is_ok());
-            let offset = prefix.offset;
-            self.report(spec.volume, offset, template.is_none_or(is_clean).then_some(Some((spec.volume, prefix))));
+            let durable_bytes = prefix.durable_bytes();
+            self.report(
+                spec.volume,
+                durable_bytes,
+                template.is_none_or(is_clean).then_some(Some((spec.volume, prefix))),
+            );
         }
     }
 

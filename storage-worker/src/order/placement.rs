@@ -88,7 +88,7 @@ pub struct BuildPlacement {
     pub placement: NewPlacement,
     pub source: Source,
     /// The checkpoint of an earlier attempt on this host whose processes have exited. A stream continues from there.
-    /// An import that starts anew may have a point without volumes, which gives the stamp of its file.
+    /// An import that starts from the beginning may have a point without volumes, which gives the stamp of its file.
     pub resume: Option<ResumePoint>,
 }
 

@@ -25,11 +25,11 @@ pub struct Progress {
     pub total_bytes: u64,
 }
 
-/// Reports that a volume is durable up to an offset.
+/// Reports that a volume is durable up to a point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     pub volume: Uuid,
-    /// All bytes below this offset were written and fdatasynced on the descriptor that wrote them.
+    /// How much of it was written and fdatasynced on the descriptor that wrote them.
     pub durable_bytes: u64,
     /// Set if a later attempt can resume from here.
     pub resume: Option<ResumePoint>,

@@ -42,6 +42,13 @@ pub struct Prefix {
     pub(crate) clusters: Vec<u16>,
 }
 
+impl Prefix {
+    /// The progress as the cluster counts it: with holes for a byte copy, and without for a flatten.
+    pub(crate) fn durable_bytes(&self) -> u64 {
+        if self.sources.is_empty() { self.offset } else { self.data_bytes }
+    }
+}
+
 /// A complete BLAKE3 subtree: its level, its index within the level, and its hash.
 pub(crate) type Subtree = ((u32, u64), blake3::hazmat::ChainingValue);
 

@@ -25,6 +25,10 @@ impl Row {
         self.shown.done_bytes = state.done_bytes;
         self.shown.total_bytes = self.shown.total_bytes.max(state.total_bytes);
         self.shown.checkpoint_bytes = state.durable_bytes();
+        // A resumed copy is about to skip to its checkpoint, which is no speed.
+        if state.done_bytes < self.shown.checkpoint_bytes {
+            return;
+        }
         let Some((at_ms, bytes)) = self.measured.filter(|(_, bytes)| *bytes <= state.done_bytes) else {
             self.measured = Some((now_ms, state.done_bytes));
             return;

@@ -87,6 +87,7 @@ pub struct Checkpoint {
     /// Only this worker, on this machine, can prove that the attempt no longer writes.
     pub worker: WorkerId,
     pub machine_id: String,
+    pub durable_bytes: u64,
     /// Only workers read it.
     pub resume_point: Vec<u8>,
     /// When it was reported, on the cluster's clock.

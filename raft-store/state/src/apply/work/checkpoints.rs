@@ -38,6 +38,7 @@ impl State {
             token: attempt.token,
             worker: attempt.worker,
             machine_id: worker.identity.machine_id.clone(),
+            durable_bytes: attempt.checkpoint_bytes,
             resume_point: resume_point.to_vec(),
             taken_ms: self.meta.clock_ms,
             awaited_until_ms: 0,

@@ -191,8 +191,9 @@ impl State {
             // The source of a pull reports only failures. The pulling worker reports the rest.
             _ if serves_source => {}
             Report::Checkpoint { durable_bytes, resume_point } => {
+                let attempt = Attempt { checkpoint_bytes: *durable_bytes, ..attempt };
                 self.record_checkpoint(owner, &attempt, resume_point);
-                self.put_attempt(owner, Attempt { checkpoint_bytes: *durable_bytes, ..attempt });
+                self.put_attempt(owner, attempt);
             }
             Report::Peer { connected } => self.peer_changed(owner, attempt, *connected),
             Report::Done { volumes, bytes } => self.attempt_done(turn, owner, &attempt, volumes, *bytes),
