@@ -144,6 +144,8 @@ fn cut_command(from: &str) -> &str {
             '.' | ':' if from.get(at + 1..).is_none_or(|next| next.is_empty() || next.starts_with([' ', '\n'])) => {
                 end = at
             }
+            // Before an option, a dash is an argument: standard input or output.
+            ' ' if from.get(at..).is_some_and(|rest| rest.starts_with(" - --")) => continue,
             ' ' if [" or ", " and ", " - ", " -> "]
                 .iter()
                 .any(|word| from.get(at..).is_some_and(|f| f.starts_with(word))) =>

@@ -3,7 +3,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use sdm_proto::digest::BLOCK_BYTES;
+use sdm_proto::runtime::BUFFER_BYTES;
+use sdm_proto::runtime::Buffer;
 
 use crate::copy::CopyError;
 use crate::driver::DIRECT_ALIGNMENT;
@@ -294,11 +297,18 @@ impl<F: DomainFile> LayerBytes<F> {
         let start = range.start - range.start % alignment;
         let end = range.end.next_multiple_of(alignment).min(self.file_bytes);
         let length = usize::try_from(end.saturating_sub(start)).unwrap_or(0);
-        let mut memory = vec![0; length + DIRECT_ALIGNMENT];
-        let skew = memory.as_ptr().align_offset(DIRECT_ALIGNMENT).min(DIRECT_ALIGNMENT);
-        memory.truncate(skew + length);
-        self.read(memory.get_mut(skew..).unwrap_or_default(), start)?;
-        Ok(CompressedRun { start, memory, skew })
+        // Memory from the allocator would stay with each thread. Only clusters of 1 MiB or more need it.
+        let bytes = if length <= BUFFER_BYTES {
+            let mut buffer = Buffer::take();
+            self.read(buffer.bytes_mut().get_mut(..length).unwrap_or_default(), start)?;
+            Bytes::from_owner(buffer).slice(..length)
+        } else {
+            let mut memory = vec![0; length + DIRECT_ALIGNMENT];
+            let skew = memory.as_ptr().align_offset(DIRECT_ALIGNMENT).min(DIRECT_ALIGNMENT);
+            self.read(memory.get_mut(skew..skew + length).unwrap_or_default(), start)?;
+            Bytes::from(memory).slice(skew..skew + length)
+        };
+        Ok(CompressedRun { start, bytes })
     }
 
     /// Fills `buffer` from the compressed cluster at `host`, starting `within` bytes into the cluster.
@@ -309,10 +319,8 @@ impl<F: DomainFile> LayerBytes<F> {
         host: Range<u64>,
         within: u64,
     ) -> Result<(), FlattenError> {
-        let place = |offset: u64| {
-            usize::try_from(offset.saturating_sub(run.start)).unwrap_or(usize::MAX).saturating_add(run.skew)
-        };
-        let stored = run.memory.get(place(host.start)..place(host.end).min(run.memory.len())).unwrap_or_default();
+        let place = |offset: u64| usize::try_from(offset.saturating_sub(run.start)).unwrap_or(usize::MAX);
+        let stored = run.bytes.get(place(host.start)..place(host.end).min(run.bytes.len())).unwrap_or_default();
         let is_valid = if buffer.len() == self.cluster_bytes {
             qcow2::decompress(self.compression, stored, buffer)
         } else {
@@ -331,17 +339,16 @@ impl<F: DomainFile> LayerBytes<F> {
 /// Bytes of a layer's file that hold compressed clusters.
 #[derive(Debug, Default)]
 pub(super) struct CompressedRun {
-    /// The offset in the file of `memory[skew]`.
+    /// The offset in the file of the first byte.
     start: u64,
-    memory: Vec<u8>,
-    skew: usize,
+    bytes: Bytes,
 }
 
 impl CompressedRun {
     /// The whole blocks of the digest that the run holds, with their offsets.
     pub fn blocks(&self) -> impl Iterator<Item = (u64, &[u8])> {
         let first = self.start.next_multiple_of(BLOCK_BYTES as u64);
-        let bytes = self.memory.get(self.skew + (first - self.start) as usize..).unwrap_or_default();
+        let bytes = self.bytes.get((first - self.start) as usize..).unwrap_or_default();
         (first..).step_by(BLOCK_BYTES).zip(bytes.chunks_exact(BLOCK_BYTES))
     }
 }

@@ -26,6 +26,9 @@ use super::plan::UnitPlan;
 /// `qemu-img convert -W` writes up to this many clusters in any order.
 const REORDERED_CLUSTERS_MAX: u64 = 16;
 
+/// The most that one read of compressed clusters covers. Rounded to blocks, it fits a buffer.
+const SPAN_BYTES_MAX: u64 = (UNIT_BYTES - 2 * GRAIN_BYTES) as u64;
+
 /// A block of a layer's file: the layer, the offset and the hash.
 pub(super) type StoredBlock = (usize, u64, Option<NodeHash>);
 
@@ -140,7 +143,7 @@ fn compressed_span(layer: usize, start: u64, reads: &[(Range<usize>, Piece)]) ->
         let Piece::Compressed { layer: same, host, stored, .. } = *piece else { break };
         let wider = span.start.min(host)..span.end.max(host + stored);
         total += stored;
-        let most = (total + REORDERED_CLUSTERS_MAX * stored).min(2 * UNIT_BYTES as u64);
+        let most = (total + REORDERED_CLUSTERS_MAX * stored).min(SPAN_BYTES_MAX);
         if same != layer || (count > 0 && wider.end - wider.start > most) {
             break;
         }
