@@ -17,9 +17,6 @@ use super::CopyError;
 /// The most jobs that wait for a thread. Each job in flight holds a buffer.
 const QUEUED_MAX: usize = 4;
 
-/// The most threads that decompress, which keeps a job within 128 MiB.
-const CPU_THREADS_MAX: usize = 24;
-
 type Job = Box<dyn FnOnce() + Send>;
 
 /// Dropping the pipeline waits for running jobs and discards queued ones, so no thread touches the files afterwards.
@@ -56,13 +53,6 @@ impl<R: Send + 'static> Pipeline<R> {
             })
             .collect();
         Self { jobs: Some(sender), results: VecDeque::new(), threads, stopped, depth }
-    }
-
-    /// A pipeline for jobs that may decompress: it adds a thread per core to those that wait for I/O, unless
-    /// `threads` is 1.
-    pub fn on_all_cores(threads: usize) -> Self {
-        let cores = || std::thread::available_parallelism().map_or(1, usize::from);
-        Self::new(if threads > 1 { (threads + cores()).min(CPU_THREADS_MAX) } else { threads })
     }
 
     pub fn is_full(&self) -> bool {

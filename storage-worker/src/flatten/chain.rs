@@ -52,7 +52,7 @@ pub(super) struct LayerBytes<F> {
     /// The digest that the flatten verifies.
     pub digest: Option<FileHash>,
     compression: Compression,
-    cluster_bytes: usize,
+    pub cluster_bytes: usize,
 }
 
 /// Where a layer's bytes are.

@@ -18,7 +18,6 @@ use crate::copy::BlockHashes;
 use crate::copy::CopyError;
 use crate::copy::Hashing;
 use crate::copy::PieceStream;
-use crate::copy::Pipeline;
 use crate::copy::ReadUnit;
 use crate::copy::Sent;
 use crate::copy::UNIT_BYTES;
@@ -37,6 +36,7 @@ use super::plan::Planner;
 use super::sender::runs_of;
 use super::source_check::SourceCheck;
 use super::units::Zeros;
+use super::units::read_pipeline;
 use super::units::read_unit;
 
 const CLUSTER_BYTES: u64 = GRAIN_BYTES as u64;
@@ -85,7 +85,7 @@ pub async fn send_as_qcow2<F: DomainFile>(
     file.append(&layout.header(CLUSTER_BYTES, table_offset, refcounts.table_clusters(), None)).await?;
     file.append_table(&layout.l1()).await?;
     let mut sources = SourceCheck::new(layers.clone(), virtual_bytes, threads, ports);
-    let mut reading = Pipeline::new(threads);
+    let mut reading = read_pipeline(&layers, threads);
     for (index, maps) in &allocation {
         file.append_table(&l2_table(&mut layout, *index, maps, file.position + CLUSTER_BYTES)).await?;
         let mut units = units_of(*index, maps);

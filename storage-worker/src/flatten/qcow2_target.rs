@@ -25,6 +25,7 @@ use super::source_check::SourceCheck;
 use super::stream::Stream;
 use super::units::UnitRead;
 use super::units::Zeros;
+use super::units::read_pipeline;
 use super::units::read_unit;
 
 /// Writes what the flattened layers hold to `target` as an image over `backing`. The file is new and empty, or holds
@@ -50,7 +51,7 @@ pub async fn flatten_to_qcow2<F: DomainFile>(
     let mut sources = SourceCheck::resume(layers.clone(), virtual_bytes, threads, ports)?;
     let stream = Stream::new(target.clone(), &chain, threads);
     let mut planner = Planner::new(chain, virtual_bytes).starting_at(ports.done.map_or(0, |done| done.offset));
-    let mut reading: Pipeline<Result<UnitRead, FlattenError>> = Pipeline::on_all_cores(threads);
+    let mut reading: Pipeline<Result<UnitRead, FlattenError>> = read_pipeline(&layers, threads);
     let mut image = Image::new(stream, virtual_bytes, ports.done).await?;
     let mut checkpoints = Checkpoints::new(ports, image.stream.position());
     let mut is_planned = false;

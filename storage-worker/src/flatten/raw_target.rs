@@ -7,7 +7,6 @@ use crate::copy::CopyError;
 use crate::copy::CopyPorts;
 use crate::copy::FileHasher;
 use crate::copy::Hashing;
-use crate::copy::Pipeline;
 use crate::driver::DomainFile;
 
 use super::Chain;
@@ -23,6 +22,7 @@ use super::stream::write_run;
 use super::units::Origin;
 use super::units::UnitRead;
 use super::units::Zeros;
+use super::units::read_pipeline;
 use super::units::read_unit;
 
 /// Writes the guest data of all layers to `target`, which is new and empty or holds the prefix `ports.done`.
@@ -47,7 +47,7 @@ pub async fn flatten_to_raw<F: DomainFile>(
     let mut hasher = FileHasher::resume(hashing, &done)?;
     let mut planner = Planner::new(chain, bytes).starting_at(done.offset);
     let (mut checkpoints, mut data_bytes) = (Checkpoints::new(ports, done.data_bytes), done.data_bytes);
-    let mut pipeline = Pipeline::on_all_cores(threads);
+    let mut pipeline = read_pipeline(&layers, threads);
     loop {
         while !pipeline.is_full() {
             if ports.cancel.is_set() {

@@ -9,7 +9,6 @@ use crate::copy::BlockHashes;
 use crate::copy::CopyError;
 use crate::copy::Hashing;
 use crate::copy::PieceStream;
-use crate::copy::Pipeline;
 use crate::copy::ReadUnit;
 use crate::copy::Sent;
 use crate::driver::DomainFile;
@@ -23,6 +22,7 @@ use super::plan::GRAIN_BYTES;
 use super::plan::Planner;
 use super::source_check::SourceCheck;
 use super::units::Zeros;
+use super::units::read_pipeline;
 use super::units::read_unit;
 
 /// Sends what a guest sees through all layers, as the file of this ordinal, through a bounded channel.
@@ -42,7 +42,7 @@ pub async fn send_flattened<F: DomainFile>(
     let (bytes, layers) = (chain.virtual_bytes(), chain.bytes());
     let hashing = Hashing::of_file(bytes, chain.blake3);
     let mut sources = SourceCheck::new(layers.clone(), bytes, threads, ports);
-    let (mut planner, mut pipeline) = (Planner::new(chain, bytes), Pipeline::on_all_cores(threads));
+    let (mut planner, mut pipeline) = (Planner::new(chain, bytes), read_pipeline(&layers, threads));
     let mut stream = PieceStream::open(outgoing, ports.cancel, ordinal, hashing, !hashing.blake3).await?;
     loop {
         while !pipeline.is_full() {

@@ -9,6 +9,7 @@ use sdm_proto::runtime::Buffer;
 
 use crate::copy::BlockHashes;
 use crate::copy::Hashing;
+use crate::copy::Pipeline;
 use crate::copy::UNIT_BYTES;
 use crate::copy::UnitHashes;
 use crate::copy::hash_blocks;
@@ -92,6 +93,14 @@ pub(super) enum Zeros {
     /// Without a backing file, unallocated grains read as zeros.
     Unallocated,
     Zero,
+}
+
+/// The pipeline for `read_unit`. It adds a thread per core to those that wait for I/O, unless `threads` is 1.
+pub(super) fn read_pipeline<F, R: Send + 'static>(layers: &[LayerBytes<F>], threads: usize) -> Pipeline<R> {
+    // These limits keep a job within 128 MiB. A thread takes about 2 MiB, and three times that with large clusters.
+    let most = if layers.iter().any(|layer| layer.cluster_bytes > UNIT_BYTES / 4) { 10 } else { 24 };
+    let cores = || std::thread::available_parallelism().map_or(1, usize::from);
+    Pipeline::new(if threads > 1 { (threads + cores()).min(most) } else { threads })
 }
 
 /// Reads a unit. Runs on any thread.
