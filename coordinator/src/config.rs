@@ -32,8 +32,10 @@ pub enum Start {
 pub struct MemberConfig {
     /// The member's name, unique in the cluster.
     pub name: Name,
-    /// The `host:port` to listen on. The member opens no other port.
+    /// The `host:port` of the gRPC port.
     pub listen: String,
+    /// The `host:port` of the HTTP listener, if there is one.
+    pub http_listen: Option<String>,
     /// The `host:port` that peers connect to. Defaults to the bound address.
     pub advertise: Option<String>,
     pub data_dir: PathBuf,
@@ -62,6 +64,7 @@ impl MemberConfig {
         Self {
             name,
             listen: listen.into(),
+            http_listen: None,
             advertise: None,
             data_dir: data_dir.into(),
             start,

@@ -48,6 +48,9 @@ pub enum MemberError {
     /// The port cannot be opened.
     #[error("cannot listen on {address}: {source}")]
     Listen { address: String, source: io::Error },
+    /// The HTTP listener cannot start.
+    #[error("{0}")]
+    Http(Refusal),
     /// The server stopped unexpectedly.
     #[error("the member's gRPC server stopped: {0}")]
     Serve(String),
@@ -83,7 +86,7 @@ impl MemberError {
     #[must_use]
     pub fn refusal(&self) -> Refusal {
         let (class, reason, hint) = match self {
-            Self::Refused(refusal) => return refusal.clone(),
+            Self::Refused(refusal) | Self::Http(refusal) => return refusal.clone(),
             Self::Folder(OpenDataDirError::InUse { .. }) => (Class::Precondition, Reason::FolderInUse, ""),
             Self::Folder(OpenDataDirError::Foreign { .. }) => (Class::Precondition, Reason::FolderNotEmpty, ""),
             Self::Folder(OpenDataDirError::Log { source, .. }) if source.kind() == io::ErrorKind::InvalidData => {

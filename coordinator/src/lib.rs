@@ -23,6 +23,7 @@
 //! - `gateway`: the streams to workers.
 //! - `services`: the gRPC services.
 //! - `server`: routes, readiness, peer checks and health.
+//! - `http`: the HTTP routes, for health probes, metrics and the status page.
 //! - `lifecycle`: bootstrap, join, startup and shutdown.
 
 #![forbid(unsafe_code)]
@@ -32,6 +33,7 @@ mod config;
 pub mod consensus;
 mod error;
 mod gateway;
+mod http;
 mod lifecycle;
 mod membership;
 mod present;

@@ -345,6 +345,8 @@ pub enum Reason {
     HostAmbiguous,
     /// The disk is attached to several hosts, so the request must name one.
     HostNeeded,
+    /// `--http-listen` is not a loopback address, so TLS is required.
+    HttpNeedsTls,
     /// The data directory contains a member's data but no identity file.
     IdentityGone,
     /// The member's identity file is unreadable, corrupt or of an unsupported version.

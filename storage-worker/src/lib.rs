@@ -9,6 +9,7 @@
 //! - [`data_dir`], [`process`], `gateway`: the worker's data directory; I/O processes; the connection to a member.
 //! - `convert`: wire assignments to orders, and outcomes to wire reports.
 //! - `transfer`: byte streams and the worker's gRPC port.
+//! - `http`: the HTTP routes, for health probes and metrics.
 //! - `supervisor`: reconciles assigned work with running work.
 
 mod convert;
@@ -19,6 +20,7 @@ pub mod driver;
 pub mod execute;
 pub mod flatten;
 mod gateway;
+mod http;
 pub mod merge;
 pub mod order;
 pub mod process;

@@ -142,6 +142,7 @@ fn worker_config(options: Options) -> Result<WorkerConfig> {
     Ok(WorkerConfig {
         name: options.name,
         listen: options.listen,
+        http_listen: None,
         advertise: None,
         data_dir: options.data_dir,
         coordinators: options.coordinators,

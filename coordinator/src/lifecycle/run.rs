@@ -11,6 +11,7 @@ use crate::consensus::identity_check;
 use crate::consensus::identity_check::LocalIdentity;
 use crate::consensus::peers::Peers;
 use crate::error::MemberError;
+use crate::http;
 use crate::lifecycle::bootstrap;
 use crate::lifecycle::join;
 use crate::lifecycle::setup_marker::SetupMarker;
@@ -25,6 +26,7 @@ use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
 use sdm_proto::net;
 use sdm_proto::net::Incoming;
+use sdm_proto::net::http::HttpListener;
 use sdm_raft_store::Identity;
 use sdm_raft_store::IdentityFile;
 use sdm_raft_store::MemberDisk;
@@ -63,12 +65,14 @@ fn run_boxed<'a>(
     ready: Box<dyn FnOnce(Core) + 'a>,
 ) -> LocalBoxFuture<'a, Result<(), MemberError>> {
     Box::pin(async move {
+        // First, so that health probes get an answer while a large log loads.
+        let http = listen_http(&config).await?;
         let disk = match &config.disk {
             Some(disk) => disk.clone(),
             None => MemberDisk::open(&config.data_dir).await?,
         };
         let closed = disk.closed();
-        let outcome = run_on(config, disk, shutdown, ready).await;
+        let outcome = run_on(config, disk, http, shutdown, ready).await;
         wait_released(closed).await;
         tracing::debug!("released the data directory");
         outcome
@@ -85,6 +89,7 @@ async fn wait_released(closed: Closed) {
 async fn run_on(
     config: MemberConfig,
     disk: MemberDisk,
+    http: Option<HttpListener>,
     shutdown: impl Future<Output = ()>,
     ready: impl FnOnce(Core),
 ) -> Result<(), MemberError> {
@@ -102,7 +107,8 @@ async fn run_on(
     let closing = CancellationToken::new();
     let serving = serve(gate.clone(), incoming, closing.clone());
 
-    let mut life = Member { config, disk, setup_marker, address, health, gate, closing: closing.clone(), tasks: None };
+    let mut life =
+        Member { config, disk, setup_marker, address, health, gate, http, closing: closing.clone(), tasks: None };
     let mut serving = std::pin::pin!(serving);
     let outcome = tokio::select! {
         outcome = life.live(known, pending, ready) => outcome,
@@ -198,6 +204,11 @@ async fn listen(config: &MemberConfig) -> Result<(String, Incoming), MemberError
     listening.map_err(|source| MemberError::Listen { address: config.listen.clone(), source })
 }
 
+async fn listen_http(config: &MemberConfig) -> Result<Option<HttpListener>, MemberError> {
+    let Some(address) = &config.http_listen else { return Ok(None) };
+    HttpListener::start(&*config.transport, address, http::startup_router()).await.map(Some).map_err(MemberError::Http)
+}
+
 /// The address that peers connect to.
 fn reachable_at(config: &MemberConfig, bound: &str) -> Result<String, MemberError> {
     let address = config.advertise.clone().unwrap_or_else(|| bound.to_owned());
@@ -219,6 +230,7 @@ struct Member {
     address: String,
     health: HealthReporter,
     gate: ReadinessGate,
+    http: Option<HttpListener>,
     closing: CancellationToken,
     tasks: Option<Tasks>,
 }
@@ -260,6 +272,9 @@ impl Member {
         let core = tasks.core.clone();
         self.gate.allow_raft(!is_restart);
         self.gate.open(Stage::Joining, server::all(&core, &self.health));
+        if let Some(listener) = &self.http {
+            listener.set_routes(http::router(&core, &self.gate));
+        }
 
         let activation = Activation { core: core.clone(), gate: self.gate.clone(), start_counter, is_restart };
         let via = match &self.config.start {

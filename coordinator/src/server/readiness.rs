@@ -68,6 +68,11 @@ impl ReadinessGate {
         self.raft.store(may, Ordering::Release);
     }
 
+    /// Whether the public API is enabled.
+    pub fn is_open(&self) -> bool {
+        self.inside.read().unwrap_or_else(PoisonError::into_inner).0 == Stage::Open
+    }
+
     pub fn admit(&self, stage: Stage) {
         self.inside.write().unwrap_or_else(PoisonError::into_inner).0 = stage;
     }

@@ -3,9 +3,11 @@
 //! - `transport`: the `Transport` trait and its TCP implementation.
 //! - `listener`: limits on accepted TCP connections.
 //! - `channel`: gRPC channels and servers with the shared settings.
+//! - `http`: the HTTP listener.
 //! - `simulated`: an in-memory network for tests.
 
 mod channel;
+pub mod http;
 mod listener;
 mod simulated;
 mod transport;

@@ -23,9 +23,12 @@ pub struct CoordinatorCommand {
     /// Name of this member
     #[arg(long)]
     name: String,
-    /// HOST:PORT to listen on; the member opens no other port
+    /// HOST:PORT to listen on for clients, workers and other members
     #[arg(long, value_name = "ADDR")]
     listen: String,
+    /// HOST:PORT for the status page, metrics and health probes; requires TLS unless it is a loopback address [default: off]
+    #[arg(long, value_name = "ADDR")]
+    http_listen: Option<String>,
     /// Data directory for the Raft log and snapshots; created if missing
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
@@ -56,9 +59,11 @@ impl CoordinatorCommand {
             None if self.bootstrap => Start::Bootstrap,
             None => Start::Resume,
         };
+        let http_listen =
+            self.http_listen.as_deref().map(|address| parse_address("--http-listen", address)).transpose()?;
         let name = parse_name("--name", &self.name)?;
         let config = MemberConfig::new(name, listen, self.data_dir.clone(), start);
-        Ok(MemberConfig { advertise, stay_learner: self.learner, secret, ..config })
+        Ok(MemberConfig { http_listen, advertise, stay_learner: self.learner, secret, ..config })
     }
 
     pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {

@@ -15,6 +15,7 @@ use crate::gateway::Gateway;
 use crate::gateway::GatewayError;
 use crate::gateway::GatewaySettings;
 use crate::gateway::Outbox;
+use crate::http;
 use crate::process::IoProcesses;
 use crate::transfer::Inspector;
 use crate::transfer::ProgressBoard;
@@ -28,6 +29,7 @@ use sdm_proto::auth::PeerIdentity;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::net::Incoming;
 use sdm_proto::net::Transport;
+use sdm_proto::net::http::HttpListener;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::BlockingPool;
 use sdm_proto::runtime::Clock;
@@ -59,6 +61,8 @@ pub struct WorkerConfig {
     pub name: String,
     /// The `host:port` to listen on. Port 0 picks a free port.
     pub listen: String,
+    /// The `host:port` of the HTTP listener, if there is one.
+    pub http_listen: Option<String>,
     /// The address that peers connect to, if it differs from `listen`.
     pub advertise: Option<String>,
     /// Created if missing.
@@ -153,6 +157,10 @@ async fn serve(
         .listen(config.listen.clone())
         .await
         .map_err(|source| WorkerError::Listen { address: config.listen.clone(), source })?;
+    let http = match &config.http_listen {
+        Some(address) => Some(HttpListener::start(&*config.transport, address, http::startup_router()).await?),
+        None => None,
+    };
     if let Some(cluster) = config.readmit {
         readmit(&data_dir, cluster, config.pool).await?;
     }
@@ -165,7 +173,7 @@ async fn serve(
     let (gone, predecessor) = watch::channel(remains);
     let watching = watch_stuck_processes(Arc::clone(&data_dir), config.pool, Arc::clone(&config.clock), gone);
     let _watching = AbortOnDropHandle::new(tokio::spawn(watching));
-    Parts::new(config, data_dir, address, WriteQueue::new(predecessor)).run(incoming, shutdown).await
+    Parts::new(config, data_dir, address, WriteQueue::new(predecessor), http.as_ref()).run(incoming, shutdown).await
 }
 
 /// Replaces the cluster that the data directory belongs to.
@@ -234,7 +242,13 @@ struct Parts {
 }
 
 impl Parts {
-    fn new(config: WorkerConfig, data_dir: Arc<dyn DataDir>, address: String, write_queue: WriteQueue) -> Self {
+    fn new(
+        config: WorkerConfig,
+        data_dir: Arc<dyn DataDir>,
+        address: String,
+        write_queue: WriteQueue,
+        http: Option<&HttpListener>,
+    ) -> Self {
         let identity = OwnIdentity::default();
         // A worker that is being readmitted does not know the cluster's epoch yet.
         if let Some(membership) = data_dir.membership().filter(|of| of.epoch > 0) {
@@ -259,6 +273,9 @@ impl Parts {
         let inspector =
             Inspector::new(Arc::clone(&config.processes), lock.clone(), AllowedPaths::new(config.reach.clone()));
         let (gateway, desired) = Gateway::new(settings, outbox.clone());
+        if let Some(listener) = http {
+            listener.set_routes(http::router(desired.clone()));
+        }
         let pull = PullClient {
             transport: config.transport,
             secret: config.secret.clone(),

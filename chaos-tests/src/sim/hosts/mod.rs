@@ -143,6 +143,7 @@ pub async fn worker(name: String, shared: Arc<Shared>) -> Ended {
     let config = WorkerConfig {
         name: name.clone(),
         listen: format!("{name}:{WORKER_PORT}"),
+        http_listen: None,
         advertise: None,
         data_dir: PathBuf::new(),
         coordinators: shared.plan.addresses(),

@@ -20,6 +20,7 @@ use crate::output::causes_text;
 use crate::shutdown::Shutdown;
 use crate::shutdown::die_with_parent;
 use crate::values::parse_absolute_path;
+use crate::values::parse_address;
 use crate::values::parse_addresses;
 use crate::values::parse_cluster_id;
 use crate::values::parse_name;
@@ -52,9 +53,12 @@ pub struct WorkerCommand {
     /// Name of this worker
     #[arg(long, required = true)]
     name: Option<String>,
-    /// HOST:PORT to listen on; the worker opens no other port
+    /// HOST:PORT to listen on for transfers and other workers
     #[arg(long, value_name = "ADDR", required = true)]
     listen: Option<String>,
+    /// HOST:PORT for metrics and health probes; requires TLS unless it is a loopback address [default: off]
+    #[arg(long, value_name = "ADDR")]
+    http_listen: Option<String>,
     /// Data directory for the worker's identity and local state; created if missing
     #[arg(long, value_name = "DIR", required = true)]
     data_dir: Option<PathBuf>,
@@ -132,6 +136,11 @@ impl WorkerCommand {
         Ok(WorkerConfig {
             name: parse_name("--name", name)?.into(),
             listen,
+            http_listen: self
+                .http_listen
+                .as_deref()
+                .map(|address| parse_address("--http-listen", address))
+                .transpose()?,
             advertise,
             data_dir: data_dir.clone(),
             coordinators: parse_addresses("--coordinators", &self.coordinators)?,

@@ -5,12 +5,14 @@
 //! - `shared`: shares one cluster between the tests of a module.
 //! - `command`, `views`: run `sdm` commands and read their output.
 //! - `copies`: pauses a copy in progress.
+//! - `http`: requests to the HTTP listeners.
 
 // Each benchmark uses a part of it.
 #![allow(dead_code, unused_imports)]
 
 mod command;
 mod copies;
+mod http;
 mod nodes;
 mod shape;
 mod shared;
@@ -30,6 +32,7 @@ pub use copies::hold_import;
 pub use copies::hold_move;
 pub use copies::import_line;
 pub use copies::writes_to;
+pub use http::http_get;
 pub use nodes::Cluster;
 pub use shape::Host;
 pub use shape::Shape;

@@ -3,6 +3,7 @@
 use super::Sdm;
 use super::Shape;
 use super::command::program;
+use super::http::http_address;
 use super::views::list;
 use super::views::text_of;
 use crate::host::Process;
@@ -118,6 +119,9 @@ impl Cluster {
         let fixed = [role, "--name", name, "--listen", &self.address(), "--data-dir", text(&dir)];
         let mut arguments: Vec<String> = fixed.map(str::to_owned).to_vec();
         arguments.push("--die-with-parent".to_owned());
+        if self.shape.http {
+            arguments.extend(["--http-listen".to_owned(), http_address(&self.address())]);
+        }
         if let Some(secret) = self.new_secret.as_ref().or(self.secret.as_ref()) {
             arguments.extend(["--secret-file".to_owned(), text(secret).to_owned()]);
         }

@@ -11,6 +11,8 @@ pub struct Host {
 pub struct Shape {
     pub members: usize,
     pub hosts: Vec<Host>,
+    /// Whether every process has an HTTP listener.
+    pub http: bool,
     /// Whether there is a secret.
     pub secret: bool,
 }
@@ -18,13 +20,13 @@ pub struct Shape {
 impl Shape {
     /// Three members, and one worker that reaches everything.
     pub fn usual() -> Self {
-        Self { members: 3, hosts: vec![Host { name: "host-1", reach: &[] }], secret: false }
+        Self { members: 3, hosts: vec![Host { name: "host-1", reach: &[] }], http: false, secret: false }
     }
 
     /// Three members, and two workers, of which each reaches one shelf only.
     pub fn two_shelves() -> Self {
         let hosts = vec![Host { name: "host-1", reach: &["shelf-1"] }, Host { name: "host-2", reach: &["shelf-2"] }];
-        Self { members: 3, hosts, secret: false }
+        Self { hosts, ..Self::usual() }
     }
 
     /// One member and one worker, for tests that only need a second cluster.
@@ -35,6 +37,12 @@ impl Shape {
     /// Replaces the workers.
     pub fn hosts(mut self, hosts: &[(&'static str, &'static [&'static str])]) -> Self {
         self.hosts = hosts.iter().map(|(name, reach)| Host { name, reach }).collect();
+        self
+    }
+
+    /// Enables the HTTP listeners.
+    pub fn http(mut self) -> Self {
+        self.http = true;
         self
     }
 

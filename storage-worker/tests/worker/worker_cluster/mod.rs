@@ -333,6 +333,7 @@ impl Setup {
         let config = WorkerConfig {
             name: name.to_owned(),
             listen: address.clone(),
+            http_listen: None,
             advertise: None,
             data_dir: PathBuf::new(),
             coordinators: self.coordinators.clone(),

@@ -1,0 +1,28 @@
+//! The routes of the worker's HTTP listener. `sdm_proto::net::http` has its limits and access rules.
+
+use crate::gateway::DesiredState;
+use axum::Router;
+use axum::routing::get;
+use sdm_proto::net::http::healthz;
+use sdm_proto::net::http::readyz;
+use tokio::sync::watch;
+
+/// The routes until the worker connects to a member.
+pub(crate) fn startup_router() -> Router {
+    Router::new().route("/healthz", get(healthz)).fallback(async || readyz(Err("the worker is starting")))
+}
+
+pub(crate) fn router(desired: watch::Receiver<DesiredState>) -> Router {
+    Router::new()
+        .route("/healthz", get(healthz))
+        .route("/readyz", get(move || std::future::ready(readyz(readiness(&desired.borrow())))))
+}
+
+/// A worker is ready while it may run assignments.
+fn readiness(desired: &DesiredState) -> Result<(), &'static str> {
+    match (&desired.session, &desired.assignments) {
+        (None, _) => Err("no session: no member with a quorum has admitted the worker"),
+        (Some(_), None) => Err("no lease: no member with a quorum confirms the worker's session"),
+        (Some(_), Some(_)) => Ok(()),
+    }
+}
