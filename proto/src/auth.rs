@@ -5,76 +5,23 @@ use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
 use crate::status::to_status;
-use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::PoisonError;
 use std::sync::RwLock;
-use subtle::ConstantTimeEq;
 use tonic::Request;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic::metadata::MetadataValue;
 use tonic::service::Interceptor;
 
-const SECRET: &str = "authorization";
+pub use crate::secret::ClusterSecret;
+pub use crate::secret::SECRET_BYTES_MIN;
+
 const CLUSTER: &str = "sdm-cluster";
 const EPOCH: &str = "sdm-epoch";
 const FROM: &str = "sdm-from";
 const TO: &str = "sdm-to";
-
-/// Shortest secret, in bytes: 128 bits when it is random hex or better.
-pub const SECRET_BYTES_MIN: usize = 16;
-
-/// The shared secret of a cluster. Without one, servers listen only on loopback addresses.
-#[derive(Clone, Default)]
-pub struct ClusterSecret {
-    bearer: Option<Arc<str>>,
-}
-
-impl std::fmt::Debug for ClusterSecret {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if self.bearer.is_some() { "ClusterSecret(set)" } else { "ClusterSecret(none)" })
-    }
-}
-
-impl ClusterSecret {
-    /// Ignores surrounding whitespace. Fails if fewer than `SECRET_BYTES_MIN` bytes remain.
-    pub fn from_bytes(bytes: &[u8]) -> io::Result<Self> {
-        let secret = bytes.trim_ascii();
-        if secret.len() < SECRET_BYTES_MIN {
-            let message = format!("the secret must have at least {SECRET_BYTES_MIN} bytes, but has {}", secret.len());
-            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
-        }
-        // Only a derived value is sent, never the secret itself.
-        let derived = blake3::derive_key("sdm 2026 call credential", secret);
-        Ok(Self { bearer: Some(format!("Bearer {}", blake3::Hash::from_bytes(derived).to_hex()).into()) })
-    }
-
-    pub fn from_file(path: &Path) -> io::Result<Self> {
-        let in_file =
-            |error: io::Error| io::Error::new(error.kind(), format!("secret file {}: {error}", path.display()));
-        Self::from_bytes(&std::fs::read(path).map_err(in_file)?).map_err(in_file)
-    }
-
-    #[must_use]
-    pub fn is_set(&self) -> bool {
-        self.bearer.is_some()
-    }
-
-    fn admits(&self, metadata: &MetadataMap) -> bool {
-        let Some(expected) = &self.bearer else { return true };
-        let given = metadata.get(SECRET).map(MetadataValue::as_bytes).unwrap_or_default();
-        bool::from(given.ct_eq(expected.as_bytes()))
-    }
-
-    fn put(&self, metadata: &mut MetadataMap) {
-        if let Some(value) = self.bearer.as_deref().and_then(|bearer| bearer.parse().ok()) {
-            metadata.insert(SECRET, value);
-        }
-    }
-}
 
 /// The identity that internal calls carry and verify.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -271,12 +218,7 @@ pub fn addressee(metadata: &MetadataMap) -> &str {
 
 impl Interceptor for Guard {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if !self.secret.admits(request.metadata()) {
-            let refusal =
-                Refusal::new(Class::Denied, Reason::BadSecret, "the call does not carry this cluster's secret")
-                    .hint("pass the cluster's secret file with --secret-file (or SDM_SECRET_FILE)");
-            return Err(to_status(&refusal));
-        }
+        self.secret.check(&request).map_err(|refusal| to_status(&refusal))?;
         if let Some(own) = &self.member {
             Self::check_cluster(own, request.metadata()).map_err(|refusal| to_status(&refusal))?;
         }

@@ -9,6 +9,7 @@
 //!
 //! With the feature `grpc`:
 //! - `wire`: the generated messages and services.
+//! - `reflection`: the services of members and of workers, for health checks and server reflection.
 //! - `status`: conversion between refusals and gRPC statuses.
 //! - `auth`: the cluster secret and peer identity checks.
 //! - `net`: connections, channels and listeners.
@@ -26,10 +27,14 @@ pub mod names;
 #[cfg(feature = "grpc")]
 pub mod net;
 pub mod reason;
+#[cfg(feature = "grpc")]
+pub mod reflection;
 pub mod refusal;
 pub mod request_id;
 #[cfg(feature = "grpc")]
 pub mod runtime;
+#[cfg(feature = "grpc")]
+mod secret;
 pub mod text;
 pub mod token;
 

@@ -161,9 +161,9 @@ pub enum Reason {
     BadRequestId,
     /// The value is not a resource that can be locked.
     BadResource,
-    /// The call does not carry the cluster's secret.
+    /// The call has no secret, or its secret differs from the cluster's.
     BadSecret,
-    /// The secret file cannot be read or is too short.
+    /// The secret file cannot be read, or is too short or too large.
     BadSecretFile,
     /// A session's sequence numbers must start at 1.
     BadSequence,

@@ -2,6 +2,7 @@
 //! follower notice that its leader is gone.
 
 use crate::consensus::core::Core;
+use sdm_proto::reflection;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic_health::ServingStatus;
@@ -12,26 +13,16 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 
 const PROBE_TIME: Duration = Duration::from_secs(3);
 
-/// The health check names: the member itself and each public service.
-const SERVICES: &[&str] = &[
-    "",
-    "sdm.v1.ClusterService",
-    "sdm.v1.DomainService",
-    "sdm.v1.DiskService",
-    "sdm.v1.LockService",
-    "sdm.v1.TransactionService",
-    "sdm.v1.JobService",
-    "sdm.v1.WorkerService",
-    "sdm.v1.GcService",
-];
-
 pub(crate) async fn begin(reporter: &HealthReporter) {
     report(reporter, ServingStatus::NotServing).await;
 }
 
 async fn report(reporter: &HealthReporter, status: ServingStatus) {
-    for service in SERVICES {
-        reporter.set_service_status(*service, status).await;
+    let public = reflection::MEMBER.names.iter().map(String::as_str).filter(|name| name.starts_with("sdm.v1."));
+    // The empty name stands for the member itself.
+    let services: Vec<&str> = public.chain([""]).collect();
+    for service in services {
+        reporter.set_service_status(service, status).await;
     }
 }
 

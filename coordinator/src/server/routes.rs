@@ -23,7 +23,7 @@ use crate::services::volume::api::VolumeApi;
 use crate::services::worker::WorkerApi;
 use sdm_proto::auth::Guard;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
-use sdm_proto::wire;
+use sdm_proto::reflection;
 use sdm_proto::wire::internal::v1::member_service_server::MemberServiceServer;
 use sdm_proto::wire::internal::v1::raft_service_server::RaftServiceServer;
 use sdm_proto::wire::internal::v1::worker_gateway_service_server::WorkerGatewayServiceServer;
@@ -42,7 +42,6 @@ use sdm_proto::wire::v1::template_service_server::TemplateServiceServer;
 use sdm_proto::wire::v1::transaction_service_server::TransactionServiceServer;
 use sdm_proto::wire::v1::volume_service_server::VolumeServiceServer;
 use sdm_proto::wire::v1::worker_service_server::WorkerServiceServer;
-use std::sync::LazyLock;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic_health::server::HealthReporter;
@@ -58,29 +57,11 @@ macro_rules! guarded {
     }};
 }
 
-/// The reflection service, built once per process. Parsing the descriptors at each start took a tenth of a simulated
-/// cluster's run time.
-static REFLECTION: LazyLock<Routes> = LazyLock::new(|| {
-    let builder = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
-    // Both descriptor sets are compiled in, and every test start parses them.
-    match (builder().build_v1(), builder().build_v1alpha()) {
-        (Ok(v1), Ok(v1alpha)) => Routes::new(v1).add_service(v1alpha),
-        (Err(error), _) | (_, Err(error)) => {
-            tracing::error!(%error, "failed to start the reflection service");
-            Routes::default()
-        }
-    }
-});
-
 /// The health and reflection services, which are available at every stage.
 pub(crate) fn standard(health: &HealthReporter) -> Routes {
     let health =
         tonic_health::pb::health_server::HealthServer::new(HealthService::from_health_reporter(health.clone()));
-    REFLECTION.clone().add_service(health)
+    reflection::MEMBER.reflection.clone().add_service(health)
 }
 
 pub(crate) fn all(core: &Core, health: &HealthReporter) -> Routes {

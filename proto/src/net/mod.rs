@@ -17,5 +17,6 @@ pub use channel::server;
 pub use simulated::SimulatedNetwork;
 pub use transport::Connection;
 pub use transport::Incoming;
+pub use transport::Peer;
 pub use transport::TcpTransport;
 pub use transport::Transport;

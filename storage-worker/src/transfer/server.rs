@@ -11,11 +11,12 @@ use sdm_proto::auth::OwnIdentity;
 use sdm_proto::limits;
 use sdm_proto::net;
 use sdm_proto::net::Incoming;
-use sdm_proto::wire;
+use sdm_proto::reflection;
 use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataServiceServer;
 use sdm_proto::wire::v1::transfer_service_server::TransferServiceServer;
 use std::future::Future;
 use tonic::service::interceptor::InterceptedService;
+use tonic_health::ServingStatus;
 
 pub(crate) struct TransferServer {
     pub(crate) secret: ClusterSecret,
@@ -40,17 +41,14 @@ impl TransferServer {
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
         let (health, health_service) = tonic_health::server::health_reporter();
-        health.set_serving::<TransferServiceServer<Transfers>>().await;
-        health.set_serving::<WorkerDataServiceServer<WorkerData>>().await;
-        let reflection = tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(wire::DESCRIPTORS)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            .build_v1()?;
+        for service in &reflection::WORKER.names {
+            health.set_service_status(service, ServingStatus::Serving).await;
+        }
         net::server()
+            .add_routes(reflection::WORKER.reflection.clone())
             .add_service(InterceptedService::new(transfers, Guard::public(self.secret.clone())))
             .add_service(InterceptedService::new(data, Guard::internal(self.secret, self.identity)))
             .add_service(health_service)
-            .add_service(reflection)
             .serve_with_incoming_shutdown(incoming, stop)
             .await?;
         Ok(())
