@@ -43,8 +43,8 @@ pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Deadline of a unary call that sets none of its own.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a member waits for a leader before it answers NO_QUORUM. Covers an election after a silent leader (3 to 4
-/// s) and a second round (2 s).
+/// How long a member waits for a leader before it answers NO_QUORUM. Covers an election by Raft's fallback timer (up to
+/// 4 s) and a second round (2 s).
 pub const LEADER_WAIT: Duration = Duration::from_secs(8);
 
 /// Length of a worker's or client's lease.

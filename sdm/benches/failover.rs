@@ -1,5 +1,6 @@
-//! Measures the time from a SIGKILL of the leader to the next lock grant, which a client requests continuously from
-//! another member. The killed member is restarted before the next round.
+//! Measures the time from a failure of the leader to the next lock grant, which a client requests continuously from
+//! another member. The leader is killed, or stopped with SIGSTOP like a silent host. etcd, if it is installed, runs the
+//! silent rounds too. The member returns before the next round.
 //!
 //! ```sh
 //! cargo bench -p sdm --bench failover     # SDM_BENCH_ROUNDS; SDM_BENCH_CLIENTS=64 for load meanwhile
@@ -7,23 +8,30 @@
 
 #[path = "../tests/processes/cluster/mod.rs"]
 mod cluster;
+mod etcd;
 #[path = "../tests/processes/host/mod.rs"]
 mod host;
 
 use cluster::Cluster;
 use cluster::Shape;
 use cluster::Started;
+use etcd::Etcd;
+use host::Stopped;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::lock_service_client::LockServiceClient;
 use std::time::Duration;
 use std::time::Instant;
+use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 use tonic::transport::Endpoint;
 
 /// Pause before retrying a refused request.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// Idle time before a kill, so that connections are open and leases are fresh.
+/// A request is repeated after this time, because etcd drops a request that it forwarded to a silent leader.
+const TRY_TIME: Duration = Duration::from_millis(100);
+
+/// Idle time before a failure, so that connections are open and leases are fresh.
 const SETTLE: Duration = Duration::from_secs(2);
 
 /// Timeout for a grant.
@@ -65,8 +73,19 @@ impl Asking {
     }
 }
 
-/// Kills the leader and returns the time until another member's next grant.
-fn round(cluster: &mut Cluster, runtime: &tokio::runtime::Runtime, round: u64) -> Duration {
+/// Repeats a request until it succeeds, and returns the time since `begun`.
+async fn first_grant(begun: Instant, mut grant: impl AsyncFnMut() -> Result<(), tonic::Status>) -> Duration {
+    loop {
+        match tokio::time::timeout(TRY_TIME, grant()).await {
+            Ok(Ok(())) => return begun.elapsed(),
+            failure => assert!(begun.elapsed() < PATIENCE, "no grant after {PATIENCE:?}: {failure:?}"),
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Kills or stops the leader, and returns the time until another member's next grant.
+fn round(cluster: &mut Cluster, runtime: &Runtime, round: u64, silent: bool) -> Duration {
     let leader = cluster.leader();
     let names = cluster.member_names();
     let others: Vec<&String> = names.iter().filter(|name| **name != leader).collect();
@@ -74,18 +93,46 @@ fn round(cluster: &mut Cluster, runtime: &tokio::runtime::Runtime, round: u64) -
     let mut asking = runtime.block_on(Asking::begin(cluster.address_of(other), round));
     runtime.block_on(asking.grant(round)).expect("a grant before anything happens");
     let begun = Instant::now();
-    cluster.kill(&leader);
-    loop {
-        match runtime.block_on(asking.grant(round)) {
-            Ok(()) => break,
-            Err(status) => assert!(begun.elapsed() < PATIENCE, "no grant after {PATIENCE:?}: {status:?}"),
-        }
-        std::thread::sleep(PAUSE);
+    let stopped = silent.then(|| Stopped::new(vec![cluster.pid(&leader)]));
+    if !silent {
+        cluster.kill(&leader);
     }
-    let took = begun.elapsed();
-    cluster.start_node(&leader);
+    let took = runtime.block_on(first_grant(begun, async || asking.grant(round).await));
+    match stopped {
+        Some(stopped) => stopped.go_on(),
+        None => cluster.start_node(&leader),
+    }
     cluster.await_members(names.len());
     took
+}
+
+async fn etcd_round(etcd: &Etcd, round: u64) -> Duration {
+    let leader = etcd.leader().await;
+    let other = (leader + 1 + usize::try_from(round % 2).expect("0 or 1")) % 3;
+    let mut client = etcd.client(other).await.expect("a lease");
+    let mut sequence = 0;
+    let mut grant = async || {
+        sequence += 1;
+        client.lock(format!("failover/{round}/{sequence}")).await
+    };
+    grant().await.expect("a grant before anything happens");
+    let begun = Instant::now();
+    let _stopped = Stopped::new(vec![etcd.pids()[leader]]);
+    first_grant(begun, grant).await
+}
+
+/// Runs the rounds, prints their figures and returns the median.
+fn measure(what: &str, rounds: std::ops::Range<u64>, mut round: impl FnMut(u64) -> Duration) -> Duration {
+    let settled = |number| {
+        // A varying pause keeps the failure from always falling at the same point between two heartbeats.
+        std::thread::sleep(SETTLE + Duration::from_millis(rand::random_range(0..300)));
+        round(number)
+    };
+    let mut took: Vec<Duration> = rounds.map(settled).collect();
+    took.sort_unstable();
+    let (median, most) = (took[took.len() / 2], took[took.len() - 1]);
+    println!("{what}: {} rounds, median {} ms, maximum {} ms", took.len(), median.as_millis(), most.as_millis());
+    median
 }
 
 fn load(cluster: &Cluster, clients: u64) -> Option<Started> {
@@ -96,20 +143,18 @@ fn load(cluster: &Cluster, clients: u64) -> Option<Started> {
 fn main() {
     let rounds = number("SDM_BENCH_ROUNDS", 20);
     let mut cluster = Cluster::start(&Shape { hosts: Vec::new(), ..Shape::usual() });
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let runtime = Runtime::new().expect("a runtime");
     let load = load(&cluster, number("SDM_BENCH_CLIENTS", 0));
-    let mut took = Vec::new();
-    for number in 0..rounds {
-        std::thread::sleep(SETTLE);
-        let time = round(&mut cluster, &runtime, number);
-        println!("round {number}: {} ms", time.as_millis());
-        took.push(time);
+    measure("sdm, leader killed", 0..rounds, |number| round(&mut cluster, &runtime, number, false));
+    let silent =
+        measure("sdm, leader silent", rounds..2 * rounds, |number| round(&mut cluster, &runtime, number, true));
+    let is_loaded = load.is_some();
+    drop((load, cluster));
+    if is_loaded || std::process::Command::new("etcd").arg("--version").output().is_err() {
+        println!("SKIPPED: the comparison needs etcd (Debian's etcd-server) and runs without load");
+        return;
     }
-    drop(load);
-    took.sort_unstable();
-    println!(
-        "{rounds} kills of the leader: next grant through another member after {} ms at the median, {} ms at the most",
-        took[took.len() / 2].as_millis(),
-        took[took.len() - 1].as_millis()
-    );
+    let etcd = Etcd::start();
+    let theirs = measure("etcd, leader silent", 0..rounds, |number| runtime.block_on(etcd_round(&etcd, number)));
+    println!("sdm / etcd: {:.2} (target: at most 0.75)", silent.as_secs_f64() / theirs.as_secs_f64());
 }

@@ -190,10 +190,7 @@ impl Plan {
         };
         let timing = *pick(
             &mut random,
-            &[
-                RaftTiming { heartbeat_ms: 100, election_min_ms: 500, election_max_ms: 1_000 },
-                RaftTiming { heartbeat_ms: 150, election_min_ms: 1_000, election_max_ms: 2_000 },
-            ],
+            &[RaftTiming { heartbeat_ms: 100, election_ms: 500 }, RaftTiming { heartbeat_ms: 150, election_ms: 1_000 }],
         );
         let shortest = random.random_range(1..=3);
         let log_cut = *pick(
@@ -263,7 +260,7 @@ impl Plan {
     /// A one-line description for the history.
     pub fn words(&self) -> String {
         format!(
-            "{} members, {} levels behind, {} spare, {} workers, {} client hosts, election {}..{} ms, \
+            "{} members, {} levels behind, {} spare, {} workers, {} client hosts, election {} ms, \
                  latency {}..{} ms, sync {} ms, storage {} ms{}, {} s of work, a fault every {} ms, log \
                  compacted from {} KiB, {} entries kept",
             self.members,
@@ -271,8 +268,7 @@ impl Plan {
             self.spares,
             self.workers,
             self.client_hosts,
-            self.timing.election_min_ms,
-            self.timing.election_max_ms,
+            self.timing.election_ms,
             self.latency.0.as_millis(),
             self.latency.1.as_millis(),
             self.sync_time.as_millis(),

@@ -4,6 +4,7 @@
 use crate::consensus::coalesce::Coalescer;
 use crate::consensus::display_clock::DisplayClock;
 use crate::consensus::forward::Forwarder;
+use crate::consensus::forward::leader_silence::LeaderSilence;
 use crate::consensus::identity_check::LocalIdentity;
 use crate::consensus::keepalive::Leases;
 use crate::consensus::keepalive::Renewal;
@@ -92,6 +93,7 @@ pub(crate) struct Inner {
     pub clock: Arc<dyn Clock>,
     pub peers: Peers,
     pub forwarder: Forwarder,
+    pub leader_silence: LeaderSilence,
     pub stopwatch: Stopwatch,
     pub display_clock: DisplayClock,
     pub leases: Leases,
@@ -191,8 +193,8 @@ impl Core {
 
     /// Counts how often the leader refused this member's connections while a majority still reached it.
     #[must_use]
-    pub fn refused_alone(&self) -> u64 {
-        self.inner.reachability.refused_alone()
+    pub fn lost_alone(&self) -> u64 {
+        self.inner.reachability.lost_alone()
     }
 
     #[must_use]

@@ -1,20 +1,25 @@
 //! Tracks how much of the leader's log each follower has acknowledged. A follower that later lacks an acknowledged
 //! entry has lost data or runs on an old copy of its data directory. openraft would panic on that, so the conflict is
 //! hidden from it, and the follower is stopped at its next check-in.
+//!
+//! It also tracks when each follower last confirmed the leadership, for linearizable reads.
 
 use openraft::errors::RPCError;
 use openraft::raft::AppendEntriesResponse;
 use openraft::raft::StreamAppendError;
 use openraft::raft::StreamAppendResult;
+use sdm_raft_store::LeaderId;
 use sdm_raft_store::LogId;
 use sdm_raft_store::NodeId;
 use sdm_raft_store::TypeConfig;
 use sdm_raft_store::Vote;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
+use tokio::time::Instant;
 
 use crate::consensus::peers::unreachable;
 
@@ -25,6 +30,14 @@ struct Follower {
     acknowledged: Option<LogId>,
     /// An entry that the follower acknowledged and now lacks.
     lost: Option<LogId>,
+    /// When the newest request that the follower accepted was sent.
+    confirmed: Option<Instant>,
+}
+
+impl Follower {
+    fn new(vote: Vote) -> Self {
+        Self { vote, acknowledged: None, lost: None, confirmed: None }
+    }
 }
 
 /// All followers. Clones share it.
@@ -38,9 +51,9 @@ impl Acknowledgements {
 
     fn with<T>(&self, id: NodeId, vote: Vote, look: impl FnOnce(&mut Follower) -> T) -> Option<T> {
         let mut followers = self.followers();
-        let follower = followers.entry(id).or_insert(Follower { vote, acknowledged: None, lost: None });
+        let follower = followers.entry(id).or_insert(Follower::new(vote));
         if vote > follower.vote {
-            *follower = Follower { vote, acknowledged: None, lost: None };
+            *follower = Follower::new(vote);
         }
         // Acknowledgements to an earlier leadership do not count.
         (vote == follower.vote).then(|| look(follower))
@@ -76,6 +89,16 @@ impl Acknowledgements {
         .flatten()
     }
 
+    fn confirm(&self, id: NodeId, vote: Vote, sent: Instant) {
+        self.with(id, vote, |follower| follower.confirmed = follower.confirmed.max(Some(sent)));
+    }
+
+    /// The followers that accepted a request which `leader` sent at or after `since`.
+    pub fn followers_since(&self, leader: LeaderId, since: Instant) -> BTreeSet<NodeId> {
+        let follows = |follower: &Follower| follower.vote.leader_id == leader && follower.confirmed >= Some(since);
+        self.followers().iter().filter(|(_, follower)| follows(follower)).map(|(id, _)| *id).collect()
+    }
+
     /// The index of an entry that the follower acknowledged and then lost.
     pub fn reverted(&self, id: NodeId) -> Option<u64> {
         self.followers().get(&id)?.lost.map(|lost| lost.index)
@@ -91,18 +114,22 @@ impl Acknowledgements {
         }
     }
 
-    /// Checks a response on a replication stream.
+    /// Checks a response on a replication stream. `sent` is when its request was sent, if that is known.
     pub fn on_stream(
         &self,
         id: NodeId,
         vote: Option<Vote>,
+        sent: Option<Instant>,
         answer: Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>,
     ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let Some(vote) = vote else { return answer };
         match &answer {
             Ok(Ok(matching)) => self.acknowledge(id, vote, *matching),
             Ok(Err(StreamAppendError::Conflict(at))) => self.judge(id, vote, *at)?,
-            _ => {}
+            _ => return answer,
+        }
+        if let Some(sent) = sent {
+            self.confirm(id, vote, sent);
         }
         answer
     }
@@ -112,6 +139,7 @@ impl Acknowledgements {
         &self,
         id: NodeId,
         vote: Vote,
+        sent: Instant,
         (previous, last): (Option<LogId>, Option<LogId>),
         answer: AppendEntriesResponse<TypeConfig>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
@@ -119,8 +147,9 @@ impl Acknowledgements {
             (AppendEntriesResponse::Success, _) => self.acknowledge(id, vote, last),
             (AppendEntriesResponse::PartialSuccess(matching), _) => self.acknowledge(id, vote, *matching),
             (AppendEntriesResponse::Conflict, Some(at)) => self.judge(id, vote, at)?,
-            _ => {}
+            _ => return Ok(answer),
         }
+        self.confirm(id, vote, sent);
         Ok(answer)
     }
 }
@@ -128,7 +157,7 @@ impl Acknowledgements {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sdm_raft_store::LeaderId;
+    use std::time::Duration;
 
     fn vote(term: u64) -> Vote {
         Vote { leader_id: LeaderId { term, node_id: 1 }, committed: true }
@@ -141,32 +170,48 @@ mod tests {
     #[test]
     fn follower_that_lost_acknowledged_entries_is_flagged_until_caught_up() {
         let known = Acknowledgements::default();
-        let conflict =
-            |term, index| known.on_stream(2, Some(vote(term)), Ok(Err(StreamAppendError::Conflict(at(term, index)))));
+        let conflict = |term, index| {
+            known.on_stream(2, Some(vote(term)), None, Ok(Err(StreamAppendError::Conflict(at(term, index)))))
+        };
         // A new leader searches for the point where the logs diverge, so conflicts are normal.
         assert!(conflict(5, 90).is_ok());
-        known.on_stream(2, Some(vote(5)), Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
+        known.on_stream(2, Some(vote(5)), None, Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
         assert!(conflict(5, 81).is_ok(), "it never acknowledged the entry");
         assert_eq!(known.reverted(2), None);
         assert!(conflict(5, 80).is_err());
         assert_eq!(known.reverted(2), Some(80));
         assert_eq!(known.reverted(3), None);
         // A heartbeat asks for the last entry that it is known to have.
-        let beat = |answer| known.on_answer(2, vote(5), (Some(at(5, 80)), Some(at(5, 80))), answer);
+        let beat = |answer| known.on_answer(2, vote(5), Instant::now(), (Some(at(5, 80)), Some(at(5, 80))), answer);
         assert!(beat(AppendEntriesResponse::Conflict).is_err());
         beat(AppendEntriesResponse::Success).unwrap();
         assert_eq!(known.reverted(2), None);
     }
 
     #[test]
+    fn answer_confirms_leadership_only_as_of_its_own_request() {
+        let known = Acknowledgements::default();
+        let (sent, leader) = (Instant::now(), vote(5).leader_id);
+        let later = sent + Duration::from_millis(1);
+        known.on_stream(2, Some(vote(5)), Some(sent), Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
+        known.on_answer(3, vote(5), later, (None, None), AppendEntriesResponse::HigherVote(vote(6))).unwrap();
+        assert_eq!(known.followers_since(leader, sent), BTreeSet::from([2]));
+        assert_eq!(known.followers_since(leader, later), BTreeSet::new());
+        assert_eq!(known.followers_since(vote(7).leader_id, sent), BTreeSet::new());
+        known.on_answer(2, vote(5), later, (None, None), AppendEntriesResponse::Success).unwrap();
+        assert_eq!(known.followers_since(leader, later), BTreeSet::from([2]));
+    }
+
+    #[test]
     fn truncation_by_another_leader_is_not_data_loss() {
         let known = Acknowledgements::default();
-        known.on_stream(2, Some(vote(5)), Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
-        let conflict =
-            |term, index| known.on_stream(2, Some(vote(term)), Ok(Err(StreamAppendError::Conflict(at(5, index)))));
+        known.on_stream(2, Some(vote(5)), None, Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
+        let conflict = |term, index| {
+            known.on_stream(2, Some(vote(term)), None, Ok(Err(StreamAppendError::Conflict(at(5, index)))))
+        };
         assert!(conflict(7, 80).is_ok());
         // A late response on an earlier stream does not affect the later leadership.
-        known.on_stream(2, Some(vote(5)), Ok(Ok(Some(at(5, 99))))).unwrap().unwrap();
+        known.on_stream(2, Some(vote(5)), None, Ok(Ok(Some(at(5, 99))))).unwrap().unwrap();
         assert!(conflict(7, 99).is_ok());
         assert_eq!(known.reverted(2), None);
     }

@@ -68,6 +68,11 @@ impl Leadership {
     }
 }
 
+/// Whether `of` is a majority of each configuration. There are two during a membership change.
+pub(crate) fn is_majority(configs: &[BTreeSet<NodeId>], of: &BTreeSet<NodeId>) -> bool {
+    !configs.is_empty() && configs.iter().all(|voters| voters.intersection(of).count() > voters.len() / 2)
+}
+
 /// Starts the watch task. It ends when Raft stops and drops the channel's sender.
 pub(crate) fn watch_leadership(
     raft: &Raft,
@@ -97,6 +102,20 @@ pub(crate) fn watch_leadership(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn joint_majority_needs_each_configuration() {
+        let set = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<NodeId>>();
+        let three = [set(&[1, 2, 3])];
+        assert!(!is_majority(&three, &set(&[3])));
+        assert!(is_majority(&three, &set(&[2, 3])));
+        assert!(!is_majority(&three, &set(&[3, 4, 5])), "who does not vote does not count");
+        assert!(!is_majority(&[set(&[1, 2])], &set(&[2])));
+        let joint = [set(&[1, 2, 3]), set(&[3, 4, 5])];
+        assert!(!is_majority(&joint, &set(&[2, 3])));
+        assert!(is_majority(&joint, &set(&[2, 3, 4])));
+        assert!(!is_majority(&[], &set(&[1])));
+    }
 
     #[test]
     fn learning_leader_address_counts_as_leader_change() {

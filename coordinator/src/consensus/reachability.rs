@@ -52,18 +52,18 @@ pub(crate) struct Reachability {
     last: Mutex<Option<(Instant, Arc<Vec<Ping>>)>>,
     /// When a request last found, after a long wait, that no majority is reachable.
     lost: std::sync::Mutex<Option<Instant>>,
-    /// How often the leader refused this member's connections while the other members still reached it.
-    refused_alone: AtomicU64,
+    /// How often this member lost the leader while the other members still reached it.
+    lost_alone: AtomicU64,
 }
 
 impl Reachability {
-    /// Records that the leader refuses this member's connections, but a majority has not lost it.
-    pub fn count_refused_alone(&self) {
-        self.refused_alone.fetch_add(1, Ordering::Relaxed);
+    /// Records that this member has lost the leader, but a majority has not.
+    pub fn count_lost_alone(&self) {
+        self.lost_alone.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub fn refused_alone(&self) -> u64 {
-        self.refused_alone.load(Ordering::Relaxed)
+    pub fn lost_alone(&self) -> u64 {
+        self.lost_alone.load(Ordering::Relaxed)
     }
 
     fn judged(&self, lost: bool, waited: Duration, now: Instant) {
@@ -126,6 +126,11 @@ pub(crate) async fn ping_all(core: &Core, time: Duration) -> Vec<Ping> {
 /// Whether a peer has lost the leader too. A timeout counts as no.
 pub(crate) async fn has_lost(core: &Core, id: NodeId, node: &MemberNode, leader: NodeId, time: Duration) -> bool {
     ping(core, id, &node.address, leader, time).await.is_ok_and(|answer| answer.leader_lost)
+}
+
+/// Whether a peer answers in time that it leads.
+pub(crate) async fn leads(core: &Core, id: NodeId, address: &str, time: Duration) -> bool {
+    ping(core, id, address, 0, time).await.is_ok_and(|answer| answer.role == "leader")
 }
 
 /// `leader` is the member that the peer should probe, or 0 for none.

@@ -10,8 +10,10 @@ use crate::consensus::leader_routing::not_leader;
 use crate::consensus::leader_routing::report_time;
 use crate::consensus::leader_routing::stopping;
 use crate::consensus::leader_routing::unless_stopping;
+use crate::consensus::leadership::is_majority;
 use crate::consensus::peers::within;
 use crate::consensus::reachability;
+use openraft::async_runtime::WatchReceiver;
 use openraft::errors::LinearizableReadError;
 use openraft::errors::RaftError;
 use openraft::raft::ReadPolicy;
@@ -100,6 +102,27 @@ pub(crate) async fn round(core: Core, deadline: Instant) -> Result<LogId, Refusa
 }
 
 async fn confirm_here(core: &Core) -> Attempt<LogId> {
+    let begun = Instant::now();
+    loop {
+        match read_index(core).await {
+            Attempt::Done(at) if !is_followed_since(core, at.leader_id, begun) => {}
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Whether a majority answered requests that `leader` sent after `since`.
+///
+/// openraft takes an answer as confirming every request that it covers, even an empty one that was sent later. That is
+/// safe only while followers wait for the leader's lease, which they do not after a restart or in a fast failover.
+fn is_followed_since(core: &Core, leader: LeaderId, since: Instant) -> bool {
+    let mut followers = core.inner.peers.acknowledgements().followers_since(leader, since);
+    followers.insert(core.node_id());
+    let metrics = core.inner.raft.server_metrics();
+    is_majority(metrics.borrow_watched().membership_config.membership().get_joint_config(), &followers)
+}
+
+async fn read_index(core: &Core) -> Attempt<LogId> {
     match core.inner.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
         Ok(linearizer) => Attempt::Done(*linearizer.read_log_id().log_id()),
         Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(missing))) => {

@@ -16,6 +16,7 @@ use crate::consensus::display_clock::DisplayClock;
 use crate::consensus::divergence;
 use crate::consensus::forward::Forwarder;
 use crate::consensus::forward::leader_probe;
+use crate::consensus::forward::leader_silence::LeaderSilence;
 use crate::consensus::identity_check;
 use crate::consensus::identity_check::LocalIdentity;
 use crate::consensus::identity_check::LogAtStart;
@@ -43,7 +44,6 @@ use sdm_state::Command;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -78,8 +78,7 @@ impl Tasks {
         opened.replay().await.map_err(|error| not_started(&opened.fatal, &error))?;
         let begin = read_log_at_start(&mut opened).await.map_err(|error| not_started(&opened.fatal, &error))?;
         let local = LocalIdentity { begin, ..local };
-        // openraft's leader lease equals the longest election timeout.
-        let network = PeerNetwork::new(peers.clone(), Duration::from_millis(settings.election_timeout_max));
+        let network = PeerNetwork::new(peers.clone());
         let node_id = opened.identity.node_id;
         let starting = Raft::new(node_id, settings, network, opened.log_store, opened.state_machine).await;
         let raft = starting.map_err(|error| not_started(&opened.fatal, &error))?;
@@ -102,6 +101,7 @@ impl Tasks {
                 clock: config.clock.clone(),
                 peers,
                 forwarder: Forwarder::default(),
+                leader_silence: LeaderSilence::new(config.timing.silence_timeout()),
                 stopwatch: Stopwatch::new(config.clock.clone()),
                 display_clock: DisplayClock::default(),
                 leases: Leases::default(),

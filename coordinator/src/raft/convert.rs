@@ -137,22 +137,32 @@ fn read_entry(entry: &wire::LogEntry) -> Result<LogEntry, WireError> {
     Ok(LogEntry { log_id, payload: read_payload(log_id.index, &entry.payload)? })
 }
 
+/// Keeps a commit id only if the sending leader wrote that entry.
+///
+/// While a leader steps down, openraft can send it with the commit id of the next leader (openraft issue 2245), and the
+/// receiver would commit entries that were replaced. A leader commits its own first entry at once, so nothing is delayed.
+fn own_commit(vote: &Vote, commit: Option<LogId>) -> Option<LogId> {
+    commit.filter(|id| id.leader_id == vote.leader_id)
+}
+
 pub(crate) fn append(request: &AppendEntriesRequest<TypeConfig>) -> Result<wire::AppendRequest, WireError> {
     Ok(wire::AppendRequest {
         vote: Some(vote(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id),
         entries: request.entries.iter().map(entry).collect::<Result<_, _>>()?,
-        leader_commit: request.leader_commit.as_ref().map(log_id),
+        leader_commit: own_commit(&request.vote, request.leader_commit).as_ref().map(log_id),
         news: false,
     })
 }
 
 pub(crate) fn read_append(request: &wire::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, WireError> {
+    let vote = read_vote(request.vote.as_ref())?;
     Ok(AppendEntriesRequest {
-        vote: read_vote(request.vote.as_ref())?,
+        vote,
         prev_log_id: request.prev_log_id.as_ref().map(read_log_id),
         entries: request.entries.iter().map(read_entry).collect::<Result<_, _>>()?,
-        leader_commit: request.leader_commit.as_ref().map(read_log_id),
+        // The release sends it unfiltered.
+        leader_commit: own_commit(&vote, request.leader_commit.as_ref().map(read_log_id)),
     })
 }
 
@@ -270,7 +280,7 @@ mod tests {
                 LogEntry { log_id: id(4, 10), payload: Payload::Normal(EncodedEntry::new(command)) },
                 LogEntry { log_id: id(4, 11), payload: Payload::Membership(membership) },
             ],
-            leader_commit: Some(id(3, 7)),
+            leader_commit: Some(id(4, 9)),
         }
     }
 
@@ -283,6 +293,16 @@ mod tests {
         assert_eq!(back.entries, request.entries);
         assert_eq!(back.leader_commit, request.leader_commit);
         assert_eq!(range(&request), (Some(id(3, 8)), Some(id(4, 11))));
+    }
+
+    #[test]
+    fn commit_id_of_another_leader_is_neither_sent_nor_accepted() {
+        for other in [id(5, 10), id(3, 9)] {
+            let sent = append(&AppendEntriesRequest { leader_commit: Some(other), ..request() }).unwrap();
+            assert_eq!(sent.leader_commit, None);
+            let unfiltered = wire::AppendRequest { leader_commit: Some(log_id(&other)), ..sent };
+            assert_eq!(read_append(&unfiltered).unwrap().leader_commit, None);
+        }
     }
 
     #[test]

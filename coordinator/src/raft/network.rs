@@ -44,6 +44,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::time::Duration;
+use tokio::time::Instant;
 use tonic::Response;
 use tonic::Status;
 
@@ -54,19 +55,16 @@ const RETRY_MAX: Duration = Duration::from_millis(800);
 #[derive(Clone, Debug)]
 pub(crate) struct PeerNetwork {
     peers: Peers,
-    leader_lease: Duration,
 }
 
 impl PeerNetwork {
-    /// `leader_lease` is how long a peer refuses other candidates after it heard from its leader.
-    pub fn new(peers: Peers, leader_lease: Duration) -> Self {
-        Self { peers, leader_lease }
+    pub fn new(peers: Peers) -> Self {
+        Self { peers }
     }
 
     fn client(&self, target: NodeId, node: &MemberNode, purpose: Purpose) -> PeerClient {
         let client = self.peers.raft(target, &node.address, purpose).map_err(|error| error.to_string());
-        let (peers, leader_lease) = (self.peers.clone(), self.leader_lease);
-        PeerClient { peers, leader_lease, target, address: node.address.clone(), purpose, client }
+        PeerClient { peers: self.peers.clone(), target, address: node.address.clone(), purpose, client }
     }
 }
 
@@ -90,7 +88,6 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
 #[derive(Clone, Debug)]
 pub(crate) struct PeerClient {
     peers: Peers,
-    leader_lease: Duration,
     target: NodeId,
     address: String,
     purpose: Purpose,
@@ -141,10 +138,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client()?;
-        let request = within(convert::append(&rpc)?, option.hard_ttl());
-        let response = self.answer(option.hard_ttl(), client.append(request)).await?;
+        let request = within(convert::append(&rpc)?, option.soft_ttl());
+        let sent = Instant::now();
+        let response = self.answer(option.soft_ttl(), client.append(request)).await?;
         let response = convert::read_append_response(&response)?;
-        self.peers.acknowledgements().on_answer(self.target, rpc.vote, convert::range(&rpc), response)
+        self.peers.acknowledgements().on_answer(self.target, rpc.vote, sent, convert::range(&rpc), response)
     }
 
     fn stream_append<'s, S>(
@@ -170,8 +168,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let vote = Arc::new(OnceLock::new());
             let of_requests = Arc::clone(&vote);
             let input = input.inspect(move |request| _ = of_requests.set(request.vote));
-            let output = stream::session(client, peer, self.leader_lease, input);
-            Ok(output.map(move |answer| known.on_stream(target, vote.get().copied(), answer)).boxed())
+            let output = stream::session(client, peer, input);
+            Ok(output.map(move |(sent, answer)| known.on_stream(target, vote.get().copied(), sent, answer)).boxed())
         })
     }
 
@@ -181,8 +179,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client()?;
-        let request = within(convert::vote_request(&rpc), option.hard_ttl());
-        let response = self.answer(option.hard_ttl(), client.vote(request)).await?;
+        let request = within(convert::vote_request(&rpc), option.soft_ttl());
+        let response = self.answer(option.soft_ttl(), client.vote(request)).await?;
         Ok(convert::read_vote_response(&response)?)
     }
 
@@ -192,8 +190,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client()?;
-        let request = within(convert::vote_request(&rpc), option.hard_ttl());
-        let response = self.answer(option.hard_ttl(), client.pre_vote(request)).await?;
+        let request = within(convert::vote_request(&rpc), option.soft_ttl());
+        let response = self.answer(option.soft_ttl(), client.pre_vote(request)).await?;
         Ok(convert::read_vote_response(&response)?)
     }
 
@@ -207,7 +205,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let client = self.client()?;
         let peer = format!("member {} at {}", self.target, self.address);
         tokio::select! {
-            sent = snapshot::send(client, &peer, vote, &snapshot.snapshot, option.hard_ttl()) => sent,
+            sent = snapshot::send(client, &peer, vote, &snapshot.snapshot, option.soft_ttl()) => sent,
             closed = cancel => Err(StreamingError::Closed(closed)),
         }
     }
@@ -228,7 +226,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             to_node_id: *req.to_node_id(),
             last_log_id: req.last_log_id().map(convert::log_id),
         };
-        self.answer(option.hard_ttl(), client.transfer_leader(within(request, option.hard_ttl()))).await?;
+        self.answer(option.soft_ttl(), client.transfer_leader(within(request, option.soft_ttl()))).await?;
         Ok(Ok(()))
     }
 }

@@ -6,6 +6,7 @@ use super::snapshot;
 use crate::consensus::core::Core;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use openraft::raft::AppendEntriesRequest;
 use openraft::raft::TransferLeaderRequest;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -84,6 +85,7 @@ impl InFlight {
 impl RaftService for RaftServer {
     async fn append(&self, request: Request<wire::AppendRequest>) -> Result<Response<wire::AppendResponse>, Status> {
         let request = convert::read_append(request.get_ref()).inspect_err(|error| end_for_newer(&self.core, error))?;
+        self.core.inner.leader_silence.reset();
         let response = self.core.inner.raft.append_entries(request).await.map_err(stopped)?;
         Ok(Response::new(convert::append_response(&response)))
     }
@@ -101,6 +103,7 @@ impl RaftService for RaftServer {
         let input = request.into_inner().scan((), move |(), message| {
             let read = message.ok().and_then(|message| match convert::read_append(&message) {
                 Ok(request) => {
+                    core.inner.leader_silence.reset();
                     coming.begin(message.news);
                     Some(request)
                 }
@@ -165,7 +168,13 @@ impl RaftService for RaftServer {
             to_status(&refusal)
         })?;
         tracing::info!(bytes = file.length(), "received a snapshot");
-        let response = self.core.inner.raft.install_full_snapshot(vote, file.into_snapshot()).await.map_err(stopped)?;
+        let (raft, snapshot) = (&self.core.inner.raft, file.into_snapshot());
+        let prev_log_id = snapshot.meta.last_log_id;
+        let response = raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
+        // openraft skips a snapshot that the log already covers, and answers before that log is durable. A heartbeat
+        // is answered only afterwards.
+        let heartbeat = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
+        raft.append_entries(heartbeat).await.map_err(stopped)?;
         Ok(Response::new(wire::InstallSnapshotResponse { vote: Some(convert::vote(&response.vote)) }))
     }
 

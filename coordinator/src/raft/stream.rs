@@ -19,7 +19,6 @@ use sdm_raft_store::LogId;
 use sdm_raft_store::TypeConfig;
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -46,7 +45,6 @@ struct HeldCommit {
 /// A request that is not answered yet.
 struct SentRequest {
     range: Range,
-    /// When it was taken from the input, which openraft counts from.
     sent: Instant,
 }
 
@@ -61,8 +59,6 @@ struct Session<S> {
     /// None before the first request is there.
     responses: Option<Streaming<wire::AppendResponse>>,
     in_flight: VecDeque<SentRequest>,
-    /// How long a peer refuses other candidates after it heard from its leader.
-    leader_lease: Duration,
     /// The last log id that the peer acknowledged.
     matching: Option<LogId>,
     /// Whether the peer has answered on this stream. Until then an empty request is a probe, which needs an answer.
@@ -72,17 +68,15 @@ struct Session<S> {
     over: bool,
 }
 
-/// Returns the responses of a session for this input. `leader_lease` is how long a peer refuses other candidates after
-/// it heard from its leader.
+/// Returns the responses of a session for this input, each with the time at which its request was sent.
 ///
 /// The session connects only when there is something to send. openraft applies its backoff when the input is polled, so
 /// connecting first would retry a dead peer in a tight loop.
 pub(crate) fn session<'s, S>(
     client: RaftServiceClient<PeerChannel>,
     peer: String,
-    leader_lease: Duration,
     input: S,
-) -> BoxStream<'s, Answer>
+) -> BoxStream<'s, (Option<Instant>, Answer)>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
 {
@@ -94,7 +88,6 @@ where
         requests: None,
         responses: None,
         in_flight: VecDeque::new(),
-        leader_lease,
         matching: None,
         has_answered: false,
         held: None,
@@ -112,40 +105,38 @@ impl<S> Session<S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    async fn next(&mut self) -> Option<Answer> {
+    async fn next(&mut self) -> Option<(Option<Instant>, Answer)> {
         while !self.over && (self.more || !self.in_flight.is_empty()) {
-            let follows_until = self.follows_until();
             let Some(responses) = &mut self.responses else {
                 let first = self.input.next().await?;
                 if let Err(reason) = self.open().await.and_then(|()| self.on_request(Some(first))) {
-                    return Some(self.fail(reason));
+                    return Some((None, self.fail(reason)));
                 }
                 continue;
             };
-            let follows = follows_until.is_none_or(|until| Instant::now() < until);
-            let alarm = follows_until.filter(|_| follows).map_or(self.deadline, |until| until.min(self.deadline));
             tokio::select! {
                 biased;
-                response = responses.message() => return Some(self.on_response(response)),
-                request = next_request(&mut self.input, self.requests.as_ref(), follows_until),
-                    if self.more && follows && self.in_flight.len() < IN_FLIGHT_MAX =>
+                response = responses.message() => {
+                    let sent = self.in_flight.front().map(|asked| asked.sent);
+                    return Some((sent, self.on_response(response)));
+                }
+                request = next_request(&mut self.input, self.requests.as_ref()),
+                    if self.more && self.in_flight.len() < IN_FLIGHT_MAX =>
                 {
                     if let Err(reason) = self.on_request(request) {
-                        return Some(self.fail(reason));
+                        return Some((None, self.fail(reason)));
                     }
                 }
                 () = turn(self.held.as_mut()), if self.held.is_some() => {
                     if let Some(HeldCommit { news, .. }) = self.held.take()
                         && let Err(reason) = self.send(news)
                     {
-                        return Some(self.fail(reason));
+                        return Some((None, self.fail(reason)));
                     }
                 }
-                () = tokio::time::sleep_until(alarm), if !self.in_flight.is_empty() => {
-                    if Instant::now() >= self.deadline {
-                        let reason = format!("no answer to entries within {ANSWER_TIME:?}");
-                        return Some(self.fail(reason));
-                    }
+                () = tokio::time::sleep_until(self.deadline), if !self.in_flight.is_empty() => {
+                    let reason = format!("no answer to entries within {ANSWER_TIME:?}");
+                    return Some((None, self.fail(reason)));
                 }
             }
         }
@@ -223,15 +214,6 @@ where
         }
     }
 
-    /// Until when a request may be taken from the input while another one is not answered.
-    ///
-    /// openraft counts an answer as confirming the newest request that it covers, even an empty one taken after the
-    /// peer answered. That is valid only within the peer's leader lease; later, a linearizable read could count a
-    /// confirmation from before the read. A quarter of the lease is the margin for clock drift.
-    fn follows_until(&self) -> Option<Instant> {
-        self.in_flight.front().map(|asked| asked.sent + self.leader_lease * 3 / 4)
-    }
-
     fn fail(&mut self, reason: String) -> Answer {
         self.over = true;
         Err(RPCError::Unreachable(unreachable(format!("{}: {reason}", self.peer))))
@@ -246,21 +228,16 @@ async fn turn(held: Option<&mut HeldCommit>) {
     }
 }
 
-/// Takes the next request once there is room, but not after the given instant. The caller has a timer for that.
+/// Takes the next request once there is room.
 async fn next_request<S: Stream + Unpin>(
     input: &mut S,
     requests: Option<&mpsc::Sender<wire::AppendRequest>>,
-    until: Option<Instant>,
 ) -> Option<S::Item> {
     if let Some(requests) = requests {
         // This is the only sender, so the slot stays free. A closed connection is detected on use.
         _ = requests.reserve().await;
     }
-    std::future::poll_fn(|context| match until {
-        Some(until) if Instant::now() >= until => Poll::Pending,
-        _ => input.poll_next_unpin(context),
-    })
-    .await
+    input.next().await
 }
 
 #[cfg(test)]
@@ -280,8 +257,6 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::AtomicUsize;
     use std::sync::atomic::Ordering;
-
-    const LEADER_LEASE: Duration = Duration::from_secs(2);
 
     /// A transport without peers that counts connection attempts.
     #[derive(Debug, Default)]
@@ -313,7 +288,7 @@ mod tests {
         let nowhere = Arc::new(Nowhere::default());
         let peers = Peers::new(nowhere.clone(), ClusterSecret::default(), OwnIdentity::default());
         let client = peers.raft(2, "nowhere:1", Purpose::Replication).unwrap();
-        (nowhere, session(client, "member 2".to_owned(), LEADER_LEASE, input))
+        (nowhere, session(client, "member 2".to_owned(), input).map(|(_, answer)| answer).boxed())
     }
 
     #[tokio::test]
@@ -322,15 +297,6 @@ mod tests {
         assert!(futures_util::poll!(output.next()).is_pending());
         tokio::task::yield_now().await;
         assert_eq!(nowhere.0.load(Ordering::SeqCst), 0);
-    }
-
-    #[tokio::test]
-    async fn stream_pauses_while_response_is_overdue() {
-        let now = Instant::now();
-        let mut input = futures_util::stream::iter([1, 2]);
-        assert_eq!(next_request(&mut input, None, Some(now + LEADER_LEASE)).await, Some(1));
-        assert!(futures_util::poll!(std::pin::pin!(next_request(&mut input, None, Some(now)))).is_pending());
-        assert_eq!(next_request(&mut input, None, None).await, Some(2), "nothing was lost");
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! Tests that followers detect the exit of the leader's process from broken connections, before Raft's timers expire.
+//! Tests that followers replace a lost leader before Raft's timers expire, and keep a leader that only one has lost.
 
 use crate::cluster;
 use cluster::Cluster;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Timers that never start an election during a test.
-const ENDLESS: RaftTiming = RaftTiming { heartbeat_ms: 100, election_min_ms: 600_000, election_max_ms: 700_000 };
+const ENDLESS: RaftTiming = RaftTiming { heartbeat_ms: 100, election_ms: 600_000 };
 
 /// A cluster with leader `a` whose timers never start an election.
 async fn of_timers_that_never_end(failure: Option<ErrorKind>) -> Cluster {
@@ -55,7 +55,7 @@ async fn leader_exit_is_detected_on_stream_opened_by_command() {
     propose(&cluster, &["b", "c"], "before").await;
     cluster.network.cut("a", "c");
     let deadline = Instant::now() + PATIENCE;
-    while cluster.core("c").await.refused_alone() == 0 {
+    while cluster.core("c").await.lost_alone() == 0 {
         assert!(Instant::now() < deadline, "c does not find out that the others have the leader");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -81,6 +81,26 @@ async fn member_cut_off_from_leader_only_does_not_depose_it() {
         cluster.network.heal();
         cluster.core(other).await.read(Instant::now() + PATIENCE).await.unwrap();
     }
+    assert_eq!(cluster.status(&leader).await.term, term);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_that_is_silent_to_one_member_stays() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    let leader = cluster.leader("a").await;
+    let others: Vec<&str> = ["a", "b", "c"].into_iter().filter(|name| *name != leader).collect();
+    propose(&cluster, &others, "before").await;
+    let term = cluster.status(&leader).await.term;
+    let alone = cluster.core(others[0]).await;
+    let (before, deadline) = (alone.lost_alone(), Instant::now() + PATIENCE);
+    cluster.network.cut(&leader, others[0]);
+    while alone.lost_alone() == before {
+        assert!(Instant::now() < deadline, "the member does not notice the silence");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert!(has_lost(&cluster, others[0], &leader).await && !has_lost(&cluster, others[1], &leader).await);
+    cluster.network.heal();
+    propose(&cluster, &others, "after").await;
     assert_eq!(cluster.status(&leader).await.term, term);
 }
 
@@ -121,7 +141,7 @@ async fn refused_connection_to_live_leader_does_not_depose_it() {
     assert!(!has_lost(&cluster, "b", "a").await);
 
     // c asks b for a second, and concludes that only c has lost the leader.
-    while c.refused_alone() == 0 {
+    while c.lost_alone() == 0 {
         assert!(Instant::now() < deadline, "c does not find out that the others have the leader");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

@@ -255,7 +255,7 @@ async fn leader_transfers_leadership_on_clean_shutdown() {
     let mut cluster = Cluster::of(&["a"]).await;
     // Only a named successor can be elected in this test: no timer expires, and no member detects the exit of the
     // leader's process.
-    cluster.timing = RaftTiming { heartbeat_ms: 100, election_min_ms: 600_000, election_max_ms: 700_000 };
+    cluster.timing = RaftTiming { heartbeat_ms: 100, election_ms: 600_000 };
     cluster.failure = Some(ErrorKind::HostUnreachable);
     for name in ["b", "c"] {
         cluster.start(name, Start::Join("a:7400".to_owned()));

@@ -203,7 +203,7 @@ impl AsyncWrite for NarrowConnection {
 async fn member_without_replication_renews_no_leases() {
     let mut cluster = Cluster::of(&["a", "b"]).await;
     // Long election timeouts keep it following its leader.
-    cluster.timing = RaftTiming { election_min_ms: 60_000, election_max_ms: 120_000, ..TIMING };
+    cluster.timing = RaftTiming { election_ms: 60_000, ..TIMING };
     let mut config = cluster.config("c", join_a());
     let is_so = Arc::new(AtomicBool::new(false));
     config.transport = Arc::new(Narrow { network: cluster.network.host("c"), is_so: Arc::clone(&is_so) });

@@ -6,27 +6,30 @@ use openraft::ConfigError;
 use openraft::SnapshotPolicy;
 use openraft::StepDownPolicy;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Timers of Raft, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
     /// Interval between the leader's heartbeats.
     pub heartbeat_ms: u64,
-    /// Minimum election timeout.
-    pub election_min_ms: u64,
-    /// Maximum election timeout, which is also the leader's lease.
-    pub election_max_ms: u64,
+    /// How long a candidate waits for votes. All other timeouts derive from it.
+    pub election_ms: u64,
 }
 
 impl Default for RaftTiming {
-    /// The minimum election timeout is also openraft's deadline for a vote response, which can take four syncs: a batch
-    /// in progress and the vote, each with its witness. One second allows 250 ms per sync. With less, a cluster on slow
-    /// disks might never elect a leader.
-    ///
-    /// A follower starts an election 3 to 4 s after it last heard from the leader, which outlasts ordinary CPU stalls.
-    /// A leader whose process has exited is detected much sooner, through its closed connections.
+    /// A vote can take four syncs: a batch in progress and the vote, each with its witness. One second allows 250 ms per
+    /// sync. With less, a cluster on slow disks might never elect a leader.
     fn default() -> Self {
-        RaftTiming { heartbeat_ms: 150, election_min_ms: 1_000, election_max_ms: 2_000 }
+        RaftTiming { heartbeat_ms: 150, election_ms: 1_000 }
+    }
+}
+
+impl RaftTiming {
+    /// How long a leader may be silent to a majority before they replace it.
+    #[must_use]
+    pub fn silence_timeout(self) -> Duration {
+        Duration::from_millis(self.election_ms * 3 / 4)
     }
 }
 
@@ -79,8 +82,10 @@ pub fn raft_config(cluster: &str, timing: RaftTiming) -> Result<Arc<Config>, Con
     let config = Config {
         cluster_name: cluster.to_owned(),
         heartbeat_interval: timing.heartbeat_ms,
-        election_timeout_min: timing.election_min_ms,
-        election_timeout_max: timing.election_max_ms,
+        // A call gets three quarters of the minimum. The maximum is also the leader's lease, and openraft's own timer
+        // waits for the lease and then a random timeout. That timer is only the fallback for `silence_timeout`.
+        election_timeout_min: timing.election_ms * 4 / 3,
+        election_timeout_max: timing.election_ms * 2,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
         max_payload_entries: REPLICATION_ENTRIES_MAX,
         replication_lag_threshold: LAG_ENTRIES_MAX,
@@ -97,7 +102,7 @@ pub fn raft_config(cluster: &str, timing: RaftTiming) -> Result<Arc<Config>, Con
         enable_leader_restore: Some(false),
         removed_leader_step_down: StepDownPolicy::After(REMOVED_LEADER_MS),
         // Otherwise a leader that reaches only some members can prevent the others from electing a new one.
-        quorum_loss_probe_interval: Some(2 * timing.election_max_ms),
+        quorum_loss_probe_interval: Some(4 * timing.election_ms),
         ..Config::default()
     };
     config.validate().map(Arc::new)

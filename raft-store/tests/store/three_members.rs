@@ -169,7 +169,7 @@ impl Cluster {
     }
 
     async fn run(&self, node: NodeId) {
-        let timing = RaftTiming { heartbeat_ms: 50, election_min_ms: 200, election_max_ms: 400 };
+        let timing = RaftTiming { heartbeat_ms: 50, election_ms: 200 };
         let config = raft_config("test", timing).expect("valid");
         let opened = open(&self.machines[&node].start(), node).await.expect("opens");
         let raft = Raft::new(node, config, self.network.clone(), opened.log_store, opened.state_machine)

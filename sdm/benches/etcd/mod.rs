@@ -1,6 +1,9 @@
 //! Runs etcd for comparison: three members on the loopback network that use the same disk as sdm, and clients that lock
 //! through etcd's gRPC API. The few required messages are defined by hand.
 
+// Each benchmark uses a part of this module.
+#![allow(dead_code)]
+
 use crate::host::Process;
 use crate::host::Scratch;
 use crate::host::text;
@@ -65,6 +68,22 @@ struct UnlockRequest {
     key: Vec<u8>,
 }
 
+/// The used fields of `etcdserverpb.StatusResponse`.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+struct StatusResponse {
+    #[prost(message, optional, tag = "1")]
+    header: Option<ResponseHeader>,
+    #[prost(uint64, tag = "4")]
+    leader: u64,
+}
+
+/// The used fields of `etcdserverpb.ResponseHeader`.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+struct ResponseHeader {
+    #[prost(uint64, tag = "2")]
+    member_id: u64,
+}
+
 /// A response whose fields are ignored.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Nothing {}
@@ -113,7 +132,20 @@ impl Etcd {
         self.members.iter().map(Process::pid).collect()
     }
 
-    async fn client(&self, number: usize) -> Result<Client, Status> {
+    /// The number of the member that leads.
+    pub async fn leader(&self) -> usize {
+        for number in 0..self.members.len() {
+            let mut client = self.client(number).await.expect("a lease");
+            let status: StatusResponse =
+                client.call("/etcdserverpb.Maintenance/Status", Nothing {}).await.expect("a status");
+            if status.header.is_some_and(|header| header.member_id == status.leader) {
+                return number;
+            }
+        }
+        panic!("etcd has no leader");
+    }
+
+    pub async fn client(&self, number: usize) -> Result<Client, Status> {
         let endpoint = self.endpoints[number % self.endpoints.len()].clone();
         let channel = Endpoint::from_shared(endpoint).expect("an address").connect_lazy();
         Client::new(channel, number).await
@@ -146,7 +178,7 @@ impl Etcd {
     }
 }
 
-struct Client {
+pub struct Client {
     grpc: Grpc<Channel>,
     number: usize,
     lease: i64,
@@ -170,6 +202,12 @@ impl Client {
         let codec: ProstCodec<Q, A> = ProstCodec::default();
         let path = PathAndQuery::from_static(path);
         self.grpc.unary(tonic::Request::new(request), path, codec).await.map(tonic::Response::into_inner)
+    }
+
+    /// Takes a lock and keeps it.
+    pub async fn lock(&mut self, name: String) -> Result<(), Status> {
+        let request = LockRequest { name: name.into_bytes(), lease: self.lease };
+        self.call("/v3lockpb.Lock/Lock", request).await.map(|Nothing {}| ())
     }
 
     async fn work_until(mut self, end: Instant) -> Result<Vec<u64>, Status> {

@@ -2,6 +2,7 @@
 
 use super::common::data_dir::data_dir_error_class;
 use super::common::listening::Listening;
+use super::common::timers::TimerOptions;
 use crate::logging;
 use crate::options::GlobalOptions;
 use crate::output::ExitCode;
@@ -44,6 +45,8 @@ pub struct CoordinatorCommand {
     /// HOST:PORT at which other hosts reach this member [default: the --listen address]
     #[arg(long, value_name = "ADDR")]
     advertise: Option<String>,
+    #[command(flatten)]
+    timers: TimerOptions,
     /// Exit when the parent thread exits, or at once if the parent process is not PID
     #[arg(long, hide = true, value_name = "PID", num_args = 0..=1, require_equals = true)]
     die_with_parent: Option<Option<u32>>,
@@ -62,7 +65,8 @@ impl CoordinatorCommand {
         let http_listen =
             self.http_listen.as_deref().map(|address| parse_address("--http-listen", address)).transpose()?;
         let name = parse_name("--name", &self.name)?;
-        let config = MemberConfig::new(name, listen, self.data_dir.clone(), start);
+        let mut config = MemberConfig::new(name, listen, self.data_dir.clone(), start);
+        config.timing = self.timers.resolve()?;
         Ok(MemberConfig { http_listen, advertise, stay_learner: self.learner, secret, ..config })
     }
 

@@ -27,6 +27,20 @@ fn with_role(status: &Value, role: &str) -> usize {
 }
 
 #[test]
+fn stopped_leader_is_replaced_without_the_fallback_timer() {
+    let cluster = Cluster::start(&Shape::usual().hosts(&[]));
+    let silent = cluster.leader();
+    let names = cluster.member_names();
+    let others: Vec<&str> = names.iter().map(String::as_str).filter(|name| *name != silent).collect();
+    let stopped = Stopped::new(vec![cluster.pid(&silent)]);
+    assert_eq!(cluster.sdm_at(&others).run(&["lock", "acquire", "after", "--", "true"]).code, 0);
+    let logs: String = others.iter().map(|name| cluster.read_log(name)).collect();
+    assert!(logs.contains("the leader is silent, starting an election"), "{logs}");
+    stopped.go_on();
+    cluster.await_members(3);
+}
+
+#[test]
 fn three_members_survive_leader_loss_and_it_rejoins() {
     let mut cluster = Cluster::start(&Shape::usual().hosts(&[]));
     let before = cluster.sdm().done(&["status", "--check"]);

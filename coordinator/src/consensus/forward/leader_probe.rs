@@ -1,17 +1,18 @@
-//! Fast failover when the leader's process exits.
+//! Fast failover, before Raft's timers expire.
 //!
 //! Every follower keeps a forwarding stream open to the leader, even when idle. When the leader's process exits, its
-//! kernel breaks the stream and refuses new connections long before Raft's timers expire. The follower then asks the
-//! other voters whether they have lost the leader too. If a majority has, it drops the leader's lease and starts an
-//! election. It repeats the probe while the old leader refuses connections and no new leader is known, because a busy
-//! host may miss one attempt, and it retries after a split vote.
+//! kernel breaks the stream and refuses new connections. When its host goes silent, `leader_silence` notices. In both
+//! cases the follower asks the other voters whether they have lost the leader too. If a majority has, it drops the
+//! leader's lease and starts an election. It repeats this while no new leader is known, because a busy host may miss one
+//! attempt, and it retries after a split vote.
 //!
-//! The majority is needed because a firewall or proxy can refuse connections to a live leader. A lease that was dropped
-//! does not come back during that leadership, so the follower would support every later attempt to depose the leader.
-//! Raft is safe whenever elections are held. Power loss and dropped packets refuse nothing, and are left to Raft's
-//! timers.
+//! The majority is needed because one member can be cut off from a live leader. A lease that was dropped does not come
+//! back during that leadership, so the follower would support every later attempt to depose the leader. Raft is safe
+//! whenever elections are held.
 
+use super::leader_silence;
 use crate::consensus::core::Core;
+use crate::consensus::leadership::is_majority;
 use crate::consensus::reachability;
 use futures_util::FutureExt;
 use futures_util::StreamExt;
@@ -38,7 +39,7 @@ const PROBE_TIME: Duration = Duration::from_millis(300);
 const ANSWER_TIME: Duration = Duration::from_millis(200);
 const ANSWER_PROBE_TIME: Duration = Duration::from_millis(100);
 
-/// How long and how often to ask the other voters after the stream broke. They notice the loss at slightly different
+/// How long and how often to ask the other voters. They notice the loss at slightly different
 /// times. A member that was alone last time asks only once per probe.
 const ASKING_TIME: Duration = Duration::from_secs(1);
 const ASKING_PAUSE: Duration = Duration::from_millis(25);
@@ -47,7 +48,7 @@ const ASKING_PAUSE: Duration = Duration::from_millis(25);
 /// is behind.
 const TURN: Duration = Duration::from_millis(80);
 
-/// The pause before asking again, so that the other members can notice the leader's exit.
+/// The pause before asking again, so that the other members can notice the loss.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 
 /// The most requests before this member probes again.
@@ -97,39 +98,54 @@ pub(crate) async fn run(core: Core) {
     core.inner.forwarder.close();
 }
 
-/// Keeps a stream to this leader open, and starts an election if the leader is gone. Dropped when the leader changes.
+/// Keeps a stream to this leader open, and starts an election if the leader is lost. Dropped when the leader changes.
 async fn hold(core: &Core, id: NodeId, node: &MemberNode, last_election: &mut Option<Instant>) {
+    let silence = &core.inner.leader_silence;
+    silence.reset();
     let (mut alone, mut logged) = (false, false);
     loop {
-        // Only the end of a stream that was open is evidence. Otherwise the leader may just be at another address.
-        let had_stream = match core.inner.forwarder.stream_to(&core.inner.peers, id, &node.address) {
+        let exited = tokio::select! {
+            biased;
+            () = wait_for_exit(core, id, &node.address, &mut alone) => true,
+            () = leader_silence::wait(core, id, &node.address) => false,
+        };
+        let is_news = if exited { !alone } else { silence.is_recent() };
+        let is_lost = is_lost_by_majority(core, id, if is_news { ASKING_TIME } else { Duration::ZERO }).await;
+        let cause = if exited { "refuses connections" } else { "is silent" };
+        if !exited && !silence.is_over_timeout() {
+            continue;
+        }
+        if is_lost {
+            if !std::mem::replace(&mut logged, true) {
+                tracing::info!(event = "leader_lost", leader = node.name, "the leader {cause}, starting an election");
+            }
+            *last_election = Some(Instant::now());
+            start_election(core, id).await;
+        } else if !std::mem::replace(&mut alone, true) {
+            core.inner.reachability.count_lost_alone();
+            tracing::warn!(
+                leader = node.name,
+                address = node.address,
+                "the leader {cause}, but no majority of the voters confirms that: check this member's network"
+            );
+        }
+        tokio::time::sleep(REOPEN_PAUSE).await;
+    }
+}
+
+/// Reopens the stream until the leader's port refuses connections. Clears `alone` whenever the leader was reached.
+async fn wait_for_exit(core: &Core, id: NodeId, address: &str, alone: &mut bool) {
+    loop {
+        match core.inner.forwarder.stream_to(&core.inner.peers, id, address) {
             Ok(stream) => {
                 stream.ended().await;
-                alone &= !stream.was_open();
-                stream.reached()
-            }
-            Err(refusal) => {
-                tracing::debug!(%refusal, "cannot open a forwarding stream to the leader");
-                false
-            }
-        };
-        if had_stream && is_gone(core, &node.address).await {
-            let asking = if alone { Duration::ZERO } else { ASKING_TIME };
-            if is_lost_by_majority(core, id, asking).await {
-                if !std::mem::replace(&mut logged, true) {
-                    tracing::info!(leader = node.name, "the leader's process is gone");
+                *alone &= !stream.was_open();
+                // Only the end of a stream that was open is evidence. The leader may just be at another address.
+                if stream.reached() && is_gone(core, address).await {
+                    return;
                 }
-                *last_election = Some(Instant::now());
-                start_election(core, id).await;
-            } else if !std::mem::replace(&mut alone, true) {
-                core.inner.reachability.count_refused_alone();
-                tracing::warn!(
-                    leader = node.name,
-                    address = node.address,
-                    "the leader refuses connections from this member, but a majority still reaches it: check \
-                         the network"
-                );
             }
+            Err(refusal) => tracing::debug!(%refusal, "cannot open a forwarding stream to the leader"),
         }
         tokio::time::sleep(REOPEN_PAUSE).await;
     }
@@ -154,7 +170,7 @@ async fn is_refused(core: &Core, address: &str, time: Duration) -> bool {
     matches!(tried, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// Tells a peer whether this member has lost `leader`, using a fresh probe instead of the last heartbeat.
+/// Tells a peer whether this member has lost `leader`: it is silent, or refuses a new connection.
 pub(crate) async fn has_lost(core: &Core, leader: NodeId) -> bool {
     let address = {
         let leadership = core.inner.leadership.borrow();
@@ -165,6 +181,9 @@ pub(crate) async fn has_lost(core: &Core, leader: NodeId) -> bool {
         let Some((_, node)) = leadership.remote_leader() else { return false };
         node.address.clone()
     };
+    if core.inner.leader_silence.is_over_timeout() {
+        return true;
+    }
     let stream = core.inner.forwarder.stream_to(&core.inner.peers, leader, &address);
     let holds = stream.is_ok_and(|stream| stream.was_open() && stream.ended().now_or_never().is_none());
     !holds && is_refused(core, &address, ANSWER_PROBE_TIME).await
@@ -210,11 +229,6 @@ async fn ask_whether_lost(core: &Core, gone: NodeId) -> bool {
     true
 }
 
-/// Whether `of` is a majority of each configuration. There are two during a membership change.
-fn is_majority(configs: &[BTreeSet<NodeId>], of: &BTreeSet<NodeId>) -> bool {
-    !configs.is_empty() && configs.iter().all(|voters| voters.intersection(of).count() > voters.len() / 2)
-}
-
 /// Drops the dead leader's lease and starts an election in this member's turn.
 async fn start_election(core: &Core, gone: NodeId) {
     let raft = &core.inner.raft;
@@ -253,24 +267,5 @@ async fn retry_election(core: &Core, last_election: Instant) {
             return;
         }
         tracing::info!("no candidate has a majority yet, starting another election");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn joint_majority_needs_each_configuration() {
-        let set = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<NodeId>>();
-        let three = [set(&[1, 2, 3])];
-        assert!(!is_majority(&three, &set(&[3])));
-        assert!(is_majority(&three, &set(&[2, 3])));
-        assert!(!is_majority(&three, &set(&[3, 4, 5])), "who does not vote does not count");
-        assert!(!is_majority(&[set(&[1, 2])], &set(&[2])));
-        let joint = [set(&[1, 2, 3]), set(&[3, 4, 5])];
-        assert!(!is_majority(&joint, &set(&[2, 3])));
-        assert!(is_majority(&joint, &set(&[2, 3, 4])));
-        assert!(!is_majority(&[], &set(&[1])));
     }
 }

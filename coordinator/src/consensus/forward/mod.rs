@@ -3,10 +3,12 @@
 //!
 //! - `client`: the follower's end of the stream.
 //! - `server`: the leader's end.
-//! - `leader_probe`: starts an early election when the stream breaks because the leader's process has exited.
+//! - `leader_probe`: starts an early election when a majority has lost the leader.
+//! - `leader_silence`: notices a leader that sends nothing.
 
 mod client;
 pub(crate) mod leader_probe;
+pub(crate) mod leader_silence;
 mod server;
 
 pub(crate) use client::Forwarder;

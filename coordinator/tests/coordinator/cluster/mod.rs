@@ -42,7 +42,7 @@ use tonic::transport::Channel;
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Raft's timers in tests: shorter than real ones, far longer than an fsync.
-pub const TIMING: RaftTiming = RaftTiming { heartbeat_ms: 100, election_min_ms: 500, election_max_ms: 1_000 };
+pub const TIMING: RaftTiming = RaftTiming { heartbeat_ms: 100, election_ms: 500 };
 
 pub fn secret(text: &str) -> ClusterSecret {
     ClusterSecret::from_bytes(text.as_bytes()).unwrap()

@@ -3,6 +3,7 @@
 //! - `mutation_args` and `confirm` are the options of mutations; `submit` and `wait` start one and wait for it.
 //! - `list` reads paged lists.
 //! - `listening` and `data_dir` check the addresses and classify the directory errors of members and workers.
+//! - `timers` has the options for Raft's timers.
 
 pub(crate) mod confirm;
 pub(crate) mod data_dir;
@@ -10,6 +11,7 @@ pub(crate) mod list;
 pub(crate) mod listening;
 pub(crate) mod mutation_args;
 pub(crate) mod submit;
+pub(crate) mod timers;
 pub(crate) mod wait;
 
 pub use list::list_all;
