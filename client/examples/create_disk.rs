@@ -38,7 +38,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("{}: {}", txn.phase, txn.summary);
 
     let disks = sdm_client::all_pages(async |page| {
-        let request = v1::ListDisksRequest { page: Some(page), domain: domain.clone(), templates_only: false };
+        let request = v1::ListDisksRequest { page: Some(page), domain: domain.clone(), ..Default::default() };
         let response = cluster.call(async |link| services::disks(link).list_disks(request.clone()).await).await?;
         Ok((response.items, response.page))
     });

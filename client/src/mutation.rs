@@ -54,5 +54,5 @@ mutation_responses! {
     RemoveWorkerResponse RenameDiskResponse RenameDomainResponse RepairProjectionResponse ResizeDiskResponse
     RestoreTrashResponse RevertSnapshotResponse SetDomainResponse SetVolumeLegalityResponse UndrainWorkerResponse
     UnholdGarbageResponse
-    LimitDomainResponse LimitJobResponse LimitWorkerResponse PauseJobResponse ResumeJobResponse
+    LabelDiskResponse LimitDomainResponse LimitJobResponse LimitWorkerResponse PauseJobResponse ResumeJobResponse
 }

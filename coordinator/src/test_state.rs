@@ -195,6 +195,7 @@ impl Sample {
             spec,
             under: None,
             limit: None,
+            labels: Default::default(),
         };
         self.apply(Command::Begin(begin));
         id

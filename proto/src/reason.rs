@@ -97,6 +97,8 @@ pub enum Reason {
     BadCount,
     /// The description is too long or contains control characters.
     BadDescription,
+    /// A disk label or a label filter is malformed.
+    BadDiskLabel,
     /// The catalog stored in a detached domain is corrupt or inconsistent.
     BadDomainCatalog,
     /// The value is not a domain id.
@@ -731,6 +733,8 @@ pub enum Reason {
     TooManyDomains,
     /// The cluster has reached its limit of forgotten domains.
     TooManyForgotten,
+    /// A disk would have too many labels, or a label filter has too many conditions.
+    TooManyLabels,
     /// The lock table is full.
     TooManyLocks,
     /// The cluster has reached its limit of members.

@@ -34,7 +34,7 @@ const EXAMPLES: &[&str] = &[
     "domain show|nfs1",
     "disk detach|web-01 --host kvm1",
     "disk attachments|--host kvm1",
-    "disk list|--domain nfs1",
+    "disk list|--domain nfs1 --label env=prod",
     "disk show|web-01",
     "disk tree|web-01",
     "snapshot list|web-01",

@@ -31,6 +31,7 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
         created_by: disk.created_by.to_string(),
         path,
         description: disk.description.clone(),
+        labels: disk.labels.clone().into_iter().collect(),
         template: disk.template,
         created_ms: disk.created_ms,
         snapshots: snapshots(state, disk),

@@ -40,6 +40,7 @@ pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
         since_ms: garbage.since_ms,
         disk_id: trash.map(|trash| trash.disk.id.to_string()).unwrap_or_default(),
         disk: trash.map(|trash| trash.disk.name.to_string()).unwrap_or_default(),
+        labels: trash.into_iter().flat_map(|trash| trash.disk.labels.clone()).collect(),
         restorable: state.restorable(garbage).is_ok(),
         hold: garbage.held.as_ref().map(|hold| v1::GarbageHold {
             reason: hold.reason.clone(),

@@ -17,9 +17,13 @@ use sdm_state::State;
 use sdm_state::command::Begin;
 use sdm_state::command::SessionRef;
 use sdm_state::command::Under;
+use sdm_state::tables::labels::Labels;
+use sdm_state::tables::labels::check_labels;
+use sdm_state::tables::labels::labels_text;
 use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
+use std::collections::HashMap;
 
 /// The default lock wait.
 const LOCK_WAIT_DEFAULT_MS: u64 = 5 * 60_000;
@@ -77,6 +81,7 @@ pub(crate) struct Mutation {
     /// The cluster that granted the `under` lock, if the caller named it.
     granted_by: String,
     limit: Option<Rate>,
+    labels: Labels,
 }
 
 /// The result of a mutation: the transaction, or the plan of a dry run.
@@ -107,7 +112,31 @@ impl Mutation {
         let granted_by = header.under.as_ref().map(|under| under.cluster_id.clone()).unwrap_or_default();
         let under = header.under.map(under_of).transpose()?;
         let (request_hash, limit) = (hash.finish(), Rate::from_wire(header.limit_bytes_per_second));
-        Ok(Self { id, request_hash, initiator, reason, lock_wait_ms, dry_run, under, granted_by, limit })
+        Ok(Self {
+            id,
+            request_hash,
+            initiator,
+            reason,
+            lock_wait_ms,
+            dry_run,
+            under,
+            granted_by,
+            limit,
+            labels: Labels::new(),
+        })
+    }
+
+    /// Validates and adds the labels of the disk that the transaction creates.
+    pub(crate) fn with_labels(self, labels: HashMap<String, String>) -> Result<Self, Refusal> {
+        // Request hashes are stored, so a request without labels must keep its hash.
+        if labels.is_empty() {
+            return Ok(self);
+        }
+        let labels = Labels::from_iter(labels);
+        check_labels(&labels)?;
+        let request = blake3::Hash::from(self.request_hash).to_hex();
+        let request_hash = RequestHash::of(&request).text("labels", &labels_text(&labels)).finish();
+        Ok(Self { request_hash, labels, ..self })
     }
 
     /// Begins the transaction, or finds the one with the request's id, and returns its current state. A dry run returns
@@ -201,6 +230,7 @@ impl Mutation {
             spec,
             under: self.under,
             limit: self.limit,
+            labels: self.labels,
         }
     }
 

@@ -20,6 +20,7 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::template_service_server::TemplateService;
 use sdm_state::State;
 use sdm_state::tables::catalog::Disk;
+use sdm_state::tables::labels::LabelFilter;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
@@ -47,6 +48,7 @@ impl TemplateApi {
             preallocated: false,
             collapse: true,
             template: true,
+            labels: request.labels,
         };
         let MutationResult { transaction, plan } = begin_copy(&self.core, request.header, copy).await?;
         Ok(v1::MakeTemplateResponse { transaction, plan })
@@ -66,7 +68,8 @@ impl TemplateApi {
     }
 
     async fn list(&self, request: v1::ListTemplatesRequest) -> Result<v1::ListTemplatesResponse, Refusal> {
-        let wanted = |disk: &Disk| disk.template;
+        let filter = LabelFilter::parse(&request.label_filter)?;
+        let wanted = |disk: &Disk| disk.template && filter.matches(&disk.labels);
         let (items, page) = list_disks(&self.core, request.page.as_ref(), &request.domain, wanted).await?;
         Ok(v1::ListTemplatesResponse { items, page: Some(page) })
     }

@@ -155,6 +155,7 @@ impl Operations {
             spec,
             under: None,
             limit: None,
+            labels: Default::default(),
         };
         self.timed(name, Command::Begin(begin));
         id

@@ -1,6 +1,7 @@
 //! Log entries and their commands. A command is a request; `apply` decides whether it takes effect.
 
 use crate::measurement::Measurement;
+use crate::tables::labels::Labels;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::members::AnnouncedMember;
@@ -227,6 +228,9 @@ pub struct Begin {
     /// The rate limit of its job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<Rate>,
+    /// The labels of the disk that it creates.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 impl Command {

@@ -145,6 +145,7 @@ impl State {
                 (step("check and hash the volume, then record its hash and size"), Vec::new(), 2)
             }
             Spec::Noop { .. } => (step("a worker receives the step and reports completion"), Vec::new(), 2),
+            Spec::LabelDisk { .. } => (step("commit immediately; the storage is not changed"), Vec::new(), 1),
             Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }
             | Spec::SetVolumeLegality { .. }
@@ -192,6 +193,7 @@ impl State {
             under: None,
             spec: spec.clone(),
             limit: None,
+            labels: Default::default(),
         };
         Txn { stage, marker: self.marker(begin.id, spec, stage), ..self.new_txn(&begin) }
     }

@@ -32,6 +32,9 @@ pub const RESUME_LEVEL: u32 = 8;
 /// The level from which jobs can be paused and limited, and attempts queue at a full worker.
 pub const JOB_CONTROL_LEVEL: u32 = 8;
 
+/// The level from which disks have labels.
+pub const LABEL_LEVEL: u32 = 8;
+
 /// The level from which an export can choose its format, and records it.
 pub const EXPORT_FORMAT_LEVEL: u32 = 8;
 
@@ -44,6 +47,9 @@ impl Command {
             Self::Begin(begin) if matches!(begin.spec, Spec::AcceptVolume { .. }) => GUEST_DATA_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::ImportDisk { file_size: 0, .. }) => STREAM_IMPORT_LEVEL,
             Self::Begin(begin) if begin.limit.is_some() || matches!(begin.spec, Spec::Throttle(_)) => JOB_CONTROL_LEVEL,
+            Self::Begin(begin) if !begin.labels.is_empty() || matches!(begin.spec, Spec::LabelDisk { .. }) => {
+                LABEL_LEVEL
+            }
             Self::ReportOldWorker { .. } => JOB_CONTROL_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::ExportChain { format: Some(_), .. }) => {
                 EXPORT_FORMAT_LEVEL

@@ -174,6 +174,7 @@ fn put_disk(state: &mut State, number: u64, domain: DomainId, volumes: u64) -> R
         description: String::new(),
         template: false,
         unmeasured_since: None,
+        labels: Default::default(),
     });
     Ok(())
 }

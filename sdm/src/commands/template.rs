@@ -5,6 +5,8 @@ use super::disk::DiskFormat;
 use super::disk::DiskResult;
 use super::disk::Verb;
 use crate::commands::common::JobMutation;
+use crate::commands::common::labels::LabelConditions;
+use crate::commands::common::labels::NewLabels;
 use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -29,6 +31,8 @@ pub enum TemplateCommand {
         /// Filter by domain name or id
         #[arg(long, value_name = "DOMAIN")]
         domain: Option<String>,
+        #[command(flatten)]
+        labels: LabelConditions,
     },
     /// Show a template and its linked clones
     Show {
@@ -59,6 +63,8 @@ pub struct MakeTemplate {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
+    labels: NewLabels,
+    #[command(flatten)]
     change: Change<JobMutation>,
 }
 
@@ -75,7 +81,7 @@ impl TemplateCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Make(make) => make.run(context).await,
-            Self::List { domain } => list(context, domain.as_deref()).await,
+            Self::List { domain, labels } => list(context, domain.as_deref(), labels).await,
             Self::Show { template } => show(context, &parse_reference("TEMPLATE", &template)?).await,
             Self::Delete(delete) => delete.run(context).await,
         }
@@ -96,6 +102,7 @@ impl MakeTemplate {
             to_domain: some("--to", &self.to)?,
             snapshot: some("--snapshot", &self.snapshot)?,
             description: self.description.clone(),
+            labels: self.labels.resolve(context).await?,
             format: self.format.map_or(v1::DiskFormat::Unspecified, v1::DiskFormat::from).into(),
         };
         let make = async |link| TemplateServiceClient::new(link).make_template(request.clone()).await;
@@ -117,10 +124,12 @@ impl DeleteTemplate {
     }
 }
 
-async fn list(context: &Context, domain: Option<&str>) -> Result<ExitCode, Failure> {
+async fn list(context: &Context, domain: Option<&str>, labels: LabelConditions) -> Result<ExitCode, Failure> {
     let domain = domain.map(|domain| parse_reference("--domain", domain)).transpose()?.unwrap_or_default();
+    let label_filter = labels.resolve(context).await?;
     let list = list_all::<_, DiskView, _>(async |page| {
-        let request = v1::ListTemplatesRequest { page: Some(page), domain: domain.clone() };
+        let request =
+            v1::ListTemplatesRequest { page: Some(page), domain: domain.clone(), label_filter: label_filter.clone() };
         let answer = context.cluster.call(async |link| services::templates(link).list_templates(request.clone()).await);
         answer.await.map(|answer| (answer.items, answer.page))
     });

@@ -11,6 +11,8 @@ use crate::output::Table;
 use crate::output::bytes_text;
 use crate::output::or_dash;
 use sdm_proto::wire::v1;
+use sdm_state::tables::labels::Labels;
+use sdm_state::tables::labels::labels_text;
 use serde::Serialize;
 
 #[derive(Serialize)]
@@ -32,6 +34,7 @@ pub struct DiskView {
     pub created_by: String,
     pub path: String,
     pub description: String,
+    pub labels: Labels,
     pub template: bool,
     /// Cluster clock, milliseconds.
     pub created_ms: u64,
@@ -61,6 +64,7 @@ impl From<v1::Disk> for DiskView {
             created_by: disk.created_by,
             path: disk.path,
             description: disk.description,
+            labels: disk.labels.into_iter().collect(),
             template: disk.template,
             created_ms: disk.created_ms,
             snapshots: disk.snapshots.into_iter().map(SnapshotView::from).collect(),
@@ -127,6 +131,7 @@ impl Report for DiskView {
             ("path", self.path.clone()),
             ("kind", self.kind().to_owned()),
             ("description", or_dash(&self.description)),
+            ("labels", or_dash(&labels_text(&self.labels))),
             ("snapshots", or_dash(&snapshots.join(", "))),
             ("shares with", or_dash(&sharers.join(", "))),
             ("attached to", or_dash(&hosts.join(", "))),

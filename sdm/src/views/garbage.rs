@@ -6,6 +6,8 @@ use crate::output::bytes_text;
 use crate::output::clock_text;
 use crate::output::or_dash;
 use sdm_proto::wire::v1;
+use sdm_state::tables::labels::Labels;
+use sdm_state::tables::labels::labels_text;
 use serde::Serialize;
 
 /// Files that the catalog no longer references and that await deletion.
@@ -41,6 +43,7 @@ pub struct GarbageView {
     /// The deleted disk, if the item is trash.
     pub disk_id: Option<String>,
     pub disk: Option<String>,
+    pub labels: Labels,
     /// Whether the disk can still be restored.
     pub restorable: bool,
     /// A hold prevents deletion.
@@ -84,6 +87,7 @@ impl From<v1::Garbage> for GarbageView {
             since_ms: garbage.since_ms,
             disk_id: Some(garbage.disk_id).filter(|id| !id.is_empty()),
             disk: Some(garbage.disk).filter(|name| !name.is_empty()),
+            labels: garbage.labels.into_iter().collect(),
             restorable: garbage.restorable,
             hold: garbage.hold.map(|hold| HoldView {
                 reason: hold.reason,
@@ -124,7 +128,11 @@ impl Fields for GarbageView {
         ];
         if let Some(disk) = &self.disk {
             let back = if self.restorable { format!("sdm gc trash restore {}", self.id) } else { "no".to_owned() };
-            fields.extend([("disk", disk.clone()), ("restorable", back)]);
+            fields.extend([
+                ("disk", disk.clone()),
+                ("labels", or_dash(&labels_text(&self.labels))),
+                ("restorable", back),
+            ]);
         }
         if let Some(worker) = &self.doomed_worker {
             let when = clock_text(self.doomed_ms, self.clock_ms);

@@ -30,6 +30,7 @@ mod host;
 mod images;
 mod imports;
 mod job_control;
+mod labels;
 mod lock_acquire;
 mod lock_table;
 mod long_operations;

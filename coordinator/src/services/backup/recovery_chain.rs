@@ -97,6 +97,7 @@ pub(crate) fn disk_rows(
             description: top.disk_description.clone(),
             template: top.role == "SHARED",
             unmeasured_since: None,
+            labels: Default::default(),
         },
     };
     Ok((disk, volumes))

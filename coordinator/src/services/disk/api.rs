@@ -80,6 +80,13 @@ impl DiskService for DiskApi {
         answer(self.describe(request.into_inner()).await)
     }
 
+    async fn label_disk(
+        &self,
+        request: Request<v1::LabelDiskRequest>,
+    ) -> Result<Response<v1::LabelDiskResponse>, Status> {
+        answer(self.label(request.into_inner()).await)
+    }
+
     async fn resize_disk(
         &self,
         request: Request<v1::ResizeDiskRequest>,

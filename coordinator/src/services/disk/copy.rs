@@ -20,6 +20,7 @@ use sdm_state::State;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::txn::Spec;
+use std::collections::HashMap;
 
 /// A request to copy a disk, before its names are resolved.
 pub(in crate::services) struct CopyRequest {
@@ -40,6 +41,7 @@ pub(in crate::services) struct CopyRequest {
     /// Allows collapsing a chain into one volume.
     pub collapse: bool,
     pub template: bool,
+    pub labels: HashMap<String, String>,
 }
 
 impl CopyRequest {
@@ -80,7 +82,7 @@ pub(in crate::services) async fn begin_copy(
     header: Option<v1::MutationHeader>,
     copy: CopyRequest,
 ) -> Result<MutationResult, Refusal> {
-    let mutation = Mutation::parse(header, copy.hash())?;
+    let mutation = Mutation::parse(header, copy.hash())?.with_labels(copy.labels.clone())?;
     mutation.begin(core, |state| copy.spec(state)).await
 }
 
@@ -97,6 +99,7 @@ impl DiskApi {
             preallocated: request.preallocate,
             collapse: request.collapse,
             template: false,
+            labels: request.labels,
         };
         let MutationResult { transaction, plan } = begin_copy(self.core(), request.header, copy).await?;
         Ok(v1::CopyDiskResponse { transaction, plan })
@@ -112,7 +115,7 @@ impl DiskApi {
             .text("name", name.as_str())
             .text("description", &description)
             .text("clone-kind", asked.as_str_name());
-        let mutation = Mutation::parse(request.header, hash)?;
+        let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
         let mut chosen = None;
         let resolve = |state: &State| {
             let disk = resolve::disk(state, &request.disk)?;

@@ -37,7 +37,7 @@ impl DiskApi {
         if !description.is_empty() {
             hash = hash.text("description", &description);
         }
-        let mutation = Mutation::parse(request.header, hash)?;
+        let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
         let resolve = |state: &_| {
             let domain = resolve::domain(state, &request.domain)?.id;
             Ok(Spec::CreateDisk { name, domain, size, format, preallocated, description })
@@ -60,7 +60,7 @@ impl DiskApi {
             .text("domain", &request.domain)
             .text("format", format.word())
             .number("file-size", file_size);
-        let mutation = Mutation::parse(request.header, hash)?;
+        let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
         let resolve = |state: &_| {
             let domain = resolve::domain(state, &request.domain)?.id;
             Ok(Spec::ImportDisk { name, domain, format, file_size, allocated_bytes })

@@ -10,6 +10,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::tables::catalog::Disk;
+use sdm_state::tables::labels::LabelFilter;
 
 impl DiskApi {
     pub(super) async fn get(&self, request: v1::GetDiskRequest) -> Result<v1::GetDiskResponse, Refusal> {
@@ -20,7 +21,8 @@ impl DiskApi {
     }
 
     pub(super) async fn list(&self, request: v1::ListDisksRequest) -> Result<v1::ListDisksResponse, Refusal> {
-        let wanted = |disk: &Disk| disk.template || !request.templates_only;
+        let filter = LabelFilter::parse(&request.label_filter)?;
+        let wanted = |disk: &Disk| (disk.template || !request.templates_only) && filter.matches(&disk.labels);
         let (items, page) = list_disks(self.core(), request.page.as_ref(), &request.domain, wanted).await?;
         Ok(v1::ListDisksResponse { items, page: Some(page) })
     }

@@ -1,4 +1,4 @@
-//! Changes a disk's name, description or size.
+//! Changes a disk's name, description, labels or size.
 
 use super::api::DiskApi;
 use super::validate::description;
@@ -13,6 +13,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::catalog::Disk;
+use sdm_state::tables::labels::LabelChange;
 use sdm_state::tables::txn::Spec;
 
 impl DiskApi {
@@ -32,6 +33,17 @@ impl DiskApi {
         let resolve = |state: &_| Ok(Spec::DescribeDisk { disk: resolve::disk(state, &request.disk)?.id, description });
         let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
         Ok(v1::DescribeDiskResponse { transaction, plan })
+    }
+
+    pub(super) async fn label(&self, request: v1::LabelDiskRequest) -> Result<v1::LabelDiskResponse, Refusal> {
+        let change =
+            LabelChange { set: request.set.into_iter().collect(), remove: request.remove.into_iter().collect() };
+        change.check()?;
+        let hash = RequestHash::of("disk-label").text("disk", &request.disk).text("change", &change.text());
+        let mutation = Mutation::parse(request.header, hash)?;
+        let resolve = |state: &_| Ok(Spec::LabelDisk { disk: resolve::disk(state, &request.disk)?.id, change });
+        let MutationResult { transaction, plan } = mutation.begin(self.core(), resolve).await?;
+        Ok(v1::LabelDiskResponse { transaction, plan })
     }
 
     pub(super) async fn resize(&self, request: v1::ResizeDiskRequest) -> Result<v1::ResizeDiskResponse, Refusal> {

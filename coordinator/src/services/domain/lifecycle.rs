@@ -20,6 +20,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::feature_level::DIGEST_LEVEL;
+use sdm_state::feature_level::LABEL_LEVEL;
 use sdm_state::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
@@ -143,6 +144,9 @@ pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Res
         if view.state.meta.feature_level < DIGEST_LEVEL {
             // An older member would drop the field from the stored request.
             attach.contents.volumes.iter_mut().for_each(|volume| volume.digest = None);
+        }
+        if view.state.meta.feature_level < LABEL_LEVEL {
+            attach.contents.disks.iter_mut().for_each(|disk| disk.labels.clear());
         }
         Ok(Spec::Domain(DomainChange::Attach(Box::new(attach))))
     });

@@ -19,6 +19,8 @@ use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::tables::garbage::Garbage;
 use sdm_state::tables::gc_plans::GcPlan;
+use sdm_state::tables::labels::LabelFilter;
+use sdm_state::tables::labels::Labels;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Request;
@@ -42,12 +44,16 @@ impl GcApi {
     async fn list(&self, request: v1::ListGarbageRequest) -> Result<v1::ListGarbageResponse, Refusal> {
         let page = Page::<Token>::parse("garbage", request.page.as_ref())?;
         let kind = admin::kind_of(&request.kind)?;
+        let (filter, no_labels) = (LabelFilter::parse(&request.label_filter)?, Labels::new());
         let view = Call::begin(&self.core).read().await?;
         let state = &view.state;
         let domain = admin::domain_of(state, &request.domain)?;
         let wanted = |row: &Garbage| {
             let here = domain.is_none_or(|domain| row.place.domain == domain && !row.place.whole_domain);
-            here && kind.is_none_or(|kind| row.kind == kind) && (!request.trash || row.trash.is_some())
+            let labels = row.trash.as_ref().map_or(&no_labels, |trash| &trash.disk.labels);
+            here && kind.is_none_or(|kind| row.kind == kind)
+                && (!request.trash || row.trash.is_some())
+                && filter.matches(labels)
         };
         let rows = state.garbage.from_key(&page.first_key()).filter(|(_, row)| wanted(row));
         let (rows, next) = page.take(rows.map(|(id, row)| (*id, row)), state.applied_index());

@@ -8,6 +8,7 @@ use crate::tables::catalog::Format;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::domain_catalog::IMPORT_CHAIN_HINT;
+use crate::tables::labels::check_labels;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::txn::domain_spec::DomainContents;
 use crate::tables::txn::gc_spec::RETENTION_MAX_MS;
@@ -159,6 +160,10 @@ impl State {
             return Err(format!("({}) is already in the catalog or in the trash", disk.id));
         }
         check_description(&disk.description).map_err(|refusal| refusal.message)?;
+        // A member of the first release does not see the labels, so they must not decide anything at its level.
+        if !self.is_level_7() {
+            check_labels(&disk.labels).map_err(|refusal| format!("has invalid labels: {}", refusal.message))?;
+        }
         if arriving.placements.get(&disk.placement).is_none_or(|at| at.disk != disk.id) {
             return Err(format!("does not match its placement {}", disk.placement));
         }

@@ -1,4 +1,4 @@
-//! Plans changes to a disk's name, description and size, and operator decisions about its volumes.
+//! Plans changes to a disk's name, description, labels and size, and operator decisions about its volumes.
 
 use super::Plan;
 use super::disk_label;
@@ -12,6 +12,8 @@ use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
 use crate::tables::garbage::Garbage;
+use crate::tables::labels::LabelChange;
+use crate::tables::labels::check_labels;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
@@ -49,6 +51,14 @@ impl State {
         check_description(description)?;
         let (disk, domain) = self.known_disk(disk)?;
         let summary = format!("describe disk {} in {}", disk.name, domain.name);
+        Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
+    }
+
+    pub(super) fn plan_label(&self, disk: DiskId, change: &LabelChange) -> Result<Plan, Refusal> {
+        change.check()?;
+        let (disk, domain) = self.known_disk(disk)?;
+        check_labels(&change.applied_to(&disk.labels))?;
+        let summary = format!("label disk {} in {}: {}", disk.name, domain.name, change.text());
         Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
     }
 

@@ -127,6 +127,7 @@ impl State {
             Spec::Noop { resource } => plan_noop(resource),
             Spec::RenameDisk { disk, name } => self.plan_rename(*disk, name),
             Spec::DescribeDisk { disk, description } => self.plan_describe(*disk, description),
+            Spec::LabelDisk { disk, change } => self.plan_label(*disk, change),
             Spec::ResizeDisk { disk, size } => self.plan_resize(*disk, *size),
             Spec::CopyDisk { .. } => self.plan_copy(spec),
             Spec::CloneLinked { .. } => self.plan_clone(spec),

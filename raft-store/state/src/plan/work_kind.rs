@@ -162,6 +162,7 @@ impl State {
             | Spec::DeleteDisk { .. }
             | Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }
+            | Spec::LabelDisk { .. }
             | Spec::SetVolumeLegality { .. }
             // Reached only if the volume no longer exists; otherwise the job above applies.
             | Spec::AcceptVolume { .. }

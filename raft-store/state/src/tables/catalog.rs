@@ -1,5 +1,6 @@
 //! The catalog: domains, disks, volumes and placements. It is authoritative; the storage only holds the data.
 
+use crate::tables::labels::Labels;
 use crate::tables::throttle::Rate;
 use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
@@ -129,6 +130,9 @@ pub struct Disk {
     /// The entry in which a write attachment ended, until the leaf has been measured again. Set from level 8 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unmeasured_since: Option<u64>,
+    /// Set from level 8 on.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 /// Format of a volume's file.

@@ -105,7 +105,10 @@ fn weight_of_words(words: &str) -> usize {
 }
 
 fn weight_of_disk(disk: &Disk) -> usize {
-    DISK_WEIGHT
+    // Each key and value also has quotes, a separator and indentation.
+    let labels = disk.labels.iter().map(|(key, value)| weight_of_words(key) + weight_of_words(value) + 20);
+    labels
+        .fold(DISK_WEIGHT, usize::saturating_add)
         .saturating_add(weight_of_words(disk.name.as_str()))
         .saturating_add(weight_of_words(&disk.description))
         .saturating_add(disk.volumes.len().saturating_mul(40))

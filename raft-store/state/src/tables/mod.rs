@@ -1,6 +1,6 @@
 //! The row types of the replicated state, and the hashed `table` that stores them.
 //!
-//! - Storage: `catalog`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `restore`.
+//! - Storage: `catalog`, `labels`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `restore`.
 //! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `sessions`, `events`.
 //! - Garbage collection: `garbage`, `gc_plans`.
 //! - Cluster: `members`, `workers`, `settings`, `state_hashes`.
@@ -13,6 +13,7 @@ pub mod forgotten_domains;
 pub mod garbage;
 pub mod gc_plans;
 pub mod jobs;
+pub mod labels;
 pub mod locks;
 pub mod members;
 pub mod projections;

@@ -120,6 +120,7 @@ impl Filled {
             spec,
             under: None,
             limit: None,
+            labels: Default::default(),
         };
         assert_eq!(self.apply(Command::Begin(begin)), Reply::Txn(id));
         id

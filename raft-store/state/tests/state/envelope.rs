@@ -50,6 +50,7 @@ fn unknown_command_or_field_is_named() {
         spec: sdm_state::tables::txn::Spec::DeleteDisk { disk: sdm_proto::ids::DiskId::default() },
         under: None,
         limit: None,
+        labels: Default::default(),
     };
     let newer = patched(&entry(Command::Begin(begin)), "DeleteDisk", "PolishDisk");
     assert_eq!(decode_entry(&newer), unknown("PolishDisk"));

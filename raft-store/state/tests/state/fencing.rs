@@ -555,6 +555,7 @@ fn repeated_drain_updates_reason() {
             under: None,
             spec,
             limit: None,
+            labels: Default::default(),
         }));
         world.pass(1_000);
         let row = world.state.workers.get(&worker_id("w1")).unwrap().draining.clone().unwrap();

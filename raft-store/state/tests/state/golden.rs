@@ -34,6 +34,7 @@ use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::garbage::Garbage;
 use sdm_state::tables::garbage::Kind;
+use sdm_state::tables::labels::LabelChange;
 use sdm_state::tables::locks::Mode;
 use sdm_state::tables::locks::Resource;
 use sdm_state::tables::members::AnnouncedMember;
@@ -224,6 +225,7 @@ fn locks_and_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
         spec,
         under,
         limit: None,
+        labels: Default::default(),
     }));
     let attempt = world.assignments("w1")[0].token;
     world.report(worker, attempt, Report::Stopped);
@@ -478,6 +480,10 @@ fn unfinished(world: &mut World, worker: SessionRef, domain: DomainId) {
     world.begin(Spec::CloneLinked { disk: first, snapshot, name: name("half"), description: words() });
     world.work("w1", worker);
     arriving(world, worker);
+    let change = LabelChange { set: [("env".into(), "prod".into())].into(), remove: ["old".into()].into() };
+    let labelled = Spec::CloneLinked { disk: crashed, snapshot: None, name: name("labelled"), description: words() };
+    world.begin_labelled(labelled, change.set.clone());
+    world.begin(Spec::LabelDisk { disk: second, change });
     world.begin(Spec::RenameDisk { disk: second, name: name("renamed") });
     let bad = world.state.disks.get(&second).expect("the disk").volumes[0];
     world.begin_as(request(252), Spec::SetVolumeLegality { disk: second, volume: bad, legal: false }, 0);

@@ -321,6 +321,7 @@ impl Run {
             spec: Spec::Noop { resource: format!("r{name}") },
             under: under.map(|(session, token, _)| Under { session, token }),
             limit: None,
+            labels: Default::default(),
         }));
         let refused = matches!(self.state.txns.get(&id).map(|txn| &txn.phase), Some(Phase::Refused(_)));
         let wanted = Set::from([(resource(name), Mode::Exclusive)]);

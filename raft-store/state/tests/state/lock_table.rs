@@ -82,6 +82,7 @@ impl Scene {
             spec,
             under,
             limit: None,
+            labels: Default::default(),
         }));
         request(n)
     }

@@ -23,6 +23,7 @@ mod guest_data;
 mod guest_sizes;
 mod hashes;
 mod job_control;
+mod labels;
 mod late_writers;
 mod levels;
 mod lock_cost;

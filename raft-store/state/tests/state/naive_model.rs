@@ -187,6 +187,7 @@ impl History {
             spec,
             under: None,
             limit: None,
+            labels: Default::default(),
         };
         self.sent.push(begin.clone());
         self.apply(Command::Begin(begin)).map(drop)

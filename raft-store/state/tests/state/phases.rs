@@ -185,6 +185,7 @@ fn deliver(world: &mut World, id: TxnId, spec: Spec, looked_up_ms: u64, not_afte
         spec,
         under: None,
         limit: None,
+        labels: Default::default(),
     }))
 }
 

@@ -41,6 +41,7 @@ fn again(world: &World, id: TxnId, spec: &Spec, looked_up_ms: u64) -> Entry {
         spec: spec.clone(),
         under: None,
         limit: None,
+        labels: Default::default(),
     };
     Entry { stamp_ms: world.now_ms, entropy: [1; 16], command: Command::Begin(begin) }
 }

@@ -359,6 +359,7 @@ fn late_duplicate_request_is_refused_and_refusal_is_recorded() {
         spec,
         under: None,
         limit: None,
+        labels: Default::default(),
     });
     world.pass(1);
     assert_eq!(world.refused(late).reason, "REQUEST_TOO_OLD");
@@ -423,6 +424,7 @@ fn request_with_evicted_result_never_runs_twice() {
             spec: Spec::DeleteDisk { disk: missing },
             under: None,
             limit: None,
+            labels: Default::default(),
         };
         let entry = sdm_state::Entry { stamp_ms: world.now_ms, entropy: [0; 16], command: Command::Begin(begin) };
         world.state.apply(world.index, &entry);

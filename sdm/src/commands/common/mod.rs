@@ -1,12 +1,13 @@
 //! Code that several commands share.
 //!
 //! - `mutation_args` and `confirm` are the options of mutations; `submit` and `wait` start one and wait for it.
-//! - `list` reads paged lists.
+//! - `labels` parses labels and label filters; `list` reads paged lists.
 //! - `listening` and `data_dir` check the addresses and classify the directory errors of members and workers.
 //! - `timers` has the options for Raft's timers.
 
 pub(crate) mod confirm;
 pub(crate) mod data_dir;
+pub(crate) mod labels;
 pub(crate) mod list;
 pub(crate) mod listening;
 pub(crate) mod mutation_args;

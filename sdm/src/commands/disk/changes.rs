@@ -1,7 +1,9 @@
-//! `sdm disk rename`, `describe` and `resize`.
+//! `sdm disk rename`, `describe`, `label` and `resize`.
 
 use super::result::DiskResult;
 use super::result::Verb;
+use crate::commands::common::labels::parse_change;
+use crate::commands::common::labels::require_labels;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -31,6 +33,18 @@ pub struct DescribeDisk {
     disk: String,
     /// Description: one line of at most 200 bytes; "" clears it
     text: String,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Examples: sdm disk label web-01 env=prod team=shop\n          sdm disk label web-01 team-")]
+pub struct LabelDisk {
+    /// Name or id of the disk or template
+    disk: String,
+    /// KEY=VALUE adds or overwrites a label, and KEY- removes one; other labels stay
+    #[arg(required = true, value_name = "LABEL", value_delimiter = ',')]
+    labels: Vec<String>,
     #[command(flatten)]
     change: Change,
 }
@@ -71,6 +85,24 @@ impl DescribeDisk {
         };
         let describe = async |link| DiskServiceClient::new(link).describe_disk(request.clone()).await;
         let (label, ask) = (format!("describe {}", self.disk), context.cluster.call(describe));
+        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
+    }
+}
+
+impl LabelDisk {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
+        let labels = parse_change(&self.labels, true)?;
+        let request = v1::LabelDiskRequest {
+            header: Some(header.clone()),
+            disk: parse_reference("DISK", &self.disk)?,
+            set: labels.set.into_iter().collect(),
+            remove: labels.remove.into_iter().collect(),
+        };
+        require_labels(context).await?;
+        let send = async |link| DiskServiceClient::new(link).label_disk(request.clone()).await;
+        let (label, ask) = (format!("label {}", self.disk), context.cluster.call(send));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
     }

@@ -5,6 +5,7 @@ use super::format::format_on_the_wire;
 use super::result::DiskResult;
 use super::result::Verb;
 use crate::commands::common::JobMutation;
+use crate::commands::common::labels::NewLabels;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -45,6 +46,8 @@ pub struct CopyDisk {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
+    labels: NewLabels,
+    #[command(flatten)]
     change: Change<JobMutation>,
 }
 
@@ -71,6 +74,8 @@ pub struct CloneDisk {
     /// One-line description
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
+    #[command(flatten)]
+    labels: NewLabels,
     #[command(flatten)]
     change: Change<JobMutation>,
 }
@@ -119,6 +124,7 @@ impl CopyDisk {
             preallocate: self.preallocate,
             snapshot: reference_or_none("--snapshot", self.snapshot.as_deref())?,
             description: self.description.clone(),
+            labels: self.labels.resolve(context).await?,
             collapse: self.collapse,
         };
         let copy = async |link| DiskServiceClient::new(link).copy_disk(request.clone()).await;
@@ -143,6 +149,7 @@ impl CloneDisk {
             kind: kind.into(),
             snapshot: reference_or_none("--snapshot", self.snapshot.as_deref())?,
             description: self.description.clone(),
+            labels: self.labels.resolve(context).await?,
         };
         let clone = async |link| DiskServiceClient::new(link).clone_disk(request.clone()).await;
         let label = format!("clone {} to {}", self.disk, self.name);

@@ -4,6 +4,7 @@ use super::format::DiskFormat;
 use super::result::DiskResult;
 use super::result::Verb;
 use crate::commands::common::JobMutation;
+use crate::commands::common::labels::NewLabels;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -36,11 +37,13 @@ pub struct CreateDisk {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
     #[command(flatten)]
+    labels: NewLabels,
+    #[command(flatten)]
     change: Change<JobMutation>,
 }
 
 impl CreateDisk {
-    fn resolve(&self) -> Result<(v1::MutationHeader, v1::CreateDiskRequest), Failure> {
+    async fn resolve(&self, context: &Context) -> Result<(v1::MutationHeader, v1::CreateDiskRequest), Failure> {
         let header = self.change.mutation.header()?;
         let request = v1::CreateDiskRequest {
             header: Some(header.clone()),
@@ -50,12 +53,13 @@ impl CreateDisk {
             format: v1::DiskFormat::from(self.format).into(),
             preallocate: self.preallocate,
             description: self.description.clone(),
+            labels: self.labels.resolve(context).await?,
         };
         Ok((header, request))
     }
 
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, request) = self.resolve()?;
+        let (header, request) = self.resolve(context).await?;
         let create = async |link| DiskServiceClient::new(link).create_disk(request.clone()).await;
         let (label, ask) = (format!("create {}", self.name), context.cluster.call(create));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };

@@ -4,6 +4,7 @@ use super::hashing::HashingArgs;
 use super::result::DiskResult;
 use super::result::Verb;
 use crate::commands::common::JobMutation;
+use crate::commands::common::labels::NewLabels;
 use crate::commands::common::submit::begin;
 use crate::commands::common::submit::require_level;
 use crate::commands::txn::transaction_of;
@@ -102,6 +103,8 @@ pub struct ImportDisk {
     #[arg(long, short = 'U')]
     force_share: bool,
     #[command(flatten)]
+    labels: NewLabels,
+    #[command(flatten)]
     hashing: HashingArgs,
     #[command(flatten)]
     mutation: JobMutation,
@@ -140,6 +143,7 @@ impl ImportDisk {
             with_backing: false,
             max_size: None,
             force_share: false,
+            labels: NewLabels::default(),
             hashing: HashingArgs::default(),
             mutation,
         }
@@ -159,6 +163,7 @@ impl ImportDisk {
         let id = header.request_id.clone();
         let name = parse_name("--name", &self.name)?.into();
         let domain = parse_reference("--domain", &self.domain)?;
+        let labels = self.labels.resolve(context).await?;
         let input = match Input::open(Location::parse(&self.file)?, self.input_options(context)?).await {
             Ok(input) => input,
             // If the request has already completed, the file is not needed and may be gone or in use.
@@ -178,6 +183,7 @@ impl ImportDisk {
             name,
             domain,
             format: format.into(),
+            labels,
             ..Default::default()
         };
         let source = if !input.needs_conversion() {

@@ -1,5 +1,6 @@
 //! `sdm disk list`, `show` and `tree`.
 
+use crate::commands::common::labels::LabelConditions;
 use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -19,19 +20,27 @@ pub struct ListDisks {
     /// Filter by domain name or id
     #[arg(long, value_name = "DOMAIN")]
     domain: Option<String>,
+    #[command(flatten)]
+    labels: LabelConditions,
 }
 
 impl ListDisks {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let domain = self.domain.map(|domain| parse_reference("--domain", &domain)).transpose()?.unwrap_or_default();
-        context.printer.print(&disks_in(context, &domain).await?)
+        let label_filter = self.labels.resolve(context).await?;
+        context.printer.print(&disks_in(context, &domain, &label_filter).await?)
     }
 }
 
-/// The disks of a domain, or of all domains if `domain` is empty, sorted by name.
-pub async fn disks_in(context: &Context, domain: &str) -> Result<List<DiskView>, Failure> {
+/// The disks of a domain, or of all domains if `domain` is empty, that match the filter, sorted by name.
+pub async fn disks_in(context: &Context, domain: &str, label_filter: &[String]) -> Result<List<DiskView>, Failure> {
     let list = list_all::<_, DiskView, _>(async |page| {
-        let request = v1::ListDisksRequest { page: Some(page), domain: domain.to_owned(), templates_only: false };
+        let request = v1::ListDisksRequest {
+            page: Some(page),
+            domain: domain.to_owned(),
+            templates_only: false,
+            label_filter: label_filter.to_vec(),
+        };
         let answer = context.cluster.call(async |link| services::disks(link).list_disks(request.clone()).await);
         answer.await.map(|answer| (answer.items, answer.page))
     });

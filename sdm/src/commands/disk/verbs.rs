@@ -4,6 +4,7 @@ use super::attach::AttachDisk;
 use super::attach::DetachDisk;
 use super::attach::ListAttachments;
 use super::changes::DescribeDisk;
+use super::changes::LabelDisk;
 use super::changes::RenameDisk;
 use super::changes::ResizeDisk;
 use super::copies::CloneDisk;
@@ -49,6 +50,8 @@ pub enum DiskCommand {
     Rename(RenameDisk),
     /// Set a disk's description
     Describe(DescribeDisk),
+    /// Set or remove a disk's labels
+    Label(LabelDisk),
     /// Grow a disk
     Resize(ResizeDisk),
     /// Attach a disk to a host
@@ -87,6 +90,7 @@ impl DiskCommand {
             Self::Flatten(flatten) => Box::pin(flatten.run(context)),
             Self::Rename(rename) => Box::pin(rename.run(context)),
             Self::Describe(describe) => Box::pin(describe.run(context)),
+            Self::Label(label) => Box::pin(label.run(context)),
             Self::Resize(resize) => Box::pin(resize.run(context)),
             Self::Attach(attach) => Box::pin(attach.run(context)),
             Self::Detach(detach) => Box::pin(detach.run(context)),

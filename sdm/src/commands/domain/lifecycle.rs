@@ -310,7 +310,7 @@ impl AttachDomain {
 
 /// Attaching a domain marks each disk illegal that differs from the domain's catalog.
 async fn warn_of_illegal_disks(context: &Context, domain: &str) {
-    let Ok(disks) = disks_in(context, domain).await else { return };
+    let Ok(disks) = disks_in(context, domain, &[]).await else { return };
     let illegal: Vec<_> = disks.items.iter().filter(|disk| !disk.legal).collect();
     if let Some(first) = illegal.first() {
         let what = format!("the domain has {} that cannot be used", plural(illegal.len() as u64, "illegal disk"));

@@ -2,6 +2,7 @@
 
 use super::hold::print_done;
 use super::show;
+use crate::commands::common::labels::LabelConditions;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -27,6 +28,8 @@ pub enum TrashCommand {
         /// Filter by domain name or id
         #[arg(long, value_name = "DOMAIN")]
         domain: Option<String>,
+        #[command(flatten)]
+        labels: LabelConditions,
     },
     /// Show a deleted disk
     Show {
@@ -95,9 +98,10 @@ impl Report for Trash {
 impl TrashCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
-            Self::List { domain } => {
+            Self::List { domain, labels } => {
                 let domain = domain.map(|domain| parse_reference("--domain", &domain)).transpose()?.unwrap_or_default();
-                let wanted = v1::ListGarbageRequest { domain, trash: true, ..Default::default() };
+                let label_filter = labels.resolve(context).await?;
+                let wanted = v1::ListGarbageRequest { domain, trash: true, label_filter, ..Default::default() };
                 let list = show::listed(context, &wanted).await?;
                 let clock_ms = clock_of(context).await?;
                 context.printer.print(&Trash { list, clock_ms })

@@ -195,6 +195,14 @@ pub const OPERATIONS: &[Operation] = &[
         in_place: false,
     },
     Operation {
+        name: "label",
+        prepare: qcow2,
+        line: |_, disk| line(&["disk", "label", disk, "env=prod"]),
+        done: |world, disk| assert_eq!(world.sdm.done(&["disk", "show", disk])["labels"]["env"], "prod"),
+        waits: false,
+        in_place: false,
+    },
+    Operation {
         name: "resize raw",
         prepare: raw,
         line: |_, disk| line(&["disk", "resize", disk, "24MiB"]),

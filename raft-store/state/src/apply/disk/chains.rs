@@ -213,6 +213,7 @@ impl State {
                 description: blueprint.description.clone(),
                 template: blueprint.template,
                 unmeasured_since: None,
+                labels: txn.labels.clone(),
             },
         };
         let is_new = !self.disks.contains(&disk);

@@ -28,6 +28,7 @@ const TARGET_MISSING: [Reason; 3] = [Reason::DomainMissing, Reason::PlacementMis
 impl State {
     /// Commits a metadata-only transaction in the entry that begins it.
     pub(in crate::apply) fn commit_metadata_change(&mut self, turn: &mut ApplyContext, mut txn: Txn) {
+        let mut storage = "a worker updates the metadata on storage in the background";
         let (disk, summary) = match txn.spec.clone() {
             Spec::RenameDisk { disk, name } => {
                 let summary = format!("the disk was renamed to {name}");
@@ -37,6 +38,13 @@ impl State {
             Spec::DescribeDisk { disk, description } => {
                 self.change_disk(turn, disk, |row| row.description = description);
                 (disk, "the description was set".to_owned())
+            }
+            Spec::LabelDisk { disk, change } => {
+                if let Some(row) = self.disks.get(&disk).cloned() {
+                    self.put_disk(Disk { labels: change.applied_to(&row.labels), ..row });
+                }
+                storage = "the storage is not changed";
+                (disk, "the labels were changed".to_owned())
             }
             Spec::SetVolumeLegality { disk, volume, legal } => {
                 self.set_legality(turn, volume, legal, &txn);
@@ -56,10 +64,7 @@ impl State {
             volumes: row.map(|row| row.volumes.clone()).unwrap_or_default(),
             ..Outcome::default()
         };
-        self.note(
-            &mut txn,
-            format!("committed: {summary}; a worker updates the metadata on storage in the background"),
-        );
+        self.note(&mut txn, format!("committed: {summary}; {storage}"));
         self.end(turn, txn, Phase::Committed(outcome));
     }
 

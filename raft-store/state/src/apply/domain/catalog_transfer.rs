@@ -216,7 +216,10 @@ impl State {
         for placement in contents.placements {
             self.put_placement(placement);
         }
-        for disk in contents.disks {
+        for mut disk in contents.disks {
+            if self.is_level_7() {
+                disk.labels.clear();
+            }
             let placement = disk.placement;
             self.put_disk(disk);
             if attach.renamed {

@@ -12,6 +12,7 @@ use crate::plan::work_kind::Shape;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::jobs::Job;
+use crate::tables::labels::check_labels;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Granted;
 use crate::tables::locks::LockSet;
@@ -126,6 +127,7 @@ impl State {
             inheritance: inheritance(self, &begin.spec),
             paused: false,
             limit: begin.limit,
+            labels: begin.labels.clone(),
         }
     }
 
@@ -264,6 +266,7 @@ impl State {
             Spec::Throttle(change) => self.commit_throttle(turn, txn, &change),
             Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }
+            | Spec::LabelDisk { .. }
             | Spec::SetVolumeLegality { .. }
             | Spec::RepairProjection { .. } => self.commit_metadata_change(turn, txn),
             Spec::FlattenDisk { disk } if self.flattens_nothing(&txn) => self.commit_unchanged(turn, txn, disk),
@@ -293,6 +296,7 @@ impl State {
 
     pub(crate) fn check_start(&self, txn: &Txn) -> Result<(), Refusal> {
         check_limit(self, txn)?;
+        check_labels(&txn.labels)?;
         match (self.shape(txn), &txn.spec) {
             (_, Spec::Domain(DomainChange::Activate { domain })) => self.check_reachable(*domain),
             (Shape::Instant, _) => Ok(()),

@@ -369,6 +369,7 @@ impl State {
             description: String::new(),
             template: false,
             unmeasured_since: None,
+            labels: txn.labels.clone(),
         });
         Outcome {
             domain: Some(domain),

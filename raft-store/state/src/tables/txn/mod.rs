@@ -15,6 +15,8 @@ pub mod gc_spec;
 use crate::tables::attachments::AttachmentChange;
 use crate::tables::catalog::Format;
 use crate::tables::domain_catalog::Handover;
+use crate::tables::labels::LabelChange;
+use crate::tables::labels::Labels;
 use crate::tables::throttle::Rate;
 use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::domain_spec::DomainChange;
@@ -104,6 +106,8 @@ pub enum Spec {
         /// May be empty.
         description: String,
     },
+    /// Sets and removes labels of a disk.
+    LabelDisk { disk: DiskId, change: LabelChange },
     /// Grows a disk's leaf in place.
     ResizeDisk {
         disk: DiskId,
@@ -220,7 +224,7 @@ pub enum Spec {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 47] = [
+    pub const KINDS: [&str; 48] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -237,6 +241,7 @@ impl Spec {
         "disk-delete",
         "disk-rename",
         "disk-describe",
+        "disk-label",
         "disk-resize",
         "disk-copy",
         "disk-clone",
@@ -282,6 +287,7 @@ impl Spec {
             Self::DeleteDisk { .. } => "disk-delete",
             Self::RenameDisk { .. } => "disk-rename",
             Self::DescribeDisk { .. } => "disk-describe",
+            Self::LabelDisk { .. } => "disk-label",
             Self::ResizeDisk { .. } => "disk-resize",
             Self::CopyDisk { template: true, .. } => "template-make",
             Self::CopyDisk { .. } => "disk-copy",
@@ -554,6 +560,9 @@ pub struct Txn {
     /// The rate limit of its job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<Rate>,
+    /// The labels of the disk that it creates.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]

@@ -344,6 +344,7 @@ impl History {
             spec: spec.clone(),
             under: None,
             limit: None,
+            labels: Default::default(),
         };
         let mut sent = Blocks::new();
         if let Spec::ImportDisk { file_size, .. } = &spec {

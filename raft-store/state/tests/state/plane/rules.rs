@@ -92,6 +92,7 @@ impl Book {
                 self.disk_works(to, *disk);
             }
             Spec::DescribeDisk { disk, .. }
+            | Spec::LabelDisk { disk, .. }
             | Spec::SetVolumeLegality { disk, .. }
             | Spec::RepairProjection { disk } => {
                 self.known(to, *disk);

@@ -282,6 +282,7 @@ impl Script {
             spec,
             under: Some(Under { session, token }),
             limit: None,
+            labels: Default::default(),
         }));
     }
 

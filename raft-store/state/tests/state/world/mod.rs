@@ -30,6 +30,7 @@ use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 use sdm_state::invariants;
 use sdm_state::tables::catalog::Format;
+use sdm_state::tables::labels::Labels;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::settings::Settings;
 use sdm_state::tables::throttle::Rate;
@@ -190,7 +191,11 @@ impl World {
     }
 
     pub fn begin_with(&mut self, id: TxnId, spec: Spec, lock_wait_ms: u64, limit: Option<Rate>) -> Reply {
-        self.apply(Command::Begin(Begin {
+        self.apply(Command::Begin(Begin { lock_wait_ms, limit, ..self.request_for(id, spec) }))
+    }
+
+    fn request_for(&self, id: TxnId, spec: Spec) -> Begin {
+        Begin {
             id,
             request_hash: *blake3_of(&spec),
             not_after_ms: self.now_ms + 600_000,
@@ -198,11 +203,12 @@ impl World {
             unix_ms: 0,
             initiator: "test".into(),
             reason: String::new(),
-            lock_wait_ms,
+            lock_wait_ms: 0,
             spec,
             under: None,
-            limit,
-        }))
+            limit: None,
+            labels: Default::default(),
+        }
     }
 
     /// Begins a transaction under a new id and returns the id.
@@ -215,6 +221,13 @@ impl World {
         let id = request(self.requests);
         assert_eq!(self.begin_with(id, spec, 300_000, limit), Reply::Txn(id));
         id
+    }
+
+    /// Begins a transaction that creates a disk with these labels.
+    pub fn begin_labelled(&mut self, spec: Spec, labels: Labels) -> (TxnId, Reply) {
+        self.requests += 1;
+        let id = request(self.requests);
+        (id, self.apply(Command::Begin(Begin { labels, ..self.request_for(id, spec) })))
     }
 
     pub fn phase(&self, id: TxnId) -> &Phase {

@@ -130,8 +130,7 @@ impl Client for DiskClient {
             domain: domain.cloned().unwrap_or_default(),
             size: self.size,
             format: v1::DiskFormat::Raw.into(),
-            preallocate: false,
-            description: String::new(),
+            ..Default::default()
         };
         // Record the disk first, so that it is cleaned up even if the response is lost.
         self.made.begun(&name, &request_id);
