@@ -4,6 +4,7 @@ use super::common::submit::Change;
 use super::disk::DiskResult;
 use super::disk::Verb;
 use crate::commands::common::JobMutation;
+use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -72,6 +73,8 @@ pub struct DeleteSnapshot {
     #[arg(long)]
     in_place: bool,
     #[command(flatten)]
+    confirmed: Confirmation,
+    #[command(flatten)]
     change: Change<JobMutation>,
 }
 
@@ -85,6 +88,8 @@ pub struct RevertSnapshot {
     /// Also delete the snapshots that are newer
     #[arg(long)]
     discard_newer: bool,
+    #[command(flatten)]
+    confirmed: Confirmation,
     #[command(flatten)]
     change: Change,
 }
@@ -178,14 +183,20 @@ impl DeleteSnapshot {
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let request = v1::DeleteSnapshotRequest {
-            header: Some(header.clone()),
+            header: None,
             disk: parse_reference("DISK", &self.disk)?,
             snapshot: parse_reference("SNAPSHOT", &self.snapshot)?,
             in_place: self.in_place,
         };
-        let delete = async |link| SnapshotServiceClient::new(link).delete_snapshot(request.clone()).await;
-        let label = format!("delete snapshot {} of {}", self.snapshot, self.disk);
-        let ask = context.cluster.call(delete);
+        let send = async |header| {
+            let request = v1::DeleteSnapshotRequest { header: Some(header), ..request.clone() };
+            context
+                .cluster
+                .call(async |link| SnapshotServiceClient::new(link).delete_snapshot(request.clone()).await)
+                .await
+        };
+        self.confirmed.review(&header, &send).await?;
+        let (label, ask) = (format!("delete snapshot {} of {}", self.snapshot, self.disk), send(header.clone()));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
     }
@@ -195,14 +206,20 @@ impl RevertSnapshot {
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let request = v1::RevertSnapshotRequest {
-            header: Some(header.clone()),
+            header: None,
             disk: parse_reference("DISK", &self.disk)?,
             snapshot: parse_reference("SNAPSHOT", &self.snapshot)?,
             discard_newer: self.discard_newer,
         };
-        let revert = async |link| SnapshotServiceClient::new(link).revert_snapshot(request.clone()).await;
-        let label = format!("revert {} to {}", self.disk, self.snapshot);
-        let ask = context.cluster.call(revert);
+        let send = async |header| {
+            let request = v1::RevertSnapshotRequest { header: Some(header), ..request.clone() };
+            context
+                .cluster
+                .call(async |link| SnapshotServiceClient::new(link).revert_snapshot(request.clone()).await)
+                .await
+        };
+        self.confirmed.review(&header, &send).await?;
+        let (label, ask) = (format!("revert {} to {}", self.disk, self.snapshot), send(header.clone()));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         context.printer.print(&DiskResult::of(context, Verb::Change, txn).await)
     }

@@ -5,6 +5,7 @@ use super::disk::DiskFormat;
 use super::disk::DiskResult;
 use super::disk::Verb;
 use crate::commands::common::JobMutation;
+use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::labels::LabelConditions;
 use crate::commands::common::labels::NewLabels;
 use crate::commands::common::list_all;
@@ -74,6 +75,8 @@ pub struct DeleteTemplate {
     /// Template name or id
     template: String,
     #[command(flatten)]
+    confirmed: Confirmation,
+    #[command(flatten)]
     change: Change,
 }
 
@@ -116,9 +119,16 @@ impl DeleteTemplate {
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let template = parse_reference("TEMPLATE", &self.template)?;
-        let request = v1::DeleteTemplateRequest { header: Some(header.clone()), template };
-        let delete = async |link| TemplateServiceClient::new(link).delete_template(request.clone()).await;
-        let (label, ask) = (format!("delete template {}", self.template), context.cluster.call(delete));
+        let request = v1::DeleteTemplateRequest { header: None, template };
+        let send = async |header| {
+            let request = v1::DeleteTemplateRequest { header: Some(header), ..request.clone() };
+            context
+                .cluster
+                .call(async |link| TemplateServiceClient::new(link).delete_template(request.clone()).await)
+                .await
+        };
+        self.confirmed.review_deletion(context, &request.template, &header, &send).await?;
+        let (label, ask) = (format!("delete template {}", self.template), send(header.clone()));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         context.printer.print(&DiskResult::of(context, Verb::Delete, txn).await)
     }

@@ -18,6 +18,7 @@ pub use failure::causes_text;
 pub use human::age_text;
 pub use human::bytes_text;
 pub use human::clock_text;
+pub use human::humanize_sizes;
 pub use human::one_line;
 pub use human::or_dash;
 pub use human::percent_text;

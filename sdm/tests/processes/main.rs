@@ -20,6 +20,7 @@ mod client_files_in_use;
 mod cluster;
 mod command_contract;
 mod command_line;
+mod confirmations;
 mod domain_life;
 mod end_to_end;
 mod events;

@@ -2,6 +2,7 @@
 //! and verifying it.
 
 use super::file::checked;
+use crate::commands::common::confirm::Confirmation;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -32,6 +33,8 @@ pub struct CreateBackup {
     /// Overwrite FILE if it exists
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    confirmed: Confirmation,
 }
 
 #[derive(Serialize)]
@@ -67,6 +70,9 @@ impl Report for CreatedBackup {
 
 impl CreateBackup {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        if self.force {
+            self.confirmed.ask_to_overwrite(&self.file).await?;
+        }
         let mut file = BackupFile::create(&self.file, self.force, &context.parts)?;
         let mut progress = Progress::begin("backup", context.printer.format);
         let ask = async |link| services::backups(link).create_backup(v1::CreateBackupRequest {}).await;

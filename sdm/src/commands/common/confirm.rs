@@ -1,23 +1,34 @@
-//! Confirmation of destructive commands: the user types the object's name at a terminal, or passes `--yes`.
+//! Confirmation of destructive commands.
+//!
+//! A command that removes a domain or a worker always needs its typed name or `--yes`. A command that deletes data
+//! permanently asks only at a terminal, so scripts need no flag.
 
+use super::submit::plan_of;
+use crate::commands::disk::disk_of;
+use crate::commands::domain::domain_of;
+use crate::context::Context;
 use crate::output::Failure;
+use crate::output::humanize_sizes;
+use crate::output::one_line;
+use sdm_client::MutationResponse;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use std::io::BufRead;
+use sdm_proto::wire::v1::MutationHeader;
 use std::io::IsTerminal;
 use std::io::Write;
+use std::path::Path;
 
 #[derive(clap::Args, Debug, Clone, Default)]
 pub struct Confirmation {
     /// Do not prompt for confirmation
-    #[arg(long)]
+    #[arg(long, short)]
     yes: bool,
 }
 
 impl Confirmation {
     /// Asks the user to type `name`, unless `--yes` was given. `action` is a verb phrase such as "remove worker h1".
-    pub fn require(&self, action: &str, name: &str) -> Result<(), Failure> {
+    pub async fn require(&self, action: &str, name: &str) -> Result<(), Failure> {
         if self.yes {
             return Ok(());
         }
@@ -30,25 +41,78 @@ impl Confirmation {
             .hint("pass --yes to confirm")
             .into());
         }
-        let mut typed = String::new();
-        let mut stderr = std::io::stderr();
-        // If the terminal is gone, the read below returns nothing and the command is refused.
-        _ = write!(stderr, "This will {action}. Type its name to confirm: ").and_then(|()| stderr.flush());
-        _ = std::io::stdin().lock().read_line(&mut typed);
-        if typed.trim() == name {
+        if answer_to(&format!("This will {}. Type its name to confirm: ", one_line(action))).await == name {
             return Ok(());
         }
         let message = format!("refusing to {action}: the name did not match; nothing was changed");
         Err(Failure::new(Class::Invalid, Reason::NotConfirmed, message))
     }
+
+    /// Whether to prompt. The user must be able to see the question and to answer it.
+    pub fn prompts(&self) -> bool {
+        !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
+    }
+
+    /// At a terminal, asks whether to carry out `action`, and lists `details` below it.
+    pub async fn ask(&self, action: &str, details: &[String]) -> Result<(), Failure> {
+        if !self.prompts() {
+            return Ok(());
+        }
+        let details: String = details.iter().map(|line| format!("  - {}\n", one_line(line))).collect();
+        let question = format!("This will {}.\n{details}This cannot be undone. Continue? [y/N] ", one_line(action));
+        if matches!(answer_to(&humanize_sizes(&question)).await.to_lowercase().as_str(), "y" | "yes") {
+            return Ok(());
+        }
+        let message = format!("refusing to {action}: it was not confirmed; nothing was changed");
+        Err(Refusal::new(Class::Invalid, Reason::NotConfirmed, message).hint("answer y, or pass --yes").into())
+    }
+
+    /// At a terminal, makes a dry run with `send` and asks about its plan. The question therefore names the objects as
+    /// the cluster resolved them, and a request that would be refused fails without a question.
+    pub async fn review<A: MutationResponse>(
+        &self,
+        header: &MutationHeader,
+        send: impl AsyncFnOnce(MutationHeader) -> Result<A, sdm_client::Error>,
+    ) -> Result<(), Failure> {
+        if !self.prompts() || header.dry_run {
+            return Ok(());
+        }
+        let plan = plan_of(send(MutationHeader { dry_run: true, ..header.clone() }).await?)?;
+        // The plan of a repeated request has no log entries, because the request changes nothing.
+        if plan.log_entries == 0 { Ok(()) } else { self.ask(&plan.summary, &plan.warnings).await }
+    }
+
+    /// Like `review`, for the deletion of a disk. It does not ask if the disk goes to the trash.
+    pub async fn review_deletion<A: MutationResponse>(
+        &self,
+        context: &Context,
+        disk: &str,
+        header: &MutationHeader,
+        send: impl AsyncFnOnce(MutationHeader) -> Result<A, sdm_client::Error>,
+    ) -> Result<(), Failure> {
+        let retention_ms = async {
+            let domain = disk_of(context, disk).await?.domain_id;
+            domain_of(context, &domain).await.map(|domain| domain.retention_ms)
+        };
+        // If a lookup fails, the dry run reports the cause.
+        if self.prompts() && retention_ms.await.is_ok_and(|ms| ms > 0) {
+            return Ok(());
+        }
+        self.review(header, send).await
+    }
+
+    /// At a terminal, asks before an existing file or device is overwritten.
+    pub async fn ask_to_overwrite(&self, path: &Path) -> Result<(), Failure> {
+        if self.prompts() && path.exists() {
+            self.ask(&format!("overwrite {}", path.display()), &[]).await?;
+        }
+        Ok(())
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn yes_skips_the_prompt() {
-        assert!(Confirmation { yes: true }.require("delete domain a", "a").is_ok());
-    }
+/// Reads on another thread, so that Ctrl-C ends the command. The answer is empty if the terminal is gone.
+async fn answer_to(question: &str) -> String {
+    _ = std::io::stderr().write_all(question.as_bytes());
+    let line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await;
+    line.ok().flatten().and_then(Result::ok).unwrap_or_default().trim().to_owned()
 }

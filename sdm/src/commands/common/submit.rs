@@ -102,9 +102,13 @@ async fn show_plan<A: MutationResponse>(
     ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<(), Failure> {
     require_level(context, "dry runs", DRY_RUN_LEVEL).await?;
-    let (_, plan) = ask.await?.into_parts();
+    context.printer.print(&DryRunView::from(plan_of(ask.await?)?)).map(|_| ())
+}
+
+/// The plan in the response to a dry run.
+pub fn plan_of(response: impl MutationResponse) -> Result<v1::DryRun, Failure> {
     let missing = || Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's response contains no plan");
-    context.printer.print(&DryRunView::from(plan.ok_or_else(missing)?)).map(|_| ())
+    response.into_parts().1.ok_or_else(missing)
 }
 
 impl Waiting {

@@ -6,6 +6,7 @@ use super::format::DiskFormat;
 use super::format::format_on_the_wire;
 use super::hashing::HashingArgs;
 use crate::commands::common::JobMutation;
+use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::begin;
 use crate::commands::common::submit::require_level;
 use crate::commands::txn::transaction_of;
@@ -71,6 +72,8 @@ pub struct ExportDisk {
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
+    confirmed: Confirmation,
+    #[command(flatten)]
     hashing: HashingArgs,
     #[command(flatten)]
     mutation: JobMutation,
@@ -124,6 +127,7 @@ impl ExportDisk {
             collapse: false,
             compress: None,
             overwrite: false,
+            confirmed: Confirmation::default(),
             hashing: HashingArgs::default(),
             mutation,
         }
@@ -204,6 +208,9 @@ impl ExportDisk {
         let disk = parse_reference("DISK", &self.disk)?;
         if let Some(txn) = self.completed(context, &id).await {
             return self.repeat(context, txn).await.map(Some);
+        }
+        if self.overwrite && !header.dry_run && !self.is_to_stdout() {
+            self.confirmed.ask_to_overwrite(&self.file).await?;
         }
         let target = match ExportTarget::open(&self.file, self.overwrite, self.compress, &id, &context.parts) {
             Ok(target) => target,

@@ -3,6 +3,7 @@
 use super::result::DiskResult;
 use super::result::Verb;
 use crate::commands::common::JobMutation;
+use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -30,6 +31,8 @@ pub struct DeleteDisk {
     /// Disk name or id
     disk: String,
     #[command(flatten)]
+    confirmed: Confirmation,
+    #[command(flatten)]
     change: Change,
 }
 
@@ -52,9 +55,13 @@ impl DeleteDisk {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let disk = parse_reference("DISK", &self.disk)?;
-        let request = v1::DeleteDiskRequest { header: Some(header.clone()), disk };
-        let delete = async |link| DiskServiceClient::new(link).delete_disk(request.clone()).await;
-        let (label, ask) = (format!("delete {}", self.disk), context.cluster.call(delete));
+        let request = v1::DeleteDiskRequest { header: None, disk };
+        let send = async |header| {
+            let request = v1::DeleteDiskRequest { header: Some(header), ..request.clone() };
+            context.cluster.call(async |link| DiskServiceClient::new(link).delete_disk(request.clone()).await).await
+        };
+        self.confirmed.review_deletion(context, &request.disk, &header, &send).await?;
+        let (label, ask) = (format!("delete {}", self.disk), send(header.clone()));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         context.printer.print(&DiskResult::of(context, Verb::Delete, txn).await)
     }

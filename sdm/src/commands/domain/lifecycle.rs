@@ -226,7 +226,7 @@ impl RemoveDomain {
         let reference = parse_reference("DOMAIN", &self.domain)?;
         // Prompt before connecting, because a member closes idle connections.
         if !header.dry_run && !self.change.mutation.is_repetition() {
-            self.confirmed.require(&format!("{verb} domain {}", self.domain), &self.domain)?;
+            self.confirmed.require(&format!("{verb} domain {}", self.domain), &self.domain).await?;
         }
         // The lookup fails for a repeated request that already removed the domain; it gets the recorded result.
         let known = domain_of(context, &reference).await.ok();

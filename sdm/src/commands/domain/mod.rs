@@ -232,7 +232,7 @@ async fn list(context: &Context) -> Result<ExitCode, Failure> {
     context.printer.print(&list.await?.sorted_by(|domain| &domain.name))
 }
 
-pub(super) async fn domain_of(context: &Context, reference: &str) -> Result<DomainView, Failure> {
+pub async fn domain_of(context: &Context, reference: &str) -> Result<DomainView, Failure> {
     let request = v1::GetDomainRequest { domain: reference.to_owned() };
     let get = async |link| DomainServiceClient::new(link).get_domain(request.clone()).await;
     let answer = context.cluster.call(get).await?;

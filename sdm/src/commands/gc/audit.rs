@@ -1,6 +1,7 @@
 //! `sdm gc audit`: lists a domain's storage and compares it with the catalog.
 
 use crate::commands::common::Mutation;
+use crate::commands::common::confirm::Confirmation;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -36,6 +37,8 @@ pub struct AuditDomain {
     /// Mark the orphans as garbage; without this flag nothing is changed
     #[arg(long)]
     apply: bool,
+    #[command(flatten)]
+    confirmed: Confirmation,
     #[command(flatten)]
     mutation: Mutation,
 }
@@ -174,6 +177,7 @@ impl AuditDomain {
             header: Some(header),
         };
         if apply {
+            self.confirmed.ask(&format!("delete the orphans that the audit finds in {}", self.domain), &[]).await?;
             context.attachment.set(Begun::Change(format!("sdm gc list --domain {}", self.domain)));
         }
         let ask = async |link| services::garbage(link).audit_domain(request.clone()).await;

@@ -1,5 +1,6 @@
 //! `sdm gc hold` and `sdm gc unhold`: protect a garbage item from deletion, or remove that protection.
 
+use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -26,6 +27,8 @@ pub struct HoldGarbage {
 pub struct UnholdGarbage {
     /// Garbage id (see `sdm gc list`)
     id: String,
+    #[command(flatten)]
+    confirmed: Confirmation,
     #[command(flatten)]
     change: Change,
 }
@@ -72,6 +75,15 @@ impl HoldGarbage {
 impl UnholdGarbage {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
+        if self.confirmed.prompts() && !header.dry_run {
+            let request = v1::GetGarbageRequest { id: self.id.clone() };
+            let get = async |link| GcServiceClient::new(link).get_garbage(request.clone()).await;
+            let found = context.cluster.call(get).await?;
+            if found.garbage.is_some_and(|item| item.hold.is_some() && item.due_ms <= found.clock_ms) {
+                let action = format!("release the hold on garbage {}, which is due and will be deleted", self.id);
+                self.confirmed.ask(&action, &[]).await?;
+            }
+        }
         let request = v1::UnholdGarbageRequest { header: Some(header.clone()), id: self.id.clone() };
         let ask = context.cluster.call(async |link| GcServiceClient::new(link).unhold_garbage(request.clone()).await);
         let label = format!("unhold {}", self.id);

@@ -1,6 +1,7 @@
 //! `sdm gc plan`, `show-plan` and `apply`: record what would be deleted, then delete exactly that.
 
 use super::hold::print_done;
+use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
@@ -45,6 +46,8 @@ pub struct ApplyPlan {
     /// Skip items that have changed since the plan was created, and delete the rest
     #[arg(long)]
     skip_changed: bool,
+    #[command(flatten)]
+    confirmed: Confirmation,
     #[command(flatten)]
     change: Change,
 }
@@ -184,6 +187,14 @@ impl ApplyPlan {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let (id, skip_changed) = (plan_id(&self.plan)?, self.skip_changed);
+        if self.confirmed.prompts() && !header.dry_run {
+            let plan = collection(context, v1::GetCollectionPlanRequest { id, ..Default::default() }).await?;
+            let disks = plan.items.iter().flat_map(|item| &item.garbage).filter(|item| item.restorable).count();
+            if disks > 0 && plan.applied_by.is_empty() {
+                let action = format!("permanently delete {} from the trash", plural(disks as u64, "disk"));
+                self.confirmed.ask(&action, &[format!("to list the items, run: sdm gc show-plan {id}")]).await?;
+            }
+        }
         let request = v1::ApplyCollectionPlanRequest { header: Some(header.clone()), id, skip_changed };
         let ask = async |link| GcServiceClient::new(link).apply_collection_plan(request.clone()).await;
         let (label, ask) = (format!("apply plan {id}"), context.cluster.call(ask));

@@ -2,6 +2,7 @@
 
 use super::hold::print_done;
 use super::show;
+use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::labels::LabelConditions;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
@@ -64,6 +65,8 @@ pub struct PurgeTrash {
     /// With --all, purge only this domain (name or id)
     #[arg(long, value_name = "DOMAIN", requires = "all")]
     domain: Option<String>,
+    #[command(flatten)]
+    confirmed: Confirmation,
     #[command(flatten)]
     change: Change,
 }
@@ -137,12 +140,17 @@ impl PurgeTrash {
         let header = self.change.mutation.header()?;
         let domain = self.domain.as_deref().map(|domain| parse_reference("--domain", domain)).transpose()?;
         let request = v1::PurgeTrashRequest {
-            header: Some(header.clone()),
+            header: None,
             ids: self.ids.clone(),
             all: self.all,
             domain: domain.unwrap_or_default(),
         };
-        let ask = context.cluster.call(async |link| GcServiceClient::new(link).purge_trash(request.clone()).await);
+        let send = async |header| {
+            let request = v1::PurgeTrashRequest { header: Some(header), ..request.clone() };
+            context.cluster.call(async |link| GcServiceClient::new(link).purge_trash(request.clone()).await).await
+        };
+        self.confirmed.review(&header, &send).await?;
+        let ask = send(header.clone());
         let label = if self.all { "purge the trash".to_owned() } else { format!("purge {}", self.ids.join(" ")) };
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
         let again = if self.all { " (to see what remains: sdm gc trash list)" } else { "" };

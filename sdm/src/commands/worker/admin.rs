@@ -151,7 +151,7 @@ impl RemoveWorker {
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let (header, worker) = (self.change.mutation.header()?, parse_reference("WORKER", &self.worker)?);
         if !header.dry_run && !self.change.mutation.is_repetition() {
-            self.confirmed.require(&format!("remove worker {}", self.worker), &self.worker)?;
+            self.confirmed.require(&format!("remove worker {}", self.worker), &self.worker).await?;
         }
         let request = v1::RemoveWorkerRequest { header: Some(header.clone()), worker };
         let remove = async |link| WorkerServiceClient::new(link).remove_worker(request.clone()).await;

@@ -1,0 +1,141 @@
+//! Commands that delete data permanently ask at a terminal, and only there. `script` provides a real pseudo-terminal.
+
+use crate::cluster::Cluster;
+use crate::cluster::Sdm;
+use crate::cluster::Shape;
+use crate::cluster::items;
+use crate::cluster::list;
+use crate::cluster::names;
+use crate::cluster::request_id;
+use crate::cluster::text_of;
+use crate::host::Need;
+use crate::host::Scratch;
+use crate::host::ready;
+use crate::host::spawn;
+use crate::host::text;
+use crate::host::until;
+use serde_json::Value;
+use std::io::Write;
+use std::process::Command;
+use std::process::Stdio;
+
+/// What a command did at a terminal.
+#[derive(Debug)]
+struct Session {
+    asked: bool,
+    code: i32,
+    screen: String,
+}
+
+/// Runs a shell line of `sdm` arguments at a terminal, and types `answer` if a question appears.
+fn at_terminal(sdm: &Sdm, line: &str, answer: &str) -> Session {
+    let scratch = Scratch::new("terminal");
+    let (log, base) = (scratch.join("screen"), sdm.command(&[]));
+    let quoted =
+        std::iter::once(base.get_program()).chain(base.get_args()).map(|word| format!("'{}' ", word.display()));
+    let line = format!("exec {}{line}", quoted.collect::<String>());
+    let mut terminal = Command::new("script");
+    terminal.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
+    terminal.stdin(Stdio::piped()).stdout(std::fs::File::create(&log).unwrap());
+    let (mut child, mut asked) = (spawn(terminal), false);
+    let screen = || std::fs::read_to_string(&log).unwrap();
+    let status = until(&line, || {
+        if !asked && ["[y/N] ", "to confirm: "].iter().any(|prompt| screen().ends_with(prompt)) {
+            asked = true;
+            child.stdin.as_mut().unwrap().write_all(answer.as_bytes()).unwrap();
+        }
+        child.try_wait().unwrap().ok_or_else(screen)
+    });
+    Session { asked, code: status.code().unwrap(), screen: screen() }
+}
+
+#[track_caller]
+fn done(sdm: &Sdm, line: &str) -> Value {
+    sdm.done(&line.split(' ').collect::<Vec<_>>())
+}
+
+/// Checks that the command asks about `mention`, starts no transaction after "n", and succeeds after "y".
+#[track_caller]
+fn asks(sdm: &Sdm, line: &str, mention: &str) {
+    let transactions = list(sdm, "txn").len();
+    let declined = at_terminal(sdm, line, "n\n");
+    let question = declined.screen.split("[y/N]").next().unwrap();
+    assert!(declined.asked && declined.code == 2 && question.contains(mention), "{line}: {declined:?}");
+    assert_eq!(list(sdm, "txn").len(), transactions, "{line}");
+    let accepted = at_terminal(sdm, line, "Y\n");
+    assert!(accepted.asked && accepted.code == 0, "{line}: {accepted:?}");
+}
+
+#[track_caller]
+fn does_not_ask(sdm: &Sdm, line: &str, code: i32) {
+    let session = at_terminal(sdm, line, "n\n");
+    assert!(!session.asked && session.code == code, "{line}: {session:?}");
+}
+
+fn start(disks: &[&str]) -> Option<Cluster> {
+    ready("confirmations", &[Need::Tool("script")]).then(|| {
+        let cluster = Cluster::start(&Shape::smallest());
+        cluster.make_domain("d");
+        for disk in disks {
+            done(&cluster.sdm(), &format!("disk create {disk} --domain d --size 1M"));
+        }
+        cluster
+    })
+}
+
+#[test]
+fn permanent_deletions_reverts_and_overwrites_ask() {
+    let Some(cluster) = start(&["a", "b", "c", "held"]) else { return };
+    let (sdm, file) = (cluster.sdm(), cluster.path("file"));
+    for line in ["snapshot create a one", "snapshot create a two", "template make b base"] {
+        done(&sdm, line);
+    }
+    asks(&sdm, "snapshot revert a one --discard-newer", "two will be discarded");
+    asks(&sdm, "snapshot delete a one", "one");
+    asks(&sdm, "template delete base", "permanently");
+    does_not_ask(&sdm, &format!("disk export a {} --overwrite --collapse", text(&file)), 0);
+    asks(&sdm, &format!("disk export a {} --overwrite --collapse", text(&file)), text(&file));
+    asks(&sdm, &format!("backup create {} --force", text(&file)), text(&file));
+    asks(&sdm, "disk delete a", "disk a");
+    asks(&sdm, "gc audit d --apply --grace 1ms", "orphans");
+
+    done(&sdm, "domain set d --retention 1h");
+    does_not_ask(&sdm, "disk delete b", 0);
+    asks(&sdm, "gc trash purge b", "permanently delete");
+    done(&sdm, "disk delete c");
+    let plan = done(&sdm, "gc plan --trash")["plan"].clone();
+    asks(&sdm, &format!("gc apply {plan} --skip-changed"), "1 disk from the trash");
+
+    done(&sdm, "domain set d --retention 3s");
+    let id = text_of(&done(&sdm, "disk delete held")["transaction"]["outcome"], "trash_id").to_owned();
+    done(&sdm, &format!("gc hold {id} --reason test"));
+    until("the retention has ended", || {
+        // Each log entry advances the cluster's clock.
+        done(&sdm, "domain set d --retention 3s");
+        let due_ms = done(&sdm, &format!("gc show {id}"))["due_ms"].as_u64();
+        let is_due = done(&sdm, "gc status")["clock_ms"].as_u64() >= due_ms;
+        if is_due { Ok(()) } else { Err("not due".to_owned()) }
+    });
+    asks(&sdm, &format!("gc unhold {id}"), "will be deleted");
+    assert!(items(&done(&sdm, "disk list")).is_empty());
+}
+
+#[test]
+fn only_an_explicit_yes_confirms_and_scripts_are_not_asked() {
+    let Some(cluster) = start(&["a", "b", "c", "kept"]) else { return };
+    let sdm = cluster.sdm();
+    // Enter, another word, Ctrl-D and Ctrl-C.
+    for (answer, code) in [("\n", 2), ("yep\n", 2), ("\x04", 2), ("\x03", 130)] {
+        let session = at_terminal(&sdm, "disk delete kept", answer);
+        assert!(session.asked && session.code == code, "{answer:?}: {session:?}");
+    }
+    assert_eq!(at_terminal(&sdm, "domain delete d", "\x03").code, 130);
+    does_not_ask(&sdm, "disk delete kept --dry-run", 0);
+    does_not_ask(&sdm, "disk delete missing", 3);
+    let repeatable = format!("disk delete a --request-id {}", request_id(&sdm));
+    does_not_ask(&sdm, &format!("{repeatable} --yes"), 0);
+    does_not_ask(&sdm, &repeatable, 0);
+    does_not_ask(&sdm, "disk delete b </dev/null", 0);
+    does_not_ask(&sdm, "disk delete c 2>/dev/null", 0);
+    assert_eq!(names(&list(&sdm, "disk")), ["kept"]);
+}
