@@ -111,7 +111,7 @@ pub enum Command {
     /// command is refused (REQUEST_TOO_OLD), so a late retry never runs twice. A plain UUID also works, but repeating
     /// it after the window runs the operation again.
     RequestId(request_id::RequestIdCommand),
-    /// Print the version
+    /// Print the version and the commit
     Version(version::VersionCommand),
     /// List the exit codes and their meanings
     #[command(after_help = crate::options::exit_codes_text())]

@@ -1,4 +1,4 @@
-//! `sdm version`: prints this binary's version. `sdm member list` shows the members' versions.
+//! `sdm version`: prints this binary's version and commit. `sdm member list` shows the members' versions.
 
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -7,22 +7,26 @@ use crate::output::Report;
 use clap::Args;
 use serde::Serialize;
 
+/// The git commit that this binary was built from, or "unknown".
+pub const COMMIT: &str = env!("SDM_COMMIT");
+
 #[derive(Args, Debug)]
 pub struct VersionCommand {}
 
 #[derive(Serialize)]
 struct Version {
     version: &'static str,
+    commit: &'static str,
 }
 
 impl Report for Version {
     fn text(&self) -> String {
-        format!("sdm {}\n", self.version)
+        format!("sdm {} (commit {:.12})\n", self.version, self.commit)
     }
 }
 
 impl VersionCommand {
     pub fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        context.printer.print(&Version { version: env!("CARGO_PKG_VERSION") })
+        context.printer.print(&Version { version: env!("CARGO_PKG_VERSION"), commit: COMMIT })
     }
 }

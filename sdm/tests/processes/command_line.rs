@@ -252,5 +252,9 @@ fn help_names_the_exit_codes_and_version_is_a_result() {
     assert!(help.code == 0 && help.stdout.contains("130") && help.stdout.contains("Exit codes"), "{help:?}");
     let version = no_cluster().run_for_people(&["--version"]);
     assert!(version.stdout.starts_with("sdm "), "{version:?}");
-    assert!(no_cluster().done(&["version"])["version"].is_string());
+    let version = no_cluster().done(&["version"]);
+    let commit = version["commit"].as_str().unwrap();
+    let is_hash = commit.len() >= 40 && commit.chars().all(|c| c.is_ascii_hexdigit());
+    assert!(version["version"].is_string() && (is_hash || commit == "unknown"), "{version}");
+    assert!(no_cluster().run_for_people(&["version"]).stdout.contains(&format!("(commit {commit:.12})")));
 }

@@ -1,0 +1,26 @@
+//! Records the git commit that is being built in `SDM_COMMIT`, or "unknown" without git.
+
+use std::path::Path;
+use std::process::Command;
+
+fn rev_parse(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").arg("rev-parse").args(arguments).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+fn commit() -> Option<String> {
+    // A source archive may have been unpacked inside an unrelated repository.
+    rev_parse(&["--show-prefix"]).filter(|prefix| prefix == "sdm/")?;
+    for name in ["HEAD", "refs/heads", "packed-refs", "reftable"] {
+        // Cargo would rerun this script in every build if it watched a missing path.
+        if let Some(path) = rev_parse(&["--git-path", name]).filter(|path| Path::new(path).exists()) {
+            println!("cargo:rerun-if-changed={path}");
+        }
+    }
+    rev_parse(&["--verify", "HEAD"])
+}
+
+fn main() {
+    println!("cargo:rerun-if-changed=build.rs");
+    println!("cargo:rustc-env=SDM_COMMIT={}", commit().as_deref().unwrap_or("unknown"));
+}
