@@ -90,6 +90,8 @@ async fn dispatch(command: Command, global: &GlobalOptions, shutdown: Shutdown) 
         Command::Coordinator(command) => command.run(global, shutdown).await,
         Command::Worker(command) if command.is_process() => command.run(global, shutdown).await,
         Command::Demo(command) => command.run(global, shutdown).await,
+        Command::Completions(command) => command.run(),
+        Command::Generate(command) => command.run(),
         Command::Lock(LockCommand::Acquire(command)) => command.run(global, shutdown).await,
         command => operate(command, global, shutdown).await,
     }

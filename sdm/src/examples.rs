@@ -88,6 +88,8 @@ const EXAMPLES: &[&str] = &[
     "bench disks|--domain nfs1 --clients 16 --seconds 5",
     "bench fill|--data-dir /tmp/large --volumes 100000",
     "request-id|",
+    "generate man|/usr/local/share/man/man1",
+    "generate descriptors|sdm.binpb",
     "version|",
     "exit-codes|",
 ];

@@ -3,7 +3,7 @@
 //! - `coordinator`, `worker`, `demo`: long-running processes.
 //! - `domain`, `disk`, `snapshot`, `template`, `volume`, `gc`: storage objects.
 //! - `status`, `member`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
-//! - `backup`, `offline`, `bench`, `request_id`, `version`, `exit_codes`: tools.
+//! - `backup`, `offline`, `bench`, `generate`, `request_id`, `version`, `exit_codes`: tools.
 //! - `common`: code that several commands share.
 
 mod backup;
@@ -17,6 +17,7 @@ mod events;
 mod exit_codes;
 mod explain;
 mod gc;
+mod generate;
 mod job;
 mod lock;
 mod member;
@@ -111,6 +112,11 @@ pub enum Command {
     /// command is refused (REQUEST_TOO_OLD), so a late retry never runs twice. A plain UUID also works, but repeating
     /// it after the window runs the operation again.
     RequestId(request_id::RequestIdCommand),
+    /// Print the completion script for a shell
+    Completions(generate::CompletionsCommand),
+    /// Write the manual pages or the API's descriptor set
+    #[command(subcommand)]
+    Generate(generate::GenerateCommand),
     /// Print the version and the commit
     Version(version::VersionCommand),
     /// List the exit codes and their meanings
@@ -155,7 +161,9 @@ impl Command {
             Self::Version(command) => Box::pin(ready(command.run(context))),
             Self::ExitCodes(command) => Box::pin(ready(command.run(context))),
             // `cli` runs these directly.
-            Self::Coordinator(_) | Self::Demo(_) => Box::pin(ready(Ok(ExitCode::Internal))),
+            Self::Completions(_) | Self::Coordinator(_) | Self::Demo(_) | Self::Generate(_) => {
+                Box::pin(ready(Ok(ExitCode::Internal)))
+            }
         };
         running.await
     }

@@ -26,6 +26,7 @@ mod end_to_end;
 mod events;
 mod explain;
 mod garbage;
+mod generated_files;
 mod guest_data;
 mod host;
 mod images;
