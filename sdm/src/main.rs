@@ -4,7 +4,7 @@
 //! - `commands`: one module per subcommand; `context` is what a client command runs with.
 //! - `values`, `views`, `output`: argument parsers, printed forms of API objects, and printing.
 //! - `transfer`: local files for import, export and backup.
-//! - `shutdown`, `logging`: signals and logs.
+//! - `shutdown`, `service_manager`, `logging`: signals, notifications for systemd, and logs.
 
 #![forbid(unsafe_code)]
 
@@ -21,6 +21,7 @@ mod output;
 mod reference_tests;
 #[cfg(test)]
 mod release_tests;
+mod service_manager;
 mod shutdown;
 mod transfer;
 mod values;

@@ -33,3 +33,4 @@ pub use supervisor::WorkerConfig;
 pub use supervisor::WorkerError;
 pub use supervisor::run;
 pub use supervisor::run_in_data_dir;
+pub use supervisor::run_with;

@@ -167,6 +167,11 @@ impl Core {
         Box::pin(crate::consensus::keepalive::keep_alive(self, sessions, deadline))
     }
 
+    /// Returns when the local Raft task has answered or ended. It needs no quorum.
+    pub fn ping(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { _ = self.inner.raft.with_raft_state(|_| ()).await })
+    }
+
     /// Returns the locally applied state, which may be stale.
     #[must_use]
     pub fn view(&self) -> Arc<StateView> {

@@ -7,6 +7,7 @@ use crate::logging;
 use crate::options::GlobalOptions;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::service_manager::ServiceManager;
 use crate::shutdown::Shutdown;
 use crate::shutdown::die_with_parent;
 use crate::values::parse_address;
@@ -77,7 +78,11 @@ impl CoordinatorCommand {
         }
         let config = self.resolve(global).await?;
         global.log_secret_warning();
-        sdm_coordinator::run(config, shutdown.requested()).await.map_err(failure_of)?;
+        let mut manager = ServiceManager::default();
+        let heartbeat = manager.heartbeat();
+        let member =
+            sdm_coordinator::run_with(config, shutdown.clone().requested(), |core| heartbeat.watch_member(core));
+        manager.supervise(shutdown, member).await.map_err(failure_of)?;
         Ok(ExitCode::Done)
     }
 }

@@ -51,4 +51,5 @@ mod release;
 mod restart;
 mod resumed_jobs;
 mod rolling_restart;
+mod service_manager;
 mod worker_care;

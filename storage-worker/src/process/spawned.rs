@@ -107,6 +107,8 @@ fn spawn(program: &PathBuf, arguments: &[OsString], lock: &ChildrenLock) -> io::
         .arg0("sdm")
         .args(arguments)
         .current_dir("/")
+        // Only the supervisor reports to systemd.
+        .env_remove("NOTIFY_SOCKET")
         .stdin(OwnedFd::from(theirs))
         .stdout(lock.share()?.map_or_else(Stdio::null, Stdio::from))
         .stderr(Stdio::inherit());

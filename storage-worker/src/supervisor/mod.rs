@@ -29,3 +29,4 @@ pub use worker::WorkerConfig;
 pub use worker::WorkerError;
 pub use worker::run;
 pub use worker::run_in_data_dir;
+pub use worker::run_with;

@@ -33,6 +33,7 @@ use sdm_proto::net::http::HttpListener;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::BlockingPool;
 use sdm_proto::runtime::Clock;
+use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::path::PathBuf;
@@ -116,13 +117,23 @@ impl From<GatewayError> for WorkerError {
 /// # Errors
 /// The directory or the address cannot be used, or the cluster definitely refuses this worker.
 pub async fn run(config: WorkerConfig, shutdown: impl Future<Output = ()> + Send) -> Result<(), WorkerError> {
+    run_with(config, shutdown, std::future::pending()).await
+}
+
+/// Like [`run`], but polls `heartbeat` in the supervisor's task. It therefore starts when the worker has started, and
+/// makes no progress while the supervisor is blocked.
+pub async fn run_with(
+    config: WorkerConfig,
+    shutdown: impl Future<Output = ()> + Send,
+    heartbeat: impl Future<Output = Infallible> + Send + 'static,
+) -> Result<(), WorkerError> {
     let path = config.data_dir.clone();
     let data_dir = config
         .pool
         .run(move || DiskDataDir::open(&path))
         .await
         .unwrap_or_else(|source| Err(DataDirError::Io { action: "open", path: config.data_dir.clone(), source }))?;
-    run_in_data_dir(config, Arc::new(data_dir), shutdown).await
+    run_boxed(config, Arc::new(data_dir), Box::pin(shutdown), Box::pin(heartbeat)).await
 }
 
 /// Like [`run`], with a data directory that is already open. `config.data_dir` is ignored.
@@ -131,23 +142,25 @@ pub async fn run_in_data_dir(
     data_dir: Arc<dyn DataDir>,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), WorkerError> {
-    run_boxed(config, data_dir, Box::pin(shutdown)).await
+    run_boxed(config, data_dir, Box::pin(shutdown), Box::pin(std::future::pending())).await
 }
 
 /// Neither generic nor `async`, so that the worker is compiled once, here, and not again in each program that runs it.
 #[inline(never)]
-fn run_boxed(
+fn run_boxed<'a>(
     config: WorkerConfig,
     data_dir: Arc<dyn DataDir>,
-    shutdown: BoxFuture<'_, ()>,
-) -> BoxFuture<'_, Result<(), WorkerError>> {
-    Box::pin(serve(config, data_dir, shutdown))
+    shutdown: BoxFuture<'a, ()>,
+    heartbeat: BoxFuture<'static, Infallible>,
+) -> BoxFuture<'a, Result<(), WorkerError>> {
+    Box::pin(serve(config, data_dir, shutdown, heartbeat))
 }
 
 async fn serve(
     config: WorkerConfig,
     data_dir: Arc<dyn DataDir>,
     mut shutdown: BoxFuture<'_, ()>,
+    heartbeat: BoxFuture<'static, Infallible>,
 ) -> Result<(), WorkerError> {
     if config.coordinators.is_empty() {
         return Err(WorkerError::Config("a worker needs the address of at least one coordinator".to_owned()));
@@ -173,7 +186,9 @@ async fn serve(
     let (gone, predecessor) = watch::channel(remains);
     let watching = watch_stuck_processes(Arc::clone(&data_dir), config.pool, Arc::clone(&config.clock), gone);
     let _watching = AbortOnDropHandle::new(tokio::spawn(watching));
-    Parts::new(config, data_dir, address, WriteQueue::new(predecessor), http.as_ref()).run(incoming, shutdown).await
+    Parts::new(config, data_dir, address, WriteQueue::new(predecessor), http.as_ref())
+        .run(incoming, shutdown, heartbeat)
+        .await
 }
 
 /// Replaces the cluster that the data directory belongs to.
@@ -301,11 +316,17 @@ impl Parts {
         }
     }
 
-    async fn run(self, incoming: Incoming, shutdown: impl Future<Output = ()>) -> Result<(), WorkerError> {
+    async fn run(
+        self,
+        incoming: Incoming,
+        shutdown: impl Future<Output = ()>,
+        heartbeat: BoxFuture<'static, Infallible>,
+    ) -> Result<(), WorkerError> {
         let Self { mut gateway, supervisor, server, stop } = self;
         let stopped = stop.clone().cancelled_owned();
         let mut server = AbortOnDropHandle::new(tokio::spawn(server.serve(incoming, stopped)));
-        let mut supervisor = AbortOnDropHandle::new(tokio::spawn(supervisor.run(stop.clone())));
+        let supervising = futures_util::future::select(Box::pin(supervisor.run(stop.clone())), heartbeat);
+        let mut supervisor = AbortOnDropHandle::new(tokio::spawn(async { _ = supervising.await }));
         let mut server_over = false;
         let ended = tokio::select! {
             () = shutdown => Ok(()),

@@ -17,6 +17,7 @@ use crate::options::GlobalOptions;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::causes_text;
+use crate::service_manager::ServiceManager;
 use crate::shutdown::Shutdown;
 use crate::shutdown::die_with_parent;
 use crate::values::parse_absolute_path;
@@ -161,7 +162,9 @@ impl WorkerCommand {
         }
         let config = self.resolve(global).await?;
         global.log_secret_warning();
-        sdm_storage_worker::run(config, shutdown.requested()).await.map_err(failure_of)?;
+        let mut manager = ServiceManager::default();
+        let worker = sdm_storage_worker::run_with(config, shutdown.clone().requested(), manager.heartbeat().beat());
+        manager.supervise(shutdown, worker).await.map_err(failure_of)?;
         Ok(ExitCode::Done)
     }
 }

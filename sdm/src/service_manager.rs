@@ -1,0 +1,115 @@
+//! Notifications for systemd (sd_notify): readiness, the watchdog and stopping. Without `NOTIFY_SOCKET` nothing is sent.
+//!
+//! They describe this process, never the cluster. A member without a quorum and a worker without a member are ready and
+//! alive, because waiting for other hosts would block the boot and a restart would not bring those hosts back.
+
+use crate::shutdown::Shutdown;
+use sd_notify::NotifyState;
+use sdm_coordinator::Core;
+use std::convert::Infallible;
+use std::future::pending;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// How long readiness waits for the member and the worker to start. Until then, a bad configuration or data directory
+/// fails `systemctl start`. A new member that is waiting for its cluster must not block that command.
+const START_WAIT: Duration = Duration::from_secs(10);
+
+/// Reports on the parts of this process: its member, its worker, or both.
+#[derive(Default)]
+pub struct ServiceManager {
+    /// Each value becomes true when its part has started, and is sent again with each beat.
+    parts: Vec<watch::Receiver<bool>>,
+}
+
+/// Shows that one part has started and is still running.
+pub struct Heartbeat(watch::Sender<bool>);
+
+impl ServiceManager {
+    /// Adds a part.
+    pub fn heartbeat(&mut self) -> Heartbeat {
+        let (sender, receiver) = watch::channel(false);
+        self.parts.push(receiver);
+        Heartbeat(sender)
+    }
+
+    /// Sends notifications while `process` runs.
+    pub async fn supervise<T>(mut self, shutdown: Shutdown, process: impl Future<Output = T>) -> T {
+        let notifications = async {
+            tokio::select! {
+                never = self.report() => match never {},
+                () = shutdown.requested() => notify(NotifyState::Stopping),
+            }
+            // systemd now applies its stop timeout instead of the watchdog.
+            pending::<Infallible>().await
+        };
+        tokio::select! {
+            biased;
+            never = notifications => match never {},
+            result = process => result,
+        }
+    }
+
+    async fn report(&mut self) -> Infallible {
+        let started = async {
+            for part in &mut self.parts {
+                if part.wait_for(|started| *started).await.is_err() {
+                    // The part failed to start, so the process is about to exit.
+                    pending::<()>().await;
+                }
+            }
+        };
+        _ = tokio::time::timeout(START_WAIT, started).await;
+        notify(NotifyState::Ready);
+        loop {
+            pause().await;
+            for part in &mut self.parts {
+                let has_started = *part.borrow();
+                if has_started {
+                    // An error means that the part has ended, which the process handles.
+                    _ = part.changed().await;
+                }
+            }
+            notify(NotifyState::Watchdog);
+        }
+    }
+}
+
+impl Heartbeat {
+    /// Beats while the task that polls this future makes progress.
+    pub async fn beat(self) -> Infallible {
+        loop {
+            self.0.send_replace(true);
+            pause().await;
+        }
+    }
+
+    /// Beats while the member's Raft task answers.
+    pub fn watch_member(self, core: Core) {
+        tokio::spawn(async move {
+            let beats = async {
+                loop {
+                    self.0.send_replace(true);
+                    pause().await;
+                    core.ping().await;
+                }
+            };
+            // The core keeps the data directory locked, so release it when the member stops.
+            core.closing().run_until_cancelled(beats).await;
+        });
+    }
+}
+
+/// Waits for a quarter of the watchdog's timeout, or forever without a watchdog. A notification can be two pauses late.
+async fn pause() {
+    match sd_notify::watchdog_enabled() {
+        Some(timeout) if !timeout.is_zero() => tokio::time::sleep(timeout / 4).await,
+        _ => pending().await,
+    }
+}
+
+fn notify(state: NotifyState<'_>) {
+    if let Err(error) = sd_notify::notify(std::slice::from_ref(&state)) {
+        tracing::warn!(%state, %error, "cannot notify the service manager through NOTIFY_SOCKET");
+    }
+}
