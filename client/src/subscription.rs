@@ -84,13 +84,12 @@ impl<'a, T> Subscription<'a, T> {
         F: Future<Output = Result<Response<Streaming<T>>, Status>>,
     {
         let Some((index, endpoint)) = self.cluster.current() else { return Err(unavailable(&[])) };
-        let verdict = match tokio::time::timeout(limits::CALL_TIMEOUT, open(endpoint.link.clone())).await {
-            Ok(Ok(response)) => {
-                self.stream = Some((index, &endpoint.address, response.into_inner()));
+        let verdict = match endpoint.attempt(limits::CALL_TIMEOUT, open(endpoint.link.clone())).await {
+            Ok(stream) => {
+                self.stream = Some((index, &endpoint.address, stream));
                 return Ok(());
             }
-            Ok(Err(status)) => classify(&endpoint.address, &status),
-            Err(_) => Verdict::Skip(Skipped::silent(&endpoint.address, limits::CALL_TIMEOUT)),
+            Err(verdict) => verdict,
         };
         self.skip(index, verdict)?;
         if self.last_message.elapsed() >= OUTAGE_LIMIT {

@@ -551,6 +551,8 @@ pub enum Reason {
     OldCopy,
     /// `--die-with-parent` could not be set up, or the parent process has already exited.
     Orphaned,
+    /// The status check found that a domain's last audit reported orphans.
+    OrphansFound,
     /// The domain belongs to another cluster or epoch of this pool.
     OtherClustersDomain,
     /// The disk moved to another domain while the lock request was waiting.

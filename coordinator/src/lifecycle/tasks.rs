@@ -32,6 +32,7 @@ use crate::error::MemberError;
 use crate::membership;
 use crate::raft::PeerNetwork;
 use crate::server;
+use crate::services::gc::audit_schedule;
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 use sdm_raft_store::Fatal;
@@ -133,6 +134,7 @@ impl Tasks {
         self.loops.spawn(version_report::run(self.core.clone()));
         self.loops.spawn(Collector::new(self.core.clone()).run());
         self.loops.spawn(leaf_sizes::run(self.core.clone()));
+        self.loops.spawn(audit_schedule::run(self.core.clone()));
         self.loops.spawn(domain_totals::run(self.core.clone()));
         self.loops.spawn(membership::reconciler::run(self.core.clone()));
         let core = self.core.clone();

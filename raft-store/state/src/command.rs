@@ -1,6 +1,7 @@
 //! Log entries and their commands. A command is a request; `apply` decides whether it takes effect.
 
 use crate::measurement::Measurement;
+use crate::tables::audits::AuditOutcome;
 use crate::tables::labels::Labels;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
@@ -14,6 +15,7 @@ use crate::tables::workers::DomainReport;
 use crate::tables::workers::WorkerIdentity;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
@@ -103,6 +105,8 @@ pub enum Command {
     RetryTxn { txn: TxnId, by: String },
     /// Assigns the deletion of garbage that is due.
     Collect { garbage: Vec<Token> },
+    /// Records what an audit of a domain found.
+    RecordAudit { domain: DomainId, outcome: AuditOutcome },
     /// A step in reconciling a restored cluster with its storage.
     Reconcile(Reconcile),
     /// Records the sizes that a worker found for leaves that guests write or have written.
@@ -261,6 +265,7 @@ impl Command {
             Self::Abort { .. } => "abort",
             Self::RetryTxn { .. } => "retry-txn",
             Self::Collect { .. } => "collect",
+            Self::RecordAudit { .. } => "record-audit",
             Self::Reconcile(_) => "reconcile",
             Self::RecordMeasurements { .. } => "record-measurements",
             Self::ReportOldWorker { .. } => "report-old-worker",

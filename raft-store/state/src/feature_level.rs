@@ -20,6 +20,9 @@ pub const FEATURE_LEVEL_MIN: u32 = 7;
 /// the sizes of leaves that guests write.
 pub(crate) const GUEST_DATA_LEVEL: u32 = 8;
 
+/// The level from which audits run on a schedule and record their results.
+pub const AUDIT_LEVEL: u32 = 8;
+
 /// The level from which volumes record a block digest.
 pub const DIGEST_LEVEL: u32 = 8;
 
@@ -50,6 +53,7 @@ impl Command {
             Self::Begin(begin) if !begin.labels.is_empty() || matches!(begin.spec, Spec::LabelDisk { .. }) => {
                 LABEL_LEVEL
             }
+            Self::RecordAudit { .. } => AUDIT_LEVEL,
             Self::ReportOldWorker { .. } => JOB_CONTROL_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::ExportChain { format: Some(_), .. }) => {
                 EXPORT_FORMAT_LEVEL

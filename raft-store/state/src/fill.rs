@@ -127,6 +127,7 @@ fn put_domain(state: &mut State, number: u64) -> Result<DomainId, FillError> {
         created_by,
         created_ms,
         adopted_epoch: None,
+        last_audit: None,
         state: DomainState::Active,
         describing: None,
         retention_ms: None,

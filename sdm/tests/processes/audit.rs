@@ -19,7 +19,7 @@ use std::path::PathBuf;
 
 /// Creates the orphan that a late worker would leave. It is named after a losing attempt of the transaction that
 /// created this placement.
-fn late_dir(images: &Path, placement: &Path, ordinal: usize) -> PathBuf {
+pub fn late_dir(images: &Path, placement: &Path, ordinal: usize) -> PathBuf {
     let mark = std::fs::read(placement.join(".sdm")).expect("it has a mark");
     let mark: Value = serde_json::from_slice(&mark).expect("the mark is JSON");
     let (token, owner) = (text_of(&mark, "token"), text_of(&mark, "cluster"));

@@ -1,5 +1,5 @@
-//! Status warnings that need an operator: domains in maintenance, drained workers, and attachments and transactions
-//! that are not fenced yet.
+//! Status warnings that need an operator: domains in maintenance, drained workers, attachments and transactions
+//! that are not fenced yet, and the findings of audits.
 
 use crate::present::plural;
 use sdm_proto::reason::Reason;
@@ -26,6 +26,7 @@ pub(crate) fn operator_checks(state: &State) -> Vec<v1::HealthCheck> {
     drained(state, &mut checks);
     unfenced(state, &mut checks);
     fencing(state, &mut checks);
+    audits(state, &mut checks);
     checks
 }
 
@@ -93,6 +94,25 @@ fn fencing(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         Some((message, hint))
     });
     push_warnings(checks, Reason::TxnFencing, all.collect());
+}
+
+fn audits(state: &State, checks: &mut Vec<v1::HealthCheck>) {
+    let (mut orphans, mut lost) = (Vec::new(), Vec::new());
+    for domain in state.domains.values().filter(|domain| !domain.state.is_hidden()) {
+        let (name, Some(last)) = (&domain.name, &domain.last_audit) else { continue };
+        if last.counts.orphans > 0 {
+            let message = format!("the last audit of domain {name} found {}", plural(last.counts.orphans, "orphan"));
+            orphans.push((message, format!("sdm gc audit {name} --apply")));
+        }
+        if last.counts.lost > 0 {
+            let missing = plural(last.counts.lost, "catalog item");
+            let message = format!("the last audit of domain {name} did not find {missing} on the storage");
+            let hint = format!("`sdm gc audit {name}` names the disks; restore or delete them, then run it again");
+            lost.push((message, hint));
+        }
+    }
+    push_warnings(checks, Reason::OrphansFound, orphans);
+    push_warnings(checks, Reason::VolumeMissing, lost);
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use crate::request::worker_call::WorkerAddress;
 use crate::services::gc::audit_findings::AuditFindings;
 use crate::services::gc::audit_findings::ListedEntry;
 use crate::services::gc::audit_findings::parse_page;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -22,7 +23,10 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::audit_domain_response::Message;
 use sdm_raft_store::StateView;
+use sdm_state::Command;
 use sdm_state::State;
+use sdm_state::tables::audits::AuditCounts;
+use sdm_state::tables::audits::AuditOutcome;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
@@ -35,7 +39,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 /// Longer than a network file system caches a directory (NFS: acdirmax, 60 s).
-const GRACE_DEFAULT_MS: u64 = 65_000;
+pub(super) const GRACE_DEFAULT_MS: u64 = 65_000;
 
 const GRACE_MAX_MS: u64 = 3_600_000;
 
@@ -105,26 +109,61 @@ impl Audit {
     }
 }
 
+/// Audits a domain without changing anything.
+pub(super) async fn count_findings(core: &Core, domain: DomainId, grace: Duration) -> Result<AuditCounts, Refusal> {
+    let (asked, before) = (domain.to_string(), Call::begin(core).read().await?);
+    let domain = resolve::domain(&before.state, &asked)?.clone();
+    let header = v1::MutationHeader::default();
+    let scan = Scan { core: core.clone(), before, domain, asked, grace, apply: false, header };
+    let (first, _) = scan.list().await?;
+    Ok(counts_of(&scan.compare(&first).await?.0.summary))
+}
+
+fn counts_of(summary: &v1::AuditSummary) -> AuditCounts {
+    AuditCounts { revision: summary.revision, orphans: summary.orphans, lost: summary.lost, unknown: summary.unknown }
+}
+
+/// Stores the result as the domain's last audit. If that fails, the next scheduled audit replaces it.
+pub(super) async fn record(core: &Core, domain: DomainId, outcome: AuditOutcome) {
+    if let Err(refusal) = Call::begin(core).propose(Command::RecordAudit { domain, outcome }).await {
+        tracing::warn!(%domain, %refusal, "cannot record the result of an audit");
+    }
+}
+
 impl Scan {
+    /// Lists the domain again after the grace period, and compares both listings with the view that it returns.
+    async fn compare(&self, first: &Listing) -> Result<(AuditFindings, Arc<StateView>), Refusal> {
+        tokio::time::sleep(self.grace).await;
+        let (second, worker) = self.list().await?;
+        // This view is newer than the second listing, so it knows every transaction that started before the listing.
+        let view = Call::begin(&self.core).read().await?;
+        let mut found = AuditFindings::compare(&self.before.state, &view.state, self.domain.id, first, &second);
+        found.summary.domain = self.domain.name.to_string();
+        found.summary.worker = self.before.state.worker_label(worker);
+        found.summary.grace_ms = u64::try_from(self.grace.as_millis()).unwrap_or(u64::MAX);
+        Ok((found, view))
+    }
+
     async fn all(&self, to: &Outgoing) -> Result<v1::AuditSummary, Refusal> {
         let (first, _) = self.list().await?;
         let seconds = self.grace.as_secs_f32();
         send(to, Message::Progress(format!("{} listed; listing again in {seconds} s", plural(first.len(), "name"))))
             .await?;
-        tokio::time::sleep(self.grace).await;
-        let (second, worker) = self.list().await?;
-        // This view is newer than the second listing, so it knows every transaction that started before the listing.
-        let view = Call::begin(&self.core).read().await?;
-        let found = AuditFindings::compare(&self.before.state, &view.state, self.domain.id, &first, &second);
+        let (found, view) = self.compare(&first).await?;
         let mut summary = found.summary;
-        summary.domain = self.domain.name.to_string();
-        summary.worker = self.before.state.worker_label(worker);
-        summary.grace_ms = u64::try_from(self.grace.as_millis()).unwrap_or(u64::MAX);
         for finding in found.findings {
             send(to, Message::Finding(finding)).await?;
         }
+        let mut counts = counts_of(&summary);
         if self.apply {
             self.adopt(&view.state, &found.orphans, &mut summary).await?;
+            // Each orphan is garbage now, or has turned out not to be one.
+            counts = AuditCounts { revision: self.core.view().state.applied_index(), orphans: 0, ..counts };
+        }
+        // Replace the result of a scheduled audit, so that its warning clears when the operator has acted.
+        let has_result = view.state.domains.get(&self.domain.id).is_some_and(|domain| domain.last_audit.is_some());
+        if has_result && !self.header.dry_run {
+            record(&self.core, self.domain.id, AuditOutcome::Completed(counts)).await;
         }
         Ok(summary)
     }

@@ -4,6 +4,7 @@ use crate::present;
 use sdm_proto::ids::DomainId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::tables::audits::audit_due_ms;
 use sdm_state::tables::garbage::Garbage;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -64,6 +65,14 @@ impl DomainTotals {
             next_due_ms: self.next_due_ms,
             retention_ms: id.map_or(0, |id| state.retention_ms(id)),
             blocked_by: self.obstacles.into_iter().collect(),
+            last_audit: domain.and_then(|domain| domain.last_audit.as_deref()).map(|last| v1::LastAudit {
+                at_ms: last.at_ms,
+                orphans: last.counts.orphans,
+                lost: last.counts.lost,
+                unknown: last.counts.unknown,
+                error: last.error.as_ref().map(ToString::to_string).unwrap_or_default(),
+            }),
+            next_audit_ms: domain.and_then(|domain| audit_due_ms(state, domain)).unwrap_or_default(),
         }
     }
 }

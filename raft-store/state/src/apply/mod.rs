@@ -25,6 +25,7 @@ pub(crate) use work::preparation::repaired_volume;
 
 use crate::apply::disk::digests::record_digests;
 use crate::apply::disk::measurements::record_measurements;
+use crate::apply::gc::audits::record_audit;
 use crate::command::Command;
 use crate::command::Entry;
 use crate::reply::Reply;
@@ -118,6 +119,7 @@ impl State {
             Command::Abort { txn, reason } => self.request_abort(turn, *txn, reason),
             Command::RetryTxn { txn, by } => self.request_retry(turn, *txn, by),
             Command::Collect { garbage } => self.collect(turn, garbage),
+            Command::RecordAudit { domain, outcome } => record_audit(self, *domain, outcome),
             Command::Reconcile(step) => self.reconcile(turn, step),
             Command::RecordMeasurements { measurements } => record_measurements(self, turn, measurements),
             Command::RecordDigests { disk, volumes } => record_digests(self, *disk, volumes),

@@ -1,5 +1,6 @@
 //! The catalog: domains, disks, volumes and placements. It is authoritative; the storage only holds the data.
 
+use crate::tables::audits::LastAudit;
 use crate::tables::labels::Labels;
 use crate::tables::throttle::Rate;
 use crate::tables::work::VolumeResult;
@@ -53,6 +54,9 @@ pub struct Domain {
     /// The limit for the sum of the jobs that read or write it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<Rate>,
+    /// Set from level 8 on, by the first scheduled audit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_audit: Option<Box<LastAudit>>,
 }
 
 /// Whether new work may begin in a domain.

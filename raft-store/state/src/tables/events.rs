@@ -75,10 +75,12 @@ pub enum Kind {
     MemberRemoved,
     /// The cluster's feature level rose.
     FeatureLevel,
+    /// An audit of a domain completed or failed.
+    DomainAudited,
 }
 
 impl Kind {
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 26] = [
         Self::TxnBegun,
         Self::TxnFinished,
         Self::AttemptAssigned,
@@ -104,6 +106,7 @@ impl Kind {
         Self::MemberAdded,
         Self::MemberRemoved,
         Self::FeatureLevel,
+        Self::DomainAudited,
     ];
 
     /// The user-visible name, in the form `noun-verb`.
@@ -117,6 +120,7 @@ impl Kind {
             Self::DomainMade => "domain-made",
             Self::DomainChanged => "domain-changed",
             Self::DomainGone => "domain-gone",
+            Self::DomainAudited => "domain-audited",
             Self::DiskMade => "disk-made",
             Self::DiskChanged => "disk-changed",
             Self::DiskGone => "disk-gone",
@@ -287,7 +291,8 @@ impl State {
         }
         let (kind, text) = match self.domains.get(&domain.id) {
             None => (Kind::DomainMade, format!("created at {}", domain.path)),
-            Some(old) if old == domain => return,
+            // An audit has its own event.
+            Some(old) if old == domain || old.last_audit != domain.last_audit => return,
             Some(old) if old.name != domain.name => (Kind::DomainChanged, format!("renamed from {}", old.name)),
             Some(_) => (Kind::DomainChanged, "changed".to_owned()),
         };

@@ -2,10 +2,11 @@
 //!
 //! - Storage: `catalog`, `labels`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `restore`.
 //! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `sessions`, `events`.
-//! - Garbage collection: `garbage`, `gc_plans`.
+//! - Garbage collection: `garbage`, `gc_plans`, `audits`.
 //! - Cluster: `members`, `workers`, `settings`, `state_hashes`.
 
 pub mod attachments;
+pub mod audits;
 pub mod catalog;
 pub mod domain_catalog;
 pub mod events;

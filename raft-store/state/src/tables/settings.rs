@@ -74,6 +74,9 @@ pub struct Settings {
     /// How long a plan can be applied.
     #[serde(skip_serializing_if = "is_gc_plan_kept_default")]
     pub gc_plan_kept_ms: u64,
+    /// Time between two scheduled audits of a domain; 0 disables them. An audit lists the whole domain twice.
+    #[serde(skip_serializing_if = "is_audit_interval_default")]
+    pub audit_interval_ms: u64,
     /// Entries between state hash comparisons; 0 disables them. The default keeps hash reports at about a thousandth of
     /// all entries.
     #[serde(skip_serializing_if = "is_first_state_hash_every")]
@@ -100,6 +103,13 @@ const LATE_WRITERS_LOOK_MS_DEFAULT: u64 = 10 * 60_000;
 /// The default is omitted, so that older states encode to the same bytes.
 fn is_late_writers_look_default(value: &u64) -> bool {
     *value == LATE_WRITERS_LOOK_MS_DEFAULT
+}
+
+const AUDIT_INTERVAL_MS_DEFAULT: u64 = 24 * 3_600_000;
+
+/// The default is omitted, so that older states encode to the same bytes.
+fn is_audit_interval_default(value: &u64) -> bool {
+    *value == AUDIT_INTERVAL_MS_DEFAULT
 }
 
 const CHAIN_MAX_DEFAULT: u64 = 32;
@@ -193,6 +203,7 @@ impl Default for Settings {
             gc_plans_max: GC_PLANS_MAX_DEFAULT,
             gc_plan_items_max: GC_PLAN_ITEMS_MAX_DEFAULT,
             gc_plan_kept_ms: GC_PLAN_KEPT_MS_DEFAULT,
+            audit_interval_ms: AUDIT_INTERVAL_MS_DEFAULT,
             state_hash_every: STATE_HASH_EVERY,
             attachments_max: ATTACHMENTS_MAX_DEFAULT,
             domain_rows_max: DOMAIN_ROWS_MAX_DEFAULT,

@@ -31,6 +31,8 @@ use sdm_state::measurement::leaf_to_measure;
 use sdm_state::reply::Reply;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::audits::AuditCounts;
+use sdm_state::tables::audits::AuditOutcome;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::garbage::Garbage;
 use sdm_state::tables::garbage::Kind;
@@ -407,6 +409,10 @@ fn garbage_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
     order(world, GarbageOrder::PlanCollection { domain: Some(domain), kind, trash: true });
     order(world, GarbageOrder::ApplyPlan { plan: world.index, skip_changed: true });
     assert!(world.state.garbage.get(&planned).is_some_and(Garbage::is_deletion_assigned), "the plan names it");
+    let counts = AuditCounts { revision: world.index, orphans: 1, lost: 2, unknown: 3 };
+    for outcome in [AuditOutcome::Completed(counts), AuditOutcome::Failed("no answer".into())] {
+        assert_eq!(world.apply(Command::RecordAudit { domain, outcome }), Reply::Done);
+    }
     let orphan = Orphan { token: Token { epoch, index: 2, ordinal: 7 }, txn: None, bytes: 9, evidence: words() };
     order(world, GarbageOrder::AdoptOrphans { domain, orphans: vec![orphan] });
     assert!(world.state.garbage.values().any(|row| row.kind == Kind::Orphan), "it has no owner");

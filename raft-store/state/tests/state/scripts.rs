@@ -55,6 +55,11 @@ fn aborts_script() {
 }
 
 #[test]
+fn audits_script() {
+    check("audits");
+}
+
+#[test]
 fn attachments_script() {
     check("attachments");
 }

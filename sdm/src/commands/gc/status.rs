@@ -1,4 +1,4 @@
-//! `sdm gc status`: garbage totals, and what blocks deletion in each domain.
+//! `sdm gc status`: garbage totals, what blocks deletion in each domain, and the results of audits.
 
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -41,6 +41,26 @@ struct DomainView {
     next_due_ms: u64,
     retention_ms: u64,
     blocked_by: Vec<String>,
+    last_audit: Option<AuditView>,
+    /// Null if no audit is scheduled.
+    next_audit_ms: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct AuditView {
+    at_ms: u64,
+    orphans: u64,
+    lost: u64,
+    unknown: u64,
+    /// If set, the counts are from the last audit that completed.
+    error: Option<String>,
+}
+
+impl From<v1::LastAudit> for AuditView {
+    fn from(audit: v1::LastAudit) -> Self {
+        let v1::LastAudit { at_ms, orphans, lost, unknown, error } = audit;
+        Self { at_ms, orphans, lost, unknown, error: Some(error).filter(|error| !error.is_empty()) }
+    }
 }
 
 #[derive(Serialize)]
@@ -71,6 +91,8 @@ impl From<v1::GetGarbageStatusResponse> for StatusView {
             next_due_ms: domain.next_due_ms,
             retention_ms: domain.retention_ms,
             blocked_by: domain.blocked_by,
+            last_audit: domain.last_audit.map(AuditView::from),
+            next_audit_ms: Some(domain.next_audit_ms).filter(|at_ms| *at_ms > 0),
         };
         Self {
             count: total.count,
@@ -127,7 +149,35 @@ impl Report for StatusView {
             cells.extend([next, kept, or_dash(&one_line(&row.blocked_by.join("; ")))]);
             table.row(cells);
         }
-        text + &table.render()
+        text + &table.render() + &self.audits_text()
+    }
+}
+
+impl StatusView {
+    fn audits_text(&self) -> String {
+        let is_audited = |row: &&DomainView| row.last_audit.is_some() || row.next_audit_ms.is_some();
+        if !self.domains.iter().any(|row| is_audited(&row)) {
+            return String::new();
+        }
+        let mut table = Table::new(&["DOMAIN", "LAST AUDIT", ">ORPHANS", ">LOST", ">UNKNOWN", "NEXT AUDIT", "ERROR"]);
+        for row in self.domains.iter().filter(is_audited) {
+            let last = row.last_audit.as_ref();
+            let count = |of: fn(&AuditView) -> u64| last.map_or_else(|| "-".to_owned(), |last| of(last).to_string());
+            let next = match row.next_audit_ms {
+                Some(at_ms) if at_ms <= self.clock_ms => "due".to_owned(),
+                at_ms => clock_text(at_ms.unwrap_or_default(), self.clock_ms),
+            };
+            table.row(vec![
+                row.domain.clone(),
+                last.map_or_else(|| "never".to_owned(), |last| clock_text(last.at_ms, self.clock_ms)),
+                count(|last| last.orphans),
+                count(|last| last.lost),
+                count(|last| last.unknown),
+                next,
+                or_dash(&one_line(last.and_then(|last| last.error.as_deref()).unwrap_or_default())),
+            ]);
+        }
+        format!("\n{}", table.render())
     }
 }
 

@@ -69,6 +69,8 @@ impl State {
         self.put_member(member(restore.member_id, &restore.member));
         for mut domain in self.domains.values().cloned().collect::<Vec<_>>() {
             domain.adopted_epoch = None;
+            // The findings were relative to the old cluster and its epoch.
+            domain.last_audit = None;
             // The attempt in progress belonged to the old cluster.
             domain.describing = domain.describing.map(|_| Box::default());
             self.put_domain(domain);

@@ -145,6 +145,7 @@ impl State {
             created_by: txn.id,
             created_ms: self.meta.clock_ms,
             adopted_epoch: None,
+            last_audit: None,
             state: DomainState::Arriving { txn: txn.id },
             describing: None,
             retention_ms: contents.retention_ms,

@@ -318,6 +318,7 @@ impl State {
             created_by: txn,
             created_ms: self.meta.clock_ms,
             adopted_epoch: None,
+            last_audit: None,
             state: DomainState::Active,
             describing: None,
             retention_ms: None,

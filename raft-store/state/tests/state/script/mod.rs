@@ -2,6 +2,7 @@
 //! work orders, the outcome, and the changes to disks and garbage. Volumes are labelled v1, v2, ... in order of
 //! appearance.
 
+mod audits;
 mod jobs;
 mod operators;
 mod requests;
@@ -179,7 +180,12 @@ impl Script {
     /// Runs one command and all work orders that it causes.
     fn take(&mut self, command: &str) -> String {
         let words: Vec<&str> = command.split_whitespace().collect();
-        if let Some(out) = self.operate(&words).or_else(|| self.request(&words)).or_else(|| self.control_job(&words)) {
+        if let Some(out) = self
+            .operate(&words)
+            .or_else(|| self.request(&words))
+            .or_else(|| self.control_job(&words))
+            .or_else(|| self.audit(&words))
+        {
             return out;
         }
         let mut out = String::new();
