@@ -24,6 +24,7 @@ use sdm_proto::net::channel;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::stale::StaleReads;
 use sdm_proto::wire::v1;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -63,14 +64,32 @@ pub(crate) struct Endpoint {
     pub address: String,
     pub link: Link,
     locks: LockStream,
+    stale: StaleReads,
 }
 
 impl Endpoint {
-    async fn attempt<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Verdict> {
-        match tokio::time::timeout(ATTEMPT_TIMEOUT, call).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(classify(&self.address, &status)),
-            Err(_) => Err(Verdict::Skip(Skipped::silent(&self.address, ATTEMPT_TIMEOUT))),
+    /// Classifies the result of a call, and records its label if it is a stale answer.
+    pub async fn attempt<T>(
+        &self,
+        timeout: Duration,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Verdict> {
+        let Ok(result) = tokio::time::timeout(timeout, call).await else {
+            return Err(Verdict::Skip(Skipped::silent(&self.address, timeout)));
+        };
+        match result {
+            Ok(response) => {
+                self.stale.observe(response.metadata());
+                Ok(response.into_inner())
+            }
+            Err(status) => {
+                let verdict = classify(&self.address, &status);
+                // A refusal such as DISK_NOT_FOUND can be stale too.
+                if matches!(verdict, Verdict::Final(_)) {
+                    self.stale.observe(status.metadata());
+                }
+                Err(verdict)
+            }
         }
     }
 }
@@ -86,6 +105,7 @@ pub struct Cluster {
     transport: Arc<dyn Transport>,
     secret: ClusterSecret,
     pinned: ExpectedCluster,
+    stale: StaleReads,
     initiator: String,
 }
 
@@ -98,12 +118,18 @@ impl Cluster {
     /// Like [`connect`](Self::connect), over any transport, such as a simulated network.
     pub fn new(addresses: &[String], secret: ClusterSecret, transport: Arc<dyn Transport>) -> Result<Self, Error> {
         let pinned = ExpectedCluster::default();
+        let stale = StaleReads::default();
         let mut endpoints = Vec::new();
         for address in addresses {
-            let link = link(&transport, &secret, &pinned, address)?;
-            endpoints.push(Endpoint { address: address.clone(), link, locks: LockStream::default() });
+            let link = link(&transport, &secret, &pinned, &stale, address)?;
+            endpoints.push(Endpoint {
+                address: address.clone(),
+                link,
+                locks: LockStream::default(),
+                stale: stale.clone(),
+            });
         }
-        Ok(Self { endpoints, preferred: AtomicUsize::new(0), transport, secret, pinned, initiator: initiator() })
+        Ok(Self { endpoints, preferred: AtomicUsize::new(0), transport, secret, pinned, stale, initiator: initiator() })
     }
 
     /// Sets the name under which this client appears in the audit log. The default is [`initiator()`].
@@ -127,6 +153,12 @@ impl Cluster {
         if !cluster_id.is_empty() {
             self.pinned.set(cluster_id);
         }
+    }
+
+    /// Enables reads without a quorum for this client and its clones, and tells whether an answer was stale.
+    #[must_use]
+    pub fn stale_reads(&self) -> &StaleReads {
+        &self.stale
     }
 
     /// Returns a client for the same members that has its own connections.
@@ -154,6 +186,7 @@ impl Cluster {
             transport: Arc::clone(&self.transport),
             secret: self.secret.clone(),
             pinned: self.pinned.clone(),
+            stale: self.stale.clone(),
             initiator: self.initiator.clone(),
         }
     }
@@ -166,7 +199,7 @@ impl Cluster {
 
     /// Returns a link to the worker at this address.
     pub fn worker(&self, address: &str) -> Result<Link, Error> {
-        link(&self.transport, &self.secret, &ExpectedCluster::default(), address)
+        link(&self.transport, &self.secret, &ExpectedCluster::default(), &StaleReads::default(), address)
     }
 
     /// Calls the members in turn until one serves or refuses the request. `send` runs once per attempt, and attempts can
@@ -218,11 +251,13 @@ impl Cluster {
     {
         let unconfirmed = AtomicUsize::new(0);
         let error = match self.current() {
-            Some((_, endpoint)) => match endpoint.attempt(tracked(send(endpoint.link.clone()), &unconfirmed)).await {
-                Ok(response) => return Ok(response),
-                Err(Verdict::Final(refusal)) => Error::new(ErrorKind::Refused, refusal),
-                Err(Verdict::Skip(skipped)) => unavailable(&[skipped]),
-            },
+            Some((_, endpoint)) => {
+                match endpoint.attempt(ATTEMPT_TIMEOUT, tracked(send(endpoint.link.clone()), &unconfirmed)).await {
+                    Ok(response) => return Ok(response),
+                    Err(Verdict::Final(refusal)) => Error::new(ErrorKind::Refused, refusal),
+                    Err(Verdict::Skip(skipped)) => unavailable(&[skipped]),
+                }
+            }
             None => unavailable(&[]),
         };
         Err(with_outcome(error, &unconfirmed))
@@ -235,8 +270,11 @@ impl Cluster {
         A: Fn(Link) -> F,
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut attempts: FuturesUnordered<_> =
-            self.endpoints.iter().map(|endpoint| endpoint.attempt(send(endpoint.link.clone()))).collect();
+        let mut attempts: FuturesUnordered<_> = self
+            .endpoints
+            .iter()
+            .map(|endpoint| endpoint.attempt(ATTEMPT_TIMEOUT, send(endpoint.link.clone())))
+            .collect();
         let mut skipped = Vec::new();
         let mut refused = None;
         let mut served = false;
@@ -315,7 +353,9 @@ impl Cluster {
         loop {
             if let Some((index, endpoint)) = untried.next() {
                 silent.insert(index, &endpoint.address);
-                attempts.push(async move { (index, endpoint.attempt(tracked(call(endpoint), unconfirmed)).await) });
+                attempts.push(async move {
+                    (index, endpoint.attempt(ATTEMPT_TIMEOUT, tracked(call(endpoint), unconfirmed)).await)
+                });
             }
             let wait = HEDGE_DELAY.min(deadline.saturating_duration_since(Instant::now()));
             if attempts.is_empty() || wait.is_zero() {
@@ -393,10 +433,12 @@ fn link(
     transport: &Arc<dyn Transport>,
     secret: &ClusterSecret,
     pinned: &ExpectedCluster,
+    stale: &StaleReads,
     address: &str,
 ) -> Result<Link, Error> {
     let channel = channel(transport, address).map_err(|error| {
         Refusal::new(Class::Invalid, Reason::BadAddress, format!("{address}: {error}")).hint("use the form HOST:PORT")
     })?;
-    Ok(InterceptedService::new(channel, CallCredentials::public(secret.clone()).expect_cluster(pinned.clone())))
+    let credentials = CallCredentials::public(secret.clone()).expect_cluster(pinned.clone());
+    Ok(InterceptedService::new(channel, credentials.with_stale_reads(stale.clone())))
 }

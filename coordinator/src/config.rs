@@ -12,6 +12,7 @@ use sdm_raft_store::raft::RaftTiming;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The version that this build reports to the cluster.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -25,6 +26,15 @@ pub enum Start {
     Join(String),
     /// Resumes the member in the data directory.
     Resume,
+}
+
+/// Where and how often a member backs up the cluster's state.
+#[derive(Clone, Debug)]
+pub struct BackupSchedule {
+    pub directory: PathBuf,
+    pub interval: Duration,
+    /// The number of backups to keep.
+    pub keep: usize,
 }
 
 /// The startup settings of a member.
@@ -49,6 +59,8 @@ pub struct MemberConfig {
     /// The clock for leases and deadlines.
     pub clock: Arc<dyn Clock>,
     pub timing: RaftTiming,
+    /// Scheduled backups use real files and the wall clock, so they are off unless this is set.
+    pub backups: Option<BackupSchedule>,
     /// When to snapshot and purge the log. Only tests change the default.
     pub log_cut: LogCut,
     /// The highest feature level to report. Tests lower it to simulate an older build.
@@ -73,6 +85,7 @@ impl MemberConfig {
             transport: Arc::new(TcpTransport),
             clock: Arc::new(BootClock),
             timing: RaftTiming::default(),
+            backups: None,
             log_cut: LogCut::default(),
             feature_level_max: FEATURE_LEVEL_MAX,
             disk: None,

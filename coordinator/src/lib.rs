@@ -44,6 +44,7 @@ mod services;
 #[cfg(test)]
 mod test_state;
 
+pub use config::BackupSchedule;
 pub use config::MemberConfig;
 pub use config::Start;
 pub use consensus::core::Core;

@@ -4,6 +4,7 @@
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
+use crate::stale::StaleReads;
 use crate::status::to_status;
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -65,13 +66,14 @@ pub struct CallCredentials {
     secret: ClusterSecret,
     identity: Option<(OwnIdentity, String)>,
     meant: ExpectedCluster,
+    stale: StaleReads,
 }
 
 impl CallCredentials {
     /// For public services: the secret alone.
     #[must_use]
     pub fn public(secret: ClusterSecret) -> Self {
-        Self { secret, identity: None, meant: ExpectedCluster::default() }
+        Self { secret, identity: None, meant: ExpectedCluster::default(), stale: StaleReads::default() }
     }
 
     /// Restricts calls to the given cluster.
@@ -80,10 +82,21 @@ impl CallCredentials {
         Self { meant, ..self }
     }
 
+    /// Asks for stale reads once they are enabled in `stale`.
+    #[must_use]
+    pub fn with_stale_reads(self, stale: StaleReads) -> Self {
+        Self { stale, ..self }
+    }
+
     /// For internal services of this peer ("member/3"; empty when its name is not known yet).
     #[must_use]
     pub fn internal(secret: ClusterSecret, identity: OwnIdentity, to: impl Into<String>) -> Self {
-        Self { secret, identity: Some((identity, to.into())), meant: ExpectedCluster::default() }
+        Self {
+            secret,
+            identity: Some((identity, to.into())),
+            meant: ExpectedCluster::default(),
+            stale: StaleReads::default(),
+        }
     }
 }
 
@@ -95,6 +108,7 @@ impl Interceptor for CallCredentials {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let metadata = request.metadata_mut();
         self.secret.put(metadata);
+        self.stale.put(metadata);
         if let Some(cluster_id) = self.meant.0.get() {
             metadata.insert(CLUSTER, text(cluster_id)?);
         }

@@ -12,6 +12,7 @@
 //! - `reflection`: the services of members and of workers, for health checks and server reflection.
 //! - `status`: conversion between refusals and gRPC statuses.
 //! - `auth`: the cluster secret and peer identity checks.
+//! - `stale`: the request header and the response metadata of stale reads.
 //! - `net`: connections, channels and listeners.
 //! - `runtime`: the clock, the blocking pool and the check after fsync.
 
@@ -38,6 +39,8 @@ mod secret;
 pub mod text;
 pub mod token;
 
+#[cfg(feature = "grpc")]
+pub mod stale;
 #[cfg(feature = "grpc")]
 pub mod status;
 #[cfg(feature = "grpc")]

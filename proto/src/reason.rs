@@ -69,10 +69,14 @@ pub enum Reason {
     AttemptClosed,
     /// The backup file is corrupt.
     BackupDamaged,
+    /// The status check found that a member's last scheduled backup failed or does not finish.
+    BackupFailed,
     /// The backup could not be written or transferred completely.
     BackupInterrupted,
     /// The backup was written by a newer version of sdm.
     BackupNewer,
+    /// The status check found that no reachable member has a recent scheduled backup.
+    BackupOld,
     /// The attach request does not specify read or write access.
     BadAccess,
     /// An address is not a usable HOST:PORT.
@@ -685,6 +689,8 @@ pub enum Reason {
     SourceStopped,
     /// The worker cannot read from the source worker of a copy.
     SourceUnreachable,
+    /// The request changes the cluster or waits for a change, so it cannot use a stale read.
+    StaleNotAllowed,
     /// An attempt made no progress for too long, so the worker stopped it.
     Stalled,
     /// The replicated state differs between members.

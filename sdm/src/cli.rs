@@ -3,6 +3,7 @@
 use crate::commands::Command;
 use crate::commands::LockCommand;
 use crate::commands::become_command;
+use crate::context::StaleUse;
 use crate::examples::with_examples;
 use crate::options::GlobalOptions;
 use crate::options::exit_codes_text;
@@ -38,7 +39,7 @@ pub fn run() -> ExitCode {
         Err(error) => return usage(without_global_options(error), requested_format(std::env::args())),
     };
     match Cli::from_arg_matches(&matches) {
-        Ok(cli) => execute(cli),
+        Ok(cli) => execute(cli, &StaleUse::of(&matches)),
         Err(error) => usage(without_global_options(error), requested_format(std::env::args())),
     }
 }
@@ -48,9 +49,14 @@ pub fn command_line() -> clap::Command {
     with_examples(Cli::command()).after_long_help(exit_codes_text())
 }
 
-fn execute(cli: Cli) -> ExitCode {
+fn execute(cli: Cli, stale_use: &StaleUse) -> ExitCode {
     let Cli { global, command } = cli;
     let printer = Printer::new(global.output);
+    if global.stale
+        && let Err(failure) = stale_use.require_allowed()
+    {
+        return printer.fail(&failure);
+    }
     // Install no signal handlers before exec: the command must keep the default actions.
     if let Command::Lock(LockCommand::Become { holder, command }) = &command {
         return printer.fail(&become_command(*holder, command));
@@ -68,7 +74,7 @@ fn execute(cli: Cli) -> ExitCode {
     runtime.shutdown_background();
     match result {
         Ok(code) => code,
-        Err(failure) => printer.fail(&failure),
+        Err(failure) => printer.fail(&stale_use.with_hint(failure, global.stale)),
     }
 }
 
@@ -113,6 +119,7 @@ async fn operate(command: Command, global: &GlobalOptions, shutdown: Shutdown) -
         Err(failure) => Err(context.abort_on_interrupt(failure).await),
         done => done,
     };
+    context.warn_of_stale_reads();
     // Remove partial files here, because a thread that is still writing one is not cancelled.
     context.parts.remove_all();
     result

@@ -77,6 +77,7 @@ const EXAMPLES: &[&str] = &[
     "events|--since 812 --follow",
     "explain|disk/web-01",
     "backup create|/backup/sdm.backup",
+    "backup list|",
     "backup verify|/backup/sdm.backup",
     "backup restore|/backup/sdm.backup --data-dir /var/lib/sdm/member --name a --advertise 10.0.0.1:7400",
     "backup reconcile|--dry-run",

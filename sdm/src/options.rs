@@ -55,6 +55,9 @@ pub struct GlobalOptions {
     /// Stop waiting after this time, such as 30s or 5m; an operation that has started continues
     #[arg(long, global = true, value_name = "DURATION", help_heading = "Global options")]
     pub timeout: Option<String>,
+    /// Answer a read-only command from one member's own state, which needs no quorum and may be out of date
+    #[arg(long, global = true, help_heading = "Global options")]
+    pub stale: bool,
     /// Format of log lines on stderr: text or json; RUST_LOG sets the level
     #[arg(
         long,
@@ -122,7 +125,8 @@ impl GlobalOptions {
     /// Builds the context of a client command.
     pub fn context(&self, shutdown: Shutdown) -> Result<Context, Failure> {
         let printer = Printer::new(self.output);
-        Context::new(&self.addresses()?, self.secret()?, Arc::new(TcpTransport), printer, shutdown)
+        let context = Context::new(&self.addresses()?, self.secret()?, Arc::new(TcpTransport), printer, shutdown)?;
+        Ok(if self.stale { context.with_stale_reads() } else { context })
     }
 }
 

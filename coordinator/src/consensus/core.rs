@@ -11,6 +11,7 @@ use crate::consensus::keepalive::Renewal;
 use crate::consensus::leadership::Leadership;
 use crate::consensus::peers::Peers;
 use crate::consensus::reachability::Reachability;
+use crate::consensus::staleness::LastRead;
 use crate::consensus::stop_reason::StopReason;
 use crate::consensus::stopwatch::Stopwatch;
 use futures_util::future::BoxFuture;
@@ -21,6 +22,7 @@ use sdm_proto::names::Name;
 use sdm_proto::net::Transport;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::Clock;
+use sdm_proto::wire::v1::MemberBackups;
 use sdm_raft_store::LogId;
 use sdm_raft_store::NodeId;
 use sdm_raft_store::Raft;
@@ -28,6 +30,7 @@ use sdm_raft_store::RowWatch;
 use sdm_raft_store::SnapshotDirectory;
 use sdm_raft_store::StateView;
 use sdm_raft_store::ViewHandle;
+use sdm_raft_store::log::LogReader;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::Touched;
@@ -89,6 +92,8 @@ pub(crate) struct Inner {
     pub raft: Raft,
     pub view: ViewHandle,
     pub snapshots: SnapshotDirectory,
+    /// For backups without a quorum, which include the entries that are not applied yet.
+    pub log: LogReader,
     pub leadership: watch::Receiver<Leadership>,
     pub clock: Arc<dyn Clock>,
     pub peers: Peers,
@@ -100,6 +105,9 @@ pub(crate) struct Inner {
     pub reads: Coalescer<(), LogId>,
     pub renewals: Coalescer<Vec<SessionRef>, Renewal>,
     pub reachability: Reachability,
+    pub last_read: LastRead,
+    /// The last report of `background::backups`. `None` if this member takes no scheduled backups.
+    pub backups: watch::Sender<Option<MemberBackups>>,
     /// The last sums of `background::domain_totals`.
     pub domain_totals: watch::Sender<Arc<DomainTotals>>,
     pub local: LocalIdentity,

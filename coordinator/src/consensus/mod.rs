@@ -3,6 +3,7 @@
 //! - `core`: the handle.
 //! - `propose`, `forward`, `read`, `keepalive`: writes, linearizable reads and session leases.
 //! - `leadership`, `leader_routing`, `coalesce`: track the leader, send requests to it, and batch them.
+//! - `staleness`: the label of an answer that no leader has confirmed.
 //! - `peers`, `reachability`: connections to other members, and pings.
 //! - `stopwatch`, `display_clock`: the cluster clock, for log entries and for display.
 //! - `divergence`, `identity_check`, `follower_acks`, `second_cluster`: detect a member that must stop.
@@ -23,6 +24,7 @@ pub(crate) mod propose;
 pub(crate) mod reachability;
 pub(crate) mod read;
 pub(crate) mod second_cluster;
+pub(crate) mod staleness;
 pub(crate) mod stop_reason;
 pub(crate) mod stopwatch;
 

@@ -45,7 +45,10 @@ pub(crate) async fn read(core: &Core, deadline: Instant) -> Result<Arc<StateView
     let at = confirmed(core, deadline).await?;
     let applied = tokio::time::timeout_at(deadline, core.inner.view.wait_applied(at.index));
     match unless_stopping(core, applied).await? {
-        Ok(view) => Ok(view),
+        Ok(view) => {
+            core.inner.last_read.record();
+            Ok(view)
+        }
         Err(_) => {
             let own = core.view().applied_index().unwrap_or_default();
             let message = format!(

@@ -1,5 +1,6 @@
 //! Starts and stops Raft together with the background tasks.
 
+use crate::background::backups;
 use crate::background::collector::Collector;
 use crate::background::domain_totals;
 use crate::background::leaf_sizes;
@@ -26,6 +27,7 @@ use crate::consensus::leadership::watch_leadership;
 use crate::consensus::peers::Peers;
 use crate::consensus::reachability::Reachability;
 use crate::consensus::read;
+use crate::consensus::staleness::LastRead;
 use crate::consensus::stop_reason::StopReason;
 use crate::consensus::stopwatch::Stopwatch;
 use crate::error::MemberError;
@@ -81,6 +83,7 @@ impl Tasks {
         let local = LocalIdentity { begin, ..local };
         let network = PeerNetwork::new(peers.clone());
         let node_id = opened.identity.node_id;
+        let log = opened.log_store.get_log_reader().await;
         let starting = Raft::new(node_id, settings, network, opened.log_store, opened.state_machine).await;
         let raft = starting.map_err(|error| not_started(&opened.fatal, &error))?;
 
@@ -98,6 +101,7 @@ impl Tasks {
                 raft: raft.clone(),
                 view: opened.view,
                 snapshots: opened.snapshots,
+                log,
                 leadership,
                 clock: config.clock.clone(),
                 peers,
@@ -109,6 +113,8 @@ impl Tasks {
                 reads,
                 renewals,
                 reachability: Reachability::default(),
+                last_read: LastRead::default(),
+                backups: watch::Sender::default(),
                 domain_totals: watch::Sender::default(),
                 local,
                 membership: tokio::sync::Mutex::default(),
@@ -125,6 +131,9 @@ impl Tasks {
         loops.spawn(timekeeper::run(core.clone()));
         loops.spawn(display_clock::run(core.clone()));
         loops.spawn(divergence::run(core.clone()));
+        if let Some(schedule) = &config.backups {
+            loops.spawn(backups::run(core.clone(), schedule.clone(), config.data_dir.clone()));
+        }
         Ok(Self { core, raft, fatal: opened.fatal, loops })
     }
 

@@ -2,6 +2,7 @@
 
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
+use crate::request::stale;
 use sdm_proto::limits;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
@@ -42,9 +43,12 @@ impl<'a> Call<'a> {
         Self { core, deadline: Instant::now() + ANSWER_WITHIN }
     }
 
-    /// Returns a linearizable view of the state.
+    /// Returns a linearizable view of the state, unless this is a read-only call that asked for a stale read.
     pub(crate) async fn read(&self) -> Result<Arc<StateView>, Refusal> {
-        self.core.read(self.deadline).await
+        if stale::is_requested() {
+            return Ok(stale::own_view(self.core));
+        }
+        self.core.read(self.deadline).await.map_err(stale::with_hint)
     }
 
     pub(crate) async fn propose(&self, command: Command) -> Result<Answered, Refusal> {

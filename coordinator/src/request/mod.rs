@@ -4,6 +4,7 @@
 //! - `mutation`: request ids, idempotent retries and dry runs.
 //! - `resolve`, `job_lookup`: look up names and ids.
 //! - `page`: pagination.
+//! - `stale`: reads without a quorum, on request.
 //! - `measure`, `progress`, `worker_call`: direct calls to workers.
 
 pub(crate) mod call;
@@ -13,4 +14,5 @@ pub(crate) mod mutation;
 pub(crate) mod page;
 pub(crate) mod progress;
 pub(crate) mod resolve;
+pub(crate) mod stale;
 pub(crate) mod worker_call;

@@ -1,6 +1,7 @@
 //! Enables services in stages during startup: health and reflection, then peer RPCs, then the public API. Earlier calls
 //! are refused, and clients try the next endpoint.
 
+use crate::request::stale;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -102,14 +103,14 @@ impl Service<http::Request<Body>> for ReadinessGate {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let (stage, mut routes) = self.inside.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let (stage, routes) = self.inside.read().unwrap_or_else(PoisonError::into_inner).clone();
         if !stage.admits(request.uri().path()) {
             return Box::pin(std::future::ready(Ok(too_early())));
         }
         if !self.raft.load(Ordering::Acquire) && request.uri().path().starts_with(RAFT) {
             return Box::pin(std::future::ready(Ok(not_checked())));
         }
-        Box::pin(async move { Service::call(&mut routes, request).await })
+        Box::pin(stale::serve(routes, request))
     }
 }
 

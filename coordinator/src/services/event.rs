@@ -4,6 +4,7 @@
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::resolve;
+use crate::request::stale;
 use futures_util::Stream;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -42,6 +43,9 @@ impl EventApi {
 
     async fn watch(&self, asked: v1::WatchEventsRequest) -> Result<EventWatch, Refusal> {
         resolve::check_kind_prefix("event", &asked.kind, &Kind::ALL.map(Kind::word))?;
+        if stale::is_requested() && !asked.once {
+            return Err(stale::not_allowed("following events"));
+        }
         // Subscribe before the read, so that no change is missed.
         let mut changes = self.core.watch();
         changes.mark_unchanged();

@@ -110,6 +110,7 @@ pub(crate) fn ping(core: &Core) -> wire::PingResponse {
         state: Some(state_hash(view.state.applied_index(), view.state.hash())),
         hashes: view.state.hashes.values().map(|point| state_hash(point.index, point.own)).collect(),
         leader_lost: false,
+        backups: crate::background::backups::report(core),
     }
 }
 

@@ -4,6 +4,7 @@ use super::FORMAT;
 use super::HEADER_BYTES_MAX;
 use super::MAGIC;
 use super::check::BackupError;
+use super::survivor::Unconfirmed;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PoolId;
 use serde::Deserialize;
@@ -34,6 +35,9 @@ pub struct BackupHeader {
     pub member: String,
     /// The sdm version of that member.
     pub sdm_version: String,
+    /// Set if no quorum confirmed the state. The first release ignores this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unconfirmed: Option<Unconfirmed>,
 }
 
 /// The header fields that every later version must keep.

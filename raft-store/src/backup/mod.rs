@@ -10,21 +10,30 @@
 //! - `header`, `write`: the header, and writing a backup.
 //! - `check`: verifies a whole file before any of it is used.
 //! - `restore`: creates the first member of the new cluster.
+//! - `survivor`: the state of a member that has no quorum.
+//! - `directory`: a member's scheduled backups and their rotation.
 
 mod check;
+mod directory;
 mod header;
 mod restore;
+mod survivor;
 mod write;
 
 pub use check::Backup;
 pub use check::BackupError;
 pub use check::check_backup;
+pub use directory::BackupDirectory;
+pub use directory::DEFAULT_DIRECTORY;
+pub use directory::StoredBackup;
 pub use header::BackupHeader;
 pub use restore::RestoreError;
 pub use restore::RestorePlan;
 pub use restore::RestoredDataDir;
 pub use restore::restore_backup;
 pub use restore::restore_on;
+pub use survivor::Survivor;
+pub use survivor::Unconfirmed;
 pub use write::BackupFacts;
 pub use write::WrittenBackup;
 pub use write::write_backup;

@@ -4,15 +4,20 @@ use super::END;
 use super::FORMAT;
 use super::header;
 use super::header::BackupHeader;
+use super::survivor::Unconfirmed;
 use crate::StateView;
 use crate::disk::FileWriter;
 use crate::snapshot::SnapshotHeader;
 use crate::snapshot::SnapshotWriter;
+use std::fs::File;
 use std::io;
+use std::io::Write;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
+use std::time::SystemTime;
+use std::time::UNIX_EPOCH;
 
 /// Header fields that are not part of the view.
 #[derive(Clone, Debug)]
@@ -22,6 +27,27 @@ pub struct BackupFacts {
     pub sdm_version: String,
     /// Creation time in Unix milliseconds.
     pub created_unix_ms: u64,
+    pub unconfirmed: Option<Unconfirmed>,
+}
+
+impl BackupFacts {
+    /// The facts of a backup that this build writes now.
+    #[must_use]
+    pub fn now(member: String, unconfirmed: Option<Unconfirmed>) -> Self {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let created_unix_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
+        Self { member, sdm_version: env!("CARGO_PKG_VERSION").to_owned(), created_unix_ms, unconfirmed }
+    }
+}
+
+impl FileWriter for File {
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.write_all(bytes)
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.sync_all()
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,6 +106,7 @@ pub fn write_backup(view: &StateView, facts: BackupFacts, out: Box<dyn FileWrite
         created_unix_ms: facts.created_unix_ms,
         member: facts.member,
         sdm_version: facts.sdm_version,
+        unconfirmed: facts.unconfirmed,
     };
     let mut sink = Sink(Arc::new(Mutex::new(Hashed { out, hash: blake3::Hasher::new(), bytes: 0 })));
     sink.append(&header::encode(&header)?)?;

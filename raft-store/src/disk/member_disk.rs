@@ -96,15 +96,7 @@ impl Execution {
         if self == Execution::Tasks {
             return work();
         }
-        let (end, ended) = oneshot::channel();
-        // Use a dedicated thread, because an unprivileged thread cannot restore its priority.
-        std::thread::Builder::new().name("background".to_owned()).spawn(move || {
-            if let Err(error) = rustix::process::nice(BACKGROUND_NICE) {
-                tracing::debug!(%error, "cannot lower the priority of a background thread");
-            }
-            let _ = end.send(work());
-        })?;
-        ended.await.unwrap_or_else(|_| Err(io::Error::other("a background thread panicked")))
+        on_background_thread(work).await
     }
 
     /// Starts a log task that may block: the writer or the witness.
@@ -121,6 +113,21 @@ impl Execution {
         }
         Ok(())
     }
+}
+
+/// Runs blocking work on a new thread with a low priority. Nothing waits for that thread when the process exits.
+pub async fn on_background_thread<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let (end, ended) = oneshot::channel();
+    // Use a dedicated thread, because an unprivileged thread cannot restore its priority.
+    std::thread::Builder::new().name("background".to_owned()).spawn(move || {
+        if let Err(error) = rustix::process::nice(BACKGROUND_NICE) {
+            tracing::debug!(%error, "cannot lower the priority of a background thread");
+        }
+        let _ = end.send(work());
+    })?;
+    ended.await.unwrap_or_else(|_| Err(io::Error::other("a background thread panicked")))
 }
 
 /// Signals that all handles on a disk have been dropped.

@@ -31,6 +31,7 @@ pub use log_database::LogDatabase;
 pub use log_database::Visit;
 pub use member_disk::Closed;
 pub use member_disk::MemberDisk;
+pub use member_disk::on_background_thread;
 pub use real::OpenDataDirError;
 pub use simulated::Crash;
 pub use simulated::SimulatedDisk;

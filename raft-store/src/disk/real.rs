@@ -6,6 +6,7 @@
 //! DATA_DIR/witness         how far the log has been made durable
 //! DATA_DIR/log/            the log's segments
 //! DATA_DIR/snapshots/      snap-TERM-NODE-INDEX
+//! DATA_DIR/backups/        scheduled backups, unless they are configured elsewhere
 //! ```
 
 use super::IDENTITY_FILE;

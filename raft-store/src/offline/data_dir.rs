@@ -1,5 +1,6 @@
 //! Locks a stopped member's data directory and opens a temporary copy of it.
 
+use crate::backup::DEFAULT_DIRECTORY;
 use crate::disk::Closed;
 use crate::disk::IDENTITY_FILE;
 use crate::disk::MemberDisk;
@@ -174,7 +175,7 @@ fn copy(dir: &Path, below: &Path) -> Result<Scratch, StoppedError> {
         let entry = entry.map_err(failed("list", dir))?;
         let name = entry.file_name();
         let to = scratch.0.join(&name);
-        if name == LOCK || name == LOST_AND_FOUND {
+        if name == LOCK || name == LOST_AND_FOUND || name == DEFAULT_DIRECTORY {
             continue;
         }
         if name == SNAPSHOTS { link_files(&entry.path(), &to)? } else { copy_tree(&entry.path(), &to, DEPTH_MAX)? }

@@ -4,9 +4,12 @@ use super::data_dir::StoppedDataDir;
 use super::data_dir::StoppedError;
 use super::survey::each_entry;
 use super::survey::log_range;
+use crate::StateView;
+use crate::backup::Survivor;
 use crate::snapshot::SnapshotError;
 use crate::snapshot::read_contents;
 use crate::types::Payload;
+use openraft::storage::RaftLogStorage;
 use sdm_state::State;
 use std::io;
 
@@ -71,6 +74,15 @@ impl StoppedDataDir {
         });
         applying.await.map_err(|source| self.log_read_error(source))?;
         Ok(Replayed { index: to, state, from_snapshot, entries, committed })
+    }
+
+    /// Reads the member's name and everything that it holds, for a backup.
+    pub async fn survivor(&self) -> Result<(String, Survivor), StoppedError> {
+        let mut opened = self.opened().await?;
+        opened.replay().await.map_err(|source| self.log_read_error(source))?;
+        let committed = StateView::clone(&opened.view.load());
+        let survivor = Survivor::read(committed, opened.log_store.get_log_reader().await).await;
+        Ok((opened.identity.name.clone(), survivor.map_err(|source| self.log_read_error(source))?))
     }
 
     /// The newest snapshot that ends at or before an entry.

@@ -85,7 +85,7 @@ fn view() -> StateView {
 
 fn written() -> (Vec<u8>, WrittenBackup) {
     let memory = Memory::default();
-    let facts = BackupFacts { member: "m1".into(), sdm_version: "test".into(), created_unix_ms: 5 };
+    let facts = BackupFacts { member: "m1".into(), sdm_version: "test".into(), created_unix_ms: 5, unconfirmed: None };
     let written = write_backup(&view(), facts, Box::new(memory.clone())).expect("written");
     let bytes = memory.0.lock().expect("not poisoned").clone();
     (bytes, written)

@@ -1,5 +1,6 @@
 //! `sdm coordinator`: runs a cluster member in the foreground until SIGINT or SIGTERM.
 
+use super::backup::BackupOptions;
 use super::common::data_dir::data_dir_error_class;
 use super::common::listening::Listening;
 use super::common::timers::TimerOptions;
@@ -48,6 +49,8 @@ pub struct CoordinatorCommand {
     advertise: Option<String>,
     #[command(flatten)]
     timers: TimerOptions,
+    #[command(flatten)]
+    backups: BackupOptions,
     /// Exit when the parent thread exits, or at once if the parent process is not PID
     #[arg(long, hide = true, value_name = "PID", num_args = 0..=1, require_equals = true)]
     die_with_parent: Option<Option<u32>>,
@@ -66,9 +69,10 @@ impl CoordinatorCommand {
         let http_listen =
             self.http_listen.as_deref().map(|address| parse_address("--http-listen", address)).transpose()?;
         let name = parse_name("--name", &self.name)?;
+        let backups = self.backups.schedule(&self.data_dir)?;
         let mut config = MemberConfig::new(name, listen, self.data_dir.clone(), start);
         config.timing = self.timers.resolve()?;
-        Ok(MemberConfig { http_listen, advertise, stay_learner: self.learner, secret, ..config })
+        Ok(MemberConfig { http_listen, advertise, stay_learner: self.learner, backups, secret, ..config })
     }
 
     pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {

@@ -312,7 +312,7 @@ fn damaged(message: String) -> Failure {
         .into()
 }
 
-fn not_opened(error: &StoppedError) -> Failure {
+pub(super) fn not_opened(error: &StoppedError) -> Failure {
     let message = error.to_string();
     let (class, reason, hint) = match error {
         StoppedError::NoMember { .. } => (Class::NotFound, Reason::NoMember, "pass the data directory of a member"),

@@ -75,6 +75,11 @@ fn without_leader(status: &GetStatusResponse) -> Failure {
 
 /// Returns the status from a member with a quorum, or else the most recent one.
 pub async fn status_of(context: &Context) -> Result<GetStatusResponse, Failure> {
+    if context.printer.stale.is_some() {
+        // Ask one member only, so that the label belongs to the status that is shown.
+        let ask = async |link| services::cluster(link).get_status(GetStatusRequest {}).await;
+        return Ok(context.cluster.call(ask).await?);
+    }
     let mut best: Option<GetStatusResponse> = None;
     let asked = context.cluster.call_all(
         async |link| services::cluster(link).get_status(GetStatusRequest {}).await,

@@ -1,14 +1,17 @@
 //! The state that all operator commands share.
 //!
 //! - `in_flight` records what a command has started, for the message after Ctrl-C or `--timeout`.
+//! - `stale` handles `--stale`.
 //! - `timeout_diagnosis` adds the cause to a timeout.
 
 pub(crate) mod in_flight;
+mod stale;
 pub(crate) mod timeout_diagnosis;
 
 pub use in_flight::Begun;
 pub use in_flight::InFlight;
 pub use in_flight::repeat_hint;
+pub use stale::StaleUse;
 pub use timeout_diagnosis::with_diagnosis;
 
 use crate::output::ExitCode;

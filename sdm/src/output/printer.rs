@@ -7,7 +7,10 @@ use super::human::humanize_sizes;
 use super::one_line;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
+use sdm_proto::stale::StaleReads;
+use sdm_proto::stale::Staleness;
 use serde::Serialize;
+use serde_json::Value;
 use std::io;
 use std::io::Write;
 
@@ -23,20 +26,22 @@ pub struct Printer {
     pub format: Format,
     /// Results go to stderr, because stdout carries data.
     pub spares_stdout: bool,
+    /// Set with `--stale`. Each JSON object then has the key `stale`.
+    pub stale: Option<&'static StaleReads>,
 }
 
 impl Printer {
     #[must_use]
     pub fn new(format: Format) -> Self {
-        Self { format, spares_stdout: false }
+        Self { format, spares_stdout: false, stale: None }
     }
 
     /// Prints a result. A closed pipe (`| head`) is not an error.
     pub fn print(self, report: &impl Report) -> Result<ExitCode, Failure> {
         let text = match self.format {
             Format::Table => humanize_sizes(&report.text()),
-            Format::Json => json_of(report)?,
-            Format::Jsonl => json_lines_of(report)?,
+            Format::Json => json_of(&self.labelled(report))?,
+            Format::Jsonl => self.json_lines_of(report)?,
         };
         let written = if self.spares_stdout { io::stderr().write_all(text.as_bytes()) } else { write_all(&text) };
         match written {
@@ -52,7 +57,7 @@ impl Printer {
     pub fn print_next(self, report: &impl Report) -> Result<bool, Failure> {
         let text = match self.format {
             Format::Table => humanize_sizes(&report.text()),
-            Format::Json | Format::Jsonl => line_of(&report)?,
+            Format::Json | Format::Jsonl => line_of(&self.labelled(report))?,
         };
         match write_all(&text) {
             Ok(()) => Ok(true),
@@ -84,6 +89,37 @@ impl Printer {
         _ = io::stderr().lock().write_all(failure.render(self.format).as_bytes());
         failure.exit_code
     }
+
+    fn labelled<T>(self, result: &T) -> Labelled<'_, T> {
+        match self.stale {
+            Some(reads) => Labelled::WithLabel { result, stale: reads.oldest() },
+            None => Labelled::Plain(result),
+        }
+    }
+
+    /// Returns one line per item of a list, or a single line for any other result.
+    fn json_lines_of(self, report: &impl Report) -> Result<String, Failure> {
+        let value = serde_json::to_value(report).map_err(|error| {
+            let message = format!("the result cannot be written as JSON: {error}");
+            Failure::new(Class::Internal, Reason::OutputFailed, message)
+        })?;
+        match value.get("items").and_then(Value::as_array) {
+            Some(items) => items.iter().map(|item| line_of(&self.labelled(item))).collect(),
+            None => line_of(&self.labelled(&value)),
+        }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Labelled<'a, T> {
+    Plain(&'a T),
+    WithLabel {
+        #[serde(flatten)]
+        result: &'a T,
+        /// Null if a quorum confirmed the result.
+        stale: Option<Staleness>,
+    },
 }
 
 fn line_of(value: &impl Serialize) -> Result<String, Failure> {
@@ -93,18 +129,7 @@ fn line_of(value: &impl Serialize) -> Result<String, Failure> {
     Ok(line + "\n")
 }
 
-/// Returns one line per item of a list, or a single line for any other result.
-fn json_lines_of(report: &impl Report) -> Result<String, Failure> {
-    let value = serde_json::to_value(report).map_err(|error| {
-        Failure::new(Class::Internal, Reason::OutputFailed, format!("the result cannot be written as JSON: {error}"))
-    })?;
-    match value.get("items").and_then(serde_json::Value::as_array) {
-        Some(items) => items.iter().map(line_of).collect(),
-        None => line_of(&value),
-    }
-}
-
-fn json_of(report: &impl Report) -> Result<String, Failure> {
+fn json_of(report: &impl Serialize) -> Result<String, Failure> {
     let text = serde_json::to_string_pretty(report).map_err(|error| {
         Failure::new(Class::Internal, Reason::OutputFailed, format!("the result cannot be written as JSON: {error}"))
     })?;

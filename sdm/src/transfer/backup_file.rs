@@ -10,6 +10,10 @@ use sdm_client::Error;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_raft_store::StateView;
+use sdm_raft_store::backup::BackupFacts;
+use sdm_raft_store::backup::WrittenBackup;
+use sdm_raft_store::backup::write_backup;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -59,6 +63,12 @@ impl BackupFile {
     /// Appends bytes. Blocks.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.file.write_all(bytes).map_err(|error| cannot_write(&self.path, &error))
+    }
+
+    /// Writes a whole backup of the view, durably. Blocks.
+    pub fn write_view(&self, view: &StateView, facts: BackupFacts) -> Result<WrittenBackup, Error> {
+        let written = self.file.try_clone().and_then(|file| write_backup(view, facts, Box::new(file)));
+        written.map_err(|error| cannot_write(&self.path, &error))
     }
 
     /// Makes its bytes durable. Blocks.

@@ -4,6 +4,7 @@
 //! snake_case, 64-bit values are numbers, bytes are hex, absent values are null, and no field is omitted.
 
 mod attachment;
+mod backup;
 mod disk;
 mod disk_tree;
 mod domain;
@@ -23,6 +24,7 @@ mod volume;
 mod worker;
 
 pub use attachment::AttachmentView;
+pub use backup::BackupView;
 pub use disk::DiskView;
 pub use disk_tree::DiskTree;
 pub use domain::DomainView;

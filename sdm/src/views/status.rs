@@ -1,5 +1,6 @@
 //! Text and JSON forms of `sdm status`.
 
+use super::BackupView;
 use super::MemberView;
 use super::Votes;
 use super::list::Row;
@@ -40,6 +41,10 @@ pub struct StatusView {
     /// Conditions that can be intended. They do not affect `health`.
     pub notices: Vec<CheckView>,
     pub counts: CountsView,
+    /// The newest scheduled backup of the reachable members.
+    pub newest_backup: Option<BackupView>,
+    /// Whether any reachable member takes scheduled backups.
+    pub backups_scheduled: bool,
     /// Hash of the answering member's state at this revision, in hex.
     pub state_hash: String,
 }
@@ -88,6 +93,8 @@ impl From<v1::GetStatusResponse> for StatusView {
             checks: status.checks.into_iter().map(CheckView::from).collect(),
             notices: status.notices.into_iter().map(CheckView::from).collect(),
             counts: status.counts.map(CountsView::from).unwrap_or_default(),
+            newest_backup: BackupView::all(&status.backups).into_iter().next(),
+            backups_scheduled: !status.backups.is_empty(),
             state_hash: status.state_hash,
         }
     }
@@ -226,6 +233,11 @@ impl StatusView {
 
 impl Report for StatusView {
     fn text(&self) -> String {
-        self.header() + &self.members_text() + &self.counts_text()
+        let backup = match &self.newest_backup {
+            Some(backup) => backup.summary(),
+            None if self.backups_scheduled => "none yet".to_owned(),
+            None => "not scheduled".to_owned(),
+        };
+        self.header() + &self.members_text() + &self.counts_text() + &format!("backup    {backup}\n")
     }
 }

@@ -23,7 +23,7 @@ const IMAGE_BYTES: usize = 3 << 20;
 const FLIPS: usize = 12;
 
 /// Creates an incompressible image.
-fn image(cluster: &Cluster) -> PathBuf {
+pub fn image(cluster: &Cluster) -> PathBuf {
     let path = cluster.path("image.raw");
     let mut bytes = vec![0; IMAGE_BYTES];
     blake3::Hasher::new().update(b"an image").finalize_xof().fill(&mut bytes);

@@ -51,5 +51,7 @@ mod release;
 mod restart;
 mod resumed_jobs;
 mod rolling_restart;
+mod scheduled_backups;
 mod service_manager;
+mod survivor;
 mod worker_care;

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::path::PathBuf;
 
 /// Every file below a directory, with its hash, length and mode.
-fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, String> {
+pub fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {

@@ -85,7 +85,12 @@ impl Restoration {
     /// Takes a backup. Called whenever a member starts to serve while the clients are running.
     pub fn back_up(&self, core: &Core, member: &str) {
         let pages = Pages::default();
-        let facts = BackupFacts { member: member.to_owned(), sdm_version: "simulated".to_owned(), created_unix_ms: 0 };
+        let facts = BackupFacts {
+            member: member.to_owned(),
+            sdm_version: "simulated".to_owned(),
+            created_unix_ms: 0,
+            unconfirmed: None,
+        };
         // A member that has not joined yet has nothing to back up.
         if write_backup(&core.view(), facts, Box::new(pages.clone())).is_ok() {
             let whole = std::mem::take(&mut *pages.0.lock().unwrap_or_else(PoisonError::into_inner));

@@ -5,6 +5,7 @@ use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::call::answer;
 use crate::request::resolve;
+use crate::request::stale;
 use crate::services::backup::reconcile::Reconciliation;
 use bytes::Bytes;
 use sdm_proto::limits::PIECE_BYTES;
@@ -17,6 +18,7 @@ use sdm_proto::wire::v1::backup_service_server::BackupService;
 use sdm_proto::wire::v1::create_backup_response::Message;
 use sdm_raft_store::StateView;
 use sdm_raft_store::backup::BackupFacts;
+use sdm_raft_store::backup::Survivor;
 use sdm_raft_store::backup::WrittenBackup;
 use sdm_raft_store::backup::write_backup;
 use sdm_raft_store::disk::FileWriter;
@@ -26,8 +28,6 @@ use sdm_state::tables::restore::Reconcile;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
@@ -67,13 +67,17 @@ impl BackupApi {
                 .hint("wait for one to finish, or use another member")
         })?;
         let view = Call::begin(&self.core).read().await?;
-        let facts = BackupFacts {
-            member: self.core.member_name().to_string(),
-            sdm_version: env!("CARGO_PKG_VERSION").to_owned(),
-            created_unix_ms: unix_ms(),
+        let survivor = match stale::is_requested() {
+            true => Some(Survivor::read(StateView::clone(&view), self.core.inner.log.clone()).await),
+            false => None,
         };
+        let survivor = survivor.transpose().map_err(|error| interrupted(&error))?;
+        let member = self.core.member_name().to_string();
         let (pieces, stream) = mpsc::channel(PIECES_WAITING_MAX);
-        tokio::task::spawn_blocking(move || send(&view, facts, &pieces, slot));
+        tokio::task::spawn_blocking(move || match survivor.map(Survivor::into_view) {
+            Some((view, unconfirmed)) => send(&view, BackupFacts::now(member, Some(unconfirmed)), &pieces, slot),
+            None => send(&view, BackupFacts::now(member, None), &pieces, slot),
+        });
         Ok(ReceiverStream::new(stream))
     }
 
@@ -107,10 +111,9 @@ fn all_reached(state: &State) -> bool {
     adopted.all(|domain| state.workers_reaching(domain.id).next().is_some())
 }
 
-/// Wall-clock time, for display only.
-fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+fn interrupted(error: &io::Error) -> Refusal {
+    let message = format!("the backup could not be written: {error}");
+    Refusal::new(Class::Unavailable, Reason::BackupInterrupted, message).hint("retry the backup")
 }
 
 type Outgoing = Result<v1::CreateBackupResponse, Status>;
@@ -125,10 +128,7 @@ fn send(view: &StateView, facts: BackupFacts, pieces: &mpsc::Sender<Outgoing>, _
         }
         Err(error) => {
             tracing::warn!(%error, "failed to send a backup");
-            let message = format!("the backup could not be written: {error}");
-            Err(to_status(
-                &Refusal::new(Class::Unavailable, Reason::BackupInterrupted, message).hint("retry the backup"),
-            ))
+            Err(to_status(&interrupted(&error)))
         }
     };
     // The client may have disconnected. Without the end message it treats the backup as incomplete.

@@ -1,5 +1,6 @@
 //! The `ClusterService` handlers. Status also answers without a quorum, and then reports that it may be stale.
 
+use crate::background::backups;
 use crate::background::domain_totals;
 use crate::background::version_report;
 use crate::consensus::core::Core;
@@ -10,6 +11,8 @@ use crate::consensus::reachability::PING_TIME;
 use crate::consensus::reachability::Ping;
 use crate::membership;
 use crate::request::page::Page;
+use crate::request::stale;
+use crate::services::cluster::backup_checks::backup_checks;
 use crate::services::cluster::space_checks::space_checks;
 use crate::services::cluster::status_checks::operator_checks;
 use crate::services::member;
@@ -56,11 +59,14 @@ impl ClusterService for ClusterApi {
         let (read, pings) =
             tokio::join!(core.read(Instant::now() + PING_TIME), reachability::ping_all(core, PING_TIME));
         let has_quorum = read.is_ok();
-        let view = read.unwrap_or_else(|_| core.view());
+        let view = read.unwrap_or_else(|_| stale::own_view(core));
         let leadership = core.inner.leadership.borrow().clone();
         let members = members(core, &leadership, &view, &pings);
         let mut checks = checks(&leadership, has_quorum, &members, &view.state, core.member_name().as_str());
         state_checks(&view, &mut checks);
+        let others = pings.iter().filter_map(|ping| ping.answer.as_ref().ok()?.backups.clone());
+        let backups: Vec<_> = backups::report(core).into_iter().chain(others).collect();
+        backup_checks(&backups, &mut checks);
         let notices = space_checks(&view.state, &domain_totals::recent(core, &view.state), &mut checks);
         let meta = &view.state.meta;
         Ok(Response::new(v1::GetStatusResponse {
@@ -79,6 +85,7 @@ impl ClusterService for ClusterApi {
             members,
             checks,
             notices,
+            backups,
         }))
     }
 
@@ -90,7 +97,7 @@ impl ClusterService for ClusterApi {
         let core = &self.core;
         let pings = reachability::ping_all(core, PING_TIME).await;
         let leadership = core.inner.leadership.borrow().clone();
-        let view = core.view();
+        let view = stale::own_view(core);
         let members = members(core, &leadership, &view, &pings);
         // Announced members have no id yet, and sort last.
         let place =
@@ -309,7 +316,11 @@ fn checks(
                      seconds"
             )
         } else {
-            format!("{needed} of {voters} voters must be running and reach each other; start the missing ones")
+            format!(
+                "{needed} of {voters} voters must be running and reach each other; start the missing ones. Until \
+                 then, read with --stale. If they are permanently lost, run `sdm backup create FILE --stale` and \
+                 restore that backup"
+            )
         };
         checks.push(check(Reason::NoQuorum, "error", message, hint));
     }
@@ -318,7 +329,7 @@ fn checks(
         let lost = match has_quorum {
             true => format!("`sdm member remove {0}`, or `sdm member replace {0} --with NEW`", member.name),
             false => "run `sdm member remove` once a majority is running; if a majority cannot be recovered, `sdm \
-                     backup restore`"
+                     backup create FILE --stale` and `sdm backup restore`"
                 .to_owned(),
         };
         let hint =

@@ -1,9 +1,11 @@
 //! `ClusterService`: status and membership.
 //!
 //! - `api`: the gRPC handlers, and the health checks of members, workers and domains.
+//! - `backup_checks`: health checks for scheduled backups.
 //! - `space_checks`: health checks for low space and overcommit.
-//! - `status_checks`: health checks for maintenance, draining and fencing.
+//! - `status_checks`: health checks for maintenance, draining, fencing and audits.
 
 pub(crate) mod api;
+mod backup_checks;
 mod space_checks;
 pub(crate) mod status_checks;

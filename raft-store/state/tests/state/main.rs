@@ -48,4 +48,5 @@ mod script;
 mod scripts;
 mod sharing;
 mod transactions;
+mod unconfirmed;
 mod world;

@@ -1,8 +1,10 @@
-//! `sdm backup create`: streams a backup from any member, and gives the file its final name only after reading it back
-//! and verifying it.
+//! `sdm backup create`: streams a backup from any member or builds one from a stopped member's data directory, and
+//! gives the file its final name only after reading it back and verifying it.
 
 use super::file::checked;
+use super::file::warn_if_unconfirmed;
 use crate::commands::common::confirm::Confirmation;
+use crate::commands::offline::not_opened;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -18,7 +20,12 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::create_backup_response::Message;
+use sdm_raft_store::backup::BackupFacts;
+use sdm_raft_store::backup::Unconfirmed;
+use sdm_raft_store::offline::StoppedDataDir;
+use sdm_raft_store::offline::StoppedError;
 use serde::Serialize;
+use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -35,6 +42,12 @@ pub struct CreateBackup {
     force: bool,
     #[command(flatten)]
     confirmed: Confirmation,
+    /// Back up the stopped member with this data directory, which is only read; needs no cluster
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Directory for a temporary copy of the stopped member's log [default: /tmp]
+    #[arg(long, value_name = "DIR", requires = "data_dir")]
+    scratch: Option<PathBuf>,
 }
 
 #[derive(Serialize)]
@@ -51,6 +64,8 @@ struct CreatedBackup {
     /// BLAKE3 of the file, excluding its last 32 bytes.
     blake3: String,
     member: String,
+    /// Null if a quorum confirmed the backup.
+    unconfirmed: Option<Unconfirmed>,
 }
 
 impl Report for CreatedBackup {
@@ -74,50 +89,85 @@ impl CreateBackup {
             self.confirmed.ask_to_overwrite(&self.file).await?;
         }
         let mut file = BackupFile::create(&self.file, self.force, &context.parts)?;
-        let mut progress = Progress::begin("backup", context.printer.format);
-        let ask = async |link| services::backups(link).create_backup(v1::CreateBackupRequest {}).await;
-        let mut stream = context.cluster.call(ask).await?;
-        let mut bytes = 0_u64;
-        let end = loop {
-            let Ok(message) = tokio::time::timeout(SILENCE_MAX, stream.message()).await else {
-                return Err(interrupted(format!("no data received for {} s", SILENCE_MAX.as_secs())));
-            };
-            match message.map_err(|status| Failure::from(from_status(&status)))?.and_then(|message| message.message) {
-                Some(Message::Piece(piece)) => {
-                    bytes += piece.len() as u64;
-                    // Blocking is acceptable: pieces are small, and no other task is waiting.
-                    tokio::task::block_in_place(|| file.append(&piece))?;
-                    progress.state(&bytes_text(bytes));
-                }
-                Some(Message::End(end)) => break end,
-                None => return Err(interrupted("the stream ended early".to_owned())),
-            }
+        let (bytes, blake3) = match &self.data_dir {
+            Some(dir) => copy_stopped(dir, self.scratch.as_deref().unwrap_or(Path::new("/tmp")), &file).await?,
+            None => receive(context, &mut file).await?,
         };
-        progress.end();
-        tokio::task::block_in_place(|| file.sync())?;
         // Read the file back as a restore would, so that an unreadable backup is never published.
         let backup = checked(file.part().to_owned()).await?;
-        let same = backup.bytes == end.bytes && backup.blake3.as_slice() == end.blake3.as_ref();
-        if !same || bytes != end.bytes {
-            return Err(interrupted(format!(
-                "the received data is incomplete or corrupt ({bytes} of {} bytes)",
-                end.bytes
-            )));
+        if backup.bytes != bytes || backup.blake3.as_slice() != blake3 {
+            return Err(interrupted(format!("the data is incomplete or corrupt ({} of {bytes} bytes)", backup.bytes)));
         }
         tokio::task::block_in_place(|| file.publish())?;
+        let header = backup.header;
+        warn_if_unconfirmed(context, &header);
         context.printer.print(&CreatedBackup {
             file: self.file.display().to_string(),
-            cluster_id: end.cluster_id,
-            pool_id: end.pool_id,
-            epoch: end.epoch,
-            index: end.index,
-            feature_level: end.feature_level,
-            state_hash: end.state_hash,
-            bytes: end.bytes,
+            cluster_id: header.cluster_id.to_string(),
+            pool_id: header.pool_id.to_string(),
+            epoch: header.epoch,
+            index: header.index,
+            feature_level: header.feature_level,
+            state_hash: header.state_hash,
+            bytes,
             blake3: blake3::Hash::from_bytes(backup.blake3).to_hex().to_string(),
-            member: end.member,
+            member: header.member,
+            unconfirmed: header.unconfirmed,
         })
     }
+}
+
+/// Writes the backup of a stopped member, and returns its length and hash.
+async fn copy_stopped(dir: &Path, scratch: &Path, file: &BackupFile) -> Result<(u64, Vec<u8>), Failure> {
+    let refused = |error: StoppedError| {
+        let mut failure = not_opened(&error);
+        if failure.refusal.reason == Reason::MemberRunning {
+            failure.refusal.hint = "to back up a running member, run: sdm backup create FILE --stale".into();
+        } else if failure.refusal.reason == Reason::FolderDamaged {
+            failure.refusal.hint = "nothing was changed; use another member, or restore a scheduled backup".into();
+        }
+        failure
+    };
+    let stopped = StoppedDataDir::open(dir, scratch).await.map_err(refused)?;
+    let survivor = stopped.survivor().await;
+    stopped.close().await;
+    let (member, survivor) = survivor.map_err(refused)?;
+    let written = tokio::task::block_in_place(|| {
+        let (view, unconfirmed) = survivor.into_view();
+        if view.state.meta.cluster_id.is_none() {
+            let message = format!("{} holds no state: member {member} never joined its cluster", dir.display());
+            let refusal = Refusal::new(Class::Precondition, Reason::NotFounded, message);
+            return Err(Failure::from(refusal.hint("use the data directory of another member")));
+        }
+        Ok(file.write_view(&view, BackupFacts::now(member, Some(unconfirmed)))?)
+    })?;
+    Ok((written.bytes, written.blake3.to_vec()))
+}
+
+/// Streams a backup from a member, and returns the length and hash that the member reports.
+async fn receive(context: &Context, file: &mut BackupFile) -> Result<(u64, Vec<u8>), Failure> {
+    let mut progress = Progress::begin("backup", context.printer.format);
+    let ask = async |link| services::backups(link).create_backup(v1::CreateBackupRequest {}).await;
+    let mut stream = context.cluster.call(ask).await?;
+    let mut bytes = 0_u64;
+    let end = loop {
+        let Ok(message) = tokio::time::timeout(SILENCE_MAX, stream.message()).await else {
+            return Err(interrupted(format!("no data received for {} s", SILENCE_MAX.as_secs())));
+        };
+        match message.map_err(|status| Failure::from(from_status(&status)))?.and_then(|message| message.message) {
+            Some(Message::Piece(piece)) => {
+                bytes += piece.len() as u64;
+                // Blocking is acceptable: pieces are small, and no other task is waiting.
+                tokio::task::block_in_place(|| file.append(&piece))?;
+                progress.state(&bytes_text(bytes));
+            }
+            Some(Message::End(end)) => break end,
+            None => return Err(interrupted("the stream ended early".to_owned())),
+        }
+    };
+    progress.end();
+    tokio::task::block_in_place(|| file.sync())?;
+    Ok((end.bytes, end.blake3.to_vec()))
 }
 
 fn interrupted(why: String) -> Failure {

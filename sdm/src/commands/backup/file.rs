@@ -7,6 +7,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::bytes_text;
+use crate::output::plural;
 use crate::output::utc_text;
 use crate::values::parse_address;
 use crate::values::parse_name;
@@ -17,8 +18,10 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::backup::Backup;
 use sdm_raft_store::backup::BackupError;
+use sdm_raft_store::backup::BackupHeader;
 use sdm_raft_store::backup::RestoreError;
 use sdm_raft_store::backup::RestorePlan;
+use sdm_raft_store::backup::Unconfirmed;
 use sdm_raft_store::backup::check_backup;
 use sdm_raft_store::backup::restore_backup;
 use sdm_raft_store::offline::table_counts;
@@ -72,6 +75,8 @@ struct VerifiedBackup {
     members: Vec<String>,
     /// Row count of each table.
     tables: BTreeMap<&'static str, u64>,
+    /// Null if a quorum confirmed the backup.
+    unconfirmed: Option<Unconfirmed>,
 }
 
 impl Report for VerifiedBackup {
@@ -135,6 +140,29 @@ pub(super) async fn checked(file: PathBuf) -> Result<Backup, Failure> {
     }
 }
 
+/// Tells the operator what a backup without a quorum holds and what it may lack.
+pub(super) fn warn_if_unconfirmed(context: &Context, header: &BackupHeader) {
+    let Some(Unconfirmed { committed_index, entries, term, held_garbage }) = header.unconfirmed else { return };
+    let BackupHeader { member, index, .. } = header;
+    let mut message = format!(
+        "no quorum confirmed this backup: it holds the whole log of member {member}, up to entry {index} (term \
+         {term}), and lacks any newer change that only other members received"
+    );
+    if entries > 0 {
+        message += &format!(
+            "; the entries after {committed_index} are included because clients may have seen them succeed, but the \
+             member does not know whether they were committed"
+        );
+    }
+    if held_garbage > 0 {
+        message += &format!(
+            "; for that reason it puts a hold on {}, which `sdm gc list` shows",
+            plural(held_garbage, "garbage item")
+        );
+    }
+    context.printer.warn(&message, "after the restore, `sdm backup reconcile` finds newer disks on the storage");
+}
+
 fn unusable(file: &Path, error: &BackupError) -> Failure {
     let message = format!("{}: {error}", file.display());
     let (class, reason, hint) = match error {
@@ -162,6 +190,7 @@ impl VerifyBackup {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let backup = checked(self.file.clone()).await?;
         let header = backup.header;
+        warn_if_unconfirmed(context, &header);
         context.printer.print(&VerifiedBackup {
             file: self.file.display().to_string(),
             cluster_id: header.cluster_id.to_string(),
@@ -177,6 +206,7 @@ impl VerifyBackup {
             sdm_version: header.sdm_version,
             members: backup.members,
             tables: table_counts(&backup.state),
+            unconfirmed: header.unconfirmed,
         })
     }
 }
@@ -193,6 +223,7 @@ impl RestoreBackup {
             Some(address) => address,
             None => writer.map(|writer| writer.address.clone()).ok_or_else(|| unknown_writer("--advertise"))?,
         };
+        warn_if_unconfirmed(context, &backup.header);
         let backup_cluster_id = backup.header.cluster_id.to_string();
         let plan = RestorePlan {
             cluster_id: ClusterId::from_uuid(random_uuid()),

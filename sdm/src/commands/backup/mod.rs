@@ -1,12 +1,17 @@
 //! `sdm backup`: backs up and restores the cluster's state.
 //!
-//! - `create` writes a backup; `file` verifies or restores one offline.
+//! - `create` writes a backup; `file` verifies or restores one offline; `list` shows the scheduled ones.
 //! - `reconcile` takes over the storage after a restore; `recovery_view` prints its per-disk results.
+//! - `schedule`: the options of `sdm coordinator` for scheduled backups.
 
 mod create;
 mod file;
+mod list;
 mod reconcile;
 mod recovery_view;
+mod schedule;
+
+pub(super) use schedule::BackupOptions;
 
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -17,8 +22,11 @@ use clap::Subcommand;
 pub enum BackupCommand {
     /// Write a backup of the cluster's state to a file
     ///
-    /// The backup contains the catalog, not the data of the disks.
+    /// The backup contains the catalog, not the data of the disks. Without a quorum, back up a surviving member with
+    /// --stale if it is running, or with --data-dir if it is stopped.
     Create(create::CreateBackup),
+    /// List the scheduled backups of all reachable members; needs no quorum
+    List,
     /// Verify a backup file and summarize its contents (offline)
     Verify(file::VerifyBackup),
     /// Create the first member of a new cluster from a backup file (offline)
@@ -34,6 +42,7 @@ impl BackupCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Create(command) => command.run(context).await,
+            Self::List => list::run(context).await,
             Self::Verify(command) => command.run(context).await,
             Self::Restore(command) => command.run(context).await,
             Self::Reconcile(command) => command.run(context).await,

@@ -209,6 +209,12 @@ impl Cluster {
         self.add(name, arguments);
     }
 
+    /// Adds options to a node from its next start.
+    pub fn add_options(&mut self, name: &str, options: &[&str]) {
+        let node = self.nodes.get_mut(name).unwrap_or_else(|| panic!("there is no {name}"));
+        node.arguments.extend(options.iter().map(|option| (*option).to_owned()));
+    }
+
     /// Assigns a worker to another cluster from its next start.
     pub fn readmit(&mut self, worker: &str, member: &str, cluster_id: &str) {
         let address = self.nodes[member].address.clone();

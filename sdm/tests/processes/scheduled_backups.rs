@@ -1,0 +1,137 @@
+//! Tests the backups that members take by themselves: rotation, restarts, and directories that fail, fill or hang.
+
+use crate::cluster::Cluster;
+use crate::cluster::Sdm;
+use crate::cluster::Shape;
+use crate::cluster::list;
+use crate::cluster::text_of;
+use crate::host::Mount;
+use crate::host::Need;
+use crate::host::Stopped;
+use crate::host::ready;
+use crate::host::text;
+use crate::host::until;
+use serde_json::Value;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::path::PathBuf;
+
+fn start_member(cluster: &mut Cluster, options: &[&str]) -> Sdm {
+    cluster.add_options("node-a", options);
+    cluster.start_node("node-a");
+    cluster.await_members(1);
+    cluster.sdm()
+}
+
+/// Waits until the status has this check, and returns it, or until it no longer has it.
+#[track_caller]
+pub fn await_check(sdm: &Sdm, code: &str, is_wanted: bool) -> Value {
+    until(&format!("{code} is reported: {is_wanted}"), || {
+        let status = sdm.done(&["status"]);
+        let check = status["checks"].as_array().into_iter().flatten().find(|check| check["code"] == code);
+        if check.is_some() == is_wanted { Ok(check.cloned().unwrap_or_default()) } else { Err(status.to_string()) }
+    })
+}
+
+/// Waits until the listed files, newest first, satisfy `is_wanted`.
+#[track_caller]
+fn await_files(sdm: &Sdm, is_wanted: impl Fn(&[PathBuf]) -> bool) -> Vec<PathBuf> {
+    until("the backups are listed", || {
+        let files: Vec<PathBuf> = list(sdm, "backup").iter().map(|backup| text_of(backup, "file").into()).collect();
+        if is_wanted(&files) { Ok(files) } else { Err(format!("{files:?}")) }
+    })
+}
+
+fn file_name(path: &Path) -> String {
+    path.file_name().expect("a name").to_string_lossy().into_owned()
+}
+
+#[test]
+fn backups_rotate_and_a_failure_removes_nothing() {
+    let mut cluster = Cluster::prepare(&Shape::smallest());
+    let sdm = start_member(&mut cluster, &["--backup-interval", "1s", "--backup-keep", "2"]);
+    let first = await_files(&sdm, |files| !files.is_empty()).pop().expect("a file");
+    let (dir, name) = (cluster.path("node-a").join("backups"), file_name(&first));
+    assert_eq!(first.parent(), Some(dir.as_path()));
+    let foreign = [name.replace("node-a", "node-a-2"), format!("{name}.keep"), "notes".to_owned()];
+    foreign.iter().for_each(|name| std::fs::write(dir.join(name), "not ours").expect("written"));
+    await_files(&sdm, |files| files.len() == 2 && !first.exists());
+
+    // A directory in the place of the temporary file makes each attempt fail.
+    let part = dir.join(format!(".{}node-a-part", name.split_once("node-a").expect("the member's name").0));
+    until("no backup is running", || std::fs::create_dir(&part).map_err(|error| error.to_string()));
+    assert!(text_of(&await_check(&sdm, "BACKUP_FAILED", true), "message").contains(text(&dir)));
+    let kept = await_files(&sdm, |files| files.len() == 2);
+    await_check(&sdm, "BACKUP_OLD", true);
+    assert_eq!(sdm.done(&["status"])["newest_backup"]["file"], text(&kept[0]));
+    for file in &kept {
+        assert_eq!(file.metadata().expect("it is kept").permissions().mode() & 0o777, 0o600);
+        assert_eq!(Sdm::default().done(&["backup", "verify", text(file)])["unconfirmed"], Value::Null);
+    }
+    assert_eq!(std::fs::read_dir(&dir).expect("listed").count(), kept.len() + foreign.len() + 1);
+
+    std::fs::remove_dir(&part).expect("removed");
+    await_check(&sdm, "BACKUP_FAILED", false);
+    await_check(&sdm, "BACKUP_OLD", false);
+    assert!(foreign.iter().all(|name| dir.join(name).is_file()));
+}
+
+#[test]
+fn default_schedule_does_not_warn_and_continues_after_a_restart() {
+    let mut cluster = Cluster::prepare(&Shape::smallest());
+    let sdm = start_member(&mut cluster, &[]);
+    let status = sdm.done(&["status"]);
+    assert_eq!(status["backups_scheduled"], true);
+    assert!(!status["checks"].to_string().contains("BACKUP"), "{status}");
+
+    // After a long downtime the newest file is old, so the next backup is due at once.
+    cluster.kill("node-a");
+    let dir = cluster.scratch().dir("node-a/backups");
+    let old = dir.join(format!("sdm-{:.8}-node-a-20200101T000000Z-1.backup", text_of(&status, "cluster_id")));
+    std::fs::write(&old, "").expect("written");
+    start_member(&mut cluster, &[]);
+    let files = await_files(&sdm, |files| files.len() == 2);
+    assert_eq!(files[1], old);
+
+    // Now none is due.
+    cluster.kill("node-a");
+    start_member(&mut cluster, &[]);
+    assert_eq!(await_files(&sdm, |files| !files.is_empty()), files);
+    assert!(!sdm.done(&["status"])["checks"].to_string().contains("BACKUP"));
+}
+
+#[test]
+fn backups_leave_space_for_the_log() {
+    if !ready(
+        "backups_leave_space_for_the_log",
+        &[Need::Root, Need::Tool("mkfs.ext4"), Need::Device("/dev/loop-control")],
+    ) {
+        return;
+    }
+    let mut cluster = Cluster::prepare(&Shape::smallest());
+    let _mount = Mount::small_ext4(&cluster.path("node-a"), 200 << 20);
+    let sdm = start_member(&mut cluster, &["--backup-interval", "1s"]);
+    assert!(text_of(&await_check(&sdm, "BACKUP_FAILED", true), "message").contains("reserved for the Raft log"));
+    assert_eq!(list(&sdm, "backup"), Vec::<Value>::new());
+    assert_eq!(sdm.run(&["lock", "acquire", "x", "--", "true"]).code, 0);
+    cluster.kill("node-a");
+}
+
+#[test]
+fn hung_backup_directory_does_not_stall_the_member() {
+    let needs = [Need::Root, Need::Tool("bindfs"), Need::Device("/dev/fuse")];
+    if !ready("hung_backup_directory_does_not_stall_the_member", &needs) {
+        return;
+    }
+    let mut cluster = Cluster::prepare(&Shape::smallest());
+    let dir = cluster.path("mounted");
+    let mount = Mount::served(&cluster.path("source"), &dir, &cluster.path("logs").join("bindfs.log"));
+    let sdm = start_member(&mut cluster, &["--backup-interval", "1s", "--backup-dir", text(&dir)]);
+    await_files(&sdm, |files| !files.is_empty());
+    let hung = Stopped::new(vec![mount.daemon()]);
+    assert!(text_of(&await_check(&sdm, "BACKUP_FAILED", true), "message").contains("has not finished"));
+    assert_eq!(sdm.run(&["lock", "acquire", "x", "--", "true"]).code, 0);
+    hung.go_on();
+    await_check(&sdm, "BACKUP_FAILED", false);
+    cluster.kill("node-a");
+}
