@@ -3,6 +3,7 @@
 //! Plain values, which are all that the state crate may use:
 //! - `ids`, `names`, `token`, `request_id`: identifiers and fencing tokens.
 //! - `refusal`, `reason`, `text`: errors, their stable codes, and display text.
+//! - `human`: sizes, durations and times as people read them.
 //! - `limits`: sizes and timeouts that several crates must agree on.
 //! - `digest`: the checksum of volumes.
 //! - `failpoint`: fault injection for tests.
@@ -10,6 +11,7 @@
 //! With the feature `grpc`:
 //! - `wire`: the generated messages and services.
 //! - `reflection`: the services of members and of workers, for health checks and server reflection.
+//! - `summary`: conclusions from messages, which the CLI and the status page share.
 //! - `status`: conversion between refusals and gRPC statuses.
 //! - `auth`: the cluster secret and peer identity checks.
 //! - `stale`: the request header and the response metadata of stale reads.
@@ -22,6 +24,7 @@
 pub mod auth;
 pub mod digest;
 pub mod failpoint;
+pub mod human;
 pub mod ids;
 pub mod limits;
 pub mod names;
@@ -43,5 +46,7 @@ pub mod token;
 pub mod stale;
 #[cfg(feature = "grpc")]
 pub mod status;
+#[cfg(feature = "grpc")]
+pub mod summary;
 #[cfg(feature = "grpc")]
 pub mod wire;

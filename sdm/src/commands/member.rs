@@ -9,10 +9,10 @@ use crate::output::Report;
 use crate::values::parse_address;
 use crate::values::parse_name;
 use crate::views::MemberView;
-use crate::views::Votes;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
+use sdm_proto::summary::Votes;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::cluster_service_client::ClusterServiceClient;
 use serde::Serialize;
@@ -160,7 +160,7 @@ async fn list(context: &Context) -> Result<ExitCode, Failure> {
         answer.await.map(|answer| (answer.items, answer.page))
     });
     let list = list.await?.sorted_by(|member| &member.name);
-    let votes = Votes::of(&list.items);
+    let votes = Votes::of(list.items.iter().map(|member| (member.role.as_str(), member.reachable)));
     if votes.spare().is_none() {
         let message = format!("NO QUORUM: the responding member reaches {votes}; no changes are possible");
         context.printer.warn(&message, "start the members that are down, or fix the network between them");

@@ -3,9 +3,9 @@
 
 use super::ExitCode;
 use super::Format;
-use super::human::humanize_sizes;
 use super::one_line;
 use sdm_client::ErrorKind;
+use sdm_proto::human::humanize_sizes;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Blocker;
 use sdm_proto::refusal::Class;

@@ -1,12 +1,11 @@
 //! Command output: results go to stdout as a table or JSON, errors and progress to stderr. Colour is never used.
 //!
-//! - `printer`, `table`, `human`: print results and format their values.
+//! - `printer`, `table`: print results. `sdm_proto::human` formats their values.
 //! - `progress`: progress bars and lines.
 //! - `failure`, `exit_code`: errors and the exit codes that they map to.
 
 mod exit_code;
 mod failure;
-mod human;
 mod printer;
 mod progress;
 mod table;
@@ -15,18 +14,18 @@ pub use exit_code::EXIT_CODES;
 pub use exit_code::ExitCode;
 pub use failure::Failure;
 pub use failure::causes_text;
-pub use human::age_text;
-pub use human::bytes_text;
-pub use human::clock_text;
-pub use human::humanize_sizes;
-pub use human::one_line;
-pub use human::or_dash;
-pub use human::percent_text;
-pub use human::plural;
-pub use human::utc_text;
 pub use printer::Printer;
 pub use printer::Report;
 pub use progress::Progress;
+pub use sdm_proto::human::age_text;
+pub use sdm_proto::human::bytes_text;
+pub use sdm_proto::human::clock_text;
+pub use sdm_proto::human::humanize_sizes;
+pub use sdm_proto::human::one_line;
+pub use sdm_proto::human::or_dash;
+pub use sdm_proto::human::percent_text;
+pub use sdm_proto::human::plural;
+pub use sdm_proto::human::utc_text;
 pub use table::Table;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]

@@ -3,8 +3,8 @@
 use super::ExitCode;
 use super::Failure;
 use super::Format;
-use super::human::humanize_sizes;
 use super::one_line;
+use sdm_proto::human::humanize_sizes;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::stale::StaleReads;

@@ -1,13 +1,13 @@
 //! Shows progress on stderr: a bar on a terminal, otherwise one line every few seconds.
 
 use super::Format;
-use super::age_text;
 use super::bytes_text;
 use super::one_line;
 use super::percent_text;
 use indicatif::ProgressBar;
 use indicatif::ProgressDrawTarget;
 use indicatif::ProgressStyle;
+use sdm_proto::human::time_left_text;
 use sdm_proto::wire::v1::Throttle;
 use std::io::IsTerminal;
 use std::io::Write;
@@ -151,10 +151,7 @@ fn write_line(text: &str) {
 
 fn bytes_and_rate(done: u64, total: u64, per_second: u64) -> String {
     let amount = format!("{} of {}", bytes_text(done), bytes_text(total));
-    if per_second == 0 {
-        return amount;
-    }
-    let left = age_text(total.saturating_sub(done) / per_second * 1000);
+    let Some(left) = time_left_text(done, total, per_second) else { return amount };
     format!("{amount}, {}/s, {left} left", bytes_text(per_second))
 }
 

@@ -37,6 +37,8 @@ pub struct JobView {
     pub summary: String,
     /// Null unless the job is paused or a limit applies.
     pub throttle: Option<ThrottleView>,
+    #[serde(skip)]
+    amounts: (u64, u64),
 }
 
 #[derive(Clone, Serialize)]
@@ -102,6 +104,7 @@ impl From<v1::JobProgress> for ProgressView {
 impl From<v1::Job> for JobView {
     fn from(job: v1::Job) -> Self {
         Self {
+            amounts: job.amounts(),
             id: job.id,
             transaction_id: job.transaction_id,
             kind: job.kind,
@@ -144,12 +147,6 @@ impl JobView {
         }
     }
 
-    /// The bytes done and in total. The worker and the cluster may count holes differently, so they are never mixed.
-    fn amounts(&self) -> (u64, u64) {
-        let live = self.progress.as_ref().filter(|progress| progress.done_bytes > 0);
-        live.map_or((self.checkpoint_bytes, self.total_bytes), |live| (live.done_bytes, live.total_bytes))
-    }
-
     fn rate_text(&self) -> String {
         let rate = self.progress.as_ref().map_or(0, |progress| progress.bytes_per_second);
         if rate > 0 { Rate(rate).to_string() } else { "-".to_owned() }
@@ -176,7 +173,7 @@ impl Row for JobView {
                 throttle.allowed_bytes_per_second.or(throttle.limit_bytes_per_second).map(|rate| Rate(rate).to_string())
             }
         });
-        let (done, total) = self.amounts();
+        let (done, total) = self.amounts;
         let if_known = |text: String| if total > 0 { text } else { "-".to_owned() };
         vec![
             self.id.clone(),
@@ -196,7 +193,7 @@ impl Row for JobView {
 
 impl Fields for JobView {
     fn fields(&self) -> Vec<(&'static str, String)> {
-        let (done, total) = self.amounts();
+        let (done, total) = self.amounts;
         let progress = format!("{} of {}   {}", bytes_text(done), bytes_text(total), percent_text(done, total));
         vec![
             ("job", self.id.clone()),

@@ -4,7 +4,6 @@ use super::list::Row;
 use crate::output::or_dash;
 use sdm_proto::wire::v1;
 use serde::Serialize;
-use std::fmt;
 
 /// One line of `sdm member list`, one object of `members` in `sdm status`.
 #[derive(Serialize)]
@@ -49,34 +48,6 @@ impl From<v1::Member> for MemberView {
             hash_index,
             state_hash,
         }
-    }
-}
-
-/// Counts of all voters and of reachable voters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Votes {
-    voters: usize,
-    reachable: usize,
-}
-
-impl Votes {
-    #[must_use]
-    pub fn of(members: &[MemberView]) -> Self {
-        let voters = members.iter().filter(|member| matches!(member.role.as_str(), "leader" | "follower"));
-        let reachable = voters.clone().filter(|member| member.reachable);
-        Self { voters: voters.count(), reachable: reachable.count() }
-    }
-
-    /// How many more voters can fail before the quorum is lost; `None` if it is already lost.
-    #[must_use]
-    pub fn spare(self) -> Option<usize> {
-        self.reachable.checked_sub(self.voters / 2 + 1)
-    }
-}
-
-impl fmt::Display for Votes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {} voters", self.reachable, self.voters)
     }
 }
 

@@ -41,7 +41,6 @@ pub use list::fields_text;
 pub use lock::BlockerView;
 pub use lock::LockView;
 pub use member::MemberView;
-pub use member::Votes;
 pub use snapshot::SnapshotView;
 pub use status::StatusView;
 pub use transaction::TransactionView;

@@ -2,7 +2,6 @@
 
 use super::BackupView;
 use super::MemberView;
-use super::Votes;
 use super::list::Row;
 use crate::output::ExitCode;
 use crate::output::Report;
@@ -47,6 +46,10 @@ pub struct StatusView {
     pub backups_scheduled: bool,
     /// Hash of the answering member's state at this revision, in hex.
     pub state_hash: String,
+    #[serde(skip)]
+    checks_text: String,
+    #[serde(skip)]
+    tolerance_text: String,
 }
 
 /// A failed health check, or a notice.
@@ -76,8 +79,10 @@ pub struct CountsView {
 
 impl From<v1::GetStatusResponse> for StatusView {
     fn from(status: v1::GetStatusResponse) -> Self {
-        let health = health_of(&status);
         Self {
+            health: status.health(),
+            checks_text: status.checks_text(),
+            tolerance_text: status.tolerance_text(),
             cluster_id: status.cluster_id,
             pool_id: status.pool_id,
             epoch: status.epoch,
@@ -88,7 +93,6 @@ impl From<v1::GetStatusResponse> for StatusView {
             leader: Some(status.leader).filter(|leader| !leader.is_empty()),
             term: status.term,
             answered_by: status.answered_by,
-            health,
             members: by_name(status.members),
             checks: status.checks.into_iter().map(CheckView::from).collect(),
             notices: status.notices.into_iter().map(CheckView::from).collect(),
@@ -132,17 +136,6 @@ fn by_name(members: Vec<v1::Member>) -> Vec<MemberView> {
     members
 }
 
-fn health_of(status: &v1::GetStatusResponse) -> &'static str {
-    let any = |severity: &str| status.checks.iter().any(|check| check.severity == severity);
-    if !status.has_quorum || any("error") {
-        "error"
-    } else if status.checks.is_empty() {
-        "ok"
-    } else {
-        "warn"
-    }
-}
-
 impl StatusView {
     /// The exit code for `--check`.
     #[must_use]
@@ -165,14 +158,7 @@ impl StatusView {
             text,
             "cluster   {cluster_id}   revision {revision}   epoch {epoch}   feature level {feature_level}"
         );
-        let errors = self.checks.iter().filter(|check| check.severity == "error").count() as u64;
-        let checks = match (errors, self.checks.len() as u64 - errors) {
-            (0, 0) => "all checks passed".to_owned(),
-            (0, warnings) => plural(warnings, "warning"),
-            (errors, 0) => plural(errors, "error"),
-            (errors, warnings) => format!("{}, {}", plural(errors, "error"), plural(warnings, "warning")),
-        };
-        _ = writeln!(text, "health    {}   {checks}", self.health.to_ascii_uppercase());
+        _ = writeln!(text, "health    {}   {}", self.health.to_ascii_uppercase(), self.checks_text);
         for check in self.checks.iter().chain(&self.notices) {
             let hint = if check.hint.is_empty() { String::new() } else { format!("  -> {}", check.hint) };
             let CheckView { code, severity, message, .. } = check;
@@ -192,11 +178,7 @@ impl StatusView {
         let reachable = self.members.iter().filter(|member| member.reachable).count();
         let leader = or_dash(self.leader.as_deref().unwrap_or_default());
         let (voters_text, learners_text) = (plural(voters as u64, "voter"), plural(learners as u64, "learner"));
-        let tolerated = match Votes::of(&self.members).spare().filter(|_| self.has_quorum) {
-            Some(spare) => format!("tolerates {}", plural(spare as u64, "failure")),
-            None => "no quorum".to_owned(),
-        };
-        let term = self.term;
+        let (term, tolerated) = (self.term, &self.tolerance_text);
         let mut table = Table::new(MemberView::HEADINGS).indented(10);
         for member in &self.members {
             table.row(member.cells());

@@ -1,6 +1,7 @@
 //! The status warning for low space, and the notice of overcommit. Domains that share a file system are judged together.
 
 use super::status_checks::push_warnings;
+use sdm_proto::human::bytes_text;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
@@ -40,11 +41,6 @@ fn file_systems<'a>(state: &'a State, totals: &DomainTotals) -> Vec<FileSystem<'
     found.into_values().collect()
 }
 
-fn size_text(bytes: u64) -> String {
-    let (unit, name) = if bytes < 1 << 30 { (1 << 20, "MiB") } else { (1 << 30, "GiB") };
-    format!("{}.{} {name}", bytes / unit, bytes % unit * 10 / unit)
-}
-
 /// Adds the warnings to `checks`, and returns the notices. Thin provisioning is normal, so overcommit is no check: clients
 /// of the first release count every check as a warning, whatever its severity.
 pub(super) fn space_checks(
@@ -59,12 +55,12 @@ pub(super) fn space_checks(
         let subject = format!("the file system of {noun} {}", found.domains.join(", "));
         let available = found.free_bytes.saturating_sub(found.reserved_bytes);
         let reserved = if found.reserved_bytes > 0 { " and not reserved for jobs" } else { "" };
-        let free = format!("{} of {} are free{reserved}", size_text(available), size_text(found.total_bytes));
+        let free = format!("{} of {} are free{reserved}", bytes_text(available), bytes_text(found.total_bytes));
         if available < found.total_bytes / 100 * LOW_PERCENT {
             low.push((format!("{subject} is low on space: {free}"), HINT.to_owned()));
         }
         if available < found.unallocated_bytes {
-            let more = size_text(found.unallocated_bytes);
+            let more = bytes_text(found.unallocated_bytes);
             let message = format!("{subject} is overcommitted: guests can write {more} more, but {free}");
             overcommitted.push((message, HINT.to_owned()));
         }

@@ -1,4 +1,4 @@
-//! Formats sizes, durations and times for text output. JSON output does not use these functions.
+//! Formats sizes, durations and times for the CLI and the status page. JSON output does not use these functions.
 
 /// Formats bytes with a binary unit and one decimal (`4.0 GiB`), or exactly below 1 KiB.
 #[must_use]
@@ -125,6 +125,12 @@ fn percent(done: u64, total: u64) -> u64 {
     u64::try_from(percent).unwrap_or(100)
 }
 
+/// The time that a transfer still needs at a rate. `None` if the rate is 0.
+#[must_use]
+pub fn time_left_text(done: u64, total: u64, per_second: u64) -> Option<String> {
+    Some(age_text(total.saturating_sub(done).checked_div(per_second)?.saturating_mul(1000)))
+}
+
 /// `1 disk`, `2 disks`.
 #[must_use]
 pub fn plural(count: u64, noun: &str) -> String {
@@ -137,10 +143,17 @@ pub fn or_dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
 }
 
+/// Whether the character controls the display: a C0 or C1 control, a line separator or a bidirectional control.
+#[must_use]
+pub fn is_control(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
 /// Replaces control characters, so that text stored by other users cannot control the terminal or break a table row.
 #[must_use]
 pub fn one_line(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
+    text.chars().map(|c| if is_control(c) { ' ' } else { c }).collect()
 }
 
 #[cfg(test)]
@@ -230,5 +243,6 @@ mod tests {
     #[test]
     fn escape_sequences_are_neutralized() {
         assert_eq!(one_line("a\x1b[31m\nb"), "a [31m b");
+        assert_eq!(one_line("a\u{202e}b\u{2066}é"), "a b é");
     }
 }

@@ -1,0 +1,77 @@
+//! Conclusions from API messages. The CLI and the status page both use them, so that they cannot disagree.
+
+use crate::human::plural;
+use crate::wire::v1;
+use std::fmt;
+
+impl v1::GetStatusResponse {
+    /// "ok", "warn" or "error".
+    #[must_use]
+    pub fn health(&self) -> &'static str {
+        if !self.has_quorum || self.checks.iter().any(|check| check.severity == "error") {
+            "error"
+        } else if self.checks.is_empty() {
+            "ok"
+        } else {
+            "warn"
+        }
+    }
+
+    /// The failed checks by severity, such as "1 error, 2 warnings".
+    #[must_use]
+    pub fn checks_text(&self) -> String {
+        let errors = self.checks.iter().filter(|check| check.severity == "error").count() as u64;
+        match (errors, self.checks.len() as u64 - errors) {
+            (0, 0) => "all checks passed".to_owned(),
+            (0, warnings) => plural(warnings, "warning"),
+            (errors, 0) => plural(errors, "error"),
+            (errors, warnings) => format!("{}, {}", plural(errors, "error"), plural(warnings, "warning")),
+        }
+    }
+
+    /// How many more voters can fail, such as "tolerates 1 failure".
+    #[must_use]
+    pub fn tolerance_text(&self) -> String {
+        let votes = Votes::of(self.members.iter().map(|member| (member.role.as_str(), member.reachable)));
+        match votes.spare().filter(|_| self.has_quorum) {
+            Some(spare) => format!("tolerates {}", plural(spare as u64, "failure")),
+            None => "no quorum".to_owned(),
+        }
+    }
+}
+
+impl v1::Job {
+    /// The bytes done and in total. The worker and the cluster may count holes differently, so they are never mixed.
+    #[must_use]
+    pub fn amounts(&self) -> (u64, u64) {
+        let live = self.progress.as_ref().filter(|progress| progress.done_bytes > 0);
+        live.map_or((self.checkpoint_bytes, self.total_bytes), |live| (live.done_bytes, live.total_bytes))
+    }
+}
+
+/// Counts of all voters and of reachable voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Votes {
+    voters: usize,
+    reachable: usize,
+}
+
+impl Votes {
+    /// Takes each member's role, and whether it is reachable.
+    pub fn of<'a>(members: impl Iterator<Item = (&'a str, bool)> + Clone) -> Self {
+        let voters = members.filter(|(role, _)| matches!(*role, "leader" | "follower"));
+        Self { voters: voters.clone().count(), reachable: voters.filter(|(_, reachable)| *reachable).count() }
+    }
+
+    /// How many more voters can fail before the quorum is lost; `None` if it is already lost.
+    #[must_use]
+    pub fn spare(self) -> Option<usize> {
+        self.reachable.checked_sub(self.voters / 2 + 1)
+    }
+}
+
+impl fmt::Display for Votes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {} voters", self.reachable, self.voters)
+    }
+}
