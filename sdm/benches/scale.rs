@@ -3,7 +3,7 @@
 //! small entries, and a three-member cluster under load in which two members received the state as a snapshot.
 //!
 //! ```sh
-//! cargo bench -p sdm --bench scale           # SDM_BENCH_VOLUMES to change it; SDM_BENCH_SHAPES=restart for that alone
+//! cargo bench -p sdm --bench scale           # SDM_BENCH_VOLUMES to change it; SDM_BENCH_SHAPES=restart or page for that alone
 //! ```
 
 #[path = "../tests/processes/host/mod.rs"]
@@ -17,6 +17,7 @@ mod times;
 
 use load::Load;
 use member::Filled;
+use member::Member;
 use sdm_proto::wire::v1;
 use std::time::Duration;
 use std::time::Instant;
@@ -40,6 +41,9 @@ const LOOK: Duration = Duration::from_millis(100);
 
 /// Time of load before the snapshot begins, at least.
 const BEFORE: Duration = Duration::from_secs(2);
+
+/// Longer than a member caches its status page.
+const PAGE_CACHE: Duration = Duration::from_millis(1_100);
 
 /// Spreads calls evenly over the disks.
 fn number(call: u64, disks: u64) -> u64 {
@@ -84,6 +88,30 @@ async fn page(channel: &Channel) -> Times {
     times
 }
 
+/// Times a page of the status page. The pause lets the member's cache expire, so each request is rendered.
+fn web_page(member: &Member, path: &str, calls: u64, pause: Duration) -> Times {
+    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    let url = format!("http://{}{path}", member.http_address);
+    let mut times = Times::default();
+    for _ in 0..calls {
+        std::thread::sleep(pause);
+        let begun = Instant::now();
+        let page = agent.get(&url).call().expect("a page").body_mut().read_to_string().expect("its text");
+        times.add(begun.elapsed());
+        assert!(page.ends_with("</html>"));
+    }
+    times
+}
+
+fn web_page_figures(member: &Member, disks: u64) {
+    let disk = sdm_state::fill::disk_name(disks / 2);
+    let (detail, search) = (format!("/object?name=disk/{disk}"), format!("/object?name={disk}"));
+    for (what, path) in [("overview", "/"), ("disk list", "/disks"), ("one disk", &detail), ("search", &search)] {
+        println!("  status page, {what:<9}  {}", web_page(member, path, 10, PAGE_CACHE));
+    }
+    println!("  status page, cached     {}", web_page(member, "/", CALLS, Duration::ZERO));
+}
+
 /// Times acquiring and releasing an uncontended lock.
 async fn locks(channel: &Channel) -> Times {
     let mut session = load::Session::open(channel.clone(), "probe").await;
@@ -112,6 +140,7 @@ async fn quiet_figures(shape: &str, volumes: u64, waiting: u64) -> Filled {
     println!("  status       {}", status(&member.channel).await);
     println!("  a page of a domain's disks  {}", page(&member.channel).await);
     println!("  lock pair    {}", locks(&member.channel).await);
+    web_page_figures(&member, disks);
     let before = member.cpu_seconds();
     tokio::time::sleep(IDLE).await;
     println!("  idle         {:.2} % of a core", (member.cpu_seconds() - before) / IDLE.as_secs_f64() * 100.0);
@@ -207,6 +236,11 @@ fn main() {
     runtime.block_on(async {
         if std::env::var("SDM_BENCH_SHAPES").is_ok_and(|shapes| shapes == "restart") {
             return restart_figures(&Filled::make(volumes, disks, 0)).await;
+        }
+        if std::env::var("SDM_BENCH_SHAPES").is_ok_and(|shapes| shapes == "page") {
+            let filled = Filled::make(volumes, disks, WAITING);
+            println!("{disks} disks, {volumes} volumes, {WAITING} waiting requests");
+            return web_page_figures(&filled.start().await, disks);
         }
         drop(quiet_figures("1000 volumes", 1_000, 0).await);
         drop(quiet_figures("1000 volumes, 9000 waiting requests", 1_000, WAITING).await);

@@ -1,5 +1,7 @@
 //! The routes of the member's HTTP listener. `sdm_proto::net::http` has its limits and access rules.
 
+mod page;
+
 use crate::consensus::core::Core;
 use crate::consensus::reachability::PING_TIME;
 use crate::server::readiness::ReadinessGate;
@@ -21,6 +23,7 @@ pub(crate) fn router(core: &Core, gate: &ReadinessGate) -> Router {
     Router::new()
         .route("/healthz", get(healthz))
         .route("/readyz", get(move || async move { readyz(readiness(&probed, &gate).await) }))
+        .merge(page::router(core))
 }
 
 /// A member is ready if it can serve a linearizable read.

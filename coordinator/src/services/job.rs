@@ -39,7 +39,7 @@ impl JobApi {
         Self { progress: ProgressReader::new(core.clone()), core }
     }
 
-    async fn with_progress(&self, state: &State, txns: &[&Txn]) -> Vec<v1::Job> {
+    pub(crate) async fn with_progress(&self, state: &State, txns: &[&Txn]) -> Vec<v1::Job> {
         let attempt = |txn| job_work(state, txn).and_then(Work::sent_attempt);
         let queries = ProgressQuery::about(state, txns.iter().copied().filter_map(attempt));
         let mut progress = self.progress.ask(queries).await;

@@ -41,6 +41,7 @@ use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 /// The single row of cluster-wide values.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -196,6 +197,12 @@ impl State {
         self.disks.get(self.index.disk_names.get(name)?)
     }
 
+    /// Disks by rising name, from `first` on.
+    pub fn disks_by_name(&self, first: Option<Name>) -> impl Iterator<Item = &Disk> + '_ {
+        let range = (first.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded);
+        self.index.disk_names.range::<_, Name>(range).filter_map(|(_, id)| self.disks.get(id))
+    }
+
     #[must_use]
     pub fn domain_named(&self, name: &Name) -> Option<&Domain> {
         self.domains.get(self.index.domain_names.get(name)?)
@@ -207,7 +214,7 @@ impl State {
     }
 
     /// Transactions that began at or after `began_index`, oldest first.
-    pub fn txns_from(&self, began_index: u64) -> impl Iterator<Item = &Txn> + '_ {
+    pub fn txns_from(&self, began_index: u64) -> impl DoubleEndedIterator<Item = &Txn> + '_ {
         self.index.txns_by_age.range(began_index..).filter_map(|(_, id)| self.txns.get(id))
     }
 

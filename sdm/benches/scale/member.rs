@@ -87,6 +87,8 @@ impl Filled {
         let mut command = Command::new(env!("CARGO_BIN_EXE_sdm"));
         let dir = self.scratch.join(if name == "fill" { "member" } else { name });
         command.args(["coordinator", "--name", name, "--listen", address, "--data-dir", text(&dir)]).args(options);
+        let http_address = free_address();
+        command.args(["--http-listen", &http_address]);
         let begun = Instant::now();
         let process = Process::start(name, command, &self.scratch.join(&format!("{name}.log")));
         let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
@@ -99,7 +101,7 @@ impl Filled {
             assert!(begun.elapsed() < PATIENCE, "the member does not serve: see {}", self.scratch.path().display());
             tokio::time::sleep(LOOK).await;
         }
-        Member { process, channel, serving_after: begun.elapsed().as_secs_f64() }
+        Member { process, channel, http_address, serving_after: begun.elapsed().as_secs_f64() }
     }
 
     /// Whether the member is writing a snapshot.
@@ -132,6 +134,7 @@ pub struct Member {
     process: Process,
     /// A connection to the member.
     pub channel: Channel,
+    pub http_address: String,
     /// Seconds from its start to its first answer.
     pub serving_after: f64,
 }

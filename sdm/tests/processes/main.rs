@@ -53,5 +53,6 @@ mod resumed_jobs;
 mod rolling_restart;
 mod scheduled_backups;
 mod service_manager;
+mod status_page;
 mod survivor;
 mod worker_care;

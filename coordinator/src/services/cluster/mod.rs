@@ -7,5 +7,5 @@
 
 pub(crate) mod api;
 mod backup_checks;
-mod space_checks;
+pub(crate) mod space_checks;
 pub(crate) mod status_checks;

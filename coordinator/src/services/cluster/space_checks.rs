@@ -10,7 +10,7 @@ use sdm_state::space::DomainTotals;
 use std::collections::BTreeMap;
 
 /// oVirt's default threshold for its low space warning.
-const LOW_PERCENT: u64 = 10;
+pub(crate) const LOW_PERCENT: u64 = 10;
 
 const HINT: &str = "compare the domains with `sdm domain list`; then enlarge the file system, move disks away (`sdm disk \
                     move DISK --to DOMAIN`), or look for trash and garbage (`sdm gc status`)";
@@ -41,6 +41,10 @@ fn file_systems<'a>(state: &'a State, totals: &DomainTotals) -> Vec<FileSystem<'
     found.into_values().collect()
 }
 
+pub(crate) fn is_low(available_bytes: u64, total_bytes: u64) -> bool {
+    available_bytes < total_bytes / 100 * LOW_PERCENT
+}
+
 /// Adds the warnings to `checks`, and returns the notices. Thin provisioning is normal, so overcommit is no check: clients
 /// of the first release count every check as a warning, whatever its severity.
 pub(super) fn space_checks(
@@ -56,7 +60,7 @@ pub(super) fn space_checks(
         let available = found.free_bytes.saturating_sub(found.reserved_bytes);
         let reserved = if found.reserved_bytes > 0 { " and not reserved for jobs" } else { "" };
         let free = format!("{} of {} are free{reserved}", bytes_text(available), bytes_text(found.total_bytes));
-        if available < found.total_bytes / 100 * LOW_PERCENT {
+        if is_low(available, found.total_bytes) {
             low.push((format!("{subject} is low on space: {free}"), HINT.to_owned()));
         }
         if available < found.unallocated_bytes {

@@ -33,14 +33,16 @@ impl ExplainApi {
 
     async fn handle(&self, request: v1::ExplainRequest) -> Result<v1::ExplainResponse, Refusal> {
         let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
-        let clock_ms = self.core.display_clock_ms(state);
-        let mut found = lookup::find(state, request.object.trim())?;
-        let one = if found.len() == 1 { found.pop() } else { None };
-        let candidates = found.iter().map(|object| lookup::candidate(state, object)).collect();
-        let explanation = one.map(|object| explain_object(state, &object, clock_ms));
-        Ok(v1::ExplainResponse { explanation, candidates, revision: state.applied_index(), clock_ms })
+        explain(&view.state, &request.object, self.core.display_clock_ms(&view.state))
     }
+}
+
+pub(crate) fn explain(state: &State, object: &str, clock_ms: u64) -> Result<v1::ExplainResponse, Refusal> {
+    let mut found = lookup::find(state, object.trim())?;
+    let one = if found.len() == 1 { found.pop() } else { None };
+    let candidates = found.iter().map(|object| lookup::candidate(state, object)).collect();
+    let explanation = one.map(|object| explain_object(state, &object, clock_ms));
+    Ok(v1::ExplainResponse { explanation, candidates, revision: state.applied_index(), clock_ms })
 }
 
 fn explain_object(state: &State, object: &Object, now_ms: u64) -> v1::Explanation {

@@ -19,3 +19,4 @@ mod parts;
 mod transaction;
 
 pub(crate) use api::ExplainApi;
+pub(crate) use api::explain;

@@ -21,7 +21,7 @@ pub struct DemoCommand {
     /// Size of the disk to move, such as 1GiB or 512M
     #[arg(long, value_name = "SIZE", default_value = "1GiB", allow_hyphen_values = true)]
     size: String,
-    /// Leave the cluster running at the end and print how to connect to it
+    /// Leave the cluster running at the end and print how to connect to it and the address of its status page
     #[arg(long)]
     keep: bool,
 }

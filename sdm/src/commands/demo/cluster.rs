@@ -36,6 +36,8 @@ pub struct DemoCluster {
     pub processes: Processes,
     /// Addresses of the members, in the order of `MEMBERS`.
     pub members: Vec<String>,
+    /// Addresses of the members' status pages, in the same order.
+    pub pages: Vec<String>,
     pub workers: Vec<String>,
     /// A client for all members.
     pub context: Context,
@@ -44,11 +46,12 @@ pub struct DemoCluster {
 
 impl DemoCluster {
     pub fn new(directory: DemoDirectory, keep: bool) -> Result<Self, Failure> {
-        let mut members = free_addresses(MEMBERS.len() + WORKERS.len())?;
-        let workers = members.split_off(MEMBERS.len());
+        let mut members = free_addresses(2 * MEMBERS.len() + WORKERS.len())?;
+        let workers = members.split_off(2 * MEMBERS.len());
+        let pages = members.split_off(MEMBERS.len());
         let context = context_of(&members)?;
         let processes = Processes::new(directory.logs(), keep);
-        Ok(Self { directory, processes, members, workers, context, step: 0 })
+        Ok(Self { directory, processes, members, pages, workers, context, step: 0 })
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -123,6 +126,9 @@ impl DemoCluster {
         let pids: Vec<_> = running.iter().map(|(_, _, pid)| pid.to_string()).collect();
         print_line(&format!("\nThe cluster is still running in {}. To use it:", self.directory.path().display()));
         print_line(&format!("  export SDM_ENDPOINTS={}\n  sdm status", endpoints.join(",")));
+        if let Some(page) = self.pages.first() {
+            print_line(&format!("Status page: http://{page}/"));
+        }
         print_line(&format!("To stop it:  kill {}", pids.join(" ")));
         self.processes.release();
         Ok(())

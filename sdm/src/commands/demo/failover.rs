@@ -125,9 +125,10 @@ pub async fn restart(demo: &mut DemoCluster, name: &str) -> Result<(), Failure> 
 
 pub fn start_member(demo: &mut DemoCluster, name: &str, how: &[&str]) -> Result<(), Failure> {
     let at = MEMBERS.iter().position(|member| *member == name).unwrap_or_default();
-    let Some(address) = demo.members.get(at).cloned() else { return Ok(()) };
+    let Some((address, page)) = demo.members.get(at).cloned().zip(demo.pages.get(at).cloned()) else { return Ok(()) };
     let directory = demo.path(name).display().to_string();
     let mut arguments = vec!["coordinator", "--name", name, "--listen", &address, "--data-dir", &directory];
+    arguments.extend(["--http-listen", &page]);
     arguments.extend(how);
     demo.processes.start(name, &address, &arguments)
 }

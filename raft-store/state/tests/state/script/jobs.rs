@@ -56,8 +56,8 @@ impl Script {
 
     /// The newest transaction on this disk.
     fn job_of(&self, disk: &str) -> TxnId {
-        let txns = self.world.state.txns_from(0).filter(|txn| txn.objects.contains(&format!("disk/{disk}")));
-        txns.last().expect("a transaction").id
+        let mut txns = self.world.state.txns_from(0).filter(|txn| txn.objects.contains(&format!("disk/{disk}")));
+        txns.next_back().expect("a transaction").id
     }
 
     fn list_jobs(&self, out: &mut String) {

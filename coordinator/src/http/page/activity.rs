@@ -1,0 +1,164 @@
+//! Renders what the cluster is doing: jobs, locks, transactions and events.
+
+use super::parts::Window;
+use super::parts::badge;
+use super::parts::bar;
+use super::parts::card;
+use super::parts::count;
+use super::parts::joined;
+use super::parts::link;
+use super::parts::named;
+use super::parts::note;
+use super::parts::object;
+use super::parts::table;
+use super::parts::tone;
+use super::report::Context;
+use crate::present;
+use crate::services::event;
+use maud::Markup;
+use maud::html;
+use sdm_proto::human::age_text;
+use sdm_proto::human::bytes_text;
+use sdm_proto::human::clock_text;
+use sdm_proto::human::humanize_sizes;
+use sdm_proto::human::percent_text;
+use sdm_proto::human::time_left_text;
+use sdm_proto::wire::v1;
+use sdm_state::tables::throttle::Rate;
+
+/// The most blockers that a row names. The lock's own page has the others.
+const BLOCKERS_SHOWN: usize = 2;
+
+pub(super) fn jobs(context: &Context, window: Window) -> Markup {
+    let report = context.report;
+    let body = html! {
+        (report.throughput.graph())
+        @if report.jobs.is_empty() {
+            p.empty { "No jobs are running." }
+        } @else {
+            ul.meters { @for job in window.of(&report.jobs) { (progress(job)) } }
+        }
+        (window.footer("jobs", report.jobs.len()))
+    };
+    card("jobs", "Jobs", html! { strong { (report.throughput.current()) } " · peak " (report.throughput.peak()) }, body)
+}
+
+/// A list item with the job's progress. It links to the transaction, which outlives the job.
+pub(super) fn progress(job: &v1::Job) -> Markup {
+    let (done, total) = job.amounts();
+    let rate = job.progress.as_ref().map_or(0, |live| live.bytes_per_second);
+    html! {
+        li data-key=(job.id) {
+            div.line {
+                span.name { (link(&format!("txn/{}", job.transaction_id), &humanize_sizes(&job.summary))) }
+                (badge(&job.state))
+                span.amount {
+                    (bytes_text(done))
+                    @if total > 0 { " of " (bytes_text(total)) " " strong { (percent_text(done, total)) } }
+                }
+            }
+            (bar(&[(tone(&job.state), done)], total, None))
+            div.line {
+                small {
+                    "job " (job.id)
+                    @if !job.worker.is_empty() { " on " (named("worker", &job.worker)) }
+                    @if !job.source_worker.is_empty() { " from " (named("worker", &job.source_worker)) }
+                    @if job.attempt > 1 { " · attempt " (job.attempt) }
+                    @if let Some(limit) = job.throttle.as_ref().filter(|limit| !limit.paused) { " · " (limit.description) }
+                }
+                small.amount {
+                    @if let Some(live) = &job.progress {
+                        (live.phase)
+                        @if rate > 0 { " · " (Rate(rate)) }
+                        @if let Some(left) = time_left_text(done, total, rate).filter(|_| total > 0) { " · " (left) " left" }
+                    } @else if job.state == "running" {
+                        "no progress report from the worker"
+                    }
+                }
+            }
+            @if !job.last_error.is_empty() { small { "last error: " (job.last_error) } }
+        }
+    }
+}
+
+/// The overview has only the waiting lock sets. The list's own page has the held ones after them.
+pub(super) fn locks(context: &Context, window: Window) -> Markup {
+    let state = context.state;
+    let (held, waiting) = (state.locks_held(), state.locks.len() - state.locks_held());
+    let total = if window.is_overview() { waiting } else { waiting + held };
+    // Each scan ends at its last match, so a table without waiters is not read for the overview.
+    let those = |is_held: bool| state.locks.values().filter(move |lock| lock.granted.is_some() == is_held);
+    let rows = window.of(those(false).take(waiting).chain(those(true)).take(total)).map(|row| {
+        let lock = present::lock(state, row, context.now_ms);
+        let hidden = lock.blockers.len().saturating_sub(BLOCKERS_SHOWN);
+        let cells = [
+            html! {
+                (link(&format!("lock/{}", lock.id), &state.describe_lock_resources(row)))
+                small { (humanize_sizes(&lock.why)) @if !lock.why.is_empty() { " · " } (lock.holder) }
+                @for blocker in lock.blockers.iter().take(BLOCKERS_SHOWN) {
+                    small { "waits for " (object(&format!("lock/{}", blocker.id))) ", " (blocker.description) }
+                }
+                @if hidden > 0 { small { "and for other locks" } }
+            },
+            html! { (age_text(lock.age_ms)) },
+            badge(&lock.state),
+        ];
+        (lock.id, cells)
+    });
+    let (title, empty) =
+        if window.is_overview() { ("Lock waits", "No request waits for a lock.") } else { ("Locks", "No locks.") };
+    let body = html! { (table(["*Resources", ">Age", "State"], rows, empty)) (window.footer("locks", total)) };
+    card("locks", title, html! { (count(waiting)) " waiting · " (count(held)) " held" }, body)
+}
+
+/// Open transactions, oldest first, and then finished ones, newest first.
+pub(super) fn transactions(context: &Context, window: Window) -> Markup {
+    let state = context.state;
+    let finished = state.txns_from(0).rev().filter(|txn| txn.phase.is_final());
+    let rows = window.of(state.open_txns_from(0).chain(finished)).map(|row| {
+        let txn = present::without_history(state, row);
+        let cells = [
+            html! {
+                (link(&format!("txn/{}", txn.id), &humanize_sizes(&txn.summary)))
+                small {
+                    (joined([&txn.initiator, &txn.reason].into_iter().filter(|text| !text.is_empty()).map(|text| {
+                        html! { bdi { (text) } }
+                    })))
+                }
+                @if txn.refusal.is_some() || txn.phase == "fencing" || !window.is_overview() {
+                    (note(&humanize_sizes(&txn.phase_reason)))
+                }
+            },
+            html! { (clock_text(txn.began_ms, context.now_ms)) },
+            badge(&txn.phase),
+        ];
+        (txn.id, cells)
+    });
+    let body = html! {
+        (table(["*Operation", ">Started", "Phase"], rows, "No transactions."))
+        (window.footer("transactions", state.txns.len()))
+    };
+    card("transactions", "Transactions", html! { (count(state.open_txns())) " open" }, body)
+}
+
+pub(super) fn events(context: &Context, window: Window) -> Markup {
+    let events = &context.state.events;
+    let body = html! {
+        (event_table(context, window.of(events.values().rev()).map(event::shown)))
+        (window.footer("events", events.len()))
+    };
+    card("events", "Events", html! { "newest first" }, body)
+}
+
+pub(super) fn event_table(context: &Context, events: impl Iterator<Item = v1::ClusterEvent>) -> Markup {
+    let rows = events.map(|event| {
+        let cells = [
+            html! { (clock_text(event.at_ms, context.now_ms)) },
+            html! { span.reason { (event.kind) } },
+            html! { @if event.object.contains('/') { (object(&event.object)) } @else { (event.object) } },
+            html! { (humanize_sizes(&event.text)) },
+        ];
+        (format!("{}-{}", event.index, event.ordinal), cells)
+    });
+    table([">Time", "Kind", "Object", "*Event"], rows, "No events.")
+}

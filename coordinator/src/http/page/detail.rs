@@ -1,0 +1,219 @@
+//! Renders one object as `sdm explain` describes it, with its disk chain, or the results of a search.
+
+use super::activity;
+use super::layout::Page;
+use super::parts::PAGE_ROWS;
+use super::parts::badge;
+use super::parts::bar;
+use super::parts::card;
+use super::parts::command;
+use super::parts::count;
+use super::parts::encode;
+use super::parts::joined;
+use super::parts::link;
+use super::parts::named;
+use super::parts::note;
+use super::parts::object;
+use super::parts::object_url;
+use super::parts::table;
+use super::report::Context;
+use super::storage;
+use crate::present;
+use crate::services::explain::explain;
+use maud::Markup;
+use maud::html;
+use sdm_proto::human::age_text;
+use sdm_proto::human::bytes_text;
+use sdm_proto::human::humanize_sizes;
+use sdm_proto::human::plural;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::tables::catalog::Disk;
+use std::collections::BTreeMap;
+
+/// The most disks that a layer names as its other users.
+const SHARERS_SHOWN: usize = 4;
+
+pub(super) fn page(context: &Context, name: &str) -> Page {
+    let mut page = match explain(context.state, name, context.now_ms) {
+        Ok(v1::ExplainResponse { explanation: Some(explanation), .. }) => one(context, name, &explanation),
+        Ok(answer) => {
+            let matches = links(context, "matches", "Several objects match", &answer.candidates);
+            Page::new("Search", matches).once()
+        }
+        Err(refusal) => by_prefix(context.state, name).unwrap_or_else(|| Page::not_found(&refusal)),
+    };
+    name.clone_into(&mut page.search);
+    page
+}
+
+/// The disks whose names start with `prefix`, if there are any.
+fn by_prefix(state: &State, prefix: &str) -> Option<Page> {
+    let from = state.disks_by_name(Some(prefix.parse().ok()?));
+    let mut disks: Vec<_> =
+        from.take_while(|disk| disk.name.as_str().starts_with(prefix)).take(PAGE_ROWS + 1).collect();
+    let next = disks.get(PAGE_ROWS).map(|disk| disk.name.to_string());
+    disks.truncate(PAGE_ROWS);
+    let body = html! {
+        (storage::disk_table(state, &disks))
+        @if let Some(next) = next { footer { a rel="next" href={ "disks?from=" (encode(&next)) } { "Next page" } } }
+    };
+    let results = card("disks", "Disks", html! { "whose names start with " (prefix) }, body);
+    (!disks.is_empty()).then(|| Page::new("Search", results).once())
+}
+
+fn one(context: &Context, asked: &str, explained: &v1::Explanation) -> Page {
+    let state = context.state;
+    let kind = explained.kind.as_str();
+    let disk = disk_of(state, explained).map(|disk| present::disk(state, disk));
+    let job = context.report.jobs.iter().find(|job| match kind {
+        "job" => job.id == explained.id,
+        _ => job.transaction_id == explained.id,
+    });
+    let domain = explained.id.parse().ok().filter(|_| kind == "domain").and_then(|id| state.domains.get(&id));
+    let body = html! {
+        section.subject id="subject" aria-labelledby="subject-title" tabindex="-1" {
+            p.kind { (kind) }
+            div.line {
+                h2 id="subject-title" { (explained.name.split_once('/').map_or(explained.name.as_str(), |(_, name)| name)) }
+                (badge(&explained.state))
+            }
+            p { (humanize_sizes(&explained.title)) }
+        }
+        div.columns {
+            div {
+                @if let Some(job) = job {
+                    (card("progress", "Progress", html! {}, html! { ul.meters { (activity::progress(job)) } }))
+                }
+                @if let Some(domain) = domain {
+                    (card("capacity", "Capacity", html! {}, html! { ul.meters { (storage::capacity(context, domain)) } }))
+                }
+                @if let Some(disk) = &disk { (chain(disk, &explained.id)) }
+                (links(context, "waits-for", "Waits for", &explained.waits_for))
+                (links(context, "blocks", "Blocks", &explained.blocks))
+                (links(context, "related", "Related objects", &explained.chain))
+            }
+            div { (facts(explained, disk.as_ref().filter(|_| kind == "disk"))) (actions(explained)) }
+        }
+        @if !explained.events.is_empty() {
+            (card("events", "Recent events", html! {}, activity::event_table(context, explained.events.iter().rev().cloned())))
+        }
+    };
+    // Updates ask for a name with a kind, because any other lookup reads all volumes for snapshots of that name.
+    let name = match kind {
+        "snapshot" => format!("volume/{}", explained.id),
+        _ if asked.contains('/') => asked.to_owned(),
+        _ => explained.name.clone(),
+    };
+    Page { source: Some(object_url(&name)), ..Page::new(&explained.name, body) }
+}
+
+/// The disk that the object is, belongs to or works on.
+fn disk_of<'a>(state: &'a State, explained: &v1::Explanation) -> Option<&'a Disk> {
+    let by_id = |id: &str| state.disks.get(&id.parse().ok()?);
+    match explained.kind.as_str() {
+        "disk" => by_id(&explained.id),
+        "garbage" => Some(&state.garbage.get(&explained.id.parse().ok()?)?.trash.as_ref()?.disk),
+        "transaction" => {
+            let objects = &state.txns.get(&explained.id.parse().ok()?).filter(|txn| !txn.phase.is_final())?.objects;
+            objects.iter().find_map(|object| state.disk_named(&object.strip_prefix("disk/")?.parse().ok()?))
+        }
+        _ => explained.chain.iter().filter(|link| link.kind == "disk").find_map(|link| by_id(&link.id)),
+    }
+}
+
+/// The volumes from the leaf down to the base. The volume with the id `current` is marked.
+fn chain(disk: &v1::Disk, current: &str) -> Markup {
+    let body = html! {
+        ol.chain {
+            @for volume in disk.volumes.iter().rev() {
+                @let others = volume.users.iter().filter(|user| user.id != disk.id);
+                @let hidden = volume.users_count.saturating_sub(1 + SHARERS_SHOWN as u64);
+                @let maker = volume.made_by.as_ref().filter(|maker| maker.id != disk.id && !maker.name.is_empty());
+                li.(volume.role) data-key=(volume.id) aria-current=[(volume.id == current).then_some("true")] {
+                    div.line {
+                        span.name {
+                            @let label = if volume.snapshot.is_empty() { volume.role.clone() } else { format!("snapshot {}", volume.snapshot) };
+                            (link(&format!("volume/{}", volume.id), &label))
+                            @if let Some(maker) = maker { " of " (named("disk", &maker.name)) }
+                        }
+                        (badge(&volume.format))
+                        @if volume.preallocated { (badge("preallocated")) }
+                        @if !volume.legal { (badge("illegal")) }
+                        span.amount {
+                            strong { (bytes_text(volume.allocated_bytes)) } " allocated of " (bytes_text(volume.virtual_size))
+                        }
+                    }
+                    (bar(&[("used", volume.allocated_bytes)], volume.virtual_size, None))
+                    small.id { (volume.id) }
+                    @if others.clone().next().is_some() {
+                        small {
+                            "shared with " (joined(others.take(SHARERS_SHOWN).map(|user| link(&format!("disk/{}", user.id), &user.name))))
+                            @if hidden > 0 { " and " (count(hidden)) " more" }
+                        }
+                    }
+                    (note(&volume.illegal_because))
+                }
+            }
+        }
+    };
+    let summary =
+        html! { (named("disk", &disk.name)) " · " (plural(disk.volumes.len() as u64, "volume")) ", newest first" };
+    card("chain", "Disk chain", summary, body)
+}
+
+fn links(context: &Context, id: &str, title: &str, links: &[v1::ExplainedLink]) -> Markup {
+    if links.is_empty() {
+        return html! {};
+    }
+    let rows = links.iter().map(|link| {
+        let cells = [
+            html! { (link.role) },
+            html! {
+                // A step has no page of its own.
+                @if link.kind == "step" { (link.name) } @else { (object(&link.name)) }
+                @if link.position > 0 { ", position " (link.position) }
+                (note(&humanize_sizes(&link.text)))
+            },
+            html! { @if link.since_ms > 0 { (age_text(context.now_ms.saturating_sub(link.since_ms))) } },
+            badge(&link.state),
+        ];
+        (format!("{} {}", link.role, link.name), cells)
+    });
+    card(id, title, html! {}, table(["Relation", "*Object", ">Age", "State"], rows, ""))
+}
+
+fn facts(explained: &v1::Explanation, disk: Option<&v1::Disk>) -> Markup {
+    // The chain shows a disk's volumes.
+    let facts = explained.facts.iter().filter(|fact| disk.is_none() || fact.name != "volume");
+    let body = html! {
+        dl.facts {
+            dt { "id" } dd.id { (explained.id) }
+            @if let Some(disk) = disk {
+                @if !disk.description.is_empty() { dt { "description" } dd { (disk.description) } }
+                @for (key, value) in disk.labels.iter().collect::<BTreeMap<_, _>>() { dt { "label" } dd { (key) "=" (value) } }
+                dt { "domain" } dd { (named("domain", &disk.domain)) }
+                dt { "size" } dd { (bytes_text(disk.virtual_size)) }
+                dt { "format" } dd { (disk.format) @if disk.template { ", template" } }
+                dt { "path" } dd.id { (disk.path) }
+            }
+            @for fact in facts { dt { (fact.name) } dd { (fact.value) } }
+        }
+    };
+    card("facts", "Details", html! {}, body)
+}
+
+fn actions(explained: &v1::Explanation) -> Markup {
+    if explained.ways_out.is_empty() && explained.not_safe.is_empty() {
+        return html! {};
+    }
+    let body = html! {
+        ul.actions {
+            @for action in &explained.ways_out {
+                li { p { (action.text) } @if !action.command.is_empty() { (command(&action.command)) } }
+            }
+            @for warning in &explained.not_safe { li { p { span.badge.error { "not safe" } " " (warning) } } }
+        }
+    };
+    card("actions", "Safe actions", html! {}, body)
+}

@@ -1,0 +1,96 @@
+//! Renders the cluster's health: the failed checks with their remedies, and the key figures.
+
+use super::parts::Window;
+use super::parts::badge;
+use super::parts::count;
+use super::parts::hint;
+use super::parts::named;
+use super::report::Context;
+use maud::Markup;
+use maud::html;
+use sdm_proto::human::bytes_text;
+use sdm_proto::human::plural;
+
+pub(super) fn headline(context: &Context) -> &'static str {
+    let status = &context.report.status;
+    match status.health() {
+        "ok" => "Healthy",
+        "warn" => "Needs attention",
+        _ if status.has_quorum => "Unhealthy",
+        _ => "No quorum",
+    }
+}
+
+pub(super) fn checks(context: &Context, window: Window) -> Markup {
+    let status = &context.report.status;
+    let mut checks: Vec<_> = status.checks.iter().chain(&status.notices).collect();
+    checks.sort_by_key(|check| check.severity != "error");
+    let symbol = match status.health() {
+        "ok" => "M7 12.5l3.5 3.5L17 9",
+        "warn" => "M12 6.5v6.5M12 17.2v.1",
+        _ => "M8 8l8 8M16 8l-8 8",
+    };
+    html! {
+        section.card.health.(status.health()) id="health" aria-labelledby="health-title" tabindex="-1" {
+            header {
+                svg.symbol viewBox="0 0 24 24" aria-hidden="true" { path d=(symbol) {} }
+                div {
+                    h2 id="health-title" { (headline(context)) }
+                    p { (status.checks_text()) " · " (status.tolerance_text()) }
+                }
+                dl {
+                    div {
+                        dt { "Leader" }
+                        dd { @if status.leader.is_empty() { "none" } @else { (named("member", &status.leader)) } }
+                    }
+                    div { dt { "Term" } dd { (count(status.term)) } }
+                    div { dt { "Revision" } dd { (count(status.revision)) } }
+                    div { dt { "Feature level" } dd { (status.feature_level) } }
+                }
+            }
+            @if !checks.is_empty() {
+                ul.checks {
+                    @for check in window.of(&checks) {
+                        li data-key=(check.code) {
+                            div { (badge(&check.severity)) }
+                            div {
+                                p { (check.message) " " span.reason { (check.code) } }
+                                @if !check.hint.is_empty() { p.hint { (hint(&check.hint)) } }
+                            }
+                        }
+                    }
+                }
+            }
+            (window.footer("health", checks.len()))
+        }
+    }
+}
+
+pub(super) fn figures(context: &Context) -> Markup {
+    let report = context.report;
+    let (members, counts) = (&report.status.members, report.status.counts.unwrap_or_default());
+    let reachable = members.iter().filter(|member| member.reachable).count();
+    let provisioned = report.totals.values().map(|sums| sums.provisioned_bytes).fold(0, u64::saturating_add);
+    let running = report.jobs.iter().filter(|job| job.state == "running").count();
+    let garbage = report.garbage.total.clone().unwrap_or_default();
+    let of = |part: String, all: String| html! { (part) span { " of " (all) } };
+    let live = match counts.workers_draining {
+        0 => "live".to_owned(),
+        drained => format!("live, {drained} drained"),
+    };
+    let tiles = [
+        ("members", "Members", of(count(reachable), count(members.len())), "reachable".to_owned()),
+        ("workers", "Workers", of(count(counts.workers_live), count(counts.workers)), live),
+        ("disks", "Disks", html! { (count(counts.disks)) }, format!("{} provisioned", bytes_text(provisioned))),
+        ("jobs", "Throughput", html! { (report.throughput.current()) }, plural(running as u64, "running job")),
+        ("locks", "Lock waits", html! { (count(counts.locks_waiting)) }, format!("{} held", count(counts.locks_held))),
+        ("garbage", "Garbage", html! { (bytes_text(garbage.bytes)) }, plural(garbage.count, "item")),
+    ];
+    html! {
+        section.figures id="figures" aria-label="Key figures" tabindex="-1" {
+            @for (path, label, value, detail) in tiles {
+                a href=(path) { span { (label) } " " strong { (value) } " " small { (detail) } }
+            }
+        }
+    }
+}

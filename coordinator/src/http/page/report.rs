@@ -1,0 +1,104 @@
+//! Collects what a page shows besides the local state: the status, the progress of jobs, and sums. None of it needs a
+//! quorum.
+
+use super::throughput::Samples;
+use super::throughput::total_rate;
+use crate::background::domain_totals;
+use crate::consensus::core::Core;
+use crate::services::cluster::api::ClusterApi;
+use crate::services::gc;
+use crate::services::job::JobApi;
+use sdm_proto::wire::v1;
+use sdm_proto::wire::v1::cluster_service_server::ClusterService;
+use sdm_state::State;
+use sdm_state::job_control::job_work;
+use sdm_state::space::DomainTotals;
+use sdm_state::tables::txn::Txn;
+use std::sync::Arc;
+use tokio::sync::watch;
+use tonic::Request;
+use tonic::Status;
+
+/// The most garbage rows that are summed up for every report. Larger sums are reused for `GARBAGE_SUMS_KEPT_MS`.
+const SMALL_GARBAGE_ROWS: u64 = 2_000;
+const GARBAGE_SUMS_KEPT_MS: u64 = 30_000;
+
+/// The input of every renderer.
+pub(super) struct Context<'a> {
+    pub state: &'a State,
+    pub report: &'a Report,
+    /// The cluster clock.
+    pub now_ms: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Report {
+    pub status: v1::GetStatusResponse,
+    /// Running jobs first, then the others, each oldest first.
+    pub jobs: Vec<v1::Job>,
+    /// The last sample is the total rate of `jobs`.
+    pub throughput: Samples,
+    pub totals: Arc<DomainTotals>,
+    pub garbage: v1::GetGarbageStatusResponse,
+    /// On the member's own clock.
+    pub garbage_summed_ms: u64,
+    pub made: jiff::Timestamp,
+}
+
+#[derive(Clone)]
+pub(super) struct Reporter {
+    core: Core,
+    jobs: JobApi,
+    samples: watch::Sender<Samples>,
+}
+
+impl Reporter {
+    /// Starts sampling the throughput, which is the only work while nobody reads the page.
+    pub(super) fn start(core: &Core) -> Self {
+        let reporter = Self {
+            core: core.clone(),
+            jobs: JobApi::new(core.clone()),
+            samples: watch::Sender::new(Samples::default()),
+        };
+        tokio::spawn(core.closing().clone().run_until_cancelled_owned(reporter.clone().sample()));
+        reporter
+    }
+
+    async fn sample(self) {
+        loop {
+            let rate = total_rate(&self.jobs().await);
+            self.samples.send_modify(|samples| samples.push(self.core.clock().now_ms(), rate));
+            tokio::time::sleep(Samples::INTERVAL).await;
+        }
+    }
+
+    async fn jobs(&self) -> Vec<v1::Job> {
+        let view = self.core.view();
+        let state = &view.state;
+        let txns: Vec<&Txn> = state.open_txns_from(0).filter(|txn| job_work(state, txn).is_some()).collect();
+        self.jobs.with_progress(state, &txns).await
+    }
+
+    pub(super) async fn report(&self, previous: Option<Report>) -> Result<Report, Status> {
+        let cluster = ClusterApi::new(self.core.clone());
+        let status = cluster.get_status(Request::new(v1::GetStatusRequest::default())).await?.into_inner();
+        let mut jobs = self.jobs().await;
+        jobs.sort_by_key(|job| job.state != "running");
+        let (view, now_ms) = (self.core.view(), self.core.clock().now_ms());
+        let mut throughput = self.samples.borrow().clone();
+        throughput.push(now_ms, total_rate(&jobs));
+        let totals = domain_totals::recent(&self.core, &view.state);
+        let is_kept = |previous: &Report| {
+            view.state.garbage.len() as u64 > SMALL_GARBAGE_ROWS
+                && now_ms < previous.garbage_summed_ms + GARBAGE_SUMS_KEPT_MS
+        };
+        let (garbage, garbage_summed_ms) = match previous.filter(is_kept) {
+            Some(previous) => (previous.garbage, previous.garbage_summed_ms),
+            None => {
+                let summing = tokio::task::spawn_blocking(move || gc::status::of(&view.state));
+                (summing.await.map_err(|error| Status::internal(error.to_string()))?, now_ms)
+            }
+        };
+        Ok(Report { status, jobs, throughput, totals, garbage, garbage_summed_ms, made: jiff::Timestamp::now() })
+    }
+}

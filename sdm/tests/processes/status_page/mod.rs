@@ -1,0 +1,167 @@
+//! Tests the status page, in a browser and over plain HTTP.
+
+mod browser;
+
+use crate::cluster::Cluster;
+use crate::cluster::Shape;
+use crate::cluster::http_get;
+use crate::cluster::text_of;
+use crate::host::ready;
+use crate::host::text;
+use crate::host::until;
+use crate::images::noise;
+use browser::Browser;
+use serde_json::json;
+use std::collections::BTreeSet;
+
+const HOSTILE: &str = "<img src=x onerror=alert(1)></td>\"'&amp;\u{202e}gnp";
+const HOSTILE_SHOWN: &str = "<img src=x onerror=alert(1)></td>\"'&amp;<U+202E>gnp";
+
+/// Checks that the page loaded its files from its member alone, and that the console is empty.
+#[track_caller]
+fn assert_clean(browser: &Browser) {
+    let origins = "return [...new Set(performance.getEntriesByType('resource').map(e => new URL(e.name).origin))]";
+    assert_eq!(browser.run(origins), browser.run("return [location.origin]"));
+    assert_eq!(browser.run("return document.querySelectorAll('main img').length"), 0);
+    assert_eq!(browser.console(), json!([]));
+}
+
+#[test]
+fn the_page_follows_the_cluster_without_a_reload() {
+    if !ready("the_page_follows_the_cluster_without_a_reload", browser::TOOLS) {
+        return;
+    }
+    let mut cluster = Cluster::start(&Shape::usual().http());
+    cluster.make_domain("nfs1");
+    let (sdm, browser) = (cluster.sdm(), Browser::start());
+    browser.open(&cluster.url("node-a", "/"));
+    browser.await_text("#health", "Healthy");
+    browser.await_text("#live", "Live");
+    browser.run(
+        "window.marker = 1; document.querySelector('#members a').focus(); scrollTo(0, 40);
+         getSelection().selectAllChildren(document.querySelector('#members small'))",
+    );
+    let reader = "return [window.marker, document.activeElement.text, String(getSelection()), scrollY > 0]";
+    let before = browser.run(reader);
+    assert!(before[2].as_str().is_some_and(|selected| selected.contains(cluster.address_of("node-a"))), "{before}");
+
+    let file = noise(cluster.scratch().path(), "image", 8);
+    let import = ["disk", "import", text(&file), "--name", "web-01", "--domain", "nfs1", "--limit", "64KiB/s"];
+    let importing = sdm.start(&[&import[..], &["--reason", HOSTILE]].concat());
+    browser.await_text("#jobs", "limited to 64.0 KiB/s");
+    let waiting = sdm.start(&["disk", "create", "web-01", "--domain", "nfs1", "--size", "1MiB"]);
+    sdm.done(&["worker", "drain", "host-1", "--reason", HOSTILE]);
+    browser.await_text("#health", HOSTILE_SHOWN);
+    browser.await_text("#locks", "waits for lock/");
+    browser.await_text("#transactions", HOSTILE_SHOWN);
+    until("the graph shows a rate", || {
+        let label = browser.run("return document.querySelector('.graph').ariaLabel").to_string();
+        if label.contains("now 0 B/s") { Err(label) } else { Ok(()) }
+    });
+    let check = &sdm.done(&["status"])["checks"][0];
+    assert_eq!(browser.text("#health code"), text_of(check, "hint"));
+    assert_eq!(browser.run(reader), before);
+    assert_clean(&browser);
+    waiting.kill();
+    importing.kill();
+
+    cluster.kill("node-b");
+    cluster.kill("node-c");
+    browser.await_text("#no-quorum", "last state known to member node-a");
+    browser.await_text("#domains", "nfs1");
+    assert!(cluster.get("node-a", "/object?name=nfs1").contains("a storage domain at"));
+    cluster.kill("node-a");
+    browser.await_text("#offline", "Member node-a does not answer");
+    browser.await_text("#live", "Stale");
+    cluster.start_node("node-a");
+    cluster.start_node("node-b");
+    browser.await_text("#live", "Live");
+    assert_eq!((browser.text("#offline"), browser.run("return window.marker")), (String::new(), json!(1)));
+}
+
+#[test]
+fn a_search_shows_a_disk_with_its_chain() {
+    if !ready("a_search_shows_a_disk_with_its_chain", browser::TOOLS) {
+        return;
+    }
+    let cluster = Cluster::start(&Shape::smallest().http());
+    cluster.make_domain("nfs1");
+    let (sdm, browser) = (cluster.sdm(), Browser::start());
+    sdm.done(&["disk", "create", "web-01", "--domain", "nfs1", "--size", "1GiB", "--description", HOSTILE]);
+    sdm.done(&["snapshot", "create", "web-01", "monday"]);
+    browser.open(&cluster.url("node-a", "/"));
+    browser.submit("[type=search]", "web");
+    browser.await_text("#disks", HOSTILE_SHOWN);
+    browser.click("#disks a");
+    browser.await_text("#facts", HOSTILE_SHOWN);
+    sdm.done(&["snapshot", "create", "web-01", "tuesday"]);
+    browser.await_text("#chain", "tuesday");
+    let layers = browser.run("return [...document.querySelectorAll('.chain .name')].map(e => e.innerText)");
+    assert_eq!(layers, json!(["leaf", "snapshot tuesday", "snapshot monday"]));
+    assert_clean(&browser);
+
+    for (scheme, is_dark) in [("dark", true), ("light", false)] {
+        browser.emulate("setEmulatedMedia", json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]}));
+        let red = "return Number(getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0])";
+        assert_eq!(browser.run(red).as_u64().map(|red| red < 128), Some(is_dark), "{scheme}");
+    }
+    let phone = json!({"width": 360, "height": 700, "deviceScaleFactor": 1, "mobile": false});
+    browser.emulate("setDeviceMetricsOverride", phone);
+    for path in ["/", "/disks", "/object?name=web-01"] {
+        browser.open(&cluster.url("node-a", path));
+        assert_eq!(browser.run("return document.documentElement.scrollWidth <= innerWidth"), true, "{path}");
+    }
+
+    browser.emulate("setScriptExecutionDisabled", json!({"value": true}));
+    browser.open(&cluster.url("node-a", "/"));
+    browser.submit("[type=search]", " monday ");
+    browser.await_text("#chain [aria-current]", "snapshot monday");
+    assert_eq!(browser.text("#live"), "");
+    assert_eq!(browser.run("return document.querySelectorAll('meta[http-equiv=refresh]').length"), 1);
+    assert_clean(&browser);
+}
+
+/// The values of an attribute in a page.
+fn attributes(page: &str, start: &str) -> Vec<String> {
+    let values = page.split(start).skip(1).filter_map(|rest| rest.split_once('"'));
+    values.map(|(value, _)| value.replace("&amp;", "&")).collect()
+}
+
+#[test]
+fn every_row_of_a_long_list_can_be_reached() {
+    let mut cluster = Cluster::prepare(&Shape::smallest().hosts(&[]).http());
+    let (dir, address) = (cluster.path("node-a"), cluster.address_of("node-a").to_owned());
+    let fill = ["bench", "fill", "--data-dir", text(&dir), "--listen", &address, "--name", "node-a"];
+    cluster.sdm().done(&[&fill[..], &["--volumes", "250", "--disks", "250", "--waiting", "120"]].concat());
+    cluster.start_node("node-a");
+    cluster.await_members(1);
+
+    let overview = cluster.get("node-a", "/");
+    assert!(overview.contains("<a rel=\"next\" href=\"locks?page=1\">and 115 more</a>"), "{overview}");
+    for (first, rows) in [("disks", 250), ("locks", 121)] {
+        let (mut keys, mut next) = (Vec::new(), Some(first.to_owned()));
+        while let Some(path) = next {
+            let page = cluster.get("node-a", &format!("/{path}"));
+            let found = attributes(&page, "data-key=\"");
+            assert!(found.len() <= 100, "{path}");
+            keys.extend(found);
+            next = attributes(&page, "rel=\"next\" href=\"").pop();
+        }
+        assert_eq!((keys.len(), keys.iter().collect::<BTreeSet<_>>().len()), (rows, rows), "{first}");
+    }
+    for link in attributes(&overview, "href=\"").iter().filter(|link| !link.starts_with(['#', '.'])) {
+        cluster.get("node-a", &format!("/{link}"));
+    }
+
+    let answer = |path: &str| http_get(&cluster.url("node-a", path)).expect("an answer");
+    let (code, page) = answer("/object?name=%22%3E%3Cb%3E%1B");
+    assert!(code == 404 && page.contains("value=\"&quot;&gt;&lt;b&gt;&lt;U+001B&gt;\""), "{page}");
+    for (path, code) in
+        [("/object", 404), ("/disks?domain=x", 404), ("/jobs?page=x", 400), ("/locks?page=4294967295", 200)]
+    {
+        assert_eq!(answer(path).0, code, "{path}");
+    }
+    let response = ureq::Agent::config_builder().proxy(None).build().new_agent().get(cluster.url("node-a", "/")).call();
+    let policy = response.expect("the page").headers()["content-security-policy"].clone();
+    assert!(policy.to_str().is_ok_and(|policy| policy.starts_with("default-src 'none'") && !policy.contains("unsafe")));
+}
