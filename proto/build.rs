@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     "sdm/v1/worker.proto",
     "sdm/v1/gc.proto",
     "sdm/v1/backup.proto",
+    "sdm/v1/settings.proto",
     "sdm/v1/transfer.proto",
     "sdm/v1/event.proto",
     "sdm/v1/explain.proto",

@@ -46,6 +46,7 @@ macro_rules! mutation_responses {
 
 mutation_responses! {
     AcceptVolumeResponse ActivateDomainResponse ApplyCollectionPlanResponse AttachDiskResponse AttachDomainResponse
+    ChangeSettingResponse
     CloneDiskResponse ConfirmWorkerDownResponse ConvertDiskResponse CopyDiskResponse CreateDiskResponse
     CreateDomainResponse CreateSnapshotResponse DeleteDiskResponse DeleteDomainResponse DeleteSnapshotResponse
     DeleteTemplateResponse DescribeDiskResponse DetachDiskResponse DetachDomainResponse DrainWorkerResponse

@@ -25,6 +25,7 @@ services! {
     garbage: gc_service_client::GcServiceClient,
     jobs: job_service_client::JobServiceClient,
     locks: lock_service_client::LockServiceClient,
+    settings: settings_service_client::SettingsServiceClient,
     snapshots: snapshot_service_client::SnapshotServiceClient,
     templates: template_service_client::TemplateServiceClient,
     transactions: transaction_service_client::TransactionServiceClient,

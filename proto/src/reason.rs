@@ -175,6 +175,8 @@ pub enum Reason {
     BadSequence,
     /// The session id is missing or invalid.
     BadSession,
+    /// The setting is read-only, or does not allow this value.
+    BadSetting,
     /// The value is not a size such as 40GiB, or is too small.
     BadSize,
     /// The value is not a fencing token.
@@ -655,6 +657,10 @@ pub enum Reason {
     SessionLost,
     /// Releasing a session's lock requires the id of that session.
     SessionNotNamed,
+    /// The cluster has no setting with this key.
+    SettingNotFound,
+    /// The new value of a setting conflicts with another setting.
+    SettingsConflict,
     /// The operation would change a volume that other disks share.
     SharedVolume,
     /// The cluster has a single voter and tolerates no failure.

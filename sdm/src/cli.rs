@@ -332,9 +332,9 @@ mod tests {
     #[test]
     fn json_usage_error_lists_arguments_and_usage() {
         let error = |line: &str| usage_failure(&without_global_options(parsed(line).unwrap_err())).refusal;
-        let missing = error("sdm disk create x");
+        let missing = error("sdm disk create");
         assert!(
-            missing.message.as_str().contains("--domain <DOMAIN>") && missing.message.as_str().contains("--size <"),
+            missing.message.as_str().contains("<NAME>") && missing.message.as_str().contains("--size <"),
             "{missing}"
         );
         assert!(

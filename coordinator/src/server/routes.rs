@@ -16,6 +16,7 @@ use crate::services::gc::api::GcApi;
 use crate::services::job::JobApi;
 use crate::services::lock::LockApi;
 use crate::services::member::MemberApi;
+use crate::services::settings::SettingsApi;
 use crate::services::snapshot::SnapshotApi;
 use crate::services::template::TemplateApi;
 use crate::services::transaction::api::TransactionApi;
@@ -37,6 +38,7 @@ use sdm_proto::wire::v1::explain_service_server::ExplainServiceServer;
 use sdm_proto::wire::v1::gc_service_server::GcServiceServer;
 use sdm_proto::wire::v1::job_service_server::JobServiceServer;
 use sdm_proto::wire::v1::lock_service_server::LockServiceServer;
+use sdm_proto::wire::v1::settings_service_server::SettingsServiceServer;
 use sdm_proto::wire::v1::snapshot_service_server::SnapshotServiceServer;
 use sdm_proto::wire::v1::template_service_server::TemplateServiceServer;
 use sdm_proto::wire::v1::transaction_service_server::TransactionServiceServer;
@@ -86,6 +88,7 @@ pub(crate) fn all(core: &Core, health: &HealthReporter) -> Routes {
         .add_service(guarded!(JobServiceServer, JobApi::new(core.clone()), public))
         .add_service(guarded!(AttachmentServiceServer, AttachmentApi::new(core.clone()), public))
         .add_service(guarded!(WorkerServiceServer, WorkerApi::new(core.clone()), public))
+        .add_service(guarded!(SettingsServiceServer, SettingsApi::new(core.clone()), public))
         .add_service(guarded!(GcServiceServer, GcApi::new(core.clone()), public))
         .add_service(guarded!(EventServiceServer, EventApi::new(core.clone()), public))
         .add_service(guarded!(ExplainServiceServer, ExplainApi::new(core.clone()), public))

@@ -2,7 +2,7 @@
 //!
 //! - `disk`, `snapshot`, `template`, `volume`, `attachment`, `domain`: the storage catalog.
 //! - `transaction`, `job`, `lock`, `gc`: work in progress, locks and garbage collection.
-//! - `cluster`, `worker`, `backup`: cluster administration.
+//! - `cluster`, `settings`, `worker`, `backup`: cluster administration.
 //! - `event`, `explain`: diagnosis.
 //! - `member`: the internal service that members call on each other.
 
@@ -17,6 +17,7 @@ pub(crate) mod gc;
 pub(crate) mod job;
 pub(crate) mod lock;
 pub(crate) mod member;
+pub(crate) mod settings;
 pub(crate) mod snapshot;
 pub(crate) mod template;
 pub(crate) mod transaction;

@@ -169,6 +169,7 @@ impl State {
                 (self.merge_steps(*disk, *volume), built.iter().map(placement_shown).collect(), 3)
             }
             Spec::Garbage(_) | Spec::Attachment(_) | Spec::Worker(_) | Spec::Throttle(_) => (Vec::new(), Vec::new(), 1),
+            Spec::ChangeSetting { .. } => (step("commit immediately; all members use the new value"), Vec::new(), 1),
             Spec::Domain(DomainChange::Forget { domain }) => (self.describe_forget(*domain), Vec::new(), 1),
             Spec::Domain(change) => (domain_steps(change), Vec::new(), if change.has_step() { 2 } else { 1 }),
             _ => {

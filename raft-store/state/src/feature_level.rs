@@ -38,6 +38,9 @@ pub const JOB_CONTROL_LEVEL: u32 = 8;
 /// The level from which disks have labels.
 pub const LABEL_LEVEL: u32 = 8;
 
+/// The level from which cluster settings can be changed.
+pub const SETTINGS_LEVEL: u32 = 8;
+
 /// The level from which an export can choose its format, and records it.
 pub const EXPORT_FORMAT_LEVEL: u32 = 8;
 
@@ -54,6 +57,7 @@ impl Command {
                 LABEL_LEVEL
             }
             Self::RecordAudit { .. } => AUDIT_LEVEL,
+            Self::Begin(begin) if matches!(begin.spec, Spec::ChangeSetting { .. }) => SETTINGS_LEVEL,
             Self::ReportOldWorker { .. } => JOB_CONTROL_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::ExportChain { format: Some(_), .. }) => {
                 EXPORT_FORMAT_LEVEL

@@ -2,7 +2,7 @@
 //!
 //! - `coordinator`, `worker`, `demo`: long-running processes.
 //! - `domain`, `disk`, `snapshot`, `template`, `volume`, `gc`: storage objects.
-//! - `status`, `member`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
+//! - `status`, `member`, `settings`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
 //! - `backup`, `offline`, `bench`, `generate`, `request_id`, `version`, `exit_codes`: tools.
 //! - `common`: code that several commands share.
 
@@ -23,6 +23,7 @@ mod lock;
 mod member;
 mod offline;
 mod request_id;
+mod settings;
 mod snapshot;
 mod status;
 mod template;
@@ -61,6 +62,10 @@ pub enum Command {
     /// Manage cluster members
     #[command(subcommand)]
     Member(member::MemberCommand),
+    /// Show and change the cluster's limits and timeouts
+    ///
+    /// Without a subcommand, this lists all settings.
+    Settings(settings::SettingsCommand),
     /// Manage storage domains
     #[command(subcommand)]
     Domain(domain::DomainCommand),
@@ -143,6 +148,7 @@ impl Command {
             Self::Worker(command) => Box::pin(command.operate(context)),
             Self::Status(command) => Box::pin(command.run(context)),
             Self::Member(command) => Box::pin(command.run(context)),
+            Self::Settings(command) => Box::pin(command.run(context)),
             Self::Domain(command) => Box::pin(command.run(context)),
             Self::Disk(command) => Box::pin(command.run(context)),
             Self::Snapshot(command) => Box::pin(command.run(context)),

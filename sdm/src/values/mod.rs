@@ -9,6 +9,7 @@ mod reference;
 mod request_id;
 mod resource;
 mod size;
+mod suggestion;
 
 pub use cluster_id::parse_cluster_id;
 pub use duration::milliseconds;
@@ -22,3 +23,4 @@ pub use reference::parse_reference;
 pub use request_id::parse_request_id;
 pub use resource::split as split_resource;
 pub use size::parse_size;
+pub use suggestion::nearest;

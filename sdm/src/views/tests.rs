@@ -31,6 +31,7 @@ fn empty_messages_keep_all_their_keys() {
     holds_every_field("Domain", &json(&DomainView::from(v1::Domain::default())));
     holds_every_field("Disk", &json(&DiskView::from(v1::Disk::default())));
     holds_every_field("Snapshot", &json(&SnapshotView::from(v1::Snapshot::default())));
+    holds_every_field("Setting", &json(&SettingView::from(v1::Setting::default())));
     holds_every_field("DryRun", &json(&DryRunView::from(v1::DryRun::default())));
     holds_every_field("Lock", &json(&LockView::from(v1::Lock::default())));
     holds_every_field("Job", &json(&JobView::from(v1::Job::default())));

@@ -55,8 +55,8 @@ fn bad_names_ids_durations_and_usage_exit_with_2_in_json_too() {
         assert_eq!((refused.code, refused.reason()), (2, *reason), "{arguments:?}");
         assert!(*reason != "BAD_ADDRESS" || !refused.hint().is_empty(), "{refused:?}");
     }
-    let missing = no_cluster().refused(&["disk", "create", "x"]);
-    missing.says(2, "USAGE", &["--domain <DOMAIN>", "--size <SIZE>"]);
+    let missing = no_cluster().refused(&["disk", "create"]);
+    missing.says(2, "USAGE", &["<NAME>", "--size <SIZE>"]);
     assert!(missing.hint().contains("Usage: sdm disk create"), "{missing:?}");
 }
 

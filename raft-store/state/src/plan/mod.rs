@@ -1,8 +1,8 @@
 //! Decides which locks a transaction needs and whether the current catalog allows it. Planning runs when a request
 //! arrives and again just before its locks are granted.
 //!
-//! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `throttle`, `workers`: plans by kind of
-//!   request.
+//! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `settings`, `throttle`, `workers`: plans by
+//!   kind of request.
 //! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
 //! - `blueprint`, `flatten`: the layers that a stage builds.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
@@ -16,6 +16,7 @@ mod domains;
 pub(crate) mod flatten;
 mod garbage;
 pub(crate) mod scheduler;
+mod settings;
 mod sharing;
 mod snapshots;
 pub(crate) mod throttle;
@@ -122,6 +123,7 @@ impl State {
             Spec::Garbage(order) => self.plan_garbage(order),
             Spec::Domain(change) => self.plan_domain_change(change),
             Spec::Attachment(change) => self.plan_attachment(change),
+            Spec::ChangeSetting { key, value } => settings::plan_setting(self, key, *value),
             Spec::Worker(change) => self.plan_worker_change(change),
             Spec::Throttle(change) => throttle::plan_throttle(self, change),
             Spec::Noop { resource } => plan_noop(resource),

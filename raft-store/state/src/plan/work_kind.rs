@@ -156,6 +156,7 @@ impl State {
             }
             Spec::Domain(_)
             | Spec::Attachment(_)
+            | Spec::ChangeSetting { .. }
             | Spec::Worker(_)
             | Spec::Throttle(_)
             | Spec::Garbage(_)

@@ -69,6 +69,8 @@ pub enum Kind {
     SessionLost,
     /// An operator broke a lock.
     LockBroken,
+    /// An operator changed a cluster setting.
+    SettingChanged,
     /// A member was added.
     MemberAdded,
     /// A member was removed.
@@ -80,7 +82,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 27] = [
         Self::TxnBegun,
         Self::TxnFinished,
         Self::AttemptAssigned,
@@ -103,6 +105,7 @@ impl Kind {
         Self::WorkerChanged,
         Self::SessionLost,
         Self::LockBroken,
+        Self::SettingChanged,
         Self::MemberAdded,
         Self::MemberRemoved,
         Self::FeatureLevel,
@@ -136,6 +139,7 @@ impl Kind {
             Self::WorkerChanged => "worker-changed",
             Self::SessionLost => "session-lost",
             Self::LockBroken => "lock-broken",
+            Self::SettingChanged => "setting-changed",
             Self::MemberAdded => "member-added",
             Self::MemberRemoved => "member-removed",
             Self::FeatureLevel => "cluster-feature-level",

@@ -3,7 +3,7 @@
 //! - Storage: `catalog`, `labels`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `restore`.
 //! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `sessions`, `events`.
 //! - Garbage collection: `garbage`, `gc_plans`, `audits`.
-//! - Cluster: `members`, `workers`, `settings`, `state_hashes`.
+//! - Cluster: `members`, `workers`, `settings`, `setting_keys`, `state_hashes`.
 
 pub mod attachments;
 pub mod audits;
@@ -20,6 +20,7 @@ pub mod members;
 pub mod projections;
 pub mod restore;
 pub mod sessions;
+pub mod setting_keys;
 pub mod settings;
 pub mod state_hashes;
 pub(crate) mod table;

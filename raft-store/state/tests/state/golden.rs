@@ -171,6 +171,7 @@ fn story() -> World {
     chains(&mut world, s1, d1);
     care(&mut world, s1, d1);
     garbage_orders(&mut world, s1, d1);
+    world.begin(Spec::ChangeSetting { key: "disks_max".into(), value: 500_000 });
     rivals(&mut world, d1);
     throttles(&mut world, s1, d1);
     // This comes last because it leaves every kind of unfinished work and a lost worker.

@@ -46,6 +46,7 @@ mod remembering;
 mod restore;
 mod script;
 mod scripts;
+mod settings;
 mod sharing;
 mod transactions;
 mod unconfirmed;

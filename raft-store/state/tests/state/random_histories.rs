@@ -30,6 +30,7 @@ use sdm_state::tables::locks::Owner;
 use sdm_state::tables::locks::Resource;
 use sdm_state::tables::members::AnnouncedMember;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::setting_keys::SETTINGS;
 use sdm_state::tables::settings::Settings;
 use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::throttle::ThrottleChange;
@@ -71,6 +72,7 @@ enum Step {
     Member { member: u8, what: u8 },
     Care { what: u8, disk: u8, worker: u8, flag: bool },
     Throttle { what: u8, which: u8, rate: u8 },
+    Setting { which: u8, reset: bool },
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -101,10 +103,11 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Mixes pauses and rate limits into other steps.
+/// Mixes pauses, rate limits and changes of settings into other steps.
 fn throttled(others: impl Strategy<Value = Step> + 'static) -> impl Strategy<Value = Step> {
     let throttle = (0u8..8, any::<u8>(), 0u8..6).prop_map(|(what, which, rate)| Step::Throttle { what, which, rate });
-    prop_oneof![7 => others, 1 => throttle]
+    let setting = (any::<u8>(), any::<bool>()).prop_map(|(which, reset)| Step::Setting { which, reset });
+    prop_oneof![28 => others, 4 => throttle, 1 => setting]
 }
 
 /// Picks an operator action. Unblocking actions are more likely, so that histories make progress.
@@ -340,6 +343,13 @@ impl History {
     fn take(&mut self, step: Step) {
         match step {
             Step::Member { member, what } => self.member(member, what),
+            Step::Setting { which, reset } => {
+                let setting = &SETTINGS[usize::from(which) % SETTINGS.len()];
+                let lowest = setting.allowed.as_ref().map_or(0, |allowed| *allowed.start());
+                // Timeouts above their defaults would outlast the time in which a history must heal.
+                let value = if reset { setting.default_value() } else { lowest };
+                self.begin(Spec::ChangeSetting { key: setting.key.to_owned(), value });
+            }
             Step::Throttle { what, which, rate } => self.throttle(what, which.into(), rate),
             Step::Pass(ms) => self.world.pass(u64::from(ms)),
             Step::Create { disk, domain, import } => {
@@ -531,6 +541,7 @@ fn histories_cover_every_operation() {
         "worker-drain",
         "worker-undrain",
         "worker-confirm-down",
+        "setting-change",
         "job-pause",
         "job-resume",
         "job-limit",

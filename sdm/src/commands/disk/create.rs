@@ -3,6 +3,7 @@
 use super::format::DiskFormat;
 use super::result::DiskResult;
 use super::result::Verb;
+use super::target_domain::target_domain;
 use crate::commands::common::JobMutation;
 use crate::commands::common::labels::NewLabels;
 use crate::commands::common::submit::Change;
@@ -10,7 +11,6 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::values::parse_name;
-use crate::values::parse_reference;
 use crate::values::parse_size;
 use clap::Args;
 use sdm_proto::wire::v1;
@@ -21,9 +21,9 @@ use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 pub struct CreateDisk {
     /// Name of the new disk
     name: String,
-    /// Name or id of the domain to create the disk in
+    /// Name or id of the domain to create the disk in [default: the cluster's only domain]
     #[arg(long, value_name = "DOMAIN")]
-    domain: String,
+    domain: Option<String>,
     /// Virtual size, such as 40GiB, 40G, 512M or a number of bytes
     #[arg(long, value_name = "SIZE", allow_hyphen_values = true)]
     size: String,
@@ -48,8 +48,8 @@ impl CreateDisk {
         let request = v1::CreateDiskRequest {
             header: Some(header.clone()),
             name: parse_name("NAME", &self.name)?.into(),
-            domain: parse_reference("--domain", &self.domain)?,
             size: parse_size("--size", &self.size)?,
+            domain: target_domain(context, self.domain.as_deref()).await?,
             format: v1::DiskFormat::from(self.format).into(),
             preallocate: self.preallocate,
             description: self.description.clone(),

@@ -3,6 +3,7 @@
 use super::hashing::HashingArgs;
 use super::result::DiskResult;
 use super::result::Verb;
+use super::target_domain::target_domain;
 use crate::commands::common::JobMutation;
 use crate::commands::common::labels::NewLabels;
 use crate::commands::common::submit::begin;
@@ -23,7 +24,6 @@ use crate::transfer::import::InputOptions;
 use crate::transfer::import::Location;
 use crate::transfer::show_transfer;
 use crate::values::parse_name;
-use crate::values::parse_reference;
 use crate::values::parse_size;
 use clap::Args;
 use sdm_client::transfer::ContentHash;
@@ -78,9 +78,9 @@ pub struct ImportDisk {
     /// Name of the new disk
     #[arg(long, value_name = "NAME")]
     name: String,
-    /// Name or id of the domain to create the disk in
+    /// Name or id of the domain to create the disk in [default: the cluster's only domain]
     #[arg(long, value_name = "DOMAIN")]
-    domain: String,
+    domain: Option<String>,
     /// Format of the image. State raw for a disk that a guest wrote, because the guest controls its first bytes
     /// [default: detected]
     #[arg(long, value_enum, ignore_case = true)]
@@ -132,7 +132,7 @@ impl ImportDisk {
     /// An import of a raw file, with default options.
     #[must_use]
     pub fn raw(file: PathBuf, name: &str, domain: &str) -> Self {
-        let (name, domain, mutation) = (name.to_owned(), domain.to_owned(), JobMutation::default());
+        let (name, domain, mutation) = (name.to_owned(), Some(domain.to_owned()), JobMutation::default());
         Self {
             file,
             name,
@@ -162,7 +162,7 @@ impl ImportDisk {
         let header = self.mutation.header()?;
         let id = header.request_id.clone();
         let name = parse_name("--name", &self.name)?.into();
-        let domain = parse_reference("--domain", &self.domain)?;
+        let domain = target_domain(context, self.domain.as_deref()).await?;
         let labels = self.labels.resolve(context).await?;
         let input = match Input::open(Location::parse(&self.file)?, self.input_options(context)?).await {
             Ok(input) => input,

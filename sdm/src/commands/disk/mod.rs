@@ -2,6 +2,7 @@
 //!
 //! - `verbs`: the subcommands and their dispatch.
 //! - `create`, `import`, `export`, `copies`, `moves`, `changes`, `attach`, `show`, `verify`: their implementations.
+//! - `target_domain`: the default of `--domain`.
 //! - `format`, `result`: the `--format` value and the printed result, shared with snapshots, templates and volumes.
 
 mod attach;
@@ -15,6 +16,7 @@ mod import;
 mod moves;
 mod result;
 mod show;
+mod target_domain;
 mod verbs;
 mod verify;
 

@@ -2,6 +2,7 @@
 //!
 //! - `members`: bootstrap, membership and the feature level.
 //! - `restore`, `adoption`: restore from a backup and reconciliation.
+//! - `settings`: changes of cluster settings.
 //! - `state_hashes`: hashes that detect diverged members.
 //! - `level7`: compatibility with feature level 7.
 
@@ -9,4 +10,5 @@ pub(crate) mod adoption;
 pub(crate) mod level7;
 pub(crate) mod members;
 pub(crate) mod restore;
+pub(crate) mod settings;
 pub(crate) mod state_hashes;

@@ -262,6 +262,7 @@ impl State {
             Spec::Garbage(order) => self.commit_garbage_order(turn, txn, order),
             Spec::Domain(change) => self.start_domain_change(turn, txn, &change),
             Spec::Attachment(change) => self.commit_attachment(turn, txn, &change),
+            Spec::ChangeSetting { key, value } => self.commit_setting(turn, txn, &key, value),
             Spec::Worker(change) => self.commit_worker_change(turn, txn, &change),
             Spec::Throttle(change) => self.commit_throttle(turn, txn, &change),
             Spec::RenameDisk { .. }

@@ -211,6 +211,12 @@ pub enum Spec {
     Attachment(AttachmentChange),
     /// A change of a worker's status.
     Worker(WorkerChange),
+    /// Changes a cluster setting.
+    ChangeSetting {
+        /// A key of `setting_keys`.
+        key: String,
+        value: u64,
+    },
     /// A trash or garbage collection operation.
     Garbage(GarbageOrder),
     /// Pauses or resumes a job, or sets a rate limit.
@@ -224,7 +230,7 @@ pub enum Spec {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 48] = [
+    pub const KINDS: [&str; 49] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -260,6 +266,7 @@ impl Spec {
         "worker-undrain",
         "worker-remove",
         "worker-confirm-down",
+        "setting-change",
         "trash-restore",
         "trash-purge",
         "gc-hold",
@@ -303,6 +310,7 @@ impl Spec {
             Self::Domain(change) => change.kind(),
             Self::Attachment(change) => change.kind(),
             Self::Worker(change) => change.kind(),
+            Self::ChangeSetting { .. } => "setting-change",
             Self::Garbage(order) => order.kind(),
             Self::Throttle(change) => change.kind(),
             Self::Noop { .. } => "noop",

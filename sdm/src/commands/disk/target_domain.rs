@@ -1,0 +1,30 @@
+//! Chooses the domain of a new disk.
+
+use crate::context::Context;
+use crate::output::Failure;
+use crate::values::parse_reference;
+use sdm_client::services;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::wire::v1;
+
+/// The hint names at most this many domains.
+const NAMES_SHOWN: usize = 10;
+
+/// Returns the value of `--domain`, or else the cluster's only domain.
+pub(super) async fn target_domain(context: &Context, given: Option<&str>) -> Result<String, Failure> {
+    if let Some(given) = given {
+        return Ok(parse_reference("--domain", given)?);
+    }
+    let list = async |link| services::domains(link).list_domains(v1::ListDomainsRequest::default()).await;
+    let names: Vec<String> = context.cluster.call(list).await?.items.into_iter().map(|domain| domain.name).collect();
+    let (cause, hint) = match names.as_slice() {
+        [only] => return Ok(only.clone()),
+        [] => ("no domain", "create one: sdm domain create NAME --path PATH".to_owned()),
+        _ if names.len() > NAMES_SHOWN => ("several domains", "sdm domain list".to_owned()),
+        _ => ("several domains", format!("existing domains: {}", names.join(", "))),
+    };
+    let message = format!("--domain <DOMAIN> is required, because the cluster has {cause}");
+    Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint(hint).into())
+}
