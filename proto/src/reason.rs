@@ -95,7 +95,7 @@ pub enum Reason {
     BadCloneKind,
     /// The value is not a cluster id.
     BadClusterId,
-    /// The worker's options are invalid.
+    /// The configuration file, or a worker's options, are missing or invalid.
     BadConfiguration,
     /// The request names no garbage items, or too many.
     BadCount,

@@ -3,6 +3,8 @@
 use crate::commands::Command;
 use crate::commands::LockCommand;
 use crate::commands::become_command;
+use crate::configuration::Configuration;
+use crate::configuration::Section;
 use crate::context::StaleUse;
 use crate::examples::with_examples;
 use crate::options::GlobalOptions;
@@ -27,9 +29,9 @@ use sdm_proto::refusal::Refusal;
 #[command(name = "sdm", version, arg_required_else_help = true)]
 pub struct Cli {
     #[command(flatten)]
-    global: GlobalOptions,
+    pub global: GlobalOptions,
     #[command(subcommand)]
-    command: Command,
+    pub command: Command,
 }
 
 /// Parses the arguments of this process and runs the command.
@@ -39,9 +41,24 @@ pub fn run() -> ExitCode {
         Err(error) => return usage(without_global_options(error), requested_format(std::env::args())),
     };
     match Cli::from_arg_matches(&matches) {
-        Ok(cli) => execute(cli, &StaleUse::of(&matches)),
+        Ok(cli) => match configure(cli, &matches) {
+            Ok(cli) => execute(cli, &StaleUse::of(&matches)),
+            Err(failure) => Printer::new(requested_format(std::env::args())).fail(&failure),
+        },
         Err(error) => usage(without_global_options(error), requested_format(std::env::args())),
     }
+}
+
+/// Adds the configuration file's global options, by parsing the command line again with them.
+fn configure(mut cli: Cli, matches: &clap::ArgMatches) -> Result<Cli, Failure> {
+    let configuration = Configuration::load(matches)?;
+    let added = configuration.global_arguments();
+    if !added.is_empty() {
+        let arguments = std::env::args_os().take(1).chain(added).chain(std::env::args_os().skip(1));
+        cli = Cli::try_parse_from(arguments).map_err(|error| configuration.rejected(Section::Global, &error))?;
+    }
+    cli.global.configuration = configuration;
+    Ok(cli)
 }
 
 /// The full command tree, with examples and the exit codes in the help.
@@ -93,6 +110,8 @@ fn runtime_of(command: &Command) -> tokio::runtime::Builder {
 
 async fn dispatch(command: Command, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
     match command {
+        Command::Serve(command) => command.run(global, shutdown).await,
+        Command::Config(command) => command.run(global).await,
         Command::Coordinator(command) => command.run(global, shutdown).await,
         Command::Worker(command) if command.is_process() => command.run(global, shutdown).await,
         Command::Demo(command) => command.run(global, shutdown).await,

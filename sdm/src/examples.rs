@@ -4,6 +4,9 @@ use clap::Command;
 
 /// Each entry is `command|arguments`.
 const EXAMPLES: &[&str] = &[
+    "serve|--config /etc/sdm/sdm.toml --only worker",
+    "config check|--config /etc/sdm/sdm.toml",
+    "config show|",
     "coordinator|--name a --listen 10.0.0.1:7400 --data-dir /var/lib/sdm/member --secret-file /etc/sdm/secret \
         --bootstrap",
     "worker|--name kvm1 --listen 10.0.0.11:7500 --data-dir /var/lib/sdm/worker --coordinators \

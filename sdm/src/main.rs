@@ -1,6 +1,7 @@
 //! The `sdm` binary: the coordinator, the worker, the demo and the operator commands. It contains no cluster logic.
 //!
 //! - `cli`, `options`, `examples`: argument parsing, global options and help.
+//! - `configuration`: the configuration file and its overrides.
 //! - `commands`: one module per subcommand; `context` is what a client command runs with.
 //! - `values`, `views`, `output`: argument parsers, printed forms of API objects, and printing.
 //! - `transfer`: local files for import, export and backup.
@@ -10,6 +11,7 @@
 
 mod cli;
 mod commands;
+mod configuration;
 mod context;
 mod examples;
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! The global options, and the help text that lists the exit codes.
 
+use crate::configuration::Configuration;
+use crate::configuration::Section;
 use crate::context::Context;
 use crate::output::EXIT_CODES;
 use crate::output::ExitCode;
@@ -19,7 +21,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
+pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
 /// The permission bits for group and others.
 const GROUP_AND_OTHERS: u32 = 0o077;
@@ -27,6 +29,12 @@ const GROUP_AND_OTHERS: u32 = 0o077;
 /// Options that are accepted before or after the subcommand.
 #[derive(clap::Args, Debug, Clone)]
 pub struct GlobalOptions {
+    /// Configuration file, or none [default: /etc/sdm/sdm.toml for root, otherwise ~/.config/sdm/sdm.toml]
+    #[arg(long, global = true, env = "SDM_CONFIG", value_name = "FILE", help_heading = "Global options")]
+    pub config: Option<PathBuf>,
+    /// What `--config` or the default file contains. The other fields already include its values.
+    #[arg(skip)]
+    pub configuration: Configuration,
     /// Comma-separated HOST:PORT addresses of one or more cluster members [default: 127.0.0.1:7400]
     #[arg(
         long,
@@ -110,7 +118,8 @@ impl GlobalOptions {
 
     /// Parses `--timeout`.
     pub fn timeout(&self) -> Result<Option<Duration>, Failure> {
-        Ok(self.timeout.as_deref().map(|text| parse_duration("--timeout", text)).transpose()?)
+        let timeout = self.timeout.as_deref().map(|text| parse_duration("--timeout", text)).transpose();
+        timeout.map_err(|refusal| self.configuration.locate(Section::Global, refusal.into()))
     }
 
     fn addresses(&self) -> Result<Vec<String>, Failure> {
@@ -124,6 +133,10 @@ impl GlobalOptions {
 
     /// Builds the context of a client command.
     pub fn context(&self, shutdown: Shutdown) -> Result<Context, Failure> {
+        self.new_context(shutdown).map_err(|failure| self.configuration.locate(Section::Global, failure))
+    }
+
+    fn new_context(&self, shutdown: Shutdown) -> Result<Context, Failure> {
         let printer = Printer::new(self.output);
         let context = Context::new(&self.addresses()?, self.secret()?, Arc::new(TcpTransport), printer, shutdown)?;
         Ok(if self.stale { context.with_stale_reads() } else { context })

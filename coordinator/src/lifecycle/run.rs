@@ -79,6 +79,18 @@ fn run_boxed<'a>(
     })
 }
 
+/// Records in the data directory that its first start bootstraps or joins, as `config.start` says. That start can then
+/// use [`Start::Resume`], which refuses an empty directory.
+pub async fn prepare(config: &MemberConfig) -> Result<(), MemberError> {
+    let disk = MemberDisk::open(&config.data_dir).await?;
+    let known = IdentityFile::of(&disk).read().await?;
+    next_step(config, &disk, known.as_ref(), &SetupMarker::of(&disk)).await?;
+    let closed = disk.closed();
+    drop(disk);
+    wait_released(closed).await;
+    Ok(())
+}
+
 /// Waits until the data directory is released.
 async fn wait_released(closed: Closed) {
     if tokio::time::timeout(CLOSE_TIME, closed.wait()).await.is_err() {

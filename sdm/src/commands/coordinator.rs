@@ -14,11 +14,14 @@ use crate::shutdown::die_with_parent;
 use crate::values::parse_address;
 use crate::values::parse_name;
 use clap::Args;
+use sdm_coordinator::Core;
 use sdm_coordinator::MemberConfig;
 use sdm_coordinator::MemberError;
 use sdm_coordinator::Start;
+use sdm_proto::names::Name;
 use sdm_proto::refusal::Class;
 use sdm_raft_store::OpenError;
+use std::path::Path;
 use std::path::PathBuf;
 
 #[derive(Args, Debug)]
@@ -57,7 +60,8 @@ pub struct CoordinatorCommand {
 }
 
 impl CoordinatorCommand {
-    async fn resolve(&self, global: &GlobalOptions) -> Result<MemberConfig, Failure> {
+    /// Validates the options.
+    pub(super) async fn resolve(&self, global: &GlobalOptions) -> Result<MemberConfig, Failure> {
         let secret = global.secret()?;
         let Listening { listen, advertise } =
             Listening::resolve(&self.listen, self.advertise.as_deref(), &secret).await?;
@@ -80,15 +84,35 @@ impl CoordinatorCommand {
         if let Some(parent) = self.die_with_parent {
             die_with_parent(parent)?;
         }
-        let config = self.resolve(global).await?;
-        global.log_secret_warning();
         let mut manager = ServiceManager::default();
         let heartbeat = manager.heartbeat();
-        let member =
-            sdm_coordinator::run_with(config, shutdown.clone().requested(), |core| heartbeat.watch_member(core));
-        manager.supervise(shutdown, member).await.map_err(failure_of)?;
+        let member = self.serve(global, shutdown.clone().requested(), |core| heartbeat.watch_member(core));
+        manager.supervise(shutdown, member).await?;
         Ok(ExitCode::Done)
     }
+
+    /// Runs the member until `stop` completes. Calls `ready` once it belongs to its cluster.
+    pub(super) async fn serve(
+        self,
+        global: &GlobalOptions,
+        stop: impl Future<Output = ()> + Send,
+        ready: impl FnOnce(Core) + Send,
+    ) -> Result<(), Failure> {
+        let config = self.resolve(global).await?;
+        global.log_secret_warning();
+        sdm_coordinator::run_with(config, stop, ready).await.map_err(failure_of)
+    }
+}
+
+/// Marks a new data directory, so that its first start bootstraps or joins without a flag.
+pub(super) async fn prepare_first_start(
+    name: Name,
+    data_dir: &Path,
+    start: Start,
+    stay_learner: bool,
+) -> Result<(), Failure> {
+    let config = MemberConfig { stay_learner, ..MemberConfig::new(name, "", data_dir, start) };
+    sdm_coordinator::prepare(&config).await.map_err(failure_of)
 }
 
 fn failure_of(error: MemberError) -> Failure {

@@ -1,6 +1,7 @@
 //! The subcommands of `sdm`, one file or directory per noun, each with its options and its API calls.
 //!
-//! - `coordinator`, `worker`, `demo`: long-running processes.
+//! - `serve`, `coordinator`, `worker`, `demo`: long-running processes.
+//! - `config`: this host's configuration.
 //! - `domain`, `disk`, `snapshot`, `template`, `volume`, `gc`: storage objects.
 //! - `status`, `member`, `settings`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
 //! - `backup`, `offline`, `bench`, `generate`, `request_id`, `version`, `exit_codes`: tools.
@@ -9,6 +10,7 @@
 mod backup;
 mod bench;
 pub(crate) mod common;
+mod config;
 mod coordinator;
 pub(crate) mod demo;
 mod disk;
@@ -23,6 +25,7 @@ mod lock;
 mod member;
 mod offline;
 mod request_id;
+mod serve;
 mod settings;
 mod snapshot;
 mod status;
@@ -49,7 +52,15 @@ use std::future::ready;
 
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Run a cluster member
+    /// Run this host's member and worker from its configuration
+    ///
+    /// Without a configuration file, this runs a single-node cluster on 127.0.0.1 with a local storage domain, and keeps
+    /// its data in ~/.local/share/sdm/standalone.
+    Serve(serve::ServeCommand),
+    /// Check and show this host's configuration
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
+    /// Run a cluster member from flags alone
     Coordinator(coordinator::CoordinatorCommand),
     /// Run a storage worker, or manage workers
     Worker(worker::WorkerCommand),
@@ -167,9 +178,12 @@ impl Command {
             Self::Version(command) => Box::pin(ready(command.run(context))),
             Self::ExitCodes(command) => Box::pin(ready(command.run(context))),
             // `cli` runs these directly.
-            Self::Completions(_) | Self::Coordinator(_) | Self::Demo(_) | Self::Generate(_) => {
-                Box::pin(ready(Ok(ExitCode::Internal)))
-            }
+            Self::Completions(_)
+            | Self::Coordinator(_)
+            | Self::Demo(_)
+            | Self::Generate(_)
+            | Self::Config(_)
+            | Self::Serve(_) => Box::pin(ready(Ok(ExitCode::Internal))),
         };
         running.await
     }

@@ -40,6 +40,7 @@ use sdm_proto::wire::v1::ListWorkersRequest;
 use sdm_storage_worker::WorkerConfig;
 use sdm_storage_worker::WorkerError;
 use sdm_storage_worker::process::SpawnedProcesses;
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -126,7 +127,8 @@ impl WorkerCommand {
         }
     }
 
-    async fn resolve(&self, global: &GlobalOptions) -> Result<WorkerConfig, Failure> {
+    /// Validates the options.
+    pub(super) async fn resolve(&self, global: &GlobalOptions) -> Result<WorkerConfig, Failure> {
         let (Some(name), Some(listen), Some(data_dir)) = (&self.name, &self.listen, &self.data_dir) else {
             return Err(Failure::new(Class::Invalid, Reason::Usage, "--name, --listen and --data-dir are required"));
         };
@@ -160,12 +162,22 @@ impl WorkerCommand {
         if let Some(parent) = self.die_with_parent {
             die_with_parent(parent)?;
         }
+        let mut manager = ServiceManager::default();
+        let worker = self.serve(global, shutdown.clone().requested(), manager.heartbeat().beat());
+        manager.supervise(shutdown, worker).await?;
+        Ok(ExitCode::Done)
+    }
+
+    /// Runs the worker until `stop` completes. Polls `heartbeat` once it has started.
+    pub(super) async fn serve(
+        self,
+        global: &GlobalOptions,
+        stop: impl Future<Output = ()> + Send,
+        heartbeat: impl Future<Output = Infallible> + Send + 'static,
+    ) -> Result<(), Failure> {
         let config = self.resolve(global).await?;
         global.log_secret_warning();
-        let mut manager = ServiceManager::default();
-        let worker = sdm_storage_worker::run_with(config, shutdown.clone().requested(), manager.heartbeat().beat());
-        manager.supervise(shutdown, worker).await.map_err(failure_of)?;
-        Ok(ExitCode::Done)
+        sdm_storage_worker::run_with(config, stop, heartbeat).await.map_err(failure_of)
     }
 }
 

@@ -61,13 +61,18 @@ pub struct Refused {
 /// Environment variable that overrides the binary under test.
 const BINARY: &str = "SDM_TEST_BINARY";
 
-/// The binary under test, without the user's own sdm environment variables.
+/// The binary under test, without the user's own configuration file and sdm environment variables.
 pub fn program() -> Command {
     let binary = std::env::var_os(BINARY).unwrap_or_else(|| env!("CARGO_BIN_EXE_sdm").into());
     let mut command = Command::new(binary);
     for name in ["SDM_ENDPOINTS", "SDM_SECRET_FILE", "SDM_FAILPOINTS", "RUST_LOG"] {
         command.env_remove(name);
     }
+    let is_override = |name: &str| name.starts_with("SDM_MEMBER_") || name.starts_with("SDM_WORKER_");
+    for (name, _) in std::env::vars_os().filter(|(name, _)| is_override(&name.to_string_lossy())) {
+        command.env_remove(name);
+    }
+    command.env("SDM_CONFIG", "none");
     command
 }
 

@@ -34,6 +34,7 @@ pub use copies::import_line;
 pub use copies::writes_to;
 pub use http::http_get;
 pub use nodes::Cluster;
+pub use nodes::free_network;
 pub use shape::Host;
 pub use shape::Shape;
 pub use shared::Shared;

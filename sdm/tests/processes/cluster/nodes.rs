@@ -454,7 +454,7 @@ impl Drop for Cluster {
 }
 
 /// Picks two address bytes of a subnet in 127/8 that no other test cluster is using.
-fn free_network() -> [u8; 2] {
+pub fn free_network() -> [u8; 2] {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let begin = std::process::id().wrapping_mul(7);
     for _ in 0..60_000 {

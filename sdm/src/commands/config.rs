@@ -1,0 +1,117 @@
+//! `sdm config`: checks and shows this host's configuration, without contacting the cluster.
+
+use super::serve::configured_sections;
+use super::serve::host::Host;
+use super::serve::host::add_defaults;
+use super::serve::is_unconfigured;
+use super::serve::standalone::Standalone;
+use crate::configuration::Configuration;
+use crate::configuration::KEYS;
+use crate::configuration::Key;
+use crate::configuration::Origin;
+use crate::configuration::Overrides;
+use crate::configuration::Section;
+use crate::configuration::Value;
+use crate::configuration::places;
+use crate::options::GlobalOptions;
+use crate::output::ExitCode;
+use crate::output::Failure;
+use crate::output::Printer;
+use crate::output::Report;
+use crate::output::Table;
+use crate::shutdown::Shutdown;
+use clap::Subcommand;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use serde::Serialize;
+use std::path::PathBuf;
+
+#[derive(Subcommand, Debug)]
+pub enum ConfigCommand {
+    /// Validate the configuration as `sdm serve` would, and name the file, line and key of a mistake
+    Check(Overrides),
+    /// List every key with its value and the origin of that value
+    Show(Overrides),
+}
+
+#[derive(Serialize)]
+struct Checked {
+    file: Option<PathBuf>,
+    /// What `sdm serve` would run.
+    sections: Vec<&'static str>,
+}
+
+impl Report for Checked {
+    fn text(&self) -> String {
+        let what = self.file.as_ref().map_or("the configuration".to_owned(), |file| file.display().to_string());
+        match self.sections.as_slice() {
+            [] => format!("{what} is valid; it configures only commands\n"),
+            sections => format!("{what} is valid; it configures a {}\n", sections.join(" and a ")),
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Listing {
+    file: Option<PathBuf>,
+    items: Vec<Item>,
+}
+
+#[derive(Serialize)]
+struct Item {
+    key: &'static str,
+    value: Option<String>,
+    origin: String,
+}
+
+impl Report for Listing {
+    fn text(&self) -> String {
+        let mut table = Table::new(&["KEY", "VALUE", "ORIGIN"]);
+        for item in &self.items {
+            table.row([item.key, item.value.as_deref().unwrap_or("-"), &item.origin]);
+        }
+        table.render()
+    }
+}
+
+impl ConfigCommand {
+    pub async fn run(self, global: &GlobalOptions) -> Result<ExitCode, Failure> {
+        let (printer, configuration) = (Printer::new(global.output), global.configuration.clone());
+        match self {
+            Self::Check(overrides) => printer.print(&check(global, configuration.with(&overrides)?).await?),
+            Self::Show(overrides) => printer.print(&show(configuration.with(&overrides)?)?),
+        }
+    }
+}
+
+async fn check(global: &GlobalOptions, configuration: Configuration) -> Result<Checked, Failure> {
+    if is_unconfigured(&configuration) {
+        let place = places::default_file().map(|file| format!(" at {}", file.display())).unwrap_or_default();
+        let message = format!("there is no configuration file{place}");
+        let hint = "name one with --config FILE, or create one with `sdm init` or `sdm join`";
+        return Err(Refusal::new(Class::NotFound, Reason::BadConfiguration, message).hint(hint).into());
+    }
+    global.timeout()?;
+    global.context(Shutdown::never())?;
+    global.warn_of_secret(&Printer::new(global.output));
+    let (file, sections) = (configuration.file.clone(), configured_sections(&configuration));
+    Host::check(configuration, &sections).await?;
+    Ok(Checked { file, sections: sections.into_iter().map(Section::name).collect() })
+}
+
+fn show(mut configuration: Configuration) -> Result<Listing, Failure> {
+    if is_unconfigured(&configuration) {
+        Standalone::configure(&mut configuration)?;
+    }
+    add_defaults(&mut configuration);
+    let item = |key: &'static Key| {
+        let texts = key.option.get_default_values().iter().map(Into::into).collect();
+        let default = Value { key, texts, origin: Origin::Default };
+        let value = configuration.get(&key.name).unwrap_or(&default);
+        let text = Some(value.text()).filter(|text| !text.is_empty());
+        Item { key: &key.name, value: text, origin: value.origin.to_string() }
+    };
+    let items = KEYS.iter().filter(|key| key.name != "member.bootstrap").map(item).collect();
+    Ok(Listing { file: configuration.file.clone(), items })
+}

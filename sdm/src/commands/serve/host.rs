@@ -1,0 +1,150 @@
+//! The member and the worker of one host: builds them from the configuration, and runs them in one process.
+
+use crate::cli::Cli;
+use crate::commands::Command;
+use crate::commands::coordinator::CoordinatorCommand;
+use crate::commands::worker::WorkerCommand;
+use crate::configuration::Configuration;
+use crate::configuration::Section;
+use crate::options::GlobalOptions;
+use crate::output::Failure;
+use crate::service_manager::ServiceManager;
+use crate::shutdown::Shutdown;
+use clap::Parser;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use std::convert::Infallible;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+const NO_MEMBER_HINT: &str = "check that the data directory is mounted. To replace a lost member, run `sdm serve --set \
+    member.join=ADDR --set member.name=NEW` with the address of another member. Only for the first start of a new \
+    cluster, run `sdm serve --bootstrap`";
+
+pub struct Host {
+    configuration: Configuration,
+    member: Option<(CoordinatorCommand, GlobalOptions)>,
+    worker: Option<(WorkerCommand, GlobalOptions)>,
+}
+
+/// The address at which this host's own processes reach its member.
+pub fn member_address(configuration: &Configuration) -> Option<String> {
+    configuration.get("member.advertise").or(configuration.get("member.listen")).map(|value| value.text())
+}
+
+/// Adds the defaults that depend on other keys.
+pub fn add_defaults(configuration: &mut Configuration) {
+    if let Some(address) = member_address(configuration).filter(|_| configuration.has(Section::Worker)) {
+        configuration.set_default("worker.coordinators", address);
+    }
+}
+
+impl Host {
+    /// Validates the values of these sections, without opening a port or a data directory.
+    pub async fn check(mut configuration: Configuration, sections: &[Section]) -> Result<Self, Failure> {
+        add_defaults(&mut configuration);
+        let (mut member, mut worker) = (None, None);
+        for &section in sections {
+            configuration.require_keys(section)?;
+            let Cli { global, command } = Cli::try_parse_from(configuration.command_line(section))
+                .map_err(|error| configuration.rejected(section, &error))?;
+            let located = |failure| configuration.locate(section, failure);
+            match command {
+                Command::Coordinator(command) => {
+                    command.resolve(&global).await.map_err(located)?;
+                    member = Some((command, global));
+                }
+                Command::Worker(command) => {
+                    command.resolve(&global).await.map_err(located)?;
+                    worker = Some((command, global));
+                }
+                _ => {}
+            }
+        }
+        Ok(Self { configuration, member, worker })
+    }
+
+    /// Runs until `shutdown` completes or either part fails. `ready` starts once both listen and the member belongs to
+    /// its cluster, which does not need a quorum after the first start.
+    ///
+    /// The worker starts after the member and stops before it, so that it can close its session.
+    pub async fn run(self, shutdown: Shutdown, ready: impl Future<Output = ()>) -> Result<(), Failure> {
+        let Self { configuration, member, worker } = self;
+        let mut manager = ServiceManager::default();
+        let member = member.map(|part| (part, manager.heartbeat()));
+        let worker = worker.map(|part| (part, manager.heartbeat()));
+        let (stop_member, stop_worker) = (CancellationToken::new(), CancellationToken::new());
+        let (member_ready, worker_ready) = (CancellationToken::new(), CancellationToken::new());
+        let member = async {
+            let Some(((command, global), heartbeat)) = member else {
+                member_ready.cancel();
+                return Ok(());
+            };
+            let _stops_worker = stop_worker.drop_guard_ref();
+            let started = |core| {
+                heartbeat.watch_member(core);
+                member_ready.cancel();
+            };
+            command.serve(&global, stop_member.cancelled(), started).await.map_err(|failure| {
+                let mut failure = configuration.locate(Section::Member, failure);
+                if failure.refusal.reason == Reason::NoMemberHere {
+                    failure.refusal.hint = NO_MEMBER_HINT.into();
+                }
+                failure
+            })
+        };
+        let worker = async {
+            let _stops_member = stop_member.drop_guard_ref();
+            let may_start = stop_worker.run_until_cancelled(member_ready.cancelled()).await.is_some();
+            let Some(((command, global), heartbeat)) = worker.filter(|_| may_start) else {
+                worker_ready.cancel();
+                stop_worker.cancelled().await;
+                return Ok(());
+            };
+            let started = worker_ready.clone();
+            let heartbeat = async move {
+                started.cancel();
+                heartbeat.beat().await
+            };
+            let ended = run_worker(command, global, stop_worker.clone(), heartbeat).await;
+            ended.map_err(|failure| configuration.locate(Section::Worker, failure))
+        };
+        let control = async {
+            let announce = async {
+                worker_ready.cancelled().await;
+                ready.await;
+                std::future::pending().await
+            };
+            tokio::select! {
+                biased;
+                () = stop_worker.cancelled() => {}
+                () = stop_member.cancelled() => {}
+                () = shutdown.clone().requested() => stop_worker.cancel(),
+                () = announce => {}
+            }
+        };
+        let (member, worker, ()) =
+            manager.supervise(shutdown.clone(), async { tokio::join!(member, worker, control) }).await;
+        member.and(worker)
+    }
+}
+
+/// Runs the worker on threads of its own, so that its transfers never delay the member's Raft messages.
+async fn run_worker(
+    command: WorkerCommand,
+    global: GlobalOptions,
+    stop: CancellationToken,
+    heartbeat: impl Future<Output = Infallible> + Send + 'static,
+) -> Result<(), Failure> {
+    let failed = |error| Failure::new(Class::Internal, Reason::NoRuntime, format!("the worker cannot start: {error}"));
+    let (sender, ended) = oneshot::channel();
+    let work = move || {
+        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(failed)?;
+        let ended = runtime.block_on(command.serve(&global, stop.cancelled(), heartbeat));
+        // A call to a hung file system must not delay the exit.
+        runtime.shutdown_background();
+        ended
+    };
+    std::thread::Builder::new().name("worker".to_owned()).spawn(move || _ = sender.send(work())).map_err(failed)?;
+    ended.await.unwrap_or_else(|_| Err(Failure::new(Class::Internal, Reason::ServerFailed, "the worker panicked")))
+}

@@ -1,0 +1,97 @@
+//! `sdm serve`: runs this host's member and worker in the foreground until SIGINT or SIGTERM.
+//!
+//! - `host`: builds and runs both from the configuration.
+//! - `standalone`: the single-node cluster of a host without a configuration.
+
+pub(super) mod host;
+pub(super) mod standalone;
+
+use crate::configuration::Configuration;
+use crate::configuration::Overrides;
+use crate::configuration::Section;
+use crate::logging;
+use crate::options::GlobalOptions;
+use crate::output::ExitCode;
+use crate::output::Failure;
+use crate::shutdown::Shutdown;
+use crate::shutdown::die_with_parent;
+use clap::Args;
+use host::Host;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use standalone::Standalone;
+
+#[derive(Args, Debug)]
+pub struct ServeCommand {
+    /// Run only the member or only the worker
+    #[arg(long, value_enum, value_name = "PART")]
+    only: Option<Section>,
+    /// Create a new cluster if the member's data directory is empty; not needed after `sdm init`
+    #[arg(long)]
+    bootstrap: bool,
+    #[command(flatten)]
+    overrides: Overrides,
+    /// Exit when the parent thread exits, or at once if the parent process is not PID
+    #[arg(long, hide = true, value_name = "PID", num_args = 0..=1, require_equals = true)]
+    die_with_parent: Option<Option<u32>>,
+}
+
+impl ServeCommand {
+    pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
+        logging::begin(global.log_format);
+        if let Some(parent) = self.die_with_parent {
+            die_with_parent(parent)?;
+        }
+        let mut configuration = global.configuration.clone().with(&self.overrides)?;
+        let is_standalone = self.only.is_none() && is_unconfigured(&configuration);
+        let standalone = is_standalone.then(|| Standalone::configure(&mut configuration)).transpose()?;
+        if self.bootstrap {
+            configuration.assign("member.bootstrap=true")?;
+        }
+        let sections = self.sections(&configuration)?;
+        if let Some(file) = &configuration.file {
+            tracing::info!(file = %file.display(), "read the configuration");
+        }
+        let host = Host::check(configuration, &sections).await?;
+        if let Some(standalone) = &standalone {
+            standalone.create_once().await?;
+        }
+        let ready = async {
+            if let Some(standalone) = &standalone
+                && let Err(failure) = standalone.announce(global).await
+            {
+                tracing::warn!("the single-node cluster runs, but has no usable domain: {failure}");
+            }
+            tracing::info!("this host is ready");
+        };
+        host.run(shutdown, ready).await?;
+        Ok(ExitCode::Done)
+    }
+
+    fn sections(&self, configuration: &Configuration) -> Result<Vec<Section>, Failure> {
+        let mut sections = configured_sections(configuration);
+        sections.retain(|section| self.only.is_none_or(|only| only == *section));
+        if !sections.is_empty() {
+            return Ok(sections);
+        }
+        let wanted = self.only.map_or("[member] or [worker]".to_owned(), |only| format!("[{}]", only.name()));
+        let message = match &configuration.file {
+            Some(file) => format!("{} has no keys in {wanted}, so there is nothing to run", file.display()),
+            None => format!("--only needs a configuration file with {wanted}"),
+        };
+        let hint =
+            "`sdm init` and `sdm join` write a configuration; `sdm serve --config none` runs a single-node cluster";
+        Err(Refusal::new(Class::Invalid, Reason::BadConfiguration, message).hint(hint).into())
+    }
+}
+
+/// Flags and variables alone can also configure a host, as in a container.
+pub(super) fn is_unconfigured(configuration: &Configuration) -> bool {
+    let is_unset = |key| configuration.get(key).is_none();
+    configuration.file.is_none() && is_unset("member.data_dir") && is_unset("worker.data_dir")
+}
+
+pub(super) fn configured_sections(configuration: &Configuration) -> Vec<Section> {
+    [Section::Member, Section::Worker].into_iter().filter(|section| configuration.has(*section)).collect()
+}

@@ -1,0 +1,38 @@
+//! The default places of the configuration file and of data, which depend on the user.
+
+use std::path::PathBuf;
+
+/// The system user that the package creates.
+pub const SERVICE_USER: &str = "sdm";
+
+pub const FILE_NAME: &str = "sdm.toml";
+
+/// The user and group id of [`SERVICE_USER`], if it exists.
+pub fn service_ids() -> Option<(u32, u32)> {
+    let users = std::fs::read_to_string("/etc/passwd").ok()?;
+    let line = users.lines().find(|line| line.split(':').next() == Some(SERVICE_USER))?;
+    let mut ids = line.split(':').skip(2).map(|id| id.parse().ok());
+    Some((ids.next()??, ids.next()??))
+}
+
+/// Root and the service share the system's configuration.
+pub fn uses_system_places() -> bool {
+    let user = rustix::process::geteuid();
+    user.is_root() || service_ids().is_some_and(|(service, _)| service == user.as_raw())
+}
+
+/// `None` if the user has no home directory.
+pub fn default_file() -> Option<PathBuf> {
+    let directory = if uses_system_places() { "/etc/sdm".into() } else { xdg("XDG_CONFIG_HOME", ".config")? };
+    Some(directory.join(FILE_NAME))
+}
+
+/// The user's own data directory, also for root.
+pub fn user_data_dir() -> Option<PathBuf> {
+    xdg("XDG_DATA_HOME", ".local/share")
+}
+
+fn xdg(variable: &str, below_home: &str) -> Option<PathBuf> {
+    let named = std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
+    Some(named.or_else(|| Some(std::env::home_dir()?.join(below_home)))?.join("sdm"))
+}
