@@ -7,6 +7,7 @@ use std::path::PathBuf;
 const FILES: &[&str] = &[
     "sdm/v1/common.proto",
     "sdm/v1/cluster.proto",
+    "sdm/v1/certificate.proto",
     "sdm/v1/domain.proto",
     "sdm/v1/disk.proto",
     "sdm/v1/snapshot.proto",

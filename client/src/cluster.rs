@@ -21,13 +21,16 @@ use sdm_proto::limits;
 use sdm_proto::net::TcpTransport;
 use sdm_proto::net::Transport;
 use sdm_proto::net::channel;
+use sdm_proto::net::worker_channel;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::stale::StaleReads;
+use sdm_proto::tls::Tls;
 use sdm_proto::wire::v1;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -115,13 +118,25 @@ impl Cluster {
         Self::new(addresses, secret, Arc::new(TcpTransport))
     }
 
+    /// Like [`connect`](Self::connect), with mutual TLS instead of a secret. New connections use renewed files.
+    pub fn connect_tls(addresses: &[String], identity: &Tls) -> Result<Self, Error> {
+        let secret = ClusterSecret::default();
+        Self::new(addresses, secret.clone(), identity.transport(&secret))
+    }
+
+    /// Returns this client's identity, if it uses TLS.
+    #[must_use]
+    pub fn tls(&self) -> Option<&Tls> {
+        self.transport.tls()
+    }
+
     /// Like [`connect`](Self::connect), over any transport, such as a simulated network.
     pub fn new(addresses: &[String], secret: ClusterSecret, transport: Arc<dyn Transport>) -> Result<Self, Error> {
         let pinned = ExpectedCluster::default();
         let stale = StaleReads::default();
         let mut endpoints = Vec::new();
         for address in addresses {
-            let link = link(&transport, &secret, &pinned, &stale, address)?;
+            let link = link(channel(&transport, address), &secret, &pinned, &stale, address)?;
             endpoints.push(Endpoint {
                 address: address.clone(),
                 link,
@@ -199,7 +214,13 @@ impl Cluster {
 
     /// Returns a link to the worker at this address.
     pub fn worker(&self, address: &str) -> Result<Link, Error> {
-        link(&self.transport, &self.secret, &ExpectedCluster::default(), &StaleReads::default(), address)
+        link(
+            worker_channel(&self.transport, address),
+            &self.secret,
+            &ExpectedCluster::default(),
+            &StaleReads::default(),
+            address,
+        )
     }
 
     /// Calls the members in turn until one serves or refuses the request. `send` runs once per attempt, and attempts can
@@ -430,13 +451,13 @@ fn with_outcome(mut error: Error, unconfirmed: &AtomicUsize) -> Error {
 }
 
 fn link(
-    transport: &Arc<dyn Transport>,
+    channel: io::Result<Channel>,
     secret: &ClusterSecret,
     pinned: &ExpectedCluster,
     stale: &StaleReads,
     address: &str,
 ) -> Result<Link, Error> {
-    let channel = channel(transport, address).map_err(|error| {
+    let channel = channel.map_err(|error| {
         Refusal::new(Class::Invalid, Reason::BadAddress, format!("{address}: {error}")).hint("use the form HOST:PORT")
     })?;
     let credentials = CallCredentials::public(secret.clone()).expect_cluster(pinned.clone());

@@ -5,11 +5,11 @@
 //! which continues in the cluster even if the client exits.
 //!
 //! ```no_run
-//! use sdm_client::{Cluster, ClusterSecret, services, v1};
+//! use sdm_client::{Cluster, Tls, services, v1};
 //!
 //! # async fn delete() -> Result<(), sdm_client::Error> {
 //! let endpoints = ["10.0.0.11:7400".to_owned(), "10.0.0.12:7400".to_owned()];
-//! let cluster = Cluster::connect(&endpoints, ClusterSecret::default())?;
+//! let cluster = Cluster::connect_tls(&endpoints, &Tls::open("/etc/myapp/sdm".as_ref())?)?;
 //!
 //! // Build the request outside the closure, so that every attempt has the same request id.
 //! let request = v1::DeleteDiskRequest { header: Some(cluster.new_header()), disk: "web-01".to_owned() };
@@ -68,6 +68,7 @@ pub use sdm_proto::auth::ClusterSecret;
 pub use sdm_proto::reason::Reason;
 pub use sdm_proto::refusal::Class;
 pub use sdm_proto::refusal::Refusal;
+pub use sdm_proto::tls::Tls;
 pub use sdm_proto::wire::v1;
 pub use transaction::TransactionEvent;
 pub use transaction::TransactionWatch;

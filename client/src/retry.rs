@@ -7,6 +7,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::from_status;
+use sdm_proto::tls::handshake_failure;
 use std::error::Error as StdError;
 use std::io;
 use std::time::Duration;
@@ -45,6 +46,9 @@ pub(crate) fn is_from_sdm(refusal: &Refusal) -> bool {
 }
 
 pub(crate) fn classify(address: &str, status: &Status) -> Verdict {
+    if let Some(refusal) = handshake_failure(status) {
+        return Verdict::Skip(Skipped { address: address.to_owned(), refusal, alive: false });
+    }
     let mut refusal = from_status(status);
     let alive = is_from_sdm(&refusal);
     if alive {
@@ -64,11 +68,12 @@ pub(crate) fn classify(address: &str, status: &Status) -> Verdict {
     Verdict::Skip(Skipped { address: address.to_owned(), refusal, alive })
 }
 
-/// Whether a member refused the request or the connection was refused.
+/// Whether a member refused the request or the connection or its handshake failed.
 pub(crate) fn was_not_applied(status: &Status) -> bool {
     let refusal = from_status(status);
     let mut io_errors = causes(status).filter_map(|error| error.downcast_ref::<io::Error>());
     io_errors.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+        || handshake_failure(status).is_some()
         || (is_from_sdm(&refusal) && refusal.class != Class::Unavailable)
 }
 
@@ -103,7 +108,11 @@ pub(crate) fn unavailable(skipped: &[Skipped]) -> Error {
         let hint = "specify running members with --endpoints A,B,C or SDM_ENDPOINTS";
         (Reason::Unreachable, format!("cannot connect: {responded}"), hint)
     };
-    let mut refusal = Refusal::new(Class::Unavailable, reason, message).hint(hint);
+    // sdm's own refusal without a response is a failed TLS handshake, which says more than "cannot connect".
+    let mut refusals = skipped.iter().map(|endpoint| &endpoint.refusal);
+    let handshake = refusals.find(|refusal| alive == 0 && is_from_sdm(refusal) && refusal.reason != Reason::NotAMember);
+    let mut refusal =
+        handshake.cloned().unwrap_or_else(|| Refusal::new(Class::Unavailable, reason, message).hint(hint));
     for endpoint in skipped {
         let Refusal { reason, message, .. } = &endpoint.refusal;
         let description = if endpoint.alive { format!("{message} [{reason}]") } else { message.to_string() };

@@ -17,6 +17,7 @@ macro_rules! services {
 services! {
     attachments: attachment_service_client::AttachmentServiceClient,
     backups: backup_service_client::BackupServiceClient,
+    certificates: certificate_service_client::CertificateServiceClient,
     cluster: cluster_service_client::ClusterServiceClient,
     disks: disk_service_client::DiskServiceClient,
     domains: domain_service_client::DomainServiceClient,

@@ -40,7 +40,7 @@ pub enum MemberError {
     #[error("the data directory has a member identity, but its Raft log is missing")]
     LogGone,
     /// The listen address is not loopback, and there is no secret.
-    #[error("refusing to listen on {0} without a cluster secret: it is not a loopback address")]
+    #[error("refusing to listen on {0} without TLS or a cluster secret: it is not a loopback address")]
     Exposed(String),
     /// The advertised address has no usable host or port.
     #[error("other members cannot reach this member at {0}")]
@@ -127,11 +127,9 @@ impl MemberError {
                 "this member must not vote again: remove it with `sdm member remove`, then start it with \
                      --join on an empty data directory",
             ),
-            Self::Exposed(_) => (
-                Class::Denied,
-                Reason::SecretNeeded,
-                "pass --secret-file with the cluster secret, or listen on 127.0.0.1",
-            ),
+            Self::Exposed(_) => {
+                (Class::Denied, Reason::SecretNeeded, "pass --tls-dir or --secret-file, or listen on 127.0.0.1")
+            }
             Self::NotReachable(_) => (
                 Class::Invalid,
                 Reason::AdvertiseNeeded,

@@ -1,11 +1,14 @@
-//! gRPC interceptors for authentication. Every call carries the cluster secret. Calls between members and workers also
-//! carry the cluster id, the epoch, the sender and the intended receiver.
+//! gRPC interceptors for authentication. Without TLS, every call carries the cluster secret. Calls between members and
+//! workers also carry the cluster id, the epoch, the sender and the intended receiver.
 
+use crate::net::Peer;
+use crate::principal::Principal;
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
 use crate::stale::StaleReads;
 use crate::status::to_status;
+use crate::tls::Credential;
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::PoisonError;
@@ -230,9 +233,25 @@ pub fn addressee(metadata: &MetadataMap) -> &str {
     metadata.get(TO).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
+/// Refuses a sender that claims another role than its certificate has.
+fn check_sender(principal: &Principal, metadata: &MetadataMap) -> Result<(), Refusal> {
+    let Some(from) = metadata.get(FROM) else { return Ok(()) };
+    if from.as_bytes().starts_with(format!("{}/", principal.role).as_bytes()) {
+        return Ok(());
+    }
+    Err(Refusal::new(Class::Denied, Reason::WrongPrincipal, format!("{principal} may not call as {from:?}")))
+}
+
 impl Interceptor for Guard {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        self.secret.check(&request).map_err(|refusal| to_status(&refusal))?;
+        match request.extensions().get::<Peer>().map(|peer| &peer.credential) {
+            None | Some(Credential::PlainText) => self.secret.check(&request),
+            Some(Credential::Certificate(certificate)) => check_sender(&certificate.principal, request.metadata()),
+            // The server's `AccessLayer` passes only an enrollment.
+            Some(Credential::Anonymous) => Ok(()),
+            Some(Credential::Refused(refusal)) => Err(Refusal::clone(refusal)),
+        }
+        .map_err(|refusal| to_status(&refusal))?;
         if let Some(own) = &self.member {
             Self::check_cluster(own, request.metadata()).map_err(|refusal| to_status(&refusal))?;
         }

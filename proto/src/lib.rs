@@ -2,6 +2,7 @@
 //!
 //! Plain values, which are all that the state crate may use:
 //! - `ids`, `names`, `token`, `request_id`: identifiers and fencing tokens.
+//! - `principal`: the roles and names in certificates.
 //! - `refusal`, `reason`, `text`: errors, their stable codes, and display text.
 //! - `human`: sizes, durations and times as people read them.
 //! - `limits`: sizes and timeouts that several crates must agree on.
@@ -15,6 +16,7 @@
 //! - `status`: conversion between refusals and gRPC statuses.
 //! - `auth`: the cluster secret and peer identity checks.
 //! - `stale`: the request header and the response metadata of stale reads.
+//! - `tls`: certificates, roles and join tokens.
 //! - `net`: connections, channels and listeners.
 //! - `runtime`: the clock, the blocking pool and the check after fsync.
 
@@ -30,6 +32,7 @@ pub mod limits;
 pub mod names;
 #[cfg(feature = "grpc")]
 pub mod net;
+pub mod principal;
 pub mod reason;
 #[cfg(feature = "grpc")]
 pub mod reflection;
@@ -40,6 +43,8 @@ pub mod runtime;
 #[cfg(feature = "grpc")]
 mod secret;
 pub mod text;
+#[cfg(feature = "grpc")]
+pub mod tls;
 pub mod token;
 
 #[cfg(feature = "grpc")]

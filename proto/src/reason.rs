@@ -85,6 +85,8 @@ pub enum Reason {
     BadAnswer,
     /// A placement chosen for adoption is not a valid candidate.
     BadCandidate,
+    /// A certificate or a certificate request is malformed, or names no principal and role.
+    BadCertificate,
     /// A membership request between members contains no change.
     BadChange,
     /// A member's identity check contains inconsistent data.
@@ -123,6 +125,8 @@ pub enum Reason {
     BadHello,
     /// A join request is invalid.
     BadJoin,
+    /// The join token is incomplete or mistyped.
+    BadJoinToken,
     /// The filter matches no kind of transaction, event or garbage.
     BadKind,
     /// The label of the lock session contains a control character.
@@ -167,6 +171,8 @@ pub enum Reason {
     BadRequestId,
     /// The value is not a resource that can be locked.
     BadResource,
+    /// The role is unknown.
+    BadRole,
     /// The call has no secret, or its secret differs from the cluster's.
     BadSecret,
     /// The secret file cannot be read, or is too short or too large.
@@ -179,6 +185,8 @@ pub enum Reason {
     BadSetting,
     /// The value is not a size such as 40GiB, or is too small.
     BadSize,
+    /// A file of an identity or of the CA cannot be read, used or written.
+    BadTlsDir,
     /// The value is not a fencing token.
     BadToken,
     /// The value is not a transaction id.
@@ -197,6 +205,24 @@ pub enum Reason {
     CannotWrite,
     /// The domain was detached again after its catalog was read.
     CatalogChanged,
+    /// The CA's certificate expires within 180 days.
+    CaExpiring,
+    /// The name that a host wants to enroll with already has a valid certificate.
+    CertificateExists,
+    /// A certificate has expired.
+    CertificateExpired,
+    /// A certificate expires soon and has not been renewed.
+    CertificateExpiring,
+    /// A member uses the certificate, so revoking it requires `--force`.
+    CertificateInUse,
+    /// The cluster knows no certificate with this serial number or name.
+    CertificateNotFound,
+    /// A certificate is not valid yet, usually because a host's clock is wrong.
+    CertificateNotYetValid,
+    /// The client presented no certificate.
+    CertificateRequired,
+    /// A certificate was revoked.
+    CertificateRevoked,
     /// The disk has several volumes, so copying it into one requires `--collapse`.
     ChainNotCollapsed,
     /// The disk's volume chain is too long for this operation.
@@ -355,6 +381,8 @@ pub enum Reason {
     HostNeeded,
     /// `--http-listen` is not a loopback address, so TLS is required.
     HttpNeedsTls,
+    /// The directory already holds an identity or a CA.
+    IdentityExists,
     /// The data directory contains a member's data but no identity file.
     IdentityGone,
     /// The member's identity file is unreadable, corrupt or of an unsupported version.
@@ -389,6 +417,14 @@ pub enum Reason {
     JobNotFound,
     /// `--join` names the joining member's own address.
     JoinsItself,
+    /// The join token has expired.
+    JoinTokenExpired,
+    /// The join token was revoked.
+    JoinTokenRevoked,
+    /// The cluster does not know the join token.
+    JoinTokenUnknown,
+    /// The join token was already used with another name or key.
+    JoinTokenUsed,
     /// The label of the lock session is longer than the limit.
     LabelTooLong,
     /// The change would leave the cluster without a voter.
@@ -519,6 +555,8 @@ pub enum Reason {
     NotYet,
     /// An internal error caused the client to lose an endpoint's response.
     NoAnswer,
+    /// The member cannot sign certificates, because it does not have the CA's key.
+    NoCaKey,
     /// The operation needs one live worker that can access both domains.
     NoCommonWorker,
     /// The domain has no catalog of its disks because sdm did not detach it.
@@ -579,6 +617,8 @@ pub enum Reason {
     PathMissing,
     /// A disk's directory is missing from storage.
     PlacementMissing,
+    /// The move to TLS is unfinished: a member or worker still accepts plain text.
+    PlainTextAccepted,
     /// The collection plan has already been applied.
     PlanApplied,
     /// Items of the collection plan have changed, so nothing was deleted.
@@ -639,6 +679,10 @@ pub enum Reason {
     ResumeFailed,
     /// The retention exceeds the maximum.
     RetentionTooLong,
+    /// The request would revoke the certificate that authenticates it.
+    RevokesItself,
+    /// The caller's role does not permit the request.
+    RoleDenied,
     /// A gRPC call failed with a status that carries no sdm reason code.
     RpcFailed,
     /// A member cannot be replaced with itself.
@@ -725,6 +769,12 @@ pub enum Reason {
     TimedOut,
     /// A worker's probe of a storage domain did not finish in time.
     Timeout,
+    /// A TLS handshake or a cryptographic operation failed for a reason that has no code of its own.
+    TlsFailed,
+    /// The server runs without TLS.
+    TlsNotEnabled,
+    /// The server, or this request, requires TLS, but the client used plain text.
+    TlsRequired,
     /// The lock that the request runs under does not cover all the resources it needs.
     TokenDoesNotCover,
     /// Another transaction is already running under this lock.
@@ -737,6 +787,8 @@ pub enum Reason {
     TooManyBackups,
     /// A message on the lock stream contains too many calls.
     TooManyCalls,
+    /// A limit on certificates or join tokens is reached.
+    TooManyCertificates,
     /// The volume is shared by too many disks for this operation.
     TooManyClones,
     /// The reconcile request names too many clusters.
@@ -801,6 +853,8 @@ pub enum Reason {
     UnexpectedOutcome,
     /// The state machine returned the wrong type of reply.
     UnexpectedReply,
+    /// A certificate was issued by a CA that is not trusted.
+    UnknownCa,
     /// The member does not support a call on the lock stream.
     UnknownCall,
     /// A check found a file or directory that the catalog does not know.
@@ -851,6 +905,10 @@ pub enum Reason {
     WrongEpoch,
     /// The call reached, or came from, a different member or worker than expected.
     WrongPeer,
+    /// A member or worker uses another name than its certificate or join token allows.
+    WrongPrincipal,
+    /// A server's certificate does not have the role of a member or worker that is needed there.
+    WrongRole,
     /// The session is not the worker's most recent one.
     WrongSession,
     /// A worker reported a volume with a different size than requested.

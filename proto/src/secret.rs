@@ -129,7 +129,7 @@ impl ClusterSecret {
             ),
         };
         if let Some(calls) = own.count_refusal() {
-            let peer = request.extensions().get::<Peer>().map_or("unknown", |peer| peer.0.as_str());
+            let peer = request.extensions().get::<Peer>().map_or("unknown", |peer| peer.address.as_str());
             tracing::warn!(peer, calls, "refused a call: {message}");
         }
         Err(Refusal::new(Class::Denied, Reason::BadSecret, message).hint(hint))

@@ -13,9 +13,11 @@ use crate::values::parse_addresses;
 use crate::values::parse_duration;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::TcpTransport;
+use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::tls::Tls;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -57,6 +59,9 @@ pub struct GlobalOptions {
         help_heading = "Global options"
     )]
     pub output: Format,
+    /// Directory with the TLS identity to use: ca.pem, cert.pem and key.pem
+    #[arg(long, global = true, env = "SDM_TLS_DIR", value_name = "DIR", help_heading = "Global options")]
+    pub tls_dir: Option<PathBuf>,
     /// File that contains the cluster secret
     #[arg(long, global = true, env = "SDM_SECRET_FILE", value_name = "FILE", help_heading = "Global options")]
     pub secret_file: Option<PathBuf>,
@@ -92,6 +97,12 @@ impl GlobalOptions {
                 )
                 .into()
         })
+    }
+
+    /// Returns TLS if an identity was given, and otherwise plain TCP.
+    pub fn transport(&self) -> Result<Arc<dyn Transport>, Failure> {
+        let Some(dir) = &self.tls_dir else { return Ok(Arc::new(TcpTransport)) };
+        Ok(Tls::open(dir)?.transport(&self.secret()?))
     }
 
     /// Returns a warning if other users can access the secret file.
@@ -138,7 +149,7 @@ impl GlobalOptions {
 
     fn new_context(&self, shutdown: Shutdown) -> Result<Context, Failure> {
         let printer = Printer::new(self.output);
-        let context = Context::new(&self.addresses()?, self.secret()?, Arc::new(TcpTransport), printer, shutdown)?;
+        let context = Context::new(&self.addresses()?, self.secret()?, self.transport()?, printer, shutdown)?;
         Ok(if self.stale { context.with_stale_reads() } else { context })
     }
 }

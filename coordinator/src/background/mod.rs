@@ -1,6 +1,7 @@
 //! Background tasks of a member.
 //!
 //! - `backups`: writes and rotates this member's scheduled backups.
+//! - `certificates`: follows revocations, records certificates and renews this member's own.
 //! - `collector`: proposes the deletion of garbage that is due.
 //! - `domain_totals`: sums up the space of each domain's disks.
 //! - `leaf_sizes`: has the leaves that guests write measured, on the leader.
@@ -8,6 +9,7 @@
 //! - `version_report`: reports this member's version and raises the feature level.
 
 pub(crate) mod backups;
+pub(crate) mod certificates;
 pub(crate) mod collector;
 pub(crate) mod domain_totals;
 pub(crate) mod leaf_sizes;

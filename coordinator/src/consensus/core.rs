@@ -18,6 +18,7 @@ use futures_util::future::BoxFuture;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::OwnIdentity;
+use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
 use sdm_proto::net::Transport;
 use sdm_proto::refusal::Refusal;
@@ -36,8 +37,10 @@ use sdm_state::Reply;
 use sdm_state::Touched;
 use sdm_state::command::SessionRef;
 use sdm_state::space::DomainTotals;
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -110,6 +113,8 @@ pub(crate) struct Inner {
     pub backups: watch::Sender<Option<MemberBackups>>,
     /// The last sums of `background::domain_totals`.
     pub domain_totals: watch::Sender<Arc<DomainTotals>>,
+    /// The sessions of workers that connected to this member and accept plain text. Empty without TLS.
+    pub plain_text_workers: Mutex<BTreeMap<WorkerId, u64>>,
     pub local: LocalIdentity,
     pub membership: tokio::sync::Mutex<()>,
     pub stop_reason: StopReason,

@@ -4,11 +4,13 @@
 use super::hello::CheckedHello;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
+use crate::server::peer_auth::check_name;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::tls::Role;
 use sdm_proto::wire::internal::v1::Welcome;
 use sdm_state::Command;
 use sdm_state::Reply;
@@ -29,6 +31,10 @@ pub(super) async fn admit(core: &Core, hello: CheckedHello) -> Result<Admitted, 
     let view = call.read().await?;
     check_cluster(&view.state, &hello.cluster_id, core.member_name().as_str())?;
     let worker = hello.identity.id;
+    // The certificate must cover both the claimed name and the name that the claimed id already has.
+    for identity in view.state.workers.get(&worker).map(|known| &known.identity).into_iter().chain([&hello.identity]) {
+        check_name(Role::Worker, identity.name.as_str())?;
+    }
     if let Some(session) = hello.session.filter(|session| is_live(&view.state, &hello, *session)) {
         renew(&call, session).await?;
         tracing::info!(%worker, session = session.id, "a worker resumed its session");
@@ -122,7 +128,7 @@ mod tests {
     fn hello(nonce: &str) -> CheckedHello {
         let mut identity = identity("a");
         identity.process_nonce = nonce.to_owned();
-        CheckedHello { identity, cluster_id: String::new(), session: None, obeys_limits: true }
+        CheckedHello { identity, cluster_id: String::new(), session: None, obeys_limits: true, requires_tls: false }
     }
 
     #[test]

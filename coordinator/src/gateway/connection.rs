@@ -9,6 +9,7 @@ use super::report_queue::PushResult;
 use super::report_queue::ReportQueue;
 use super::reports;
 use super::reports::is_recorded;
+use crate::background::certificates::revoked_serials;
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
 use futures_util::future::BoxFuture;
@@ -26,6 +27,7 @@ use sdm_proto::wire::internal::v1::Assignments;
 use sdm_proto::wire::internal::v1::GatewayMessage;
 use sdm_proto::wire::internal::v1::KeepAlivePong;
 use sdm_proto::wire::internal::v1::Members;
+use sdm_proto::wire::internal::v1::Revocations;
 use sdm_proto::wire::internal::v1::SessionEnded;
 use sdm_proto::wire::internal::v1::WorkerMessage;
 use sdm_proto::wire::internal::v1::gateway_message::Message as Out;
@@ -117,6 +119,8 @@ pub(super) struct Connection {
     look_at_set: bool,
     /// The member addresses that were last sent to the worker.
     sent_members: Vec<String>,
+    /// The checksum of the certificate table when the revocations were last sent.
+    sent_certificates: [u64; 4],
     sent: Option<FullSet>,
     /// The entry from which the set is resent even if unchanged, so that a worker stops repeating an obsolete report.
     repeat_from: Option<u64>,
@@ -165,6 +169,7 @@ impl Connection {
             answers: VecDeque::from([Out::Welcome(admitted.welcome)]),
             look_at_set: true,
             sent_members: Vec::new(),
+            sent_certificates: [0; 4],
             sent: None,
             repeat_from: None,
             unread_until: None,
@@ -436,6 +441,12 @@ impl Connection {
         if !state.members.values().map(|member| &member.address).eq(&self.sent_members) {
             self.sent_members = state.members.values().map(|member| member.address.clone()).collect();
             let message = Out::Members(Members { addresses: self.sent_members.clone() });
+            permit.send(Ok(GatewayMessage { message: Some(message) }));
+            return;
+        }
+        let certificates = state.certificates.sum(false);
+        if std::mem::replace(&mut self.sent_certificates, certificates) != certificates {
+            let message = Out::Revocations(Revocations { serials: revoked_serials(state) });
             permit.send(Ok(GatewayMessage { message: Some(message) }));
             return;
         }

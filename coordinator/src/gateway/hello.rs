@@ -30,6 +30,7 @@ pub(super) struct CheckedHello {
     /// The session to resume.
     pub session: Option<SessionRef>,
     pub obeys_limits: bool,
+    pub requires_tls: bool,
 }
 
 /// Waits for the hello and checks it.
@@ -92,7 +93,13 @@ fn check(hello: v1::Hello, caller: Option<&Caller>) -> Result<CheckedHello, Refu
         process_nonce: hello.process_nonce,
         version: hello.version,
     };
-    Ok(CheckedHello { identity, cluster_id: hello.cluster_id, session, obeys_limits: hello.obeys_limits })
+    Ok(CheckedHello {
+        identity,
+        cluster_id: hello.cluster_id,
+        session,
+        obeys_limits: hello.obeys_limits,
+        requires_tls: hello.requires_tls,
+    })
 }
 
 fn check_address(address: &str) -> Result<(), Refusal> {
@@ -146,6 +153,7 @@ mod tests {
         let identity = identity("a");
         v1::Hello {
             obeys_limits: true,
+            requires_tls: false,
             worker_id: identity.id.to_string(),
             name: identity.name.to_string(),
             address: identity.address,

@@ -35,6 +35,7 @@ use sdm_proto::auth::Caller;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::internal::v1::WorkerMessage;
 use sdm_proto::wire::internal::v1::worker_gateway_service_server::WorkerGatewayService;
+use std::sync::PoisonError;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
@@ -63,8 +64,12 @@ impl WorkerGatewayService for WorkerGateway {
         let caller = request.extensions().get::<Caller>().cloned();
         let mut inbound = request.into_inner();
         let hello = hello::first_message(&mut inbound, caller.as_ref()).await.map_err(|refusal| to_status(&refusal))?;
-        let obeys_limits = hello.obeys_limits;
+        let (obeys_limits, requires_tls) = (hello.obeys_limits, hello.requires_tls);
         let admitted = admission::admit(&self.core, hello).await.map_err(|refusal| to_status(&refusal))?;
+        if !requires_tls && self.core.transport().tls().is_some() {
+            let mut workers = self.core.inner.plain_text_workers.lock().unwrap_or_else(PoisonError::into_inner);
+            workers.insert(admitted.worker, admitted.session.id);
+        }
         Ok(Response::new(Connection::start(self.core.clone(), admitted, obeys_limits, inbound)))
     }
 }

@@ -27,6 +27,7 @@ use sdm_proto::auth::PeerIdentity;
 use sdm_proto::net;
 use sdm_proto::net::Incoming;
 use sdm_proto::net::http::HttpListener;
+use sdm_proto::tls::Role;
 use sdm_raft_store::Identity;
 use sdm_raft_store::IdentityFile;
 use sdm_raft_store::MemberDisk;
@@ -65,6 +66,9 @@ fn run_boxed<'a>(
     ready: Box<dyn FnOnce(Core) + 'a>,
 ) -> LocalBoxFuture<'a, Result<(), MemberError>> {
     Box::pin(async move {
+        if let Some(tls) = config.transport.tls() {
+            tls.check_server(Role::Member, config.name.as_str()).map_err(MemberError::Refused)?;
+        }
         // First, so that health probes get an answer while a large log loads.
         let http = listen_http(&config).await?;
         let disk = match &config.disk {
@@ -204,11 +208,15 @@ fn host_of(address: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Without a secret, any client that reaches the port would control the storage.
+/// Without TLS or a secret, any client that reaches the port would control the storage.
 fn refuse_exposed(config: &MemberConfig) -> Result<(), MemberError> {
     let host = host_of(&config.listen);
     let loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    if loopback || config.secret.is_set() { Ok(()) } else { Err(MemberError::Exposed(config.listen.clone())) }
+    if loopback || config.secret.is_set() || config.transport.tls().is_some() {
+        Ok(())
+    } else {
+        Err(MemberError::Exposed(config.listen.clone()))
+    }
 }
 
 async fn listen(config: &MemberConfig) -> Result<(String, Incoming), MemberError> {

@@ -1,6 +1,7 @@
 //! Starts and stops Raft together with the background tasks.
 
 use crate::background::backups;
+use crate::background::certificates;
 use crate::background::collector::Collector;
 use crate::background::domain_totals;
 use crate::background::leaf_sizes;
@@ -47,6 +48,7 @@ use sdm_state::Command;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -116,6 +118,7 @@ impl Tasks {
                 last_read: LastRead::default(),
                 backups: watch::Sender::default(),
                 domain_totals: watch::Sender::default(),
+                plain_text_workers: Mutex::default(),
                 local,
                 membership: tokio::sync::Mutex::default(),
                 stop_reason: StopReason::default(),
@@ -133,6 +136,9 @@ impl Tasks {
         loops.spawn(divergence::run(core.clone()));
         if let Some(schedule) = &config.backups {
             loops.spawn(backups::run(core.clone(), schedule.clone(), config.data_dir.clone()));
+        }
+        if let Some(tls) = config.transport.tls() {
+            loops.spawn(certificates::start(core.clone(), tls.clone()));
         }
         Ok(Self { core, raft, fatal: opened.fatal, loops })
     }

@@ -11,6 +11,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::request_id;
+use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
 use sdm_state::State;
@@ -39,7 +40,7 @@ const LATE_COPY_MAX_MS: u64 = 10 * 60_000;
 /// Longest initiator and reason, in bytes: every member keeps them in memory as long as the
 /// transaction.
 const INITIATOR_BYTES_MAX: usize = 256;
-const REASON_BYTES_MAX: usize = 1024;
+pub(crate) const REASON_BYTES_MAX: usize = 1024;
 
 /// Detects the reuse of a request id for a different request. It excludes the initiator, the lock wait and the rate
 /// limit, so a retry may change those.
@@ -108,7 +109,7 @@ impl Mutation {
             }
             given => given,
         };
-        let (initiator, reason, dry_run) = (header.initiator, header.reason, header.dry_run);
+        let (initiator, reason, dry_run) = (attributed(header.initiator), header.reason, header.dry_run);
         let granted_by = header.under.as_ref().map(|under| under.cluster_id.clone()).unwrap_or_default();
         let under = header.under.map(under_of).transpose()?;
         let (request_hash, limit) = (hash.finish(), Rate::from_wire(header.limit_bytes_per_second));
@@ -307,7 +308,7 @@ fn request_id_of(text: &str) -> Result<TxnId, Refusal> {
     })
 }
 
-fn check_length(field: &str, text: &str, most: usize, reason: Reason) -> Result<(), Refusal> {
+pub(crate) fn check_length(field: &str, text: &str, most: usize, reason: Reason) -> Result<(), Refusal> {
     if text.len() <= most {
         return Ok(());
     }

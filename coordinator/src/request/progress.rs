@@ -97,7 +97,7 @@ impl ProgressReader {
         if let Some(channel) = channels.get(address) {
             return Some(channel.clone());
         }
-        let channel = net::channel(self.core.transport(), address)
+        let channel = net::worker_channel(self.core.transport(), address)
             .inspect_err(|error| tracing::warn!(address, %error, "a worker advertises an invalid address"))
             .ok()?;
         if channels.len() >= CHANNELS_MAX {

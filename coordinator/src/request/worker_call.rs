@@ -79,7 +79,7 @@ where
         let message = format!("worker {worker} at {address}: {error}");
         Refusal::new(Class::Unavailable, Reason::WorkerUnreachable, message).hint("see `sdm worker list`")
     };
-    let channel = net::channel(core.transport(), address).map_err(|error| unusable(&error))?;
+    let channel = net::worker_channel(core.transport(), address).map_err(|error| unusable(&error))?;
     let credentials = core.credentials_internal(format!("worker/{worker}"));
     let client = WorkerDataServiceClient::with_interceptor(channel, credentials)
         .max_decoding_message_size(limits::MESSAGE_BYTES_MAX);

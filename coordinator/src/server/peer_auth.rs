@@ -10,8 +10,12 @@ use sdm_proto::auth::Caller;
 use sdm_proto::auth::Guard;
 use sdm_proto::auth::addressee;
 use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::status::refusal_in;
 use sdm_proto::status::to_status;
+use sdm_proto::tls;
+use sdm_proto::tls::Role;
 use tonic::Request;
 use tonic::Status;
 use tonic::service::Interceptor;
@@ -29,6 +33,14 @@ impl PeerAuth {
     }
 }
 
+/// Refuses a caller that acts as another member or worker than its certificate names.
+pub(crate) fn check_name(role: Role, name: &str) -> Result<(), Refusal> {
+    let Some(caller) = tls::caller().filter(|caller| caller.principal.name != name) else { return Ok(()) };
+    let message = format!("{} may not act as {role} {name:.128}", caller.principal);
+    Err(Refusal::new(Class::Denied, Reason::WrongPrincipal, message)
+        .hint(format!("use the --name, --data-dir and --tls-dir of one and the same {role}")))
+}
+
 impl Interceptor for PeerAuth {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         let meant = addressee(request.metadata()).to_owned();
@@ -40,7 +52,11 @@ impl Interceptor for PeerAuth {
             }
         })?;
         let id = request.extensions().get::<Caller>().and_then(node_id_of);
-        match id.and_then(|id| self.core.view().state.refuse_removed(id)) {
+        let view = self.core.view();
+        if let Some(member) = id.and_then(|id| view.state.members.get(&id)) {
+            check_name(Role::Member, member.name.as_str()).map_err(|refusal| to_status(&refusal))?;
+        }
+        match id.and_then(|id| view.state.refuse_removed(id)) {
             None => Ok(request),
             Some(refusal) => Err(to_status(&refusal)),
         }

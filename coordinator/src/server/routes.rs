@@ -1,5 +1,5 @@
-//! Registers the gRPC services with their guards. Public services require the secret; internal ones also check the
-//! cluster, the epoch and the addressee.
+//! Registers the gRPC services with their guards. Public services require the secret or a certificate; internal ones
+//! also check the cluster, the epoch and the addressee.
 
 use super::peer_auth::PeerAuth;
 use crate::consensus::core::Core;
@@ -7,6 +7,7 @@ use crate::gateway::WorkerGateway;
 use crate::raft::RaftServer;
 use crate::services::attachment::AttachmentApi;
 use crate::services::backup::api::BackupApi;
+use crate::services::certificate::CertificateApi;
 use crate::services::cluster::api::ClusterApi;
 use crate::services::disk::DiskApi;
 use crate::services::domain::api::DomainApi;
@@ -30,6 +31,7 @@ use sdm_proto::wire::internal::v1::raft_service_server::RaftServiceServer;
 use sdm_proto::wire::internal::v1::worker_gateway_service_server::WorkerGatewayServiceServer;
 use sdm_proto::wire::v1::attachment_service_server::AttachmentServiceServer;
 use sdm_proto::wire::v1::backup_service_server::BackupServiceServer;
+use sdm_proto::wire::v1::certificate_service_server::CertificateServiceServer;
 use sdm_proto::wire::v1::cluster_service_server::ClusterServiceServer;
 use sdm_proto::wire::v1::disk_service_server::DiskServiceServer;
 use sdm_proto::wire::v1::domain_service_server::DomainServiceServer;
@@ -48,6 +50,9 @@ use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic_health::server::HealthReporter;
 use tonic_health::server::HealthService;
+
+/// The largest request of a service that callers without a certificate can reach.
+const ANONYMOUS_BYTES_MAX: usize = 128 << 10;
 
 /// Adds a service to the routes, with a guard and message size limits.
 macro_rules! guarded {
@@ -73,11 +78,14 @@ pub(crate) fn all(core: &Core, health: &HealthReporter) -> Routes {
     let internal = PeerAuth::new(internal, core);
     let members = PeerAuth::new(newcomers.clone(), core);
     let raft = RaftServer::new(core.clone());
+    let certificates =
+        CertificateServiceServer::new(CertificateApi::new(core.clone())).max_decoding_message_size(ANONYMOUS_BYTES_MAX);
     standard(health)
         .add_service(guarded!(RaftServiceServer, raft, internal))
         .add_service(guarded!(MemberServiceServer, MemberApi::new(core.clone()), members))
         .add_service(guarded!(WorkerGatewayServiceServer, WorkerGateway::new(core.clone()), newcomers))
         .add_service(guarded!(ClusterServiceServer, ClusterApi::new(core.clone()), public))
+        .add_service(InterceptedService::new(certificates, public.clone()))
         .add_service(guarded!(DomainServiceServer, DomainApi::new(core.clone()), public))
         .add_service(guarded!(DiskServiceServer, DiskApi::new(core.clone()), public))
         .add_service(guarded!(SnapshotServiceServer, SnapshotApi::new(core.clone()), public))

@@ -10,6 +10,8 @@ use crate::consensus::propose;
 use crate::consensus::read;
 use crate::membership;
 use crate::membership::admission;
+use crate::server::peer_auth::check_name;
+use crate::services::certificate::checks::tls_status;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use sdm_proto::auth::Caller;
@@ -19,6 +21,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
+use sdm_proto::tls::Role;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::member_service_server::MemberService;
 use sdm_state::Command;
@@ -49,6 +52,7 @@ impl MemberApi {
     fn member<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let mut head = Request::new(());
         *head.metadata_mut() = request.metadata().clone();
+        *head.extensions_mut() = request.extensions().clone();
         let checked = self.guard.clone().call(head)?;
         let caller = checked.extensions().get::<Caller>().cloned();
         caller.filter(|caller| caller.0.starts_with("member/")).ok_or_else(|| {
@@ -111,6 +115,7 @@ pub(crate) fn ping(core: &Core) -> wire::PingResponse {
         hashes: view.state.hashes.values().map(|point| state_hash(point.index, point.own)).collect(),
         leader_lost: false,
         backups: crate::background::backups::report(core),
+        tls: tls_status(core, &view.state),
     }
 }
 
@@ -207,6 +212,7 @@ impl MemberService for MemberApi {
 }
 
 async fn join(core: &Core, request: wire::JoinRequest) -> Result<wire::JoinResponse, Refusal> {
+    check_name(Role::Member, &request.name)?;
     let invalid = |message: String| Refusal::new(Class::Invalid, Reason::BadJoin, message);
     let name = request.name.parse().map_err(|error| invalid(format!("{error}")))?;
     if request.incarnation.is_empty() || request.address.is_empty() {

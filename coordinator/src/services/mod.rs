@@ -2,12 +2,13 @@
 //!
 //! - `disk`, `snapshot`, `template`, `volume`, `attachment`, `domain`: the storage catalog.
 //! - `transaction`, `job`, `lock`, `gc`: work in progress, locks and garbage collection.
-//! - `cluster`, `settings`, `worker`, `backup`: cluster administration.
+//! - `cluster`, `settings`, `worker`, `certificate`, `backup`: cluster administration.
 //! - `event`, `explain`: diagnosis.
 //! - `member`: the internal service that members call on each other.
 
 pub(crate) mod attachment;
 pub(crate) mod backup;
+pub(crate) mod certificate;
 pub(crate) mod cluster;
 pub(crate) mod disk;
 pub(crate) mod domain;

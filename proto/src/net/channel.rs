@@ -1,8 +1,11 @@
 //! Builds gRPC channels and servers with the shared settings: a connect timeout, HTTP/2 pings that detect partitions,
 //! and window and frame sizes for file streams.
 
+use super::transport::Connection;
 use super::transport::Transport;
 use crate::limits;
+use crate::tls::AccessLayer;
+use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::sync::Arc;
@@ -10,18 +13,33 @@ use tonic::transport::Channel;
 use tonic::transport::Endpoint;
 use tonic::transport::Server;
 use tonic::transport::Uri;
+use tower::layer::util::Identity;
+use tower::layer::util::Stack;
 
 /// Bytes in flight of one stream, and of one connection. Covers 1 GiB/s at 4 ms, more than one
 /// disk delivers.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// A channel to `host:port` that connects when first used, and again after each failure. It sets
+/// A channel to the member at `host:port` that connects when first used, and again after each failure. It sets
 /// no deadline: each call carries its own.
 ///
 /// # Errors
 /// The address does not read as `host:port`.
 pub fn channel(transport: &Arc<dyn Transport>, address: &str) -> io::Result<Channel> {
+    let transport = Arc::clone(transport);
+    channel_over(Arc::new(move |address| transport.connect(address)), address)
+}
+
+/// Like [`channel`], to a worker.
+pub fn worker_channel(transport: &Arc<dyn Transport>, address: &str) -> io::Result<Channel> {
+    let transport = Arc::clone(transport);
+    channel_over(Arc::new(move |address| transport.connect_worker(address)), address)
+}
+
+type Connect = dyn Fn(String) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync;
+
+fn channel_over(connect: Arc<Connect>, address: &str) -> io::Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, format!("{address:?} is not HOST:PORT: {error}")))?
         .connect_timeout(limits::CONNECT_TIMEOUT)
@@ -31,12 +49,11 @@ pub fn channel(transport: &Arc<dyn Transport>, address: &str) -> io::Result<Chan
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(limits::FRAME_BYTES_MAX);
-    let transport = Arc::clone(transport);
     let connector = tower::service_fn(move |uri: Uri| {
-        let transport = Arc::clone(&transport);
+        let connect = Arc::clone(&connect);
         async move {
             let address = uri.authority().map(ToString::to_string).unwrap_or_default();
-            let connecting = transport.connect(address.clone());
+            let connecting = connect(address.clone());
             let connection = tokio::time::timeout(limits::CONNECT_TIMEOUT, connecting)
                 .await
                 .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, format!("{address} did not answer in time")))??;
@@ -46,9 +63,9 @@ pub fn channel(transport: &Arc<dyn Transport>, address: &str) -> io::Result<Chan
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
-/// A server builder with the same settings.
+/// A server builder with the same settings. It authorizes each call by the role in the client's certificate.
 #[must_use]
-pub fn server() -> Server {
+pub fn server() -> Server<Stack<AccessLayer, Identity>> {
     Server::builder()
         .http2_keepalive_interval(Some(limits::KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(limits::KEEPALIVE_TIMEOUT))
@@ -56,4 +73,5 @@ pub fn server() -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(limits::FRAME_BYTES_MAX)
         .tcp_nodelay(true)
+        .layer(AccessLayer)
 }

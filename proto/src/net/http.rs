@@ -65,7 +65,7 @@ impl HttpListener {
     /// # Errors
     /// CANNOT_LISTEN; HTTP_NEEDS_TLS if other hosts could reach the address.
     pub async fn start(transport: &dyn Transport, address: &str, routes: Router) -> Result<Self, Refusal> {
-        let (bound, incoming) = transport.listen(address.to_owned()).await.map_err(|error| {
+        let (bound, incoming) = transport.listen_http(address.to_owned()).await.map_err(|error| {
             Refusal::new(Class::Precondition, Reason::CannotListen, format!("cannot listen on {address}: {error}"))
                 .hint("choose another --http-listen address, or stop the process that uses this one")
         })?;

@@ -14,6 +14,7 @@ mod transport;
 
 pub use channel::channel;
 pub use channel::server;
+pub use channel::worker_channel;
 pub use simulated::SimulatedNetwork;
 pub use transport::Connection;
 pub use transport::Incoming;

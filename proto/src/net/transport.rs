@@ -1,6 +1,8 @@
 //! The `Transport` trait, which provides byte connections, and its TCP implementation.
 
 use super::listener;
+use crate::tls::Credential;
+use crate::tls::Tls;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use std::io;
@@ -17,13 +19,23 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// One byte connection.
 pub struct Connection {
     stream: Box<dyn Stream>,
-    peer: String,
+    peer: Peer,
 }
 
 impl Connection {
     /// Wraps a stream from this peer.
     pub fn new(stream: impl Stream + 'static, peer: impl Into<String>) -> Self {
-        Self { stream: Box::new(stream), peer: peer.into() }
+        Self { stream: Box::new(stream), peer: Peer { address: peer.into(), credential: Credential::PlainText } }
+    }
+
+    pub(crate) fn with_credential(mut self, credential: Credential) -> Self {
+        self.peer.credential = credential;
+        self
+    }
+
+    #[must_use]
+    pub fn peer(&self) -> &Peer {
+        &self.peer
     }
 }
 
@@ -32,11 +44,28 @@ pub type Incoming = BoxStream<'static, io::Result<Connection>>;
 
 /// How connections are made.
 pub trait Transport: Send + Sync + std::fmt::Debug + 'static {
-    /// Connects to `host:port`.
+    /// Connects to the member at `host:port`.
     fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Connection>>;
     /// Listens at `host:port`; answers with the real address (a port of 0 is replaced) and the
     /// connections.
     fn listen(&self, address: String) -> BoxFuture<'static, io::Result<(String, Incoming)>>;
+    /// Like `connect`, to a worker. TLS verifies the server's role.
+    fn connect_worker(&self, address: String) -> BoxFuture<'static, io::Result<Connection>> {
+        self.connect(address)
+    }
+    /// Checks only whether the port accepts connections, without a handshake.
+    fn probe(&self, address: String) -> BoxFuture<'static, io::Result<()>> {
+        let connecting = self.connect(address);
+        Box::pin(async move { connecting.await.map(drop) })
+    }
+    /// Like `listen`, for HTTP/1.1 instead of gRPC. TLS negotiates the protocol.
+    fn listen_http(&self, address: String) -> BoxFuture<'static, io::Result<(String, Incoming)>> {
+        self.listen(address)
+    }
+    /// The identity, if this transport uses TLS.
+    fn tls(&self) -> Option<&Tls> {
+        None
+    }
 }
 
 /// TCP.
@@ -65,13 +94,17 @@ impl tonic::transport::server::Connected for Connection {
     type ConnectInfo = Peer;
 
     fn connect_info(&self) -> Peer {
-        Peer(self.peer.clone())
+        self.peer.clone()
     }
 }
 
-/// Address of the other end, as the server side sees it.
+/// The other end of a connection.
 #[derive(Debug, Clone)]
-pub struct Peer(pub String);
+pub struct Peer {
+    pub address: String,
+    /// Meaningful only for an accepted connection.
+    pub credential: Credential,
+}
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {

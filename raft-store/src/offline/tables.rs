@@ -24,6 +24,7 @@ pub const TABLES: &[&str] = &[
     "hashes",
     "attachments",
     "projections",
+    "certificates",
 ];
 
 /// Rows of each table.
@@ -44,6 +45,7 @@ pub fn table_counts(state: &State) -> BTreeMap<&'static str, u64> {
         ("hashes", state.hashes.len()),
         ("attachments", state.attachments.len()),
         ("projections", state.projections.len()),
+        ("certificates", state.certificates.len()),
     ];
     counts.into_iter().map(|(name, rows)| (name, rows as u64)).collect()
 }
@@ -66,6 +68,7 @@ pub fn rows_of<'a>(state: &'a State, table: &str) -> Option<Box<dyn Iterator<Ite
         "hashes" => values(&state.hashes),
         "attachments" => values(&state.attachments),
         "projections" => values(&state.projections),
+        "certificates" => values(&state.certificates),
         _ => return None,
     })
 }

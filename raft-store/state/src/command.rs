@@ -2,6 +2,7 @@
 
 use crate::measurement::Measurement;
 use crate::tables::audits::AuditOutcome;
+use crate::tables::certificates::CertificateChange;
 use crate::tables::labels::Labels;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
@@ -70,6 +71,8 @@ pub enum Command {
     ReportStateHash { member: u64, index: u64, hash: [u8; 32] },
     /// Raises the feature level, when every member supports it.
     RaiseFeatureLevel { level: u32 },
+    /// Records or revokes certificates or join tokens.
+    Certificates(CertificateChange),
     /// Opens a session of a client or a worker.
     OpenSession(OpenSession),
     /// Ends a session at its owner's request.
@@ -252,6 +255,7 @@ impl Command {
             Self::WithdrawMember { .. } => "withdraw-member",
             Self::ReportStateHash { .. } => "report-state-hash",
             Self::RaiseFeatureLevel { .. } => "raise-feature-level",
+            Self::Certificates(_) => "change-certificates",
             Self::OpenSession(_) => "open-session",
             Self::CloseSession(_) => "close-session",
             Self::ExpireSessions { .. } => "expire-sessions",

@@ -22,6 +22,8 @@ pub(crate) const GUEST_DATA_LEVEL: u32 = 8;
 
 /// The level from which audits run on a schedule and record their results.
 pub const AUDIT_LEVEL: u32 = 8;
+/// The level from which the state records certificates and join tokens.
+pub const CERTIFICATE_LEVEL: u32 = 8;
 
 /// The level from which volumes record a block digest.
 pub const DIGEST_LEVEL: u32 = 8;
@@ -58,6 +60,7 @@ impl Command {
             }
             Self::RecordAudit { .. } => AUDIT_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::ChangeSetting { .. }) => SETTINGS_LEVEL,
+            Self::Certificates(_) => CERTIFICATE_LEVEL,
             Self::ReportOldWorker { .. } => JOB_CONTROL_LEVEL,
             Self::Begin(begin) if matches!(begin.spec, Spec::ExportChain { format: Some(_), .. }) => {
                 EXPORT_FORMAT_LEVEL

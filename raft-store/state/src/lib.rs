@@ -38,6 +38,7 @@ pub use index::changed_rows::Touched;
 pub use index::deadlines::GarbagePlace;
 pub use index::deadlines::WaitingGarbage;
 pub use index::volume_users::VolumeUser;
+pub use plan::certificates;
 pub use reply::Reply;
 pub use state::Meta;
 pub use state::State;

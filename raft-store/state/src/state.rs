@@ -7,6 +7,8 @@ use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
+use crate::tables::certificates::Certificate;
+use crate::tables::certificates::JoinToken;
 use crate::tables::events::Event;
 use crate::tables::events::EventKey;
 use crate::tables::forgotten_domains::Forgotten;
@@ -110,6 +112,10 @@ pub struct State {
     pub attachments: Table<Token, Attachment>,
     /// Domains that were removed without changing their storage.
     pub forgotten: Table<DomainId, Forgotten>,
+    /// Certificates, by serial number.
+    pub certificates: Table<String, Certificate>,
+    /// Join tokens, by id.
+    pub join_tokens: Table<String, JoinToken>,
     /// Recent garbage collection plans, by the index of the entry that made them.
     pub gc_plans: Table<u64, GcPlan>,
     /// Recent state hashes, by entry index.
@@ -172,6 +178,8 @@ impl State {
             ("attachments", self.attachments.len(), self.attachments.sum(with_text)),
             ("events", if with_text { self.events.len() } else { 0 }, self.events.sum(with_text)),
             ("forgotten", self.forgotten.len(), self.forgotten.sum(with_text)),
+            ("certificates", self.certificates.len(), self.certificates.sum(with_text)),
+            ("join tokens", self.join_tokens.len(), self.join_tokens.sum(with_text)),
         ];
         for (name, _, sum) in later.iter().filter(|(_, rows, _)| *rows > 0) {
             hasher.update(name.as_bytes());

@@ -62,9 +62,10 @@ pub struct CoordinatorCommand {
 impl CoordinatorCommand {
     /// Validates the options.
     pub(super) async fn resolve(&self, global: &GlobalOptions) -> Result<MemberConfig, Failure> {
-        let secret = global.secret()?;
+        let (secret, transport) = (global.secret()?, global.transport()?);
+        let authenticates = secret.is_set() || transport.tls().is_some();
         let Listening { listen, advertise } =
-            Listening::resolve(&self.listen, self.advertise.as_deref(), &secret).await?;
+            Listening::resolve(&self.listen, self.advertise.as_deref(), authenticates).await?;
         let start = match &self.join {
             Some(address) => Start::Join(parse_address("--join", address)?),
             None if self.bootstrap => Start::Bootstrap,
@@ -76,7 +77,7 @@ impl CoordinatorCommand {
         let backups = self.backups.schedule(&self.data_dir)?;
         let mut config = MemberConfig::new(name, listen, self.data_dir.clone(), start);
         config.timing = self.timers.resolve()?;
-        Ok(MemberConfig { http_listen, advertise, stay_learner: self.learner, backups, secret, ..config })
+        Ok(MemberConfig { http_listen, advertise, stay_learner: self.learner, backups, secret, transport, ..config })
     }
 
     pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {

@@ -3,12 +3,13 @@
 //! - `serve`, `coordinator`, `worker`, `demo`: long-running processes.
 //! - `config`: this host's configuration.
 //! - `domain`, `disk`, `snapshot`, `template`, `volume`, `gc`: storage objects.
-//! - `status`, `member`, `settings`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
+//! - `status`, `member`, `cert`, `settings`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
 //! - `backup`, `offline`, `bench`, `generate`, `request_id`, `version`, `exit_codes`: tools.
 //! - `common`: code that several commands share.
 
 mod backup;
 mod bench;
+mod cert;
 pub(crate) mod common;
 mod config;
 mod coordinator;
@@ -77,6 +78,13 @@ pub enum Command {
     ///
     /// Without a subcommand, this lists all settings.
     Settings(settings::SettingsCommand),
+    /// Manage TLS certificates and join tokens
+    ///
+    /// To move a cluster from a shared secret to TLS, create a CA, and issue an identity for each member, worker and
+    /// user with --ca-dir. Restart the members and workers one by one with --tls-dir added, and then once more without
+    /// --secret-file.
+    #[command(subcommand)]
+    Cert(cert::CertCommand),
     /// Manage storage domains
     #[command(subcommand)]
     Domain(domain::DomainCommand),
@@ -160,6 +168,7 @@ impl Command {
             Self::Status(command) => Box::pin(command.run(context)),
             Self::Member(command) => Box::pin(command.run(context)),
             Self::Settings(command) => Box::pin(command.run(context)),
+            Self::Cert(command) => Box::pin(command.run(context)),
             Self::Domain(command) => Box::pin(command.run(context)),
             Self::Disk(command) => Box::pin(command.run(context)),
             Self::Snapshot(command) => Box::pin(command.run(context)),

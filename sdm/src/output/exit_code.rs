@@ -33,7 +33,7 @@ pub const EXIT_CODES: &[(ExitCode, u8, &str)] = &[
     (ExitCode::NotFound, 3, "not found"),
     (ExitCode::Conflict, 4, "conflict: already exists with different content"),
     (ExitCode::Precondition, 5, "precondition failed: locked, in use, or in the wrong state"),
-    (ExitCode::Denied, 6, "permission denied, or wrong cluster secret"),
+    (ExitCode::Denied, 6, "permission denied, or wrong certificate or cluster secret"),
     (ExitCode::Exhausted, 7, "out of space, or over a limit"),
     (ExitCode::Aborted, 8, "the operation failed or was aborted and no other code applies, or data is corrupt"),
     (ExitCode::TimedOut, 9, "timed out; an operation that has started continues"),

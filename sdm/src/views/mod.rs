@@ -5,6 +5,7 @@
 
 mod attachment;
 mod backup;
+mod certificate;
 mod disk;
 mod disk_tree;
 mod domain;
@@ -26,6 +27,9 @@ mod worker;
 
 pub use attachment::AttachmentView;
 pub use backup::BackupView;
+pub use certificate::CertificateView;
+pub use certificate::IdentityView;
+pub use certificate::JoinTokenView;
 pub use disk::DiskView;
 pub use disk_tree::DiskTree;
 pub use domain::DomainView;

@@ -76,6 +76,8 @@ struct Session {
 pub(crate) struct Gateway {
     settings: GatewaySettings,
     endpoints: Endpoints,
+    /// The addresses that a member announced last.
+    members: watch::Sender<Vec<String>>,
     link: Option<Link>,
     /// When to connect again, while there is no link.
     connect_at_ms: u64,
@@ -123,6 +125,7 @@ impl Gateway {
         let gateway = Self {
             settings,
             endpoints,
+            members: watch::Sender::default(),
             link: None,
             connect_at_ms: 0,
             session: None,
@@ -134,6 +137,13 @@ impl Gateway {
             desired,
         };
         (gateway, desired_receiver)
+    }
+
+    /// The task that renews this worker's certificate, if it has one.
+    pub(crate) fn renewal(&self) -> Option<impl Future<Output = ()> + use<>> {
+        let (given, announced) = (self.settings.coordinators.clone(), self.members.subscribe());
+        let members = move || [given.clone(), announced.borrow().clone()].concat();
+        Some(self.settings.transport.tls()?.clone().keep_renewed(members))
     }
 
     /// Runs until the cluster definitely refuses this worker.
@@ -207,7 +217,15 @@ impl Gateway {
                 Some(gateway_message::Message::Welcome(welcome)) => self.on_welcome(&welcome, now_ms),
                 Some(gateway_message::Message::KeepAlive(pong)) => self.on_pong(pong.sequence, now_ms),
                 Some(gateway_message::Message::Assignments(set)) => self.on_set(set),
-                Some(gateway_message::Message::Members(members)) => self.endpoints.learn(members.addresses),
+                Some(gateway_message::Message::Members(members)) => {
+                    self.members.send_replace(members.addresses.clone());
+                    self.endpoints.learn(members.addresses);
+                }
+                Some(gateway_message::Message::Revocations(revoked)) => {
+                    if let Some(tls) = self.settings.transport.tls() {
+                        tls.revoke(revoked.serials);
+                    }
+                }
                 Some(gateway_message::Message::SessionEnded(ended)) => {
                     tracing::warn!(why = ended.message, "the session has ended; stopping all work");
                     self.end_session();
@@ -276,6 +294,7 @@ impl Gateway {
             session_id,
             session_epoch,
             obeys_limits: true,
+            requires_tls: self.settings.transport.tls().is_some() && !self.settings.secret.is_set(),
         };
         let credentials =
             CallCredentials::internal(self.settings.secret.clone(), self.settings.identity.clone(), String::new());

@@ -33,6 +33,7 @@ use sdm_proto::net::http::HttpListener;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::BlockingPool;
 use sdm_proto::runtime::Clock;
+use sdm_proto::tls::Role;
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
@@ -74,7 +75,7 @@ pub struct WorkerConfig {
     pub readmit: Option<ClusterId>,
     /// The path prefixes that the worker may access. Empty means all.
     pub reach: Vec<PathBuf>,
-    /// The caller must ensure that a worker without a secret listens only on loopback.
+    /// The caller must ensure that a worker without TLS or a secret listens only on loopback.
     pub secret: ClusterSecret,
     pub transport: Arc<dyn Transport>,
     /// The clock for leases.
@@ -164,6 +165,9 @@ async fn serve(
 ) -> Result<(), WorkerError> {
     if config.coordinators.is_empty() {
         return Err(WorkerError::Config("a worker needs the address of at least one coordinator".to_owned()));
+    }
+    if let Some(tls) = config.transport.tls() {
+        tls.check_server(Role::Worker, &config.name)?;
     }
     let (address, incoming) = config
         .transport
@@ -327,6 +331,7 @@ impl Parts {
         let mut server = AbortOnDropHandle::new(tokio::spawn(server.serve(incoming, stopped)));
         let supervising = futures_util::future::select(Box::pin(supervisor.run(stop.clone())), heartbeat);
         let mut supervisor = AbortOnDropHandle::new(tokio::spawn(async { _ = supervising.await }));
+        let _renewal = gateway.renewal().map(|renewal| AbortOnDropHandle::new(tokio::spawn(renewal)));
         let mut server_over = false;
         let ended = tokio::select! {
             () = shutdown => Ok(()),

@@ -69,7 +69,7 @@ impl PullClient {
         ticket: &[u8],
         resume: Option<ResumePoint>,
     ) -> Result<(Streaming<PullResponse>, Option<ResumePoint>), Refusal> {
-        let channel = net::channel(&self.transport, address)
+        let channel = net::worker_channel(&self.transport, address)
             .map_err(|error| Refusal::new(Class::Unavailable, Reason::SourceUnreachable, error.to_string()))?;
         let credentials = CallCredentials::internal(self.secret.clone(), self.identity.clone(), String::new());
         let mut client = WorkerDataServiceClient::with_interceptor(channel, credentials)

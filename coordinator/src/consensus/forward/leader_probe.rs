@@ -154,7 +154,7 @@ async fn wait_for_exit(core: &Core, id: NodeId, address: &str, alone: &mut bool)
 /// Whether the host refuses connections to this address.
 async fn is_gone(core: &Core, address: &str) -> bool {
     for _ in 0..PROBES {
-        match tokio::time::timeout(PROBE_TIME, core.transport().connect(address.to_owned())).await {
+        match tokio::time::timeout(PROBE_TIME, core.transport().probe(address.to_owned())).await {
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return true,
             // The leader is alive, or still exiting.
             Ok(Ok(_)) => tokio::time::sleep(PROBE_PAUSE).await,
@@ -166,7 +166,7 @@ async fn is_gone(core: &Core, address: &str) -> bool {
 
 /// Whether a single connection attempt is refused.
 async fn is_refused(core: &Core, address: &str, time: Duration) -> bool {
-    let tried = tokio::time::timeout(time, core.transport().connect(address.to_owned())).await;
+    let tried = tokio::time::timeout(time, core.transport().probe(address.to_owned())).await;
     matches!(tried, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 

@@ -12,6 +12,7 @@ use crate::consensus::reachability::Ping;
 use crate::membership;
 use crate::request::page::Page;
 use crate::request::stale;
+use crate::services::certificate::checks::tls_checks;
 use crate::services::cluster::backup_checks::backup_checks;
 use crate::services::cluster::space_checks::space_checks;
 use crate::services::cluster::status_checks::operator_checks;
@@ -67,6 +68,7 @@ impl ClusterService for ClusterApi {
         let others = pings.iter().filter_map(|ping| ping.answer.as_ref().ok()?.backups.clone());
         let backups: Vec<_> = backups::report(core).into_iter().chain(others).collect();
         backup_checks(&backups, &mut checks);
+        tls_checks(core, &view.state, &pings, &mut checks);
         let notices = space_checks(&view.state, &domain_totals::recent(core, &view.state), &mut checks);
         let meta = &view.state.meta;
         Ok(Response::new(v1::GetStatusResponse {

@@ -30,7 +30,7 @@ pub(crate) fn operator_checks(state: &State) -> Vec<v1::HealthCheck> {
     checks
 }
 
-pub(super) fn push_warnings(checks: &mut Vec<v1::HealthCheck>, code: Reason, all: Vec<(String, String)>) {
+pub(crate) fn push_warnings(checks: &mut Vec<v1::HealthCheck>, code: Reason, all: Vec<(String, String)>) {
     let more = all.len().saturating_sub(LISTED_MAX);
     let check = |message: String, hint: String| v1::HealthCheck {
         code: code.into(),

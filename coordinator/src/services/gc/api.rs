@@ -12,6 +12,7 @@ use crate::services::gc::status;
 use sdm_proto::ids::DomainId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
+use sdm_proto::tls::with_caller;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::gc_service_server::GcService;
@@ -215,7 +216,7 @@ impl GcService for GcApi {
             Audit::begin(self.core.clone(), request.into_inner()).await.map_err(|refusal| to_status(&refusal))?;
         let (to, stream) = mpsc::channel(FINDINGS_WAITING_MAX);
         let closing = self.core.closing().clone();
-        tokio::spawn(closing.run_until_cancelled_owned(audit.run(to)));
+        tokio::spawn(closing.run_until_cancelled_owned(with_caller(audit.run(to))));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

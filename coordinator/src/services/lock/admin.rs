@@ -8,6 +8,7 @@ use crate::request::call::Call;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
 use sdm_state::State;
@@ -89,7 +90,7 @@ pub(super) async fn break_lock(core: &Core, asked: v1::BreakLockRequest) -> Resu
         return Err(Refusal::new(Class::Invalid, Reason::ReasonMissing, "a reason is required to break a lock")
             .hint("pass --reason TEXT; the reason is recorded in the events"));
     }
-    let by: String = asked.initiator.chars().filter(|c| !c.is_control()).take(BY_BYTES_MAX / 4).collect();
+    let by = attributed(asked.initiator.chars().filter(|c| !c.is_control()).take(BY_BYTES_MAX / 4).collect());
     let call = Call::begin(core);
     let view = call.read().await?;
     let state = &view.state;

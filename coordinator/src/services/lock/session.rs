@@ -7,6 +7,7 @@ use sdm_proto::limits::SESSION_TTL;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
 use sdm_state::Reply;
@@ -21,7 +22,7 @@ fn key(session: SessionRef) -> v1::SessionKey {
 
 pub(super) async fn open(core: &Core, asked: v1::OpenSessionRequest) -> Result<v1::OpenSessionResponse, Refusal> {
     let nonce = request::nonce(&asked.nonce)?;
-    let owner = SessionOwner::Client(request::label(asked.label)?);
+    let owner = SessionOwner::Client(attributed(request::label(asked.label)?));
     let ttl_default = u64::try_from(SESSION_TTL.as_millis()).unwrap_or(u64::MAX);
     let ttl_ms = if asked.ttl_ms == 0 { ttl_default } else { asked.ttl_ms };
     let call = Call::begin(core);

@@ -15,6 +15,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
+use sdm_proto::tls::attributed;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::transaction_service_server::TransactionService;
 use sdm_state::Command;
@@ -101,7 +102,8 @@ impl TransactionApi {
             let would = abort_effects(state, row);
             return Ok(v1::AbortTransactionResponse { transaction: Some(present::transaction(state, row)), would });
         }
-        let answered = Call::begin(&self.core).propose(Command::Abort { txn, reason: request.reason }).await?;
+        let answered =
+            Call::begin(&self.core).propose(Command::Abort { txn, reason: attributed(request.reason) }).await?;
         let state = &answered.view.state;
         let row = state.txns.get(&txn).ok_or_else(|| resolve::unknown_txn(state, txn))?;
         let transaction = Some(present::transaction(state, row));
@@ -110,7 +112,8 @@ impl TransactionApi {
 
     async fn retry(&self, request: v1::RetryTransactionRequest) -> Result<v1::RetryTransactionResponse, Refusal> {
         let txn = resolve::txn_id(&request.id)?;
-        let by: String = request.initiator.chars().filter(|c| !c.is_control()).take(REASON_BYTES_MAX / 16).collect();
+        let by =
+            attributed(request.initiator.chars().filter(|c| !c.is_control()).take(REASON_BYTES_MAX / 16).collect());
         if request.dry_run {
             let view = Call::begin(&self.core).read().await?;
             let state = &view.state;

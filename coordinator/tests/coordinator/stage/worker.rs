@@ -54,6 +54,7 @@ pub fn hello(label: &str) -> Hello {
         process_nonce: format!("nonce-{label}"),
         version: "0.1.0".into(),
         obeys_limits: true,
+        requires_tls: false,
         ..Hello::default()
     }
 }

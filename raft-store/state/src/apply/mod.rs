@@ -23,6 +23,7 @@ pub use cluster::restore::RestoreAs;
 pub(crate) use work::preparation::hashed_volume;
 pub(crate) use work::preparation::repaired_volume;
 
+use crate::apply::cluster::certificates::change_certificates;
 use crate::apply::disk::digests::record_digests;
 use crate::apply::disk::measurements::record_measurements;
 use crate::apply::gc::audits::record_audit;
@@ -105,6 +106,7 @@ impl State {
             Command::WithdrawMember { name } => self.withdraw_member(name),
             Command::ReportStateHash { member, index, hash } => self.report_state_hash(*member, *index, *hash),
             Command::RaiseFeatureLevel { level } => self.raise_feature_level(*level),
+            Command::Certificates(change) => change_certificates(self, change),
             Command::OpenSession(open) => self.open_session(turn, open),
             Command::CloseSession(session) => self.close_session(turn, *session),
             Command::ExpireSessions { sessions } => self.expire_sessions(turn, sessions),

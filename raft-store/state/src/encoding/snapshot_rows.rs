@@ -12,6 +12,9 @@ use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
+use crate::tables::certificates::Certificate;
+use crate::tables::certificates::JoinToken;
+use crate::tables::certificates::token_id;
 use crate::tables::events::Event;
 use crate::tables::forgotten_domains::Forgotten;
 use crate::tables::garbage::Garbage;
@@ -50,6 +53,8 @@ enum Row {
     Attachment(Attachment),
     Event(Event),
     Forgotten(Forgotten),
+    Certificate(Certificate),
+    JoinToken(JoinToken),
 }
 
 /// A decoded row. Decoding needs no state, so it can run on a separate thread.
@@ -92,6 +97,8 @@ enum RowRef<'a> {
     Attachment(&'a Attachment),
     Event(&'a Event),
     Forgotten(&'a Forgotten),
+    Certificate(&'a Certificate),
+    JoinToken(&'a JoinToken),
 }
 
 impl RowRef<'_> {
@@ -130,6 +137,8 @@ impl State {
             .chain(self.attachments.values().map(RowRef::Attachment))
             .chain(self.events.values().map(RowRef::Event))
             .chain(self.forgotten.values().map(RowRef::Forgotten))
+            .chain(self.certificates.values().map(RowRef::Certificate))
+            .chain(self.join_tokens.values().map(RowRef::JoinToken))
             .map(|row| encode_row(row.reader_level(), &row))
     }
 
@@ -177,6 +186,8 @@ impl State {
             Row::Attachment(attachment) => self.put_attachment(attachment),
             Row::Event(event) => self.put_event(event),
             Row::Forgotten(forgotten) => self.put_forgotten(forgotten),
+            Row::Certificate(row) => self.certificates.put(row.facts.serial.clone(), row),
+            Row::JoinToken(row) => self.join_tokens.put(token_id(&row.grant.hash), row),
         }
     }
 

@@ -5,11 +5,13 @@
 //!   kind of request.
 //! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
 //! - `blueprint`, `flatten`: the layers that a stage builds.
+//! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
 
 mod attached_catalog;
 mod attachments;
 pub(crate) mod blueprint;
+pub mod certificates;
 mod clones;
 mod disks;
 mod domains;

@@ -79,10 +79,18 @@ pub enum Kind {
     FeatureLevel,
     /// An audit of a domain completed or failed.
     DomainAudited,
+    /// A certificate was issued, or first seen.
+    CertificateAdded,
+    /// A certificate was revoked.
+    CertificateRevoked,
+    /// A join token was created.
+    TokenMade,
+    /// A join token was revoked.
+    TokenRevoked,
 }
 
 impl Kind {
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 31] = [
         Self::TxnBegun,
         Self::TxnFinished,
         Self::AttemptAssigned,
@@ -110,6 +118,10 @@ impl Kind {
         Self::MemberRemoved,
         Self::FeatureLevel,
         Self::DomainAudited,
+        Self::CertificateAdded,
+        Self::CertificateRevoked,
+        Self::TokenMade,
+        Self::TokenRevoked,
     ];
 
     /// The user-visible name, in the form `noun-verb`.
@@ -143,6 +155,10 @@ impl Kind {
             Self::MemberAdded => "member-added",
             Self::MemberRemoved => "member-removed",
             Self::FeatureLevel => "cluster-feature-level",
+            Self::CertificateAdded => "cert-added",
+            Self::CertificateRevoked => "cert-revoked",
+            Self::TokenMade => "token-made",
+            Self::TokenRevoked => "token-revoked",
         }
     }
 }

@@ -3,11 +3,12 @@
 //! - Storage: `catalog`, `labels`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `restore`.
 //! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `sessions`, `events`.
 //! - Garbage collection: `garbage`, `gc_plans`, `audits`.
-//! - Cluster: `members`, `workers`, `settings`, `setting_keys`, `state_hashes`.
+//! - Cluster: `members`, `workers`, `certificates`, `settings`, `setting_keys`, `state_hashes`.
 
 pub mod attachments;
 pub mod audits;
 pub mod catalog;
+pub mod certificates;
 pub mod domain_catalog;
 pub mod events;
 pub mod forgotten_domains;

@@ -1,9 +1,8 @@
-//! Validates the addresses of a member or worker: a non-loopback address needs a secret, and a wildcard address needs
-//! an advertised address.
+//! Validates the addresses of a member or worker: a non-loopback address needs TLS or a secret, and a wildcard address
+//! needs an advertised address.
 
 use crate::output::Failure;
 use crate::values::parse_address;
-use sdm_proto::auth::ClusterSecret;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -19,7 +18,7 @@ pub struct Listening {
 
 impl Listening {
     /// Validates the options before anything is bound.
-    pub async fn resolve(listen: &str, advertise: Option<&str>, secret: &ClusterSecret) -> Result<Self, Failure> {
+    pub async fn resolve(listen: &str, advertise: Option<&str>, authenticates: bool) -> Result<Self, Failure> {
         let listen = parse_address("--listen", listen)?;
         let advertise = advertise.map(|address| parse_address("--advertise", address)).transpose()?;
         let addresses: Vec<SocketAddr> = match tokio::net::lookup_host(&listen).await {
@@ -31,17 +30,17 @@ impl Listening {
                     .into());
             }
         };
-        check(&listen, &addresses, advertise.is_some(), secret.is_set())?;
+        check(&listen, &addresses, advertise.is_some(), authenticates)?;
         Ok(Self { listen, advertise })
     }
 }
 
-fn check(listen: &str, addresses: &[SocketAddr], advertised: bool, secret: bool) -> Result<(), Refusal> {
+fn check(listen: &str, addresses: &[SocketAddr], advertised: bool, authenticates: bool) -> Result<(), Refusal> {
     let is_open = addresses.iter().any(|address| !address.ip().to_canonical().is_loopback());
-    if is_open && !secret {
-        let message = format!("--listen {listen} is reachable from other hosts and requires a secret");
+    if is_open && !authenticates {
+        let message = format!("--listen {listen} is reachable from other hosts and requires TLS or a secret");
         return Err(Refusal::new(Class::Invalid, Reason::SecretRequired, message).hint(
-            "give every process of the cluster the same --secret-file \
+            "pass an identity with --tls-dir, give every process of the cluster the same --secret-file \
              (head -c 32 /dev/urandom | base64 > FILE; chmod 600 FILE), or listen on 127.0.0.1",
         ));
     }
@@ -87,7 +86,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_unknown_host_is_refused_by_name() {
-        let refused = Listening::resolve("no-such-host.invalid:7400", None, &ClusterSecret::default()).await;
+        let refused = Listening::resolve("no-such-host.invalid:7400", None, false).await;
         assert_eq!(refused.unwrap_err().refusal.reason, "BAD_ADDRESS");
     }
 }

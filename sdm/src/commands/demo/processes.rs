@@ -43,7 +43,7 @@ impl Processes {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(arguments);
         // The user's settings for another cluster must not apply here.
-        command.env_remove("SDM_ENDPOINTS").env_remove("SDM_SECRET_FILE");
+        command.env_remove("SDM_ENDPOINTS").env_remove("SDM_SECRET_FILE").env_remove("SDM_TLS_DIR");
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // A separate process group keeps Ctrl-C from reaching the children; the demo stops them.
         command.process_group(0).kill_on_drop(true);

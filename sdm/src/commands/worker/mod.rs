@@ -30,7 +30,6 @@ use crate::views::WorkerView;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
-use sdm_proto::net::TcpTransport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -132,8 +131,10 @@ impl WorkerCommand {
         let (Some(name), Some(listen), Some(data_dir)) = (&self.name, &self.listen, &self.data_dir) else {
             return Err(Failure::new(Class::Invalid, Reason::Usage, "--name, --listen and --data-dir are required"));
         };
-        let secret = global.secret()?;
-        let Listening { listen, advertise } = Listening::resolve(listen, self.advertise.as_deref(), &secret).await?;
+        let (secret, transport) = (global.secret()?, global.transport()?);
+        let authenticates = secret.is_set() || transport.tls().is_some();
+        let Listening { listen, advertise } =
+            Listening::resolve(listen, self.advertise.as_deref(), authenticates).await?;
         let prefix = |prefix: &String| parse_absolute_path("--reach", prefix).map(PathBuf::from);
         let reach: Result<Vec<_>, _> = self.reach.iter().map(prefix).collect();
         Ok(WorkerConfig {
@@ -150,7 +151,7 @@ impl WorkerCommand {
             readmit: self.readmit.as_deref().map(|text| parse_cluster_id("--readmit", text)).transpose()?,
             reach: reach?,
             secret,
-            transport: Arc::new(TcpTransport),
+            transport,
             clock: Arc::new(BootClock),
             processes: Arc::new(SpawnedProcesses::default()),
             pool: BlockingPool::default(),

@@ -63,6 +63,8 @@ impl State {
         // The only member is this build, so no other member limits the level.
         self.raise_level_to(restore.member.feature_level_max);
         self.forget_holders();
+        // A token may have been used or revoked after the backup. Certificates and their revocations stay.
+        self.join_tokens = Table::default();
         for id in self.members.values().map(|member| member.id).collect::<Vec<_>>() {
             self.members.remove(&id);
         }

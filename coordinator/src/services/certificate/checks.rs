@@ -1,0 +1,102 @@
+//! Status warnings: certificates that expire soon, and processes that still accept plain text.
+
+use crate::consensus::core::Core;
+use crate::consensus::reachability::Ping;
+use crate::services::cluster::status_checks::push_warnings;
+use sdm_proto::reason::Reason;
+use sdm_proto::tls;
+use sdm_proto::tls::Principal;
+use sdm_proto::tls::Role;
+use sdm_proto::wire::internal::v1::TlsStatus;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::tables::certificates::CertificateFacts;
+use std::collections::BTreeMap;
+use std::sync::PoisonError;
+
+const DAY_S: u64 = 86_400;
+
+/// A certificate is reported for this long, but for at most a quarter of its lifetime. Automatic renewal starts earlier.
+const CERTIFICATE_WARNING_S: u64 = 30 * DAY_S;
+
+/// Replacing the CA involves every host and user.
+const CA_WARNING_S: u64 = 180 * DAY_S;
+
+/// What this member reports in a ping. `None` without TLS.
+pub(crate) fn tls_status(core: &Core, state: &State) -> Option<TlsStatus> {
+    core.transport().tls()?;
+    let mut workers = core.inner.plain_text_workers.lock().unwrap_or_else(PoisonError::into_inner);
+    workers.retain(|id, session| state.workers.get(id).is_some_and(|worker| worker.session == Some(*session)));
+    let names = workers.keys().filter_map(|id| state.workers.get(id)).map(|worker| worker.identity.name.to_string());
+    Some(TlsStatus { accepts_plain_text: core.secret().is_set(), plain_text_workers: names.collect() })
+}
+
+pub(crate) fn tls_checks(core: &Core, state: &State, pings: &[Ping], checks: &mut Vec<v1::HealthCheck>) {
+    let answers = pings.iter().filter_map(|ping| ping.answer.as_ref().ok());
+    let mut members: Vec<_> = answers.map(|answer| (answer.name.clone(), answer.tls.clone())).collect();
+    members.push((core.member_name().to_string(), tls_status(core, state)));
+    if members.iter().any(|(_, status)| status.is_some()) {
+        push_warnings(checks, Reason::PlainTextAccepted, plain_text(members));
+    }
+    let Some(own) = core.transport().tls() else { return };
+    let now = tls::unix_now();
+    let (expired, expiring): (Vec<_>, Vec<_>) = due(state, now).partition(|facts| facts.expires_unix <= now);
+    push_warnings(checks, Reason::CertificateExpired, expired.into_iter().map(|facts| warning(facts, now)).collect());
+    push_warnings(checks, Reason::CertificateExpiring, expiring.into_iter().map(|facts| warning(facts, now)).collect());
+    let ca_expires = own.ca_not_after();
+    if ca_expires < now + CA_WARNING_S {
+        let message = format!("the CA's certificate is valid only until {}", tls::date_text(ca_expires));
+        let hint = "create a new CA with `sdm cert ca DIR`, and follow \"Replacing the CA\" in docs/security.md";
+        push_warnings(checks, Reason::CaExpiring, vec![(message, hint.to_owned())]);
+    }
+}
+
+fn plain_text(members: Vec<(String, Option<TlsStatus>)>) -> Vec<(String, String)> {
+    let mut processes = Vec::new();
+    for (name, status) in members {
+        if status.as_ref().is_none_or(|status| status.accepts_plain_text) {
+            processes.push(format!("member {name}"));
+        }
+        processes
+            .extend(status.iter().flat_map(|status| &status.plain_text_workers).map(|name| format!("worker {name}")));
+    }
+    processes.sort();
+    processes.dedup();
+    let hint = "restart every member and worker with --tls-dir, and then once more without --secret-file";
+    let message = |process| format!("the move to TLS is unfinished: {process} still accepts plain text");
+    processes.into_iter().map(|process| (message(process), hint.to_owned())).collect()
+}
+
+/// The last certificate of each principal, if it needs attention: that of a member or worker of the cluster until it is
+/// replaced, and that of a client until it has expired.
+fn due(state: &State, now: u64) -> impl Iterator<Item = &CertificateFacts> {
+    let mut last: BTreeMap<&Principal, &CertificateFacts> = BTreeMap::new();
+    for facts in state.certificates.values().filter(|row| row.revoked.is_none()).map(|row| &row.facts) {
+        let known = last.entry(&facts.principal).or_insert(facts);
+        if facts.expires_unix > known.expires_unix {
+            *known = facts;
+        }
+    }
+    last.into_values().filter(move |facts| {
+        let name = facts.principal.name.as_str();
+        facts.expires_unix <= now + CERTIFICATE_WARNING_S.min(facts.lifetime_ms / 4000)
+            && match facts.principal.role {
+                Role::Member => state.members.values().any(|member| member.name.as_str() == name),
+                Role::Worker => state.workers.values().any(|worker| worker.identity.name.as_str() == name),
+                _ => facts.expires_unix > now,
+            }
+    })
+}
+
+fn warning(facts: &CertificateFacts, now: u64) -> (String, String) {
+    let (principal @ Principal { role, name }, date) = (&facts.principal, tls::date_text(facts.expires_unix));
+    if facts.expires_unix <= now {
+        let hint = format!("give it a new identity: sdm cert issue {name} --role {role} --dir DIR");
+        return (format!("the certificate of {principal} expired at {date}"), hint);
+    }
+    let hint = match role.is_server() {
+        true => format!("automatic renewal has not succeeded; check that {role} {name} is running, and read its log"),
+        false => format!("run `sdm cert renew` with that identity; if nobody needs it: sdm cert revoke {principal}"),
+    };
+    (format!("the certificate of {principal} expires at {date}"), hint)
+}

@@ -1,0 +1,137 @@
+//! Creates, lists and revokes join tokens, and exchanges them for certificates.
+
+use super::actor;
+use super::authority;
+use super::facts_of;
+use super::propose;
+use crate::consensus::core::Core;
+use crate::request::call::Call;
+use crate::request::page::Page;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::tls;
+use sdm_proto::tls::JoinToken;
+use sdm_proto::tls::Principal;
+use sdm_proto::tls::Role;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::certificates::usable_token;
+use sdm_state::tables::certificates;
+use sdm_state::tables::certificates::CertificateChange;
+use sdm_state::tables::certificates::Grant;
+use sdm_state::tables::certificates::TokenUse;
+use sdm_state::tables::certificates::token_id;
+
+const TTL_DEFAULT_MS: u64 = 3_600_000;
+
+/// Tokens end up in shell histories and tickets, so they must not stay valid for long.
+const TTL_MAX_MS: u64 = 30 * 24 * 3_600_000;
+
+pub(super) async fn create(
+    core: &Core,
+    asked: v1::CreateJoinTokenRequest,
+) -> Result<v1::CreateJoinTokenResponse, Refusal> {
+    let roles = roles_of(asked.roles.iter())?;
+    let name = Some(asked.name).filter(|name| !name.is_empty());
+    for role in &roles {
+        match &name {
+            Some(name) => _ = Principal::new(*role, name)?,
+            None if role.is_server() => {}
+            None => {
+                let message = format!("a token for the role {role} needs a name, because the audit log records it");
+                return Err(Refusal::new(Class::Invalid, Reason::BadName, message).hint("pass --name NAME"));
+            }
+        }
+    }
+    let ttl_ms = if asked.ttl_ms == 0 { TTL_DEFAULT_MS } else { asked.ttl_ms };
+    if ttl_ms > TTL_MAX_MS {
+        return Err(Refusal::new(Class::Invalid, Reason::BadDuration, "a join token can be valid for at most 30 days"));
+    }
+    let fingerprint = authority(core)?.fingerprint();
+    let view = Call::begin(core).read().await?;
+    let mut members: Vec<_> = view.state.members.values().collect();
+    // This member is known to be up.
+    members.sort_by_key(|member| member.id != core.node_id());
+    let endpoints = members.into_iter().map(|member| member.address.clone()).collect();
+    let token = JoinToken::new(fingerprint, endpoints, roles.clone(), name.clone())?;
+    let grant = Grant { hash: token.hash(), roles, name };
+    let view = propose(core, CertificateChange::CreateToken { grant, ttl_ms, by: actor() }).await?;
+    Ok(v1::CreateJoinTokenResponse {
+        token: token.encode(),
+        record: record(core, &view.state, &token_id(&token.hash())),
+    })
+}
+
+/// Parses one role, or the two of a host.
+fn roles_of<'a>(words: impl Iterator<Item = &'a String>) -> Result<Vec<Role>, Refusal> {
+    let roles = words.map(|word| word.parse()).collect::<Result<Vec<Role>, _>>()?;
+    match roles[..] {
+        [_] | [Role::Member, Role::Worker] | [Role::Worker, Role::Member] => Ok(roles),
+        _ => Err(Refusal::new(Class::Invalid, Reason::BadRole, "a join token has one role, or both member and worker")),
+    }
+}
+
+pub(super) async fn list(core: &Core, asked: v1::ListJoinTokensRequest) -> Result<v1::ListJoinTokensResponse, Refusal> {
+    let page = Page::<String>::parse("tokens", asked.page.as_ref())?;
+    let view = Call::begin(core).read().await?;
+    let clock_ms = core.display_clock_ms(&view.state);
+    let rows = view.state.join_tokens.from_key(&page.first_key());
+    let rows = rows.map(|(id, row)| (id.clone(), present(row, clock_ms)));
+    let (items, page) = page.take(rows, view.state.applied_index());
+    Ok(v1::ListJoinTokensResponse { items, page: Some(page) })
+}
+
+pub(super) async fn revoke(
+    core: &Core,
+    asked: v1::RevokeJoinTokenRequest,
+) -> Result<v1::RevokeJoinTokenResponse, Refusal> {
+    let id = match asked.id.parse::<JoinToken>() {
+        Ok(token) => token_id(&token.hash()),
+        Err(_) => asked.id.trim().trim_start_matches("token/").to_ascii_lowercase(),
+    };
+    let view = propose(core, CertificateChange::RevokeToken { id: id.clone(), by: actor() }).await?;
+    Ok(v1::RevokeJoinTokenResponse { record: record(core, &view.state, &id) })
+}
+
+pub(super) async fn enroll(core: &Core, asked: v1::EnrollRequest) -> Result<v1::EnrollResponse, Refusal> {
+    let hash = asked.token.parse::<JoinToken>()?.hash();
+    // The caller is anonymous, so nothing is signed before its token is known.
+    usable_token(&Call::begin(core).read().await?.state, &hash)?;
+    let authority = authority(core)?;
+    let roles = roles_of(asked.requests.iter().map(|request| &request.role))?;
+    let (mut keys, mut certificates, mut identities) = (blake3::Hasher::new(), Vec::new(), Vec::new());
+    for (role, request) in roles.into_iter().zip(&asked.requests) {
+        let (principal, key) = (Principal::new(role, &asked.name)?, tls::requested_key(&request.request_pem)?);
+        keys.update(role.to_string().as_bytes()).update(&key);
+        let (certificate, identity) = authority.sign(&key, &principal, &asked.hosts, tls::LIFETIME_DEFAULT)?;
+        certificates.push(facts_of(&certificate));
+        identities.push(identity);
+    }
+    let enrollment = TokenUse { name: asked.name, keys: *keys.finalize().as_bytes() };
+    propose(core, CertificateChange::Enroll { hash, enrollment, certificates }).await?;
+    Ok(v1::EnrollResponse { identities })
+}
+
+fn record(core: &Core, state: &State, id: &String) -> Option<v1::JoinToken> {
+    state.join_tokens.get(id).map(|row| present(row, core.display_clock_ms(state)))
+}
+
+fn present(row: &certificates::JoinToken, clock_ms: u64) -> v1::JoinToken {
+    let remaining_ms = row.expires_ms.saturating_sub(clock_ms);
+    let state = match &row.used {
+        _ if row.revoked => "revoked",
+        Some(_) => "used",
+        None if remaining_ms == 0 => "expired",
+        None => "unused",
+    };
+    v1::JoinToken {
+        id: token_id(&row.grant.hash),
+        roles: row.grant.roles.iter().map(Role::to_string).collect(),
+        name: row.grant.name.clone().unwrap_or_default(),
+        state: state.to_owned(),
+        remaining_ms,
+        created_by: row.created_by.clone(),
+        used_by: row.used.as_ref().map(|used| used.name.clone()).unwrap_or_default(),
+    }
+}

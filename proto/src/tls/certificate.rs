@@ -1,0 +1,124 @@
+//! Reads what sdm needs from an X.509 certificate. The common name is the principal's name, and the organizational unit
+//! `sdm-ROLE` is its role.
+
+use super::Principal;
+use super::Role;
+use crate::reason::Reason;
+use crate::refusal::Class;
+use crate::refusal::Refusal;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use std::net::IpAddr;
+use std::time::Duration;
+use std::time::SystemTime;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::GeneralName;
+
+pub(super) const ROLE_PREFIX: &str = "sdm-";
+
+/// A new certificate is valid from this many seconds ago, so that hosts whose clocks are behind accept it.
+pub(super) const BACKDATE_S: u64 = 15 * 60;
+
+/// The limit of RFC 5280. Serial numbers are stored in the replicated state.
+const SERIAL_BYTES_MAX: usize = 20;
+
+/// The contents of a certificate. Parsing does not verify them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateInfo {
+    /// In lower-case hex.
+    pub serial: String,
+    pub principal: Principal,
+    /// The DNS names and IP addresses that standard clients verify.
+    pub hosts: Vec<String>,
+    /// In seconds since 1970, like `not_after`.
+    pub not_before: u64,
+    pub not_after: u64,
+    /// The subject public key info, in DER.
+    pub public_key: Vec<u8>,
+}
+
+impl CertificateInfo {
+    /// Parses the first certificate in a PEM text.
+    pub fn from_pem(pem: &str) -> Result<Self, Refusal> {
+        let der = CertificateDer::from_pem_slice(pem.as_bytes());
+        Self::from_der(&der.map_err(|_| unusable("it is not a certificate in PEM format"))?)
+    }
+
+    pub(super) fn from_der(der: &[u8]) -> Result<Self, Refusal> {
+        let certificate = parse(der)?;
+        let subject = certificate.subject();
+        let units = subject.iter_organizational_unit().filter_map(|unit| unit.as_str().ok());
+        let roles: Vec<Role> = units.filter_map(|unit| unit.strip_prefix(ROLE_PREFIX)?.parse().ok()).collect();
+        let names: Vec<&str> = subject.iter_common_name().filter_map(|name| name.as_str().ok()).collect();
+        let (&[role], &[name]) = (roles.as_slice(), names.as_slice()) else {
+            return Err(unusable("its subject must have one name (CN) and one role (OU)"));
+        };
+        let serial: Vec<u8> = certificate.raw_serial().iter().copied().skip_while(|byte| *byte == 0).collect();
+        if serial.is_empty() || serial.len() > SERIAL_BYTES_MAX {
+            return Err(unusable("its serial number must be positive and at most 20 bytes long"));
+        }
+        let alternatives = certificate.subject_alternative_name().ok().flatten();
+        let alternatives = alternatives.iter().flat_map(|extension| &extension.value.general_names);
+        let validity = certificate.validity();
+        Ok(Self {
+            serial: hex(&serial),
+            principal: Principal::new(role, name)?,
+            hosts: alternatives.filter_map(host_of).collect(),
+            not_before: validity.not_before.timestamp().try_into().unwrap_or(0),
+            not_after: validity.not_after.timestamp().try_into().unwrap_or(0),
+            public_key: certificate.public_key().raw.to_vec(),
+        })
+    }
+
+    /// The time from issue to expiry.
+    #[must_use]
+    pub fn lifetime(&self) -> Duration {
+        let valid = self.not_after.saturating_sub(self.not_before);
+        Duration::from_secs(if valid > BACKDATE_S { valid - BACKDATE_S } else { valid })
+    }
+
+    /// The time until expiry; zero afterwards.
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        let expiry = SystemTime::UNIX_EPOCH + Duration::from_secs(self.not_after);
+        expiry.duration_since(SystemTime::now()).unwrap_or_default()
+    }
+}
+
+pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Refusal> {
+    let parsed = x509_parser::parse_x509_certificate(der);
+    parsed.map(|(_, certificate)| certificate).map_err(|error| unusable(&error.to_string()))
+}
+
+fn host_of(name: &GeneralName<'_>) -> Option<String> {
+    match name {
+        GeneralName::DNSName(name) => Some((*name).to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let address = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            address.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok().map(|address| address.to_string())
+        }
+        _ => None,
+    }
+}
+
+fn unusable(why: &str) -> Refusal {
+    Refusal::new(Class::Invalid, Reason::BadCertificate, format!("the certificate is not usable: {why}"))
+        .hint("sdm needs an X.509 v3 certificate with a subject such as CN=ann, OU=sdm-operator")
+}
+
+pub(super) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The wall clock in seconds since 1970. Certificates are the only thing that sdm compares with it.
+#[must_use]
+pub fn unix_now() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// Formats seconds since 1970 as in RFC 3339.
+#[must_use]
+pub fn date_text(unix: u64) -> String {
+    let time = i64::try_from(unix).ok().and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
+    time.map_or_else(|| "the end of 9999".to_owned(), |time| time.to_string())
+}

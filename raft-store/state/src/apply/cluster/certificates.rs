@@ -1,0 +1,97 @@
+//! Applies changes to certificates and join tokens. Each change also prunes both tables, which only grow here.
+
+use crate::plan::certificates::certificates_of;
+use crate::plan::certificates::check;
+use crate::reply::Reply;
+use crate::state::State;
+use crate::tables::certificates::Certificate;
+use crate::tables::certificates::CertificateChange;
+use crate::tables::certificates::CertificateFacts;
+use crate::tables::certificates::JoinToken;
+use crate::tables::certificates::Revocation;
+use crate::tables::certificates::token_id;
+use crate::tables::events::Kind;
+use sdm_proto::refusal::Refusal;
+
+pub(in crate::apply) fn change_certificates(state: &mut State, change: &CertificateChange) -> Result<Reply, Refusal> {
+    prune(state);
+    check(state, change)?;
+    match change {
+        CertificateChange::Observe { certificates } => certificates.iter().for_each(|facts| record(state, facts, "")),
+        CertificateChange::Issue { certificate, by } => record(state, certificate, by),
+        CertificateChange::Renew { certificate, .. } => record(state, certificate, "renewal"),
+        CertificateChange::Enroll { hash, enrollment, certificates } => {
+            let id = token_id(hash);
+            if let Some(token) = state.join_tokens.get(&id).cloned() {
+                let by = format!("token {id} of {}", token.created_by);
+                state.join_tokens.put(id, JoinToken { used: Some(enrollment.clone()), ..token });
+                certificates.iter().for_each(|facts| record(state, facts, &by));
+            }
+        }
+        CertificateChange::Revoke { certificate, revocation } => {
+            record(state, certificate, "");
+            revoke(state, &certificate.serial, revocation);
+        }
+        CertificateChange::RevokePrincipal { principal, revocation } => {
+            let serials: Vec<_> = certificates_of(state, principal).map(|row| row.facts.serial.clone()).collect();
+            serials.iter().for_each(|serial| revoke(state, serial, revocation));
+        }
+        CertificateChange::CreateToken { grant, ttl_ms, by } => {
+            let id = token_id(&grant.hash);
+            if !state.join_tokens.contains(&id) {
+                let roles: Vec<_> = grant.roles.iter().map(ToString::to_string).collect();
+                let text = format!("created for a {}, by {by}", roles.join(" and "));
+                state.emit_event(Kind::TokenMade, format!("token/{id}"), None, text);
+                let (grant, created_by) = (grant.clone(), by.clone());
+                let expires_ms = state.meta.clock_ms.saturating_add(*ttl_ms);
+                state.join_tokens.put(id, JoinToken { grant, expires_ms, created_by, used: None, revoked: false });
+            }
+        }
+        CertificateChange::RevokeToken { id, by } => revoke_token(state, id, by),
+    }
+    Ok(Reply::Done)
+}
+
+fn prune(state: &mut State) {
+    let clock_ms = state.meta.clock_ms;
+    for (serial, _) in state.certificates.clone().iter().filter(|(_, row)| !row.is_kept(clock_ms)) {
+        state.certificates.remove(serial);
+    }
+    for (id, _) in state.join_tokens.clone().iter().filter(|(_, row)| !row.is_kept(clock_ms)) {
+        state.join_tokens.remove(id);
+    }
+}
+
+fn record(state: &mut State, facts: &CertificateFacts, by: &str) {
+    if state.certificates.contains(&facts.serial) {
+        return;
+    }
+    let origin = if by.is_empty() { "signed outside the cluster".to_owned() } else { format!("issued by {by}") };
+    let text = format!("for {}, {origin}", facts.principal);
+    state.emit_event(Kind::CertificateAdded, format!("cert/{}", facts.serial), None, text);
+    let row =
+        Certificate { facts: facts.clone(), recorded_ms: state.meta.clock_ms, issued_by: by.to_owned(), revoked: None };
+    state.certificates.put(facts.serial.clone(), row);
+}
+
+fn revoke(state: &mut State, serial: &String, revocation: &Revocation) {
+    let Some(row) = state.certificates.get(serial).filter(|row| row.revoked.is_none()).cloned() else { return };
+    let (principal, Revocation { by, reason }) = (&row.facts.principal, revocation);
+    let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    let text = format!("of {principal}, revoked by {by}{reason}");
+    state.emit_event(Kind::CertificateRevoked, format!("cert/{serial}"), None, text);
+    // Repeating the enrollment would certify the revoked key again.
+    for (id, token) in state.join_tokens.clone().iter() {
+        let has_enrolled = token.used.as_ref().is_some_and(|used| used.name == principal.name);
+        if has_enrolled && token.grant.roles.contains(&principal.role) && token.expires_ms > state.meta.clock_ms {
+            revoke_token(state, id, by);
+        }
+    }
+    state.certificates.put(serial.clone(), Certificate { revoked: Some(revocation.clone()), ..row });
+}
+
+fn revoke_token(state: &mut State, id: &String, by: &str) {
+    let Some(token) = state.join_tokens.get(id).filter(|token| !token.revoked).cloned() else { return };
+    state.emit_event(Kind::TokenRevoked, format!("token/{id}"), None, format!("revoked by {by}"));
+    state.join_tokens.put(id.clone(), JoinToken { revoked: true, ..token });
+}

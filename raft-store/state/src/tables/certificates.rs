@@ -1,0 +1,138 @@
+//! Records of certificates and join tokens. They contain no private key and no secret.
+//!
+//! Certificates expire by the wall clock, which the state does not have. A row therefore lasts for the certificate's
+//! whole lifetime on the cluster's clock, which never runs ahead, so a revocation outlasts its certificate.
+
+use sdm_proto::principal::Principal;
+use sdm_proto::principal::Role;
+use serde::Deserialize;
+use serde::Serialize;
+
+/// Row limit: several certificates for each of the most workers that a cluster can have, and thousands of users.
+pub const CERTIFICATES_MAX: usize = 10_000;
+
+/// Row limit: one token for each host of a large cluster that is set up at once.
+pub const JOIN_TOKENS_MAX: usize = 2_000;
+
+/// What a certificate states.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct CertificateFacts {
+    /// In lower-case hex.
+    pub serial: String,
+    pub principal: Principal,
+    /// When it expires, in seconds since 1970. `apply` never compares it.
+    pub expires_unix: u64,
+    /// The longest that it can still be valid.
+    pub lifetime_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Certificate {
+    pub facts: CertificateFacts,
+    /// On the cluster's clock.
+    pub recorded_ms: u64,
+    /// Empty if it was signed outside the cluster.
+    pub issued_by: String,
+    pub revoked: Option<Revocation>,
+}
+
+impl Certificate {
+    /// Whether it is not revoked and may not have expired yet.
+    #[must_use]
+    pub fn is_live(&self, clock_ms: u64) -> bool {
+        self.revoked.is_none() && clock_ms < self.recorded_ms.saturating_add(self.facts.lifetime_ms)
+    }
+
+    /// Whether the row is still needed. An expired certificate is listed for a while: for an hour, which covers
+    /// differences between clocks, and for its lifetime again, up to a week.
+    #[must_use]
+    pub fn is_kept(&self, clock_ms: u64) -> bool {
+        const HOUR_MS: u64 = 3_600_000;
+        let lifetime_ms = self.facts.lifetime_ms;
+        let kept_ms = lifetime_ms.saturating_add(HOUR_MS + lifetime_ms.min(7 * 24 * HOUR_MS));
+        clock_ms < self.recorded_ms.saturating_add(kept_ms)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Revocation {
+    pub by: String,
+    pub reason: String,
+}
+
+/// What a join token grants.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Grant {
+    /// The hash of the token's secret.
+    pub hash: [u8; 32],
+    pub roles: Vec<Role>,
+    /// The only name that may enroll; `None` allows any.
+    pub name: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct JoinToken {
+    pub grant: Grant,
+    /// On the cluster's clock.
+    pub expires_ms: u64,
+    pub created_by: String,
+    pub used: Option<TokenUse>,
+    pub revoked: bool,
+}
+
+/// The enrollment that used a token. It may be repeated.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TokenUse {
+    pub name: String,
+    /// A hash of the roles and public keys.
+    pub keys: [u8; 32],
+}
+
+/// The id of the token with this hash, which is the key of its row.
+#[must_use]
+pub fn token_id(hash: &[u8; 32]) -> String {
+    hash.iter().take(6).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A change to the certificates or join tokens. Each is idempotent.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum CertificateChange {
+    /// Records valid certificates that a member has seen in use.
+    Observe {
+        certificates: Vec<CertificateFacts>,
+    },
+    Issue {
+        certificate: CertificateFacts,
+        by: String,
+    },
+    /// The holder of `old` obtains a successor.
+    Renew {
+        old: String,
+        certificate: CertificateFacts,
+    },
+    /// Uses the token whose secret has this hash.
+    Enroll {
+        hash: [u8; 32],
+        enrollment: TokenUse,
+        certificates: Vec<CertificateFacts>,
+    },
+    /// Revokes one certificate, which need not have a row yet.
+    Revoke {
+        certificate: CertificateFacts,
+        revocation: Revocation,
+    },
+    /// Revokes all certificates of a principal, including one that it has renewed since the request was made.
+    RevokePrincipal {
+        principal: Principal,
+        revocation: Revocation,
+    },
+    CreateToken {
+        grant: Grant,
+        ttl_ms: u64,
+        by: String,
+    },
+    RevokeToken {
+        id: String,
+        by: String,
+    },
+}

@@ -1,0 +1,158 @@
+//! `sdm cert token` and `sdm cert enroll`: create and use join tokens.
+
+use super::INPUT_BYTES_MAX;
+use crate::commands::common::list_all;
+use crate::context::Context;
+use crate::output::ExitCode;
+use crate::output::Failure;
+use crate::output::Report;
+use crate::output::age_text;
+use crate::values::milliseconds;
+use crate::values::parse_duration;
+use crate::views::IdentityView;
+use crate::views::JoinTokenView;
+use crate::views::Shown;
+use clap::Args;
+use clap::Subcommand;
+use sdm_client::services;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::tls;
+use sdm_proto::tls::JoinToken;
+use sdm_proto::tls::Role;
+use sdm_proto::wire::v1;
+use serde::Serialize;
+use std::io::Read;
+use std::path::PathBuf;
+
+#[derive(Subcommand, Debug)]
+pub enum TokenCommand {
+    /// Create a single-use join token
+    ///
+    /// The token contains a secret, the members' addresses and the fingerprint of the CA. A token for a member also
+    /// grants the CA's key, so treat it like an admin's identity.
+    Create(Create),
+    /// List join tokens, without their secrets
+    List,
+    /// Make a join token unusable
+    Revoke {
+        /// The token's id, or the token itself
+        id: String,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct Create {
+    /// The role to grant: viewer, operator, admin, member or worker; a host that runs both needs member,worker
+    #[arg(long, value_name = "ROLE,...", value_delimiter = ',', default_value = "member,worker")]
+    role: Vec<String>,
+    /// The only name that may use the token; required for a viewer, operator or admin
+    #[arg(long)]
+    name: Option<String>,
+    /// How long the token is valid, up to 30d
+    #[arg(long, value_name = "DURATION", default_value = "1h")]
+    ttl: String,
+}
+
+#[derive(Serialize)]
+struct NewToken {
+    token: String,
+    #[serde(flatten)]
+    record: JoinTokenView,
+}
+
+impl Report for NewToken {
+    fn text(&self) -> String {
+        let JoinTokenView { id, roles, name, remaining_ms, .. } = &self.record;
+        let name = if name.is_some() { "" } else { " --name NAME" };
+        format!(
+            "Created join token {id} ({}). It can be used once, within {}. On the new host, run:\n\n  \
+             sdm cert enroll {}{name} --dir DIR\n",
+            roles.join(" and "),
+            age_text(remaining_ms.next_multiple_of(1000)),
+            self.token
+        )
+    }
+}
+
+impl TokenCommand {
+    pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        match self {
+            Self::Create(Create { role: roles, name, ttl }) => {
+                // The API reads 0 as the default.
+                let ttl_ms = milliseconds(parse_duration("--ttl", &ttl)?).max(1);
+                let request = v1::CreateJoinTokenRequest { roles, name: name.unwrap_or_default(), ttl_ms };
+                let ask = async |link| services::certificates(link).create_join_token(request.clone()).await;
+                let v1::CreateJoinTokenResponse { token, record } = context.cluster.call(ask).await?;
+                context.printer.print(&NewToken { token, record: record.unwrap_or_default().into() })
+            }
+            Self::List => {
+                let list = list_all::<_, JoinTokenView, _>(async |page| {
+                    let request = v1::ListJoinTokensRequest { page: Some(page) };
+                    let ask = async |link| services::certificates(link).list_join_tokens(request.clone()).await;
+                    context.cluster.call(ask).await.map(|answer| (answer.items, answer.page))
+                });
+                context.printer.print(&list.await?)
+            }
+            Self::Revoke { id } => {
+                let request = v1::RevokeJoinTokenRequest { id };
+                let ask = async |link| services::certificates(link).revoke_join_token(request.clone()).await;
+                let record = context.cluster.call(ask).await?.record.unwrap_or_default();
+                context.printer.print(&Shown(JoinTokenView::from(record)))
+            }
+        }
+    }
+}
+
+#[derive(Args, Debug)]
+pub struct Enroll {
+    /// The join token, or - to read it from stdin
+    token: String,
+    /// Directory for the new identity; a token for both roles creates DIR/member and DIR/worker
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// Name of the member or worker [default: the name in the token]
+    #[arg(long)]
+    name: Option<String>,
+    /// Comma-separated DNS names and IP addresses of a member or worker, which clients other than sdm verify
+    #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
+    host: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Enrolled {
+    identities: Vec<IdentityView>,
+    /// The members' addresses, from the token.
+    endpoints: Vec<String>,
+}
+
+impl Report for Enrolled {
+    fn text(&self) -> String {
+        let identities: String = self.identities.iter().map(Report::text).collect();
+        format!("{identities}The members are at {}.\n", self.endpoints.join(","))
+    }
+}
+
+impl Enroll {
+    pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let text = if self.token == "-" { read_stdin().await } else { self.token };
+        let token: JoinToken = text.parse()?;
+        let name = self.name.or_else(|| token.name.clone()).ok_or_else(|| {
+            Refusal::new(Class::Invalid, Reason::Usage, "this join token does not contain a name")
+                .hint("pass the name of the new member or worker with --name")
+        })?;
+        let dir_of =
+            |role: &Role| if token.roles.len() > 1 { self.dir.join(role.to_string()) } else { self.dir.clone() };
+        let directories: Vec<_> = token.roles.iter().map(|role| (*role, dir_of(role))).collect();
+        let certificates = tls::enroll(&token, &name, &self.host, &directories).await?;
+        let identities = directories.iter().zip(&certificates).map(|((_, dir), new)| IdentityView::new(dir, new));
+        context.printer.print(&Enrolled { identities: identities.collect(), endpoints: token.endpoints })
+    }
+}
+
+/// Reads on another thread, so that Ctrl-C works. Unreadable input is then refused as a token.
+async fn read_stdin() -> String {
+    let read = tokio::task::spawn_blocking(|| std::io::read_to_string(std::io::stdin().take(INPUT_BYTES_MAX)));
+    read.await.ok().and_then(Result::ok).unwrap_or_default()
+}
