@@ -14,6 +14,7 @@ use crate::tables::throttle::Rate;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::txn::gc_spec::GarbageOrder;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::refusal::Refusal;
@@ -208,6 +209,7 @@ impl State {
             ],
             Spec::ResizeDisk { .. } => vec!["the disk cannot be shrunk afterwards".to_owned()],
             Spec::RevertSnapshot { disk, volume, .. } => self.revert_warnings(*disk, *volume),
+            Spec::Garbage(GarbageOrder::PurgeTrash { garbage }) => self.purge_warnings(garbage),
             Spec::FlattenDisk { disk } => self.flatten_warnings(*disk),
             Spec::CloneLinked { disk, snapshot, .. } => self.clone_warnings(*disk, *snapshot, self.stages(spec)),
             Spec::CreateSnapshot { disk, .. } => self.leaf_warnings(*disk),

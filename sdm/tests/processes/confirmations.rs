@@ -101,7 +101,7 @@ fn permanent_deletions_reverts_and_overwrites_ask() {
 
     done(&sdm, "domain set d --retention 1h");
     does_not_ask(&sdm, "disk delete b", 0);
-    asks(&sdm, "gc trash purge b", "permanently delete");
+    asks(&sdm, "gc trash purge --all", "disk b (trash");
     done(&sdm, "disk delete c");
     let plan = done(&sdm, "gc plan --trash")["plan"].clone();
     asks(&sdm, &format!("gc apply {plan} --skip-changed"), "1 disk from the trash");

@@ -126,6 +126,12 @@ impl State {
             .hint("a longer retention keeps disks longer: sdm domain set NAME --retention 7d")
     }
 
+    /// Dry-run warnings that name the disks of a purge.
+    pub(crate) fn purge_warnings(&self, ids: &[Token]) -> Vec<String> {
+        let disks = ids.iter().filter_map(|id| Some((id, &self.garbage.get(id)?.trash.as_ref()?.disk.name)));
+        disks.map(|(id, name)| format!("disk {name} (trash {id}) will be lost")).collect()
+    }
+
     fn plan_purge(&self, ids: &[Token]) -> Result<Plan, Refusal> {
         check_named(ids.len())?;
         let mut objects = Vec::new();
