@@ -63,14 +63,19 @@ impl ServiceManager {
         notify(NotifyState::Ready);
         loop {
             pause().await;
-            for part in &mut self.parts {
-                let has_started = *part.borrow();
-                if has_started {
-                    // An error means that the part has ended, which the process handles.
-                    _ = part.changed().await;
-                }
-            }
+            self.next_beats().await;
             notify(NotifyState::Watchdog);
+        }
+    }
+
+    /// Waits for a new beat of each part that is running.
+    async fn next_beats(&mut self) {
+        for part in &mut self.parts {
+            let has_started = *part.borrow();
+            if has_started {
+                // An error means that the part has ended, which the process handles.
+                _ = part.changed().await;
+            }
         }
     }
 }
@@ -111,5 +116,27 @@ async fn pause() {
 fn notify(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(std::slice::from_ref(&state)) {
         tracing::warn!(%state, %error, "cannot notify the service manager through NOTIFY_SOCKET");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+
+    #[test]
+    fn the_watchdog_needs_a_beat_of_every_running_part() {
+        let mut manager = ServiceManager::default();
+        let (member, worker) = (manager.heartbeat(), manager.heartbeat());
+        let mut is_alive = |beating: &[&Heartbeat]| {
+            beating.iter().for_each(|part| _ = part.0.send_replace(true));
+            manager.next_beats().now_or_never().is_some()
+        };
+        assert!(is_alive(&[&member]), "the worker has not started");
+        assert!(is_alive(&[&member, &worker]));
+        assert!(!is_alive(&[&member]), "the worker is stuck");
+        assert!(!is_alive(&[&worker]), "the member is stuck");
+        drop(worker);
+        assert!(is_alive(&[&member]), "the worker has ended");
     }
 }
