@@ -176,8 +176,8 @@ fn arguments(words: &str) -> Vec<String> {
             }
             _ if in_braces => {}
             '[' | ']' | '…' | '\\' => {}
-            // Only the first alternative is checked.
-            ' ' if word == "|" => return arguments,
+            // Only the first alternative is checked, and a redirection is not an argument.
+            ' ' if word == "|" || word == ">" => return arguments,
             ' ' if !in_quotes => {
                 if !word.is_empty() {
                     let stands_for = sample_value(arguments.last().map(String::as_str), &word);
