@@ -1,4 +1,4 @@
-//! Text and JSON forms of a scheduled backup.
+//! Text and JSON forms of a scheduled backup, and of a member's schedule.
 
 use super::list::Row;
 use crate::output::age_text;
@@ -6,9 +6,35 @@ use crate::output::bytes_text;
 use crate::output::one_line;
 use crate::output::utc_text;
 use sdm_proto::wire::v1;
+use sdm_state::feature_level::FEATURE_LEVEL_MIN;
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::path::Path;
+
+#[derive(Serialize)]
+pub struct BackupScheduleView {
+    member: String,
+    directory: String,
+    interval_ms: u64,
+    /// The number of backups.
+    files: usize,
+    /// Why the last attempt failed.
+    error: Option<String>,
+    overdue: bool,
+}
+
+impl From<&v1::MemberBackups> for BackupScheduleView {
+    fn from(backups: &v1::MemberBackups) -> Self {
+        Self {
+            member: backups.member.clone(),
+            directory: backups.directory.clone(),
+            interval_ms: backups.interval_ms,
+            files: backups.files.len(),
+            error: Some(backups.error.clone()).filter(|error| !error.is_empty()),
+            overdue: backups.overdue,
+        }
+    }
+}
 
 #[derive(Serialize)]
 pub struct BackupView {
@@ -24,6 +50,13 @@ pub struct BackupView {
 }
 
 impl BackupView {
+    /// Whether the status includes backups. A member of the first release omits those of the others too.
+    #[must_use]
+    pub fn are_reported(status: &v1::GetStatusResponse) -> bool {
+        let is_first_release = |member: &v1::Member| member.feature_level_max == FEATURE_LEVEL_MIN;
+        !status.members.iter().any(|member| member.name == status.answered_by && is_first_release(member))
+    }
+
     /// The backups of all these members, newest first.
     #[must_use]
     pub fn all(members: &[v1::MemberBackups]) -> Vec<Self> {
@@ -50,7 +83,8 @@ impl BackupView {
 
 impl Row for BackupView {
     const HEADINGS: &'static [&'static str] = &["MEMBER", "CREATED", ">AGE", ">REVISION", ">SIZE", "FILE"];
-    const EMPTY_TEXT: &'static str = "No scheduled backups. A member takes its first one a minute after it starts.";
+    const EMPTY_TEXT: &'static str =
+        "No scheduled backups. Unless they are disabled, a member takes the first one a minute after it starts.";
 
     fn cells(&self) -> Vec<String> {
         vec![

@@ -2,6 +2,7 @@
 
 use super::BackupView;
 use super::MemberView;
+use super::backup::BackupScheduleView;
 use super::list::Row;
 use crate::output::ExitCode;
 use crate::output::Report;
@@ -42,8 +43,8 @@ pub struct StatusView {
     pub counts: CountsView,
     /// The newest scheduled backup of the reachable members.
     pub newest_backup: Option<BackupView>,
-    /// Whether any reachable member takes scheduled backups.
-    pub backups_scheduled: bool,
+    /// The reachable members that take scheduled backups; null if the answering member is too old to know.
+    pub backups: Option<Vec<BackupScheduleView>>,
     /// Hash of the answering member's state at this revision, in hex.
     pub state_hash: String,
     #[serde(skip)]
@@ -79,6 +80,7 @@ pub struct CountsView {
 
 impl From<v1::GetStatusResponse> for StatusView {
     fn from(status: v1::GetStatusResponse) -> Self {
+        let backups = BackupView::are_reported(&status).then(|| status.backups.iter().map(Into::into).collect());
         Self {
             health: status.health(),
             checks_text: status.checks_text(),
@@ -98,7 +100,7 @@ impl From<v1::GetStatusResponse> for StatusView {
             notices: status.notices.into_iter().map(CheckView::from).collect(),
             counts: status.counts.map(CountsView::from).unwrap_or_default(),
             newest_backup: BackupView::all(&status.backups).into_iter().next(),
-            backups_scheduled: !status.backups.is_empty(),
+            backups,
             state_hash: status.state_hash,
         }
     }
@@ -215,10 +217,11 @@ impl StatusView {
 
 impl Report for StatusView {
     fn text(&self) -> String {
-        let backup = match &self.newest_backup {
-            Some(backup) => backup.summary(),
-            None if self.backups_scheduled => "none yet".to_owned(),
-            None => "not scheduled".to_owned(),
+        let backup = match (&self.newest_backup, self.backups.as_deref()) {
+            (Some(backup), _) => backup.summary(),
+            (None, Some([])) => "not scheduled".to_owned(),
+            (None, Some(_)) => "none yet".to_owned(),
+            (None, None) => format!("unknown, because member {} is not upgraded", self.answered_by),
         };
         self.header() + &self.members_text() + &self.counts_text() + &format!("backup    {backup}\n")
     }

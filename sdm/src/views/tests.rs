@@ -1,6 +1,7 @@
 //! Checks that each view's JSON has every field of its API message, even if zero or empty, and checks the status text.
 
 use super::*;
+use crate::output::Report;
 use prost::Message;
 use sdm_proto::wire::DESCRIPTORS;
 use sdm_proto::wire::v1;
@@ -23,6 +24,17 @@ fn holds_every_field(message: &str, value: &Value) {
     for name in field_names(message) {
         assert!(object.contains_key(&name), "{message}.{name} is left out of {value}");
     }
+}
+
+#[test]
+fn status_from_an_old_member_does_not_claim_that_backups_are_off() {
+    let backup_line = |feature_level_max| {
+        let members = vec![v1::Member { name: "a".into(), feature_level_max, ..Default::default() }];
+        let status = v1::GetStatusResponse { answered_by: "a".into(), members, ..Default::default() };
+        StatusView::from(status).text().lines().find(|line| line.starts_with("backup")).unwrap().to_owned()
+    };
+    assert!(backup_line(7).contains("unknown"));
+    assert!(backup_line(8).contains("not scheduled"));
 }
 
 #[test]
@@ -107,7 +119,6 @@ fn status_health_follows_worst_check_and_quorum() {
 
 #[test]
 fn a_notice_is_shown_and_leaves_the_status_healthy() {
-    use crate::output::Report;
     let notice = v1::HealthCheck { code: "DOMAIN_OVERCOMMITTED".into(), severity: "info".into(), ..Default::default() };
     let status =
         StatusView::from(v1::GetStatusResponse { has_quorum: true, notices: vec![notice], ..Default::default() });
@@ -117,7 +128,6 @@ fn a_notice_is_shown_and_leaves_the_status_healthy() {
 
 #[test]
 fn unreachable_member_is_listed_as_a_normal_row() {
-    use crate::output::Report;
     let member = |name: &str, reachable| v1::Member {
         name: name.to_owned(),
         role: "follower".to_owned(),
@@ -133,7 +143,6 @@ fn unreachable_member_is_listed_as_a_normal_row() {
 
 #[test]
 fn fault_tolerance_counts_only_responding_voters() {
-    use crate::output::Report;
     let text = |roles: &[(&str, bool)]| {
         let member = |(role, reachable): &(&str, bool)| v1::Member {
             role: (*role).to_owned(),

@@ -80,8 +80,10 @@ fn backups_rotate_and_a_failure_removes_nothing() {
 fn default_schedule_does_not_warn_and_continues_after_a_restart() {
     let mut cluster = Cluster::prepare(&Shape::smallest());
     let sdm = start_member(&mut cluster, &[]);
-    let status = sdm.done(&["status"]);
-    assert_eq!(status["backups_scheduled"], true);
+    let status = until("the schedule is reported", || {
+        let status = sdm.done(&["status"]);
+        if status["backups"][0]["interval_ms"] == 6 * 3_600_000 { Ok(status) } else { Err(status.to_string()) }
+    });
     assert!(!status["checks"].to_string().contains("BACKUP"), "{status}");
 
     // After a long downtime the newest file is old, so the next backup is due at once.
