@@ -10,8 +10,8 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 /// The last words of the commands that only read the cluster's state.
-const READS: [&str; 10] =
-    ["attachments", "events", "explain", "get", "list", "log", "show", "show-plan", "status", "tree"];
+const READS: [&str; 11] =
+    ["attachments", "events", "explain", "get", "list", "log", "settings", "show", "show-plan", "status", "tree"];
 
 /// Options with which a read waits for a change, which needs a quorum.
 const WAITS: [&str; 2] = ["follow", "wait"];

@@ -127,7 +127,8 @@ fn stale_reads_need_no_quorum_and_are_labelled() {
     let plain = sdm.start(&["disk", "show", "web", "--timeout", "3s"]);
     let reads = "status, member list, worker list, worker show host-1, domain list, domain show shelf-1, disk list, \
         disk show web, disk tree web, disk attachments, snapshot list web, snapshot show web before, template list, \
-        lock list, txn list, txn log, job list, gc status, gc list, gc trash list, events, explain web, backup list";
+        lock list, txn list, txn log, job list, gc status, gc list, gc trash list, events, explain web, backup list, \
+        settings";
     for line in reads.split(", ") {
         let finished = sdm.run(&line.split(' ').chain(["--stale"]).collect::<Vec<_>>());
         assert_warns(&finished, &format!("stale read: member {survivor} is at revision"));
