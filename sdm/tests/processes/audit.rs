@@ -1,8 +1,10 @@
 //! Tests `sdm gc audit`: only this cluster's orphans become garbage and unknown entries are kept, even if a process is
-//! killed during the audit.
+//! killed during the audit. Also tests the scheduled audits.
 
 use crate::cluster::Cluster;
+use crate::cluster::Sdm;
 use crate::cluster::Shape;
+use crate::cluster::items;
 use crate::cluster::list;
 use crate::cluster::request_id;
 use crate::cluster::text_of;
@@ -13,13 +15,14 @@ use crate::host;
 use crate::operations::Cast;
 use crate::operations::Entries;
 use crate::operations::Victim;
+use crate::scheduled_backups::await_check;
 use serde_json::Value;
 use std::path::Path;
 use std::path::PathBuf;
 
 /// Creates the orphan that a late worker would leave. It is named after a losing attempt of the transaction that
 /// created this placement.
-pub fn late_dir(images: &Path, placement: &Path, ordinal: usize) -> PathBuf {
+fn late_dir(images: &Path, placement: &Path, ordinal: usize) -> PathBuf {
     let mark = std::fs::read(placement.join(".sdm")).expect("it has a mark");
     let mark: Value = serde_json::from_slice(&mark).expect("the mark is JSON");
     let (token, owner) = (text_of(&mark, "token"), text_of(&mark, "cluster"));
@@ -153,4 +156,47 @@ fn killed_audit_records_each_orphan_as_garbage_once() {
         collected(&sdm, &[&shelf]);
         assert!(!late.exists() && stays.is_dir());
     }
+}
+
+#[test]
+fn scheduled_audits_report_orphans_once_per_interval_and_collect_nothing() {
+    const INTERVAL_MS: u64 = 1_000;
+    let mut cluster = Cluster::start(&Shape::usual());
+    let shelf = cluster.make_domain("shelf");
+    let sdm = cluster.sdm();
+    let (images, stays) = (shelf.join("images"), create(&sdm, "stays", "shelf"));
+    let late = late_dir(&images, &stays, 77);
+    let audit_of = |sdm: &Sdm| sdm.done(&["gc", "status"])["domains"][0]["last_audit"].clone();
+    assert_eq!(audit_of(&sdm), Value::Null);
+    sdm.done(&["settings", "set", "audit_interval", "1s"]);
+    for member in cluster.member_names() {
+        let sdm = cluster.sdm_at(&[&member]);
+        assert_eq!(await_check(&sdm, "ORPHANS_FOUND", true)["hint"], "sdm gc audit shelf --apply");
+        assert_eq!(audit_of(&sdm)["orphans"], 1);
+    }
+    assert!(late.is_dir() && list(&sdm, "gc").is_empty(), "a scheduled audit only reports");
+
+    // The next leader continues the schedule, and notices that the orphan is gone and a disk is missing.
+    let leader = cluster.leader();
+    cluster.kill(&leader);
+    cluster.leader_other_than(&leader);
+    std::fs::remove_dir(&late).expect("it is empty");
+    std::fs::rename(&stays, cluster.path("aside")).expect("it is taken away");
+    await_check(&sdm, "VOLUME_MISSING", true);
+    await_check(&sdm, "ORPHANS_FOUND", false);
+    std::fs::rename(cluster.path("aside"), &stays).expect("it is brought back");
+    let late = late_dir(&images, &stays, 78);
+    await_check(&sdm, "ORPHANS_FOUND", true);
+    let events = items(&sdm.done(&["events", "--kind", "domain-audited"]));
+    let times: Vec<u64> = events.iter().map(|event| event["at_ms"].as_u64().expect("a time")).collect();
+    assert!(times.len() >= 3 && times.windows(2).all(|pair| pair[1] - pair[0] >= INTERVAL_MS), "{times:?}");
+
+    // With no further audit due, only the hinted command can clear the warning.
+    sdm.done(&["settings", "reset", "audit_interval"]);
+    assert_eq!(sdm.done(&["gc", "audit", "shelf", "--apply", "--grace", "200ms"])["adopted"], 1);
+    assert_eq!(audit_of(&sdm)["orphans"], 0);
+    await_check(&sdm, "ORPHANS_FOUND", false);
+    await_check(&sdm, "VOLUME_MISSING", false);
+    collected(&sdm, &[&shelf]);
+    assert!(!late.exists());
 }

@@ -17,6 +17,7 @@ use crate::workload::Endpoints;
 use crate::workload::follow;
 use crate::workload::submit;
 use sdm_client::services::domains;
+use sdm_client::services::settings;
 use sdm_proto::wire::v1;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,6 +33,9 @@ pub const DOMAINS: [(&str, &str); 2] = [("east", "/srv/east"), ("west", "/srv/we
 
 /// The trash retention of the first domain. It is short because no garbage may remain at the end.
 pub const KEPT_MS: u64 = 10_000;
+
+/// Short, so that scheduled audits overlap with the faults.
+const AUDIT_INTERVAL_MS: u64 = 10_000;
 
 /// How long the cluster may take to form, and to converge after the faults.
 const FORM_TIME: Duration = Duration::from_secs(120);
@@ -136,6 +140,10 @@ async fn form(shared: &Shared, members: &mut Endpoints) -> Result<(), String> {
         tracing::info!(why, "the trash retention is not set yet");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    while let Err(why) = schedule_audits(shared, members).await {
+        tracing::info!(why, "the audit interval is not set yet");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
     Ok(())
 }
 
@@ -154,6 +162,20 @@ async fn keep_deleted(shared: &Shared, members: &mut Endpoints, domain: &str) ->
         let retention = Some(v1::set_domain_request::Retention::RetentionMs(KEPT_MS));
         let request = v1::SetDomainRequest { header, domain: domain.to_owned(), retention };
         async move { domains(channel).set_domain(request).await }
+    };
+    let id = submit(members, &shared.history, call).await?;
+    committed(members, &id).await
+}
+
+/// Does nothing in a cluster that is upgraded only later.
+async fn schedule_audits(shared: &Shared, members: &mut Endpoints) -> Result<(), String> {
+    if shared.plan.levels_behind > 0 {
+        return Ok(());
+    }
+    let call = |channel, header| {
+        let request =
+            v1::ChangeSettingRequest { header, key: "audit_interval".to_owned(), value: Some(AUDIT_INTERVAL_MS) };
+        async move { settings(channel).change_setting(request).await }
     };
     let id = submit(members, &shared.history, call).await?;
     committed(members, &id).await

@@ -47,7 +47,7 @@ const MUST_COVER: [&str; 38] = [
 ];
 
 /// Coverage points that need workers and disks.
-const DISKS_MUST_COVER: [&str; 47] = [
+const DISKS_MUST_COVER: [&str; 48] = [
     "worker-kill",
     "storage-power-cut",
     "power-cut-of-everything",
@@ -66,6 +66,7 @@ const DISKS_MUST_COVER: [&str; 47] = [
     "contents-compared",
     "hashes-compared",
     "domains-checked",
+    "domain-audited",
     "leaves-measured",
     "qcow2-compared",
     "nfs-lost-replies",

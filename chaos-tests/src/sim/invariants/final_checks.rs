@@ -111,7 +111,8 @@ async fn count_events(shared: &Shared, members: &mut Endpoints) {
 }
 
 /// Kinds of events that show what a run was worth.
-const EVENTS_COUNTED: [&str; 4] = ["attempt-failed", "garbage-collected", "session-lost", "worker-lost"];
+const EVENTS_COUNTED: [&str; 5] =
+    ["attempt-failed", "domain-audited", "garbage-collected", "session-lost", "worker-lost"];
 
 /// Waits until the lease clients' sessions have expired and released their locks.
 async fn leases_end(members: &mut Endpoints) -> Result<(), String> {
