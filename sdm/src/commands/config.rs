@@ -92,6 +92,12 @@ async fn check(global: &GlobalOptions, configuration: Configuration) -> Result<C
         let hint = "name one with --config FILE, or create one with `sdm init` or `sdm join`";
         return Err(Refusal::new(Class::NotFound, Reason::BadConfiguration, message).hint(hint).into());
     }
+    if let Some(file) = configuration.file.as_ref().filter(|_| configuration.is_file_empty()) {
+        let message = format!("{} has no keys", file.display());
+        return Err(Refusal::new(Class::Invalid, Reason::BadConfiguration, message)
+            .hint("restore or remove it")
+            .into());
+    }
     global.timeout()?;
     global.context(Shutdown::never())?;
     global.warn_of_secret(&Printer::new(global.output));
@@ -106,8 +112,8 @@ fn show(mut configuration: Configuration) -> Result<Listing, Failure> {
     }
     add_defaults(&mut configuration);
     let item = |key: &'static Key| {
-        let texts = key.option.get_default_values().iter().map(Into::into).collect();
-        let default = Value { key, texts, origin: Origin::Default };
+        let default =
+            Value { key, texts: key.default_text().into_iter().map(Into::into).collect(), origin: Origin::Default };
         let value = configuration.get(&key.name).unwrap_or(&default);
         let text = Some(value.text()).filter(|text| !text.is_empty());
         Item { key: &key.name, value: text, origin: value.origin.to_string() }

@@ -62,7 +62,11 @@ impl Document<'_> {
             let offset = error.span().map_or(0, |span| span.start);
             let line = self.text.lines().nth(self.line_at(offset) - 1).unwrap_or_default();
             let quoted: String = line.trim().chars().take(QUOTE_MAX).collect();
-            let hint = "the file is TOML: write each key once, as key = \"value\", with straight quotes";
+            let hint = match line {
+                _ if line.contains('\u{a0}') => "the line has a no-break space, as in text from a web page; retype it",
+                _ if line.starts_with("```") => "remove the Markdown code fence",
+                _ => "the file is TOML: write each key once, as key = \"value\", with straight quotes",
+            };
             self.origin(offset).mistake(format!("{}: {quoted}", error.message()), hint)
         })?;
         let mut values = Vec::new();

@@ -110,6 +110,16 @@ impl Key {
         format!("SDM_{}", self.name.replace('.', "_").to_ascii_uppercase())
     }
 
+    /// The option's default. Most options state it only in their help, sometimes in words.
+    pub fn default_text(&self) -> Option<String> {
+        if self.is_switch() {
+            return Some("false".to_owned());
+        }
+        let declared = self.option.get_default_values().first().map(|value| value.to_string_lossy().into_owned());
+        let help = self.option.get_long_help().or(self.option.get_help())?.to_string();
+        declared.or_else(|| Some(help.rsplit_once("[default: ")?.1.strip_suffix(']')?.to_owned()))
+    }
+
     pub fn is_switch(&self) -> bool {
         !self.option.get_action().takes_values()
     }

@@ -131,6 +131,11 @@ impl Configuration {
         KEYS.iter().filter(move |key| key.section == section).filter_map(|key| self.get(&key.name))
     }
 
+    /// Whether no value comes from a file, as after a failed copy.
+    pub fn is_file_empty(&self) -> bool {
+        !self.values.iter().any(|value| matches!(value.origin, Origin::File { .. }))
+    }
+
     /// Whether any key of the section has a value.
     pub fn has(&self, section: Section) -> bool {
         self.values_of(section).next().is_some()

@@ -62,6 +62,9 @@ fn a_mistake_names_the_file_the_line_and_the_key() {
         ("learner = true", "election_timeout = 'soon'", "9: member.election_timeout", ""),
         ("name = \"a\"", "name = a", "6: ", "quotes"),
         ("name = \"a\"", "name = “a”", "6: ", "straight quotes"),
+        ("name = \"a\"", "name\u{a0}= 'a'", "6: ", "no-break space"),
+        ("# Hôte", "```toml\n#", "1: ", "Markdown"),
+        ("name = \"a\"", "name = 'hôte'", "6: member.name", "letters"),
         ("name = \"a\"", "name = ['a']", "6: member.name: expected a string, found array", ""),
         ("name = \"a\"", "name = 'a b'", "6: member.name", ""),
         ("name = \"a\"", "", "7: [member] lacks a required key: member.name", ""),
@@ -84,6 +87,7 @@ fn a_mistake_names_the_file_the_line_and_the_key() {
     refused(&["check", "--set", "member.nme=b"], &[]).says(2, "BAD_CONFIGURATION", &["member.nme"]);
     refused(&["check", "--config", "/no/such.toml"], &[]).says(2, "BAD_CONFIGURATION", &["/no/such.toml"]);
     refused(&["check", "--config", "/dev/zero"], &[]).says(2, "BAD_CONFIGURATION", &["larger than"]);
+    config(&scratch, b"", &["check"], &[]).refusal().says(2, "BAD_CONFIGURATION", &["has no keys"]);
     assert!(!scratch.join("data").exists(), "a check creates nothing");
 }
 
@@ -101,7 +105,7 @@ fn a_flag_overrides_the_environment_which_overrides_the_file() {
         ("member.data_dir", "DIR/data/member from DIR/sdm.toml:8"),
         ("member.learner", "true from DIR/sdm.toml:9"),
         ("worker.coordinators", "127.0.0.1:1 from default"),
-        ("worker.reach", "- from default"),
+        ("worker.reach", "all paths from default"),
         ("log_format", "text from default"),
     ] {
         assert_eq!(found[key], expected);
