@@ -50,6 +50,6 @@ pub use config::Start;
 pub use consensus::core::Core;
 pub use consensus::core::Proposed;
 pub use error::MemberError;
-pub use lifecycle::run::prepare;
+pub use lifecycle::first_start::FirstStart;
 pub use lifecycle::run::run;
 pub use lifecycle::run::run_with;

@@ -41,6 +41,8 @@ pub enum Reason {
     AlreadyAttached,
     /// The cluster has already been bootstrapped.
     AlreadyFounded,
+    /// The host already has a configuration, identities or data.
+    AlreadySetUp,
     /// The disk or volume already has the requested format or legality.
     AlreadySo,
     /// The disk is already in the target domain.

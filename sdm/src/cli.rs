@@ -110,6 +110,8 @@ fn runtime_of(command: &Command) -> tokio::runtime::Builder {
 
 async fn dispatch(command: Command, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
     match command {
+        Command::Init(command) => command.run(global).await,
+        Command::Join(command) => command.run(global, shutdown).await,
         Command::Serve(command) => command.run(global, shutdown).await,
         Command::Config(command) => command.run(global).await,
         Command::Coordinator(command) => command.run(global, shutdown).await,

@@ -4,6 +4,8 @@ use clap::Command;
 
 /// Each entry is `command|arguments`.
 const EXAMPLES: &[&str] = &[
+    "init|--advertise 10.0.0.1",
+    "join|TOKEN",
     "serve|--config /etc/sdm/sdm.toml --only worker",
     "config check|--config /etc/sdm/sdm.toml",
     "config show|",

@@ -15,6 +15,8 @@ use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
+use sdm_state::tables::certificates::CertificateChange;
+use sdm_state::tables::certificates::Grant;
 use sdm_state::tables::settings::Settings;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,6 +28,9 @@ const FIRST_MEMBER: u64 = 1;
 
 /// The first epoch; a restore raises it.
 const FIRST_EPOCH: u64 = 1;
+
+/// Leaves a working day to install the other hosts.
+const FIRST_TOKENS_TTL_MS: u64 = 24 * 3_600_000;
 
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -70,15 +75,26 @@ pub(crate) async fn found(core: &Core, identity: &Identity, address: &str) -> Re
         },
         settings: Settings::default(),
     });
+    propose_until_applied(core, command).await?;
+    tracing::info!(cluster = %identity.cluster_id, pool = %identity.pool_id, "bootstrapped the cluster");
+    Ok(())
+}
+
+/// Makes the tokens valid that were printed before the cluster existed.
+pub(crate) async fn accept_tokens(core: &Core, grants: &[Grant]) -> Result<(), MemberError> {
+    for grant in grants {
+        let by = "sdm init".to_owned();
+        let change = CertificateChange::CreateToken { grant: grant.clone(), ttl_ms: FIRST_TOKENS_TTL_MS, by };
+        propose_until_applied(core, Command::Certificates(change)).await?;
+    }
+    Ok(())
+}
+
+async fn propose_until_applied(core: &Core, command: Command) -> Result<(), MemberError> {
     loop {
-        match core.propose(command.clone(), Instant::now() + limits::LEADER_WAIT).await {
-            Ok(proposed) => match proposed.reply {
-                Reply::Refused(refusal) => return Err(MemberError::Refused(refusal)),
-                _ => {
-                    tracing::info!(cluster = %identity.cluster_id, pool = %identity.pool_id, "bootstrapped the cluster");
-                    return Ok(());
-                }
-            },
+        match core.propose(command.clone(), Instant::now() + limits::LEADER_WAIT).await.map(|proposed| proposed.reply) {
+            Ok(Reply::Refused(refusal)) => return Err(MemberError::Refused(refusal)),
+            Ok(_) => return Ok(()),
             Err(refusal) => {
                 tracing::warn!("failed to bootstrap the cluster, retrying: {refusal}");
                 tokio::time::sleep(RETRY).await;

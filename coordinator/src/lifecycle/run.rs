@@ -83,20 +83,8 @@ fn run_boxed<'a>(
     })
 }
 
-/// Records in the data directory that its first start bootstraps or joins, as `config.start` says. That start can then
-/// use [`Start::Resume`], which refuses an empty directory.
-pub async fn prepare(config: &MemberConfig) -> Result<(), MemberError> {
-    let disk = MemberDisk::open(&config.data_dir).await?;
-    let known = IdentityFile::of(&disk).read().await?;
-    next_step(config, &disk, known.as_ref(), &SetupMarker::of(&disk)).await?;
-    let closed = disk.closed();
-    drop(disk);
-    wait_released(closed).await;
-    Ok(())
-}
-
 /// Waits until the data directory is released.
-async fn wait_released(closed: Closed) {
+pub(super) async fn wait_released(closed: Closed) {
     if tokio::time::timeout(CLOSE_TIME, closed.wait()).await.is_err() {
         tracing::warn!("the data directory is still in use and will be released when the process exits");
     }
@@ -187,7 +175,7 @@ async fn next_step(
     }
     let next = match (&config.start, pending) {
         (Start::Resume, None) => return Err(MemberError::NothingThere(config.data_dir.clone())),
-        (Start::Resume, Some(pending)) => pending,
+        (Start::Resume, Some(pending)) | (Start::Bootstrap, Some(pending @ SetupStep::FoundingWith { .. })) => pending,
         (Start::Bootstrap, _) => SetupStep::Founding,
         // Keep the incarnation, so that an id from an earlier try is reused.
         (Start::Join(via), Some(SetupStep::Joining { incarnation, .. })) => {
@@ -342,7 +330,7 @@ impl Member {
     async fn new_identity(&self, peers: &Peers, pending: Option<&SetupStep>) -> Result<Identity, MemberError> {
         let identity = match pending {
             None => return Err(MemberError::NothingThere(self.config.data_dir.clone())),
-            Some(SetupStep::Founding) => bootstrap::new_identity(&self.config.name),
+            Some(SetupStep::Founding | SetupStep::FoundingWith { .. }) => bootstrap::new_identity(&self.config.name),
             Some(SetupStep::Joining { via, incarnation, .. }) => {
                 let (name, level) = (&self.config.name, self.config.feature_level_max);
                 join::ask_for_id(peers, name, via, &self.address, *incarnation, level).await?
@@ -373,7 +361,9 @@ async fn become_member(
     file: &SetupMarker,
 ) -> Result<(), MemberError> {
     match &pending {
-        Some(SetupStep::Founding) => bootstrap::initialize(&core.inner.raft, identity, address).await?,
+        Some(SetupStep::Founding | SetupStep::FoundingWith { .. }) => {
+            bootstrap::initialize(&core.inner.raft, identity, address).await?
+        }
         Some(SetupStep::Joining { via, stay_learner, .. }) => {
             let role = join::ask_for_admission(&core, via, *stay_learner).await?;
             tracing::info!(role, "admitted");
@@ -386,8 +376,12 @@ async fn become_member(
     }
     // Skip this if an earlier start founded the cluster. This member may have been removed since, and would wait in
     // vain.
-    if pending == Some(SetupStep::Founding) && core.view().state.meta.cluster_id != Some(identity.cluster_id) {
+    let is_founding = matches!(pending, Some(SetupStep::Founding | SetupStep::FoundingWith { .. }));
+    if is_founding && core.view().state.meta.cluster_id != Some(identity.cluster_id) {
         bootstrap::found(&core, identity, address).await?;
+    }
+    if let Some(SetupStep::FoundingWith { join_tokens }) = &pending {
+        bootstrap::accept_tokens(&core, join_tokens).await?;
     }
     if pending.is_some() {
         file.clear().await?;

@@ -5,6 +5,7 @@ use crate::error::MemberError;
 use sdm_raft_store::MemberDisk;
 use sdm_raft_store::disk::Files;
 use sdm_raft_store::disk::read_exact_at;
+use sdm_state::tables::certificates::Grant;
 use serde::Deserialize;
 use serde::Serialize;
 use std::io;
@@ -19,10 +20,12 @@ const TEMPORARY: &str = "identity.json.pending.tmp";
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The setup that is still unfinished.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum SetupStep {
     /// This member founds its cluster.
     Founding,
+    /// Like `Founding`, and the cluster accepts the join tokens that `sdm init` printed.
+    FoundingWith { join_tokens: Vec<Grant> },
     Joining {
         /// The address of a member of the cluster to join.
         via: String,

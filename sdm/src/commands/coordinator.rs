@@ -15,10 +15,10 @@ use crate::values::parse_address;
 use crate::values::parse_name;
 use clap::Args;
 use sdm_coordinator::Core;
+use sdm_coordinator::FirstStart;
 use sdm_coordinator::MemberConfig;
 use sdm_coordinator::MemberError;
 use sdm_coordinator::Start;
-use sdm_proto::names::Name;
 use sdm_proto::refusal::Class;
 use sdm_raft_store::OpenError;
 use std::path::Path;
@@ -106,14 +106,8 @@ impl CoordinatorCommand {
 }
 
 /// Marks a new data directory, so that its first start bootstraps or joins without a flag.
-pub(super) async fn prepare_first_start(
-    name: Name,
-    data_dir: &Path,
-    start: Start,
-    stay_learner: bool,
-) -> Result<(), Failure> {
-    let config = MemberConfig { stay_learner, ..MemberConfig::new(name, "", data_dir, start) };
-    sdm_coordinator::prepare(&config).await.map_err(failure_of)
+pub(super) async fn prepare_first_start(data_dir: &Path, first_start: FirstStart) -> Result<(), Failure> {
+    first_start.prepare(data_dir).await.map_err(failure_of)
 }
 
 fn failure_of(error: MemberError) -> Failure {

@@ -1,7 +1,7 @@
 //! The subcommands of `sdm`, one file or directory per noun, each with its options and its API calls.
 //!
 //! - `serve`, `coordinator`, `worker`, `demo`: long-running processes.
-//! - `config`: this host's configuration.
+//! - `setup`, `config`: create and check this host's configuration.
 //! - `domain`, `disk`, `snapshot`, `template`, `volume`, `gc`: storage objects.
 //! - `status`, `member`, `cert`, `settings`, `lock`, `txn`, `job`, `events`, `explain`: cluster state.
 //! - `backup`, `offline`, `bench`, `generate`, `request_id`, `version`, `exit_codes`: tools.
@@ -28,6 +28,7 @@ mod offline;
 mod request_id;
 mod serve;
 mod settings;
+mod setup;
 mod snapshot;
 mod status;
 mod template;
@@ -53,6 +54,16 @@ use std::future::ready;
 
 #[derive(Subcommand, Debug)]
 pub enum Command {
+    /// Set up the first host of a new cluster, and print join tokens for the others
+    ///
+    /// This creates a CA, the identities of the member, the worker and an admin, and the configuration file. It starts
+    /// nothing, and never overwrites an existing setup.
+    Init(setup::init::InitCommand),
+    /// Set up this host as part of an existing cluster
+    ///
+    /// This exchanges the token for certificates and writes the configuration file. The host joins when it first starts.
+    /// After a failure, repeat the command with the same token.
+    Join(setup::join::JoinCommand),
     /// Run this host's member and worker from its configuration
     ///
     /// Without a configuration file, this runs a single-node cluster on 127.0.0.1 with a local storage domain, and keeps
@@ -192,6 +203,8 @@ impl Command {
             | Self::Demo(_)
             | Self::Generate(_)
             | Self::Config(_)
+            | Self::Init(_)
+            | Self::Join(_)
             | Self::Serve(_) => Box::pin(ready(Ok(ExitCode::Internal))),
         };
         running.await

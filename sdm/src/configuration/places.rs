@@ -27,6 +27,11 @@ pub fn default_file() -> Option<PathBuf> {
     Some(directory.join(FILE_NAME))
 }
 
+/// The parent of the member's and the worker's data directories.
+pub fn default_data_dir() -> Option<PathBuf> {
+    if uses_system_places() { Some("/var/lib/sdm".into()) } else { user_data_dir() }
+}
+
 /// The user's own data directory, also for root.
 pub fn user_data_dir() -> Option<PathBuf> {
     xdg("XDG_DATA_HOME", ".local/share")

@@ -56,6 +56,7 @@ mod scheduled_backups;
 mod serve;
 mod service_manager;
 mod settings;
+mod setup;
 mod status_page;
 mod survivor;
 mod worker_care;

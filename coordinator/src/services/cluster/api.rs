@@ -340,7 +340,12 @@ fn checks(
     }
     if voters == 1 {
         let message = "the cluster has only one voter: losing that member loses the cluster".to_owned();
-        checks.push(check(Reason::SingleVoter, "warn", message, "add two members with `sdm coordinator --join`"));
+        checks.push(check(
+            Reason::SingleVoter,
+            "warn",
+            message,
+            "add two members with `sdm join` or `sdm coordinator --join`",
+        ));
     } else if voters > 0 && voters % 2 == 0 && !members.iter().any(is_pending) {
         let message = format!("the cluster has {voters} voters, which tolerate no more failures than {}", voters - 1);
         checks.push(check(

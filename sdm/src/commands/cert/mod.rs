@@ -2,6 +2,8 @@
 
 mod token;
 
+pub(super) use token::read_token;
+
 use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;

@@ -64,14 +64,13 @@ struct NewToken {
 
 impl Report for NewToken {
     fn text(&self) -> String {
-        let JoinTokenView { id, roles, name, remaining_ms, .. } = &self.record;
-        let name = if name.is_some() { "" } else { " --name NAME" };
+        let (JoinTokenView { id, roles, remaining_ms, .. }, token) = (&self.record, &self.token);
+        let is_host = roles.iter().all(|role| role.parse().is_ok_and(Role::is_server));
+        let command = if is_host { format!("sdm join {token}") } else { format!("sdm cert enroll {token} --dir DIR") };
         format!(
-            "Created join token {id} ({}). It can be used once, within {}. On the new host, run:\n\n  \
-             sdm cert enroll {}{name} --dir DIR\n",
+            "Created join token {id} ({}). It can be used once, within {}. On the new host, run:\n\n  {command}\n",
             roles.join(" and "),
             age_text(remaining_ms.next_multiple_of(1000)),
-            self.token
         )
     }
 }
@@ -136,8 +135,7 @@ impl Report for Enrolled {
 
 impl Enroll {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let text = if self.token == "-" { read_stdin().await } else { self.token };
-        let token: JoinToken = text.parse()?;
+        let token = read_token(self.token).await?;
         let name = self.name.or_else(|| token.name.clone()).ok_or_else(|| {
             Refusal::new(Class::Invalid, Reason::Usage, "this join token does not contain a name")
                 .hint("pass the name of the new member or worker with --name")
@@ -149,6 +147,12 @@ impl Enroll {
         let identities = directories.iter().zip(&certificates).map(|((_, dir), new)| IdentityView::new(dir, new));
         context.printer.print(&Enrolled { identities: identities.collect(), endpoints: token.endpoints })
     }
+}
+
+/// Parses a token, or reads it from stdin for `-`.
+pub async fn read_token(argument: String) -> Result<JoinToken, Refusal> {
+    let text = if argument == "-" { read_stdin().await } else { argument };
+    text.parse()
 }
 
 /// Reads on another thread, so that Ctrl-C works. Unreadable input is then refused as a token.

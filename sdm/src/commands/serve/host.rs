@@ -11,15 +11,17 @@ use crate::output::Failure;
 use crate::service_manager::ServiceManager;
 use crate::shutdown::Shutdown;
 use clap::Parser;
+use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
+use sdm_proto::tls::Role;
 use std::convert::Infallible;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-const NO_MEMBER_HINT: &str = "check that the data directory is mounted. To replace a lost member, run `sdm serve --set \
-    member.join=ADDR --set member.name=NEW` with the address of another member. Only for the first start of a new \
-    cluster, run `sdm serve --bootstrap`";
+const NO_MEMBER_HINT: &str = "check that the data directory is mounted. If its data is lost, run `sdm member remove NAME` \
+    on another host, and set member.join to that host's member. Only for the first start of a new cluster, run `sdm \
+    serve --bootstrap`";
 
 pub struct Host {
     configuration: Configuration,
@@ -51,11 +53,13 @@ impl Host {
             let located = |failure| configuration.locate(section, failure);
             match command {
                 Command::Coordinator(command) => {
-                    command.resolve(&global).await.map_err(located)?;
+                    let config = command.resolve(&global).await.map_err(located)?;
+                    check_identity(&*config.transport, Role::Member, config.name.as_str()).map_err(located)?;
                     member = Some((command, global));
                 }
                 Command::Worker(command) => {
-                    command.resolve(&global).await.map_err(located)?;
+                    let config = command.resolve(&global).await.map_err(located)?;
+                    check_identity(&*config.transport, Role::Worker, &config.name).map_err(located)?;
                     worker = Some((command, global));
                 }
                 _ => {}
@@ -127,6 +131,10 @@ impl Host {
             manager.supervise(shutdown.clone(), async { tokio::join!(member, worker, control) }).await;
         member.and(worker)
     }
+}
+
+fn check_identity(transport: &dyn Transport, role: Role, name: &str) -> Result<(), Failure> {
+    Ok(transport.tls().map_or(Ok(()), |tls| tls.check_server(role, name))?)
 }
 
 /// Runs the worker on threads of its own, so that its transfers never delay the member's Raft messages.

@@ -9,6 +9,8 @@ pub(super) mod standalone;
 use crate::configuration::Configuration;
 use crate::configuration::Overrides;
 use crate::configuration::Section;
+use crate::configuration::Value;
+use crate::configuration::places;
 use crate::logging;
 use crate::options::GlobalOptions;
 use crate::output::ExitCode;
@@ -21,6 +23,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use standalone::Standalone;
+use std::os::unix::fs::MetadataExt;
 
 #[derive(Args, Debug)]
 pub struct ServeCommand {
@@ -53,6 +56,7 @@ impl ServeCommand {
         if let Some(file) = &configuration.file {
             tracing::info!(file = %file.display(), "read the configuration");
         }
+        sections.iter().try_for_each(|section| refuse_root(&configuration, *section))?;
         let host = Host::check(configuration, &sections).await?;
         if let Some(standalone) = &standalone {
             standalone.create_once().await?;
@@ -84,6 +88,19 @@ impl ServeCommand {
             "`sdm init` and `sdm join` write a configuration; `sdm serve --config none` runs a single-node cluster";
         Err(Refusal::new(Class::Invalid, Reason::BadConfiguration, message).hint(hint).into())
     }
+}
+
+/// Files that root created in the service's data directory would stop the service from starting later.
+fn refuse_root(configuration: &Configuration, section: Section) -> Result<(), Refusal> {
+    let Some(directory) = configuration.get(&section.qualify("data_dir")).map(Value::text) else { return Ok(()) };
+    let owner = std::fs::metadata(&directory).map_or(0, |metadata| metadata.uid());
+    if !rustix::process::geteuid().is_root() || places::service_ids().is_none_or(|(user, _)| user != owner || user == 0)
+    {
+        return Ok(());
+    }
+    let message = format!("{directory} belongs to user {owner} (sdm), which could not use the files that root creates");
+    Err(Refusal::new(Class::Denied, Reason::FolderUnusable, message)
+        .hint("run `systemctl start sdm`, or in the foreground: `runuser -u sdm -- sdm serve`"))
 }
 
 /// Flags and variables alone can also configure a host, as in a container.

@@ -10,9 +10,8 @@ use crate::options::GlobalOptions;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::shutdown::Shutdown;
-use crate::values::parse_name;
 use sdm_client::services;
-use sdm_coordinator::Start;
+use sdm_coordinator::FirstStart;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -22,7 +21,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-const MEMBER: &str = "standalone";
+pub const DIRECTORY_NAME: &str = "standalone";
+
 const DOMAIN: &str = "local";
 
 /// The cluster is normally usable within a second or two; the margin is for loaded machines.
@@ -43,7 +43,7 @@ pub struct Standalone {
 
 /// Where the standalone cluster keeps everything. A cluster from `sdm init` never uses this directory.
 pub fn directory() -> Option<PathBuf> {
-    Some(places::user_data_dir()?.join("standalone"))
+    Some(places::user_data_dir()?.join(DIRECTORY_NAME))
 }
 
 impl Standalone {
@@ -54,7 +54,7 @@ impl Standalone {
                 .hint("set XDG_DATA_HOME or HOME, or pass --config FILE")
         })?;
         // The names are fixed, because the host's name can change.
-        configuration.set_default("member.name", MEMBER);
+        configuration.set_default("member.name", "standalone");
         configuration.set_default("member.listen", DEFAULT_ENDPOINT);
         configuration.set_default("member.data_dir", directory.join("member"));
         configuration.set_default("worker.name", "localhost");
@@ -78,8 +78,7 @@ impl Standalone {
                 .hint("set XDG_DATA_HOME to a directory that you can write")
         };
         std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&self.directory).map_err(unusable)?;
-        let name = parse_name("--name", MEMBER)?;
-        prepare_first_start(name, &self.directory.join("member"), Start::Bootstrap, false).await?;
+        prepare_first_start(&self.directory.join("member"), FirstStart::Bootstrap { join_tokens: Vec::new() }).await?;
         Ok(std::fs::create_dir_all(self.directory.join("storage")).map_err(unusable)?)
     }
 

@@ -65,7 +65,7 @@ const BINARY: &str = "SDM_TEST_BINARY";
 pub fn program() -> Command {
     let binary = std::env::var_os(BINARY).unwrap_or_else(|| env!("CARGO_BIN_EXE_sdm").into());
     let mut command = Command::new(binary);
-    for name in ["SDM_ENDPOINTS", "SDM_SECRET_FILE", "SDM_FAILPOINTS", "RUST_LOG"] {
+    for name in ["SDM_ENDPOINTS", "SDM_SECRET_FILE", "SDM_TLS_DIR", "SDM_FAILPOINTS", "RUST_LOG"] {
         command.env_remove(name);
     }
     let is_override = |name: &str| name.starts_with("SDM_MEMBER_") || name.starts_with("SDM_WORKER_");

@@ -1,0 +1,42 @@
+//! Prepares a data directory so that its first start bootstraps or joins without a flag. The instruction is in the
+//! directory itself, so a directory that is later empty or unmounted never creates a second cluster.
+
+use crate::error::MemberError;
+use crate::lifecycle::bootstrap::random_uuid;
+use crate::lifecycle::run::wait_released;
+use crate::lifecycle::setup_marker::SetupMarker;
+use crate::lifecycle::setup_marker::SetupStep;
+use sdm_raft_store::IdentityFile;
+use sdm_raft_store::MemberDisk;
+use sdm_state::tables::certificates::Grant;
+use std::path::Path;
+
+/// What the first start of a data directory does.
+#[derive(Debug)]
+pub enum FirstStart {
+    /// Creates a cluster that accepts these join tokens.
+    Bootstrap { join_tokens: Vec<Grant> },
+    /// Joins the cluster of the member at `via`.
+    Join { via: String, stay_learner: bool },
+}
+
+impl FirstStart {
+    /// Replaces an earlier instruction. Does nothing if the directory already holds a member.
+    pub async fn prepare(self, data_dir: &Path) -> Result<(), MemberError> {
+        let disk = MemberDisk::open(data_dir).await?;
+        if IdentityFile::of(&disk).read().await?.is_none() {
+            IdentityFile::of(&disk).refuse_leftover_data().await?;
+            let step = match self {
+                Self::Bootstrap { join_tokens } => SetupStep::FoundingWith { join_tokens },
+                Self::Join { via, stay_learner } => {
+                    SetupStep::Joining { via, stay_learner, incarnation: random_uuid() }
+                }
+            };
+            SetupMarker::of(&disk).write(step).await?;
+        }
+        let closed = disk.closed();
+        drop(disk);
+        wait_released(closed).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,95 @@
+//! `sdm init`: sets up the first host of a new cluster, and prints join tokens for the others.
+
+use super::address;
+use super::new_host::HostOptions;
+use super::new_host::HostView;
+use super::new_host::NewHost;
+use crate::commands::coordinator::prepare_first_start;
+use crate::options::GlobalOptions;
+use crate::output::ExitCode;
+use crate::output::Failure;
+use crate::output::Printer;
+use crate::output::Report;
+use clap::Args;
+use sdm_coordinator::FirstStart;
+use sdm_proto::tls::Authority;
+use sdm_proto::tls::JoinToken;
+use sdm_proto::tls::LIFETIME_DEFAULT;
+use sdm_proto::tls::Principal;
+use sdm_proto::tls::Role;
+use sdm_state::tables::certificates::Grant;
+use serde::Serialize;
+use std::path::PathBuf;
+
+const IDENTITIES: [Role; 3] = [Role::Member, Role::Worker, Role::Admin];
+
+#[derive(Args, Debug)]
+pub struct InitCommand {
+    /// Number of join tokens to print, one for each further host with a member and a worker
+    #[arg(long, value_name = "N", default_value = "2", value_parser = clap::value_parser!(u8).range(..=8))]
+    tokens: u8,
+    #[command(flatten)]
+    host: HostOptions,
+}
+
+#[derive(Serialize)]
+struct Initialized {
+    #[serde(flatten)]
+    host: HostView,
+    admin_identity: PathBuf,
+    tokens: Vec<String>,
+}
+
+impl Report for Initialized {
+    fn text(&self) -> String {
+        let HostView { start, options, .. } = &self.host;
+        let mut text = format!(
+            "Created a CA, an admin identity and the first host of a new cluster.\n{}\nStart this host first:\n\n  {start}\n\n",
+            self.host.text()
+        );
+        if !self.tokens.is_empty() {
+            text += "Then run one of these lines on each other host. A token works once, for a day from that start.\n\
+                     Keep the tokens secret: each grants full control of the cluster.\n\n";
+            text.extend(self.tokens.iter().map(|token| format!("  sdm join {token}\n\n")));
+        }
+        text + &format!("Check the cluster:  sdm status{options}\nCreate more tokens: sdm cert token create{options}\n")
+    }
+}
+
+impl InitCommand {
+    pub async fn run(self, global: &GlobalOptions) -> Result<ExitCode, Failure> {
+        let host = self.host.resolve(global, vec![Role::Member, Role::Worker], None, address::primary)?;
+        let identities = IDENTITIES.map(|role| host.layout.identity(role));
+        // A key alone is the remainder of a failed join.
+        let files = identities.iter().flat_map(|dir| ["ca.pem", "ca-key.pem", "cert.pem"].map(|file| dir.join(file)));
+        let files: Vec<PathBuf> = files.collect();
+        host.layout.refuse_existing(&files)?;
+        // Nobody else knows the CA yet, and it would block the next try.
+        let initialized = create(&host, self.tokens)
+            .await
+            .inspect_err(|_| files.iter().for_each(|file| _ = std::fs::remove_file(file)))?;
+        let printer = Printer::new(global.output);
+        host.warn_of_standalone(printer);
+        printer.print(&initialized)
+    }
+}
+
+async fn create(host: &NewHost, tokens: u8) -> Result<Initialized, Failure> {
+    let layout = &host.layout;
+    layout.create_directories(&host.roles)?;
+    let authority = Authority::create(&layout.identity(Role::Member))?;
+    for role in IDENTITIES {
+        let principal = Principal::new(role, if role == Role::Admin { "admin" } else { host.name.as_str() })?;
+        authority.issue(&layout.identity(role), &principal, std::slice::from_ref(&host.host), LIFETIME_DEFAULT)?;
+    }
+    let token = |_| JoinToken::new(authority.fingerprint(), vec![host.address(Role::Member)], host.roles.clone(), None);
+    let tokens = (0..tokens).map(token).collect::<Result<Vec<_>, _>>()?;
+    let grant = |token: &JoinToken| Grant { hash: token.hash(), roles: token.roles.clone(), name: None };
+    let join_tokens = tokens.iter().map(grant).collect();
+    prepare_first_start(&layout.data_dir(Role::Member), FirstStart::Bootstrap { join_tokens }).await?;
+    Ok(Initialized {
+        host: host.complete(Some(Role::Admin), &[], false)?,
+        admin_identity: layout.identity(Role::Admin),
+        tokens: tokens.iter().map(JoinToken::encode).collect(),
+    })
+}

@@ -1,0 +1,169 @@
+//! Tests `sdm init` and `sdm join`, with each host in its own directory and on its own loopback address.
+
+use crate::cluster::Finished;
+use crate::cluster::Sdm;
+use crate::cluster::free_network;
+use crate::cluster::items;
+use crate::cluster::names;
+use crate::cluster::program;
+use crate::cluster::text_of;
+use crate::host::Need;
+use crate::host::Process;
+use crate::host::Scratch;
+use crate::host::text;
+use crate::host::until;
+use crate::serve;
+use serde_json::Value;
+use std::os::unix::fs::PermissionsExt;
+
+struct Site {
+    scratch: Scratch,
+    network: [u8; 2],
+}
+
+impl Site {
+    fn new() -> Self {
+        Self { scratch: Scratch::new("setup"), network: free_network() }
+    }
+
+    /// Runs `init` or `join TOKEN` for a host whose name is one letter.
+    fn set_up(&self, name: &str, arguments: &[&str]) -> Finished {
+        let [second, third] = self.network;
+        let (address, dir) =
+            (format!("127.{second}.{third}.{}", name.as_bytes()[0] - b'a' + 1), self.scratch.join(name));
+        Sdm::default().run(&[arguments, &["--name", name, "--advertise", &address, "--dir", text(&dir)]].concat())
+    }
+
+    fn init(&self) -> Vec<String> {
+        serde_json::from_value(self.set_up("a", &["init"]).result()["tokens"].take()).unwrap()
+    }
+
+    fn file(&self, name: &str) -> String {
+        text(&self.scratch.join(name).join("sdm.toml")).to_owned()
+    }
+
+    fn start(&self, name: &str) -> Process {
+        serve::start(&self.scratch, name, &["--config", &self.file(name)])
+    }
+
+    /// Runs a command with a host's configuration.
+    fn on(&self, name: &str, line: &str) -> Finished {
+        Sdm::default().run(&line.split(' ').chain(["--config", &self.file(name)]).collect::<Vec<_>>())
+    }
+
+    fn await_hosts(&self, voters: usize, workers: usize) {
+        until("all hosts take part", || {
+            let count = |noun: &str, is_up: &dyn Fn(&Value) -> bool| {
+                let list: Value =
+                    serde_json::from_str(&self.on("a", &format!("{noun} list")).stdout).unwrap_or_default();
+                list["items"].as_array().into_iter().flatten().filter(|item| is_up(item)).count()
+            };
+            let is_voter = |member: &Value| {
+                member["reachable"] == true && ["leader", "follower"].contains(&text_of(member, "role"))
+            };
+            let found = (count("member", &is_voter), count("worker", &|worker| worker["state"] == "live"));
+            if found == (voters, workers) { Ok(()) } else { Err(format!("{found:?}")) }
+        });
+    }
+}
+
+#[test]
+fn init_and_two_joins_make_a_tls_cluster_that_survives_a_restart() {
+    let site = Site::new();
+    let tokens = site.init();
+    assert_eq!(tokens.len(), 2);
+    let early = site.set_up("b", &["join", &tokens[0]]).refusal();
+    assert!(early.says(20, "UNREACHABLE", &[]).hint().contains("start the first host"));
+    let mut hosts = vec![serve::ready(site.start("a"))];
+    site.set_up("b", &["join", &tokens[0]]).result();
+    site.set_up("c", &["join", &tokens[0]]).refusal().says(6, "JOIN_TOKEN_USED", &["used by b"]);
+    site.set_up("c", &["join", &tokens[1]]).result();
+    hosts.extend(["b", "c"].map(|name| site.start(name)));
+    site.await_hosts(3, 3);
+
+    site.on("a", &format!("domain create d --local --path {}", text(&site.scratch.dir("storage")))).result();
+    site.on("a", "disk create web --size 1G").result();
+    assert_eq!(names(&items(&site.on("b", "disk list").result())), ["web"]);
+    site.on("b", "disk create other --size 1G").refusal().says(6, "ROLE_DENIED", &[]);
+    let first = text_of(&site.on("c", "status").result()["members"][0], "address").to_owned();
+    assert_ne!(Sdm { endpoints: vec![first], ..Sdm::default() }.run(&["status"]).code, 0, "without a certificate");
+    for key in ["a/tls/admin/key.pem", "a/tls/member/ca-key.pem", "b/tls/member/key.pem", "c/tls/worker/key.pem"] {
+        assert_eq!(site.scratch.join(key).metadata().unwrap().permissions().mode() & 0o777, 0o600, "{key}");
+    }
+
+    // A worker-only host, whose commands get an identity by the steps that the join prints.
+    let token = |options| text_of(&site.on("a", &format!("cert token create {options}")).result(), "token").to_owned();
+    let admin = token("--role admin --name ann");
+    site.set_up("d", &["join", &admin]).refusal().says(2, "BAD_JOIN_TOKEN", &["admin"]);
+    assert_eq!(site.set_up("d", &["join", &token("--role worker")]).result()["member"], Value::Null);
+    site.on("d", &format!("cert enroll {admin} --dir {}", text(&site.scratch.join("d/tls/admin")))).result();
+    let content = std::fs::read_to_string(site.file("d")).unwrap();
+    std::fs::write(site.file("d"), format!("tls_dir = \"tls/admin\"\n{content}")).unwrap();
+
+    drop(hosts);
+    let _hosts = ["a", "b", "c", "d"].map(|name| site.start(name)).map(serve::ready);
+    site.await_hosts(3, 4);
+    site.on("d", "disk create second --size 1G").result();
+    assert_eq!(names(&items(&site.on("c", "disk list").result())), ["second", "web"]);
+}
+
+#[test]
+fn a_setup_is_never_overwritten_and_bootstraps_only_once() {
+    let site = Site::new();
+    let tokens = site.init();
+    site.on("a", "config check").result();
+    let wrong = site.on("a", "config check --set worker.tls_dir=").refusal();
+    wrong.says(2, "WRONG_ROLE", &["admin"]);
+    let host = serve::ready(site.start("a"));
+    site.set_up("a", &["init"]).refusal().says(4, "ALREADY_SET_UP", &["sdm.toml"]);
+    site.set_up("a", &["join", &tokens[0]]).refusal().says(4, "ALREADY_SET_UP", &["sdm.toml"]);
+    site.set_up("b", &["join", &tokens[0][..40]]).refusal().says(2, "BAD_JOIN_TOKEN", &[]);
+    site.set_up("b", &["join", &tokens[0], "--worker-port", "7400"]).refusal().says(5, "CANNOT_LISTEN", &["worker"]);
+    serve::stop(host);
+
+    let (file, data, away) = (site.file("a"), site.scratch.join("a/member"), site.scratch.join("away"));
+    std::fs::rename(&file, &away).unwrap();
+    site.set_up("a", &["init"]).refusal().says(4, "ALREADY_SET_UP", &["identity.json"]);
+    std::fs::rename(&away, &file).unwrap();
+    std::fs::rename(&data, &away).unwrap();
+    serve::fails(site.start("a"), 2, &["NO_MEMBER_HERE", "mounted"]);
+}
+
+/// Runs in a mount namespace with its own /etc and /var/lib. `$1` is the binary and `$2` the address.
+const AS_PACKAGED: &str = r#"
+set -eu
+mount -t tmpfs none /var/lib
+cp -a /etc/ld.so.cache "$1" /var/lib/
+mount -t tmpfs -o mode=755 none /etc
+cp /var/lib/ld.so.cache /etc/
+echo 'sdm:x:736:736::/var/lib/sdm:/bin/false' > /etc/passwd
+mkdir /var/lib/bin; mv "/var/lib/$(basename "$1")" /var/lib/bin/sdm; PATH=/var/lib/bin:$PATH
+mkdir -p /var/lib/sdm/standalone; chown -R 736:736 /var/lib/sdm
+(umask 077; sdm init --advertise "$2")
+stat -c '%u %n' /etc/sdm/tls/*/key.pem
+sdm serve || true
+setpriv --reuid 736 --regid 736 --clear-groups sdm serve --die-with-parent &
+sdm status --wait=60s
+sdm worker list --wait 1
+kill $!; wait $!
+"#;
+
+#[test]
+fn root_sets_up_the_system_places_for_the_service_user() {
+    if !crate::host::ready("setup as root", &[Need::Root, Need::Tool("unshare"), Need::Tool("setpriv")]) {
+        return;
+    }
+    let mut command = std::process::Command::new("unshare");
+    command.args(["--mount", "sh", "-c", AS_PACKAGED, "sh"]).arg(program().get_program()).arg(serve::free_host());
+    let output = command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{printed}");
+    for expected in [
+        "systemctl enable sdm",
+        "the single-node cluster in /var/lib/sdm/standalone is kept",
+        "0 /etc/sdm/tls/admin/key.pem\n736 /etc/sdm/tls/member/key.pem\n736 /etc/sdm/tls/worker/key.pem",
+        "belongs to user 736",
+    ] {
+        assert!(printed.contains(expected), "{expected}: {printed}");
+    }
+}
