@@ -23,6 +23,7 @@
 //! - `gateway`: the streams to workers.
 //! - `services`: the gRPC services.
 //! - `server`: routes, readiness, peer checks and health.
+//! - `metrics`: Prometheus metrics.
 //! - `http`: the HTTP routes, for health probes, metrics and the status page.
 //! - `lifecycle`: bootstrap, join, startup and shutdown.
 
@@ -36,6 +37,7 @@ mod gateway;
 mod http;
 mod lifecycle;
 mod membership;
+mod metrics;
 mod present;
 mod raft;
 mod request;

@@ -18,6 +18,7 @@
 //! - `stale`: the request header and the response metadata of stale reads.
 //! - `tls`: certificates, roles and join tokens.
 //! - `net`: connections, channels and listeners.
+//! - `metrics`: Prometheus metrics.
 //! - `runtime`: the clock, the blocking pool and the check after fsync.
 
 #![forbid(unsafe_code)]
@@ -29,6 +30,8 @@ pub mod failpoint;
 pub mod human;
 pub mod ids;
 pub mod limits;
+#[cfg(feature = "grpc")]
+pub mod metrics;
 pub mod names;
 #[cfg(feature = "grpc")]
 pub mod net;

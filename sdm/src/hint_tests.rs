@@ -259,6 +259,7 @@ fn every_command_in_the_docs_parses() {
     pages.retain(|page| page.extension().is_some_and(|extension| extension == "md"));
     pages.retain(|page| !GENERATED_PAGES.iter().any(|name| page.ends_with(name)));
     pages.push(root.join("README.md"));
+    pages.push(root.join("packaging/monitoring/alerts.yml"));
     let mut found = Vec::new();
     for page in &pages {
         let place = page.strip_prefix(&root).unwrap_or(page).display().to_string();

@@ -42,5 +42,6 @@ fn main() -> std::process::ExitCode {
         let code = sdm_storage_worker::io_process_main();
         return std::process::ExitCode::from(u8::try_from(code).unwrap_or(ExitCode::Internal.number()));
     }
+    _ = sdm_proto::metrics::COMMIT.set(commands::version::COMMIT);
     std::process::ExitCode::from(cli::run().number())
 }

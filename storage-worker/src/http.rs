@@ -1,10 +1,12 @@
 //! The routes of the worker's HTTP listener. `sdm_proto::net::http` has its limits and access rules.
 
 use crate::gateway::DesiredState;
+use crate::metrics::WorkerMetrics;
 use axum::Router;
 use axum::routing::get;
 use sdm_proto::net::http::healthz;
 use sdm_proto::net::http::readyz;
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The routes until the worker connects to a member.
@@ -12,9 +14,16 @@ pub(crate) fn startup_router() -> Router {
     Router::new().route("/healthz", get(healthz)).fallback(async || readyz(Err("the worker is starting")))
 }
 
-pub(crate) fn router(desired: watch::Receiver<DesiredState>) -> Router {
+pub(crate) fn router(desired: watch::Receiver<DesiredState>, metrics: Arc<WorkerMetrics>) -> Router {
+    let scraped = desired.clone();
+    let scrape = move || {
+        // A copy, so that the gateway does not wait for the scrape.
+        let desired = scraped.borrow().clone();
+        std::future::ready(metrics.scrape(&desired))
+    };
     Router::new()
         .route("/healthz", get(healthz))
+        .route("/metrics", get(scrape))
         .route("/readyz", get(move || std::future::ready(readyz(readiness(&desired.borrow())))))
 }
 

@@ -9,7 +9,7 @@
 //! - [`data_dir`], [`process`], `gateway`: the worker's data directory; I/O processes; the connection to a member.
 //! - `convert`: wire assignments to orders, and outcomes to wire reports.
 //! - `transfer`: byte streams and the worker's gRPC port.
-//! - `http`: the HTTP routes, for health probes and metrics.
+//! - `metrics`, `http`: Prometheus metrics; the HTTP routes for them and for health probes.
 //! - `supervisor`: reconciles assigned work with running work.
 
 mod convert;
@@ -22,6 +22,7 @@ pub mod flatten;
 mod gateway;
 mod http;
 pub mod merge;
+mod metrics;
 pub mod order;
 pub mod process;
 mod supervisor;

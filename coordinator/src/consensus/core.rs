@@ -10,6 +10,7 @@ use crate::consensus::keepalive::Leases;
 use crate::consensus::keepalive::Renewal;
 use crate::consensus::leadership::Leadership;
 use crate::consensus::peers::Peers;
+use crate::consensus::proposal_metrics::ProposalMetrics;
 use crate::consensus::reachability::Reachability;
 use crate::consensus::staleness::LastRead;
 use crate::consensus::stop_reason::StopReason;
@@ -19,6 +20,7 @@ use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::metrics::Histogram;
 use sdm_proto::names::Name;
 use sdm_proto::net::Transport;
 use sdm_proto::refusal::Refusal;
@@ -111,6 +113,9 @@ pub(crate) struct Inner {
     pub last_read: LastRead,
     /// The last report of `background::backups`. `None` if this member takes no scheduled backups.
     pub backups: watch::Sender<Option<MemberBackups>>,
+    pub proposals: ProposalMetrics,
+    /// The time to write and sync each batch of the log.
+    pub log_syncs: Histogram,
     /// The last sums of `background::domain_totals`.
     pub domain_totals: watch::Sender<Arc<DomainTotals>>,
     /// The sessions of workers that connected to this member and accept plain text. Empty without TLS.

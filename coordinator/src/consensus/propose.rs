@@ -161,6 +161,7 @@ pub(crate) async fn write_here(
         refuse_large(envelope::encode_command(&entry.command).len()).map_err(WriteError::Refused)?;
     }
     let early = failpoint::skips("plant.acknowledge-early").then(|| entry.clone());
+    let proposal = inner.proposals.begin();
     if inner.raft.write(entry).with_leader(leader).responder(responder).await.is_err() {
         return Err(WriteError::NotAppended(stopping(core)));
     }
@@ -176,7 +177,10 @@ pub(crate) async fn write_here(
         },
     };
     match outcome {
-        Ok(Ok(written)) => Ok(Proposed { index: written.log_id.index, reply: written.data }),
+        Ok(Ok(written)) => {
+            proposal.committed();
+            Ok(Proposed { index: written.log_id.index, reply: written.data })
+        }
         Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => {
             let message = format!("member {} lost leadership during the request", core.member_name());
             Err(WriteError::Unknown(Refusal::new(Class::Unavailable, Reason::OutcomeUnknown, message)))

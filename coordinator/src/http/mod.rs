@@ -4,12 +4,15 @@ mod page;
 
 use crate::consensus::core::Core;
 use crate::consensus::reachability::PING_TIME;
+use crate::metrics::MemberMetrics;
 use crate::server::readiness::ReadinessGate;
 use axum::Router;
+use axum::http::StatusCode;
 use axum::routing::get;
 use sdm_proto::net::http::healthz;
 use sdm_proto::net::http::readyz;
 use sdm_proto::reason::Reason;
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// The routes until Raft runs.
@@ -18,10 +21,11 @@ pub(crate) fn startup_router() -> Router {
     Router::new().route("/healthz", get(healthz)).fallback(starting)
 }
 
-pub(crate) fn router(core: &Core, gate: &ReadinessGate) -> Router {
+pub(crate) fn router(core: &Core, gate: &ReadinessGate, metrics: Arc<MemberMetrics>) -> Router {
     let (probed, gate) = (core.clone(), gate.clone());
     Router::new()
         .route("/healthz", get(healthz))
+        .route("/metrics", get(move || async move { metrics.scrape().await.ok_or(StatusCode::SERVICE_UNAVAILABLE) }))
         .route("/readyz", get(move || async move { readyz(readiness(&probed, &gate).await) }))
         .merge(page::router(core))
 }

@@ -18,12 +18,14 @@ use crate::lifecycle::setup_marker::SetupMarker;
 use crate::lifecycle::setup_marker::SetupStep;
 use crate::lifecycle::start_counter::StartCounter;
 use crate::lifecycle::tasks::Tasks;
+use crate::metrics::MemberMetrics;
 use crate::server;
 use crate::server::readiness::ReadinessGate;
 use crate::server::readiness::Stage;
 use futures_util::future::LocalBoxFuture;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
+use sdm_proto::metrics::GrpcMetrics;
 use sdm_proto::net;
 use sdm_proto::net::Incoming;
 use sdm_proto::net::http::HttpListener;
@@ -109,10 +111,11 @@ async fn run_on(
     server::health::begin(&health).await;
     let gate = ReadinessGate::new(server::standard(&health));
     let closing = CancellationToken::new();
-    let serving = serve(gate.clone(), incoming, closing.clone());
+    let grpc = GrpcMetrics::default();
+    let serving = serve(gate.clone(), grpc.clone(), incoming, closing.clone());
 
     let mut life =
-        Member { config, disk, setup_marker, address, health, gate, http, closing: closing.clone(), tasks: None };
+        Member { config, disk, setup_marker, address, health, gate, grpc, http, closing: closing.clone(), tasks: None };
     let mut serving = std::pin::pin!(serving);
     let outcome = tokio::select! {
         outcome = life.live(known, pending, ready) => outcome,
@@ -225,8 +228,13 @@ fn reachable_at(config: &MemberConfig, bound: &str) -> Result<String, MemberErro
     if anywhere || port == 0 { Err(MemberError::NotReachable(address)) } else { Ok(address) }
 }
 
-async fn serve(gate: ReadinessGate, incoming: Incoming, closing: CancellationToken) -> Result<(), MemberError> {
-    let serving = net::server().serve_with_incoming_shutdown(gate, incoming, closing.cancelled_owned());
+async fn serve(
+    gate: ReadinessGate,
+    grpc: GrpcMetrics,
+    incoming: Incoming,
+    closing: CancellationToken,
+) -> Result<(), MemberError> {
+    let serving = net::server().layer(grpc).serve_with_incoming_shutdown(gate, incoming, closing.cancelled_owned());
     serving.await.map_err(|error| MemberError::Serve(error.to_string()))
 }
 
@@ -238,6 +246,7 @@ struct Member {
     address: String,
     health: HealthReporter,
     gate: ReadinessGate,
+    grpc: GrpcMetrics,
     http: Option<HttpListener>,
     closing: CancellationToken,
     tasks: Option<Tasks>,
@@ -281,7 +290,9 @@ impl Member {
         self.gate.allow_raft(!is_restart);
         self.gate.open(Stage::Joining, server::all(&core, &self.health));
         if let Some(listener) = &self.http {
-            listener.set_routes(http::router(&core, &self.gate));
+            let metrics = MemberMetrics::new(&core, &self.config, &self.grpc);
+            tasks.spawn(metrics.clone().run());
+            listener.set_routes(http::router(&core, &self.gate, metrics));
         }
 
         let activation = Activation { core: core.clone(), gate: self.gate.clone(), start_counter, is_restart };

@@ -26,6 +26,7 @@ use crate::consensus::keepalive;
 use crate::consensus::keepalive::Leases;
 use crate::consensus::leadership::watch_leadership;
 use crate::consensus::peers::Peers;
+use crate::consensus::proposal_metrics::ProposalMetrics;
 use crate::consensus::reachability::Reachability;
 use crate::consensus::read;
 use crate::consensus::staleness::LastRead;
@@ -86,6 +87,7 @@ impl Tasks {
         let network = PeerNetwork::new(peers.clone());
         let node_id = opened.identity.node_id;
         let log = opened.log_store.get_log_reader().await;
+        let log_syncs = opened.log_store.sync_durations();
         let starting = Raft::new(node_id, settings, network, opened.log_store, opened.state_machine).await;
         let raft = starting.map_err(|error| not_started(&opened.fatal, &error))?;
 
@@ -117,6 +119,8 @@ impl Tasks {
                 reachability: Reachability::default(),
                 last_read: LastRead::default(),
                 backups: watch::Sender::default(),
+                proposals: ProposalMetrics::default(),
+                log_syncs,
                 domain_totals: watch::Sender::default(),
                 plain_text_workers: Mutex::default(),
                 local,
@@ -159,6 +163,11 @@ impl Tasks {
                 () = core.closing().cancelled() => {}
             }
         });
+    }
+
+    /// Starts a task that ends with the others.
+    pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.loops.spawn(task);
     }
 
     /// Waits until the member must stop.

@@ -44,6 +44,7 @@ pub(crate) use volume::places;
 pub(crate) use volume::snapshot;
 pub(crate) use volume::snapshots;
 pub(crate) use volume::volume;
+pub(crate) use worker::state_word as worker_state;
 pub(crate) use worker::worker;
 
 use sdm_proto::ids::DomainId;

@@ -26,12 +26,7 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
         id: identity.id.to_string(),
         name: identity.name.to_string(),
         address: identity.address.clone(),
-        state: match (worker.is_live(), &worker.draining) {
-            (false, _) => "lost",
-            (true, Some(_)) => "draining",
-            (true, None) => "live",
-        }
-        .to_owned(),
+        state: state_word(worker).to_owned(),
         machine_id: identity.machine_id.clone(),
         boot_id: identity.boot_id.clone(),
         reach: identity.reach.clone(),
@@ -57,6 +52,14 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
         ignores_limits: worker.ignores_limits,
         fencing_transactions: fencing.collect(),
         attachments: state.attachments_at(identity.id).take(SHOWN_MAX).map(|row| attachment(state, row)).collect(),
+    }
+}
+
+pub(crate) fn state_word(worker: &Worker) -> &'static str {
+    match (worker.is_live(), &worker.draining) {
+        (false, _) => "lost",
+        (true, Some(_)) => "draining",
+        (true, None) => "live",
     }
 }
 

@@ -23,6 +23,7 @@ use crate::types::TypeConfig;
 use crate::types::Vote;
 use openraft::storage::LogState;
 use openraft::storage::RaftLogStorage;
+use sdm_proto::metrics::Histogram;
 use std::io;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -54,6 +55,7 @@ pub struct LogStore {
     fatal: Fatal,
     growth: SnapshotTrigger,
     first_entry: FirstEntry,
+    syncs: Histogram,
 }
 
 impl LogStore {
@@ -72,6 +74,7 @@ impl LogStore {
         let (witness, following) = WitnessHandle::start(witness, fatal.clone());
         disk.execution.start("sdm-log-witness", following)?;
         let writer = Writer::new(disk.log.clone(), waiting, tail.clone(), fatal.clone(), witness, &start);
+        let syncs = writer.syncs.clone();
         disk.execution.start("sdm-log-writer", writer.run(start))?;
         Ok(LogStore {
             reader: LogReader::new(disk, tail.clone(), fatal.clone()),
@@ -82,7 +85,14 @@ impl LogStore {
             fatal,
             growth,
             first_entry,
+            syncs,
         })
+    }
+
+    /// The time to write and sync each batch, in seconds.
+    #[must_use]
+    pub fn sync_durations(&self) -> Histogram {
+        self.syncs.clone()
     }
 
     fn tail(&self) -> MutexGuard<'_, Tail> {

@@ -17,12 +17,15 @@ use crate::disk::LogDatabase;
 use crate::fatal::Fatal;
 use crate::types::LogId;
 use sdm_proto::failpoint;
+use sdm_proto::metrics::Histogram;
+use sdm_proto::metrics::latency_histogram;
 use std::io;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
+use tokio::time::Instant;
 
 /// Maximum batch size. A larger batch would add latency without adding throughput.
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -44,6 +47,8 @@ pub(crate) struct Writer {
     purge: std::ops::Range<u64>,
     /// The newest write that was taken from the queue.
     taken: u64,
+    /// The time to write and sync each batch.
+    pub(crate) syncs: Histogram,
 }
 
 /// The writer's initial state.
@@ -68,7 +73,17 @@ impl Writer {
         start: &Start,
     ) -> Self {
         let purge = start.purge.clone();
-        Writer { database, queue, tail, fatal, witness, metadata: start.metadata, purge, taken: 0 }
+        Writer {
+            database,
+            queue,
+            tail,
+            fatal,
+            witness,
+            metadata: start.metadata,
+            purge,
+            taken: 0,
+            syncs: latency_histogram(),
+        }
     }
 
     /// Runs until the log store is dropped and all queued writes are done.
@@ -175,7 +190,9 @@ impl Writer {
             failpoint::hit("log.vote.before")?;
         }
         failpoint::hit("log.append.before")?;
+        let begun = Instant::now();
         self.database.commit(batch).await?;
+        self.syncs.observe(begun.elapsed().as_secs_f64());
         failpoint::hit("log.append.after")?;
         if votes {
             // Always witness a vote immediately. A member that lost its vote could vote twice in one term.

@@ -33,7 +33,7 @@ mod snapshot;
 mod status;
 mod template;
 mod txn;
-mod version;
+pub(crate) mod version;
 mod volume;
 mod worker;
 

@@ -40,6 +40,7 @@ mod long_operations;
 mod lost_workers;
 mod member_commands;
 mod members;
+mod monitoring;
 mod names_and_values;
 mod noop;
 mod offline;

@@ -149,12 +149,15 @@ impl<F: DomainFile> DomainFile for Throttled<F> {
         if read < buffer.len() {
             self.gate.throttle.charge(Direction::Read, read as i128 - buffer.len() as i128);
         }
+        self.gate.throttle.count(Direction::Read, read);
         Ok(read)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
         self.gate.start(Direction::Write, bytes.len());
-        self.inner.write_at(bytes, offset)
+        self.inner.write_at(bytes, offset)?;
+        self.gate.throttle.count(Direction::Write, bytes.len());
+        Ok(())
     }
 
     fn copy_on_server(&self, source: &Self, range: Range<u64>) -> Result<bool, StorageError> {

@@ -65,6 +65,8 @@ struct Buckets {
     /// In billionths of a byte, by direction. A negative debt is unused allowance.
     debts: [i128; 2],
     refilled: Option<Instant>,
+    /// The bytes of completed I/O, by direction.
+    io_bytes: [u64; 2],
 }
 
 impl Buckets {
@@ -118,6 +120,16 @@ impl Throttle {
     /// Pays for I/O without waiting. A negative number returns the payment for I/O that did not happen.
     pub fn charge(&self, direction: Direction, bytes: i128) {
         self.buckets().charge(direction, bytes);
+    }
+
+    /// Counts completed I/O, for the metrics.
+    pub fn count(&self, direction: Direction, bytes: usize) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).io_bytes[direction as usize] += bytes as u64;
+    }
+
+    /// The bytes that the order has read, and those that it has written.
+    pub fn io_bytes(&self) -> [u64; 2] {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).io_bytes
     }
 
     /// How long to wait before asking again, if the order is paused or in debt.

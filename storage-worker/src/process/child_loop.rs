@@ -236,7 +236,8 @@ async fn deliver(id: OrderId, mut arrived: mpsc::UnboundedReceiver<Piece>, order
 async fn run(id: OrderId, order: Order, ports: OrderPorts, runner: Arc<dyn OrderRunner>, frames: Frames) {
     let OrderPorts { ports, state, mut outgoing } = ports;
     let last_state = state.clone();
-    let telling = tokio::spawn(send_state(id, state, frames.clone()));
+    let throttle = ports.throttle.clone();
+    let telling = tokio::spawn(send_state(id, state, throttle.clone(), frames.clone()));
     let pieces = async {
         while let Some(piece) = outgoing.recv().await {
             let (piece, payload) = frame::part(piece);
@@ -247,15 +248,15 @@ async fn run(id: OrderId, order: Order, ports: OrderPorts, runner: Arc<dyn Order
     };
     let (outcome, ()) = tokio::join!(runner.run(order, ports), pieces);
     telling.abort();
-    let state = last_state.borrow().clone();
-    let _ = frames.send((FromChild::State { id, state }, Bytes::new())).await;
+    let state = OrderState { io_bytes: throttle.io_bytes(), ..last_state.borrow().clone() };
+    let _ = frames.send((FromChild::State { id, state: Box::new(state) }, Bytes::new())).await;
     let _ = frames.send((FromChild::Ended { id, outcome: Box::new(outcome) }, Bytes::new())).await;
 }
 
-async fn send_state(id: OrderId, mut state: watch::Receiver<OrderState>, frames: Frames) {
+async fn send_state(id: OrderId, mut state: watch::Receiver<OrderState>, throttle: Throttle, frames: Frames) {
     while state.changed().await.is_ok() {
-        let now = state.borrow_and_update().clone();
-        if frames.send((FromChild::State { id, state: now }, Bytes::new())).await.is_err() {
+        let now = OrderState { io_bytes: throttle.io_bytes(), ..state.borrow_and_update().clone() };
+        if frames.send((FromChild::State { id, state: Box::new(now) }, Bytes::new())).await.is_err() {
             return;
         }
         tokio::time::sleep(STATE_INTERVAL).await;

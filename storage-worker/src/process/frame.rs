@@ -46,6 +46,8 @@ pub struct OrderState {
     pub durable: BTreeMap<Uuid, u64>,
     /// Where a later attempt could resume.
     pub resume: Option<ResumePoint>,
+    /// The bytes that the order has read, and those that it has written.
+    pub io_bytes: [u64; 2],
 }
 
 impl OrderState {
@@ -112,7 +114,7 @@ pub enum ToChild {
 pub enum FromChild {
     State {
         id: OrderId,
-        state: OrderState,
+        state: Box<OrderState>,
     },
     Piece {
         id: OrderId,

@@ -14,11 +14,13 @@ use crate::order::PIECES_IN_FLIGHT;
 use crate::order::Pace;
 use crate::order::Piece;
 use bytes::Bytes;
+use prometheus_client::metrics::counter::Counter;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use tokio::io::AsyncWriteExt;
@@ -63,7 +65,19 @@ enum Routes {
     Gone(Exit),
 }
 
+/// The totals of a worker's I/O processes. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct IoCounters {
+    pub read: Counter,
+    pub written: Counter,
+    /// Processes that exited although the worker did not end them.
+    pub failures: Counter,
+}
+
 struct Shared {
+    counters: IoCounters,
+    /// Set when the worker kills the process.
+    is_killed: AtomicBool,
     pid: u32,
     routes: Mutex<Routes>,
     next_id: AtomicU64,
@@ -136,8 +150,14 @@ pub(super) async fn reaped(mut exit: watch::Receiver<Option<Exit>>) -> Exit {
 impl IoProcess {
     #[must_use]
     pub fn new(child: Child) -> Self {
+        Self::counted(child, IoCounters::default())
+    }
+
+    pub(crate) fn counted(child: Child, counters: IoCounters) -> Self {
         let (frames, outgoing) = mpsc::channel(PIECES_IN_FLIGHT);
         let shared = Arc::new(Shared {
+            counters,
+            is_killed: AtomicBool::new(false),
             pid: child.pid,
             routes: Mutex::new(Routes::Open(BTreeMap::new())),
             next_id: AtomicU64::new(1),
@@ -146,7 +166,7 @@ impl IoProcess {
         });
         let (reader, writer) = tokio::io::split(child.stream);
         tokio::spawn(write_frames(writer, outgoing));
-        tokio::spawn(read_frames(reader, Arc::clone(&shared)));
+        tokio::spawn(read_frames(reader, Arc::clone(&shared), frames.downgrade()));
         Self { shared, frames }
     }
 
@@ -210,6 +230,7 @@ impl IoProcess {
 
     /// Sends SIGKILL.
     pub fn kill(&self) {
+        self.shared.is_killed.store(true, Ordering::Relaxed);
         (self.shared.kill)();
     }
 
@@ -292,7 +313,11 @@ async fn write_frames(mut writer: impl tokio::io::AsyncWrite + Unpin, mut frames
     let _ = writer.shutdown().await;
 }
 
-async fn read_frames(mut reader: impl tokio::io::AsyncRead + Unpin, shared: Arc<Shared>) {
+async fn read_frames(
+    mut reader: impl tokio::io::AsyncRead + Unpin,
+    shared: Arc<Shared>,
+    frames: mpsc::WeakSender<Frame>,
+) {
     loop {
         match frame::read::<_, FromChild>(&mut reader).await {
             Ok(Some((header, payload))) => take(&shared, header, payload).await,
@@ -302,6 +327,10 @@ async fn read_frames(mut reader: impl tokio::io::AsyncRead + Unpin, shared: Arc<
                 break;
             }
         }
+    }
+    // A child also exits when its last handle is dropped.
+    if frames.strong_count() > 0 && !shared.is_killed.load(Ordering::Relaxed) {
+        shared.counters.failures.inc();
     }
     // A child without its stream is useless, and is usually exiting already.
     (shared.kill)();
@@ -320,7 +349,10 @@ async fn take(shared: &Shared, header: FromChild, payload: Bytes) {
             if let Routes::Open(routes) = &*shared.routes()
                 && let Some(route) = routes.get(&id)
             {
-                route.state.send_replace(state);
+                let [read, written] = state.io_bytes;
+                let [read_before, written_before] = route.state.send_replace(*state).io_bytes;
+                shared.counters.read.inc_by(read.saturating_sub(read_before));
+                shared.counters.written.inc_by(written.saturating_sub(written_before));
             }
         }
         FromChild::Piece { id, piece } => {

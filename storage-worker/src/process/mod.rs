@@ -28,6 +28,7 @@ pub use entry::io_process_main;
 pub use frame::OrderState;
 pub use in_process::InProcess;
 pub use io_process::ExitWatch;
+pub(crate) use io_process::IoCounters;
 pub use io_process::IoProcess;
 pub use io_process::NotTaken;
 pub use io_process::OrderEnd;

@@ -12,6 +12,7 @@ use crate::convert::report::Stopped;
 use crate::convert::task::Stream;
 use crate::convert::task::Task;
 use crate::data_dir::ChildrenLock;
+use crate::metrics::WorkerMetrics;
 use crate::order::Order;
 use crate::order::Pace;
 use crate::order::ResumePoint;
@@ -46,6 +47,7 @@ pub(crate) struct AttemptContext {
     pub(crate) name: Arc<str>,
     pub(crate) unreaped: Unreaped,
     pub(crate) write_queue: WriteQueue,
+    pub(crate) metrics: Arc<WorkerMetrics>,
 }
 
 /// A message from an attempt to the supervisor.
@@ -99,6 +101,7 @@ impl Attempt {
             Some(Stream::Upload { .. }) => "waiting for sender",
             Some(Stream::Download { .. } | Stream::Serve { .. }) => "waiting for reader",
         };
+        self.context.metrics.running_attempts.inc();
         let row = self.context.progress.row(token, *attempt, *total_bytes, phase);
         let (own_files, resume) = (self.own_files().await, self.resume_point().await);
         let order = order.clone();
@@ -114,6 +117,7 @@ impl Attempt {
         }
         // The same token may restart immediately and register its own row.
         drop((row, own_files));
+        self.context.metrics.running_attempts.dec();
         self.notify(AttemptEvent::Over).await;
     }
 
@@ -182,7 +186,7 @@ impl Attempt {
             let message = format!("cannot start an I/O process: {error}");
             report::failed(Reason::NoProcess, message, "check the process and memory limits on the worker's host")
         })?;
-        let process = IoProcess::new(child);
+        let process = IoProcess::counted(child, self.context.metrics.io.clone());
         tracing::debug!(token = self.task.token, pid = process.pid(), "started an I/O process for the attempt");
         let order = process.submit_paced(order, self.pace.clone());
         Ok(DedicatedProcess { process, order })

@@ -5,6 +5,7 @@ use super::reachability::Probe;
 use super::reachability::Reachability;
 use crate::data_dir::ChildrenLock;
 use crate::gateway::Outbox;
+use crate::metrics::WorkerMetrics;
 use crate::order;
 use crate::order::DomainRoot;
 use crate::order::Order;
@@ -23,6 +24,7 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// Time between two probes.
 const PROBE_INTERVAL_MS: u64 = 2_000;
@@ -79,6 +81,7 @@ pub(super) struct DomainProcesses {
     pub(super) lock: ChildrenLock,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) outbox: Outbox,
+    pub(super) metrics: Arc<WorkerMetrics>,
 }
 
 impl DomainProcesses {
@@ -96,6 +99,7 @@ impl DomainProcesses {
             probing: probing_seen,
             process: None,
             probe: None,
+            probe_begun: Instant::now(),
             next_probe_ms: 0,
             children: Arc::new(Semaphore::new(CHILDREN_MAX)),
             seen: Reachability::default(),
@@ -145,6 +149,7 @@ struct WatchedDomain {
     process: Option<IoProcess>,
     /// The running probe and its deadline.
     probe: Option<(RunningOrder, u64)>,
+    probe_begun: Instant,
     next_probe_ms: u64,
     children: Arc<Semaphore>,
     seen: Reachability,
@@ -163,13 +168,14 @@ impl WatchedDomain {
     async fn run(mut self) {
         loop {
             match self.next_event().await {
-                Event::Over => return,
+                Event::Over => return self.from.metrics.forget_domain(&self.id),
                 Event::Step(step) => {
                     let Step { order, answer } = *step;
                     let _ = answer.send(self.start_step(order).await);
                 }
                 Event::Kill => self.give_up(),
                 Event::ProbingChanged => {
+                    self.from.metrics.forget_domain(&self.id);
                     self.seen = Reachability::default();
                     self.next_probe_ms = 0;
                 }
@@ -212,8 +218,8 @@ impl WatchedDomain {
         self.process = None;
         let permit = Arc::clone(&self.children).try_acquire_owned().map_err(|_| NotStarted::Hung)?;
         let lock = self.from.lock.serving(std::slice::from_ref(&self.root.path));
-        let child = self.from.processes.start(lock).await;
-        let process = IoProcess::new(child.map_err(|error| NotStarted::NoProcess(error.to_string()))?);
+        let child = self.from.processes.start(lock).await.map_err(|error| NotStarted::NoProcess(error.to_string()))?;
+        let process = IoProcess::counted(child, self.from.metrics.io.clone());
         tracing::debug!(domain = self.id, pid = process.pid(), "started an I/O process for the domain");
         let exit = process.exit();
         tokio::spawn(async move {
@@ -243,6 +249,7 @@ impl WatchedDomain {
             self.give_up();
             return self.on_probe(Probe::Hung { message });
         }
+        self.probe_begun = Instant::now();
         match self.process().await {
             Ok(process) => {
                 let probe = process.submit(Order::ProbeDomain(self.root.clone())).await;
@@ -258,6 +265,8 @@ impl WatchedDomain {
         if !*self.probing.borrow() {
             return;
         }
+        let (path, is_good) = (self.root.path.display().to_string(), matches!(probe, Probe::Good(_)));
+        self.from.metrics.record_probe(&self.id, path, is_good, self.probe_begun.elapsed());
         let before = self.seen.shown_reachable();
         if let Some(report) = self.seen.observe(&self.id, probe, now_ms) {
             if before == Some(report.reachable) {

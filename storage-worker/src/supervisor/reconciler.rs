@@ -107,6 +107,7 @@ impl Supervisor {
             lock: context.lock.clone(),
             clock: Arc::clone(&context.clock),
             outbox: outbox.clone(),
+            metrics: Arc::clone(&context.metrics),
         };
         Self {
             context,
@@ -341,6 +342,7 @@ impl Supervisor {
             pace: watch::Sender::default(),
         };
         self.entries.insert(token.to_owned(), entry);
+        self.context.metrics.count_answer(&answer);
         self.outbox.report(token, answer);
     }
 
@@ -363,6 +365,9 @@ impl Supervisor {
                 // answers. `Done` is always reported.
                 if entry.phase == Phase::Running || matches!(answer, Answer::Done(_)) {
                     tracing::info!(token, answer = ?summary(&answer), "attempt finished");
+                    if entry.phase != Phase::Answered {
+                        self.context.metrics.count_answer(&answer);
+                    }
                     entry.phase = Phase::Answered;
                     self.outbox.report(&token, answer);
                 }

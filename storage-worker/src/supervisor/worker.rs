@@ -16,6 +16,7 @@ use crate::gateway::GatewayError;
 use crate::gateway::GatewaySettings;
 use crate::gateway::Outbox;
 use crate::http;
+use crate::metrics::WorkerMetrics;
 use crate::process::IoProcesses;
 use crate::transfer::Inspector;
 use crate::transfer::ProgressBoard;
@@ -289,11 +290,12 @@ impl Parts {
             clock: Arc::clone(&config.clock),
             pool: config.pool,
         };
-        let inspector =
-            Inspector::new(Arc::clone(&config.processes), lock.clone(), AllowedPaths::new(config.reach.clone()));
+        let metrics = Arc::new(WorkerMetrics::default());
+        let reach = AllowedPaths::new(config.reach.clone());
+        let inspector = Inspector::new(Arc::clone(&config.processes), metrics.io.clone(), lock.clone(), reach);
         let (gateway, desired) = Gateway::new(settings, outbox.clone());
         if let Some(listener) = http {
-            listener.set_routes(http::router(desired.clone()));
+            listener.set_routes(http::router(desired.clone(), Arc::clone(&metrics)));
         }
         let pull = PullClient {
             transport: config.transport,
@@ -311,11 +313,19 @@ impl Parts {
             name,
             unreaped: Unreaped::default(),
             write_queue,
+            metrics: Arc::clone(&metrics),
         };
         Self {
             gateway,
             supervisor: Supervisor::new(context, config.reach, outbox, desired),
-            server: TransferServer { secret: config.secret, identity, tickets, progress, inspector },
+            server: TransferServer {
+                secret: config.secret,
+                identity,
+                tickets,
+                progress,
+                inspector,
+                metrics: metrics.grpc.clone(),
+            },
             stop: CancellationToken::new(),
         }
     }

@@ -24,6 +24,7 @@ use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::VolumeFormat;
 use crate::order::VolumeRole;
+use crate::process::IoCounters;
 use crate::process::IoProcess;
 use crate::process::IoProcesses;
 use crate::process::OrderEnd;
@@ -58,6 +59,7 @@ const PLACEMENTS_MAX: usize = 256;
 #[derive(Clone)]
 pub(crate) struct Inspector {
     processes: Arc<dyn IoProcesses>,
+    counters: IoCounters,
     lock: ChildrenLock,
     reach: AllowedPaths,
     slots: Arc<Semaphore>,
@@ -65,9 +67,14 @@ pub(crate) struct Inspector {
 }
 
 impl Inspector {
-    pub(crate) fn new(processes: Arc<dyn IoProcesses>, lock: ChildrenLock, reach: AllowedPaths) -> Self {
+    pub(crate) fn new(
+        processes: Arc<dyn IoProcesses>,
+        counters: IoCounters,
+        lock: ChildrenLock,
+        reach: AllowedPaths,
+    ) -> Self {
         let (slots, reading) = (Arc::new(Semaphore::new(AT_ONCE)), Arc::new(Semaphore::new(READ_AT_ONCE)));
-        Self { processes, lock, reach, slots, reading }
+        Self { processes, counters, lock, reach, slots, reading }
     }
 
     pub(super) async fn inspect(
@@ -179,7 +186,7 @@ impl Inspector {
         let child = self.processes.start(lock).await.map_err(|error| {
             Refusal::new(Class::Unavailable, Reason::NoProcess, format!("cannot start an I/O process: {error}"))
         })?;
-        let process = IoProcess::new(child);
+        let process = IoProcess::counted(child, self.counters.clone());
         let mut running = process.submit(order).await;
         let mut progress = running.state();
         let end = loop {

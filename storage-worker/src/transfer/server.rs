@@ -9,6 +9,7 @@ use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::Guard;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::limits;
+use sdm_proto::metrics::GrpcMetrics;
 use sdm_proto::net;
 use sdm_proto::net::Incoming;
 use sdm_proto::reflection;
@@ -24,6 +25,7 @@ pub(crate) struct TransferServer {
     pub(crate) tickets: Tickets,
     pub(crate) progress: ProgressBoard,
     pub(crate) inspector: Inspector,
+    pub(crate) metrics: GrpcMetrics,
 }
 
 impl TransferServer {
@@ -45,6 +47,7 @@ impl TransferServer {
             health.set_service_status(service, ServingStatus::Serving).await;
         }
         net::server()
+            .layer(self.metrics)
             .add_routes(reflection::WORKER.reflection.clone())
             .add_service(InterceptedService::new(transfers, Guard::public(self.secret.clone())))
             .add_service(InterceptedService::new(data, Guard::internal(self.secret, self.identity)))

@@ -44,7 +44,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
         order: Box::new(order),
     }));
     let from_child = [
-        FromChild::State { id, state: OrderState { durable: [(fixture::VOLUME, 9)].into(), ..Default::default() } },
+        FromChild::State {
+            id,
+            state: Box::new(OrderState { durable: [(fixture::VOLUME, 9)].into(), ..Default::default() }),
+        },
         FromChild::Piece { id, piece: PieceHeader::Data { offset: 1 << 40 } },
         FromChild::Ended { id, outcome: Box::new(Outcome::Done(Done::Projected)) },
     ];

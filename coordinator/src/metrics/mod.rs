@@ -1,0 +1,79 @@
+//! The member's Prometheus metrics. docs/monitoring.md lists them.
+//!
+//! - `raft`: the log, the leader and the other members.
+//! - `backups`: this member's scheduled backups.
+//! - `cluster`: gauges of the replicated state.
+//! - `activity`: counters of events and finished transactions.
+
+mod activity;
+mod backups;
+mod cluster;
+mod raft;
+
+use crate::background::domain_totals;
+use crate::config::MemberConfig;
+use crate::consensus::core::Core;
+use crate::services::cluster::api::ClusterApi;
+use activity::Activity;
+use cluster::GarbageSums;
+use sdm_proto::metrics::GrpcMetrics;
+use sdm_proto::metrics::Scrape;
+use sdm_proto::wire::v1;
+use sdm_proto::wire::v1::cluster_service_server::ClusterService;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The sources of a member's metrics.
+#[derive(Debug)]
+pub(crate) struct MemberMetrics {
+    core: Core,
+    data_dir: PathBuf,
+    grpc: GrpcMetrics,
+    activity: Activity,
+    garbage: GarbageSums,
+}
+
+impl MemberMetrics {
+    pub fn new(core: &Core, config: &MemberConfig, grpc: &GrpcMetrics) -> Arc<Self> {
+        Arc::new(Self {
+            core: core.clone(),
+            data_dir: config.data_dir.clone(),
+            grpc: grpc.clone(),
+            activity: Activity::default(),
+            garbage: GarbageSums::default(),
+        })
+    }
+
+    /// Keeps the counters of `activity` current until the member closes.
+    pub async fn run(self: Arc<Self>) {
+        self.core.closing().run_until_cancelled(self.activity.follow(&self.core)).await;
+    }
+
+    /// Uses the answer of `sdm status`, so that both agree. Like that command, it waits a second for silent members.
+    pub async fn scrape(self: Arc<Self>) -> Option<Scrape> {
+        let request = tonic::Request::new(v1::GetStatusRequest::default());
+        let status = ClusterApi::new(self.core.clone()).get_status(request).await.ok()?.into_inner();
+        tokio::task::spawn_blocking(move || self.collect(&status)).await.ok()
+    }
+
+    fn collect(&self, status: &v1::GetStatusResponse) -> Scrape {
+        let mut scrape = Scrape::of_process();
+        scrape.data_dir(&self.data_dir);
+        raft::collect(&mut scrape, &self.core, status);
+        backups::collect(&mut scrape, &self.core);
+        let checks = status.checks.iter().chain(&status.notices);
+        let checks: BTreeSet<_> = checks.map(|check| [&*check.code, &*check.severity]).collect();
+        let active = checks.into_iter().map(|labels| (labels, 1_u64));
+        scrape.gauges("sdm_health_check_active", "The checks that `sdm status` reports", ["check", "severity"], active);
+        // Without a quorum the state may be stale, and would contradict that of the other members.
+        if status.has_quorum {
+            let state = &self.core.view().state;
+            cluster::collect(&mut scrape, state, &domain_totals::recent(&self.core, state), status.clock_ms);
+            self.garbage.collect(&mut scrape, state);
+        }
+        self.activity.collect(&mut scrape);
+        self.grpc.collect(&mut scrape);
+        scrape
+    }
+}

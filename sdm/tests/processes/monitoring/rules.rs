@@ -1,0 +1,85 @@
+//! Tests that promtool accepts the metrics and the alert rules, and that the rules, the manual and a live scrape name the
+//! same metrics.
+
+use super::await_value;
+use crate::cluster::Cluster;
+use crate::cluster::Shape;
+use crate::host::Need;
+use crate::host::ready;
+use crate::host::run;
+use crate::host::text;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::path::PathBuf;
+
+pub(super) const RULES: &str = "packaging/monitoring/alerts.yml";
+const RULE_TESTS: &str = "packaging/monitoring/alerts.test.yml";
+pub(super) const MANUAL: &str = "docs/monitoring.md";
+
+pub(super) fn in_repository(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)
+}
+
+pub(super) fn read(name: &str) -> String {
+    std::fs::read_to_string(in_repository(name)).unwrap()
+}
+
+/// The metrics that a text names. The series of a histogram count as one metric.
+fn metric_names(text: &str) -> BTreeSet<&str> {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let names = words.filter(|word| word.starts_with("sdm_") || word.starts_with("process_"));
+    names.map(|name| ["_bucket", "_sum", "_count"].into_iter().fold(name, str::trim_end_matches)).collect()
+}
+
+#[test]
+fn every_alert_has_a_hint_and_a_passing_unit_test() {
+    let (rules, tests) = (read(RULES), read(RULE_TESTS));
+    for rule in rules.split("- alert: ").skip(1) {
+        let name = rule.lines().next().unwrap();
+        assert!(rule.contains("hint: ") || rule.contains("annotations: *"), "{name} has no hint");
+        assert!(tests.contains(&format!("alertname=\"{name}\"")), "{name} has no unit test");
+    }
+    if ready("every_alert_has_a_hint_and_a_passing_unit_test", &[Need::Tool("promtool")]) {
+        run("promtool", &["check", "rules", "--lint-fatal", text(&in_repository(RULES))]);
+        run("promtool", &["test", "rules", text(&in_repository(RULE_TESTS))]);
+    }
+}
+
+#[test]
+fn live_metrics_pass_promtool_and_match_the_manual_and_the_rules() {
+    let mut cluster = Cluster::prepare(&Shape { members: 2, ..Shape::usual() }.http());
+    cluster.add_options("node-a", &["--backup-interval", "1s"]);
+    for node in ["node-a", "node-b", "host-1"] {
+        cluster.start_node(node);
+    }
+    cluster.await_members(2);
+    cluster.await_worker("host-1");
+    await_value(&cluster, "node-a", "sdm_backup_newest_size_bytes", |bytes| bytes > 0.0);
+    cluster.make_domain("one");
+    cluster.await_reach("one", &["host-1"]);
+    let member =
+        await_value(&cluster, "node-a", r#"sdm_transaction_duration_seconds_count{kind="domain-create"}"#, |_| true);
+    let scrapes = [member, cluster.get("host-1", "/metrics")];
+
+    let commit = format!("commit={}", cluster.sdm().done(&["version"])["commit"]);
+    assert!(scrapes.iter().all(|scrape| scrape.contains(&commit)), "no {commit}");
+
+    let samples = scrapes.iter().flat_map(|scrape| scrape.lines()).filter(|line| !line.starts_with('#'));
+    let live: BTreeSet<&str> = samples.flat_map(metric_names).collect();
+    let (manual, rules) = (read(MANUAL), read(RULES));
+    let (documented, alerting) = (metric_names(&manual), metric_names(&rules));
+    assert_eq!(
+        documented.symmetric_difference(&live).collect::<Vec<_>>(),
+        [&""; 0],
+        "in only one of {MANUAL} and the scrapes"
+    );
+    assert_eq!(alerting.difference(&live).collect::<Vec<_>>(), [&""; 0], "in {RULES}, but in no scrape");
+
+    if ready("live_metrics_pass_promtool_and_match_the_manual_and_the_rules", &[Need::Tool("promtool")]) {
+        for scrape in &scrapes {
+            let file = cluster.path("scrape");
+            std::fs::write(&file, scrape).unwrap();
+            run("sh", &["-c", "promtool check metrics < \"$0\"", text(&file)]);
+        }
+    }
+}
