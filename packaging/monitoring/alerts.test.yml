@@ -8,6 +8,7 @@ tests:
     input_series:
       - {series: 'up{job="sdm",instance="a"}', values: '1 1 0x20'}
       - {series: 'up{job="other",instance="x"}', values: '0x20'}
+      - {series: 'sdm_tls_certificate_expiry_timestamp_seconds{instance="b"}', values: '605400x20'}
       - {series: 'sdm_build_info{job="sdm",instance="b"}', values: '1x20'}
       - {series: 'process_open_fds{job="sdm",instance="b"}', values: '900x20'}
       - {series: 'process_max_fds{job="sdm",instance="b"}', values: '1000x20'}
@@ -23,6 +24,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="SdmProcessDown"}', value: 1}
           - {labels: '{alertname="SdmFileDescriptorsLow"}', value: 1}
+          - {labels: '{alertname="SdmCertificateExpiring"}', value: 1}
           - {labels: '{alertname="SdmInternalErrors"}', value: 1}
 
   - name: one member is cut off, then the quorum is lost

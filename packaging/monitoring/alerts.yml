@@ -19,6 +19,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors."
           hint: Look for a client that leaks connections, or raise the process's hard limit for open files.
+      - alert: SdmCertificateExpiring
+        # Lower the limit if the certificates of members and workers are issued for less than a month.
+        expr: sdm_tls_certificate_expiry_timestamp_seconds - time() < 7 * 24 * 3600
+        labels: {severity: critical}
+        annotations:
+          summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          hint: Automatic renewal has not succeeded. The log of sdm on that host says why.
       - alert: SdmInternalErrors
         expr: sum without (code) (rate(sdm_grpc_requests_total{code="INTERNAL"}[5m])) > 0
         for: 10m

@@ -3,7 +3,9 @@
 use crate::gateway::DesiredState;
 use crate::metrics::WorkerMetrics;
 use axum::Router;
+use axum::response::IntoResponse;
 use axum::routing::get;
+use sdm_proto::net::Transport;
 use sdm_proto::net::http::healthz;
 use sdm_proto::net::http::readyz;
 use std::sync::Arc;
@@ -14,12 +16,20 @@ pub(crate) fn startup_router() -> Router {
     Router::new().route("/healthz", get(healthz)).fallback(async || readyz(Err("the worker is starting")))
 }
 
-pub(crate) fn router(desired: watch::Receiver<DesiredState>, metrics: Arc<WorkerMetrics>) -> Router {
-    let scraped = desired.clone();
-    let scrape = move || {
+pub(crate) fn router(
+    desired: watch::Receiver<DesiredState>,
+    metrics: Arc<WorkerMetrics>,
+    transport: &Arc<dyn Transport>,
+    is_public: bool,
+) -> Router {
+    let (scraped, transport) = (desired.clone(), Arc::clone(transport));
+    let scrape = move || async move {
         // A copy, so that the gateway does not wait for the scrape.
         let desired = scraped.borrow().clone();
-        std::future::ready(metrics.scrape(&desired))
+        if is_public && desired.assignments.is_none() && desired.tenure == 0 {
+            return readyz(Err("the worker has had no session yet, so it does not know the revoked certificates"));
+        }
+        metrics.scrape(&*transport, &desired).into_response()
     };
     Router::new()
         .route("/healthz", get(healthz))

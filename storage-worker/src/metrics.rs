@@ -6,6 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use sdm_proto::metrics::GrpcMetrics;
 use sdm_proto::metrics::Scrape;
+use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::internal::v1::report::Outcome as Answer;
 use std::collections::BTreeMap;
@@ -62,8 +63,8 @@ impl WorkerMetrics {
         self.probes().remove(domain);
     }
 
-    pub fn scrape(&self, desired: &DesiredState) -> Scrape {
-        let mut scrape = Scrape::of_process();
+    pub fn scrape(&self, transport: &dyn Transport, desired: &DesiredState) -> Scrape {
+        let mut scrape = Scrape::of_process(transport);
         let is_active = u64::from(desired.assignments.is_some());
         scrape.gauge("sdm_worker_session_active", "Whether the worker has a session with a valid lease", is_active);
         let help = "How often the worker stopped all work because its lease expired or its session ended";

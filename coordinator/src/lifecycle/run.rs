@@ -217,7 +217,7 @@ async fn listen(config: &MemberConfig) -> Result<(String, Incoming), MemberError
 
 async fn listen_http(config: &MemberConfig) -> Result<Option<HttpListener>, MemberError> {
     let Some(address) = &config.http_listen else { return Ok(None) };
-    HttpListener::start(&*config.transport, address, http::startup_router()).await.map(Some).map_err(MemberError::Http)
+    HttpListener::start(&config.transport, address, http::startup_router()).await.map(Some).map_err(MemberError::Http)
 }
 
 /// The address that peers connect to.
@@ -234,7 +234,7 @@ async fn serve(
     incoming: Incoming,
     closing: CancellationToken,
 ) -> Result<(), MemberError> {
-    let serving = net::server().layer(grpc).serve_with_incoming_shutdown(gate, incoming, closing.cancelled_owned());
+    let serving = net::counted_server(grpc).serve_with_incoming_shutdown(gate, incoming, closing.cancelled_owned());
     serving.await.map_err(|error| MemberError::Serve(error.to_string()))
 }
 

@@ -58,7 +58,7 @@ impl MemberMetrics {
     }
 
     fn collect(&self, status: &v1::GetStatusResponse) -> Scrape {
-        let mut scrape = Scrape::of_process();
+        let mut scrape = Scrape::of_process(&**self.core.transport());
         scrape.data_dir(&self.data_dir);
         raft::collect(&mut scrape, &self.core, status);
         backups::collect(&mut scrape, &self.core);

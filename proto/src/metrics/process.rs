@@ -1,6 +1,7 @@
 //! The metrics of this process, under Prometheus's standard names. A value that cannot be read is left out.
 
 use super::Scrape;
+use crate::net::Transport;
 use rustix::process::Resource;
 use rustix::process::getrlimit;
 use rustix::time::ClockId;
@@ -29,9 +30,9 @@ fn seconds(clock: ClockId) -> f64 {
 }
 
 impl Scrape {
-    /// Starts a scrape with the metrics of the build and the process. It reads files in /proc.
+    /// Starts a scrape with the metrics of the build, the process and its certificates. It reads files in /proc.
     #[must_use]
-    pub fn of_process() -> Self {
+    pub fn of_process(transport: &dyn Transport) -> Self {
         let mut scrape = Self::default();
         let build = [env!("CARGO_PKG_VERSION"), COMMIT.get().copied().unwrap_or("unknown")];
         scrape.gauges("sdm_build_info", "The build of sdm", ["version", "commit"], [(build, 1_u64)]);
@@ -54,6 +55,12 @@ impl Scrape {
             if let Some(value) = value {
                 scrape.gauge(name, help, value);
             }
+        }
+        if let Some(tls) = transport.tls() {
+            let help = "When the certificate of this process expires, in Unix time";
+            scrape.gauge("sdm_tls_certificate_expiry_timestamp_seconds", help, tls.certificate().not_after);
+            let help = "When the CA's certificate expires, in Unix time";
+            scrape.gauge("sdm_tls_ca_expiry_timestamp_seconds", help, tls.ca_not_after());
         }
         scrape
     }

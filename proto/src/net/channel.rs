@@ -4,6 +4,7 @@
 use super::transport::Connection;
 use super::transport::Transport;
 use crate::limits;
+use crate::metrics::GrpcMetrics;
 use crate::tls::AccessLayer;
 use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
@@ -66,6 +67,16 @@ fn channel_over(connect: Arc<Connect>, address: &str) -> io::Result<Channel> {
 /// A server builder with the same settings. It authorizes each call by the role in the client's certificate.
 #[must_use]
 pub fn server() -> Server<Stack<AccessLayer, Identity>> {
+    builder().layer(AccessLayer)
+}
+
+/// Like [`server`], and counts all calls, including the denied ones.
+#[must_use]
+pub fn counted_server(metrics: GrpcMetrics) -> Server<Stack<AccessLayer, Stack<GrpcMetrics, Identity>>> {
+    builder().layer(metrics).layer(AccessLayer)
+}
+
+fn builder() -> Server {
     Server::builder()
         .http2_keepalive_interval(Some(limits::KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(limits::KEEPALIVE_TIMEOUT))
@@ -73,5 +84,4 @@ pub fn server() -> Server<Stack<AccessLayer, Identity>> {
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(limits::FRAME_BYTES_MAX)
         .tcp_nodelay(true)
-        .layer(AccessLayer)
 }

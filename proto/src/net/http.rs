@@ -1,11 +1,14 @@
-//! The HTTP listener of members and workers, for metrics, health probes and the status page.
+//! The HTTP listener of members and workers, for metrics, health probes and the status page. On a loopback address it
+//! serves plain HTTP to everyone. On any other it requires TLS, and a viewer's certificate except for the probes.
 
 use super::transport::Connection;
 use super::transport::Incoming;
+use super::transport::Peer;
 use super::transport::Transport;
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
+use crate::tls::VIEWERS;
 use axum::Router;
 use axum::response::IntoResponse;
 use axum::response::Response;
@@ -21,6 +24,7 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use std::collections::VecDeque;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -40,6 +44,7 @@ const HEADER_BYTES_MAX: usize = 64 << 10;
 #[derive(Debug)]
 pub struct HttpListener {
     routes: watch::Sender<Router>,
+    is_public: bool,
     _accepting: Task,
 }
 
@@ -63,19 +68,29 @@ impl HttpListener {
     /// Serves `routes` at `host:port`, and logs the URL.
     ///
     /// # Errors
-    /// CANNOT_LISTEN; HTTP_NEEDS_TLS if other hosts could reach the address.
-    pub async fn start(transport: &dyn Transport, address: &str, routes: Router) -> Result<Self, Refusal> {
-        let (bound, incoming) = transport.listen_http(address.to_owned()).await.map_err(|error| {
+    /// CANNOT_LISTEN; HTTP_NEEDS_TLS if other hosts could reach the address without TLS.
+    pub async fn start(transport: &Arc<dyn Transport>, address: &str, routes: Router) -> Result<Self, Refusal> {
+        let (bound, incoming) = transport.listen_plain(address.to_owned()).await.map_err(|error| {
             Refusal::new(Class::Precondition, Reason::CannotListen, format!("cannot listen on {address}: {error}"))
                 .hint("choose another --http-listen address, or stop the process that uses this one")
         })?;
-        if !is_loopback(&bound) {
+        let is_public = !is_loopback(&bound);
+        if is_public && transport.tls().is_none() {
             let message = format!("--http-listen {address} is reachable from other hosts and requires TLS");
-            return Err(Refusal::new(Class::Invalid, Reason::HttpNeedsTls, message).hint("listen on 127.0.0.1"));
+            return Err(Refusal::new(Class::Invalid, Reason::HttpNeedsTls, message)
+                .hint("listen on 127.0.0.1, or move the cluster to TLS (--tls-dir) as docs/security.md describes"));
         }
-        tracing::info!(url = format!("http://{bound}"), "serving HTTP");
+        let scheme = if is_public { "https" } else { "http" };
+        tracing::info!(url = format!("{scheme}://{bound}"), "serving HTTP");
         let (routes, current) = watch::channel(routes);
-        Ok(Self { routes, _accepting: Task::spawn(accept(incoming, current)) })
+        let tls = is_public.then(|| Arc::clone(transport));
+        Ok(Self { routes, is_public, _accepting: Task::spawn(accept(incoming, tls, current)) })
+    }
+
+    /// Whether other hosts can reach the listener, so that it checks certificates.
+    #[must_use]
+    pub fn is_public(&self) -> bool {
+        self.is_public
     }
 
     /// Replaces the routes, also for the next requests of open connections.
@@ -85,7 +100,7 @@ impl HttpListener {
 }
 
 /// At the limit, a new connection replaces the oldest one, so that forgotten browser tabs cannot block health probes.
-async fn accept(mut incoming: Incoming, routes: watch::Receiver<Router>) {
+async fn accept(mut incoming: Incoming, tls: Option<Arc<dyn Transport>>, routes: watch::Receiver<Router>) {
     let mut open: VecDeque<Task> = VecDeque::new();
     while let Some(accepted) = incoming.next().await {
         let Ok(connection) = accepted else { continue };
@@ -93,17 +108,29 @@ async fn accept(mut incoming: Incoming, routes: watch::Receiver<Router>) {
         if open.len() >= CONNECTIONS_MAX {
             open.pop_front();
         }
-        open.push_back(Task::spawn(serve(connection, routes.clone())));
+        open.push_back(Task::spawn(serve(connection, tls.clone(), routes.clone())));
         // Lets the replaced connection close before the next one is accepted.
         tokio::task::yield_now().await;
     }
 }
 
 /// Speaks only HTTP/1.1, where a connection has one request at a time. The connection limit then limits requests too.
-async fn serve(connection: Connection, routes: watch::Receiver<Router>) {
+async fn serve(mut connection: Connection, tls: Option<Arc<dyn Transport>>, routes: watch::Receiver<Router>) {
+    let mut peer = None;
+    if let Some(tls) = tls {
+        let Some(secured) = tls.accept_https(connection).await else { return };
+        // The transport closes the connection when the certificate expires or is revoked.
+        peer = Some(secured.peer().clone());
+        connection = secured;
+    }
+    // The transport soon closes a connection without a valid certificate, which must not interrupt a later probe.
+    let keep_alive = peer.as_ref().is_none_or(|peer| peer.certificate().is_some());
     let service = tower::service_fn(move |request: Request<_>| {
         let routes = routes.borrow().clone();
-        let refused = refuse_host(&request);
+        let refused = match &peer {
+            Some(peer) => refuse_peer(peer, request.uri().path()),
+            None => refuse_host(&request),
+        };
         async move {
             match refused {
                 Some(response) => Ok(response),
@@ -112,10 +139,20 @@ async fn serve(connection: Connection, routes: watch::Receiver<Router>) {
         }
     });
     let mut builder = Builder::new(TokioExecutor::new()).http1_only();
+    builder.http1().keep_alive(keep_alive);
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(HEADER_BYTES_MAX);
     if let Err(error) = builder.serve_connection(TokioIo::new(connection), TowerToHyperService::new(service)).await {
         tracing::debug!(%error, "an HTTP connection failed");
     }
+}
+
+fn refuse_peer(peer: &Peer, path: &str) -> Option<Response> {
+    let refusal = peer.authorize(VIEWERS, "read the metrics or the status page").err()?;
+    if refusal.reason == Reason::TlsRequired {
+        return Some((StatusCode::BAD_REQUEST, "this port requires TLS: use https:// in the URL\n").into_response());
+    }
+    let text = format!("{}: {}\n{}\n", refusal.reason, refusal.message, refusal.hint);
+    (!matches!(path, "/healthz" | "/readyz")).then(|| (StatusCode::FORBIDDEN, text).into_response())
 }
 
 /// Prevents DNS rebinding: a web site could point its own name at 127.0.0.1 and read the answers. Browsers always send

@@ -13,6 +13,7 @@ mod simulated;
 mod transport;
 
 pub use channel::channel;
+pub use channel::counted_server;
 pub use channel::server;
 pub use channel::worker_channel;
 pub use simulated::SimulatedNetwork;

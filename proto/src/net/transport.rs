@@ -58,9 +58,13 @@ pub trait Transport: Send + Sync + std::fmt::Debug + 'static {
         let connecting = self.connect(address);
         Box::pin(async move { connecting.await.map(drop) })
     }
-    /// Like `listen`, for HTTP/1.1 instead of gRPC. TLS negotiates the protocol.
-    fn listen_http(&self, address: String) -> BoxFuture<'static, io::Result<(String, Incoming)>> {
+    /// Like `listen`, without TLS. The HTTP listener limits its connections before their handshakes.
+    fn listen_plain(&self, address: String) -> BoxFuture<'static, io::Result<(String, Incoming)>> {
         self.listen(address)
+    }
+    /// Starts TLS for HTTP/1.1 on a connection from `listen_plain`. `None` if that fails, or without TLS.
+    fn accept_https(&self, _connection: Connection) -> BoxFuture<'static, Option<Connection>> {
+        Box::pin(async { None })
     }
     /// The identity, if this transport uses TLS.
     fn tls(&self) -> Option<&Tls> {

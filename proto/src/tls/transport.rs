@@ -67,9 +67,9 @@ impl TlsTransport {
         }
     }
 
-    async fn listen_for(self, protocol: &'static [u8], address: String) -> io::Result<(String, Incoming)> {
+    async fn listen_at(self, address: String) -> io::Result<(String, Incoming)> {
         let (bound, incoming) = self.inner.listen(address).await?;
-        let handshakes = incoming.map(move |accepted| self.clone().try_accept(accepted, protocol));
+        let handshakes = incoming.map(move |accepted| self.clone().try_accept(accepted, b"h2"));
         // Handshakes run concurrently. The inner listener limits the number of connections.
         Ok((bound, Box::pin(handshakes.buffer_unordered(usize::MAX).filter_map(std::future::ready))))
     }
@@ -133,11 +133,17 @@ impl Transport for TlsTransport {
     }
 
     fn listen(&self, address: String) -> BoxFuture<'static, io::Result<(String, Incoming)>> {
-        Box::pin(self.clone().listen_for(b"h2", address))
+        Box::pin(self.clone().listen_at(address))
     }
 
-    fn listen_http(&self, address: String) -> BoxFuture<'static, io::Result<(String, Incoming)>> {
-        Box::pin(self.clone().listen_for(b"http/1.1", address))
+    fn listen_plain(&self, address: String) -> BoxFuture<'static, io::Result<(String, Incoming)>> {
+        self.inner.listen(address)
+    }
+
+    fn accept_https(&self, connection: Connection) -> BoxFuture<'static, Option<Connection>> {
+        // HTTP has no shared secret that could authenticate plain text.
+        let strict = Self { allows_plain_text: false, ..self.clone() };
+        Box::pin(async move { strict.try_accept(Ok(connection), b"http/1.1").await?.ok() })
     }
 
     fn tls(&self) -> Option<&Tls> {

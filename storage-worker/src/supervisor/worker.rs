@@ -176,7 +176,7 @@ async fn serve(
         .await
         .map_err(|source| WorkerError::Listen { address: config.listen.clone(), source })?;
     let http = match &config.http_listen {
-        Some(address) => Some(HttpListener::start(&*config.transport, address, http::startup_router()).await?),
+        Some(address) => Some(HttpListener::start(&config.transport, address, http::startup_router()).await?),
         None => None,
     };
     if let Some(cluster) = config.readmit {
@@ -295,7 +295,12 @@ impl Parts {
         let inspector = Inspector::new(Arc::clone(&config.processes), metrics.io.clone(), lock.clone(), reach);
         let (gateway, desired) = Gateway::new(settings, outbox.clone());
         if let Some(listener) = http {
-            listener.set_routes(http::router(desired.clone(), Arc::clone(&metrics)));
+            listener.set_routes(http::router(
+                desired.clone(),
+                Arc::clone(&metrics),
+                &config.transport,
+                listener.is_public(),
+            ));
         }
         let pull = PullClient {
             transport: config.transport,

@@ -46,8 +46,7 @@ impl TransferServer {
         for service in &reflection::WORKER.names {
             health.set_service_status(service, ServingStatus::Serving).await;
         }
-        net::server()
-            .layer(self.metrics)
+        net::counted_server(self.metrics)
             .add_routes(reflection::WORKER.reflection.clone())
             .add_service(InterceptedService::new(transfers, Guard::public(self.secret.clone())))
             .add_service(InterceptedService::new(data, Guard::internal(self.secret, self.identity)))

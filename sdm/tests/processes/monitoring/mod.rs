@@ -1,11 +1,13 @@
 //! Tests the HTTP listener, the health probes, the metrics and the alert rules.
 //!
 //! - `listener`: access, limits, startup and shutdown.
+//! - `tls`: access from other hosts, with curl and with Prometheus.
 //! - `values`: metrics and readiness follow what happens in the cluster.
 //! - `rules`: promtool accepts the metrics and the rules, and both agree with the manual.
 
 mod listener;
 mod rules;
+mod tls;
 mod values;
 
 use crate::cluster::Cluster;
