@@ -8,6 +8,7 @@
 
 use sdm_client::Cluster;
 use sdm_client::ClusterSecret;
+use sdm_client::Tls;
 use sdm_client::services;
 use sdm_client::v1;
 
@@ -22,7 +23,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         None => ClusterSecret::default(),
     };
     let endpoints: Vec<String> = endpoints.split(',').map(str::to_owned).collect();
-    let cluster = Cluster::connect(&endpoints, secret)?;
+    let cluster = match std::env::var_os("SDM_TLS_DIR") {
+        Some(dir) => Cluster::connect_tls(&endpoints, &Tls::open(dir.as_ref())?)?,
+        None => Cluster::connect(&endpoints, secret)?,
+    };
 
     // Every attempt sends the same request id, so a failover cannot create a second disk.
     let request = v1::CreateDiskRequest {

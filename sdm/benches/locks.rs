@@ -1,10 +1,11 @@
 //! Compares the lock throughput of three durable members with that of three etcd 3.4 members, on the same disk in the
 //! same run. One operation locks and unlocks a free name. Rounds are interleaved, and clients are spread over all
 //! members. Both systems are measured in two shapes: one connection per client, and one shared connection per member.
+//! With SDM_BENCH_TLS=1, both use mutual TLS 1.3 between members and for clients, with certificates from the same CA.
 //!
 //! ```sh
 //! cargo bench -p sdm --bench locks     # SDM_BENCH_SECONDS, SDM_BENCH_ROUNDS, SDM_BENCH_CLIENTS=1,64,256,
-//!                                      # SDM_BENCH_SHAPES=own,shared
+//!                                      # SDM_BENCH_SHAPES=own,shared, SDM_BENCH_TLS=1
 //! ```
 
 #[path = "../tests/processes/cluster/mod.rs"]
@@ -17,6 +18,7 @@ use cluster::Cluster;
 use cluster::Shape;
 use etcd::Etcd;
 use host::Need;
+use sdm_proto::tls::Role;
 use std::time::Duration;
 
 /// Clock ticks a second in /proc/PID/stat; fixed at 100 on every Linux that Rust's std supports.
@@ -107,8 +109,11 @@ fn main() {
     let seconds = number("SDM_BENCH_SECONDS", 10);
     let rounds = number("SDM_BENCH_ROUNDS", 3);
     let clients = std::env::var("SDM_BENCH_CLIENTS").unwrap_or_else(|_| "1,64,256".to_owned());
-    let cluster = Cluster::start(&Shape { hosts: Vec::new(), ..Shape::usual() });
-    let etcd = peers.then(Etcd::start);
+    let tls = number("SDM_BENCH_TLS", 0) != 0;
+    println!("both systems use {}", if tls { "mutual TLS" } else { "plain text" });
+    let cluster = Cluster::start(&Shape { hosts: Vec::new(), tls, ..Shape::usual() });
+    let identities = tls.then(|| (cluster.identity(Role::Member, "etcd"), cluster.identity(Role::Operator, "etcd")));
+    let etcd = peers.then(|| Etcd::start_with(identities));
     let shapes = std::env::var("SDM_BENCH_SHAPES").unwrap_or_else(|_| "own,shared".to_owned());
     let measured = Measured { cluster, etcd, seconds, rounds };
     for clients in clients.split(',').map(|text| text.parse::<u32>().expect("SDM_BENCH_CLIENTS is a list of numbers")) {

@@ -8,7 +8,12 @@ use crate::host::Process;
 use crate::host::Scratch;
 use crate::host::text;
 use crate::host::until;
+use sdm_proto::auth::ClusterSecret;
+use sdm_proto::net::Transport;
+use sdm_proto::tls::Tls;
+use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
 use tonic::Status;
@@ -92,6 +97,8 @@ struct Nothing {}
 pub struct Etcd {
     members: Vec<Process>,
     endpoints: Vec<String>,
+    /// Set if clients use TLS.
+    tls: Option<Arc<dyn Transport>>,
     // Declared after the processes, so that they exit before it is removed.
     _scratch: Scratch,
 }
@@ -105,24 +112,40 @@ fn free_port() -> u16 {
 impl Etcd {
     /// Starts the members with etcd's defaults and waits until they serve.
     pub fn start() -> Self {
+        Self::start_with(None)
+    }
+
+    /// Like `start`, with mutual TLS if the identities of a member and of a client are given.
+    pub fn start_with(identities: Option<(PathBuf, PathBuf)>) -> Self {
+        let scheme = if identities.is_some() { "https" } else { "http" };
         let scratch = Scratch::new("etcd");
         let ports: Vec<(u16, u16)> = (0..3).map(|_| (free_port(), free_port())).collect();
         let peers: Vec<String> =
-            ports.iter().enumerate().map(|(n, (_, peer))| format!("m{n}=http://127.0.0.1:{peer}")).collect();
+            ports.iter().enumerate().map(|(n, (_, peer))| format!("m{n}={scheme}://127.0.0.1:{peer}")).collect();
         let members = ports.iter().enumerate().map(|(n, (client, peer))| {
             let mut command = Command::new("etcd");
-            let client = format!("http://127.0.0.1:{client}");
-            let peer = format!("http://127.0.0.1:{peer}");
+            let client = format!("{scheme}://127.0.0.1:{client}");
+            let peer = format!("{scheme}://127.0.0.1:{peer}");
             command.args(["--name", &format!("m{n}"), "--data-dir", text(&scratch.dir(&format!("m{n}")))]);
             command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
             command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
             command.args(["--initial-cluster", &peers.join(","), "--initial-cluster-state", "new"]);
             command.args(["--log-level", "error"]);
+            if let Some((member, _)) = &identities {
+                command.args(["--client-cert-auth", "--peer-client-cert-auth"]);
+                for (flag, file) in [("trusted-ca-file", "ca.pem"), ("cert-file", "cert.pem"), ("key-file", "key.pem")]
+                {
+                    command.arg(format!("--{flag}")).arg(member.join(file));
+                    command.arg(format!("--peer-{flag}")).arg(member.join(file));
+                }
+            }
             Process::start(&format!("m{n}"), command, &scratch.join(&format!("m{n}.log")))
         });
         let members = members.collect();
-        let endpoints = ports.iter().map(|(client, _)| format!("http://127.0.0.1:{client}")).collect();
-        let etcd = Self { members, endpoints, _scratch: scratch };
+        let endpoints = ports.iter().map(|(client, _)| format!("127.0.0.1:{client}")).collect();
+        let tls =
+            identities.map(|(_, client)| Tls::open(&client).expect("an identity").transport(&ClusterSecret::default()));
+        let etcd = Self { members, endpoints, tls, _scratch: scratch };
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         until("etcd serves", || runtime.block_on(etcd.client(0)).map(drop).map_err(|status| status.to_string()));
         etcd
@@ -146,9 +169,14 @@ impl Etcd {
     }
 
     pub async fn client(&self, number: usize) -> Result<Client, Status> {
-        let endpoint = self.endpoints[number % self.endpoints.len()].clone();
-        let channel = Endpoint::from_shared(endpoint).expect("an address").connect_lazy();
-        Client::new(channel, number).await
+        Client::new(self.channel(&self.endpoints[number % self.endpoints.len()]), number).await
+    }
+
+    fn channel(&self, address: &str) -> Channel {
+        match &self.tls {
+            Some(transport) => sdm_proto::net::channel(transport, address).expect("an address"),
+            None => Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy(),
+        }
     }
 
     /// Runs lock and unlock loops in `clients` clients, each with its own lease, over `connections` connections per
@@ -157,8 +185,7 @@ impl Etcd {
         // One thread, as `sdm bench` has.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
-            let channel =
-                |endpoint: &String| Endpoint::from_shared(endpoint.clone()).expect("an address").connect_lazy();
+            let channel = |address: &String| self.channel(address);
             let sets: Vec<Vec<Channel>> =
                 (0..connections).map(|_| self.endpoints.iter().map(channel).collect()).collect();
             let mut ready = Vec::new();

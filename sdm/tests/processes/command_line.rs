@@ -19,7 +19,7 @@ fn no_cluster() -> Sdm {
 
 /// A command runner for these endpoints.
 fn at(address: &str) -> Sdm {
-    Sdm { endpoints: vec![address.to_owned()], secret: None }
+    Sdm { endpoints: vec![address.to_owned()], ..Sdm::default() }
 }
 
 #[test]

@@ -60,4 +60,5 @@ mod settings;
 mod setup;
 mod status_page;
 mod survivor;
+mod tls;
 mod worker_care;

@@ -7,6 +7,7 @@ use crate::cluster::Started;
 use crate::cluster::list;
 use crate::host;
 use crate::host::send;
+use sdm_proto::tls::Role;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::AtomicBool;
@@ -219,4 +220,53 @@ fn no_command_fails_while_every_member_is_restarted_and_one_is_killed() {
     });
     finish_bench(locks);
     load.assert_none_failed();
+}
+
+#[test]
+fn a_cluster_moves_from_a_secret_to_tls_and_no_command_fails() {
+    let mut cluster = Cluster::start(&Shape::usual().hosts(&[("host-1", &[]), ("host-2", &[])]).secret());
+    cluster.make_domain("shelf-1");
+    let (load, plain) = (Load::default(), cluster.sdm());
+    let sdm = Sdm { tls: Some(cluster.identity(Role::Admin, "root")), ..plain.clone() };
+    let unfinished = || sdm.done(&["status"])["checks"].to_string().matches("PLAIN_TEXT_ACCEPTED").count();
+    let nodes = ["node-a", "host-1", "node-b", "node-c", "host-2"];
+    let restart = |cluster: &mut Cluster, name: &str| {
+        stop(cluster, name);
+        start(cluster, name, None);
+        if name.starts_with("host-") {
+            cluster.await_reach("shelf-1", &[name]);
+        }
+        load.go_on(2);
+    };
+    let locks = sdm.start(&["bench", "locks", "--clients", "3", "--seconds", "3600"]);
+    std::thread::scope(|scope| {
+        let _ends = Ends(&load);
+        scope.spawn(|| {
+            load.run(&sdm, |turn| {
+                let name = format!("disk-{turn}");
+                ["disk", "create", &name, "--domain", "shelf-1", "--size", "1M"].map(str::to_owned).to_vec()
+            });
+        });
+        assert_eq!(unfinished(), 0);
+        for name in nodes {
+            let identity = cluster.identity(if name.starts_with("host-") { Role::Worker } else { Role::Member }, name);
+            cluster.arguments_mut(name).extend(["--tls-dir".to_owned(), host::text(&identity).to_owned()]);
+            restart(&mut cluster, name);
+            plain.done(&["disk", "list"]);
+        }
+        assert_eq!(unfinished(), nodes.len());
+        // Having a TLS port does not make the secret optional.
+        Sdm { secret: None, ..plain.clone() }.refused(&["status"]).says(6, "BAD_SECRET", &[]);
+        cluster.switch_commands_to_tls();
+        for name in nodes {
+            let arguments = cluster.arguments_mut(name);
+            let at = arguments.iter().position(|argument| argument == "--secret-file").expect("a secret");
+            arguments.drain(at..at + 2);
+            restart(&mut cluster, name);
+        }
+    });
+    finish_bench(locks);
+    load.assert_none_failed();
+    assert_eq!(unfinished(), 0);
+    plain.refused(&["status"]).says(6, "TLS_REQUIRED", &[]);
 }

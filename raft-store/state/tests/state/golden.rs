@@ -4,6 +4,7 @@
 //! `SDM_BLESS=1 cargo test -p sdm-state --test state golden` rewrites the recording of the highest level. Do this only
 //! while that level is unreleased. Recordings of lower levels are never rewritten; their hashes are in this file.
 
+use crate::script::certificate_change;
 use crate::world;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
@@ -174,9 +175,26 @@ fn story() -> World {
     world.begin(Spec::ChangeSetting { key: "disks_max".into(), value: 500_000 });
     rivals(&mut world, d1);
     throttles(&mut world, s1, d1);
+    certificates(&mut world);
     // This comes last because it leaves every kind of unfinished work and a lost worker.
     unfinished(&mut world, s1, d1);
     world
+}
+
+fn certificates(world: &mut World) {
+    for line in [
+        "cert observe a1 member/m2",
+        "cert issue a2 viewer/vic",
+        "cert renew a2 a3 viewer/vic",
+        "cert revoke a2 viewer/vic",
+        "token create 1 worker w1",
+        "token use 1 key 1 a4 worker/w1",
+        "token revoke 1",
+        "cert revoke worker/w1",
+    ] {
+        let change = certificate_change(&line.split(' ').collect::<Vec<_>>()).expect("a command");
+        assert_eq!(world.apply(Command::Certificates(change)), sdm_state::Reply::Done, "{line}");
+    }
 }
 
 /// Covers pauses, rate limits and an old worker.

@@ -30,6 +30,11 @@ fn snapshots_script() {
 }
 
 #[test]
+fn certificates_script() {
+    check("certificates");
+}
+
+#[test]
 fn clones_script() {
     check("clones");
 }

@@ -25,6 +25,8 @@ pub struct Sdm {
     /// Tried in this order.
     pub endpoints: Vec<String>,
     pub secret: Option<PathBuf>,
+    /// The directory of a TLS identity.
+    pub tls: Option<PathBuf>,
 }
 
 /// A running command.
@@ -96,6 +98,9 @@ impl Sdm {
         }
         if let Some(secret) = &self.secret {
             command.arg("--secret-file").arg(secret);
+        }
+        if let Some(identity) = &self.tls {
+            command.arg("--tls-dir").arg(identity);
         }
         command
     }

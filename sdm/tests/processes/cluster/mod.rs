@@ -2,6 +2,7 @@
 //! log.
 //!
 //! - `shape`, `nodes`: describe a cluster, and start and kill its processes.
+//! - `identities`: the CA and the TLS identities.
 //! - `shared`: shares one cluster between the tests of a module.
 //! - `command`, `views`: run `sdm` commands and read their output.
 //! - `copies`: pauses a copy in progress.
@@ -13,6 +14,7 @@
 mod command;
 mod copies;
 mod http;
+mod identities;
 mod nodes;
 mod shape;
 mod shared;

@@ -10,6 +10,8 @@ use crate::host::Process;
 use crate::host::Scratch;
 use crate::host::text;
 use crate::host::until;
+use sdm_proto::tls::LIFETIME_DEFAULT;
+use sdm_proto::tls::Role;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -122,6 +124,12 @@ impl Cluster {
         if self.shape.http {
             arguments.extend(["--http-listen".to_owned(), http_address(&self.address())]);
         }
+        if self.shape.tls {
+            let role = if role == "worker" { Role::Worker } else { Role::Member };
+            let hosts = [self.address().replace(&format!(":{PORT}"), "")];
+            let identity = self.identity_with(role, name, &hosts, LIFETIME_DEFAULT);
+            arguments.extend(["--tls-dir".to_owned(), text(&identity).to_owned()]);
+        }
         if let Some(secret) = self.new_secret.as_ref().or(self.secret.as_ref()) {
             arguments.extend(["--secret-file".to_owned(), text(secret).to_owned()]);
         }
@@ -177,6 +185,16 @@ impl Cluster {
     /// Nodes that are added from now on have this secret.
     pub fn secret_for_new_nodes(&mut self, secret: &Path) {
         self.new_secret = Some(secret.to_owned());
+    }
+
+    /// The arguments of a node's next start.
+    pub fn arguments_mut(&mut self, name: &str) -> &mut Vec<String> {
+        &mut self.nodes.get_mut(name).unwrap_or_else(|| panic!("there is no {name}")).arguments
+    }
+
+    /// Makes commands use TLS instead of the secret.
+    pub fn switch_commands_to_tls(&mut self) {
+        (self.shape.tls, self.secret) = (true, None);
     }
 
     /// Makes a node listen on all addresses and advertise its own.
@@ -301,7 +319,7 @@ impl Cluster {
     /// A command runner that uses these members as endpoints, in order.
     pub fn sdm_at(&self, members: &[&str]) -> Sdm {
         let endpoints = members.iter().map(|name| self.nodes[*name].address.clone()).collect();
-        Sdm { endpoints, secret: self.secret.clone() }
+        Sdm { endpoints, secret: self.secret.clone(), tls: self.shape.tls.then(|| self.identity(Role::Admin, "root")) }
     }
 
     /// The leader that a majority knows, other than the one given.

@@ -15,12 +15,14 @@ pub struct Shape {
     pub http: bool,
     /// Whether there is a secret.
     pub secret: bool,
+    /// Whether every process has a TLS identity. Commands then run as admin/root.
+    pub tls: bool,
 }
 
 impl Shape {
     /// Three members, and one worker that reaches everything.
     pub fn usual() -> Self {
-        Self { members: 3, hosts: vec![Host { name: "host-1", reach: &[] }], http: false, secret: false }
+        Self { members: 3, hosts: vec![Host { name: "host-1", reach: &[] }], http: false, secret: false, tls: false }
     }
 
     /// Three members, and two workers, of which each reaches one shelf only.
@@ -43,6 +45,12 @@ impl Shape {
     /// Enables the HTTP listeners.
     pub fn http(mut self) -> Self {
         self.http = true;
+        self
+    }
+
+    /// Enables mutual TLS.
+    pub fn tls(mut self) -> Self {
+        self.tls = true;
         self
     }
 

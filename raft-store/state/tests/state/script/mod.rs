@@ -3,9 +3,12 @@
 //! appearance.
 
 mod audits;
+mod certificates;
 mod jobs;
 mod operators;
 mod requests;
+
+pub use certificates::certificate_change;
 
 use crate::world::World;
 use crate::world::done;
@@ -180,6 +183,9 @@ impl Script {
     /// Runs one command and all work orders that it causes.
     fn take(&mut self, command: &str) -> String {
         let words: Vec<&str> = command.split_whitespace().collect();
+        if let Some(out) = self.change_certificates(&words) {
+            return out;
+        }
         if let Some(out) = self
             .operate(&words)
             .or_else(|| self.request(&words))

@@ -1,0 +1,87 @@
+//! Script commands for certificates and join tokens. Each prints the rows of both tables.
+
+use super::Script;
+use super::refusal_words;
+use sdm_proto::principal::Principal;
+use sdm_state::Command;
+use sdm_state::Reply;
+use sdm_state::tables::certificates::CertificateChange as Change;
+use sdm_state::tables::certificates::CertificateFacts;
+use sdm_state::tables::certificates::Grant;
+use sdm_state::tables::certificates::Revocation;
+use sdm_state::tables::certificates::TokenUse;
+use sdm_state::tables::certificates::token_id;
+use std::fmt::Write as _;
+
+const HOUR_MS: u64 = 3_600_000;
+
+fn principal(word: &str) -> Principal {
+    let (role, name) = word.split_once('/').expect("ROLE/NAME");
+    Principal::new(role.parse().expect("a role"), name).expect("a name")
+}
+
+/// A certificate that is valid for two hours.
+fn facts(serial: &str, holder: &str) -> CertificateFacts {
+    CertificateFacts { serial: serial.into(), principal: principal(holder), expires_unix: 1, lifetime_ms: 2 * HOUR_MS }
+}
+
+fn hash(word: &str) -> [u8; 32] {
+    [word.parse().expect("a number"); 32]
+}
+
+/// Parses a command. Tokens and keys are numbers.
+pub fn certificate_change(words: &[&str]) -> Option<Change> {
+    let (by, revocation) = ("admin/ann".to_owned(), Revocation { by: "admin/ann".into(), reason: "lost".into() });
+    Some(match *words {
+        ["cert", "observe", serial, holder] => Change::Observe { certificates: vec![facts(serial, holder)] },
+        ["cert", "issue", serial, holder] => Change::Issue { certificate: facts(serial, holder), by },
+        ["cert", "renew", old, serial, holder] => Change::Renew { old: old.into(), certificate: facts(serial, holder) },
+        ["cert", "revoke", serial, holder] => Change::Revoke { certificate: facts(serial, holder), revocation },
+        ["cert", "revoke", holder] => Change::RevokePrincipal { principal: principal(holder), revocation },
+        ["token", "create", token, role, ref name @ ..] => {
+            let (roles, name) = (vec![role.parse().expect("a role")], name.first().map(ToString::to_string));
+            Change::CreateToken { grant: Grant { hash: hash(token), roles, name }, ttl_ms: HOUR_MS, by }
+        }
+        ["token", "revoke", token] => Change::RevokeToken { id: token_id(&hash(token)), by },
+        ["token", "use", token, "key", key, serial, holder] => {
+            let enrollment = TokenUse { name: principal(holder).name, keys: hash(key) };
+            Change::Enroll { hash: hash(token), enrollment, certificates: vec![facts(serial, holder)] }
+        }
+        _ => return None,
+    })
+}
+
+impl Script {
+    /// Returns `None` for other commands.
+    pub(super) fn change_certificates(&mut self, words: &[&str]) -> Option<String> {
+        let change = match *words {
+            // An empty change prunes the tables.
+            ["cert", "after", hours, "hours"] => {
+                self.world.pass(hours.parse::<u64>().expect("a number") * HOUR_MS);
+                Change::Observe { certificates: Vec::new() }
+            }
+            ["cert", "renew", times, "times", holder] => {
+                let mut replies = (0..times.parse().expect("a number")).map(|n: u32| {
+                    let renewal = Change::Renew { old: String::new(), certificate: facts(&format!("f{n}"), holder) };
+                    self.world.apply(Command::Certificates(renewal))
+                });
+                return Some(format!("  first refused: {:?}\n", replies.position(|reply| reply != Reply::Done)));
+            }
+            _ => certificate_change(words)?,
+        };
+        if let Reply::Refused(refusal) = self.world.apply(Command::Certificates(change)) {
+            return Some(format!("  refused {}\n", refusal_words(&refusal)));
+        }
+        let (state, mut out) = (&self.world.state, String::new());
+        for row in state.certificates.values() {
+            let live = if row.is_live(state.meta.clock_ms) { "live" } else { "expired" };
+            let condition = if row.revoked.is_some() { "revoked" } else { live };
+            _ = writeln!(out, "  cert {} of {}: {condition}", row.facts.serial, row.facts.principal);
+        }
+        for row in state.join_tokens.values() {
+            let used = row.used.as_ref().map_or("unused".to_owned(), |used| format!("used by {}", used.name));
+            _ = writeln!(out, "  token {}: {used}{}", row.grant.hash[0], if row.revoked { ", revoked" } else { "" });
+        }
+        Some(out)
+    }
+}

@@ -1,0 +1,123 @@
+//! Certificates are renewed and replaced while their processes run.
+
+use super::certificate_in;
+use super::listed;
+use super::warnings;
+use crate::cluster::Cluster;
+use crate::cluster::Shape;
+use crate::cluster::list;
+use crate::host;
+use crate::host::Need;
+use crate::host::text;
+use crate::host::until;
+use sdm_proto::tls;
+use sdm_proto::tls::Authority;
+use sdm_proto::tls::CertificateInfo;
+use sdm_proto::tls::Role;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+/// Replaces a certificate with one for the same key that expires soon.
+fn shorten(cluster: &Cluster, identity: &Path, seconds: u64) -> CertificateInfo {
+    let (old, authority) = (certificate_in(identity), Authority::open(&cluster.ca_dir()).expect("the CA"));
+    let signed = authority.sign(&old.public_key, &old.principal, &old.hosts, Duration::from_secs(seconds));
+    let (new, signed) = signed.expect("a certificate");
+    fs::write(identity.join("cert.pem"), signed.certificate_pem).expect("cert.pem");
+    new
+}
+
+fn await_expiry(certificate: &CertificateInfo) {
+    until(
+        "the certificate expires",
+        || if tls::unix_now() > certificate.not_after { Ok(()) } else { Err(String::new()) },
+    );
+}
+
+#[test]
+fn members_and_workers_outlive_their_certificates() {
+    let mut cluster = Cluster::start(&Shape::usual().tls());
+    let sdm = cluster.sdm();
+    cluster.make_domain("shelf-1");
+    let nodes = [(Role::Member, "node-b"), (Role::Member, "node-c"), (Role::Worker, "host-1")];
+    let identities = nodes.map(|(role, name)| cluster.identity(role, name));
+    // Another member signs for this one.
+    fs::remove_file(identities[1].join("ca-key.pem")).expect("the CA's key");
+    let mut first = Vec::new();
+    for ((_, name), identity) in nodes.iter().zip(&identities) {
+        cluster.kill(name);
+        first.push(shorten(&cluster, identity, 9));
+        cluster.start_node(name);
+        cluster.await_members(3);
+    }
+    cluster.await_worker("host-1");
+    let session = list(&sdm, "worker")[0]["session_id"].clone();
+    for (old, identity) in first.iter().zip(&identities) {
+        await_expiry(old);
+        let new = certificate_in(identity);
+        assert!(new.not_after > old.not_after && new.hosts == old.hosts, "{old:?} {new:?}");
+        assert_eq!(listed(&sdm, identity)["issued_by"], "renewal");
+    }
+    cluster.await_members(3);
+    sdm.done(&["disk", "create", "web-01", "--domain", "shelf-1", "--size", "1M"]);
+    assert_eq!(list(&sdm, "worker")[0]["session_id"], session, "the worker kept its session");
+}
+
+#[test]
+fn a_member_that_was_down_at_expiry_starts_and_status_warns_of_other_certificates() {
+    let mut cluster = Cluster::prepare(&Shape::smallest().tls());
+    await_expiry(&shorten(&cluster, &cluster.identity(Role::Member, "node-a"), 1));
+    // Its successor would last only a second too.
+    let member = cluster.identity(Role::Member, "node-a");
+    let expired = certificate_in(&member);
+    cluster.start_node("node-a");
+    until("the member signs a certificate", || {
+        (certificate_in(&member) != expired).then_some(()).ok_or_else(String::new)
+    });
+    shorten(&cluster, &member, 3600);
+    cluster.await_members(1);
+
+    let admin = cluster.sdm();
+    let ann = cluster.sdm_with(cluster.identity_with(Role::Viewer, "ann", &[], Duration::from_secs(12)));
+    ann.done(&["status"]);
+    let of_ann = || warnings(&admin, "CERTIFICATE_EXPIRING").iter().any(|message| message.contains("viewer/ann"));
+    until("status warns", || of_ann().then_some(()).ok_or_else(String::new));
+    ann.done(&["cert", "renew"]);
+    assert!(!of_ann());
+}
+
+#[test]
+fn an_operators_ca_works_and_replaced_files_are_reloaded() {
+    if !host::ready("an_operators_ca_works_and_replaced_files_are_reloaded", &[Need::Tool("openssl")]) {
+        return;
+    }
+    let mut cluster = Cluster::prepare(&Shape::smallest().hosts(&[]).tls());
+    let [ca, ca_key] = ["own-ca.pem", "own-ca-key.pem"].map(|file| cluster.path(file));
+    let openssl = |subject: &str, key: &Path, out: &Path, more: &[&str]| {
+        let fixed = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "90", "-subj", subject];
+        host::run("openssl", &[&fixed[..], &["-keyout", text(key), "-out", text(out)], more].concat());
+    };
+    openssl("/CN=Example CA", &ca_key, &ca, &[]);
+    let issue = |subject: &str, dir: &Path| {
+        let signer = ["-CA", text(&ca), "-CAkey", text(&ca_key), "-addext", "basicConstraints=CA:FALSE"];
+        openssl(subject, &dir.join("key.pem"), &dir.join("cert.pem"), &signer);
+        fs::copy(&ca, dir.join("ca.pem")).expect("ca.pem");
+    };
+    let (member, admin) = (cluster.identity(Role::Member, "node-a"), cluster.identity(Role::Admin, "root"));
+    fs::remove_file(member.join("ca-key.pem")).expect("the CA's key");
+    issue("/O=Example/OU=sdm-member/CN=node-a", &member);
+    issue("/OU=sdm-admin/CN=root", &admin);
+    cluster.start_node("node-a");
+    cluster.await_members(1);
+    let sdm = cluster.sdm();
+    assert_eq!(listed(&sdm, &member)["issued_by"], serde_json::Value::Null);
+    assert_eq!(warnings(&sdm, "CA_EXPIRING").len(), 1);
+    sdm.refused(&["cert", "renew"]).says(5, "NO_CA_KEY", &["ca-key.pem"]);
+
+    fs::write(member.join("key.pem"), "half a file").expect("key.pem");
+    sdm.done(&["status"]);
+    issue("/OU=sdm-member/CN=node-a", &member);
+    listed(&sdm, &member);
+    issue("/OU=admin/CN=root", &admin);
+    sdm.refused(&["status"]).says(2, "BAD_CERTIFICATE", &["cert.pem", "one role"]);
+}

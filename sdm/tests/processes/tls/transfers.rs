@@ -1,0 +1,60 @@
+//! Disk data crosses TLS unchanged, and the audit log names the authenticated principal.
+
+use super::runtime;
+use crate::cluster::Cluster;
+use crate::cluster::Shape;
+use crate::cluster::import_line;
+use crate::cluster::items;
+use crate::cluster::list;
+use crate::cluster::program;
+use crate::cluster::request_id;
+use crate::cluster::story;
+use crate::cluster::text_of;
+use crate::host::text;
+use crate::images::noise;
+use sdm_client::Tls;
+use sdm_client::services;
+use sdm_client::v1;
+use sdm_proto::tls::Role;
+
+#[test]
+fn an_operator_imports_moves_and_exports_a_disk() {
+    let cluster = Cluster::start(&Shape { members: 1, ..Shape::two_shelves() }.tls());
+    cluster.make_domain("shelf-1");
+    cluster.make_domain("shelf-2");
+    let olga = cluster.sdm_as(Role::Operator, "olga");
+    let (file, exported) = (noise(cluster.scratch().path(), "image", 12), cluster.path("exported"));
+    olga.done(&import_line(&file, "web-01", "shelf-1", &request_id(&olga)));
+    let id = request_id(&olga);
+    olga.done(&["disk", "move", "web-01", "--to", "shelf-2", "--request-id", &id]);
+    let (txn, history) = story(&olga, &id);
+    assert!(history.iter().any(|line| line.contains("pulls from worker host-1")), "{history:?}");
+    assert!(text_of(&txn, "initiator").starts_with("operator/olga ("), "{txn}");
+    olga.done(&["disk", "export", "web-01", text(&exported)]);
+    assert!(std::fs::read(&exported).expect("the export") == std::fs::read(&file).expect("the image"));
+}
+
+#[test]
+fn a_client_cannot_hide_its_principal() {
+    let cluster = Cluster::start(&Shape::smallest().tls());
+    cluster.make_domain("shelf-1");
+    let (admin, identity) = (cluster.sdm(), Tls::open(&cluster.identity(Role::Operator, "app")).expect("an identity"));
+    let recorded = "operator/app (admin/root)";
+    runtime().block_on(async {
+        let client = sdm_client::Cluster::connect_tls(&admin.endpoints, &identity).expect("a client");
+        let client = client.with_initiator("admin/root");
+        let header = Some(client.new_header());
+        let request = v1::DrainWorkerRequest { header, worker: "host-1".into() };
+        let response = client.call(async |link| services::workers(link).drain_worker(request.clone()).await).await;
+        assert_eq!(response.expect("a drain").transaction.expect("a transaction").initiator, recorded);
+    });
+    let events = items(&admin.done(&["events", "--kind", "txn"]));
+    assert!(events.iter().any(|event| text_of(event, "text").contains("by admin/root (")), "{events:?}");
+    assert!(list(&admin, "worker")[0].to_string().contains(recorded));
+
+    let mut holder = admin.command(&["-o", "json"]);
+    holder.args(["lock", "acquire", "user/a", "--"]).arg(program().get_program()).args(["lock", "list"]);
+    let output = holder.env("SDM_TLS_DIR", identity.dir()).env("SDM_ENDPOINTS", &admin.endpoints[0]).output();
+    let output = output.expect("the command runs");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("admin/root ("), "{output:?}");
+}
