@@ -150,10 +150,14 @@ pub fn is_control(c: char) -> bool {
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Replaces control characters, so that text stored by other users cannot control the terminal or break a table row.
+/// Escapes control characters, so that text stored by other users cannot control the terminal or break a table row.
 #[must_use]
 pub fn one_line(text: &str) -> String {
-    text.chars().map(|c| if is_control(c) { ' ' } else { c }).collect()
+    let mut line = String::with_capacity(text.len());
+    for c in text.chars() {
+        if is_control(c) { line.extend(c.escape_default()) } else { line.push(c) }
+    }
+    line
 }
 
 #[cfg(test)]
@@ -242,7 +246,7 @@ mod tests {
 
     #[test]
     fn escape_sequences_are_neutralized() {
-        assert_eq!(one_line("a\x1b[31m\nb"), "a [31m b");
-        assert_eq!(one_line("a\u{202e}b\u{2066}é"), "a b é");
+        assert_eq!(one_line("a\x1b[31m\nb"), r"a\u{1b}[31m\nb");
+        assert_eq!(one_line("a\u{202e}b\u{2066}é"), r"a\u{202e}b\u{2066}é");
     }
 }

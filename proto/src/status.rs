@@ -5,6 +5,7 @@ use crate::reason::Reason;
 use crate::refusal::Blocker;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
+use crate::text::abridged;
 use crate::wire::v1;
 use std::collections::HashMap;
 use tonic::Code;
@@ -57,7 +58,7 @@ pub fn class_of(code: Code) -> Class {
 #[must_use]
 pub fn to_status(refusal: &Refusal) -> Status {
     let mut metadata = HashMap::new();
-    metadata.insert("hint".to_owned(), refusal.hint.to_string());
+    metadata.insert("hint".to_owned(), abridged(refusal.hint.as_str()));
     let mut details = ErrorDetails::with_error_info(refusal.reason.clone(), ERROR_DOMAIN, metadata);
     if !refusal.blockers.is_empty() {
         let violations = refusal.blockers.iter();
@@ -67,7 +68,7 @@ pub fn to_status(refusal: &Refusal) -> Status {
                 .collect::<Vec<_>>(),
         );
     }
-    Status::with_error_details(code_of(refusal.class), refusal.message.clone(), details)
+    Status::with_error_details(code_of(refusal.class), abridged(refusal.message.as_str()), details)
 }
 
 /// The refusal in a gRPC status. `None` means that the status did not come from sdm (a broken connection, a deadline,

@@ -1,4 +1,5 @@
-//! Display text: sentences that sdm stores and shows, but never uses for a decision.
+//! Display text: sentences that sdm stores and shows, but never uses for a decision, and the quoting of values
+//! within them.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -84,5 +85,50 @@ impl From<&str> for Text {
 impl From<Text> for String {
     fn from(text: Text) -> Self {
         text.0
+    }
+}
+
+/// Characters of a bad value that a message repeats: enough to recognize a name, an id or a number.
+const QUOTED_CHARS_MAX: usize = 64;
+
+/// Longest message that is shown whole. It has room for the longest path, and fits in a gRPC trailer.
+const MESSAGE_BYTES_MAX: usize = 2048;
+
+/// Quotes a value for a message. Escapes it, and cuts it if it is long.
+#[must_use]
+pub fn quoted(value: &str) -> String {
+    let start: String = value.chars().take(QUOTED_CHARS_MAX).collect();
+    if start.len() == value.len() { format!("{value:?}") } else { format!("{start:?}... ({} bytes)", value.len()) }
+}
+
+/// Leaves out the middle of a message that repeats a huge value. The cause is at its start or at its end.
+#[must_use]
+pub fn abridged(message: &str) -> String {
+    const KEPT_BYTES: usize = 200;
+    if message.len() <= MESSAGE_BYTES_MAX {
+        return message.to_owned();
+    }
+    let (start, rest) = message.split_at(message.floor_char_boundary(KEPT_BYTES));
+    let (middle, end) = rest.split_at(rest.floor_char_boundary(rest.len() - KEPT_BYTES));
+    format!("{start}... ({} bytes omitted) ...{end}", middle.len())
+}
+
+/// Quotes an argument of a suggested command for a POSIX shell, if that is needed.
+#[must_use]
+pub fn shell_word(word: &str) -> String {
+    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "_-./:@+,=%".contains(c));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_text_is_cut_between_characters() {
+        let long = "€".repeat(40_000);
+        assert_eq!(quoted(&long), format!("\"{}\"... (120000 bytes)", "€".repeat(64)));
+        let message = abridged(&format!("disk {long} does not exist"));
+        assert!(message.len() < 500 && message.starts_with("disk €") && message.ends_with("€ does not exist"));
     }
 }

@@ -13,6 +13,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Format;
 use crate::output::Printer;
+use crate::output::one_line;
 use crate::shutdown::Shutdown;
 use clap::CommandFactory;
 use clap::FromArgMatches;
@@ -22,11 +23,15 @@ use clap::error::ContextValue;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::abridged;
+use std::ffi::OsString;
+use std::io::Write;
 
 /// Storage Domain Manager: coordinates the shared storage of a virtualization cluster, with no special host. Run `sdm
 /// demo` to try it.
 #[derive(Parser, Debug)]
 #[command(name = "sdm", version, arg_required_else_help = true)]
+#[command(mut_args(ignoring_case), mut_subcommands(all_ignoring_case))]
 pub struct Cli {
     #[command(flatten)]
     pub global: GlobalOptions,
@@ -38,14 +43,14 @@ pub struct Cli {
 pub fn run() -> ExitCode {
     let matches = match command_line().try_get_matches() {
         Ok(matches) => matches,
-        Err(error) => return usage(without_global_options(error), requested_format(std::env::args())),
+        Err(error) => return usage(without_global_options(error), requested_format(std::env::args_os())),
     };
     match Cli::from_arg_matches(&matches) {
         Ok(cli) => match configure(cli, &matches) {
             Ok(cli) => execute(cli, &StaleUse::of(&matches)),
-            Err(failure) => Printer::new(requested_format(std::env::args())).fail(&failure),
+            Err(failure) => Printer::new(requested_format(std::env::args_os())).fail(&failure),
         },
-        Err(error) => usage(without_global_options(error), requested_format(std::env::args())),
+        Err(error) => usage(without_global_options(error), requested_format(std::env::args_os())),
     }
 }
 
@@ -64,6 +69,16 @@ fn configure(mut cli: Cli, matches: &clap::ArgMatches) -> Result<Cli, Failure> {
 /// The full command tree, with examples and the exit codes in the help.
 pub fn command_line() -> clap::Command {
     with_examples(Cli::command()).after_long_help(exit_codes_text())
+}
+
+/// Makes an option with a fixed set of values accept them in any letter case.
+fn ignoring_case(argument: clap::Arg) -> clap::Arg {
+    let has_choices = argument.get_action().takes_values() && !argument.get_possible_values().is_empty();
+    argument.ignore_case(has_choices)
+}
+
+fn all_ignoring_case(command: clap::Command) -> clap::Command {
+    command.mut_args(ignoring_case).mut_subcommands(all_ignoring_case)
 }
 
 fn execute(cli: Cli, stale_use: &StaleUse) -> ExitCode {
@@ -168,10 +183,16 @@ fn without_global_options(mut error: clap::Error) -> clap::Error {
 fn usage(error: clap::Error, format: Format) -> ExitCode {
     use clap::error::ErrorKind;
     let asked = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
-    if asked || format == Format::Table {
-        // If the output is closed, the exit code still reports the result.
+    // If the output is closed, the exit code still reports the result.
+    if asked {
         _ = error.print();
-        return if asked { ExitCode::Done } else { ExitCode::Usage };
+        return ExitCode::Done;
+    }
+    if format == Format::Table {
+        // clap repeats a bad argument as it is.
+        let lines: String = error.render().to_string().lines().map(|line| abridged(&one_line(line)) + "\n").collect();
+        _ = std::io::stderr().write_all(lines.as_bytes());
+        return ExitCode::Usage;
     }
     Printer::new(format).fail(&usage_failure(&error))
 }
@@ -195,9 +216,9 @@ fn usage_failure(error: &clap::Error) -> Failure {
 }
 
 /// Finds the requested output format without clap, which has just rejected the arguments.
-fn requested_format(arguments: impl Iterator<Item = String>) -> Format {
-    let arguments: Vec<String> = arguments.collect();
-    let is_json = |value: &str| matches!(value, "json" | "jsonl");
+fn requested_format(arguments: impl Iterator<Item = OsString>) -> Format {
+    let arguments: Vec<String> = arguments.map(|argument| argument.to_string_lossy().into_owned()).collect();
+    let is_json = |value: &str| matches!(value.to_ascii_lowercase().as_str(), "json" | "jsonl");
     let joined = |argument: &String| {
         let value = ["--output=", "-o=", "-o"].into_iter().find_map(|option| argument.strip_prefix(option));
         value.is_some_and(is_json)
@@ -389,7 +410,7 @@ mod tests {
 
     #[test]
     fn the_requested_format_is_known_even_when_the_arguments_are_wrong() {
-        let format = |line: &str| requested_format(line.split(' ').map(str::to_owned));
+        let format = |line: &str| requested_format(line.split(' ').map(OsString::from));
         assert_eq!(format("sdm nonsense -o json"), Format::Json);
         assert_eq!(format("sdm --output=json nonsense"), Format::Json);
         assert_eq!(format("sdm nonsense -o table json"), Format::Table);

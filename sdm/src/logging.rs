@@ -20,7 +20,7 @@ impl LogFormat {
     #[must_use]
     pub fn of_environment() -> Self {
         match std::env::var(FORMAT_VARIABLE).as_deref() {
-            Ok("json") => Self::Json,
+            Ok(format) if format.eq_ignore_ascii_case("json") => Self::Json,
             _ => Self::Text,
         }
     }

@@ -17,6 +17,7 @@ use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_proto::tls::Tls;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -37,7 +38,7 @@ pub struct GlobalOptions {
     /// What `--config` or the default file contains. The other fields already include its values.
     #[arg(skip)]
     pub configuration: Configuration,
-    /// Comma-separated HOST:PORT addresses of one or more cluster members [default: 127.0.0.1:7400]
+    /// Comma-separated HOST[:PORT] addresses of one or more cluster members [default: 127.0.0.1:7400]
     #[arg(
         long,
         global = true,
@@ -105,26 +106,34 @@ impl GlobalOptions {
         Ok(Tls::open(dir)?.transport(&self.secret()?))
     }
 
-    /// Returns a warning if other users can access the secret file.
-    fn secret_warning(&self) -> Option<String> {
-        let path = self.secret_file.as_ref()?;
-        let mode = std::fs::metadata(path).ok()?.permissions().mode();
-        (mode & GROUP_AND_OTHERS != 0)
-            .then(|| format!("secret file {} is accessible to its group or to all users", path.display()))
+    /// Returns the warnings about the secret file, each with a hint.
+    fn secret_warnings(&self) -> Vec<(String, String)> {
+        let Some(path) = &self.secret_file else { return Vec::new() };
+        let Ok(metadata) = std::fs::metadata(path) else { return Vec::new() };
+        let (mut warnings, file) = (Vec::new(), shell_word(&path.to_string_lossy()));
+        if metadata.permissions().mode() & GROUP_AND_OTHERS != 0 {
+            let warning = format!("secret file {file} is accessible to its group or to all users");
+            warnings.push((warning, format!("restrict it: chmod 600 {file}")));
+        }
+        // A pipe cannot be read twice.
+        if metadata.is_file() && self.secret().is_ok_and(|secret| secret.is_utf16()) {
+            let warning = format!("secret file {file} is UTF-16 text, so it differs from the same secret in UTF-8");
+            warnings.push((
+                warning,
+                format!("if the cluster refuses it, convert it: iconv -f UTF-16 -t UTF-8 {file} > NEW_FILE"),
+            ));
+        }
+        warnings
     }
 
-    /// Prints that warning, for client commands.
+    /// Prints those warnings, for client commands.
     pub fn warn_of_secret(&self, printer: &Printer) {
-        if let Some(warning) = self.secret_warning() {
-            printer.warn(&warning, "restrict it with chmod 600");
-        }
+        self.secret_warnings().iter().for_each(|(warning, hint)| printer.warn(warning, hint));
     }
 
-    /// Logs that warning, for members and workers.
+    /// Logs those warnings, for members and workers.
     pub fn log_secret_warning(&self) {
-        if let Some(warning) = self.secret_warning() {
-            tracing::warn!("{warning}; restrict it with chmod 600");
-        }
+        self.secret_warnings().iter().for_each(|(warning, hint)| tracing::warn!("{warning}; {hint}"));
     }
 
     /// Parses `--timeout`.

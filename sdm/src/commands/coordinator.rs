@@ -12,6 +12,7 @@ use crate::service_manager::ServiceManager;
 use crate::shutdown::Shutdown;
 use crate::shutdown::die_with_parent;
 use crate::values::parse_address;
+use crate::values::parse_member_address;
 use crate::values::parse_name;
 use clap::Args;
 use sdm_coordinator::Core;
@@ -67,7 +68,7 @@ impl CoordinatorCommand {
         let Listening { listen, advertise } =
             Listening::resolve(&self.listen, self.advertise.as_deref(), authenticates).await?;
         let start = match &self.join {
-            Some(address) => Start::Join(parse_address("--join", address)?),
+            Some(address) => Start::Join(parse_member_address("--join", address)?),
             None if self.bootstrap => Start::Bootstrap,
             None => Start::Resume,
         };

@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
-use crate::values::parse_address;
+use crate::values::parse_member_address;
 use crate::values::parse_name;
 use crate::views::MemberView;
 use clap::Args;
@@ -119,7 +119,7 @@ impl MemberCommand {
             Self::List => list(context).await,
             Self::Add(AddMember { name, address, learner }) => {
                 let name = parse_name("NAME", &name)?.to_string();
-                let address = address.map(|address| parse_address("--address", &address)).transpose()?;
+                let address = address.map(|address| parse_member_address("--address", &address)).transpose()?;
                 let address = address.unwrap_or_default();
                 change!(context, add_member, v1::AddMemberRequest { name, address, learner })
             }

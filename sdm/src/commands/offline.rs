@@ -272,7 +272,7 @@ impl Replay {
         stopped_dir.close().await;
         let replayed = replayed?;
         let state = &replayed.state;
-        if let Some(rows) = self.dump.as_deref().and_then(|table| rows_of(state, table)) {
+        if let Some(rows) = self.dump.as_deref().and_then(|table| rows_of(state, &table.to_ascii_lowercase())) {
             let mut out = io::BufWriter::new(io::stdout().lock());
             for row in rows {
                 if writeln!(out, "{row}").is_err() {

@@ -22,7 +22,7 @@ pub struct StatusCommand {
     #[arg(long)]
     check: bool,
     /// Wait until the cluster has a leader and a quorum; --wait alone waits 30s
-    #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true, default_missing_value = "30s")]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "30s")]
     wait: Option<String>,
 }
 

@@ -4,6 +4,7 @@
 use super::ExitCode;
 use super::Format;
 use super::one_line;
+use super::printer::terminal_safe;
 use sdm_client::ErrorKind;
 use sdm_proto::human::humanize_sizes;
 use sdm_proto::reason::Reason;
@@ -11,6 +12,7 @@ use sdm_proto::refusal::Blocker;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::word_of;
+use sdm_proto::text::abridged;
 use serde::Serialize;
 use std::error::Error;
 use std::fmt::Write as _;
@@ -67,9 +69,12 @@ impl Failure {
     /// Returns the text for stderr, with a final newline.
     #[must_use]
     pub fn render(&self, format: Format) -> String {
+        let mut shown = self.clone();
+        shown.refusal.message = abridged(self.refusal.message.as_str()).into();
+        shown.refusal.hint = abridged(self.refusal.hint.as_str()).into();
         match format {
-            Format::Table => humanize_sizes(&self.text()),
-            Format::Json | Format::Jsonl => self.json(),
+            Format::Table => humanize_sizes(&shown.text()),
+            Format::Json | Format::Jsonl => terminal_safe(&shown.json()),
         }
     }
 

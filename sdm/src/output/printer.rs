@@ -5,6 +5,7 @@ use super::Failure;
 use super::Format;
 use super::one_line;
 use sdm_proto::human::humanize_sizes;
+use sdm_proto::human::is_control;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::stale::StaleReads;
@@ -39,7 +40,7 @@ impl Printer {
     /// Prints a result. A closed pipe (`| head`) is not an error.
     pub fn print(self, report: &impl Report) -> Result<ExitCode, Failure> {
         let text = match self.format {
-            Format::Table => humanize_sizes(&report.text()),
+            Format::Table => text_of(report),
             Format::Json => json_of(&self.labelled(report))?,
             Format::Jsonl => self.json_lines_of(report)?,
         };
@@ -56,7 +57,7 @@ impl Printer {
     /// Prints the next result of a stream, as a single line in JSON. Returns false if the pipe was closed.
     pub fn print_next(self, report: &impl Report) -> Result<bool, Failure> {
         let text = match self.format {
-            Format::Table => humanize_sizes(&report.text()),
+            Format::Table => text_of(report),
             Format::Json | Format::Jsonl => line_of(&self.labelled(report))?,
         };
         match write_all(&text) {
@@ -77,7 +78,7 @@ impl Printer {
                 format!("warning: {}{hint}\n", one_line(message))
             }
             Format::Json | Format::Jsonl => {
-                format!("{}\n", serde_json::json!({"warning": {"message": message, "hint": hint}}))
+                terminal_safe(&format!("{}\n", serde_json::json!({"warning": {"message": message, "hint": hint}})))
             }
         };
         // A failed write to stderr cannot be reported.
@@ -122,18 +123,32 @@ enum Labelled<'a, T> {
     },
 }
 
+/// Escapes each line, in case a report has missed a field. Only the report can escape a line feed within a field.
+fn text_of(report: &impl Report) -> String {
+    humanize_sizes(&report.text()).split('\n').map(one_line).collect::<Vec<_>>().join("\n")
+}
+
+/// Escapes the control characters that JSON allows in a string, because JSON is read on terminals too.
+pub(super) fn terminal_safe(json: &str) -> String {
+    let mut safe = String::with_capacity(json.len());
+    for c in json.chars() {
+        if c != '\n' && is_control(c) { safe.push_str(&format!("\\u{:04x}", u32::from(c))) } else { safe.push(c) }
+    }
+    safe
+}
+
 fn line_of(value: &impl Serialize) -> Result<String, Failure> {
     let line = serde_json::to_string(value).map_err(|error| {
         Failure::new(Class::Internal, Reason::OutputFailed, format!("the result cannot be written as JSON: {error}"))
     })?;
-    Ok(line + "\n")
+    Ok(terminal_safe(&line) + "\n")
 }
 
 fn json_of(report: &impl Serialize) -> Result<String, Failure> {
     let text = serde_json::to_string_pretty(report).map_err(|error| {
         Failure::new(Class::Internal, Reason::OutputFailed, format!("the result cannot be written as JSON: {error}"))
     })?;
-    Ok(text + "\n")
+    Ok(terminal_safe(&text) + "\n")
 }
 
 fn write_all(text: &str) -> io::Result<()> {

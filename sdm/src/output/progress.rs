@@ -46,13 +46,13 @@ impl Progress {
             Form::Silent
         } else if std::io::stderr().is_terminal() {
             let target = ProgressDrawTarget::stderr_with_hz(BAR_HZ);
-            let bar = ProgressBar::with_draw_target(None, target).with_prefix(label.to_owned());
+            let bar = ProgressBar::with_draw_target(None, target).with_prefix(one_line(label));
             bar.set_style(spinner_style());
             Form::Bar(bar)
         } else {
             Form::Lines { last: Instant::now() }
         };
-        Self { label: label.to_owned(), form, shown: String::new(), throttle: None, throttle_changed: false }
+        Self { label: one_line(label), form, shown: String::new(), throttle: None, throttle_changed: false }
     }
 
     /// Sets the pause or rate limit that is shown with the byte progress.

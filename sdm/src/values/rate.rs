@@ -1,8 +1,13 @@
 //! Parses rate limits such as `50M`, `50MiB/s`, `1.5g` or `none`. As in dd and rsync, `MB` is decimal.
 
+use super::number::COMMA;
+use super::number::byte_unit;
+use super::number::scaled;
+use super::number::split_number;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::quoted;
 use sdm_state::tables::throttle::Rate;
 
 const UNITS_HINT: &str = "give bytes per second with a unit, such as 50M, 50MiB/s or 1.5G, or \"none\" for no limit";
@@ -10,34 +15,28 @@ const UNITS_HINT: &str = "give bytes per second with a unit, such as 50M, 50MiB/
 /// Returns bytes per second, or 0 for no limit.
 pub fn parse_rate(option: &str, text: &str) -> Result<u64, Refusal> {
     let bad = |what: String| {
-        Refusal::new(Class::Invalid, Reason::BadRate, format!("{option}: {text:?} {what}")).hint(UNITS_HINT)
+        Refusal::new(Class::Invalid, Reason::BadRate, format!("{option}: {} {what}", quoted(text))).hint(UNITS_HINT)
     };
     let lower = text.trim().to_ascii_lowercase();
     if matches!(lower.as_str(), "none" | "unlimited" | "off") {
         return Ok(0);
     }
-    let rate = rate_of(&lower).ok_or_else(|| bad("is not a rate".to_owned()))?;
-    if rate == 0.0 {
+    let rate =
+        rate_of(&lower).ok_or_else(|| bad(if text.contains(',') { COMMA } else { "is not a rate" }.to_owned()))?;
+    if rate == 0 {
         return Err(
             bad("could mean stopped or unlimited".to_owned()).hint("use \"none\" for no limit, or: sdm job pause JOB")
         );
     }
-    if rate < Rate::MIN.0 as f64 {
+    if rate < Rate::MIN.0 {
         return Err(bad(format!("is below the lowest limit, {}", Rate::MIN)));
     }
-    Ok(rate.round() as u64)
+    Ok(rate)
 }
 
-fn rate_of(text: &str) -> Option<f64> {
-    let text = text.strip_suffix("/s").unwrap_or(text);
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
-    let (power, base) = match unit.trim_start().split_at_checked(1) {
-        None | Some(("b", "")) => (0, 1.0),
-        Some((prefix, "" | "i" | "ib")) => ("kmgt".find(prefix)? + 1, 1024.0_f64),
-        Some((prefix, "b")) => ("kmgt".find(prefix)? + 1, 1000.0),
-        Some(_) => return None,
-    };
-    Some(number.parse::<f64>().ok()? * base.powi(power as i32)).filter(|rate| *rate < i64::MAX as f64)
+fn rate_of(text: &str) -> Option<u64> {
+    let (number, unit) = split_number(text.strip_suffix("/s").unwrap_or(text));
+    scaled(number, byte_unit(unit)?.0).filter(|rate| i64::try_from(*rate).is_ok())
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::quoted;
 use uuid::Uuid;
 
 /// Parses the name of a new object.
@@ -30,7 +31,7 @@ pub fn parse_absolute_path(option: &str, text: &str) -> Result<String, Refusal> 
         let trimmed = text.trim_end_matches('/');
         return Ok(if trimmed.is_empty() { "/" } else { trimmed }.to_owned());
     }
-    let message = format!("{option}: {text:?} is not an absolute path");
+    let message = format!("{option}: {} is not an absolute path", quoted(text));
     Err(Refusal::new(Class::Invalid, Reason::BadPath, message)
         .hint("pass the absolute path as it appears on the worker hosts"))
 }

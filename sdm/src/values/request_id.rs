@@ -3,11 +3,12 @@
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::quoted;
 use uuid::Uuid;
 
 pub fn parse_request_id(text: &str) -> Result<String, Refusal> {
     Uuid::try_parse(text).map(|id| id.hyphenated().to_string()).map_err(|_| {
-        Refusal::new(Class::Invalid, Reason::BadRequestId, format!("--request-id: {text:?} is not a UUID"))
+        Refusal::new(Class::Invalid, Reason::BadRequestId, format!("--request-id: {} is not a UUID", quoted(text)))
             .hint("generate one with `sdm request-id`")
     })
 }

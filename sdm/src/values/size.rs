@@ -1,62 +1,82 @@
-//! Parses sizes such as `10GiB`, `10G`, `512M` or plain bytes. All suffixes are binary, as in qemu-img.
+//! Parses sizes such as `10G`, `10 GiB`, `1.5T` or plain bytes. All units are binary, as in qemu-img.
 
+use super::number::COMMA;
+use super::number::byte_unit;
+use super::number::scaled;
+use super::number::split_number;
+use crate::output::Printer;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::quoted;
 
-const SUFFIXES: &[(&str, u32)] = &[("", 0), ("B", 0), ("K", 10), ("M", 20), ("G", 30), ("T", 40), ("P", 50)];
+const UNITS_HINT: &str = "use a number of bytes, or a binary unit: K, M, G, T or P (KiB, MiB and so on mean the same)";
 
-const UNITS_HINT: &str =
-    "use an integer number of bytes, or a binary unit: K, M, G, T or P (KiB, MiB and so on mean the same)";
+const EXAMPLES: &str = "(examples: 40GiB, 40G, 42949672960)";
 
 /// Largest size, in bytes: file offsets are signed 64-bit numbers.
 const SIZE_BYTES_MAX: u64 = i64::MAX as u64;
 
+/// A smaller disk size without a unit probably means gigabytes or megabytes.
+const UNITLESS_BYTES_MIN: u64 = 1 << 20;
+
 /// Parses a size in bytes, which must be above zero and fit a file offset.
 pub fn parse_size(option: &str, text: &str) -> Result<u64, Refusal> {
-    let bytes = bytes_of(text.trim()).ok_or_else(|| {
-        let message = format!("{option}: {text:?} is not a size (examples: 40GiB, 40G, 42949672960)");
-        Refusal::new(Class::Invalid, Reason::BadSize, message).hint(UNITS_HINT)
-    })?;
+    let bad = |what: &str| {
+        Refusal::new(Class::Invalid, Reason::BadSize, format!("{option}: {} {what}", quoted(text))).hint(UNITS_HINT)
+    };
+    if text.contains(',') {
+        return Err(bad(COMMA));
+    }
+    let lower = text.trim().to_ascii_lowercase();
+    let (number, unit) = split_number(&lower);
+    let not_a_size = || bad(&format!("is not a size {EXAMPLES}"));
+    let (factor, is_decimal) = byte_unit(unit).ok_or_else(not_a_size)?;
+    let bytes = scaled(number, factor).filter(|bytes| *bytes <= SIZE_BYTES_MAX).ok_or_else(not_a_size)?;
     if bytes == 0 {
-        let message = format!("{option}: the size must be greater than zero (examples: 40GiB, 40G, 42949672960)");
-        return Err(Refusal::new(Class::Invalid, Reason::BadSize, message).hint(UNITS_HINT));
+        return Err(bad(&format!("is not greater than zero {EXAMPLES}")));
+    }
+    if factor == 1 && number.contains('.') {
+        return Err(bad("has decimals, but no unit such as G"));
+    }
+    if is_decimal {
+        // Tools disagree about GB, and a disk that is 7 % too small cannot hold the image that it was made for.
+        let (power, binary) = (factor.ilog(1000), format!("{number}{}iB", unit.replace('b', "").to_uppercase()));
+        let what =
+            format!("is ambiguous: it can mean {number} × 10^{} or {number} × 2^{} bytes", 3 * power, 10 * power);
+        return Err(bad(&what).hint(format!("use {binary} for the binary unit, or {bytes} for the decimal one")));
     }
     Ok(bytes)
 }
 
-fn bytes_of(text: &str) -> Option<u64> {
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, suffix) = text.split_at_checked(end)?;
-    let number: u64 = digits.parse().ok()?;
-    let suffix = suffix.to_ascii_uppercase();
-    // "GiB" and "Gi" mean "G"; a lone "iB" means nothing.
-    let unit = match suffix.strip_suffix("IB").or_else(|| suffix.strip_suffix('I')) {
-        Some(unit) if unit.is_empty() || unit == "B" => return None,
-        Some(unit) => unit,
-        None => &suffix,
-    };
-    let (_, shift) = SUFFIXES.iter().find(|(name, _)| *name == unit)?;
-    let bytes = number.checked_mul(1 << shift)?;
-    (bytes <= SIZE_BYTES_MAX).then_some(bytes)
+/// Like [`parse_size`], but warns about a small number without a unit.
+pub fn parse_disk_size(printer: Printer, option: &str, text: &str) -> Result<u64, Refusal> {
+    let bytes = parse_size(option, text)?;
+    if bytes < UNITLESS_BYTES_MIN && split_number(text.trim()).1.is_empty() {
+        let message = format!("{option}: {bytes} has no unit, so it means {bytes} bytes");
+        printer.warn(&message, &format!("add a unit, such as {bytes}G or {bytes}M; {bytes}B means bytes"));
+    }
+    Ok(bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::output::bytes_text;
 
     #[test]
-    fn all_spellings_of_ten_gibibytes_are_equal() {
-        for text in ["10GiB", "10G", "10g", "10gib", "10Gi", "10240M", "10737418240", "10737418240B", " 10G "] {
-            assert_eq!(parse_size("--size", text), Ok(10 << 30), "{text:?}");
+    fn sizes_are_read_as_people_type_them() {
+        let ten = ["10GiB", "10g", "10Gi", "10240M", "10737418240", "10737418240B", " 10G ", "10 GiB", "10.0 GiB"];
+        let others = [("1K", 1024), ("1.5T", 3 << 39), (".5g", 1 << 29), ("0.1K", 103), ("512 bytes", 512)];
+        for (text, bytes) in ten.map(|text| (text, 10 << 30)).into_iter().chain(others) {
+            assert_eq!(parse_size("--size", text), Ok(bytes), "{text:?}");
+            assert_eq!(parse_size("--size", &bytes_text(bytes)), Ok(bytes), "what sdm prints");
         }
-        assert_eq!(parse_size("--size", "512M"), Ok(512 << 20));
-        assert_eq!(parse_size("--size", "1K"), Ok(1024));
     }
 
     #[test]
     fn invalid_size_is_refused_with_examples() {
-        for text in ["40GG", "", "G", "1.5G", "-1", "+1", "10 G", "0x10", "10iB", "10BiB", "1E", "9999999P", "１G"] {
+        for text in ["40GG", "", "G", "1.5", "1.2.3G", "-1", "+1", "0x10", "10iB", "10BiB", "1E", "9999999P", "１G"] {
             let refusal = parse_size("--size", text).expect_err(text);
             assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Invalid, "BAD_SIZE"), "{text:?}");
         }

@@ -42,7 +42,7 @@ fn bad_names_ids_durations_and_usage_exit_with_2_in_json_too() {
         (&["disk", "delete", "x", "--wait-lock", "5"], "BAD_DURATION"),
         (&["domain", "create", "d", "--path", "relative"], "BAD_PATH"),
         (&["status", "--timeout", "soon"], "BAD_DURATION"),
-        (&["status", "--endpoints", "nowhere"], "BAD_ADDRESS"),
+        (&["status", "--endpoints", "127.0.0.1:port"], "BAD_ADDRESS"),
         (&["txn", "show", "x"], "BAD_TRANSACTION_ID"),
         (&["backup", "reconcile", "--take-from", "x"], "BAD_CLUSTER_ID"),
         (&["no-such-noun"], "USAGE"),

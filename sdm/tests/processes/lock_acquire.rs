@@ -415,7 +415,7 @@ fn other_resources_and_bad_options_are_refused_before_anything_runs() {
         |options: &[&str]| sdm.refused(&[&["lock", "acquire"][..], options, &["--", "touch", text(&ran)]].concat());
     refused(&["disk/web-01"]).says(3, "DISK_NOT_FOUND", &["web-01"]);
     refused(&["a b"]).says(2, "BAD_RESOURCE", &[]);
-    for (slip, spelling) in [("user/z:s", "user/z:S"), ("foo/z", "user/foo/z"), ("disks/a:X", "disk/NAME")] {
+    for (slip, spelling) in [("user/z:r", "X, S, IX, IS"), ("foo/z", "user/foo/z"), ("disks/a:X", "disk/NAME")] {
         let refusal = refused(&[slip]);
         refusal.says(2, "BAD_RESOURCE", &[slip]);
         assert!(refusal.hint().contains(spelling), "{refusal:?}");

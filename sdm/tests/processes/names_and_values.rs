@@ -107,7 +107,7 @@ fn invalid_and_unsupported_sizes_are_refused() {
         let size = format!("--size={size}");
         sdm.refused(&["disk", "create", "of-no-size", "--domain", "sizes", &size])
     };
-    for bad in ["40GG", "", "G", "1.5G", "-1", "0", "0x10", "10iB", "99999999999999999999"] {
+    for bad in ["40GG", "", "G", "1,5G", "-1", "0", "0x10", "10iB", "99999999999999999999"] {
         create(bad).says(2, "BAD_SIZE", &["--size"]);
     }
     for large in ["9223372036854775807", "7P"] {

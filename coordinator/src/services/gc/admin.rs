@@ -33,7 +33,7 @@ pub(crate) fn kind_of(text: &str) -> Result<Option<Kind>, Refusal> {
     if text.is_empty() {
         return Ok(None);
     }
-    let known = Kind::ALL.into_iter().find(|kind| kind.word() == text);
+    let known = Kind::ALL.into_iter().find(|kind| kind.word().eq_ignore_ascii_case(text));
     known.map(Some).ok_or_else(|| {
         let words: Vec<_> = Kind::ALL.iter().map(|kind| kind.word()).collect();
         let shown: String = text.chars().take(64).collect();

@@ -8,6 +8,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::Table;
+use crate::output::one_line;
 use crate::output::plural;
 use crate::values::parse_cluster_id;
 use clap::Args;
@@ -132,7 +133,8 @@ impl Report for Reconciled {
         let mut text = table.render();
         for domain in &self.domains {
             for item in domain.items.iter().filter(|item| !self.disks.iter().any(|disk| disk.covers(item))) {
-                text.push_str(&format!("{}: {} {}: {}\n", domain.name, item.kind, item.name, item.description));
+                let line = format!("{}: {} {}: {}", domain.name, item.kind, item.name, item.description);
+                text.push_str(&(one_line(&line) + "\n"));
             }
             if domain.items_left_out > 0 {
                 text.push_str(&format!("{}: and {} more\n", domain.name, domain.items_left_out));

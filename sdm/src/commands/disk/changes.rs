@@ -8,9 +8,9 @@ use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::values::parse_disk_size;
 use crate::values::parse_name;
 use crate::values::parse_reference;
-use crate::values::parse_size;
 use clap::Args;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
@@ -112,8 +112,8 @@ impl ResizeDisk {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let (size, grow_by) = match self.size.trim().strip_prefix('+') {
-            Some(more) => (0, parse_size("SIZE", more)?),
-            None => (parse_size("SIZE", &self.size)?, 0),
+            Some(more) => (0, parse_disk_size(context.printer, "SIZE", more)?),
+            None => (parse_disk_size(context.printer, "SIZE", &self.size)?, 0),
         };
         let disk = parse_reference("DISK", &self.disk)?;
         let request = v1::ResizeDiskRequest { header: Some(header.clone()), disk, size, grow_by };

@@ -10,8 +10,8 @@ use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::values::parse_disk_size;
 use crate::values::parse_name;
-use crate::values::parse_size;
 use clap::Args;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
@@ -24,7 +24,7 @@ pub struct CreateDisk {
     /// Name or id of the domain to create the disk in [default: the cluster's only domain]
     #[arg(long, value_name = "DOMAIN")]
     domain: Option<String>,
-    /// Virtual size, such as 40GiB, 40G, 512M or a number of bytes
+    /// Virtual size, such as 40G, 40GiB, 1.5T or a number of bytes
     #[arg(long, value_name = "SIZE", allow_hyphen_values = true)]
     size: String,
     /// Format of the new disk
@@ -48,7 +48,7 @@ impl CreateDisk {
         let request = v1::CreateDiskRequest {
             header: Some(header.clone()),
             name: parse_name("NAME", &self.name)?.into(),
-            size: parse_size("--size", &self.size)?,
+            size: parse_disk_size(context.printer, "--size", &self.size)?,
             domain: target_domain(context, self.domain.as_deref()).await?,
             format: v1::DiskFormat::from(self.format).into(),
             preallocate: self.preallocate,

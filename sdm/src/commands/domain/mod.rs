@@ -80,10 +80,10 @@ pub enum DomainCommand {
 pub struct CreateDomain {
     /// Name of the new domain
     name: String,
-    /// Directory on the worker hosts to create the domain in; must be a mount point unless --local is given
+    /// Directory on the worker hosts to create the domain in; must be at or beneath a mount point unless --local is given
     #[arg(long, value_name = "PATH")]
     path: String,
-    /// Allow a path that is not a mount point
+    /// Allow a path that is not at or beneath a mount point
     #[arg(long)]
     local: bool,
     #[command(flatten)]
@@ -94,7 +94,7 @@ pub struct CreateDomain {
 pub struct SetDomain {
     /// Domain name or id
     domain: String,
-    /// How long deleted disks can be restored, such as 7d or 12h; 0s for no retention, or "default"
+    /// How long deleted disks can be restored, such as 7d or 12h; 0 for no retention, or "default"
     #[arg(long, value_name = "DURATION")]
     retention: String,
     #[command(flatten)]
@@ -190,7 +190,7 @@ impl SetDomain {
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let retention = match self.retention.as_str() {
-            "default" => Retention::RetentionDefault(true),
+            text if text.eq_ignore_ascii_case("default") => Retention::RetentionDefault(true),
             text => Retention::RetentionMs(milliseconds(parse_duration("--retention", text)?)),
         };
         let request = v1::SetDomainRequest {

@@ -8,6 +8,7 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
+use crate::output::one_line;
 use crate::values::parse_reference;
 use crate::views::Shown;
 use crate::views::TransactionView;
@@ -78,7 +79,11 @@ impl Report for WorkerResult {
         match &self.worker {
             Some(worker) => {
                 let mark = self.transaction.mark();
-                format!("worker {} is {}{mark}\nnext: sdm worker show {0}\n", worker.name, worker.state_text())
+                format!(
+                    "worker {} is {}{mark}\nnext: sdm worker show {0}\n",
+                    worker.name,
+                    one_line(&worker.state_text())
+                )
             }
             None => {
                 let (summary, mark) = (&self.transaction.summary, self.transaction.mark());

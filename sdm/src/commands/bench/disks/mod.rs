@@ -16,8 +16,8 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::output::one_line;
 use crate::output::plural;
+use crate::values::parse_disk_size;
 use crate::values::parse_reference;
-use crate::values::parse_size;
 use clap::Args;
 use made::RequestedDisks;
 use removal::Removal;
@@ -74,7 +74,7 @@ impl Report for DisksReport<'_> {
 
 impl DisksBench {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let size = parse_size("--size", &self.size)?;
+        let size = parse_disk_size(context.printer, "--size", &self.size)?;
         let domains: Result<Vec<String>, _> =
             self.domain.iter().map(|text| parse_reference("--domain", text)).collect();
         let domains: Arc<[String]> = domains?.into();
