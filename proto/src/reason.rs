@@ -513,7 +513,7 @@ pub enum Reason {
     NotAMember,
     /// The process has not finished joining a cluster.
     NotAMemberYet,
-    /// The domain's path is not a mount point, and `--local` was not given.
+    /// The domain's path is not at or beneath a mount point for storage, and `--local` was not given.
     NotAMountPoint,
     /// The volume is the disk's leaf, not a snapshot.
     NotASnapshot,

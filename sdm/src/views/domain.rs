@@ -134,6 +134,7 @@ impl Row for DomainView {
         ">DISKS",
         "WORKERS",
         "PATH",
+        "LIMIT",
         "DETAILS",
     ];
     const EMPTY_TEXT: &'static str = "No storage domains found. Create one with: sdm domain create NAME --path PATH";
@@ -150,6 +151,7 @@ impl Row for DomainView {
             self.disks.to_string(),
             or_dash(&self.workers.join(",")),
             self.path.clone(),
+            limit_text(self.limit_bytes_per_second),
             self.why(),
         ]
     }

@@ -155,7 +155,7 @@ impl Fields for WorkerView {
 
 impl Row for WorkerView {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", "STATE", "ADDRESS", ">ASSIGNMENTS", "DOMAINS", "UNREACHABLE", "PREFIXES", "VERSION"];
+        &["NAME", "STATE", "ADDRESS", ">ASSIGNMENTS", "DOMAINS", "UNREACHABLE", "PREFIXES", "VERSION", "LIMIT"];
     const EMPTY_TEXT: &'static str = "No workers found. Run `sdm worker` on each host that has storage.";
 
     fn cells(&self) -> Vec<String> {
@@ -172,6 +172,7 @@ impl Row for WorkerView {
             names(false),
             or_dash(&self.reach.join(",")),
             or_dash(&self.version),
+            limit_text(self.limit_bytes_per_second),
         ]
     }
 }

@@ -61,4 +61,5 @@ mod setup;
 mod status_page;
 mod survivor;
 mod tls;
+mod typed_input;
 mod worker_care;

@@ -208,7 +208,8 @@ fn class(code: Reason) -> Class {
         | Reason::DomainTaken
         | Reason::CatalogChanged
         | Reason::HashMismatch => Class::Precondition,
-        Reason::StreamInvalid
+        Reason::BadPath
+        | Reason::StreamInvalid
         | Reason::SizeInvalid
         | Reason::SizeMismatch
         | Reason::ImageEmpty

@@ -192,6 +192,7 @@ mod tests {
             free_too: false,
             volumes: false,
             compare_catalog: false,
+            requires_mount: false,
         };
         let page = inspect_domain(&FileStorage, &order).await.expect("readable");
         (page.cluster.as_u128(), page.epoch)
@@ -260,6 +261,7 @@ mod tests {
             free_too: false,
             volumes: false,
             compare_catalog: false,
+            requires_mount: false,
         };
         assert!(inspect_domain(&FileStorage, &order).await.is_err());
     }

@@ -10,6 +10,7 @@ use crate::driver::StorageErrorKind;
 use crate::order::CreateDomain;
 use crate::order::DomainReport;
 use crate::order::DomainRoot;
+use crate::order::Mounting;
 
 use super::DIRECTORY_MODE;
 use super::DomainError;
@@ -38,7 +39,7 @@ pub(super) const EMPTY_FILES: [(&str, u64); 4] =
 /// Creates a domain. Idempotent for the same token.
 ///
 /// # Errors
-/// When the path is missing, no directory, not writable, no mount point though one is required, or holds another
+/// When the path is missing, no directory, not writable, not on required mounted storage, or holds another
 /// domain.
 pub async fn create_domain<S: Storage>(storage: &S, order: &CreateDomain) -> Result<DomainReport, DomainError> {
     let root = &order.domain;
@@ -99,7 +100,7 @@ async fn refuse_other_domains<D: DomainDriver>(driver: &D, order: &CreateDomain)
         if is_ours(&owner, order) && entry.name == order.domain.domain.to_string() {
             is_made = true;
         } else if !entry.name.starts_with('.') || !is_of_pool(&owner, &order.domain) {
-            return Err(in_use(&owner, &order.domain));
+            return Err(in_use(&owner, order));
         }
     }
     Ok(is_made)
@@ -114,10 +115,14 @@ fn is_of_pool(owner: &Owner, root: &DomainRoot) -> bool {
     owner.identity.as_ref().is_some_and(|identity| identity.pool == root.pool)
 }
 
-fn in_use(owner: &Owner, root: &DomainRoot) -> DomainError {
+fn in_use(owner: &Owner, order: &CreateDomain) -> DomainError {
+    let (root, is_local) = (&order.domain, order.mounting == Mounting::Local);
     let (path, domain) = (root.path.clone(), owner.metadata.domain.to_string());
     match &owner.identity {
         None => DomainError::Foreign { path, domain },
+        Some(identity) if identity.released => {
+            DomainError::HoldsDetached { path, domain, is_own_pool: identity.pool == root.pool, is_local }
+        }
         Some(identity) if identity.pool == root.pool => DomainError::PathInUse { path, domain },
         Some(identity) => DomainError::OtherPool { path, domain, pool: identity.pool },
     }
@@ -177,7 +182,6 @@ mod tests {
     use super::*;
     use crate::driver::FileStorage;
     use crate::driver::SimulatedStorage;
-    use crate::order::Mounting;
     use std::path::Path;
     use uuid::Uuid;
 

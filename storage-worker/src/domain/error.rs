@@ -34,8 +34,14 @@ pub enum DomainError {
     /// The path cannot be stored on one line of `metadata`.
     #[error("the path `{}` contains characters that cannot be stored in a domain's metadata", .0.display())]
     PathUnprintable(PathBuf),
-    #[error("the path `{}` is not a mount point", .0.display())]
+    #[error("the path `{}` is not at or beneath a mount point for storage", .0.display())]
     NotAMountPoint(PathBuf),
+    /// An attach named only the path.
+    #[error("the path `{}` is not a domain's directory, and it holds {count} domains instead of one", path.display())]
+    NoSingleDomain { path: PathBuf, count: usize },
+    /// A detached domain is at the path of a new one.
+    #[error("the path `{}` holds the detached domain {domain}", path.display())]
+    HoldsDetached { path: PathBuf, domain: String, is_own_pool: bool, is_local: bool },
     /// Another domain of our pool is there.
     #[error("the path `{}` already holds the domain {domain} of this pool", path.display())]
     PathInUse { path: PathBuf, domain: String },

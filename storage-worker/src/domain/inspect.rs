@@ -2,6 +2,7 @@
 
 use sdm_proto::ids::ClusterId;
 use sdm_proto::token::Token;
+use std::path::Path;
 use uuid::Uuid;
 
 use crate::driver::DomainDriver;
@@ -19,6 +20,7 @@ use crate::order::FoundMetadata;
 use crate::order::FoundVolume;
 use crate::order::InspectDomain;
 use crate::order::InspectionPage;
+use crate::order::Mounting;
 use crate::volume::qcow2;
 
 use super::Domain;
@@ -32,6 +34,8 @@ use super::names::PlacementFile;
 use super::names::is_plain_uuid;
 use super::open::Owner;
 use super::open::images;
+use super::open::open_path;
+use super::open::require_mounting;
 use super::small_file::read_text_up_to;
 use super::write_meta::read_metadata;
 
@@ -55,10 +59,19 @@ const WORDS_MAX: usize = 256;
 
 /// Reads one page of the domain's contents.
 pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> Result<InspectionPage, DomainError> {
+    let mut order = order.clone();
+    if order.domain.domain.is_nil() {
+        order.domain.domain = only_domain(storage, &order.domain.path).await?;
+    }
+    let (order, path) = (&order, &order.domain.path);
     let (domain, owner) = Domain::find(storage, &order.domain).await?;
     let state = state_of(&owner, order)?;
+    if order.requires_mount && state == DomainState::Released {
+        require_mounting(&open_path(storage, path).await?, path, Mounting::Required).await?;
+    }
     let entries = domain.driver().list(&images()).await?;
     let mut page = InspectionPage {
+        domain: order.domain.domain,
         cluster: owner.identity.as_ref().map_or(Uuid::nil(), |identity| identity.cluster),
         epoch: owner.identity.as_ref().map_or(0, |identity| identity.epoch),
         images: Vec::new(),
@@ -84,6 +97,17 @@ pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> R
         page.images.push(image);
     }
     Ok(page)
+}
+
+/// Returns the id of the domain under a path, if there is exactly one.
+async fn only_domain<S: Storage>(storage: &S, path: &Path) -> Result<Uuid, DomainError> {
+    let entries = open_path(storage, path).await?.list(&EntryPath::root()).await?;
+    let directories = entries.iter().filter(|entry| entry.kind == EntryKind::Directory && is_plain_uuid(&entry.name));
+    let ids: Vec<Uuid> = directories.filter_map(|entry| entry.name.parse().ok()).collect();
+    match ids[..] {
+        [id] => Ok(id),
+        _ => Err(DomainError::NoSingleDomain { path: path.to_owned(), count: ids.len() }),
+    }
 }
 
 fn cost(image: &FoundImage) -> usize {

@@ -117,7 +117,7 @@ pub(super) async fn require_mounting<D: DomainDriver>(
     path: &Path,
     mounting: Mounting,
 ) -> Result<(), DomainError> {
-    if mounting == Mounting::Required && !driver.is_mount_point().await? {
+    if mounting == Mounting::Required && !driver.is_mounted().await? {
         return Err(DomainError::NotAMountPoint(path.to_owned()));
     }
     Ok(())

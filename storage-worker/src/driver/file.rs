@@ -363,19 +363,16 @@ impl DomainDriver for FileDriver {
         })
     }
 
-    async fn is_mount_point(&self) -> Result<bool, StorageError> {
+    async fn is_mounted(&self) -> Result<bool, StorageError> {
         let statx = call("storage.stat", &self.display, || {
             rustix::fs::statx(&self.root, "", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS)
         })?;
-        if statx.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) {
-            return Ok(statx.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
+        // Kernels before 5.8 never set this attribute.
+        if statx.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
+            return Ok(true);
         }
-        // Kernels before 5.8 do not report mount roots. A mount point is then `/`, or has another device than its
-        // parent.
-        let here = call("storage.stat", &self.display, || rustix::fs::fstat(&self.root))?;
-        let above =
-            call("storage.stat", &self.display, || rustix::fs::statat(&self.root, "..", AtFlags::SYMLINK_NOFOLLOW))?;
-        Ok(here.st_dev != above.st_dev || here.st_ino == above.st_ino)
+        super::mount_check::is_on_mounted_storage(Path::new(&self.display))
+            .map_err(|error| StorageError::new("stat", &self.display, error))
     }
 
     fn io_threads(&self) -> usize {

@@ -3,8 +3,8 @@
 //! A driver is opened on one directory and reaches everything below it by a validated [`EntryPath`]. It never follows a
 //! link out, and knows nothing of domains, placements or formats.
 //!
-//! - `file`, `file_handle`: the real driver, for local and NFS directories, with `clone_range`, `nfs_mount` and
-//!   `shared_sync`.
+//! - `file`, `file_handle`: the real driver, for local and NFS directories, with `clone_range`, `mount_check`,
+//!   `nfs_mount` and `shared_sync`.
 //! - `image_lock`, `lock_holders`: QEMU's image locks.
 //! - `simulated`, `simulated_tree`: [`SimulatedStorage`], which loses unsynced data in a crash.
 //! - `throttled`: pauses and limits the I/O of another driver.
@@ -29,6 +29,7 @@ mod file;
 mod file_handle;
 mod image_lock;
 mod lock_holders;
+mod mount_check;
 mod nfs_mount;
 mod shared_sync;
 mod simulated;
@@ -114,8 +115,8 @@ pub trait DomainDriver: Send + Sync + 'static {
     /// The capacity and identity of the root's file system.
     fn space(&self) -> impl Future<Output = Result<Space, StorageError>> + Send;
 
-    /// Whether the root is a mount point.
-    fn is_mount_point(&self) -> impl Future<Output = Result<bool, StorageError>> + Send;
+    /// Whether the root is a mount point, or is beneath a mount point for storage.
+    fn is_mounted(&self) -> impl Future<Output = Result<bool, StorageError>> + Send;
 
     /// How many threads the copy engine may use on its files: 1 keeps everything on the calling thread.
     fn io_threads(&self) -> usize;

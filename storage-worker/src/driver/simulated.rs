@@ -401,7 +401,7 @@ impl DomainDriver for SimulatedDriver {
         })
     }
 
-    async fn is_mount_point(&self) -> Result<bool, StorageError> {
+    async fn is_mounted(&self) -> Result<bool, StorageError> {
         self.call("stat", &EntryPath::root(), |state| Ok(state.mounts.contains(&self.root)))
     }
 

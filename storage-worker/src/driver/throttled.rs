@@ -133,8 +133,8 @@ impl<D: DomainDriver> DomainDriver for Throttled<D> {
         self.inner.space().await
     }
 
-    async fn is_mount_point(&self) -> Result<bool, StorageError> {
-        self.inner.is_mount_point().await
+    async fn is_mounted(&self) -> Result<bool, StorageError> {
+        self.inner.is_mounted().await
     }
 
     fn io_threads(&self) -> usize {

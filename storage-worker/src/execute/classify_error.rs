@@ -1,6 +1,7 @@
 //! Maps errors to outcomes. A permanent error becomes a refusal with a reason code and a hint; a transient one becomes
 //! a failure.
 
+use sdm_proto::text::shell_word;
 use std::error::Error;
 
 use crate::copy::CopyError;
@@ -104,6 +105,16 @@ impl From<DomainError> for OrderError {
             DomainError::PathUnprintable(_) => (Reason::InvalidOrder, "choose a path of printable characters"),
             DomainError::NotAMountPoint(_) => {
                 (Reason::NotAMountPoint, "mount the storage there, or pass `--local` to use a plain directory")
+            }
+            DomainError::NoSingleDomain { .. } => {
+                (Reason::BadPath, "pass the domain's own directory, PATH/ID, as printed by `sdm domain detach`")
+            }
+            DomainError::HoldsDetached { ref path, ref domain, is_own_pool, is_local } => {
+                let directory = shell_word(&path.join(domain).to_string_lossy());
+                let local = if is_local { " --local" } else { "" };
+                let hint = format!("choose another path, or attach that domain: sdm domain attach {directory}{local}");
+                let code = if is_own_pool { Reason::DomainPathInUse } else { Reason::OtherPoolsDomain };
+                return refused(code, chain(&error), hint);
             }
             DomainError::PathInUse { .. } => (Reason::DomainPathInUse, "give each domain a path of its own"),
             DomainError::OtherPool { .. } => {

@@ -21,10 +21,10 @@ pub struct DomainRoot {
     pub epoch: u64,
 }
 
-/// Whether a domain's path has to be a mount point.
+/// Whether a domain's path has to be on mounted storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mounting {
-    /// The path must be one: an unmounted NFS share must not fill the root disk.
+    /// The path must be at or beneath a mount point: an unmounted NFS share must not fill the root disk.
     Required,
     /// The operator passed `--local`: the path is a plain directory.
     Local,
@@ -61,7 +61,7 @@ pub struct DeleteDomain {
 /// Lists a domain's contents, whichever cluster of the pool owns it. Read-only.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InspectDomain {
-    /// Only the path, the id and the pool must match.
+    /// Only the path, the id and the pool must match. The nil id selects the only domain under the path.
     pub domain: DomainRoot,
     /// Lists only names after this one. Empty for the first page.
     pub after: String,
@@ -71,6 +71,8 @@ pub struct InspectDomain {
     pub volumes: bool,
     /// Compare the catalog that the last detach wrote with the storage.
     pub compare_catalog: bool,
+    /// Refuses a detached domain that is not on mounted storage.
+    pub requires_mount: bool,
 }
 
 /// Takes a domain over from an earlier cluster of the pool by writing this cluster's id and epoch.

@@ -157,6 +157,7 @@ pub struct DomainReport {
 /// A domain's owner, and one page of the entries under its `images/`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InspectionPage {
+    pub domain: Uuid,
     /// The owning cluster.
     pub cluster: Uuid,
     /// The cluster's epoch when it took the domain.

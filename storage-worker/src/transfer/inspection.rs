@@ -82,12 +82,12 @@ impl Inspector {
         request: wire::InspectDomainRequest,
     ) -> Result<wire::InspectDomainResponse, Refusal> {
         let domain = self.root(request.domain.as_ref(), &request.pool_id, Uuid::nil(), 0)?;
+        let requires_mount = request.compare_catalog && request.domain.as_ref().is_some_and(|target| !target.local);
         let wire::InspectDomainRequest { after, free_too, volumes, compare_catalog, .. } = request;
-        match self
-            .run(Order::InspectDomain(InspectDomain { domain, after, free_too, volumes, compare_catalog }))
-            .await?
-        {
+        let order = InspectDomain { domain, after, free_too, volumes, compare_catalog, requires_mount };
+        match self.run(Order::InspectDomain(order)).await? {
             Done::Inspected(page) => Ok(wire::InspectDomainResponse {
+                domain_id: page.domain.to_string(),
                 cluster_id: page.cluster.to_string(),
                 epoch: page.epoch,
                 images: page.images.into_iter().map(image).collect(),

@@ -105,6 +105,7 @@ async fn require_changed(storage: &SimulatedStorage, change: &Change, at: &str) 
         free_too: true,
         volumes: false,
         compare_catalog: false,
+        requires_mount: false,
     };
     let Done::Inspected(page) = done(execute(storage, Order::InspectDomain(order)).await) else {
         panic!("{at}: no inspection")

@@ -109,6 +109,7 @@ async fn inspect(domain: &DomainRoot) -> InspectionPage {
         free_too: true,
         volumes: true,
         compare_catalog: false,
+        requires_mount: false,
     };
     match done(execute(Order::InspectDomain(order)).await) {
         Done::Inspected(page) => page,

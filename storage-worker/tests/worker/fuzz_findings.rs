@@ -89,6 +89,7 @@ async fn a_catalog_too_large_for_a_frame_fails_only_its_own_order() {
         free_too: true,
         volumes: true,
         compare_catalog: true,
+        requires_mount: false,
     };
     let outcome = outcome_of(1, Order::InspectDomain(inspect)).await;
     assert!(

@@ -477,8 +477,8 @@ impl DomainDriver for WatchedDriver {
         self.inner.space().await
     }
 
-    async fn is_mount_point(&self) -> Result<bool, StorageError> {
-        self.inner.is_mount_point().await
+    async fn is_mounted(&self) -> Result<bool, StorageError> {
+        self.inner.is_mounted().await
     }
 
     fn io_threads(&self) -> usize {

@@ -16,6 +16,7 @@ use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::quoted;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -113,9 +114,11 @@ pub(crate) async fn forget(core: &Core, request: v1::ForgetDomainRequest) -> Res
 /// Attaches a detached domain.
 pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Result<MutationResult, Refusal> {
     check_path(&request.path)?;
-    let id: DomainId = request.domain_id.parse().map_err(|_| {
-        let shown: String = request.domain_id.chars().take(64).collect();
-        Refusal::new(Class::Invalid, Reason::BadDomainId, format!("{shown:?} is not a valid domain id"))
+    // The nil id asks the worker for the only domain under the path.
+    let id = if request.domain_id.is_empty() { Ok(DomainId::default()) } else { request.domain_id.parse() };
+    let id = id.map_err(|_| {
+        let message = format!("{} is not a valid domain id", quoted(&request.domain_id));
+        Refusal::new(Class::Invalid, Reason::BadDomainId, message)
             .hint("the id is the name of the domain's directory under the path")
     })?;
     let name = if request.name.is_empty() { None } else { Some(resolve::new_name(&request.name)?) };
@@ -140,7 +143,7 @@ pub(crate) async fn attach(core: &Core, request: v1::AttachDomainRequest) -> Res
                 "the recorded result of this request expired during the retry",
             )
         })?;
-        let mut attach = AttachDomain { catalog: blake3, ..attached(&request, id, name, catalog)? };
+        let mut attach = AttachDomain { catalog: blake3, ..attached(&request, name, catalog)? };
         if view.state.meta.feature_level < DIGEST_LEVEL {
             // An older member would drop the field from the stored request.
             attach.contents.volumes.iter_mut().for_each(|volume| volume.digest = None);
@@ -170,18 +173,17 @@ struct FoundCatalog {
 
 fn attached(
     request: &v1::AttachDomainRequest,
-    id: DomainId,
     name: Option<Name>,
     catalog: DomainCatalog,
 ) -> Result<AttachDomain, Refusal> {
-    let DomainCatalog { name: old_name, mut contents, pieces, detached_at, .. } = catalog;
+    let DomainCatalog { domain, name: old_name, mut contents, pieces, detached_at, .. } = catalog;
     if !request.rename_prefix.is_empty() {
         for disk in &mut contents.disks {
             disk.name = resolve::new_name(&format!("{}{}", request.rename_prefix, disk.name))?;
         }
     }
     Ok(AttachDomain {
-        domain: id,
+        domain,
         name: name.unwrap_or(old_name),
         path: request.path.clone(),
         local: request.local,
@@ -200,12 +202,7 @@ async fn read_catalog(
     id: DomainId,
 ) -> Result<FoundCatalog, Refusal> {
     state.refuse_suspended()?;
-    state.refuse_forgotten(id)?;
-    if let Some(known) = state.domains.get(&id) {
-        let message = format!("domain {id} is already attached as {}", known.name);
-        return Err(Refusal::new(Class::Conflict, Reason::DomainExists, message)
-            .hint(format!("sdm domain show {}", known.name)));
-    }
+    refuse_known(state, id)?;
     let owners = state.workers.values().filter(|worker| worker.takes_work() && worker.owns_path(&request.path));
     let owners = worker_call::addresses(owners);
     let no_owner = || {
@@ -229,6 +226,8 @@ async fn read_catalog(
         let asked = worker_call::ask(core, worker, &address, async |mut client| client.inspect_domain(inspect).await);
         match asked.await {
             Ok(page) => {
+                let id = page.domain_id.parse().unwrap_or(id);
+                refuse_known(state, id)?;
                 let blake3 = blake3::hash(page.catalog.as_bytes()).to_hex().to_string();
                 let mut catalog = parse_catalog(state, id, &page)?;
                 let warnings =
@@ -237,10 +236,21 @@ async fn read_catalog(
             }
             // Every worker that sees the domain would say the same, and one that does not see it would hide this.
             Err(refusal) if refusal.reason == Reason::DomainTaken => return Err(refusal),
+            // A worker of the first release does not search the path.
+            Err(refusal) if refusal.reason == Reason::DomainMissing && request.domain_id.is_empty() => {
+                last = refusal.hint("pass the domain's own directory, PATH/ID");
+            }
             Err(refusal) => last = refusal,
         }
     }
     Err(last)
+}
+
+fn refuse_known(state: &State, id: DomainId) -> Result<(), Refusal> {
+    state.refuse_forgotten(id)?;
+    let Some(known) = state.domains.get(&id) else { return Ok(()) };
+    let message = format!("domain {id} is already attached as {}", known.name);
+    Err(Refusal::new(Class::Conflict, Reason::DomainExists, message).hint(format!("sdm domain show {}", known.name)))
 }
 
 fn parse_catalog(state: &State, id: DomainId, page: &wire::InspectDomainResponse) -> Result<DomainCatalog, Refusal> {

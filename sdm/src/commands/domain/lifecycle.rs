@@ -20,6 +20,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use serde::Serialize;
@@ -77,10 +78,10 @@ pub struct ForgetDomain {
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm domain attach /mnt/nfs1/6f1c2a0e-8f0b-5c53-9d0e-0d6a2d0f7a11 --name archive")]
 pub struct AttachDomain {
-    /// The domain's directory, PATH/ID, as printed by `sdm domain detach`
+    /// The domain's directory, PATH/ID, or a PATH that holds only one domain
     #[arg(value_name = "DIR")]
     folder: String,
-    /// Allow a path that is not a mount point
+    /// Allow a path that is not at or beneath a mount point
     #[arg(long)]
     local: bool,
     /// Name of the domain in this cluster [default: its previous name]
@@ -201,7 +202,8 @@ impl RemoveDomain {
         let detach = async |link| DomainServiceClient::new(link).detach_domain(request.clone()).await;
         let (label, ask) = (format!("detach {}", self.domain), context.cluster.call(detach));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let hint = format!("to attach it to this or another cluster, run: sdm domain attach {folder}{local}");
+        let hint =
+            format!("to attach it to this or another cluster, run: sdm domain attach {}{local}", shell_word(&folder));
         context.printer.print(&RemovalResult { transaction: txn.into(), domain: self.domain, folder, hint })
     }
 
@@ -274,17 +276,14 @@ impl ForgetDomain {
 impl AttachDomain {
     fn resolve(&self, header: &v1::MutationHeader) -> Result<v1::AttachDomainRequest, Failure> {
         let folder = parse_absolute_path("DIR", &self.folder)?;
-        let bad = || {
-            let message = format!("{folder:?} is not a domain directory: the path does not end in a domain id");
-            Refusal::new(Class::Invalid, Reason::BadPath, message)
-                .hint("pass PATH/ID, as printed by `sdm domain detach`")
+        let (path, id) = match folder.rsplit_once('/').map(|(path, id)| (path, id.parse::<DomainId>())) {
+            Some((path, Ok(id))) => (path, id.to_string()),
+            _ => (folder.as_str(), String::new()),
         };
-        let (path, id) = folder.trim_end_matches('/').rsplit_once('/').ok_or_else(bad)?;
-        let id: DomainId = id.parse().map_err(|_| bad())?;
         Ok(v1::AttachDomainRequest {
             header: Some(header.clone()),
             path: if path.is_empty() { "/".to_owned() } else { path.to_owned() },
-            domain_id: id.to_string(),
+            domain_id: id,
             local: self.local,
             name: self
                 .name
@@ -302,8 +301,11 @@ impl AttachDomain {
         let attach = async |link| DomainServiceClient::new(link).attach_domain(request.clone()).await;
         let (label, ask) = (format!("attach {}", self.folder), context.cluster.call(attach));
         let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let domain = domain_of(context, &request.domain_id).await.ok();
-        warn_of_illegal_disks(context, &request.domain_id).await;
+        let id = txn.outcome.as_ref().map_or(&request.domain_id, |outcome| &outcome.domain_id);
+        let domain = domain_of(context, id).await.ok();
+        if let Some(domain) = &domain {
+            warn_of_illegal_disks(context, &domain.id).await;
+        }
         context.printer.print(&DomainResult { transaction: txn.into(), domain })
     }
 }

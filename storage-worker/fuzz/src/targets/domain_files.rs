@@ -98,6 +98,7 @@ async fn use_domain(sample: &Sample, which: usize, bytes: &[u8]) -> bool {
         free_too: true,
         volumes: true,
         compare_catalog: true,
+        requires_mount: false,
     };
     let Ok(page) = inspect_domain(&storage, &inspect).await else {
         assert!(matches!(which, 0 | 2), "a damaged catalog or placement must not hide the rest of the domain");

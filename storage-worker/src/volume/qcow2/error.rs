@@ -119,7 +119,7 @@ impl Qcow2Error {
         match self {
             Self::Storage(_) | Self::Cancelled => "",
             Self::Empty => "specify a file that contains an image",
-            Self::NotQcow2 => "if the file is a raw image, import it with `--format raw`",
+            Self::NotQcow2 => "import it without --format, so that sdm detects its format and converts it if needed",
             Self::TooLarge { .. } => "shrink a copy of it first: `qemu-img resize --shrink`",
             Self::Version(_) | Self::Unsupported(_) => "convert it first: `qemu-img convert -O qcow2 OLD NEW`",
             Self::Encrypted(_) => "decrypt it first: `qemu-img convert` with the secret writes a plain copy",
