@@ -35,6 +35,13 @@ impl Core {
         let meta = &state.meta;
         self.inner.display_clock.at(meta.clock_ms, meta.settings.clock_step_max_ms, self.clock().now_ms())
     }
+
+    /// A copy of the state at the display time, so that the ages and countdowns in its descriptions are current.
+    pub(crate) fn display_state(&self, state: &State) -> State {
+        let mut shown = state.clone();
+        shown.meta.clock_ms = self.display_clock_ms(state);
+        shown
+    }
 }
 
 /// Updates the anchor as each entry is applied, so that it does not depend on when a request arrives.

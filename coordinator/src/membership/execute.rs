@@ -18,6 +18,7 @@ use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::internal::v1::ChangeMembershipResponse;
 use sdm_proto::wire::internal::v1::change_membership_request::Change;
 use sdm_proto::wire::internal::v1::change_membership_request::Replace;
@@ -162,8 +163,22 @@ impl ChangeContext<'_> {
         let (name, own) = (&announced.name, self.membership.nodes.get(&self.core.node_id()));
         let via = own.map_or("ANY_MEMBER", |node| node.address.as_str());
         let listen = if address.is_empty() { "HOST:PORT" } else { address };
+        let secret = if self.core.secret().is_set() { " --secret-file FILE" } else { "" };
+        let (listen, via) = (shell_word(listen), shell_word(via));
+        let start = format!("sdm coordinator --name {name} --listen {listen} --data-dir DIR --join {via}");
+        let hint = if learner {
+            format!(
+                "on its host: {start} --learner{secret}; then: sdm member promote {name}, \
+                 or: sdm member replace OLD --with {name}"
+            )
+        } else {
+            format!(
+                "on its host: {start}{secret}; to replace a member, add --learner to that command, \
+                 then: sdm member replace OLD --with {name}"
+            )
+        };
         Ok(ChangeMembershipResponse {
-            hint: format!("on its host: sdm coordinator --name {name} --listen {listen} --data-dir DIR --join {via}"),
+            hint,
             ..self.answer(!known, format!("{name} is expected to join{place} as a {role}"))
         })
     }
@@ -316,8 +331,8 @@ impl ChangeContext<'_> {
             self.membership.names(voters)
         );
         Err(Refusal::new(Class::Precondition, Reason::AlreadyVotes, message).hint(format!(
-            "to shrink the cluster: sdm member remove {old}; to replace {old}, start a new member with \
-                 --learner and name it as the replacement"
+            "if {name} joined to replace {old}, or to shrink the cluster: sdm member remove {old}; otherwise start a \
+             new member with --learner and name it as the replacement"
         )))
     }
 

@@ -20,7 +20,11 @@ pub enum Begun {
     /// A transaction that completes without this command.
     Transaction(String),
     /// A transaction that aborts unless a client sends or receives its data.
-    Transfer(String),
+    Transfer {
+        id: String,
+        /// The user gave the id with `--request-id`.
+        is_id_given: bool,
+    },
     /// Garbage collection.
     Collection,
     /// A repeatable change without a transaction, with the command that shows its result.
@@ -47,7 +51,7 @@ impl InFlight {
     #[must_use]
     pub fn transfer(&self) -> Option<String> {
         match self.get() {
-            Some(Begun::Transfer(id)) => Some(id),
+            Some(Begun::Transfer { id, .. }) => Some(id),
             _ => None,
         }
     }
@@ -56,7 +60,12 @@ impl InFlight {
     #[must_use]
     pub fn interrupted_and_aborted(&self, id: &str) -> Failure {
         let message = format!("interrupted; transaction {id} was aborted, and its locks are released");
-        let hint = "to start again, repeat the command without --request-id or with a new one";
+        let hint = match self.get() {
+            Some(Begun::Transfer { is_id_given: true, .. }) => {
+                "to start again, repeat the command with a new request id"
+            }
+            _ => "to start again, repeat the command",
+        };
         let refusal = Refusal::new(Class::Unavailable, Reason::Interrupted, message).hint(hint);
         Failure::from(refusal).of_request(id).ending(ExitCode::Interrupted)
     }
@@ -97,7 +106,7 @@ impl InFlight {
                 let hint = format!("check: sdm txn show {id}; abort it: sdm txn abort {id}");
                 (format!("; transaction {id} continues"), hint, Some(id))
             }
-            Some(Begun::Transfer(id)) => {
+            Some(Begun::Transfer { id, .. }) => {
                 let hint = format!(
                     "abort it now: sdm txn abort {id}; or resume it by repeating the command with --request-id {id}"
                 );
@@ -143,6 +152,16 @@ mod tests {
         let failure = attachment.interrupted();
         assert_eq!(failure.refusal.message.as_str(), "interrupted; it is unknown whether transaction 6b1e has started");
         assert!(failure.refusal.hint.as_str().contains("--request-id 6b1e"));
+    }
+
+    #[test]
+    fn an_aborted_transfer_needs_a_new_request_id_only_if_it_was_given_one() {
+        for is_id_given in [false, true] {
+            let in_flight = InFlight::default();
+            in_flight.set(Begun::Transfer { id: "6b1e".into(), is_id_given });
+            let hint = in_flight.interrupted_and_aborted("6b1e").refusal.hint;
+            assert_eq!(hint.as_str().contains("request"), is_id_given, "{hint}");
+        }
     }
 
     #[test]

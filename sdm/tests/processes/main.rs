@@ -29,6 +29,7 @@ mod explain;
 mod garbage;
 mod generated_files;
 mod guest_data;
+mod hints;
 mod host;
 mod images;
 mod imports;

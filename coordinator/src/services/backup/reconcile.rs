@@ -17,6 +17,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::reconcile_response::Message;
@@ -304,7 +305,8 @@ fn unread(domain: &Domain) -> v1::DomainReading {
 
 /// Reports a domain that was entering or leaving the catalog when the backup was made.
 fn left_out(domain: &Domain) -> v1::DomainReading {
-    let (directory, local) = (format!("{}/{}", domain.path, domain.id), if domain.local { " --local" } else { "" });
+    let (directory, local) =
+        (shell_word(&format!("{}/{}", domain.path, domain.id)), if domain.local { " --local" } else { "" });
     let message = "the domain was being attached, detached or forgotten when the backup was made: it is removed from \
          the catalog after the release, and its storage is not changed";
     let hint = format!(

@@ -1,5 +1,6 @@
 //! The `ClusterService` handlers. Status also answers without a quorum, and then reports that it may be stale.
 
+use super::status_checks::confirmed_down;
 use crate::background::backups;
 use crate::background::domain_totals;
 use crate::background::version_report;
@@ -329,7 +330,10 @@ fn checks(
     for member in members.iter().filter(|member| !member.reachable && member.role != ANNOUNCED) {
         let message = format!("member {} at {} is unreachable: {}", member.name, member.address, member.error);
         let lost = match has_quorum {
-            true => format!("`sdm member remove {0}`, or `sdm member replace {0} --with NEW`", member.name),
+            true => format!(
+                "`sdm member remove {0}`, or start a member with --learner and run `sdm member replace {0} --with NEW`",
+                member.name
+            ),
             false => "run `sdm member remove` once a majority is running; if a majority cannot be recovered, `sdm \
                      backup create FILE --stale` and `sdm backup restore`"
                 .to_owned(),
@@ -406,6 +410,10 @@ fn worker_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         ));
     }
     for worker in state.workers.values().filter(|worker| !worker.is_live()) {
+        if state.fenced(worker.identity.id, worker.last_session().unwrap_or_default()) {
+            checks.push(confirmed_down(state, worker));
+            continue;
+        }
         let message = format!("worker {} is lost: it did not renew its lease", worker.identity.name);
         let readmit = match state.meta.restored {
             Some(_) => format!("; if it served the cluster before the restore, add --readmit {}", state.cluster_id()),

@@ -6,6 +6,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::catalog::DomainState;
+use sdm_state::tables::workers::Worker;
 
 /// The most warnings of one kind that are listed. The rest are counted.
 const LISTED_MAX: usize = 8;
@@ -65,6 +66,18 @@ fn drained(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         Some((message, format!("sdm worker undrain {name}")))
     });
     push_warnings(checks, Reason::WorkerDraining, all.collect());
+}
+
+/// The warning for a lost worker whose host an operator has confirmed down.
+pub(super) fn confirmed_down(state: &State, worker: &Worker) -> v1::HealthCheck {
+    let name = &worker.identity.name;
+    let attached = state.attachments_at(worker.identity.id).next();
+    let hint = match attached.and_then(|row| Some((row, state.disks.get(&row.disk)?))) {
+        Some((row, disk)) => state.detach_hint(row, disk.name.as_str()),
+        None => format!("if the host will not return: sdm worker remove {name}"),
+    };
+    let message = format!("worker {name} is lost, and its host is confirmed down");
+    v1::HealthCheck { code: Reason::WorkerLost.into(), severity: "warn".to_owned(), message, hint }
 }
 
 fn unfenced(state: &State, checks: &mut Vec<v1::HealthCheck>) {

@@ -33,7 +33,8 @@ impl ExplainApi {
 
     async fn handle(&self, request: v1::ExplainRequest) -> Result<v1::ExplainResponse, Refusal> {
         let view = Call::begin(&self.core).read().await?;
-        explain(&view.state, &request.object, self.core.display_clock_ms(&view.state))
+        let state = self.core.display_state(&view.state);
+        explain(&state, &request.object, state.meta.clock_ms)
     }
 }
 

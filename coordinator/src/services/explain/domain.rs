@@ -16,6 +16,7 @@ use sdm_state::State;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::DomainState;
 use sdm_state::tables::catalog::Leaving;
+use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use sdm_state::tables::locks::Resource;
 
 /// A link to the domain that contains an object. It shows the domain's state, which may block that object.
@@ -120,10 +121,7 @@ fn of_forgotten(state: &State, id: DomainId) -> v1::Explanation {
         chain: vec![txn_link(state, "forgotten by", row.txn)],
         ways_out: vec![
             suggestion("show the transaction that forgot the domain", format!("sdm txn show {}", row.txn)),
-            suggestion(
-                "import a file from the domain",
-                "sdm disk import FILE --name NAME --domain ANOTHER --format FORMAT",
-            ),
+            suggestion(format!("to import a disk from the domain, {IMPORT_CHAIN_HINT}"), ""),
         ],
         events: events(state, &[format!("txn/{}", row.txn)], Some(row.txn)),
         ..Default::default()

@@ -65,7 +65,7 @@ impl GcApi {
     async fn get(&self, request: v1::GetGarbageRequest) -> Result<v1::GetGarbageResponse, Refusal> {
         let id = admin::garbage_id(&request.id)?;
         let view = Call::begin(&self.core).read().await?;
-        let state = &view.state;
+        let state = &self.core.display_state(&view.state);
         let garbage = Some(present::garbage(state, state.known_garbage(id)?));
         Ok(v1::GetGarbageResponse { garbage, clock_ms: state.meta.clock_ms, revision: state.applied_index() })
     }

@@ -46,7 +46,7 @@ impl TransactionApi {
         let state = &view.state;
         let txn = state.txns.get(&id).ok_or_else(|| resolve::unknown_txn(state, id))?;
         Ok(v1::GetTransactionResponse {
-            transaction: Some(present::transaction(state, txn)),
+            transaction: Some(present::transaction(&self.core.display_state(state), txn)),
             revision: state.applied_index(),
             clock_ms: self.core.display_clock_ms(state),
         })
@@ -67,7 +67,8 @@ impl TransactionApi {
             .map(|txn| (txn.began_index, txn));
         let (rows, next) = page.take(rows, state.applied_index());
         let show = if request.with_history { present::transaction } else { present::without_history };
-        let items = rows.into_iter().map(|txn| show(state, txn)).collect();
+        let shown = self.core.display_state(state);
+        let items = rows.into_iter().map(|txn| show(&shown, txn)).collect();
         Ok(v1::ListTransactionsResponse { items, page: Some(next), clock_ms: self.core.display_clock_ms(state) })
     }
 

@@ -392,11 +392,12 @@ impl State {
     }
 
     fn garbage_blocker(&self, garbage: &Garbage) -> Blocker {
-        let next = match (&garbage.held, &garbage.trash) {
-            (Some(_), _) => format!("sdm gc unhold {}", garbage.id),
-            (None, Some(_)) => format!("sdm gc trash purge {}, or restore it", garbage.id),
-            (None, None) => "sdm gc run".to_owned(),
-        };
+        let mut next = self.deletion_hint(garbage);
+        if self.restorable(garbage).is_ok() && garbage.due_ms > self.meta.clock_ms {
+            let domain = self.domains.get(&garbage.place.domain).filter(|domain| !domain.state.is_active());
+            let activate = domain.map(|domain| format!("sdm domain activate {}, then ", domain.name));
+            next += &format!("; to keep the disk: {}sdm gc trash restore {}", activate.unwrap_or_default(), garbage.id);
+        }
         let long = self.since(garbage.since_ms);
         let there = if long.is_empty() { long } else { format!(", pending{long}") };
         blocker("garbage", garbage.id.to_string(), &format!("{}{there}; {next}", garbage.evidence))

@@ -56,6 +56,20 @@ impl State {
         })
     }
 
+    /// The next step towards the deletion of a garbage item that blocks a request.
+    pub(super) fn deletion_hint(&self, garbage: &Garbage) -> String {
+        let id = garbage.id;
+        if garbage.held.is_some() {
+            format!("sdm gc unhold {id}")
+        } else if garbage.trash.is_some() && garbage.due_ms > self.meta.clock_ms && !garbage.is_deletion_assigned() {
+            format!("sdm gc trash purge {id}")
+        } else if garbage.due_ms > self.meta.clock_ms {
+            format!("wait until it is due and deleted: sdm gc show {id}")
+        } else {
+            "wait for its deletion: sdm gc run".to_owned()
+        }
+    }
+
     fn plan_restore(&self, id: Token, name: Option<&Name>) -> Result<Plan, Refusal> {
         let row = self.known_garbage(id)?;
         let trashed = self.restorable(row)?;

@@ -15,6 +15,7 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
 use std::collections::BTreeSet;
 
 impl State {
@@ -78,10 +79,14 @@ impl State {
                     format!("sdm disk flatten {name} (or delete it)")
                 }
             }
-            Some(VolumeUser::Trash(garbage)) => format!("sdm gc trash purge {garbage}"),
+            Some(VolumeUser::Trash(garbage)) => self.trash_hint(*garbage),
             None => return String::new(),
         };
         if others.len() > 1 { format!("{way}, and likewise for each listed blocker") } else { way }
+    }
+
+    fn trash_hint(&self, garbage: Token) -> String {
+        self.garbage.get(&garbage).map(|row| self.deletion_hint(row)).unwrap_or_default()
     }
 
     pub(super) fn plan_flatten(&self, disk: DiskId) -> Result<Plan, Refusal> {
@@ -151,7 +156,7 @@ impl State {
             }
             VolumeUser::Trash(garbage) => {
                 let long = self.garbage.get(garbage).map(|row| self.since(row.since_ms)).unwrap_or_default();
-                refusal.blocker("garbage", garbage.to_string(), format!("{word}{long}; sdm gc trash purge {garbage}"))
+                refusal.blocker("garbage", garbage.to_string(), format!("{word}{long}; {}", self.trash_hint(*garbage)))
             }
         }
     }

@@ -280,9 +280,10 @@ impl State {
     #[must_use]
     pub fn detach_hint(&self, attachment: &Attachment, disk: &str) -> String {
         let host = self.host_to_name(attachment.worker);
-        let looked = format!("sdm disk detach {disk} --host {host} --stopped --reason TEXT");
+        let detach = format!("sdm disk detach {disk} --host {host}");
+        let looked = format!("{detach} --stopped --reason TEXT");
         if !attachment.is_unfenced() && !self.may_write_lost(attachment) {
-            return format!("when the host no longer uses the disk: sdm disk detach {disk} --host {host}");
+            return format!("when the host no longer uses the disk: {detach}");
         }
         match self.workers.get(&attachment.worker) {
             Some(worker) if !worker.is_live() => {
@@ -295,7 +296,7 @@ impl State {
                     return down;
                 }
                 format!(
-                    "{down}; when the host is running and you have verified that it does not use the disk: {looked}"
+                    "{down}; after that: {detach}; when the host is running and you have verified that it does not use the disk: {looked}"
                 )
             }
             _ => format!("when you have verified that the host no longer uses the disk: {looked}"),

@@ -2,6 +2,7 @@
 //! so a domain that reappears must be refused: its contents can no longer be trusted.
 
 use crate::state::State;
+use crate::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::names::Name;
@@ -41,11 +42,10 @@ impl State {
             row.name, row.reason
         );
         Err(Refusal::new(Class::Precondition, Reason::DomainForgotten, message)
-            .hint(
-                "the domain's files are unchanged; import each disk that you still need: sdm disk import \
-                     FILE --name NAME --domain ANOTHER --format FORMAT, then remove the domain's directory \
-                     manually",
-            )
+            .hint(format!(
+                "the domain's files are unchanged; for each disk that you still need, {IMPORT_CHAIN_HINT}; then remove \
+                 the domain's directory manually"
+            ))
             .blocker("transaction", row.txn.to_string(), "forgot the domain"))
     }
 }

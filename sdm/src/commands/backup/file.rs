@@ -16,6 +16,7 @@ use sdm_proto::ids::ClusterId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_raft_store::backup::Backup;
 use sdm_raft_store::backup::BackupError;
 use sdm_raft_store::backup::BackupHeader;
@@ -119,6 +120,7 @@ struct RestoredCluster {
 impl Report for RestoredCluster {
     fn text(&self) -> String {
         let Self { data_dir, name, address, cluster_id, index, backup_cluster_id, epoch, .. } = self;
+        let (data_dir, address) = (shell_word(data_dir), shell_word(address));
         format!(
             "{data_dir} now holds member {name} of the new cluster {cluster_id} (epoch {epoch}), restored \
                  from cluster {backup_cluster_id} up to entry {index}. The cluster is suspended.\nnext (keep all \

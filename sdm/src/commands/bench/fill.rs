@@ -14,6 +14,7 @@ use sdm_proto::ids::Id;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_raft_store::Identity;
 use sdm_raft_store::MemberDisk;
 use sdm_raft_store::SeedError;
@@ -81,7 +82,7 @@ struct Filled {
 impl Report for Filled {
     fn text(&self) -> String {
         let Self { name, listen, volumes, disks, domains, waiting, snapshot_bytes, seconds, .. } = self;
-        let dir = self.data_dir.display();
+        let (dir, listen) = (shell_word(&self.data_dir.to_string_lossy()), shell_word(listen));
         format!(
             "{volumes} volumes in {disks} disks in {domains} domains, {waiting} waiting lock requests: a snapshot of \
              {snapshot_bytes} bytes, in {seconds:.1} s\nstart it: sdm coordinator --name {name} --listen {listen} \

@@ -60,13 +60,13 @@ pub struct ExportDisk {
     #[arg(long, value_name = "SNAPSHOT")]
     snapshot: Option<String>,
     /// Export a single image of this format, whatever the disk's format and chain
-    #[arg(long, value_enum, ignore_case = true)]
+    #[arg(long, value_enum)]
     format: Option<DiskFormat>,
     /// Export a single raw image, unless --format names another format
     #[arg(long)]
     collapse: bool,
     /// Compress the image
-    #[arg(long, value_enum, ignore_case = true, value_name = "METHOD")]
+    #[arg(long, value_enum, value_name = "METHOD")]
     compress: Option<Compression>,
     /// Overwrite FILE if it exists or is a block device, unless it is in use
     #[arg(long)]
@@ -229,7 +229,8 @@ impl ExportDisk {
         let request = v1::ExportDiskRequest { header: Some(header.clone()), disk, snapshot, collapse, format };
         let export = async |link| DiskServiceClient::new(link).export_disk(request.clone()).await;
         let ask = context.cluster.call(export);
-        let Some(txn) = begin(context, &header, Begun::Transfer(id.clone()), ask).await? else { return Ok(None) };
+        let begun = Begun::Transfer { id: id.clone(), is_id_given: self.mutation.is_repetition() };
+        let Some(txn) = begin(context, &header, begun, ask).await? else { return Ok(None) };
         self.receive(context, txn, target).await.map(Some).map_err(|failure| failure.of_request(&id))
     }
 

@@ -83,7 +83,7 @@ pub struct ImportDisk {
     domain: Option<String>,
     /// Format of the image. State raw for a disk that a guest wrote, because the guest controls its first bytes
     /// [default: detected]
-    #[arg(long, value_enum, ignore_case = true)]
+    #[arg(long, value_enum)]
     format: Option<ImageFormat>,
     /// Decompress gzip, xz and zstd also with --format raw, which otherwise imports FILE unchanged
     #[arg(long)]
@@ -212,7 +212,8 @@ impl ImportDisk {
         }
         let import = async |link| DiskServiceClient::new(link).import_disk(request.clone()).await;
         let ask = context.cluster.call(import);
-        let Some((txn, source)) = begin(context, &header, Begun::Transfer(id), ask).await?.zip(source) else {
+        let begun = Begun::Transfer { id, is_id_given: self.mutation.is_repetition() };
+        let Some((txn, source)) = begin(context, &header, begun, ask).await?.zip(source) else {
             return Ok(None);
         };
         Ok(Some(Imported { source: view, ..self.send(context, txn, source).await? }))

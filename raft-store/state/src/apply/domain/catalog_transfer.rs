@@ -22,6 +22,7 @@ use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use std::collections::BTreeSet;
 
 /// Refusals that mean the domain's ownership marker names another cluster.
@@ -244,9 +245,10 @@ const STILL_TAKEN: &str = "; the domain's ownership marker on storage may still 
 
 fn reattach_hint(domain: DomainId, path: &str, local: bool) -> String {
     let local = if local { " --local" } else { "" };
+    let directory = shell_word(&format!("{path}/{domain}"));
     format!(
         "in that case only this cluster can attach the domain and then detach it: `sdm domain attach \
-             {path}/{domain}{local}`, with --rename-prefix if its disk names are already in use here"
+             {directory}{local}`, with --rename-prefix if its disk names are already in use here"
     )
 }
 

@@ -36,7 +36,12 @@ impl State {
     /// Checks that an operator may release the lock on behalf of `session`.
     pub fn check_release(&self, id: u64, session: Option<SessionRef>) -> Result<(), Refusal> {
         let lock = self.known_lock(id)?;
-        let break_it = format!("sdm lock break {id} --reason WHY; first see what it protects: sdm lock explain {id}");
+        let otherwise = || match self.check_break(id) {
+            Ok(()) => {
+                format!("see what it protects: sdm lock explain {id}; to break it: sdm lock break {id} --reason WHY")
+            }
+            Err(refusal) => refusal.hint.into(),
+        };
         let long = self.since(lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms));
         let who = self.describe_lock_owner(lock);
         let holds = if lock.granted.is_some() { "holds it" } else { "waits for it" };
@@ -44,7 +49,7 @@ impl State {
             (LockOwner::Txn(txn), _) => {
                 let message = format!("lock {id} does not belong to a session: it is held{long} for {who}");
                 Err(precondition(Reason::LockOfTransaction, message)
-                    .hint(format!("abort the transaction: sdm txn abort {txn}; for details: sdm lock explain {id}"))
+                    .hint(format!("{}; for details: sdm lock explain {id}", self.release_hint(txn)))
                     .blocker("transaction", txn.to_string(), lock.why.clone()))
             }
             (LockOwner::Session(owner), Some(named)) if owner == named.id => {
@@ -52,13 +57,12 @@ impl State {
             }
             (LockOwner::Session(_), Some(named)) => {
                 let message = format!("lock {id} does not belong to session {}: {who} {holds}{long}", named.id);
-                Err(Refusal::new(Class::Denied, Reason::LockOfAnother, message)
-                    .hint(format!("to break the lock: {break_it}")))
+                Err(Refusal::new(Class::Denied, Reason::LockOfAnother, message).hint(otherwise()))
             }
             (LockOwner::Session(_), None) => {
                 let message = format!("{who} {holds}{long}, and releasing a session's lock requires the session id");
                 Err(Refusal::new(Class::Denied, Reason::SessionNotNamed, message)
-                    .hint(format!("pass --session ID if the session is yours; otherwise: {break_it}")))
+                    .hint(format!("pass --session ID if the session is yours; otherwise {}", otherwise())))
             }
         }
     }
@@ -95,7 +99,7 @@ impl State {
             let what = row.map_or_else(|| "runs under it".to_owned(), |row| row.summary.to_string());
             let message = format!("transaction {txn} is running{long} under lock {id}");
             return Err(precondition(Reason::TransactionUnderLock, message)
-                .hint(format!("abort the transaction first: sdm txn abort {txn}; then break the lock"))
+                .hint(format!("{}; then see: sdm lock explain {id}", self.release_hint(txn)))
                 .blocker("transaction", txn.to_string(), what));
         }
         let users_own = lock.resources.keys().all(|resource| matches!(resource, Resource::User(_)));
