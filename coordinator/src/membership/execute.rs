@@ -164,8 +164,9 @@ impl ChangeContext<'_> {
         let via = own.map_or("ANY_MEMBER", |node| node.address.as_str());
         let listen = if address.is_empty() { "HOST:PORT" } else { address };
         let secret = if self.core.secret().is_set() { " --secret-file FILE" } else { "" };
+        let identity = if self.core.transport().tls().is_some() { " --tls-dir IDENTITY" } else { "" };
         let (listen, via) = (shell_word(listen), shell_word(via));
-        let start = format!("sdm coordinator --name {name} --listen {listen} --data-dir DIR --join {via}");
+        let start = format!("sdm coordinator --name {name} --listen {listen} --data-dir DIR --join {via}{identity}");
         let hint = if learner {
             format!(
                 "on its host: {start} --learner{secret}; then: sdm member promote {name}, \

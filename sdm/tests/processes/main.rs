@@ -28,6 +28,7 @@ mod events;
 mod explain;
 mod garbage;
 mod generated_files;
+mod grpc_api;
 mod guest_data;
 mod hints;
 mod host;
