@@ -51,6 +51,7 @@ mod operations_each;
 mod operations_killed;
 mod operations_refused;
 mod ovirt;
+mod python_example;
 mod release;
 mod restart;
 mod resumed_jobs;

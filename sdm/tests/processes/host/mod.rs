@@ -25,6 +25,7 @@ pub use qemu::open_in_qemu;
 pub use qemu::qemu_name;
 pub use scratch::Scratch;
 pub use tools::Need;
+pub use tools::python;
 pub use tools::ready;
 pub use tools::run;
 pub use tools::text;

@@ -13,6 +13,8 @@ const REQUIRE: &str = "SDM_REQUIRE";
 pub enum Need {
     /// A program in PATH or in an sbin directory.
     Tool(&'static str),
+    /// A module of the interpreter that [`python`] starts.
+    PythonModule(&'static str),
     /// Root privileges, for mounts, devices and other users.
     Root,
     /// A device of the kernel.
@@ -25,7 +27,8 @@ pub fn ready(test: &str, needs: &[Need]) -> bool {
     if missing.is_empty() {
         return true;
     }
-    let tools = needs.iter().any(|need| matches!(need, Need::Tool(_)) && self::missing(need).is_some());
+    let tools =
+        needs.iter().any(|need| matches!(need, Need::Tool(_) | Need::PythonModule(_)) && self::missing(need).is_some());
     assert!(!(tools && std::env::var_os(REQUIRE).is_some()), "{test}: {} (and {REQUIRE} is set)", missing.join(", "));
     // `eprintln!` output would be shown only if the test fails.
     _ = writeln!(std::io::stderr(), "\nSKIPPED: {test}: {}", missing.join(", "));
@@ -35,9 +38,19 @@ pub fn ready(test: &str, needs: &[Need]) -> bool {
 fn missing(need: &Need) -> Option<String> {
     match need {
         Need::Tool(name) => find(name).is_none().then(|| format!("{name} is not installed")),
+        Need::PythonModule(name) => {
+            let is_found =
+                python().args(["-c", &format!("import {name}")]).output().is_ok_and(|run| run.status.success());
+            (!is_found).then(|| format!("the Python module {name} is not installed"))
+        }
         Need::Root => (!rustix::process::geteuid().is_root()).then(|| "needs root".to_owned()),
         Need::Device(path) => (!Path::new(path).exists()).then(|| format!("{path} is not there")),
     }
+}
+
+/// The interpreter in `SDM_TEST_PYTHON`, or else `python3`.
+pub fn python() -> Command {
+    Command::new(std::env::var_os("SDM_TEST_PYTHON").unwrap_or_else(|| "python3".into()))
 }
 
 /// Also searches sbin, where Debian installs mkfs and similar tools.

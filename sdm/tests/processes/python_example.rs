@@ -1,0 +1,80 @@
+//! Runs the Python example of the API guide against a cluster with mutual TLS.
+
+use crate::cluster::Cluster;
+use crate::cluster::Shape;
+use crate::cluster::program;
+use crate::cluster::text_of;
+use crate::host::Need;
+use crate::host::Process;
+use crate::host::python;
+use crate::host::ready;
+use crate::host::text;
+use crate::host::until;
+use std::path::Path;
+
+#[test]
+fn the_python_example_fails_over_creates_a_disk_and_locks_it() {
+    let needs = ["grpc_status", "grpc_tools", "mypy_protobuf"].map(Need::PythonModule);
+    if !ready("the_python_example_fails_over_creates_a_disk_and_locks_it", &needs) {
+        return;
+    }
+    let cluster = Cluster::prepare(&Shape::usual());
+    let (sdm, ca, admin) = (cluster.sdm(), cluster.path("ca"), cluster.path("tls-ann"));
+    sdm.done(&["cert", "ca", text(&ca)]);
+    let issue = |name: &str, role: &str| {
+        let dir = cluster.path(&format!("tls-{name}"));
+        sdm.done(&["cert", "issue", name, "--role", role, "--dir", text(&dir), "--ca-dir", text(&ca)]);
+        dir
+    };
+    let start = |name: &str, role: &str, first: &[&str]| {
+        let mut command = program();
+        command.args(first).args(["--name", name, "--listen", cluster.address_of(name), "--die-with-parent"]);
+        command.arg("--data-dir").arg(cluster.path(name)).arg("--tls-dir").arg(issue(name, role));
+        Process::start(name, command, &cluster.path(&format!("logs/{name}.log")))
+    };
+    let endpoints = sdm.endpoints.join(",");
+    let mut first = start("node-a", "member", &["coordinator", "--bootstrap"]);
+    let _others = ["node-b", "node-c"].map(|name| start(name, "member", &["coordinator", "--join", &sdm.endpoints[0]]));
+    let _worker = start("host-1", "worker", &["worker", "--coordinators", &endpoints]);
+    issue("ann", "admin");
+    let run = |line: &[&str]| sdm.run(&[&["--tls-dir", text(&admin)], line].concat());
+    until("the cluster is healthy", || {
+        let status = run(&["status"]).stdout;
+        let is_up = status.matches("\"follower\"").count() == 2 && status.contains("\"workers_live\": 1");
+        if is_up { Ok(()) } else { Err(status) }
+    });
+    run(&["domain", "create", "shelf-1", "--path", text(&cluster.path("shelf-1")), "--local"]).result();
+
+    let (examples, stubs) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/python"), cluster.path("stubs"));
+    assert!(python().arg(examples.join("generate_stubs.py")).arg(&stubs).status().unwrap().success());
+    let example = |identity: &Path, id: &str| {
+        let mut command = python();
+        command.arg(examples.join("create_disk.py")).env("PYTHONPATH", &stubs).arg("--tls-dir").arg(identity);
+        let ended =
+            command.args(["web", "--domain", "shelf-1", "--endpoints", &endpoints, "--request-id", id]).output();
+        let ended = ended.unwrap();
+        (ended.status.success(), String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned())
+    };
+    let (operator, id) = (issue("program", "operator"), sdm_client::new_request_id());
+    first.kill();
+    let created = example(&operator, &id);
+    assert!(created.0 && created.1.contains("locked it with token"), "{}", created.1);
+    let disk = run(&["disk", "show", "web"]).result();
+    assert!(created.1.contains(text_of(&disk, "id")) && disk["created_by"] == id, "{disk}\n{}", created.1);
+
+    // The same request id gives the same disk, whose lock is now taken.
+    let _holder = sdm.start(&["--tls-dir", text(&admin), "lock", "acquire", "disk/web", "--", "sleep", "90"]);
+    until("the lock is held", || {
+        let locks = run(&["lock", "list"]).stdout;
+        if locks.contains("disk/web") { Ok(()) } else { Err(locks) }
+    });
+    let other_id = sdm_client::new_request_id();
+    for (identity, id, parts) in [
+        (&operator, &id, &[text_of(&disk, "id"), "[LOCK_WAIT_TIMEOUT]", "blocked by lock "][..]),
+        (&operator, &other_id, &["[DISK_EXISTS]", "hint: "]),
+        (&issue("reader", "viewer"), &other_id, &["viewer", "hint: "]),
+    ] {
+        let (is_done, output) = example(identity, id);
+        assert!(!is_done && parts.iter().all(|part| output.contains(part)), "{parts:?}: {output}");
+    }
+}
