@@ -40,7 +40,7 @@ fn humanize_line(line: &str) -> String {
     formatted.join(" ")
 }
 
-/// Rewrites "COUNT bytes" or "COUNT to COUNT bytes" at the start of `words`. Also returns the number of words consumed.
+/// Rewrites "COUNT bytes" or "COUNT to|of COUNT bytes" at the start of `words`. Also returns the number of words consumed.
 fn humanize_count(words: &[&str]) -> Option<(String, usize)> {
     let many = |word: &str| word.parse().ok().filter(|count| *count >= MANY_BYTES).map(exact_size_text);
     let after = |word: &str| {
@@ -48,9 +48,9 @@ fn humanize_count(words: &[&str]) -> Option<(String, usize)> {
         (!rest.starts_with(char::is_alphanumeric)).then(|| rest.to_owned())
     };
     match words {
-        [from, "to", to, unit, ..] if many(from).or(many(to)).is_some() => {
+        [from, joint @ ("to" | "of"), to, unit, ..] if many(from).or(many(to)).is_some() => {
             let size = |word: &str| many(word).or_else(|| word.parse::<u64>().ok().map(|count| plural(count, "byte")));
-            Some((format!("{} to {}{}", size(from)?, size(to)?, after(unit)?), 4))
+            Some((format!("{} {joint} {}{}", size(from)?, size(to)?, after(unit)?), 4))
         }
         [count, unit, ..] => Some((format!("{}{}", many(count)?, after(unit)?), 2)),
         _ => None,
@@ -186,6 +186,7 @@ mod tests {
             ("a disk of 8388608 bytes, 2 volumes\n", "a disk of 8.0 MiB, 2 volumes\n"),
             ("resize from 1073741824 to 2147483648 bytes", "resize from 1.0 GiB to 2.0 GiB"),
             ("up to 10000001 bytes are moved", "up to 9.5 MiB (10000001 bytes) are moved"),
+            ("2097152 of 8388608 bytes copied", "2.0 MiB of 8.0 MiB copied"),
             ("from 3 to 1048576 bytes", "from 3 bytes to 1.0 MiB"),
             ("from 1048576 to 1 bytes.", "from 1.0 MiB to 1 byte."),
             ("from 512 to 4096 bytes", "from 512 to 4096 bytes"),
